@@ -27,14 +27,24 @@ const PINGS: u32 = 3;
 /// Messages that wait while the manager reads none; more are dropped. Pings alone fill it in ten minutes.
 const QUEUE: usize = 64;
 
+/// How long a daemon that ends waits for its last words to leave: they do at once, unless the manager does not read.
+const LAST_WORDS_LIMIT: Duration = Duration::from_secs(1);
+
+/// What waits to be sent.
+struct Message {
+    text: String,
+    /// Dropped when it has been.
+    _sent: Sender<()>,
+}
+
 /// Sends from a thread of its own: a manager that does not read must not keep the daemon from its work.
-static SENDER: LazyLock<Option<SyncSender<String>>> = LazyLock::new(|| {
+static SENDER: LazyLock<Option<SyncSender<Message>>> = LazyLock::new(|| {
     std::env::var_os("NOTIFY_SOCKET")?;
-    let (queue, messages) = sync_channel::<String>(QUEUE);
+    let (queue, messages) = sync_channel::<Message>(QUEUE);
     let sending = move || {
         for message in messages {
-            if let Err(error) = sd_notify::notify(&[NotifyState::Custom(&message)]) {
-                log::warn!("the service manager was not told {message:?}: {error}");
+            if let Err(error) = sd_notify::notify(&[NotifyState::Custom(&message.text)]) {
+                log::warn!("the service manager was not told {:?}: {error}", message.text);
             }
         }
     };
@@ -47,13 +57,16 @@ static SENDER: LazyLock<Option<SyncSender<String>>> = LazyLock::new(|| {
     }
 });
 
-fn send(states: &[NotifyState<'_>]) {
-    let Some(queue) = &*SENDER else { return };
+/// The answer is disconnected once the message has left, or never will.
+fn send(states: &[NotifyState<'_>]) -> Receiver<()> {
+    let (sent, left) = channel();
+    let Some(queue) = &*SENDER else { return left };
     // A line each, whatever an error's words have in them.
     let lines: Vec<String> = states.iter().map(|state| state.to_string().replace('\n', "; ")).collect();
-    if queue.try_send(lines.join("\n")).is_err() {
+    if queue.try_send(Message { text: lines.join("\n"), _sent: sent }).is_err() {
         log::debug!("the service manager does not read; not told: {lines:?}");
     }
+    left
 }
 
 /// The daemon serves from now on.
@@ -66,15 +79,18 @@ pub fn status(words: &str) {
     send(&[NotifyState::Status(words)]);
 }
 
-/// The daemon ends on purpose.
+/// The daemon ends on purpose. Returns when that is said: the process may be gone before the sending thread's next turn.
 pub fn stopping() {
-    send(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
+    let left = send(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
+    if left.recv_timeout(LAST_WORDS_LIMIT) == Err(RecvTimeoutError::Timeout) {
+        log::debug!("the service manager does not read, and may not hear of the end");
+    }
 }
 
 /// Options are read again, until the next [`reloaded`].
 pub(crate) fn reloading() {
     match NotifyState::monotonic_usec_now() {
-        Ok(now) => send(&[NotifyState::Reloading, now]),
+        Ok(now) => drop(send(&[NotifyState::Reloading, now])),
         Err(error) => log::warn!("no time for the service manager: {error}"),
     }
 }
