@@ -27,6 +27,7 @@ mod read_only;
 mod hold;
 mod holes;
 mod locks;
+mod old_images;
 mod promises;
 mod recovery;
 mod repair;

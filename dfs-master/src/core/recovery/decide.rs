@@ -37,6 +37,8 @@ const MUTE_WAIT_MS: u64 = 30_000;
 #[derive(Debug, Default)]
 struct Tally<'a> {
     holders: Vec<(Process, &'a ReplicaState)>,
+    /// All that hold it may lack what was synced.
+    outdated: bool,
     missing: Vec<Process>,
     refused: Vec<Status>,
     /// Fenced, and silent.
@@ -134,7 +136,20 @@ impl Core {
                 }
             }
         }
+        self.pass_over_outdated(chunk, meta, &mut tally);
         tally
+    }
+
+    /// Beside a replica that is up to date, however torn, one of an older image counts only if it has the same checksums.
+    fn pass_over_outdated(&self, chunk: ChunkId, meta: &ChunkMeta, tally: &mut Tally<'_>) {
+        let holders = tally.holders.iter();
+        let current =
+            holders.filter(|(process, state)| !self.is_outdated(chunk, meta, process.server, state));
+        let digests: Vec<u128> = current.map(|(_, state)| state.digest).collect();
+        tally.outdated = digests.is_empty();
+        if !tally.outdated {
+            tally.holders.retain(|(_, state)| digests.contains(&state.digest));
+        }
     }
 
     /// Whether the chunk can go on without a member that lives, and has said only that it serves nothing older.
@@ -176,6 +191,10 @@ impl Core {
         let left_out = self.soft.recovery.left_out(chunk);
         if tally.holders.is_empty() {
             return self.verdict_without_file(chunk, meta, asking, &tally, &left_out);
+        }
+        if tally.outdated && meta.synced && tally.absent > 0 {
+            // To go on would lose for good what a member that is away has on its disk. That is for an operator to decide.
+            return Verdict::Wait;
         }
         let holders = self.holders(chunk, meta, &tally);
         let states: Vec<&ReplicaState> = holders.iter().map(|(_, state)| *state).collect();
