@@ -318,7 +318,7 @@ impl DiskHandle {
     }
 
     /// For how many seconds the disk was not measured, if these are too many.
-    fn silent_s(&self, now: Micros) -> Option<u64> {
+    pub(crate) fn silent_s(&self, now: Micros) -> Option<u64> {
         let silent_ms = now.ms_since(Micros(self.measured.load(Ordering::Relaxed)));
         (silent_ms >= SILENT_MS).then_some(silent_ms / 1000)
     }

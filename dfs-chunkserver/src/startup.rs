@@ -247,6 +247,7 @@ pub(crate) fn disk_report(disk: &DiskHandle, replicas: usize) -> DiskReport {
         replicas: replicas as u64,
         failed,
         errors: disk.times.errors.get(),
+        stalled: disk.silent_s(crate::clock::now()).is_some(),
     }
 }
 
@@ -260,6 +261,7 @@ fn missing_report(path: &Path, why: &StartError) -> DiskReport {
         replicas: 0,
         failed: Some(why.to_string()),
         errors: 0,
+        stalled: false,
     }
 }
 

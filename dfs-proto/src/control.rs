@@ -66,6 +66,9 @@ pub struct DiskReport {
     /// Reads, writes and syncs that it failed since its server started.
     #[serde(default)]
     pub errors: u64,
+    /// It has not answered for some seconds.
+    #[serde(default)]
+    pub stalled: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -89,7 +89,9 @@ async fn a_disk_that_hangs_is_left_out_while_another_works_and_until_it_answers(
     // A server without a disk that takes writes is emptied, and its writers are told of an error.
     hang(1);
     assert_eq!(failed(), [false, false]);
+    assert!(disk_report(&disks[1], 0).stalled);
     disks[1].measure().unwrap();
+    assert!(!disk_report(&disks[1], 0).stalled);
     assert_eq!(failed(), [true, false]);
     disks[0].measure().unwrap();
     assert_eq!(failed(), [false, false]);

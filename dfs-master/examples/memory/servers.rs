@@ -33,6 +33,7 @@ fn disks(id: u64) -> Vec<DiskReport> {
         replicas: 0,
         failed: None,
         errors: 0,
+        stalled: false,
     }]
 }
 

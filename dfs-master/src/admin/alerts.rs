@@ -208,6 +208,7 @@ mod tests {
             replicas: 3,
             failed: None,
             errors: 0,
+            stalled: false,
         };
         let server = ServerReport {
             addr: ServerAddr {

@@ -19,6 +19,8 @@ pub struct Candidate {
     /// Its reserve left out.
     pub free_bytes: u64,
     pub utilisation_permille: u16,
+    /// None of its disks answers: whoever writes there waits.
+    pub stalled: bool,
 }
 
 /// A server gets nothing new when less than this share of it is free. It has left its reserve of 5 % out of what it
@@ -124,7 +126,7 @@ impl Rng {
 }
 
 /// Chooses up to `want` servers, at least `least`, none of `holders`, apart from each other and from
-/// `holders` as far as the cluster allows. The first is to be the primary.
+/// `holders` as far as the cluster allows. The first is to be the primary. Stalled ones only where too few others are.
 ///
 /// # Errors
 /// When there are fewer than `least`.
@@ -140,6 +142,9 @@ pub fn choose(
         cluster.iter().filter(|candidate| holders.contains(&candidate.server)).collect();
     let mut left: Vec<&Candidate> =
         cluster.iter().filter(|c| c.has_room() && !holders.contains(&c.server)).collect();
+    if left.iter().filter(|candidate| !candidate.stalled).count() >= least.max(1) {
+        left.retain(|candidate| !candidate.stalled);
+    }
     let mut chosen = Vec::with_capacity(want);
     while chosen.len() < want {
         let Some(best) = left.iter().map(|candidate| candidate.shares(&taken)).min() else { break };
@@ -212,6 +217,7 @@ mod tests {
             total_bytes: 1000,
             free_bytes: 500,
             utilisation_permille: 100,
+            stalled: false,
         }
     }
 

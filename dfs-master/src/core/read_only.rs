@@ -23,10 +23,18 @@ const NOTES_MAX: usize = 65_536;
 /// Members that stay when one leaves for want of room: nothing is lost with the next disk.
 const REPLICAS_KEPT: usize = 2;
 
-/// Which members' disks are read-only, as the incarnation said that refused a write.
+/// What a member's disk refuses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Refuses {
+    Writes,
+    /// Those that need room.
+    Growth,
+}
+
+/// Which members' disks are read-only or full, as the incarnation said that refused a write.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadOnly {
-    noted: BTreeMap<(ChunkId, ServerNum), Incarnation>,
+    noted: BTreeMap<(ChunkId, ServerNum), (Incarnation, Refuses)>,
 }
 
 impl ReadOnly {
@@ -65,7 +73,7 @@ impl Core {
             return;
         };
         let incarnation = live.incarnation;
-        if self.note(chunk, server, incarnation) {
+        if self.note(chunk, server, (incarnation, Refuses::Writes)) {
             log::warn!(chunk:%, server:%; "a member's disk takes no writes; the replica moves");
         }
         self.leave_read_only(chunk, &meta);
@@ -75,7 +83,7 @@ impl Core {
     pub(super) fn stranded(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
         let Some(live) = self.soft.servers.get(server).filter(|live| live.boot == Some(boot)) else { return };
         let incarnation = live.incarnation;
-        if self.is_member(chunk, server) && self.note(chunk, server, incarnation) {
+        if self.is_member(chunk, server) && self.note(chunk, server, (incarnation, Refuses::Writes)) {
             self.soft.scan.wake();
         }
     }
@@ -85,7 +93,7 @@ impl Core {
     }
 
     /// Whether that is news.
-    fn note(&mut self, chunk: ChunkId, server: ServerNum, incarnation: Incarnation) -> bool {
+    fn note(&mut self, chunk: ChunkId, server: ServerNum, what: (Incarnation, Refuses)) -> bool {
         if self.soft.read_only.noted.len() >= NOTES_MAX {
             let mut noted = std::mem::take(&mut self.soft.read_only.noted);
             noted.retain(|&(chunk, server), _| self.is_member(chunk, server));
@@ -94,22 +102,23 @@ impl Core {
             most.into_iter().for_each(|most| drop(noted.split_off(&most)));
             self.soft.read_only.noted = noted;
         }
-        self.soft.read_only.noted.insert((chunk, server), incarnation) != Some(incarnation)
+        self.soft.read_only.noted.insert((chunk, server), what) != Some(what)
     }
 
-    /// Whether the server's replica is to go elsewhere: an operator drains it, or its disk takes no writes.
+    /// Whether the server's replica is to go elsewhere: an operator drains it, or its disk refuses writes to it.
     pub(super) fn should_leave(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        self.is_emptied(server) || self.is_noted(chunk, server)
+        self.is_emptied(server) || self.noted(chunk, server).is_some()
     }
 
-    fn is_noted(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        let Some(then) = self.soft.read_only.noted.get(&(chunk, server)) else { return false };
-        self.soft.servers.get(server).is_some_and(|live| live.is_of_boot(*then))
+    fn noted(&self, chunk: ChunkId, server: ServerNum) -> Option<Refuses> {
+        let (then, refuses) = self.soft.read_only.noted.get(&(chunk, server))?;
+        self.soft.servers.get(server)?.is_of_boot(*then).then_some(*refuses)
     }
 
     /// Whether the disk of the server's replica takes no writes, by its word; or none of its disks does.
     fn is_read_only(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        self.soft.servers.get(server).is_some_and(LiveServer::is_read_only) || self.is_noted(chunk, server)
+        self.soft.servers.get(server).is_some_and(LiveServer::is_read_only)
+            || self.noted(chunk, server) == Some(Refuses::Writes)
     }
 
     /// Has a chunk go on without members that take no writes. Where none takes any, one of them is left to be copied
@@ -143,8 +152,9 @@ impl Core {
         candidate.is_some_and(|candidate| candidate.total_bytes > 0 && candidate.room() == 0)
     }
 
-    /// A chunk's primary has no room for a write. The chunk goes on without it, if two replicas stay and there is room
-    /// to spare: with the others, or for another in its place, which may be on another disk of the same server.
+    /// A chunk's primary has no room for a write. The chunk goes on without it, if there is room to spare: with the others, or
+    /// for another in its place, which may be on another disk of the same server. Where fewer than two replicas would stay, it
+    /// is copied to another server first.
     ///
     /// # Errors
     /// `Recovering` while that is done or waited for, `NoSpace` when the program is to be told.
@@ -162,10 +172,17 @@ impl Core {
         if !is_replaced && !others.iter().all(|other| roomy.contains(other)) {
             return Err(Status::NoSpace);
         }
-        if others.len() >= REPLICAS_KEPT {
+        if others.len() >= REPLICAS_KEPT.min(self.state.goal_of(&meta)) {
             log::info!(chunk:%, server:%; "the disk of the chunk's primary is full: it goes on without it");
             self.exclude_full(chunk, server);
             return Err(Status::Recovering);
+        }
+        if roomy.iter().any(|server| !meta.members.contains(*server))
+            && self.noted(chunk, server).is_none()
+            && let Some(incarnation) = self.soft.servers.get(server).map(|live| live.incarnation)
+        {
+            log::info!(chunk:%, server:%; "the disk of the chunk's primary is full: the replica moves");
+            self.note(chunk, server, (incarnation, Refuses::Growth));
         }
         // One that a server in maintenance will have again is not made anew, and would be waited for in vain.
         let lacks_one = self.counting(chunk, &meta) < self.state.goal_of(&meta);

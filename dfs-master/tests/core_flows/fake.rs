@@ -58,6 +58,8 @@ pub(crate) struct FakeServer {
     pub(crate) alive: bool,
     /// Lives, and no message gets through.
     pub(crate) cut_off: bool,
+    /// Says that its disk does not answer.
+    pub(crate) stalled: bool,
     /// It serves until then.
     pub(crate) lease_until_ms: u64,
     pub(crate) applied: u64,
@@ -122,6 +124,7 @@ impl FakeServer {
             conn,
             alive: true,
             cut_off: false,
+            stalled: false,
             lease_until_ms: 0,
             applied: 0,
             replicas: BTreeMap::new(),
@@ -197,6 +200,7 @@ impl FakeServer {
             replicas: self.replicas.len() as u64,
             failed: self.read_only.then(|| "a sync failed".to_owned()),
             errors: 0,
+            stalled: self.stalled,
         }]
     }
 

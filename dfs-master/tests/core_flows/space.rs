@@ -48,7 +48,7 @@ fn a_full_primary_makes_way_for_members_that_have_room() {
 
 #[test]
 fn a_program_is_told_at_once_where_nobody_has_room_to_spare_or_one_replica_would_stay() {
-    for (servers, goal, percent) in [(4, 3, 0), (4, 3, 3), (2, 3, 50), (3, 2, 50), (2, 1, 50)] {
+    for (servers, goal, percent) in [(4, 3, 0), (4, 3, 3), (2, 3, 50), (2, 2, 50), (3, 2, 3), (2, 1, 3)] {
         let mut cluster = Cluster::new(servers, goal);
         let client = cluster.client();
         let (_, place) = cluster.written_file(client, "f");
@@ -67,9 +67,45 @@ fn a_program_is_told_at_once_where_nobody_has_room_to_spare_or_one_replica_would
     }
 }
 
-/// The replica of a server in maintenance comes back, and no other is made in its place.
+/// Asks as a writer does until the chunk has another primary; it never has fewer members than `least`.
+fn moves(cluster: &mut Cluster, client: Client, place: &ChunkPlace, least: usize) {
+    let full = place.members[0].server;
+    cluster.until(5_000, |cluster| {
+        let answer = is_refused(cluster, client, place);
+        cluster.fill_some(full);
+        assert!(members(cluster, place).len() >= least);
+        assert!(matches!(answer, Ok(_) | Err(Status::Recovering)), "{answer:?}");
+        answer.is_ok()
+    });
+    assert!(!members(cluster, place).contains(&full));
+}
+
 #[test]
-fn a_program_is_told_at_once_while_a_member_is_away_on_purpose() {
+fn with_a_goal_of_one_or_two_a_full_primary_is_copied_before_it_goes() {
+    for goal in [1, 2] {
+        let mut cluster = Cluster::new(3, goal);
+        let client = cluster.client();
+        let (_, place) = cluster.written_file(client, "f");
+        leave(&mut cluster, &[place.members[0].server], 0);
+        moves(&mut cluster, client, &place, goal.into());
+    }
+}
+
+#[test]
+fn a_server_whose_only_disk_hangs_gets_new_chunks_only_if_they_need_it() {
+    for (servers, needed) in [(3, false), (2, true)] {
+        let mut cluster = Cluster::new(servers, 3);
+        let client = cluster.client();
+        cluster.server_mut(ServerNum(1)).stalled = true;
+        cluster.run(1_100);
+        let (_, place) = cluster.written_file(client, "f");
+        assert_eq!(members(&cluster, &place).contains(&ServerNum(1)), needed);
+    }
+}
+
+/// The replica of a server in maintenance comes back, and is not waited for.
+#[test]
+fn a_full_primary_moves_while_a_member_is_away_on_purpose() {
     let mut cluster = Cluster::new(4, 3);
     let client = cluster.client();
     let (_, mut place) = cluster.written_file(client, "f");
@@ -95,7 +131,7 @@ fn a_program_is_told_at_once_while_a_member_is_away_on_purpose() {
         place.members.len() == 2
     });
     assert_eq!(place.members[0].server, primary);
-    assert_eq!(is_refused(&mut cluster, client, &place), Err(Status::NoSpace));
+    moves(&mut cluster, client, &place, 2);
 }
 
 #[test]

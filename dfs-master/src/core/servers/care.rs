@@ -27,6 +27,7 @@ impl Core {
                 total_bytes,
                 free_bytes,
                 utilisation_permille: live.load.utilisation_permille,
+                stalled: live.disks.iter().filter(|disk| disk.failed.is_none()).all(|disk| disk.stalled),
             })
         };
         self.soft.candidates = self.state.servers.iter().filter_map(candidate).collect();

@@ -139,6 +139,7 @@ impl Running {
             replicas: self.store.count(),
             failed: self.store.suspect().then(|| "a sync failed".to_owned()),
             errors: 0,
+            stalled: false,
         }
     }
 
