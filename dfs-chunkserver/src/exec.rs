@@ -263,8 +263,8 @@ fn held<D: Disk>(store: &Store<D>, chunk: ChunkId) -> Result<FencedReplica, Stor
 }
 
 fn close<D: Disk>(store: &Store<D>, items: &[CloseItem]) -> DiskDone {
-    let one = |result: Result<Option<Digest>, StoreError>| match result {
-        Ok(digest) => Ok(digest.map(|digest| digest.0)),
+    let one = |result: Result<Option<Contents>, StoreError>| match result {
+        Ok(held) => Ok(held.map(|held| (held.digest.0, held.blocks))),
         Err(error) => Err(fault_of(&error)),
     };
     let to_close = |item: &CloseItem| ToClose {
@@ -288,7 +288,7 @@ fn clone<D: Disk>(
     store.clone_chunk(from, header_of(context, header))?;
     let close = ToClose { chunk, open_num: header.open_num, seq, note: None };
     match store.close_many(&[close]).pop() {
-        Some(Ok(Some(digest))) => Ok(DiskDone::Digest(digest.0)),
+        Some(Ok(Some(held))) => Ok(DiskDone::Digest(held.digest.0)),
         Some(Err(error)) => Err(error),
         // Nobody else knows of it.
         Some(Ok(None)) | None => Err(StoreError::Invalid),

@@ -53,7 +53,7 @@ use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::units::ChunkSize;
 
 pub use self::alter::Durability;
-pub use self::close::ToClose;
+pub use self::close::{Contents, ToClose};
 pub use self::error::{Damage, OpenError, StoreError};
 pub use self::evidence::{BadPart, Evidence};
 pub use self::fleet::{Fleet, load_all};

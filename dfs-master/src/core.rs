@@ -48,6 +48,7 @@ mod load;
 mod goal;
 mod close;
 mod holes;
+mod sparse;
 mod locks;
 mod truncate;
 mod unsettled;

@@ -412,7 +412,13 @@ pub struct Closed {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CloseAnswer {
     /// Hash of the CRC table, and the last write that is in it; equal digests mean equal bytes.
-    Closed { digest: u128, seq: Seq },
+    Closed {
+        digest: u128,
+        seq: Seq,
+        /// How many blocks are no holes; `None` where the table was not looked at.
+        #[serde(default)]
+        blocks: Option<u32>,
+    },
     /// Something of it is under way, or this server does not serve it as named.
     Refused(Status),
 }

@@ -197,9 +197,25 @@ fn beside_another_mount_chunks_leave_when_nobody_writes_the_file() {
     model[100..104].copy_from_slice(b"kept");
     open.sync_all().unwrap();
     drop((open, other));
-    let expected = 200_000_u64.next_multiple_of(4096) / 512 - 128;
+    // The second chunk, and all of the first but one block.
+    let expected = 200_000_u64.next_multiple_of(4096) / 512 - 128 - 120;
     cluster.wait_for("the chunk goes", |_| blocks(&path) == expected);
     assert!(fs::read(&path).unwrap() == model && fs::read(&there).unwrap() == model);
+}
+
+#[test]
+fn a_sparse_file_that_nobody_writes_has_the_blocks_that_were_written() {
+    let cluster = Cluster::up(&["--", "master", "--close-after", "1"]);
+    let (path, copy) = (cluster.path("file"), cluster.path("copy"));
+    for (offset, len) in [(5 << 20, 8192), (70 << 20, 1), (128 << 20, 4096)] {
+        file(&path).write_all_at(&noise(len, 1), offset).unwrap();
+    }
+    cluster.wait_for("holes are no blocks", |_| blocks(&path) == 4 * 8);
+    file(&path).set_len(1 << 30).unwrap();
+    sh(&cluster.mount(), "cp file copy");
+    cluster.wait_for("nor those that it gains", |_| [blocks(&path), blocks(&copy)] == [4 * 8; 2]);
+    file(&path).set_len(64 << 20).unwrap();
+    assert_eq!(blocks(&path), 2 * 8);
 }
 
 #[test]

@@ -96,7 +96,7 @@ impl Core {
             && let Some(digest) = replica.digest
         {
             replica.closed = true;
-            return Ok(Step::Done(CloseAnswer::Closed { digest, seq }));
+            return Ok(Step::Done(CloseAnswer::Closed { digest, seq, blocks: None }));
         }
         // To write the header of the close would take a replica out that can be read.
         writable?;
@@ -109,7 +109,7 @@ impl Core {
             // All of its bytes were lost with every member's power before a sync: there is nothing to write down.
             let digest = digest_of(&[]).0;
             (replica.closed, replica.digest) = (true, Some(digest));
-            return Ok(Step::Done(CloseAnswer::Closed { digest, seq }));
+            return Ok(Step::Done(CloseAnswer::Closed { digest, seq, blocks: None }));
         }
         replica.closed = true;
         // A fence waits for the disk, so that the header of this close is not written over a later one.
@@ -132,7 +132,7 @@ impl Core {
             };
             self.disk_op_over(chunk);
             let reply = match result {
-                Ok(digest) => self.close_ended(job, chunk, digest),
+                Ok(held) => self.close_ended(job, chunk, held),
                 Err(fault) => {
                     self.fail_replica(chunk, fault, out);
                     CloseAnswer::Refused(fault.status())
@@ -149,10 +149,10 @@ impl Core {
     }
 
     /// What became of a close, unless the chunk went on meanwhile.
-    fn close_ended(&mut self, job: JobId, chunk: ChunkId, digest: Option<u128>) -> CloseAnswer {
+    fn close_ended(&mut self, job: JobId, chunk: ChunkId, held: Option<(u128, u32)>) -> CloseAnswer {
         let part =
             self.jobs.close(job).and_then(|close| close.chunks.iter().find(|part| part.chunk == chunk));
-        let (Some(part), Some(digest)) = (part, digest) else {
+        let (Some(part), Some((digest, blocks))) = (part, held) else {
             return CloseAnswer::Refused(Status::Recovering);
         };
         let (version, open_num, seq) = (part.version, part.open_num, part.seq);
@@ -164,7 +164,7 @@ impl Core {
                     && replica.applied.highest() == seq =>
             {
                 replica.digest = Some(digest);
-                CloseAnswer::Closed { digest, seq }
+                CloseAnswer::Closed { digest, seq, blocks: Some(blocks) }
             }
             Some(_) | None => CloseAnswer::Refused(Status::Recovering),
         }

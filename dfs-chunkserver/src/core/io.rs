@@ -363,8 +363,8 @@ pub enum DiskDone {
     Synced(Vec<Result<(), DiskFault>>),
     Fenced(Vec<Result<FencedReplica, DiskFault>>),
     Digest(u128),
-    /// The digest, or none when the chunk was written again meanwhile.
-    Closed(Vec<Result<Option<u128>, DiskFault>>),
+    /// The digest and how many blocks are no holes, or none when the chunk was written again meanwhile.
+    Closed(Vec<Result<Option<(u128, u32)>, DiskFault>>),
     /// Runs of whole blocks, in order.
     Blocks(Vec<BlockRun>),
     /// One entry a block.

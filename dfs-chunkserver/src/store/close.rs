@@ -20,13 +20,21 @@ pub struct ToClose {
     pub note: Option<FileNote>,
 }
 
+/// What a closed chunk holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Contents {
+    pub digest: Digest,
+    /// Those that are no holes.
+    pub blocks: u32,
+}
+
 impl<D: Disk> Store<D> {
     /// Closes chunks, each under the opening given and with the last write in it; many at the price of two syncs of
     /// the disk. None for a chunk that was written again, or opened anew, meanwhile.
-    pub fn close_many(&self, chunks: &[ToClose]) -> Vec<Result<Option<Digest>, StoreError>> {
+    pub fn close_many(&self, chunks: &[ToClose]) -> Vec<Result<Option<Contents>, StoreError>> {
         let named: Vec<(ChunkId, Option<Seq>)> = chunks.iter().map(|close| (close.chunk, None)).collect();
         let synced = self.sync_each(&named);
-        let mut results: Vec<Result<Option<Digest>, StoreError>> = Vec::with_capacity(chunks.len());
+        let mut results: Vec<Result<Option<Contents>, StoreError>> = Vec::with_capacity(chunks.len());
         let mut headed = Vec::new();
         for (at, (close, synced)) in chunks.iter().zip(synced).enumerate() {
             let result = synced.and_then(|()| self.close_header(close));
@@ -49,7 +57,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Writes the header of a chunk all of whose bytes are on the disk.
-    fn close_header(&self, close: &ToClose) -> Result<Option<Digest>, StoreError> {
+    fn close_header(&self, close: &ToClose) -> Result<Option<Contents>, StoreError> {
         let (id, open_num) = (close.chunk, close.open_num);
         if let Err(error) = self.trim(id) {
             log::debug!("chunk {id}: what was allocated ahead stays: {error}");
@@ -74,7 +82,7 @@ impl<D: Disk> Store<D> {
             }
         }
         self.header_to_file(&mut state)?;
-        Ok(Some(digest))
+        Ok(Some(Contents { digest, blocks: state.body.as_ref().map_or(0, |body| body.table.filled()) }))
     }
 
     fn is_closed(&self, id: ChunkId, open_num: OpenNum) -> Result<bool, StoreError> {

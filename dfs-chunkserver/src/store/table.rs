@@ -79,6 +79,11 @@ impl Table {
         self.extent
     }
 
+    /// How many blocks are no holes.
+    pub(super) fn filled(&self) -> u32 {
+        small(self.entries.iter().filter(|entry| **entry != HOLE).count())
+    }
+
     /// How many sectors a file with this table has written.
     pub(super) fn sectors(&self) -> usize {
         self.entries.len() / SECTOR_ENTRIES

@@ -18,7 +18,7 @@ use dfs_proto::units::Micros;
 
 use super::Core;
 use super::chunks::ChunkMeta;
-use super::command::{CloseDone, Command};
+use super::command::{BlockCount, CloseDone, Command};
 use super::contract::After;
 use super::reply::{Asked, COMMAND_DEADLINE_MS};
 
@@ -351,13 +351,13 @@ impl Core {
     ) {
         let mut answers = result.map(|closed| closed.answers).unwrap_or_default().into_iter();
         let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
-        let (mut done, mut holes) = (Vec::new(), Vec::new());
+        let (mut done, mut holes, mut counts) = (Vec::new(), Vec::new(), Vec::new());
         for (chunk, of) in chunks {
             let answer = answers.next();
             let Some(job) = self.soft.closing.jobs.get_mut(chunk).filter(|job| job.of == *of) else {
                 continue;
             };
-            let Some(CloseAnswer::Closed { digest, seq }) = answer else {
+            let Some(CloseAnswer::Closed { digest, seq, blocks }) = answer else {
                 log::debug!("chunk {chunk}: {server} does not close it: {answer:?}");
                 self.close_failed(*chunk);
                 if answer == Some(CloseAnswer::Refused(Status::NoChunk)) {
@@ -366,6 +366,7 @@ impl Core {
                 }
                 continue;
             };
+            counts.extend(blocks.map(|blocks| BlockCount { chunk: *chunk, open_num: of.open_num, blocks }));
             let held = *job.held.get_or_insert((digest, seq));
             let (why, empty) = (job.why, is_of_nothing(digest));
             job.waits.remove(&server);
@@ -401,6 +402,7 @@ impl Core {
             }
         }
         self.ask_to_close(asks);
+        self.log_counts(counts);
         if !done.is_empty() && !self.propose_own(Command::CloseChunks { chunks: done.clone() }) {
             done.iter().for_each(|done| self.close_failed(done.chunk));
         }

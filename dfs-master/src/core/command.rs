@@ -165,6 +165,18 @@ pub enum Command {
     PassInodes {
         below: Ino,
     },
+    /// Chunks that have holes, or had.
+    CountBlocks {
+        chunks: Vec<BlockCount>,
+    },
+}
+
+/// How many blocks of a chunk were no holes at the end of an opening.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BlockCount {
+    pub chunk: ChunkId,
+    pub open_num: OpenNum,
+    pub blocks: u32,
 }
 
 /// A chunk to be.

@@ -9,6 +9,7 @@ mod access;
 mod acl;
 mod chunks;
 mod directory;
+mod filled;
 mod goals;
 mod inode;
 mod inodes;
@@ -39,6 +40,7 @@ pub(crate) use xattr::{Space, Xattrs, fits};
 
 use super::ops::Intent;
 use super::table::CowTable;
+use filled::Filled;
 use goals::Goals;
 use inodes::InodeTable;
 use xattr::Alike;
@@ -57,6 +59,7 @@ pub struct Namespace {
     pub(crate) directories: CowTable<Directory>,
     /// Chunks, by index, of files that have another than one at index 0.
     pub(crate) chunk_lists: CowTable<CowTable<ChunkId>>,
+    pub(crate) filled: Filled,
     pub(crate) symlinks: CowTable<Arc<[u8]>>,
     pub(crate) xattrs: CowTable<Xattrs>,
     /// Says nothing that `xattrs` does not.
@@ -115,6 +118,7 @@ impl Namespace {
             inodes: InodeTable::default(),
             directories: CowTable::new(),
             chunk_lists: CowTable::new(),
+            filled: Filled::default(),
             symlinks: CowTable::new(),
             xattrs: CowTable::new(),
             alike: Alike::default(),

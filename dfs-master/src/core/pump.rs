@@ -201,6 +201,7 @@ impl Core {
         {
             self.goals_change(set);
         }
+        let outgrown = if self.leading { self.state.outgrown_by(&record.command) } else { None };
         let outcome = self.state.apply(entry.index, &record);
         if matches!(record.command, Command::StateHash(_)) {
             self.hold_if_it_differs();
@@ -210,6 +211,7 @@ impl Core {
         }
         if self.leading {
             self.applied(entry.index, &record, &outcome);
+            self.log_counts(outgrown);
         }
         let mut pending = self.pending.remove(&entry.index);
         if self.leading {
@@ -275,6 +277,7 @@ impl Core {
             | Command::OpenSession { .. }
             | Command::RegisterServer(_)
             | Command::SettleServer { .. }
+            | Command::CountBlocks { .. }
             | Command::PassInodes { .. }
             | Command::StateHash(_) => {}
         }

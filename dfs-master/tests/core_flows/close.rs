@@ -1,6 +1,7 @@
 //! Clean close: chunks that nobody writes, what a restart costs them, and how they are written again.
 
 use dfs_master::core::After;
+use dfs_master::core::namespace::NamespaceReader;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkVersion, Handle, OpenNum, ServerNum};
 use dfs_proto::meta::{Attr, ChunkPlace, ClusterStatus, Commit, MapRead, MapWrite, Release, ServerList};
@@ -241,4 +242,23 @@ fn cutting_opens_it() {
     let meta = cluster.meta(place.chunk());
     assert_eq!((meta.open, meta.open_num), (true, OpenNum(2)));
     assert!(cluster.server(place.members[0].server).replicas[&place.chunk()].zeroed.is_some());
+}
+
+#[test]
+fn holes_of_a_closed_chunk_are_no_blocks_until_it_is_written_again() {
+    for grows_first in [true, false] {
+        let mut cluster = Cluster::new(3, 3);
+        let client = cluster.client();
+        let (attr, _) = if grows_first { left_file } else { closed_file }(&mut cluster, client, "f");
+        cluster.ask(client.conn, &set_size(attr.ino, 10 * 4096)).unwrap();
+        cluster.run(CLOSED_MS);
+        let blocks = |cluster: &Cluster| cluster.core.state().ns.getattr(attr.ino).unwrap().blocks;
+        assert_eq!(blocks(&cluster), 8);
+        let (mut reader, ns) = (NamespaceReader::new(), &cluster.core.state().ns);
+        ns.write_sections(&mut |block| reader.block(block).unwrap());
+        assert_eq!(reader.finish().unwrap().getattr(attr.ino).unwrap().blocks, 8);
+        cluster.open(client, attr.ino, 8, RW).unwrap();
+        cluster.map_write(client, attr.ino, 0).unwrap();
+        assert_eq!(blocks(&cluster), 80);
+    }
 }

@@ -329,7 +329,7 @@ impl FakeServer {
                     self.noted.insert(asked.chunk, note.goals);
                 }
                 (replica.open_num, replica.closed) = (asked.open_num, true);
-                CloseAnswer::Closed { digest: replica.digest, seq: replica.applied }
+                CloseAnswer::Closed { digest: replica.digest, seq: replica.applied, blocks: Some(1) }
             }
             Some(_) | None => CloseAnswer::Refused(Status::NoChunk),
         };

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use dfs_master::core::command::{
-    Activation, CloseDone, Command, CommitFile, Departure, GiveUp, LearnerChange, NewChunk, Origin, Record,
-    Unshare, Unused,
+    Activation, BlockCount, CloseDone, Command, CommitFile, Departure, GiveUp, LearnerChange, NewChunk,
+    Origin, Record, Unshare, Unused,
 };
 use dfs_master::core::ops;
 use dfs_master::core::policy::Thresholds;
@@ -139,6 +139,10 @@ fn samples() -> Vec<Command> {
         Command::SetGoal(ops::SetGoal { inos: vec![Ino(9), Ino(300)], goal: goal() }),
         Command::Raise { learners: vec![learner] },
         Command::Unshare(Unshare { ino: Ino(9), index, own: ChunkId(79), digest: 1 << 100 }),
+        Command::PassInodes { below: Ino(70_000) },
+        Command::CountBlocks {
+            chunks: vec![BlockCount { chunk: ChunkId(77), open_num: OpenNum(3), blocks: 300 }],
+        },
     ]
 }
 

@@ -29,7 +29,7 @@ fn of_opening(bench: &Bench, open_num: u32) -> Capability {
 /// Digest and last write of a replica that closes.
 fn closes(bench: &mut Bench, at: u16, open_num: u32) -> (u128, Seq) {
     match close(bench, at, open_num) {
-        CloseAnswer::Closed { digest, seq } => (digest, seq),
+        CloseAnswer::Closed { digest, seq, .. } => (digest, seq),
         CloseAnswer::Refused(status) => panic!("{at} refuses: {status}"),
     }
 }

@@ -3,6 +3,8 @@
 //! Invariant: a list is kept exactly for files that have a chunk at another index than 0, so equal files
 //! are stored equally. What a chunk is, and where its replicas are, is not its business.
 
+use std::cmp::Ordering;
+
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::FileKind;
 use dfs_proto::status::Status;
@@ -48,19 +50,27 @@ impl Namespace {
         }
     }
 
-    /// Bytes that the file's chunks can hold below its size, in whole blocks.
+    /// Bytes that the file's chunks hold below its size, in whole blocks; what they can hold, where that is not known.
     pub(crate) fn allocated_bytes(&self, ino: Ino, inode: &Inode) -> u64 {
-        let (last, rest) = self.chunk_size.locate(inode.size);
-        let mut full = self.allocated_chunks(ino, inode);
-        let mut tail = 0;
+        let each = self.chunk_size.blocks();
+        let mut blocks = self.allocated_chunks(ino, inode) * u64::from(each) - self.filled.holes(ino, each);
         // Chunks behind the last byte are few: allocated, and not yet committed to.
+        let (last, _) = self.chunk_size.locate(inode.size);
         for (index, _) in self.chunks_from(ino, inode, last) {
-            full -= 1;
-            if index == last {
-                tail = u64::from(rest.next_multiple_of(BLOCK_SIZE));
-            }
+            let counted = self.filled.get(ino, index).unwrap_or(each);
+            blocks -= u64::from(counted.saturating_sub(self.blocks_below(inode.size, index)));
         }
-        full * u64::from(self.chunk_size.bytes()) + tail
+        blocks * u64::from(BLOCK_SIZE)
+    }
+
+    /// How many blocks of the chunk at `index` a file of that size reaches.
+    pub(crate) fn blocks_below(&self, size: u64, index: ChunkIndex) -> u32 {
+        let (last, rest) = self.chunk_size.locate(size);
+        match index.cmp(&last) {
+            Ordering::Less => self.chunk_size.blocks(),
+            Ordering::Equal => rest.div_ceil(BLOCK_SIZE),
+            Ordering::Greater => 0,
+        }
     }
 
     /// Puts a chunk at an index; the caller stores the inode.
@@ -85,6 +95,7 @@ impl Namespace {
 
     /// Takes one chunk out; the caller stores the inode.
     pub(crate) fn take_chunk(&mut self, ino: Ino, inode: &mut Inode, index: ChunkIndex) {
+        self.filled.set(ino, index, None);
         match inode.payload {
             Payload::Nothing | Payload::Device(_) => {}
             Payload::First(_) => inode.payload = Payload::Nothing,
@@ -103,6 +114,7 @@ impl Namespace {
         if taken.is_empty() {
             return Vec::new();
         }
+        taken.iter().for_each(|(index, _)| self.filled.set(ino, *index, None));
         if first.0 == 0 {
             self.chunk_lists.remove(ino.0);
             inode.payload = Payload::Nothing;

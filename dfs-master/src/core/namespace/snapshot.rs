@@ -46,6 +46,8 @@ enum Section {
     /// Number, goal, bound; 0 for none. Before the end, and only where something has a goal of its own: builds that know
     /// of none read what has none.
     Goals = 9,
+    /// File, index, how many blocks are no holes. Like the goals only where there are any.
+    Filled = 10,
 }
 
 impl Section {
@@ -60,6 +62,7 @@ impl Section {
             7 => Section::Intents,
             8 => Section::End,
             9 => Section::Goals,
+            10 => Section::Filled,
             _ => return None,
         })
     }
@@ -145,6 +148,13 @@ impl Namespace {
         let mut blocks = Blocks::new(Section::Goals, sink);
         for (ino, goal) in self.goals.iter_from(0) {
             blocks.item(ino).extend([goal.goal, goal.max].map(|number| number.unwrap_or(0)));
+        }
+        blocks.flush();
+        let mut blocks = Blocks::new(Section::Filled, sink);
+        for (ino, index, filled) in self.filled.iter() {
+            let out = blocks.item(ino.0);
+            put(out, index.0);
+            put(out, u64::from(filled));
         }
         blocks.flush();
 

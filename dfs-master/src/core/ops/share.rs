@@ -57,10 +57,12 @@ impl Share {
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<NsOutcome, Status> {
         let mut inode = self.check(ns)?;
         let there = ns.chunk_at(self.ino, self.index)?;
+        let filled = ns.filled.get(self.from, self.from_index);
         if there.is_some() {
             ns.take_chunk(self.ino, &mut inode, self.index);
         }
         ns.put_chunk(self.ino, &mut inode, self.index, self.chunk);
+        ns.filled.set(self.ino, self.index, filled);
         ns.take_capability(self.ino, &mut inode);
         ns.inodes.set(self.ino, &inode);
         let dropped = there.into_iter().filter(|there| *there != self.chunk).collect();

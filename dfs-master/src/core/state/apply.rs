@@ -158,6 +158,7 @@ impl State {
                 Err(status) => Answer::Failed(status),
             }),
             Command::CloseChunks { chunks } => Outcome::of(self.close(chunks)),
+            Command::CountBlocks { chunks } => Outcome::of(self.count_blocks(chunks)),
             Command::Unshare(unshare) => self.unshare(at, unshare),
             Command::DropHoles { chunks } => self.drop_holes(at, chunks),
             Command::Reopen { chunk, open_num } => Outcome::of(self.reopen(*chunk, *open_num)),

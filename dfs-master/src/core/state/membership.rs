@@ -84,6 +84,8 @@ impl State {
             self.chunks.update(chunk, |meta| {
                 (meta.open, meta.digest, meta.open_num) = (true, 0, open_num);
             });
+            // Its holes may be filled now.
+            self.ns.filled.set(meta.ino, meta.index, None);
         }
         Answer::Done
     }

@@ -98,6 +98,7 @@ impl NamespaceReader {
             Section::Symlinks => each_item(&mut from, |ino, from| load_symlink(namespace, ino, from))?,
             Section::Xattrs => each_item(&mut from, |ino, from| load_xattr(namespace, ino, from))?,
             Section::Goals => each_item(&mut from, |ino, from| load_goal(namespace, ino, from))?,
+            Section::Filled => each_item(&mut from, |ino, from| load_filled(namespace, ino, from))?,
             Section::Intents => each_item(&mut from, |ino, from| load_intent(namespace, ino, from))?,
         }
         Ok(())
@@ -220,6 +221,15 @@ fn load_goal(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Resu
         return Err(Fault::Damaged("a goal that can't be"));
     }
     namespace.goals.set(ino, goal);
+    Ok(())
+}
+
+fn load_filled(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
+    let (index, blocks) = from.u64().map(ChunkIndex).zip(from.u32()).ok_or(TORN)?;
+    if blocks > namespace.chunk_size.blocks() || !matches!(namespace.chunk_at(ino, index), Ok(Some(_))) {
+        return Err(Fault::Damaged("blocks that no chunk has"));
+    }
+    namespace.filled.set(ino, index, Some(blocks));
     Ok(())
 }
 
