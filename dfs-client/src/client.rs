@@ -94,6 +94,7 @@ impl<N: Net> Client<N> {
             promises: Mutex::default(),
             dir_changes: Mutex::default(),
             early_opens: Mutex::default(),
+            kept: Mutex::default(),
             walks: Mutex::default(),
             timed: Mutex::default(),
         });

@@ -15,9 +15,8 @@ use crate::attrs::{Cut, SetAttrs};
 use crate::call::{Answer, Scope};
 use crate::client::Client;
 use crate::config::Caller;
-use crate::core::ahead::Stream;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Gate, Inode, Mapped, OpenFile, State};
+use crate::inode::{FileHandle, Gate, Inode, Mapped, Pages, State};
 use crate::net::Net;
 use crate::promises::{Told, ToldAttr};
 use crate::recall::Back;
@@ -159,7 +158,8 @@ impl<N: Net> Client<N> {
         shared.settle_pending(ino, until).await?;
         if !access.write
             && !truncate
-            && let Some(file) = shared.opened_early(ino, caller).await
+            && let Some(file) =
+                shared.opened_early(ino, caller).await.or_else(|| shared.reopen(ino, access, caller))
         {
             return Ok(file);
         }
@@ -181,7 +181,9 @@ impl<N: Net> Client<N> {
             (state.is_settled(), state.close_handle(handle.id()))
         };
         if settled && lockers.is_empty() {
-            shared.closed(inode, handle.id());
+            if !shared.keep(&handle) {
+                shared.closed(inode, handle.id());
+            }
         } else {
             let inode = Arc::clone(inode);
             let id = handle.id();
@@ -306,18 +308,14 @@ impl<N: Net> Shared<N> {
         {
             state.take_place(&Arc::new(place));
         }
-        let open = OpenFile {
-            inode: Arc::clone(&inode),
-            id: handle,
-            access,
-            cached: !draining && state.may_cache(),
-            keep_cache: held && state.may_cache(),
-            seen: Mutex::new(state.latch.now()),
-            stream: Mutex::new(Stream::default()),
+        let pages = match (!draining && state.may_cache(), held) {
+            (false, _) => Pages::Uncached,
+            (true, false) => Pages::Fresh,
+            (true, true) => Pages::Kept,
         };
+        let file = FileHandle::new(&inode, &state, handle, access, pages);
         let shown = ToldAttr { attr: state.show(attr), told };
         drop(state);
-        let file = FileHandle { open: Arc::new(open) };
         Ok(if cut_again { Installed::CutAgain(file) } else { Installed::Open(shown, file) })
     }
 
@@ -333,7 +331,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// The handle is gone, and nothing of it is left to write.
-    fn closed(self: &Arc<Self>, inode: &Arc<Inode>, handle: Handle) {
+    pub(crate) fn closed(self: &Arc<Self>, inode: &Arc<Inode>, handle: Handle) {
         let mut state = inode.lock();
         state.handles.remove(&handle);
         state.making = false;
@@ -475,21 +473,33 @@ impl<N: Net> Shared<N> {
             if lock(&self.releases.list).len() < RELEASE_BATCH {
                 tokio::time::sleep(RELEASE_GATHER).await;
             }
-            let incarnation = self.session.incarnation();
-            let list = std::mem::take(&mut *lock(&self.releases.list));
-            if list.is_empty() {
-                continue;
-            }
-            let left: Vec<_> =
-                list.iter().filter_map(|(ino, _, left)| left.map(|left| (*ino, left))).collect();
-            let request = Release {
-                handles: list.into_iter().map(|(ino, handle, _)| (ino, handle)).collect(),
-                unsettled: left.iter().map(|(ino, _)| *ino).collect(),
-            };
-            match self.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
-                Ok(_) => self.master_knows_of(left),
-                Err(error) => log::debug!("closed handles: {error}"),
-            }
+            self.release_now().await;
+        }
+    }
+
+    /// Before a grant goes back: a handle that the master takes for open would keep whoever waits from a grant of his own.
+    pub(crate) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
+        self.close_kept(inode);
+        let untold = lock(&self.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
+        if untold {
+            self.release_now().await;
+        }
+    }
+
+    async fn release_now(&self) {
+        let incarnation = self.session.incarnation();
+        let list = std::mem::take(&mut *lock(&self.releases.list));
+        if list.is_empty() {
+            return;
+        }
+        let left: Vec<_> = list.iter().filter_map(|(ino, _, left)| left.map(|left| (*ino, left))).collect();
+        let request = Release {
+            handles: list.into_iter().map(|(ino, handle, _)| (ino, handle)).collect(),
+            unsettled: left.iter().map(|(ino, _)| *ino).collect(),
+        };
+        match self.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
+            Ok(_) => self.master_knows_of(left),
+            Err(error) => log::debug!("closed handles: {error}"),
         }
     }
 }

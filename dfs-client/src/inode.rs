@@ -75,6 +75,8 @@ pub(crate) struct State {
     pub(crate) drains: usize,
     /// Open handles, and whether each may write.
     pub(crate) handles: BTreeMap<Handle, bool>,
+    /// The one of them that no program has: see [`crate::kept`].
+    pub(crate) kept: Option<Handle>,
     /// The place among the idle, if no handle is open.
     pub(crate) idle: Option<u64>,
     pub(crate) attr: Option<ToldAttr>,
@@ -165,6 +167,7 @@ impl Inode {
             gate: Gate::Open,
             drains: 0,
             handles: BTreeMap::new(),
+            kept: None,
             idle: None,
             attr: None,
             attr_as_of: LogIndex(0),
@@ -397,15 +400,36 @@ pub(crate) struct OpenFile {
     pub(crate) inode: Arc<Inode>,
     pub(crate) id: Handle,
     pub(crate) access: Access,
-    pub(crate) cached: bool,
-    pub(crate) keep_cache: bool,
+    pages: Pages,
     /// Held for a moment, after the inode's lock where both are needed.
     pub(crate) seen: Mutex<Seen>,
     /// Held for a moment, after the inode's lock where both are needed.
     pub(crate) stream: Mutex<Stream>,
 }
 
+/// What a kernel may do with pages of a file that is opened.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Pages {
+    /// There is no grant: it has none.
+    Uncached,
+    /// The grant is new: it drops what it has, and keeps what it reads.
+    Fresh,
+    /// The grant was held all along.
+    Kept,
+}
+
 impl FileHandle {
+    pub(crate) fn new(
+        inode: &Arc<Inode>,
+        state: &State,
+        id: Handle,
+        access: Access,
+        pages: Pages,
+    ) -> FileHandle {
+        let (seen, stream) = (Mutex::new(state.latch.now()), Mutex::default());
+        FileHandle { open: Arc::new(OpenFile { inode: Arc::clone(inode), id, access, pages, seen, stream }) }
+    }
+
     #[must_use]
     pub fn ino(&self) -> Ino {
         self.open.inode.ino
@@ -437,13 +461,13 @@ impl FileHandle {
     /// It was opened under a grant: the kernel may cache pages. Without: direct I/O.
     #[must_use]
     pub fn cached(&self) -> bool {
-        self.open.cached
+        self.open.pages != Pages::Uncached
     }
 
     /// Pages that the kernel has from before are still true: the grant was held since it last dropped them.
     #[must_use]
     pub fn keeps_pages(&self) -> bool {
-        self.open.keep_cache && self.open.inode.lock().in_kernel
+        self.open.pages == Pages::Kept && self.open.inode.lock().in_kernel
     }
 
     /// A kernel hears of this open, and drops its pages unless [`FileHandle::keeps_pages`]. Of others it hears nothing.

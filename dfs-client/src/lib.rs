@@ -3,7 +3,7 @@
 //!
 //! Reading order: [`client`] (what a program calls), [`config`] and [`error`], [`net`] (the seam to the
 //! world); `shared`, `session`, `predecessor`, `call` and `recall` (talking to the master); `promises` (what it told may be
-//! believed); `names`, `absent`, `dirs`, `changes`, `attrs`, `files`, `early` and `locks` (the calls of a
+//! believed); `names`, `absent`, `dirs`, `changes`, `attrs`, `files`, `early`, `kept` and `locks` (the calls of a
 //! filesystem); `inode`,
 //! `making` and `maps` (what is known of a file); `write`, `zeros`, `put`, `share` and `sync`, `read`, `get`, `seek` and `ahead` (its
 //! bytes); `servers`, `silence`; `counts`; `core` (decisions without I/O).
@@ -32,6 +32,7 @@ mod changes;
 mod attrs;
 mod files;
 mod early;
+mod kept;
 mod locks;
 mod inode;
 mod making;

@@ -188,6 +188,7 @@ impl<N: Net> Shared<N> {
             (left, unused)
         };
         inode.changed.notify_waiters();
+        self.release_closed(inode).await;
         self.drop_unused(inode, unused).await;
         self.invalidate(inode.ino).await;
         if let Some(id) = id {

@@ -25,6 +25,7 @@ use crate::early::Early;
 use crate::error::{Error, Result};
 use crate::files::Releases;
 use crate::inode::Inode;
+use crate::kept::Kept;
 use crate::net::Net;
 use crate::owed::Owed;
 use crate::promises::Promises;
@@ -62,6 +63,7 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) absent: Mutex<Absent>,
     pub(crate) promises: Mutex<Promises>,
     pub(crate) early_opens: Mutex<Early>,
+    pub(crate) kept: Mutex<Kept>,
     pub(crate) walks: Mutex<Walks>,
     pub(crate) timed: Mutex<Timed>,
 }

@@ -482,10 +482,11 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Writes back what nobody asked for in time, until the client is shut down.
+    /// Writes back what nobody asked for in time, and closes what was kept in vain, until the client is shut down.
     pub(crate) async fn write_back(self: Arc<Self>) {
         while !self.session.view.get().closed {
             tokio::time::sleep(WRITE_BACK_TICK).await;
+            self.sweep_kept();
             let now = self.now();
             let inodes: Vec<_> = lock(&self.dirty).values().cloned().collect();
             for inode in inodes {
