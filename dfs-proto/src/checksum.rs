@@ -22,16 +22,13 @@ impl Crc {
         Crc(0x98f9_4189)
     }
 
-    /// The checksum of what this one covers followed by `len` bytes whose checksum is `next`.
+    /// The checksum of what this one covers followed by `bytes`. The default one covers nothing.
     #[must_use]
-    pub fn followed_by(self, next: Crc, len: u64) -> Crc {
-        let both = crc_fast::checksum_combine(
-            crc_fast::CrcAlgorithm::Crc32Iscsi,
-            u64::from(self.0),
-            u64::from(next.0),
-            len,
-        );
-        Crc(low_half(both))
+    pub fn followed_by(self, bytes: &[u8]) -> Crc {
+        let mut digest =
+            crc_fast::Digest::new_with_init_state(crc_fast::CrcAlgorithm::Crc32Iscsi, u64::from(!self.0));
+        digest.update(bytes);
+        Crc(low_half(digest.finalize()))
     }
 }
 
@@ -56,13 +53,8 @@ pub fn crc32c(bytes: &[u8]) -> Crc {
 /// The CRC32C of `first` followed by `second`, without joining them.
 #[must_use]
 pub fn crc32c_of_two(first: &[u8], second: &[u8]) -> Crc {
-    if second.is_empty() {
-        return crc32c(first);
-    }
-    let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
-    digest.update(first);
-    digest.update(second);
-    Crc(low_half(digest.finalize()))
+    let crc = crc32c(first);
+    if second.is_empty() { crc } else { crc.followed_by(second) }
 }
 
 /// The checksum of every block of `data`; a last block that is not full is summed as it is.
@@ -137,7 +129,8 @@ mod tests {
     fn the_standard_check_value() {
         assert_eq!(crc32c(b"123456789"), Crc(0xe306_9283));
         assert_eq!(crc32c_of_two(b"1234", b"56789"), Crc(0xe306_9283));
-        assert_eq!(crc32c(b"1234").followed_by(crc32c(b"56789"), 5), Crc(0xe306_9283));
+        assert_eq!(crc32c(b"1234").followed_by(b"56789"), Crc(0xe306_9283));
+        assert_eq!(Crc::default().followed_by(b"123456789"), Crc(0xe306_9283));
     }
 
     #[test]

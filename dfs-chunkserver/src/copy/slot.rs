@@ -213,10 +213,7 @@ impl<D: Disk> Slot<D> {
             return Err(io::Error::from(io::ErrorKind::NotFound).into());
         };
         arriving.file.write_at(&[IoSlice::new(bytes)], fetch.offset)?;
-        arriving.crc = match fetch.offset {
-            0 => crc32c(bytes),
-            _ => arriving.crc.followed_by(crc32c(bytes), bytes.len() as u64),
-        };
+        arriving.crc = arriving.crc.followed_by(bytes);
         let at = fetch.offset + bytes.len() as u64;
         self.held.arriving = Some((index, at));
         if at < fetch.whole {
@@ -293,15 +290,14 @@ fn read<F: DiskFile>(file: &F, offset: u64, len: u64) -> io::Result<Vec<u8>> {
 /// Of the file as it is on the device, where the filesystem can tell.
 fn checksum_of<D: Disk>(disk: &D, path: &str, len: u64) -> io::Result<Crc> {
     let file = disk.open_past_cache(path)?;
-    let (mut at, mut crc) = (0, None::<Crc>);
+    let (mut at, mut crc) = (0, Crc::default());
     while at < len {
         let bytes = read(&file, at, (len - at).min(READ_AT_ONCE as u64))?;
         if bytes.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let next = crc32c(&bytes);
-        crc = Some(crc.map_or(next, |crc| crc.followed_by(next, bytes.len() as u64)));
+        crc = crc.followed_by(&bytes);
         at += bytes.len() as u64;
     }
-    Ok(crc.unwrap_or_else(|| crc32c(&[])))
+    Ok(crc)
 }

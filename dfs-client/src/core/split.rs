@@ -57,9 +57,7 @@ pub(crate) fn part_crcs(offset: u32, parts: &[Bytes], out: &mut Vec<u32>) {
         let mut rest = part.as_ref();
         while !rest.is_empty() {
             let (head, tail) = rest.split_at(rest.len().min(room));
-            let crc = crc32c(head);
-            let len = u64::try_from(head.len()).unwrap_or(0);
-            let sum = open.map_or(crc, |before| before.followed_by(crc, len));
+            let sum = open.map_or_else(|| crc32c(head), |before| before.followed_by(head));
             room -= head.len();
             if room == 0 {
                 out.push(sum.0);
