@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use dfs_disk::Disk;
-use dfs_proto::checksum::{Crc, Digest, LOST, digest_of};
+use dfs_proto::checksum::{Crc, LOST, digest_of};
 use dfs_proto::chunk::Range;
 use dfs_proto::control::Settle;
 use dfs_proto::ids::{ChunkId, OsBootId, Seq};
@@ -14,8 +14,8 @@ use crate::core::io::{
     MendDone, ReplicaHeader, ScrubDone, ScrubMark,
 };
 use crate::store::{
-    Durability, Header, HeaderChange, Mended, Mhwm, Opened, Progress, ReadBlocks, ReadMode, Scrubbed, Stock,
-    Store, StoreError, ToClose, Verified, Write,
+    Contents, Durability, Header, HeaderChange, Mended, Mhwm, Opened, Progress, ReadBlocks, ReadMode,
+    Scrubbed, Stock, Store, StoreError, ToClose, Verified, Write,
 };
 
 /// Where and when an operation happens.

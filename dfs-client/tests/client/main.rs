@@ -11,6 +11,7 @@ mod faults;
 mod full;
 mod grants;
 mod hedge;
+mod kept;
 mod locks;
 mod model;
 mod promises;

@@ -1,0 +1,62 @@
+//! Files that are opened again without a message, and what ends that.
+
+use std::time::Duration;
+
+use dfs_client::Client;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Access, Callback, Recall};
+use dfs_proto::request::Op;
+
+use crate::fake::{FakeNet, WHO};
+use crate::make;
+
+const READ: Access = Access { read: true, write: false };
+
+/// Opens and closes; what was sent since the last look.
+async fn read(net: &FakeNet, client: &Client<FakeNet>, ino: Ino) -> Vec<Op> {
+    client.release(client.open(ino, READ, false, WHO).await.unwrap());
+    after(net, 50).await
+}
+
+async fn after(net: &FakeNet, ms: u64) -> Vec<Op> {
+    tokio::time::sleep(Duration::from_millis(ms)).await;
+    net.take_log()
+}
+
+async fn was_read() -> (FakeNet, Client<FakeNet>, Ino) {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    let ino = file.ino();
+    client.release(file);
+    after(&net, 2_000).await;
+    assert_eq!(read(&net, &client, ino).await, [Op::Open]);
+    (net, client, ino)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_is_opened_again_for_nothing_while_its_attributes_are_promised() {
+    let (net, client, ino) = was_read().await;
+    for _ in 0..3 {
+        assert_eq!(read(&net, &client, ino).await, []);
+    }
+    assert!(after(&net, 9_000).await.contains(&Op::Release));
+    assert_eq!(read(&net, &client, ino).await, [Op::Open]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_another_mounts_change_the_master_is_asked() {
+    let (net, client, ino) = was_read().await;
+    net.notify(&Callback { number: 1, inos: vec![ino], names: Vec::new(), dirs: Vec::new() });
+    assert_eq!(after(&net, 20).await, [Op::CalledBack]);
+    assert!(read(&net, &client, ino).await.contains(&Op::Open));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_master_hears_of_the_close_before_it_has_the_grant_back() {
+    let (net, _client, ino) = was_read().await;
+    let grant = net.world().master.files[&ino].grant.unwrap().1.id;
+    net.notify(&Recall { ino, grant });
+    let sent = after(&net, 50).await;
+    assert_eq!((sent.first(), sent.last()), (Some(&Op::Release), Some(&Op::GrantBack)), "{sent:?}");
+}
