@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Installs what the tests need and runs all of them: the checks, the unit, model and crash tests, seeds of the simulator,
 # the mounted and kill tests with real processes, the status page in a browser, power cuts on loop-mounted filesystems, faults in
-# network namespaces, the POSIX suites, databases through kills, and packages on machines that boot systemd. As root, with
+# network namespaces, the POSIX and stress suites, databases through kills, and packages on machines that boot systemd. As root, with
 # /dev/fuse, loop devices, network namespaces and a cgroup hierarchy.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount file systems"
-need_packages fuse3 chromium fonts-dejavu-core acl attr git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables
+need_packages fuse3 chromium fonts-dejavu-core acl attr git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng
 need_fuse
 begin=$(now_ms)
 took() { say "$1: $((($(now_ms) - begin) / 1000)) s since the start"; }
@@ -53,7 +53,7 @@ simulate() {
   for job in "${runs[@]}"; do wait "$job" || failed=1; done
   [ $failed = 0 ] || die "the simulator found violations"
 }
-mounted() { scripts/posix.sh && scripts/databases.sh 6; }
+mounted() { scripts/posix.sh && scripts/databases.sh 6 && scripts/stress.sh; }
 # Each with the directory of its package. Those that start clusters come first: they take the longest.
 test_programs() (
   set -o pipefail
