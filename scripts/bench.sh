@@ -4,18 +4,20 @@
 #   scripts/bench.sh compare moosefs      dfs and MooseFS in one sitting, 2 replicas each: a table of ratios, saved
 #                                         as docs/bench/compare-moosefs.md; exits 1 when a line misses its bar
 # For compare: ROUNDS (1) rounds of each in turn, medians are compared; SIZE (1G) of the big file.
-# The bars: no line slower than MooseFS (5 % is equal), create, untar and cp -a at least 2x faster. The line that
-# syncs each write has no bar: MooseFS's fsync syncs nothing.
+# Beside them run MooseFS with its own syncing on, and libfuse's passthrough_ll: what FUSE costs before any network or replica.
+# The bars: no line slower than MooseFS (5 % is equal); create and find 3x as fast; untar, cp, grep and rm 4x, or within 1.25
+# times passthrough's time; cached stat and open as fast as passthrough. The line that syncs each write has no bar: MooseFS's
+# fsync syncs nothing.
 . "$(dirname "$0")/lib.sh"
 need_packages fio jq gcc libc6-dev fuse3
 bench=$root/scripts/bench
 case "${1:-}" in
-  "") sed -n '2,9s/^# \{0,1\}//p' "$0"; exit 2 ;;
+  "") sed -n '2,10s/^# \{0,1\}//p' "$0"; exit 2 ;;
   compare) [ "${2:-}" = moosefs ] || die "compare with what? Known: moosefs" ;;
   *) exec "$bench/fsbench.sh" "$1" ;;
 esac
 
-need_packages moosefs-master moosefs-chunkserver moosefs-client iproute2 perl
+need_packages moosefs-master moosefs-chunkserver moosefs-client iproute2 perl libfuse3-dev pkg-config
 need_fuse
 build_release
 out=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-bench.XXXXXX")
@@ -28,14 +30,30 @@ trap 'exit 130' INT TERM
 # Each system is up only while it is measured, so that neither pays for the other's memory and dirty pages; what
 # it stored goes at the end of all, for the same reason.
 export KEEP=1
-for round in $(seq "$rounds"); do
-  say "MooseFS, round $round"
+# shellcheck disable=SC2046
+gcc -O2 -w -o "$out/passthrough_ll" /usr/share/doc/libfuse3-dev/examples/passthrough_ll.c $(pkg-config --cflags --libs fuse3)
+# moosefs NAME
+moosefs() (
+  say "$1, round $round"
   sync
-  export ROOT=$out/moosefs.$round.d MNT=$out/mfs-mnt
+  export ROOT=$out/$1.$round.d MNT=$out/mfs-mnt
+  trap '"$bench/moosefs.sh" down >/dev/null 2>&1 || true' EXIT
   "$bench/moosefs.sh" up >/dev/null 2>&1
-  "$bench/fsbench.sh" "$MNT" | tee "$out/moosefs.$round"
-  "$bench/moosefs.sh" down >/dev/null 2>&1 || true
-  unset ROOT MNT
+  "$bench/fsbench.sh" "$MNT" | tee "$out/$1.$round"
+)
+passthrough() (
+  say "passthrough, round $round"
+  sync
+  mkdir -p "$out/passthrough.$round.d" "$out/through"
+  # It has a descriptor for each inode that the kernel knows: those of the tree and of its copy.
+  ulimit -n "$(ulimit -Hn)"
+  "$out/passthrough_ll" -o source="$out/passthrough.$round.d" "$out/through"
+  trap 'umount -l "$out/through"' EXIT
+  "$bench/fsbench.sh" "$out/through" | tee "$out/passthrough.$round"
+)
+for round in $(seq "$rounds"); do
+  DURABLE=1 moosefs moosefs-syncing
+  moosefs moosefs
   for kind in tcp unix; do
     say "dfs over $kind, round $round"
     sync
@@ -44,6 +62,7 @@ for round in $(seq "$rounds"); do
       start_cluster --replicas 2 "${flag[@]}"
       "$bench/fsbench.sh" "$mnt" | tee "$out/dfs-$kind.$round" )
   done
+  passthrough
 done
 
 table=$root/docs/bench/compare-moosefs.md
@@ -51,23 +70,31 @@ mkdir -p "$root/docs/bench"
 perl - "$out" "$rounds" >"$table.new" <<'P' && status=0 || status=$?
 use strict; use warnings;
 my ($out, $rounds) = @ARGV; my (%v, @order, %unit);
-for my $sys ('moosefs', 'dfs-tcp', 'dfs-unix') { for my $r (1 .. $rounds) {
+my @systems = qw(passthrough moosefs-syncing moosefs dfs-tcp dfs-unix);
+for my $sys (@systems) { for my $r (1 .. $rounds) {
   open my $f, '<', "$out/$sys.$r" or die "$sys: $!";
+  my %failed;
   while (<$f>) { my ($n, $x, $u) = split; next unless defined $x;
-    push @order, $n unless exists $unit{$n}; $unit{$n} = $u || ''; push @{$v{$n}{$sys}}, $x; } } }
+    push @order, $n unless exists $unit{$n}; $unit{$n} ||= $u // '';
+    # How long it took to fail is no figure.
+    push @{$v{$n}{$sys}}, $x unless $failed{$n} ||= $x eq 'FAILED'; } } }
 sub median { my @s = sort { $a <=> $b } grep { /^[\d.]+$/ } @{$_[0] || []}; @s ? $s[$#s / 2] : undef }
 my ($missed, $lines) = (0, 0);
-print "| workload | unit | MooseFS | dfs, TCP | ratio | dfs, Unix sockets | bar |\n|---|---|---|---|---|---|---|\n";
+print "| workload | unit | passthrough | MooseFS, syncing | MooseFS | dfs, TCP | dfs, Unix sockets | ratio | bar |\n", '|---' x 9, "|\n";
 for my $n (@order) {
-  my ($m, $t, $x) = map { median($v{$n}{$_}) } 'moosefs', 'dfs-tcp', 'dfs-unix';
-  my $less = $unit{$n} eq 'ms';
-  my $ratio = (defined $m && defined $t && $m > 0 && $t > 0) ? ($less ? $m / $t : $t / $m) : 0;
-  my $bar = $n eq 'randwrite4k-fsync' ? undef : $n =~ /^(md\d-create|untar|cp-r)$/ ? 2.0 : 0.95;
-  my $ok = !defined $bar || $ratio >= $bar; $missed++ unless $ok; $lines++;
-  printf "| %s | %s | %s | %s | %.2f | %s | %s |\n", $n, $unit{$n}, $m // 'failed', $t // 'failed', $ratio, $x // 'failed',
-    !defined $bar ? 'none' : ($bar == 2 ? '2x' : '1x') . ($ok ? '' : ' MISSED');
+  my %of = map { $_ => scalar median($v{$n}{$_}) } @systems;
+  my $faster = sub { my ($t, $o) = @of{'dfs-tcp', $_[0]}; !$t || !$o ? 0 : $unit{$n} eq 'ms' ? $o / $t : $t / $o };
+  my ($ratio, $through) = map { $faster->($_) } 'moosefs', 'passthrough';
+  my ($bar, $ok) =
+      $n eq 'randwrite4k-fsync'           ? ('none', 1)
+    : $n =~ /^cached-/                    ? ('passthrough', $through >= 0.95)
+    : $n =~ /^(md\d-create|find-ls)$/     ? ('3x', $ratio >= 3)
+    : $n =~ /^(untar|cp-r|grep-r|rm-rf)$/ ? ('4x or near passthrough', $ratio >= 4 || $through >= 1 / 1.25)
+    :                                       ('1x', $ratio >= 0.95);
+  $missed++ unless $ok; $lines++;
+  printf "| %s | %.2f | %s |\n", join(' | ', $n, $unit{$n}, map { $_ // 'failed' } @of{@systems}), $ratio, $bar . ($ok ? '' : ' MISSED');
 }
-print "\nRatio: how many times faster dfs over TCP is (more is better in every line). $lines lines, $missed missed.\n";
+print "\nRatio: how many times faster dfs over TCP is than MooseFS. Near passthrough: within 1.25 times its time. $lines lines, $missed missed.\n";
 exit($missed ? 1 : 0);
 P
 {
@@ -76,6 +103,7 @@ P
   echo "One sitting on $(date -u +%F): $(nproc) CPUs, kernel $(uname -r | cut -d- -f1), one disk. Both: a master, three chunk servers and one"
   echo "mount on one machine, 2 replicas. MooseFS $(dpkg-query -W -f='${Version}' moosefs-master) as it comes: it syncs neither data nor metadata"
   echo "on fsync. dfs: fsync puts data on the disks of both replicas and metadata on the master's disk."
+  echo "MooseFS, syncing: data at close, metadata with each record. passthrough: libfuse's passthrough_ll on the same disk."
   echo "Made by \`scripts/bench.sh compare moosefs\` ($rounds round(s), SIZE=${SIZE:-1G})."
   echo
   cat "$table.new"
