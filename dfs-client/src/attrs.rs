@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::acl::{self, Acl};
-use dfs_proto::ids::{Ino, LogIndex};
+use dfs_proto::ids::{Ino, LogIndex, SizeEpoch};
 use dfs_proto::meta::{
-    AskSize, Attr, Creds, FileKind, Getattr, Getxattr, Listxattr, Name, Removexattr, SetTime, Setattr,
-    Setxattr, SetxattrMode, TellSize, changed_dirs,
+    AskSize, Attr, Commit, Creds, FileKind, Getattr, Getxattr, Listxattr, Name, Removexattr, SetTime,
+    Setattr, Setxattr, SetxattrMode, TellSize, changed_dirs,
 };
 use dfs_proto::request::Request;
 use dfs_proto::units::{ChunkIndex, ChunkSize};
@@ -179,6 +179,14 @@ impl<N: Net> Client<N> {
     ) -> Option<(Attr, Option<impl Future<Output = ()> + Send + use<N>>)> {
         let inode = self.shared.inode(ino)?;
         self.shared.set_while_making(&inode, set, caller)
+    }
+
+    /// The inode was read: its time of access is now, and no other time moves. Takes no right to it.
+    pub async fn accessed(&self, ino: Ino) -> Result<()> {
+        let request = Commit { atime: Some(SetTime::Now), ..Commit::nothing(ino, SizeEpoch(0)) };
+        let done = self.shared.ask(&request).await;
+        self.shared.changed_attrs(ino);
+        Ok(done.map(drop)?)
     }
 
     pub async fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {

@@ -174,18 +174,7 @@ impl<N: Net> Client<N> {
             return Ok(());
         }
         let until = shared.patience();
-        let request = Commit {
-            ino: dir,
-            size_epoch: SizeEpoch(0),
-            size_at_least: None,
-            mtime: None,
-            atime: None,
-            synced: Vec::new(),
-            durable: true,
-            unused: Vec::new(),
-            set: None,
-            hole: false,
-        };
+        let request = Commit { durable: true, ..Commit::nothing(dir, SizeEpoch(0)) };
         match shared.ask_in(&request, Scope::Any, until).await {
             Ok(_) => return Ok(()),
             // A master that commits files only: its log reaches the disk by itself soon.

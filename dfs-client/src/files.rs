@@ -435,18 +435,7 @@ impl<N: Net> Shared<N> {
         if unused.is_empty() {
             return;
         }
-        let request = Commit {
-            ino: inode.ino,
-            size_epoch: inode.size_epoch(),
-            size_at_least: None,
-            mtime: None,
-            atime: None,
-            synced: Vec::new(),
-            durable: false,
-            unused,
-            set: None,
-            hole: false,
-        };
+        let request = Commit { unused, ..Commit::nothing(inode.ino, inode.size_epoch()) };
         if let Err(error) = self.ask_in(&request, Scope::Session(inode.incarnation), self.patience()).await {
             // The file may be gone, and its chunks with it.
             log::debug!("unused chunks of inode {}: {error}", inode.ino);

@@ -396,16 +396,10 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Result<(), Refused> {
         let request = Commit {
-            ino: inode.ino,
-            size_epoch: epoch,
             size_at_least: end,
             mtime: Some(SetTime::Now),
-            atime: None,
-            synced: Vec::new(),
-            durable: false,
-            unused: Vec::new(),
-            set: None,
             hole,
+            ..Commit::nothing(inode.ino, epoch)
         };
         let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
         let mut state = inode.lock();

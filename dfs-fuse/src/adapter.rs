@@ -10,6 +10,7 @@
 //! ENOSYS, which the kernel remembers, asking once for each. Nor is readdir: the kernel asks for readdirplus alone
 //! ([`init`]).
 
+mod atime;
 mod attr;
 mod copy;
 mod dirs;
@@ -46,7 +47,7 @@ use fuser::{
 use tokio::runtime::Handle;
 
 use crate::callbacks::Callbacks;
-use crate::config::Options;
+use crate::config::{Atime, Options};
 use crate::device::Device;
 use crate::handles::Handles;
 use crate::inodes::Inodes;
@@ -77,6 +78,10 @@ pub(crate) struct Shared {
     max_background: u16,
     /// Programs' locks are the cluster's.
     locks: bool,
+    /// Reading moves times of access.
+    relatime: bool,
+    /// Those of directories too.
+    diratime: bool,
     pub(crate) stats: Arc<Stats>,
 }
 
@@ -109,6 +114,8 @@ impl Shared {
             listed: Listed::default(),
             max_background: options.max_background,
             locks: options.locks,
+            relatime: options.atime == Atime::Relative && !options.read_only,
+            diratime: options.diratime,
             stats,
         })
     }
@@ -449,8 +456,8 @@ impl Filesystem for Adapter {
         self.guarded(Kind::Lseek, ino, || space::seek(&self.shared, req.pid(), fh, (offset, whence), reply));
     }
 
-    fn opendir(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        self.guarded(Kind::Opendir, ino, || dirs::opendir(&self.shared, self.inode(ino), reply));
+    fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        self.guarded(Kind::Opendir, ino, || dirs::opendir(&self.shared, self.inode(ino), flags.0, reply));
     }
 
     fn readdirplus(

@@ -14,8 +14,8 @@ pub const NAME_MAX: usize = 255;
 pub const SYMLINK_MAX: usize = 4095;
 /// Largest file size in bytes: what a signed 64-bit offset can name.
 pub const FILE_SIZE_MAX: u64 = i64::MAX as u64;
-/// Most links to one inode (ext4's limit, which programs know).
-pub const LINK_MAX: u32 = 65_000;
+/// Most links to one inode (what 16 bits count, as on btrfs).
+pub const LINK_MAX: u32 = 65_535;
 /// Largest value of an extended attribute, in bytes (Linux's XATTR_SIZE_MAX).
 pub const XATTR_VALUE_MAX: usize = 65_536;
 /// Most bytes of data in one READ or WRITE: what one FUSE request can carry.

@@ -185,11 +185,22 @@ impl Cluster {
     /// When that fails.
     #[must_use]
     pub fn mount_again(&self) -> SecondMount {
+        self.mount_again_with("defaults")
+    }
+
+    /// The same with these mount options.
+    ///
+    /// # Panics
+    /// When that fails.
+    #[must_use]
+    pub fn mount_again_with(&self, options: &str) -> SecondMount {
         let second = self.local("second");
         std::fs::create_dir(&second).expect("a directory to mount at");
         let master = self.dev("addr", &[]);
-        let mount =
-            Command::new(self.bin.join("dfs-fuse")).args(["--master", master.trim()]).arg(&second).status();
+        let mount = Command::new(self.bin.join("dfs-fuse"))
+            .args(["--master", master.trim(), "-o", options])
+            .arg(&second)
+            .status();
         assert!(mount.expect("dfs-fuse runs").success());
         SecondMount(second)
     }

@@ -34,6 +34,10 @@ pub(crate) fn copy(
     // Who is let go before the end may write there anew: nothing is copied over that.
     let (waits, mut let_go) = oneshot::channel::<Infallible>();
     let operation = async move {
+        if source.first_access() {
+            Box::pin(then.access(source.ino())).await;
+            then.callbacks.attributes(source.ino()).await;
+        }
         let ino = target.ino();
         then.lose_privileges(ino, caller, caller.uid != 0).await?;
         let (from, to) = ((&*source, from.offset), (&*target, to.offset));

@@ -16,8 +16,10 @@ use super::{GENERATION, Shared, empty};
 use crate::clock;
 use crate::inodes::CHANGE_MEMORY;
 
-pub(crate) fn opendir(shared: &Arc<Shared>, ino: Ino, reply: ReplyOpen) {
-    let dir = OpenDir { dir: shared.client.opendir(ino), listing: Mutex::new(Listing::default()) };
+pub(crate) fn opendir(shared: &Arc<Shared>, ino: Ino, flags: i32, reply: ReplyOpen) {
+    let (listing, notes_access) =
+        (Mutex::new(Listing::default()), shared.diratime && shared.notes_access(flags));
+    let dir = OpenDir { dir: shared.client.opendir(ino), listing, notes_access };
     let mut flags = FopenFlags::FOPEN_CACHE_DIR;
     if shared.listed.stands(ino, |dir, told| shared.name_ttl(dir, told)) {
         flags |= FopenFlags::FOPEN_KEEP_CACHE;
@@ -137,8 +139,11 @@ fn fill_at_once(shared: &Shared, dir: &OpenDir, at: At, reply: &mut ReplyDirecto
 }
 
 /// Fetches what is lacking until the reply could be sent.
-async fn list(shared: &Shared, dir: &OpenDir, at: At, slot: &Slot) -> Result<(), Error> {
+async fn list(shared: &Arc<Shared>, dir: &OpenDir, at: At, slot: &Slot) -> Result<(), Error> {
     let mut restart = at.offset == 0;
+    if restart && dir.notes_access {
+        Box::pin(shared.access(dir.dir.ino())).await;
+    }
     loop {
         let lacking = {
             let mut slot = lock(slot);

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::ops::Deref;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use dfs_client::{Caller, Error, FileHandle as OpenFile, ToldAttr};
@@ -25,6 +26,15 @@ pub(crate) struct Opened {
     file: OpenFile,
     /// Its reads and writes go around the kernel's pages.
     direct: bool,
+    /// Nothing was read through it yet, where that moves the time of access.
+    unread: Option<Arc<AtomicBool>>,
+}
+
+impl Opened {
+    /// It is read. Whether [`Shared::access`] has to follow.
+    pub(super) fn first_access(&self) -> bool {
+        self.unread.as_ref().is_some_and(|unread| unread.swap(false, Ordering::Relaxed))
+    }
 }
 
 impl Deref for Opened {
@@ -72,11 +82,15 @@ impl Shared {
 
     /// The kernel is about to hear of the open.
     fn note_open(&self, file: OpenFile, flags: i32) -> (FileHandle, FopenFlags) {
-        let flags = open_flags(&file, flags);
+        let unread = self.notes_access(flags).then(|| Arc::new(AtomicBool::new(true)));
+        let mut flags = open_flags(&file, flags);
+        if unread.is_some() && self.atime_may_be_due(file.ino()) {
+            flags.remove(FopenFlags::FOPEN_KEEP_CACHE);
+        }
         let direct = flags.contains(FopenFlags::FOPEN_DIRECT_IO);
         file.reaches_kernel();
         self.inodes.opened(file.ino(), !direct);
-        (FileHandle(self.files.add(Opened { file, direct })), flags)
+        (FileHandle(self.files.add(Opened { file, direct, unread })), flags)
     }
 }
 
@@ -138,13 +152,21 @@ pub(crate) fn create(
 
 pub(crate) fn read(shared: &Arc<Shared>, pid: u32, fh: FileHandle, offset: u64, size: u32, reply: ReplyData) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    match shared.client.try_read(&file, offset, size) {
+    let accesses = file.first_access();
+    let at_hand = if accesses { None } else { shared.client.try_read(&file, offset, size) };
+    match at_hand {
         Some(Ok(data)) => return reply.data(&data),
         Some(Err(error)) => return reply.error(code(error)),
         None => {}
     }
     let token = file.cached().then(|| shared.inodes.read_begins(file.ino()));
-    let client = shared.client.clone();
+    let reader = Arc::clone(shared);
+    let operation = async move {
+        if accesses {
+            Box::pin(reader.access(file.ino())).await;
+        }
+        reader.client.read(&file, offset, size).await
+    };
     let answer = move |result: Result<Bytes, Errno>| {
         match result {
             Ok(data) => reply.data(&data),
@@ -153,7 +175,7 @@ pub(crate) fn read(shared: &Arc<Shared>, pid: u32, fh: FileHandle, offset: u64, 
         // The pages are the kernel's now; what invalidates them may come.
         drop(token);
     };
-    shared.tasks.run(pid, async move { client.read(&file, offset, size).await }, answer);
+    shared.tasks.run(pid, operation, answer);
 }
 
 /// Where and how bytes are to be written.
@@ -275,7 +297,7 @@ pub(crate) fn fsync(shared: &Arc<Shared>, pid: u32, fh: FileHandle, datasync: bo
 }
 
 pub(crate) fn release(shared: &Arc<Shared>, fh: FileHandle, reply: ReplyEmpty) {
-    if let Some(Opened { file, direct }) = shared.files.remove(fh.0) {
+    if let Some(Opened { file, direct, .. }) = shared.files.remove(fh.0) {
         // What was written through a mapping is committed in the background.
         if !file.is_settled() {
             shared.inodes.unsettled(file.ino());

@@ -19,6 +19,8 @@ pub(crate) struct OpenDir {
     pub(crate) dir: DirHandle,
     /// Held while a reply is filled.
     pub(crate) listing: Mutex<Listing>,
+    /// To list it moves its time of access.
+    pub(crate) notes_access: bool,
 }
 
 /// See the module.

@@ -15,6 +15,10 @@ use super::{Shared, empty};
 /// What the mount's own watch asks for. Of this namespace the kernel asks nothing else first.
 pub(crate) const PROBE: &str = "security.dfs-alive";
 
+/// When the inode was made, as seconds and nanoseconds since 1970: fuser has no statx. It is not listed, so that no copy takes
+/// it along, and the master lets nobody set a name of its namespace.
+const BIRTH: &[u8] = b"dfs.btime";
+
 /// Whether the attribute is one of the two that say who may use a file.
 pub(crate) fn is_acl(name: &OsStr) -> bool {
     matches!(name.as_bytes(), acl::ACCESS | acl::DEFAULT)
@@ -24,6 +28,14 @@ pub(crate) fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, name: &OsStr, size: 
     let name = name.as_bytes();
     if name == PROBE.as_bytes() {
         return reply.error(Errno::ENODATA);
+    }
+    if name == BIRTH {
+        let client = shared.client.clone();
+        let operation = async move {
+            let born = client.getattr(ino).await?.btime;
+            Ok(format!("{}.{:09}", born.sec, born.nsec).into_bytes())
+        };
+        return shared.tasks.run(pid, operation, move |result| answer(result, size, reply));
     }
     // The kernel asks for security.capability before a first write, and for the ACL of whatever somebody else than its owner
     // uses; almost no file has any attribute.

@@ -19,8 +19,9 @@ pub(crate) enum Patience {
 /// Whether reading moves a file's access time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Atime {
-    /// When it is not after the modification time, or a day old: Linux's default.
+    /// When it is not after the modification time, or a day old.
     Relative,
+    /// The default: else the first read of each file is a record at the master, and a callback to every mount that knows it.
     Never,
 }
 
@@ -31,6 +32,8 @@ pub(crate) struct Options {
     /// Read on hold, too.
     pub(crate) recover: bool,
     pub(crate) atime: Atime,
+    /// That holds for directories too.
+    pub(crate) diratime: bool,
     /// `None`: when root mounts.
     pub(crate) allow_other: Option<bool>,
     pub(crate) patience: Patience,
@@ -100,6 +103,8 @@ const KNOWN: &[&str] = &[
     "recover",
     "relatime",
     "noatime",
+    "diratime",
+    "nodiratime",
     "allow_other",
     "default_permissions",
     "hard",
@@ -137,8 +142,6 @@ const WITHOUT_EFFECT: &[&str] = &[
     "owner",
     "group",
     "async",
-    "diratime",
-    "nodiratime",
     "default_permissions",
     "comment",
 ];
@@ -185,7 +188,8 @@ impl Options {
         Options {
             read_only: false,
             recover: false,
-            atime: Atime::Relative,
+            atime: Atime::Never,
+            diratime: true,
             allow_other: None,
             patience: Patience::Hard,
             timeo_in_vain: false,
@@ -212,6 +216,8 @@ impl Options {
             "recover" => self.recover = true,
             "noatime" => self.atime = Atime::Never,
             "relatime" => self.atime = Atime::Relative,
+            "diratime" => self.diratime = true,
+            "nodiratime" => self.diratime = false,
             "allow_other" => self.allow_other = Some(true),
             "lock" => self.locks = true,
             "nolock" => self.locks = false,
@@ -339,7 +345,7 @@ mod tests {
     fn defaults() {
         let options = parse("").unwrap();
         assert_eq!(options.patience, Patience::Hard);
-        assert_eq!(options.atime, Atime::Relative);
+        assert_eq!(options.atime, Atime::Never);
         assert_eq!((options.allow_other, options.max_background), (None, 64));
         assert_eq!((options.fs_name.as_str(), options.subtype.as_str()), ("m:1", "dfs"));
         assert!(!options.suid && !options.dev && options.exec && !options.non_empty && !options.tcp_only);

@@ -171,6 +171,25 @@ pub struct Commit {
 }
 request!(mut Commit => Attr);
 
+impl Commit {
+    /// One that changes nothing.
+    #[must_use]
+    pub fn nothing(ino: Ino, size_epoch: SizeEpoch) -> Commit {
+        Commit {
+            ino,
+            size_epoch,
+            size_at_least: None,
+            mtime: None,
+            atime: None,
+            synced: Vec::new(),
+            durable: false,
+            unused: Vec::new(),
+            set: None,
+            hole: false,
+        }
+    }
+}
+
 /// Attributes that go with a [`Commit`], and on whose behalf; what is `None` stays.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CommitSet {

@@ -1,0 +1,73 @@
+//! Times of access on a mount with `relatime`. The kernel leaves them to us, and says nothing of what it answers out of its own
+//! memory: so it is made to read anew what is due, and the first read of each descriptor moves the time.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::Attr;
+
+use super::Shared;
+use super::time::shown;
+use crate::clock;
+
+/// An older time moves although nothing has changed, as on Linux's own filesystems.
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// How long a read waits for the master to move the time, which shows later then.
+const WAIT: Duration = Duration::from_secs(1);
+
+fn is_due(attr: &Attr, now: SystemTime) -> bool {
+    let atime = shown(attr.atime);
+    // Every change moves ctime. An mtime that a program has set in the future would make each read a record.
+    atime <= shown(attr.ctime) || now.duration_since(atime).is_ok_and(|age| age >= DAY)
+}
+
+impl Shared {
+    /// Whether reading through a descriptor with these flags of open(2) is an access.
+    pub(super) fn notes_access(&self, flags: i32) -> bool {
+        self.relatime && flags & libc::O_NOATIME == 0 && flags & libc::O_ACCMODE != libc::O_WRONLY
+    }
+
+    /// Whether a read would move the time, for all that is known here.
+    pub(super) fn atime_may_be_due(&self, ino: Ino) -> bool {
+        self.client.try_getattr(ino).is_none_or(|attr| is_due(&attr, clock::wall()))
+    }
+
+    /// Before a read is answered, after which the kernel asks for the time anew. No read fails for it.
+    pub(super) async fn access(self: &Arc<Self>, ino: Ino) {
+        if self.atime_may_be_due(ino) {
+            drop(tokio::time::timeout(WAIT, tokio::spawn(Arc::clone(self).move_atime(ino))).await);
+        }
+    }
+
+    async fn move_atime(self: Arc<Self>, ino: Ino) {
+        let moved = match self.client.getattr(ino).await {
+            Ok(attr) if is_due(&attr, clock::wall()) => self.client.accessed(ino).await,
+            Ok(_) => return,
+            Err(error) => Err(error),
+        };
+        self.inodes.changed(ino);
+        if let Err(error) = moved {
+            log::debug!("inode {ino}: its time of access stays: {error}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::meta::FileKind;
+    use dfs_proto::units::Timespec;
+
+    use super::*;
+
+    #[test]
+    fn it_is_due_after_a_change_and_after_a_day() {
+        let due = |times: [i64; 4]| {
+            let [atime, mtime, ctime, now] = times.map(|sec| Timespec { sec, nsec: 0 });
+            is_due(&Attr { atime, mtime, ctime, ..Attr::new(Ino(2), FileKind::File) }, shown(now))
+        };
+        assert!(due([5, 5, 5, 6]) && due([5, 1, 7, 8]) && due([5, 1, 1, 86_405]));
+        assert!(!due([5, 4, 4, 86_404]) && !due([5, 4, 4, 0]) && !due([5, 99, 4, 6]));
+    }
+}
