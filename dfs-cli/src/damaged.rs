@@ -84,9 +84,7 @@ fn ranges(chunk: &DamagedChunk, size: ChunkSize) -> Vec<(u64, u64)> {
     let start = chunk.index.0.saturating_mul(u64::from(size.bytes()));
     let bad = chunk.replicas.iter().find_map(|replica| match &replica.why {
         ReplicaFault::Corrupt { blocks } => Some(blocks),
-        ReplicaFault::Away { .. } | ReplicaFault::Missing | ReplicaFault::Failed | ReplicaFault::Outdated => {
-            None
-        }
+        ReplicaFault::Away { .. } | ReplicaFault::Missing | ReplicaFault::Failed => None,
     });
     let runs = match bad {
         Some(blocks) => runs_of(blocks),
@@ -144,7 +142,6 @@ fn fault(replica: &DamagedReplica) -> String {
         }
         ReplicaFault::Missing => format!("{name} ({server}) has no file of it"),
         ReplicaFault::Failed => format!("the disk of {name} ({server}) failed it"),
-        ReplicaFault::Outdated => format!("the disk of {name} ({server}) is of an older image"),
         ReplicaFault::Corrupt { blocks } => format!("{name} ({server}) has {} corrupt blocks", blocks.len()),
     }
 }

@@ -366,7 +366,6 @@ impl Core {
                 }
                 continue;
             };
-            counts.extend(blocks.map(|blocks| BlockCount { chunk: *chunk, open_num: of.open_num, blocks }));
             let held = *job.held.get_or_insert((digest, seq));
             let (why, empty) = (job.why, is_of_nothing(digest));
             job.waits.remove(&server);
@@ -392,7 +391,14 @@ impl Core {
                     Why::Noted => self.soft.closing.forget(*chunk),
                     Why::Hole => holes.push(all),
                     Why::Idle if empty && self.becomes_hole(*chunk) => holes.push(all),
-                    Why::Idle | Why::Unsettled => done.push(all),
+                    Why::Idle | Why::Unsettled => {
+                        counts.extend(blocks.map(|blocks| BlockCount {
+                            chunk: *chunk,
+                            open_num: of.open_num,
+                            blocks,
+                        }));
+                        done.push(all);
+                    }
                 }
             } else if !job.spread {
                 job.spread = true;

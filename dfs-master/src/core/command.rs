@@ -169,6 +169,8 @@ pub enum Command {
     CountBlocks {
         chunks: Vec<BlockCount>,
     },
+    /// A member of a chunk that is being recovered under this version is none any more: it may lack what was synced.
+    Dismiss(Departure),
 }
 
 /// How many blocks of a chunk were no holes at the end of an opening.

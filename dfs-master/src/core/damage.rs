@@ -129,9 +129,7 @@ impl Core {
             Some((_, FenceAnswer::Refused(Status::DiskFailed | Status::Io | Status::NoChunk))) => {
                 return Some(ReplicaFault::Failed);
             }
-            Some((_, FenceAnswer::Holds(state))) => {
-                return self.is_outdated(chunk, meta, server, state).then_some(ReplicaFault::Outdated);
-            }
+            Some((_, FenceAnswer::Holds(_))) => return None,
             Some((_, FenceAnswer::Refused(_))) | None => {}
         }
         match standing {
@@ -240,9 +238,7 @@ impl Core {
             RepairWay::Zeros => self.empty_members(chunk, &meta, &faults)?,
             RepairWay::Stale(server) => {
                 let gc = &self.soft.gc;
-                let outdated = |of: &DamagedReplica| of.server == server && of.why == ReplicaFault::Outdated;
-                let has_one = gc.has_stale(server, chunk) || faults.iter().any(outdated);
-                if !has_one || !self.soft.servers.is_up(server, self.now.mono) {
+                if !gc.has_stale(server, chunk) || !self.soft.servers.is_up(server, self.now.mono) {
                     return Err(Status::NotFound);
                 }
                 if gc.is_deleting(server, chunk) {

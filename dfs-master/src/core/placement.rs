@@ -185,7 +185,7 @@ pub fn prefer(cluster: &[Candidate], holders: &[ServerNum], preferred: &[ServerN
     let taken: Vec<&Candidate> = cluster.iter().filter(|c| holders.contains(&c.server)).collect();
     let left = || cluster.iter().filter(|c| c.has_room() && !holders.contains(&c.server));
     let best = left().map(|candidate| candidate.shares(&taken)).min()?;
-    let fit = left().filter(|c| c.shares(&taken) == best && preferred.contains(&c.server));
+    let fit = left().filter(|c| c.shares(&taken) == best && !c.stalled && preferred.contains(&c.server));
     fit.max_by_key(|candidate| candidate.score()).map(|candidate| candidate.server)
 }
 

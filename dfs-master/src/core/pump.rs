@@ -261,6 +261,7 @@ impl Core {
                 self.allocated(chunk.id);
                 self.spare_allocated(index, Pointer { ino: *ino, index: at.awaited() }, chunk.id);
             }
+            Command::Dismiss(departure) => self.dismissed(index, departure, &outcome.answer),
             Command::Unshare(unshare) => self.unshared(unshare, &outcome.answer),
             Command::GiveUp(give_up) => self.chunk_given_up(index, give_up, &outcome.answer),
             Command::Commit(commit) => self.committed_sizes(record.origin, commit),

@@ -110,6 +110,11 @@ impl Core {
         self.is_emptied(server) || self.noted(chunk, server).is_some()
     }
 
+    /// Whether the replica moves because a writer found no room there.
+    pub(super) fn lacks_room(&self, chunk: ChunkId, server: ServerNum) -> bool {
+        self.noted(chunk, server) == Some(Refuses::Growth)
+    }
+
     fn noted(&self, chunk: ChunkId, server: ServerNum) -> Option<Refuses> {
         let (then, refuses) = self.soft.read_only.noted.get(&(chunk, server))?;
         self.soft.servers.get(server)?.is_of_boot(*then).then_some(*refuses)

@@ -10,6 +10,7 @@
 
 mod base;
 mod decide;
+mod outdated;
 mod standing;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,6 +86,8 @@ enum Phase {
         asking: Asking,
         base: Process,
     },
+    /// The dismissal of the member at this place is proposed.
+    Dismissing(usize),
     /// Its second record is proposed.
     Activating(Plan),
 }
@@ -94,7 +97,7 @@ impl Phase {
     fn asking_mut(&mut self) -> Option<&mut Asking> {
         match self {
             Phase::Asking(asking) | Phase::Reconciling { asking, .. } => Some(asking),
-            Phase::Starting | Phase::Logged(_) | Phase::Activating(_) => None,
+            Phase::Starting | Phase::Logged(_) | Phase::Dismissing(_) | Phase::Activating(_) => None,
         }
     }
 }
@@ -361,7 +364,11 @@ impl Core {
                 Phase::Reconciling { base, .. } if self.process(base.server) != Some(*base) => {
                     over.push(*chunk)
                 }
-                Phase::Starting | Phase::Logged(_) | Phase::Reconciling { .. } | Phase::Activating(_) => {}
+                Phase::Starting
+                | Phase::Logged(_)
+                | Phase::Reconciling { .. }
+                | Phase::Dismissing(_)
+                | Phase::Activating(_) => {}
             }
         }
         for chunk in over {

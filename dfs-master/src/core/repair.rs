@@ -205,7 +205,10 @@ impl Core {
         }
         let Some(source) = meta.members.primary() else { return Step::Done };
         let serving = matches!(self.member_standing(chunk, &meta, 0, source), MemberStanding::Serving(_));
-        let whole = meta.members.len() >= self.state.goal_of(&meta) && self.all_serve(chunk, &meta, None);
+        let is_awaited = self.lacks_room(chunk, source);
+        let whole = !is_awaited
+            && meta.members.len() >= self.state.goal_of(&meta)
+            && self.all_serve(chunk, &meta, None);
         let most = if whole { COPIES_OF_DRAINED } else { COPIES_PER_SERVER };
         let has_enough =
             |server| self.is_copying_enough(server, most) || whole && self.rests_for_programs(server);

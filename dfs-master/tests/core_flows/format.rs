@@ -143,6 +143,7 @@ fn samples() -> Vec<Command> {
         Command::CountBlocks {
             chunks: vec![BlockCount { chunk: ChunkId(77), open_num: OpenNum(3), blocks: 300 }],
         },
+        Command::Dismiss(departures()[0]),
     ]
 }
 

@@ -10,7 +10,8 @@ use crate::cluster::Cluster;
 fn both_down() -> (Cluster, ChunkId, [ServerNum; 2]) {
     let mut cluster = Cluster::new(3, 2);
     let client = cluster.client();
-    let (_, place) = cluster.written_file(client, "f");
+    let (attr, place) = cluster.written_file(client, "f");
+    cluster.commit_synced(client, &attr, &place, 4096);
     let both = [0, 1].map(|at| place.members[at].server);
     both.iter().for_each(|server| cluster.kill(*server));
     cluster.server_mut(both[0]).replicas.get_mut(&place.chunk()).unwrap().digest = 99;
@@ -46,7 +47,13 @@ fn alone() -> (Cluster, ChunkId, [ServerNum; 2]) {
     cluster.server_mut(both[0]).starts = 0;
     cluster.revive(both[0], true);
     cluster.run(180_000);
-    assert_eq!(cluster.meta(chunk).config, ConfigNum(1), "it went on without what was synced");
+    // Neither remembers what the counter said.
+    cluster.kill(both[0]);
+    cluster.revive(both[0], true);
+    cluster.restart(0);
+    cluster.rejoin_all();
+    cluster.run(60_000);
+    assert!(!cluster.meta(chunk).is_active(), "it went on without what was synced");
     (cluster, chunk, both)
 }
 
@@ -62,8 +69,19 @@ fn an_operator_is_told_of_it_and_may_go_on_from_it() {
     let (mut cluster, chunk, [old, _]) = alone();
     let tool = cluster.connect(Role::Tool);
     let found = cluster.ask(tool, &Damaged { ino: None, from: 0 }).unwrap().chunks.remove(0);
-    assert_eq!(found.replicas[0].why, ReplicaFault::Outdated);
+    assert!(matches!(found.replicas[0].why, ReplicaFault::Away { .. }));
     let (version, config, way) = (found.version, found.config, RepairWay::Stale(old));
     cluster.ask(tool, &RepairChunk { chunk, version, config, way }).unwrap();
     assert_eq!(goes_on_with(&mut cluster, chunk), [old]);
+}
+
+#[test]
+fn nor_does_it_take_the_place_of_a_replica_whose_disk_fails() {
+    let (mut cluster, chunk, [old, failing]) = both_down();
+    cluster.server_mut(old).starts = 0;
+    cluster.revive(failing, true);
+    cluster.server_mut(failing).replicas.get_mut(&chunk).unwrap().failed = true;
+    cluster.revive(old, true);
+    cluster.run(60_000);
+    assert_eq!(cluster.meta(chunk).members.as_slice(), [failing]);
 }

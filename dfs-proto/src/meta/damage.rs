@@ -59,8 +59,6 @@ pub enum ReplicaFault {
     Failed,
     /// These blocks do not match their checksums; the others are good.
     Corrupt { blocks: Vec<u32> },
-    /// Its disk is of an older image: it may lack what was synced since.
-    Outdated,
 }
 
 /// What is the replica of a chunk on this server worth? All its blocks are read.

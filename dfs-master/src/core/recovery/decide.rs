@@ -64,6 +64,8 @@ enum Verdict {
         base: Process,
         settle: Settle,
     },
+    /// To go on with this one would lose for good what another may have on a disk that is away.
+    Dismiss(ServerNum),
     Go(Plan),
 }
 
@@ -82,6 +84,7 @@ impl Core {
             Verdict::Wait => {}
             Verdict::Again => self.soft.recovery.restart(chunk),
             Verdict::Reconcile { base, settle } => self.reconcile(chunk, base, settle),
+            Verdict::Dismiss(server) => self.dismiss(chunk, &meta, server),
             Verdict::Go(plan) => {
                 let members: Vec<ServerNum> = plan.members.iter().map(|process| process.server).collect();
                 self.goes_on_with(chunk, &members);
@@ -192,9 +195,8 @@ impl Core {
         if tally.holders.is_empty() {
             return self.verdict_without_file(chunk, meta, asking, &tally, &left_out);
         }
-        if tally.outdated && meta.synced && tally.absent > 0 {
-            // To go on would lose for good what a member that is away has on its disk. That is for an operator to decide.
-            return Verdict::Wait;
+        if tally.outdated && meta.synced && (tally.absent > 0 || !tally.refused.is_empty()) {
+            return Verdict::Dismiss(tally.holders[0].0.server);
         }
         let holders = self.holders(chunk, meta, &tally);
         let states: Vec<&ReplicaState> = holders.iter().map(|(_, state)| *state).collect();

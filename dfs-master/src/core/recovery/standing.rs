@@ -1,6 +1,5 @@
 //! What a member of a chunk can do now, and whether its chunk must and can be recovered.
 
-use dfs_proto::control::{ReplicaClass, ReplicaState};
 use dfs_proto::ids::{BootId, ChunkId, ServerNum};
 use dfs_proto::planted;
 
@@ -86,22 +85,6 @@ impl Core {
         let settled = self.state.servers.get(server).is_some_and(|server| server.settled);
         let confirmed = self.soft.confirmed.get(chunk, at).is_some_and(|then| live.is_of_boot(then));
         confirmed || (settled && !live.boot_is_new)
-    }
-
-    /// Whether a member's replica may lack what was synced: its disk is of an older image, by its server's start counter or
-    /// by a version that the chunk has left behind, and nothing has vouched for it since.
-    pub(in crate::core) fn is_outdated(
-        &self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        server: ServerNum,
-        state: &ReplicaState,
-    ) -> bool {
-        let at = meta.members.iter().position(|member| member == server);
-        let is_known = state.class == ReplicaClass::Intact
-            || at.is_some_and(|at| self.held_all_along(chunk, at, server));
-        let is_restored = self.soft.servers.get(server).is_some_and(|live| live.is_restored);
-        !is_known && (is_restored || state.version < meta.version)
     }
 
     pub(super) fn needs_recovery(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {

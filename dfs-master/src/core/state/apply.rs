@@ -159,6 +159,7 @@ impl State {
             }),
             Command::CloseChunks { chunks } => Outcome::of(self.close(chunks)),
             Command::CountBlocks { chunks } => Outcome::of(self.count_blocks(chunks)),
+            Command::Dismiss(departure) => Outcome::of(self.dismiss(departure)),
             Command::Unshare(unshare) => self.unshare(at, unshare),
             Command::DropHoles { chunks } => self.drop_holes(at, chunks),
             Command::Reopen { chunk, open_num } => Outcome::of(self.reopen(*chunk, *open_num)),

@@ -1,4 +1,4 @@
-//! Changes of who holds a chunk: recovery's two records, the learner's three, the leaver's two, and an operator's one.
+//! Changes of who holds a chunk: recovery's three records, the learner's three, the leaver's two, and an operator's one.
 //!
 //! A record may be overtaken by the chunk's deletion or by another recovery; such a part is passed over.
 //! What no race explains stops the process: a base from outside the last active configuration (I14), a
@@ -210,16 +210,32 @@ impl State {
             if meta.leaving != Some(departure.server) || !self.may_leave(&meta, departure) {
                 continue;
             }
-            self.chunks.update(departure.chunk, |meta| {
-                let stay: Vec<ServerNum> =
-                    meta.members.iter().filter(|server| *server != departure.server).collect();
-                meta.members = Members::of(&stay);
-                meta.config = ConfigNum(meta.config.0 + 1);
-                meta.leaving = None;
-            });
-            self.note_what_is_left(departure.chunk);
+            self.take_member(departure);
         }
         Answer::Done
+    }
+
+    pub(super) fn dismiss(&mut self, departure: &Departure) -> Answer {
+        let Departure { chunk, version, config, server } = *departure;
+        let as_seen =
+            |meta: &ChunkMeta| (meta.state, meta.config) == (ChunkState::Recovering(version), config);
+        let Some(meta) = self.chunks.get(chunk).filter(as_seen) else {
+            return Answer::Failed(Status::WrongChunkVersion);
+        };
+        assert!(meta.members.iter().any(|member| member != server), "I14: {chunk} is left without a member");
+        self.take_member(departure);
+        Answer::Done
+    }
+
+    fn take_member(&mut self, departure: &Departure) {
+        self.chunks.update(departure.chunk, |meta| {
+            let stay: Vec<ServerNum> =
+                meta.members.iter().filter(|server| *server != departure.server).collect();
+            meta.members = Members::of(&stay);
+            meta.config = ConfigNum(meta.config.0 + 1);
+            meta.leaving = None;
+        });
+        self.note_what_is_left(departure.chunk);
     }
 
     /// I15: as many as the goal stay; the primary alone numbers writes, and only a recovery takes its place.
