@@ -170,7 +170,10 @@ impl<N: Net> Shared<N> {
             // From here on whoever opens it closes it.
             opening.file.close();
             if let Ok((file, _)) = opening.file.try_recv() {
+                let inode = Arc::clone(&file.open.inode);
                 self.client().release(file);
+                // No program has read it, so none will again.
+                self.close_kept(&inode);
             }
         }
     }

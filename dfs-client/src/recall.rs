@@ -188,9 +188,9 @@ impl<N: Net> Shared<N> {
             (left, unused)
         };
         inode.changed.notify_waiters();
+        self.invalidate(inode.ino).await;
         self.release_closed(inode).await;
         self.drop_unused(inode, unused).await;
-        self.invalidate(inode.ino).await;
         if let Some(id) = id {
             self.send_back(vec![Back { ino: inode.ino, grant: id, left }], inode.incarnation).await;
             let mut state = inode.lock();

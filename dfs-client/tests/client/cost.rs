@@ -357,7 +357,8 @@ async fn who_reads_a_directory_finds_its_files_open_and_read() {
         client.release(file);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // What was read stays open for as long as its attributes are promised.
+    tokio::time::sleep(Duration::from_secs(9)).await;
     let world = net.world();
     let count = |op| world.log.iter().filter(|logged| **logged == op).count();
     assert_eq!((count(Op::Open), world.master.releases), (30, 60), "each once, and none is left open");
@@ -383,7 +384,8 @@ async fn what_is_opened_early_is_closed_if_nobody_comes_and_opened_anew_if_it_ch
     let began = tokio::time::Instant::now();
     client.release(client.open(inos[3], READ, false, other).await.unwrap());
     assert!(began.elapsed() > Duration::ZERO);
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // What was read stays open for as long as its attributes are promised.
+    tokio::time::sleep(Duration::from_secs(9)).await;
     let world = net.world();
     let opens: usize = world.master.files.values().map(|file| file.opens).sum();
     assert_eq!(world.master.releases, opens, "all are closed");
