@@ -101,7 +101,10 @@ fn open_flags(file: &OpenFile, flags: i32) -> FopenFlags {
     // two. And where O_DIRECT goes through the file's pages after all, a write that fails behind the end that the kernel
     // knows has it cut the file there, with what other mounts have appended.
     let around_pages = flags & (libc::O_APPEND | libc::O_DIRECT) != 0;
-    if around_pages || !file.cached() {
+    // The pages of a file that is made only to be written would go with its next mtime, unread. They cost a copy, a request for
+    // each write that begins within one, and a question for the file's capabilities.
+    let is_filled = flags & libc::O_CREAT != 0 && !file.access().read;
+    if around_pages || is_filled || !file.cached() {
         answer |= FopenFlags::FOPEN_DIRECT_IO;
     } else if file.keeps_pages() {
         answer |= FopenFlags::FOPEN_KEEP_CACHE;
@@ -140,7 +143,7 @@ pub(crate) fn create(
         Ok((attr, file)) => {
             then.inodes.changed(attr.ino);
             then.inodes.entry(&attr);
-            let (handle, flags) = then.note_open(file, flags);
+            let (handle, flags) = then.note_open(file, flags | libc::O_CREAT);
             // The one reply with a single time for name and attributes: the shorter one.
             let ttl = then.attr_ttl(attr.ino, attr.told).min(then.name_ttl(parent, attr.told));
             reply.created(&ttl, &then.shown(&attr), GENERATION, handle, flags);
