@@ -194,6 +194,12 @@ impl SimDisk {
         self.state().faults.cold = cold;
     }
 
+    /// Changes the capacity to what is used and so many bytes more.
+    pub fn leave_free(&self, bytes: u64) {
+        let mut state = self.state();
+        state.capacity = state.used + bytes;
+    }
+
     /// Changes the capacity; below what is used, nothing can be added.
     pub fn set_capacity(&self, capacity: u64) {
         self.state().capacity = capacity;

@@ -2,6 +2,7 @@
 //! run has its own mix; some runs have one kind of fault only, often.
 
 use super::fabric::{Event, Fabric, Node};
+use super::server::Server;
 use super::world::{Shape, World};
 
 /// A way between two nodes.
@@ -30,6 +31,12 @@ pub enum Fault {
     FailSyncs(Node, u64),
     /// Its disk answers nobody for so long, while its process lives.
     HangDisk(Node, u64),
+    /// Somebody else fills the disk of one server, or of all, but for so many bytes.
+    FillDisks {
+        of: Option<Node>,
+        left: u64,
+        for_us: u64,
+    },
     /// All chunk servers, and the master too perhaps, at once.
     KillServers(u64),
     PowerAll(u64),
@@ -50,6 +57,7 @@ pub enum Fault {
     Resume(Node),
     Heal(Node, Node),
     Fast(Node),
+    Room(Node),
 }
 
 /// The kinds that a plan draws from.
@@ -63,6 +71,7 @@ enum Kind {
     PauseServer,
     StallServer,
     HangDisk,
+    FillDisks,
     Cut,
     Isolate,
     Break,
@@ -76,7 +85,7 @@ enum Kind {
     CutClient,
 }
 
-const KINDS: [Kind; 19] = [
+const KINDS: [Kind; 20] = [
     Kind::KillServer,
     Kind::PowerServer,
     Kind::StrikeServer,
@@ -85,6 +94,7 @@ const KINDS: [Kind; 19] = [
     Kind::PauseServer,
     Kind::StallServer,
     Kind::HangDisk,
+    Kind::FillDisks,
     Kind::Cut,
     Kind::Isolate,
     Kind::Break,
@@ -205,6 +215,11 @@ fn draw(fabric: &mut Fabric, shape: Shape, kind: Kind) -> Fault {
         Kind::StallServer => Fault::Stall(server(fabric, shape), down_us),
         // Also beyond the half minute after which a chunk goes on without such a member.
         Kind::HangDisk => Fault::HangDisk(server(fabric, shape), down_us * 4),
+        Kind::FillDisks => {
+            let of = (!fabric.one_in(4)).then(|| server(fabric, shape));
+            let left = if fabric.rng.coin() { 0 } else { fabric.rng.below(200_000) };
+            Fault::FillDisks { of, left, for_us: down_us }
+        }
         Kind::Cut => {
             let (a, b) = (server(fabric, shape), server_or_master(fabric, shape));
             let b = if a == b { Node::Master } else { b };
@@ -241,11 +256,14 @@ impl Fault {
             Fault::Strike(..) => "ended in the middle of its disk's work",
             Fault::FailSyncs(..) => "failed syncs",
             Fault::HangDisk(..) => "hung disk",
+            Fault::FillDisks { .. } => "full disk",
             Fault::Pause(..) | Fault::PauseClient(..) => "paused",
             Fault::Stall(..) => "paused, with its clock",
             Fault::Cut(..) | Fault::Isolate(..) | Fault::Break(..) | Fault::CutClient(..) => "cut off",
             Fault::Slow(..) => "slow network",
-            Fault::Start(_) | Fault::Resume(_) | Fault::Heal(..) | Fault::Fast(_) => return None,
+            Fault::Start(_) | Fault::Resume(_) | Fault::Heal(..) | Fault::Fast(_) | Fault::Room(_) => {
+                return None;
+            }
         })
     }
 
@@ -267,6 +285,7 @@ impl Fault {
                     world.servers[usize::from(num)].hang_disk(until);
                 }
             }
+            Fault::FillDisks { of, left, for_us } => fill_disks(world, of, left, for_us),
             Fault::KillServers(down_us) => all_servers(world).into_iter().for_each(|node| {
                 go_down(world, node, false, down_us);
             }),
@@ -310,12 +329,15 @@ impl Fault {
             Fault::Resume(node) => world.fabric.resume(node),
             Fault::Heal(from, to) => world.fabric.heal(from, to),
             Fault::Fast(node) => world.fabric.set_slow(node, 0),
+            Fault::Room(node) => {
+                world.servers.iter().filter(|server| server.node() == node).for_each(Server::make_room)
+            }
         }
     }
 }
 
 fn all_servers(world: &World) -> Vec<Node> {
-    world.servers.iter().map(super::server::Server::node).collect()
+    world.servers.iter().map(Server::node).collect()
 }
 
 fn client(world: &World, which: u64) -> Option<Node> {
@@ -328,6 +350,13 @@ fn go_down(world: &mut World, node: Node, power: bool, down_us: u64) {
     world.stop(node, power);
     let jitter = world.fabric.rng.below(down_us / 4 + 1);
     world.plan.add(&mut world.fabric, down_us + jitter, Fault::Start(node));
+}
+
+fn fill_disks(world: &mut World, of: Option<Node>, left: u64, for_us: u64) {
+    for server in world.servers.iter().filter(|server| of.is_none_or(|node| node == server.node())) {
+        server.disk().leave_free(left);
+        world.plan.add(&mut world.fabric, for_us, Fault::Room(server.node()));
+    }
 }
 
 fn pause(world: &mut World, node: Node, for_us: u64) {

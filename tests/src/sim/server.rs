@@ -29,6 +29,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkSize, Micros};
 
 use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Happening, Links, Node, Who};
+use super::world::DISK_BYTES;
 use master_link::MasterLink;
 use oracle::Oracle;
 
@@ -207,6 +208,11 @@ impl Server {
         }
     }
 
+    /// Its disk is full no more.
+    pub fn make_room(&self) {
+        self.disk.set_capacity(DISK_BYTES);
+    }
+
     /// Whether its process, or one before it under the same kernel, saw a sync fail, or may see it.
     #[must_use]
     pub fn is_failing(&self) -> bool {
@@ -274,10 +280,7 @@ impl Server {
         }));
         if let Some(running) = &mut self.running {
             running.look_at_disk(fabric);
-            running.step(
-                fabric,
-                Input::DiskSpace { disk: DiskIx(0), total_bytes: space.total, free_bytes: space.free },
-            );
+            running.measure(fabric);
             running.dial_master(fabric);
         }
         Ok(())
@@ -355,6 +358,15 @@ impl Running {
     fn look_at_disk(&mut self, fabric: &mut Fabric) {
         if self.store.suspect() && !std::mem::replace(&mut self.told_read_only, true) {
             self.step(fabric, Input::DiskReadOnly { disk: DiskIx(0) });
+        }
+    }
+
+    fn measure(&mut self, fabric: &mut Fabric) {
+        if let Ok(space) = self.store.space() {
+            self.step(
+                fabric,
+                Input::DiskSpace { disk: DiskIx(0), total_bytes: space.total, free_bytes: space.free },
+            );
         }
     }
 

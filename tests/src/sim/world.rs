@@ -29,7 +29,7 @@ use crate::model::{Actor, FileNum, Tick, Violation};
 /// Small, so that a run crosses chunk borders often.
 pub const CHUNK_BYTES: u32 = 64 << 10;
 /// Far more than a run writes: full disks are a fault of their own.
-const DISK_BYTES: u64 = 1 << 30;
+pub(super) const DISK_BYTES: u64 = 1 << 30;
 
 /// What the seed chose of the cluster.
 #[derive(Clone, Copy, Debug)]
@@ -468,6 +468,7 @@ impl World {
         }
         for server in &mut self.servers {
             server.hang_disk(0);
+            server.make_room();
         }
         self.start_all();
         // An operator has the machine of a disk whose sync failed boot again, which puts an end to what its kernel believes.

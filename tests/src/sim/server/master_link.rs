@@ -135,11 +135,14 @@ impl Running {
             disk: self.disk_id,
             path: "sim".into(),
             total_bytes: told.or(space.as_ref().map(|space| space.total)).unwrap_or(0),
-            free_bytes: told.map(|bytes| bytes / 2).or(space.as_ref().map(|space| space.free)).unwrap_or(0),
+            free_bytes: told
+                .map(|bytes| bytes / 2)
+                .or(space.as_ref().map(|space| space.free.saturating_sub(space.reserve)))
+                .unwrap_or(0),
             replicas: self.store.count(),
             failed: self.store.suspect().then(|| "a sync failed".to_owned()),
             errors: 0,
-            stalled: false,
+            stalled: fabric.now_us() < self.hangs_until,
         }
     }
 
@@ -230,6 +233,7 @@ impl Running {
             return;
         };
         let again = registered.heartbeat_ms * 1000;
+        self.measure(fabric);
         let t_send = self.now(fabric);
         let heartbeat = Heartbeat {
             boot: self.boot,
