@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use dfs_proto::ids::{BootId, ChunkId, ServerNum};
 use dfs_proto::meta::{FailedPlace, ReplicaFault};
 use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
 
 use super::Core;
 use super::chunks::ChunkMeta;
@@ -23,12 +24,15 @@ const NOTES_MAX: usize = 65_536;
 /// Members that stay when one leaves for want of room: nothing is lost with the next disk.
 const REPLICAS_KEPT: usize = 2;
 
+/// A writer that waits for room asks far more often. Once none does, the replica may stay: its disk may have room again.
+const GROWTH_FADES_MS: u64 = 10_000;
+
 /// What a member's disk refuses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Refuses {
     Writes,
-    /// Those that need room.
-    Growth,
+    /// Those that need room, as a writer said last at this time.
+    Growth(Micros),
 }
 
 /// Which members' disks are read-only or full, as the incarnation said that refused a write.
@@ -112,12 +116,13 @@ impl Core {
 
     /// Whether the replica moves because a writer found no room there.
     pub(super) fn lacks_room(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        self.noted(chunk, server) == Some(Refuses::Growth)
+        matches!(self.noted(chunk, server), Some(Refuses::Growth(_)))
     }
 
     fn noted(&self, chunk: ChunkId, server: ServerNum) -> Option<Refuses> {
         let (then, refuses) = self.soft.read_only.noted.get(&(chunk, server))?;
-        self.soft.servers.get(server)?.is_of_boot(*then).then_some(*refuses)
+        let is_over = matches!(refuses, Refuses::Growth(at) if self.now.mono.ms_since(*at) > GROWTH_FADES_MS);
+        (self.soft.servers.get(server)?.is_of_boot(*then) && !is_over).then_some(*refuses)
     }
 
     /// Whether the disk of the server's replica takes no writes, by its word; or none of its disks does.
@@ -183,11 +188,13 @@ impl Core {
             return Err(Status::Recovering);
         }
         if roomy.iter().any(|server| !meta.members.contains(*server))
-            && self.noted(chunk, server).is_none()
+            && !self.is_read_only(chunk, server)
             && let Some(incarnation) = self.soft.servers.get(server).map(|live| live.incarnation)
         {
-            log::info!(chunk:%, server:%; "the disk of the chunk's primary is full: the replica moves");
-            self.note(chunk, server, (incarnation, Refuses::Growth));
+            if !self.lacks_room(chunk, server) {
+                log::info!(chunk:%, server:%; "the disk of the chunk's primary is full: the replica moves");
+            }
+            self.note(chunk, server, (incarnation, Refuses::Growth(self.now.mono)));
         }
         // One that a server in maintenance will have again is not made anew, and would be waited for in vain.
         let lacks_one = self.counting(chunk, &meta) < self.state.goal_of(&meta);

@@ -92,6 +92,21 @@ fn with_a_goal_of_one_or_two_a_full_primary_is_copied_before_it_goes() {
 }
 
 #[test]
+fn a_replica_for_which_no_writer_waits_any_more_stays() {
+    let mut cluster = Cluster::new(2, 1);
+    let client = cluster.client();
+    let (_, place) = cluster.written_file(client, "f");
+    let full = place.members[0].server;
+    leave(&mut cluster, &[full], 0);
+    assert_eq!(is_refused(&mut cluster, client, &place), Err(Status::Recovering));
+    leave(&mut cluster, &[full], 50);
+    cluster.run(15_000);
+    cluster.fill_some(full);
+    cluster.run(15_000);
+    assert_eq!(members(&cluster, &place)[0], full);
+}
+
+#[test]
 fn a_server_whose_only_disk_hangs_gets_new_chunks_only_if_they_need_it() {
     for (servers, needed) in [(3, false), (2, true)] {
         let mut cluster = Cluster::new(servers, 3);

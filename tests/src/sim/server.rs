@@ -16,6 +16,7 @@ use dfs_chunkserver::core::io::{
 use dfs_chunkserver::core::{Core, ReadRequest, ReadTicket};
 use dfs_chunkserver::exec::{self, Context};
 use dfs_chunkserver::store::{Expect, Label, ReadBlocks, Store, StoreConfig};
+use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::chunk::{Committed, ForwardKind, ForwardSync, Member, Synced, entries_from_bytes};
 use dfs_proto::conn::Role;
@@ -206,6 +207,12 @@ impl Server {
         if let Some(running) = &mut self.running {
             running.hangs_until = until_us;
         }
+    }
+
+    /// Whether a fault has filled its disk.
+    #[must_use]
+    pub fn is_filled(&self) -> bool {
+        self.disk.reopen().space().is_ok_and(|space| space.total < DISK_BYTES)
     }
 
     /// Its disk is full no more.

@@ -30,6 +30,8 @@ use crate::model::{Actor, FileNum, Tick, Violation};
 pub const CHUNK_BYTES: u32 = 64 << 10;
 /// Far more than a run writes: full disks are a fault of their own.
 pub(super) const DISK_BYTES: u64 = 1 << 30;
+/// After so long systemd starts a server again that could not start.
+const RESTART_US: u64 = 1_000_000;
 
 /// What the seed chose of the cluster.
 #[derive(Clone, Copy, Debug)]
@@ -358,6 +360,11 @@ impl World {
             let node = self.servers[num].node();
             if self.servers[num].disk().stopped() {
                 return self.struck(node);
+            }
+            // The room that it keeps for its start goes with a power cut, or with a start that was cut short.
+            if self.servers[num].is_filled() && error.contains("No space left") {
+                self.servers[num].disk().crash_process();
+                return self.plan.add(&mut self.fabric, RESTART_US, Fault::Start(node));
             }
             self.violate("start", format!("server {num} does not start: {error}"));
         }
