@@ -3,7 +3,8 @@
 #   scripts/bench.sh DIR                  one round on any mounted directory
 #   scripts/bench.sh compare moosefs      dfs and MooseFS in one sitting, 2 replicas each: a table of ratios, saved
 #                                         as docs/bench/compare-moosefs.md; exits 1 when a line misses its bar
-# For compare: ROUNDS (1) rounds of each in turn, medians are compared; SIZE (1G) of the big file.
+# For compare: ROUNDS (1) rounds of each in turn, medians are compared; SIZE (1G) of the big file; TREE, a tar file
+# (/usr/include and /usr/share/perl), of which `ulimit -Hn` has to hold twice the entries.
 # Beside them run MooseFS with its own syncing on, and libfuse's passthrough_ll: what FUSE costs before any network or replica.
 # The bars: no line slower than MooseFS (5 % is equal); create and find 3x as fast; untar, cp, grep and rm 4x, or within 1.25
 # times passthrough's time; cached stat and open as fast as passthrough. The line that syncs each write has no bar: MooseFS's
@@ -12,7 +13,7 @@
 need_packages fio jq gcc libc6-dev fuse3
 bench=$root/scripts/bench
 case "${1:-}" in
-  "") sed -n '2,10s/^# \{0,1\}//p' "$0"; exit 2 ;;
+  "") sed -n '2,11s/^# \{0,1\}//p' "$0"; exit 2 ;;
   compare) [ "${2:-}" = moosefs ] || die "compare with what? Known: moosefs" ;;
   *) exec "$bench/fsbench.sh" "$1" ;;
 esac
@@ -104,7 +105,7 @@ P
   echo "mount on one machine, 2 replicas. MooseFS $(dpkg-query -W -f='${Version}' moosefs-master) as it comes: it syncs neither data nor metadata"
   echo "on fsync. dfs: fsync puts data on the disks of both replicas and metadata on the master's disk."
   echo "MooseFS, syncing: data at close, metadata with each record. passthrough: libfuse's passthrough_ll on the same disk."
-  echo "Made by \`scripts/bench.sh compare moosefs\` ($rounds round(s), SIZE=${SIZE:-1G})."
+  echo "Made by \`scripts/bench.sh compare moosefs\` ($rounds round(s), SIZE=${SIZE:-1G}, a tree of $(tar -tf "${TREE:-/tmp/tree.tar}" | wc -l) entries)."
   echo
   cat "$table.new"
 } >"$table"
