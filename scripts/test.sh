@@ -64,9 +64,8 @@ test_programs() (
 # run_program DIR PROGRAM. Each test of real processes has a limit of its own; this one is for what was not thought of.
 run_program() {
   local name=${2##*/} out=$said/${2##*/}.out code=0
-  SECONDS=0
   (cd "$1" && timeout --kill-after=10 1200 "$2" --quiet) >"$out" 2>&1 || code=$?
-  printf '%5d s  %s: %s\n' $SECONDS "${name%-*}" "$(grep -o '[0-9]* passed.*ignored' "$out" || echo "exit $code")"
+  printf '%s\n%s\n' "${name%-*}" "$(grep '^test result' "$out" || echo "exit $code")"
   [ $code = 0 ] || mv "$out" "$said/failed.$name"
 }
 export -f run_program
