@@ -124,6 +124,8 @@ pub struct History {
     pub opens: Vec<Opened>,
     pub reads: Vec<Read>,
     pub losses: Vec<Loss>,
+    /// When a chunk server was the only member of a config.
+    pub alone: Vec<(u16, Tick)>,
 }
 
 impl History {
@@ -283,6 +285,11 @@ impl History {
     pub fn server_ended(&mut self, server: u16) {
         let at = self.tick();
         self.losses.push(Loss::Process { server, at });
+    }
+
+    pub fn server_is_alone(&mut self, server: u16) {
+        let at = self.tick();
+        self.alone.push((server, at));
     }
 
     pub fn tail_lost(&mut self, since: Tick) {

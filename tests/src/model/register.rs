@@ -76,7 +76,7 @@ fn judge<'a>(history: &'a History, file: FileNum, min_write: usize) -> Vec<Judge
     let judged = writes.map(|write| {
         let (settled, settled_by) = settled(history, write);
         let losses = losses(&history.losses, write, settled_by, min_write);
-        let again = again(&history.losses, write, min_write);
+        let again = again(history, write, min_write);
         let by_others = settled.and_then(|_| synced_by_others(history, write, settled_by, &losses));
         let synced = synced(history, write).into_iter().chain(by_others).min();
         Judged { write, settled, settled_by, synced, losses, again }
@@ -184,14 +184,18 @@ fn losses(losses: &[Loss], write: &Write, settled_by: Tick, min_write: usize) ->
     ticks
 }
 
-/// The end of a write under which so many servers' processes ended that nobody may know that it was done.
-fn again(losses: &[Loss], write: &Write, min_write: usize) -> Option<Tick> {
+/// The end of a write under which so many servers' processes ended that nobody may know that it was done. A recovery can leave
+/// fewer members than a write needs: then one is enough.
+fn again(history: &History, write: &Write, min_write: usize) -> Option<Tick> {
     let end = write.returned.map_or(Tick(u64::MAX), |end| end.at);
-    let ended = losses.iter().filter_map(|loss| match loss {
-        Loss::Process { server, at } if write.invoke < *at && *at < end => Some(*server),
+    let under = |at: &Tick| write.invoke < *at && *at < end;
+    let ended = history.losses.iter().filter_map(|loss| match loss {
+        Loss::Process { server, at } if under(at) => Some(*server),
         Loss::Process { .. } | Loss::Server { .. } | Loss::Tail { .. } => None,
     });
-    (ended.collect::<BTreeSet<u16>>().len() >= min_write).then_some(end)
+    let ended: BTreeSet<u16> = ended.collect();
+    let was_alone = |server: &u16| history.alone.iter().any(|(alone, at)| alone == server && under(at));
+    (ended.len() >= min_write || ended.iter().any(was_alone)).then_some(end)
 }
 
 /// Whether `cut` truncated while `write` was under way, and `at` is before that had returned.

@@ -12,6 +12,7 @@ impl World {
         let broken = match node {
             Node::Master => {
                 self.follow_copies();
+                self.note_who_is_alone();
                 self.outlived().or_else(|| self.taken_for_gone())
             }
             Node::Server(num) => {
@@ -24,6 +25,17 @@ impl World {
         };
         if let Some((invariant, what)) = self.fabric.broken.take().or(broken) {
             self.violate(invariant, what);
+        }
+    }
+
+    /// Tells the history of servers that are all of a config, if the log has moved: what they forget, nobody knows.
+    fn note_who_is_alone(&mut self) {
+        let Some(state) = self.master.state().filter(|state| state.applied != self.watched) else { return };
+        for (_, meta) in state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.members.len() == 1) {
+            let only = self.servers.iter().find(|server| server.server_num() == meta.members.primary());
+            if let Some(Node::Server(num)) = only.map(Server::node) {
+                self.history.server_is_alone(num);
+            }
         }
     }
 

@@ -254,6 +254,22 @@ fn what_all_servers_forgot_may_be_done_again() {
 }
 
 #[test]
+fn what_the_only_member_forgot_may_be_done_again() {
+    let mut run = run();
+    run.0.server_is_alone(1);
+    let slow = run.0.stamp();
+    run.0.write(A, F, slow, 0, 1);
+    run.read(B, slow);
+    run.wrote(B, true);
+    run.read(B, slow);
+    run.0.server_ended(1);
+    run.0.server_is_alone(2);
+    assert_eq!(run.wrong(), 1, "one was alone before the write, and the other has forgotten nothing");
+    run.0.server_is_alone(1);
+    assert_eq!(run.wrong(), 0);
+}
+
+#[test]
 fn a_loss_is_reported_to_descriptors_that_are_open() {
     let mut run = run();
     let other = Actor { client: A.client, stream: 1 };
