@@ -36,7 +36,7 @@ impl<N: Net> Client<N> {
     /// any more once `stop` resolves.
     ///
     /// # Errors
-    /// Only if none was: the next call meets again what ended this one.
+    /// Only if none was: the next call meets again what ended this one, and close and fsync report bytes that were lost.
     pub async fn copy(
         &self,
         (from, from_at): Place<'_>,
@@ -90,9 +90,8 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         let until = shared.patience();
         let inode = &to.open.inode;
-        if shared.shareable((from, from_at), (to, to_at), len).is_none() {
-            return Ok(0);
-        }
+        let Some(piece) = shared.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
+        shared.check_writer(to, to_at, piece.end - piece.start, false)?;
         shared.settle_pending(to.ino(), until).await?;
         let cut = shared.begin_cut(inode, until).await?;
         let _turn = inode.turn.lock().await;
@@ -142,7 +141,6 @@ impl<N: Net> Shared<N> {
         if bytes < whole / u64::from(PARTS) || bytes > len {
             return None;
         }
-        self.check_writer(to, to_at, bytes, false).ok()?;
         let state = to.open.inode.lock();
         let fits = bytes == whole || state.size <= end;
         (state.may_buffer() && fits).then_some(Piece { from_index, index, start: to_at, end })

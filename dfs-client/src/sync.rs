@@ -80,7 +80,7 @@ impl Drop for Flushing<'_> {
 
 impl<N: Net> Client<N> {
     /// close(2) of one copy of a descriptor: everything buffered is on all replicas, size and mtime are committed;
-    /// says what went wrong with earlier writes and no write or fsync of the handle has reported, which they still do.
+    /// says what went wrong with earlier writes and no fsync of the handle has reported, which that still does.
     pub async fn flush(&self, handle: &FileHandle) -> Result<()> {
         let until = self.shared.patience();
         let settled = self.shared.settle(&handle.open.inode, until).await;

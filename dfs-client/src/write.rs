@@ -134,8 +134,8 @@ impl<N: Net> Shared<N> {
         if !open.access.write {
             return Err(Error::BadHandle);
         }
-        let mut state = open.inode.lock();
-        state.latch.check(&mut lock(&open.seen))?;
+        let state = open.inode.lock();
+        state.latch.at_write(&mut lock(&open.seen))?;
         if state.dead {
             return Err(Error::Stale);
         }

@@ -1,7 +1,8 @@
-//! Errors of writes that were already answered: each is reported once by every handle that was open.
+//! Errors of writes that were already answered: each is reported once by the fsync of every handle that was open.
 //!
 //! A close says it too, and takes it from nobody: a program that starts another has it close its copies of the
-//! descriptors, of which it hears nothing, and its own fsync has to say it still.
+//! descriptors, of which it hears nothing, and its own fsync has to say it still. So does the next write, once: where
+//! that is a later part of a long write(2) or copy, its program hears of a short one and no error.
 //!
 //! As the kernel's errseq: the file counts its errors, a handle remembers how many it has reported. One that is
 //! opened while nobody has heard of the last error reports that one too: else a program that closes and opens
@@ -26,6 +27,8 @@ pub(crate) struct Seen {
     reported: u64,
     /// As of its last close: of one copy of the descriptor, and not necessarily the last.
     at_close: u64,
+    /// As of its last write.
+    at_write: u64,
 }
 
 impl Latch {
@@ -43,7 +46,7 @@ impl Latch {
     /// What a handle opened now has to do with: nothing that was reported before.
     pub(crate) fn now(&self) -> Seen {
         let before = self.count - u64::from(self.is_unheard());
-        Seen { reported: before, at_close: before }
+        Seen { reported: before, at_close: before, at_write: before }
     }
 
     /// What the handle has not reported yet.
@@ -57,6 +60,12 @@ impl Latch {
         self.heard |= due.is_err();
         seen.reported = self.count;
         due
+    }
+
+    /// What a write says, once: an error that the handle has not reported yet, which it still has to.
+    pub(crate) fn at_write(&self, seen: &mut Seen) -> Result<(), Error> {
+        let said = std::mem::replace(&mut seen.at_write, self.count) == self.count;
+        if said { Ok(()) } else { self.due(*seen) }
     }
 
     /// What a close says: an error that the handle has not reported yet, which it still has to.

@@ -1,10 +1,13 @@
 //! A primary whose disk is full: others may have room.
 
-use dfs_client::Error;
+use std::future::pending;
+use std::time::Duration;
+
+use dfs_client::{Client, Error, FileHandle};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
-use crate::fake::{FakeNet, Fault, pattern};
+use crate::fake::{CHUNK, FakeNet, Fault, pattern};
 use crate::{get, make, put};
 
 #[tokio::test(start_paused = true)]
@@ -33,4 +36,41 @@ async fn where_it_names_the_same_again_it_is_not_asked_twice() {
     put(&client, &file, 0, &pattern(500, 1)).await;
     assert_eq!(client.flush(&file).await, Err(Error::NoSpace));
     assert_eq!(net.take_log()[..3], [Op::Write, Op::MapWrite, Op::Write]);
+}
+
+/// A file whose buffered bytes found no room, of which its program has heard nothing yet.
+async fn with_lost_write(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
+    let file = make(client, "lost").await;
+    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
+    net.fault(Op::MapWrite, Fault::Answer(Status::NoSpace));
+    put(client, &file, 0, &pattern(10, 1)).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    file
+}
+
+/// The kernel sends a long write(2) in parts. If one fails that is not the first, its program hears of a short write only.
+#[tokio::test(start_paused = true)]
+async fn a_loss_that_a_write_reported_is_reported_by_close_and_fsync_too() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = with_lost_write(&net, &client).await;
+    assert_eq!(client.try_write(&file, 10, b"x", false), Some(Err(Error::NoSpace)));
+    assert_eq!(client.try_write(&file, 10, b"x", false), Some(Ok(1)));
+    assert_eq!(client.flush(&file).await, Err(Error::NoSpace));
+    assert_eq!(client.fsync(&file, false).await, Err(Error::NoSpace));
+    assert_eq!(client.fsync(&file, false).await, Ok(()));
+}
+
+/// Seed 175301.
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_could_share_a_chunk_reports_a_loss() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let from = make(&client, "from").await;
+    put(&client, &from, 0, &pattern(usize::try_from(CHUNK).unwrap(), 1)).await;
+    client.flush(&from).await.unwrap();
+    let to = with_lost_write(&net, &client).await;
+    let copied = client.copy((&from, 0), (&to, CHUNK.into()), CHUNK.into(), &mut pending::<()>()).await;
+    assert_eq!(copied, Err(Error::NoSpace));
+    assert_eq!(client.fsync(&to, false).await, Err(Error::NoSpace));
 }
