@@ -22,6 +22,7 @@ declare -A tests=(
   [GoneIsEmpty]="dfs-chunkserver --lib who_left_and_was_removed_does_not_say_that_nothing_was_written"
   [DeleteFromInventory]="dfs-master --test core_flows an_unknown_replica_is_left_alone"
   [DropBesideOthers]="dfs-master --test core_flows beside_other_opens_it_stays_until_nobody_writes_it"
+  [ForgetOps]="dfs-chunkserver --lib the_primary_dies_and_its_write_is_rolled_forward_once"
   [OvertakenRead]="dfs-chunkserver --lib a_write_that_overtakes_a_read_sends_it_back"
   [OldEpochWrite]="dfs-chunkserver --lib a_truncation_refuses_older_writes"
   [ReplyBeforeDurable]="dfs-master --test core_flows a_new_session_waits_for_the_disk"
