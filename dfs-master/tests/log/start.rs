@@ -17,6 +17,11 @@ fn master() -> Command {
 
 /// Starts the master and kills it as soon as it serves; what it says if it does not come to that.
 fn start(dir: &Path, options: &[&str]) -> Result<(), String> {
+    serve_until(dir, options, || true)
+}
+
+/// [`start`], but it is not killed before it is `done`.
+fn serve_until(dir: &Path, options: &[&str], done: impl Fn() -> bool) -> Result<(), String> {
     let port = dir.join("port");
     fs::remove_file(&port).unwrap_or_default();
     let mut master = master()
@@ -29,7 +34,7 @@ fn start(dir: &Path, options: &[&str]) -> Result<(), String> {
         .spawn()
         .unwrap();
     for _ in 0..6000 {
-        if port.exists() {
+        if port.exists() && done() {
             master.kill().unwrap();
             master.wait().unwrap();
             return Ok(());
@@ -45,22 +50,22 @@ fn start(dir: &Path, options: &[&str]) -> Result<(), String> {
     panic!("it neither serves nor ends");
 }
 
-/// Where the first command's payload begins, and with which byte, once a later start vouches for it.
-fn vouched_command(log: &File) -> Option<(u64, u8)> {
+/// Where the first command's payload begins, with which byte, and whether a later start vouches for it.
+fn first_command(log: &File) -> Option<(u64, u8, bool)> {
     const COMMAND: u8 = 1;
     const OPENED: u8 = 32;
     let mut bytes = vec![0; 64 << 10];
     log.read_exact_at(&mut bytes, 0).unwrap();
-    let (mut at, mut command) = (64, None);
+    let (mut at, mut command, mut vouched) = (64, None, false);
     while bytes[at + 8..at + 16] != [0; 8] {
         match bytes[at + 40] {
             COMMAND if command.is_none() => command = Some(at + record::HEADER_LEN),
-            OPENED if command.is_some() => return command.map(|at| (at as u64, bytes[at])),
+            OPENED => vouched = command.is_some(),
             _ => {}
         }
         at += record::wanted(&bytes[at..]).unwrap();
     }
-    None
+    command.map(|at| (at as u64, bytes[at], vouched))
 }
 
 #[test]
@@ -73,9 +78,11 @@ fn a_damaged_log_is_started_from_once_its_loss_is_accepted() {
     let made = master().args(["init", "--data"]).arg(&data).output();
     assert!(made.unwrap().status.success());
     let log = File::options().read(true).write(true).open(data.join("log/0000000000000001.seg")).unwrap();
-    let (at, byte) = std::iter::repeat_with(|| {
+    // Each start that ends before the first command would put one more entry in front of it.
+    serve_until(dir.path(), &[], || first_command(&log).is_some()).unwrap();
+    let (at, byte, _) = std::iter::repeat_with(|| {
         start(dir.path(), &[]).unwrap();
-        vouched_command(&log)
+        first_command(&log).filter(|(_, _, vouched)| *vouched)
     })
     .take(20)
     .find_map(|found| found)
