@@ -80,6 +80,14 @@ impl Core {
                 Some(replica) if replica.standing == Standing::Failed => {
                     part.state = FenceState::Answered(FenceAnswer::Refused(Status::DiskFailed));
                 }
+                // The chunk went on while this waited, and the store would refuse a version that is behind. A master
+                // that still cares asks again.
+                Some(replica)
+                    if replica.standing != Standing::Fenced
+                        || self.fences.get(&part.chunk) != Some(&part.version) =>
+                {
+                    part.state = FenceState::Answered(FenceAnswer::Refused(Status::NotServing));
+                }
                 Some(replica) if replica.disk_ops > 0 => {}
                 Some(replica) if !replica.made => part.state = FenceState::Answered(FenceAnswer::Missing),
                 Some(replica) => {
@@ -100,7 +108,8 @@ impl Core {
     /// The disk is done with something of `chunk`: a fence may have waited for that.
     pub(crate) fn drained(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let waits = self.replicas.get(&chunk).is_none_or(|replica| {
-            replica.disk_ops == 0 && matches!(replica.standing, Standing::Fenced | Standing::Failed)
+            replica.disk_ops == 0
+                && matches!(replica.standing, Standing::Fenced | Standing::Failed | Standing::Removed)
         });
         if !waits {
             return;

@@ -336,3 +336,20 @@ fn a_server_without_one_of_its_disks_says_of_no_chunk_that_it_never_had_it() {
     bench.nodes.get_mut(&num(1)).unwrap().core.lacks_a_disk();
     assert_eq!(bench.fence(1, 2), Some(FenceAnswer::Refused(Status::NoChunk)));
 }
+
+#[test]
+fn a_fence_that_was_overtaken_leaves_the_next_replica_alone() {
+    let mut bench = Bench::new(2);
+    bench.create(&[1, 2]);
+    bench.hold(|packet| is_disk_of(packet, 2));
+    bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
+    assert_eq!(bench.fence(2, 2), None, "the disk still has a write");
+    let state = holds(bench.fence(1, 2));
+    bench.active_with(&[1, 2], 2, 2, bench.members(&[1]), state.ops, state.applied);
+    bench.release();
+    bench.add_learner(1, 2, 2, 2);
+    bench.active(&[1, 2], 2, 3, bench.members(&[1, 2]));
+    let state = holds(bench.fence(2, 3));
+    bench.active_with(&[2], 3, 4, bench.members(&[2]), state.ops, state.applied);
+    assert_eq!(bench.read(2, bench.cap(3, 4), 0), Ok(2));
+}
