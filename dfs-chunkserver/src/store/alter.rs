@@ -56,7 +56,7 @@ impl<D: Disk> Store<D> {
     /// when the block matches already.
     ///
     /// # Errors
-    /// `Corrupt` when the bytes can't be read (rule B4). `Io`: failed for good.
+    /// `Corrupt` when the bytes can't be read (rule B4). `NoSpace`: nothing changed. `Io`: failed for good.
     pub fn resolve_torn(&self, id: ChunkId, block: u32) -> Result<bool, StoreError> {
         let chunk = self.find(id)?;
         let mut state = chunk.write();
@@ -70,26 +70,30 @@ impl<D: Disk> Store<D> {
         if matches(body.table.get(block), &bytes).is_ok() {
             return Ok(false);
         }
+        self.set_entry(&mut state, block, entry_of(crc32c(&bytes)))?;
         self.counters.torn_resolved.add(1);
         log::warn!(chunk:% = id, block; "a block was torn; its bytes are taken as they are");
-        let entry = entry_of(crc32c(&bytes));
-        self.set_entry(&mut state, block, entry)?;
         Ok(true)
     }
 
     fn set_entry(&self, state: &mut State<D::File>, block: u32, entry: u32) -> Result<(), StoreError> {
         let id = state.header.chunk;
         let Some(body) = &mut state.body else { return Ok(()) };
-        let had = body.table.sectors();
+        let (had, before) = (body.table.sectors(), body.table.get(block));
         body.table.set(block, entry);
         let sector = sector_of(block);
         let changed: Vec<usize> = if sector < had { vec![sector] } else { (had..=sector).collect() };
         state.writes += 1;
         state.blocks = state.blocks.max(block + 1);
-        if let Err(err) = write_sectors(&*body.file, id, &body.table, &changed) {
-            return Err(self.fail(state, "write a chunk's checksums", err));
+        match write_sectors(&*body.file, id, &body.table, &changed) {
+            // The sector went with a power cut, and so did its space.
+            Err(err) if err.kind() == std::io::ErrorKind::StorageFull && sector < had => {
+                body.table.set(block, before);
+                Err(StoreError::NoSpace)
+            }
+            Err(err) => Err(self.fail(state, "write a chunk's checksums", err)),
+            Ok(()) => Ok(()),
         }
-        Ok(())
     }
 
     /// What the replica's header says now.

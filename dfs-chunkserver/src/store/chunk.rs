@@ -159,7 +159,16 @@ impl<F> State<F> {
 impl<F: DiskFile> State<F> {
     /// Writes the header as it is now into the slot whose turn it is.
     pub(super) fn put_header(&mut self, file: &F, cluster: ClusterId) -> io::Result<()> {
-        let (slot, slots) = self.slots.next();
+        match self.put_slot(file, cluster, self.slots.next()) {
+            // A power cut left a hole there, and the disk has no block for it. The other is a sector, and is not torn.
+            Err(err) if err.kind() == io::ErrorKind::StorageFull => {
+                self.put_slot(file, cluster, self.slots.again())
+            }
+            done => done,
+        }
+    }
+
+    fn put_slot(&mut self, file: &F, cluster: ClusterId, (slot, slots): (usize, Slots)) -> io::Result<()> {
         let bytes = header::encode(&self.header, cluster, slots.slot_gen);
         self.writes += 1;
         file.write_at(&[IoSlice::new(&bytes)], SLOTS[slot])?;

@@ -318,8 +318,12 @@ impl Slots {
     /// other, once a sync has covered that: it is all that a power cut is sure to leave.
     pub(super) fn next(self) -> (usize, Slots) {
         let current = if self.unsynced && !self.fresh { self.current } else { 1 - self.current };
-        let slot_gen = self.slot_gen + 1;
-        (current, Slots { slot_gen, current, unsynced: true, fresh: self.fresh })
+        Slots { current, ..self }.again()
+    }
+
+    /// The next header goes where the newest is.
+    pub(super) fn again(self) -> (usize, Slots) {
+        (self.current, Slots { slot_gen: self.slot_gen + 1, unsynced: true, ..self })
     }
 
     /// Whether what a slot of the file has can't be what was written to it last.

@@ -3,8 +3,8 @@
 use dfs_chunkserver::store::{
     Damage, Durability, Expect, HeaderChange, ReadMode, Stock, Store, StoreConfig, StoreError, ToClose, Unfit,
 };
-use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
+use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::ids::{ChunkVersion, ConfigNum, OpenNum, OsBootId, Seq, SizeEpoch};
 
@@ -376,6 +376,38 @@ fn a_close_gives_back_what_was_allocated_ahead_whoever_did_it() {
         store.trim(id(1)).unwrap();
         assert_eq!(disk.ops(), ops);
     }
+}
+
+/// A full disk, and a chunk's file without a page: as a power cut leaves one that was never synced.
+fn full_without_page(at: u64) -> (SimDisk, Store<SimDisk>) {
+    let (disk, store) = with_chunk(1);
+    disk.open(&path(id(1)), Open::Existing).unwrap().punch(at, 4096).unwrap();
+    let store = reopen(&disk, store);
+    disk.leave_free(0);
+    (disk, store)
+}
+
+#[test]
+fn a_full_disk_takes_headers_of_a_file_that_lost_a_slot() {
+    for slot in [0, 4096] {
+        let (disk, store) = full_without_page(slot);
+        for version in [5, 6] {
+            let change = HeaderChange { version: Some(ChunkVersion(version)), ..HeaderChange::default() };
+            store.set_header(id(1), &change, Durability::Synced).unwrap();
+        }
+        let store = reopen(&disk, store);
+        assert_eq!(store.header(id(1)).unwrap().version, ChunkVersion(6));
+        assert_eq!(read_whole(&store, id(1), 10_000).unwrap(), [7; 10_000]);
+    }
+}
+
+#[test]
+fn a_lost_table_is_made_anew_when_a_full_disk_has_room() {
+    let (disk, store) = full_without_page(TABLE_AT);
+    assert!(matches!(store.resolve_torn(id(1), 0), Err(StoreError::NoSpace)));
+    disk.leave_free(4096);
+    assert!(store.resolve_torn(id(1), 0).unwrap());
+    assert_eq!(read_whole(&store, id(1), 4096).unwrap(), [7; 4096]);
 }
 
 #[test]
