@@ -63,5 +63,10 @@ copy_file_range = 3.0
 sendfile = 2.0
 posix_fadvise = 1.0
 C
-(cd "$mnt" && "$tools/fsx" -N "$ops" -S "${SEED:-7}" -f "$work/fsx.toml" "$mnt/fsx.bin" >"$work/fsx.out" 2>&1) || { tail -n 30 "$work/fsx.out"; die "fsx failed"; }
+# In runs, each with the next seed: fsx never unmaps what it has read, gets slower with every mapping, and aborts at vm.max_map_count.
+run=20000
+for ((left = ops, seed = ${SEED:-7}; left > 0; left -= run, seed++)); do
+  (cd "$mnt" && "$tools/fsx" -N $((left < run ? left : run)) -S $seed -f "$work/fsx.toml" "$mnt/fsx.bin" >"$work/fsx.out" 2>&1) ||
+    { tail -n 30 "$work/fsx.out"; die "fsx failed with SEED=$seed"; }
+done
 tail -n 1 "$work/fsx.out"
