@@ -86,8 +86,8 @@ async fn the_handler_is_told_while_a_peer_does_not_take_what_is_sent() {
     while taken < 20 << 20 {
         taken += slow.read(&mut sink).await.unwrap();
     }
-    until(|| served.echo.waits().0 == served.echo.waits().1).await;
-    assert!(sent() > 20 << 20);
+    // The peer can have bytes before their sender has counted them.
+    until(|| sent() > 20 << 20 && served.echo.waits().0 == served.echo.waits().1).await;
     let before = served.echo.waits().0;
     served.dial().await.call_frame(ask(act::ECHO), SOON).await.unwrap();
     assert_eq!(served.echo.waits(), (before, before), "a small reply does not wait");
