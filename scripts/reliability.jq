@@ -13,12 +13,19 @@ def verdict: if . == 0 then "0" else "**\(.)**" end;
 # In their order, each once.
 def each_once: reduce .[] as $x ([]; if index([$x]) then . else . + [$x] end);
 def runs: map("\(.date) (\(.commit))") | unique | join(", ");
+# Slices that follow each other are one range.
+def seed_ranges: map(.figures | [.first, .first + .seeds - 1]) | sort
+  | reduce .[] as $slice ([]; if .[-1][1] == $slice[0] - 1 then .[-1][1] = $slice[1] else . + [$slice] end)
+  | map("\(.[0] | commas) to \(.[1] | commas)") | join("; ");
 def of($all; $tool): $all | map(select(.tool == $tool));
 def section($title; $records; $text):
   if ($records | length) == 0 then empty else "", "### \($title)", "", $text, "" end;
 
 [inputs] as $all
-| of($all; "simulate") as $sim
+| of($all; "simulate") as $slices
+# Seeds are added up for each build, the newest first.
+| [($slices | map(.commit) | reverse | each_once[]) as $build | $slices | map(select(.commit == $build))] as $builds
+| ($builds[0] // []) as $sim
 | of($all; "powercut") as $cuts
 | of($all; "crashimages") as $images
 | of($all; "flips") as $flips
@@ -26,7 +33,7 @@ def section($title; $records; $text):
 | of($all; "planted") as $planted
 | (
   (["what", "how much", "violations", "run of"] | head),
-  ($sim | select(length > 0) | [
+  ($builds[] | [
     "Simulated clusters",
     "\(total(.figures.seeds) | commas) seeds, \(total(.figures.faults | add // 0) | commas) faults, \(total(.figures.operations) | commas) operations, \(total(.figures.simulated_s) | commas) simulated seconds",
     (total(.figures.violations) | verdict), runs] | row),
@@ -51,7 +58,7 @@ def section($title; $records; $text):
     "\(map(select(.figures.found)) | length) of \(length) found",
     (map(select(.figures.found | not)) | length | verdict), runs] | row),
 
-  section("Simulated clusters, by fault"; $sim; "`simulate`, seeds \($sim | map("\(.figures.first) to \(.figures.first + .figures.seeds - 1)") | join(", "))"),
+  section("Simulated clusters, by fault"; $sim; "`simulate` of \($sim[0].commit), seeds \($sim | seed_ranges)"),
   ($sim | select(length > 0)
     | (["fault", "times"] | head),
       (map(.figures.faults | to_entries) | add | group_by(.key) | sort_by(-total(.value))[]

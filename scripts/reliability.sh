@@ -4,7 +4,8 @@
 # Usage: scripts/reliability.sh [PART...]   parts: simulate powercut crashimages flips matrix planted; all if none is given
 #        scripts/reliability.sh --render    only writes the tables anew, from the records in docs/reliability/
 #        scripts/reliability.sh --check     fails if they are not what the records say
-# SEED and SEEDS, CUTS (on each filesystem), IMAGES, FLIPS and TIMES (of the matrix) choose other sizes.
+# SEED and SEEDS (in whole slices of 5,000), CUTS (on each filesystem), IMAGES, FLIPS and TIMES (of the matrix) choose other sizes.
+# Slices that are recorded of this build are not run again; those of older builds are kept until it has 200,000 seeds.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 need_packages jq
@@ -42,16 +43,38 @@ failed=()
 new=$(mktemp "$records/run.XXXXXX")
 trap 'rm -f "$new"' EXIT
 
-# As many at a time as there are processors.
+# Seeds take hours, so each slice is recorded when it ends, and a run that was stopped goes on with what is missing.
+readonly SLICE=5000 WHOLE_RUN=200000
+seeds_run=$records/simulate.jsonl
+# The last commit that changed a program, with a plus if one was changed since: a commit of documents ends no run.
+sources=('*.rs' '*.toml' Cargo.lock)
+build=$(git log -1 --format=%h --abbrev=8 -- "${sources[@]}")$([ -z "$(git status --porcelain -- "${sources[@]}")" ] || echo +)
+
+# keep_seeds FILTER: the records of which jq's FILTER is true.
+keep_seeds() {
+  jq -c --arg build "$build" "select($1)" $seeds_run >"$seeds_run.new"
+  mv "$seeds_run.new" $seeds_run
+}
+# recorded FILTER: jq's FILTER of the figures of this build's slices.
+recorded() { jq -sr --arg build "$build" "map(select(.commit == \$build).figures) | $1" $seeds_run; }
+# slice FIRST
+slice() (
+  report=$(mktemp)
+  trap 'rm -f "$report"' EXIT
+  # Violations are in the report; without one the slice has failed.
+  "$bin/simulate" --keep-going --seed "$1" --seeds $SLICE --report "$report" || [ -s "$report" ] || exit
+  jq -c --arg build "$build" '.commit = $build' "$report" >>"$seeds_run"
+)
 simulate() {
-  local seed=${SEED:-1} seeds=${SEEDS:-200000} jobs job first next runs=() code=0
-  jobs=$(nproc)
-  for job in $(seq 0 $((jobs - 1))); do
-    first=$((seed + seeds * job / jobs)) next=$((seed + seeds * (job + 1) / jobs))
-    "$bin/simulate" --keep-going --seed $first --seeds $((next - first)) --report "$new" & runs+=($!)
-  done
-  for job in "${runs[@]}"; do wait "$job" || code=1; done
-  return $code
+  local seed=${SEED:-1} seeds=${SEEDS:-$WHOLE_RUN}
+  # Nobody knows whether a changed tree is the same as then.
+  keep_seeds '.commit | endswith("+") | not'
+  export -f slice
+  export bin build seeds_run SLICE
+  seq $((seed - (seed - 1) % SLICE)) $SLICE $((seed + seeds - 1)) | grep -vxFf <(recorded '.[].first') |
+    xargs -r -n 1 -P "$(nproc)" bash -c 'slice "$1"' - || return
+  [ "$(recorded 'map(.seeds) | add')" -lt $WHOLE_RUN ] || keep_seeds '.commit == $build'
+  [ "$(recorded 'map(.violations) | add')" = 0 ]
 }
 powercut() {
   local fs spread code=0
