@@ -46,8 +46,8 @@ trap 'rm -f "$new"' EXIT
 # Seeds take hours, so each slice is recorded when it ends, and a run that was stopped goes on with what is missing.
 readonly SLICE=5000 WHOLE_RUN=200000
 seeds_run=$records/simulate.jsonl
-# The last commit that changed a program, with a plus if one was changed since: a commit of documents ends no run.
-sources=('*.rs' '*.toml' Cargo.lock)
+# The last commit that changed what the simulator may be made of, with a plus if that was changed since: no other ends a run.
+sources=('*.rs' '*.toml' Cargo.lock :!dfs-fuse :!dfs-cli :!tests/tests :!tests/src/real)
 build=$(git log -1 --format=%h --abbrev=8 -- "${sources[@]}")$([ -z "$(git status --porcelain -- "${sources[@]}")" ] || echo +)
 
 # keep_seeds FILTER: the records of which jq's FILTER is true.
