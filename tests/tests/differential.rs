@@ -20,9 +20,16 @@ fn options(mounts: u16, steps: u64) -> Options {
     Options { seed: 1, steps, mounts, files: false, faults: false, dir, bin }
 }
 
+/// Step 10,303 looks at a file whose mode waits for its close.
 #[test]
 fn names_and_files_on_three_mounts() {
-    is_as_a_local_directory(options(3, 3000));
+    is_as_a_local_directory(options(3, 11_000));
+}
+
+/// Step 14,210 renames onto a directory that the other mount has moved, with a file open in it.
+#[test]
+fn names_and_files_on_two_mounts() {
+    is_as_a_local_directory(options(2, 15_000));
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod steps;
 use std::collections::VecDeque;
 use std::fmt;
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +18,7 @@ use dfs_disk::sim::Rng;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use self::steps::{Answer, do_on, on_file, open, perform, step, whole};
+use self::steps::{Answer, Step, do_on, on_file, open, perform, step, whole};
 use super::nodes::{Nodes, Place, Shape, Who};
 use super::{clock, threads};
 
@@ -171,6 +172,8 @@ struct Open {
     mount: usize,
     file: File,
     local: File,
+    /// This open made it.
+    made: bool,
 }
 
 struct Programs {
@@ -269,18 +272,19 @@ impl Programs {
         }
         let mount = self.mount();
         let step = step(&mut self.rng, files);
-        if let steps::Step::File(path, how, what) = &step
+        if let Step::File(path, how, what) = &step
             && self.open.len() < OPEN
             && self.rng.below(4) == 0
         {
             // It stays open.
+            let made = self.local.join(path).symlink_metadata().is_err();
             let here = open(&self.mounts[mount].join(path), *how);
             let there = open(&self.local.join(path), *how);
             let words = format!("mount {mount}: open {step:?}");
             return match (here, there) {
                 (Ok(file), Ok(local)) => {
                     let answers = [do_on(&file, *what), do_on(&local, *what)];
-                    self.open.push(Open { mount, file, local });
+                    self.open.push(Open { mount, file, local, made });
                     self.judge(words, answers)
                 }
                 (here, there) => self.judge(
@@ -290,9 +294,23 @@ impl Programs {
                 ),
             };
         }
-        let answers = [perform(&self.mounts[mount], &step), perform(&self.local, &step)];
+        let answers = [self.perform_on(mount, &step), perform(&self.local, &step)];
         self.judge(format!("mount {mount}: {step:?}"), answers)?;
         self.agree()
+    }
+
+    /// A kernel that has a file open in a directory which another mount moved can't follow that within a rename: docs/semantics.md.
+    /// Such a rename is done again after a look at the directory.
+    fn perform_on(&self, mount: usize, step: &Step) -> Answer {
+        let root = &self.mounts[mount];
+        let answer = perform(root, step);
+        let Step::Rename(from, to, _) = step else { return answer };
+        let has_open = self.open.iter().any(|open| open.mount == mount);
+        if !has_open || answer != Answer::Said(format!("errno {}", libc::ESTALE)) {
+            return answer;
+        }
+        let dirs = [from, to].map(|path| root.join(path).is_dir());
+        if dirs.contains(&true) { perform(root, step) } else { answer }
     }
 
     fn on_open(&mut self) -> anyhow::Result<()> {
@@ -303,7 +321,7 @@ impl Programs {
             return Ok(());
         }
         let what = on_file(&mut self.rng);
-        let Open { mount, file, local } = &self.open[slot];
+        let Open { mount, file, local, .. } = &self.open[slot];
         let answers = [do_on(file, what), do_on(local, what)];
         let words = format!("mount {mount}: on open {slot}: {what:?}");
         self.judge(words, answers)
@@ -331,14 +349,25 @@ impl Programs {
         self.agree_on(&path)
     }
 
+    /// The mount that made the file and has not closed it.
+    fn maker(&self, path: &Path) -> Option<usize> {
+        let ino = self.local.join(path).symlink_metadata().ok()?.ino();
+        let is_it = |open: &&Open| open.made && open.local.metadata().is_ok_and(|meta| meta.ino() == ino);
+        self.open.iter().find(is_it).map(|open| open.mount)
+    }
+
     fn agree_on(&mut self, path: &Path) -> anyhow::Result<()> {
-        let there = self.mounts.iter().enumerate().filter(|(mount, _)| self.away != Some(*mount));
-        let said: Vec<Answer> = there.map(|(_, mount)| whole(mount, path)).collect();
+        let mut there: Vec<usize> = (0..self.mounts.len()).collect();
+        there.retain(|mount| self.away != Some(*mount));
+        // Last: another's look has it commit what it set, which moves the ctime: docs/semantics.md.
+        let maker = self.maker(path);
+        there.sort_by_key(|mount| Some(*mount) == maker);
+        let said: Vec<Answer> = there.iter().map(|mount| whole(&self.mounts[*mount], path)).collect();
         if said.windows(2).all(|pair| pair[0] == pair[1]) {
             return Ok(());
         }
         let story: Vec<String> = self.story.iter().map(|line| format!("  {line}")).collect();
-        bail!("{}: mounts say {said:#?}; what was done:\n{}", path.display(), story.join("\n"))
+        bail!("{}: mounts {there:?} say {said:#?}; what was done:\n{}", path.display(), story.join("\n"))
     }
 
     /// Everything below a directory, on all mounts.
