@@ -215,11 +215,18 @@ impl Core {
         if let Some(status) = flight.refused_by_all() {
             return self.abandon(now, chunk, seq, status, out);
         }
-        if let Some(fault) = flight.refused_here()
-            && flight.acks.iter().any(|ack| ack.state == AckState::Acked)
-        {
-            // Others have what this replica lacks: they go on without it.
-            return self.fail_replica(chunk, fault, out);
+        if let Some(fault) = flight.refused_here() {
+            if replica.members.iter().any(|member| flight.is_acked_by(member.server)) {
+                // Others have what this replica lacks: they go on without it.
+                return self.fail_replica(chunk, fault, out);
+            }
+            // A learner can't, and this replica may be the only one. It is given up, or the master takes it in or drops it.
+            if let Some(learner) =
+                flight.acks.iter().find(|ack| ack.state == AckState::Acked).map(|ack| ack.member)
+            {
+                self.learner_failed(now, chunk, learner, out);
+            }
+            return;
         }
         if !flight.is_done() {
             return;

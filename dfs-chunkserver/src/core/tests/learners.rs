@@ -8,7 +8,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::IO_MAX;
 
 use super::bench::{Bench, CHUNK, CHUNK_SIZE, Packet, TERM, is_disk_of, is_forward_to, num};
-use crate::core::io::{DiskOp, Input, PeerAnswer, Reply};
+use crate::core::io::{CallToken, DiskOp, Input, PeerAnswer, Reply};
 use crate::store::Write;
 
 const BLOCK0: Range = Range { offset: 0, len: 4096 };
@@ -125,6 +125,45 @@ fn a_learner_that_fails_is_given_up_and_harms_nobody() {
     bench.pass(100, &[]);
     assert_eq!(bench.replies[&call], Reply::Written { chunk: CHUNK, seq: Seq(2), cut: None });
     assert!(bench.learners.iter().any(|report| !report.ready));
+}
+
+/// The only member, whose disk is full, with a learner; and a write that adds a block.
+fn refused_beside_a_learner(hold: fn(&Packet) -> bool) -> (Bench, CallToken) {
+    let mut bench = Bench::new(3);
+    let create = bench.members(&[1]);
+    bench.write_new(1, bench.cap(1, 1), 1, BLOCK0, 1, create);
+    bench.hold(hold);
+    bench.add_learner(1, 1, 1, 3);
+    bench.nodes[&num(1)].disk.set_capacity(0);
+    let call = bench.write(1, bench.cap(1, 1), 2, Range { offset: 40960, len: 4096 }, 2);
+    (bench, call)
+}
+
+#[test]
+fn the_only_member_does_not_give_way_to_a_learner() {
+    let (mut bench, call) = refused_beside_a_learner(|packet| {
+        is_disk_of(packet, 3)
+            && matches!(packet, Packet::Disk { task, .. } if matches!(task.op, DiskOp::Sync { .. }))
+    });
+    assert_eq!(bench.replies[&call], Reply::Failed(Status::NoSpace));
+    assert!(!bench.learners[0].ready, "it has a write that was refused");
+    assert_eq!(bench.read(1, bench.cap(1, 1), 0), Ok(1));
+}
+
+#[test]
+fn what_only_a_reported_learner_took_waits_for_the_masters_word() {
+    for (taken, status) in [(false, Status::NoSpace), (true, Status::NotServing)] {
+        let (mut bench, call) = refused_beside_a_learner(|_| false);
+        assert!(!bench.replies.contains_key(&call));
+        if taken {
+            let members = bench.members(&[1, 3]);
+            bench.active(&[3, 1], 1, 2, members);
+        } else {
+            bench.step(num(1), Input::LearnerJudged { report: bench.learners[0], status: Status::NoChunk });
+        }
+        assert_eq!(bench.replies[&call], Reply::Failed(status));
+        assert_eq!(bench.troubles.iter().any(|(_, report)| report.failed == [CHUNK]), taken);
+    }
 }
 
 #[test]
