@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 
 use super::Core;
 use super::command::{Answer, Origin};
-use super::reply::Caller;
+use super::reply::{Caller, SUPERSEDED};
 use super::sessions::{KEPT_MAX, Known};
 use super::state::Outcome;
 use super::truncate::Cut;
@@ -278,15 +278,16 @@ impl Core {
             // The client has had its answer; this copy was late, and nobody waits for it.
             Known::Over => return Err(Status::Invalid),
             Known::New => {
-                if let Some(pending) =
-                    self.inflight.get(&(origin.session, origin.rid)).and_then(|at| self.pending.get_mut(at))
-                {
-                    if let Some(caller) = pending.then.caller_mut() {
-                        *caller = client.caller;
+                let pending =
+                    self.inflight.get(&(origin.session, origin.rid)).and_then(|at| self.pending.get_mut(at));
+                let under_way = match pending {
+                    Some(pending) => {
+                        Some(pending.then.caller_mut().map(|caller| std::mem::replace(caller, client.caller)))
                     }
-                    return Ok(true);
-                }
-                if self.soft.truncate.adopt(origin, client.caller) {
+                    None => self.soft.truncate.caller_of(origin).map(|caller| caller.replace(client.caller)),
+                };
+                if let Some(before) = under_way {
+                    before.into_iter().for_each(|before| self.fail(before, SUPERSEDED));
                     return Ok(true);
                 }
                 return if origin.rid.0 >= origin.done.0.saturating_add(KEPT_MAX) {

@@ -22,7 +22,7 @@ use super::contract::Effect;
 use super::dispatch::Client;
 use super::lease;
 use super::ops::NsCommand;
-use super::reply::Caller;
+use super::reply::{Caller, superseded};
 use super::table::CowTable;
 
 /// Inodes in one generation of promises, some 30 MiB where inodes are dense; beyond, mounts are promised nothing and ask
@@ -217,13 +217,11 @@ impl Promises {
         if held.calls.is_empty() { self.held.remove(&asked)?.reply } else { None }
     }
 
-    /// Keeps a reply if it has to wait; gives it back if not.
+    /// Keeps a reply if it has to wait; gives it back if not. A retry's takes the place of the one before, which is given back
+    /// as superseded.
     pub(super) fn hold(&mut self, asked: Asked, reply: Effect) -> Option<Effect> {
         match self.held.get_mut(&asked) {
-            Some(held) => {
-                held.reply = Some(reply);
-                None
-            }
+            Some(held) => held.reply.replace(reply).map(superseded),
             None => Some(reply),
         }
     }

@@ -31,6 +31,19 @@ pub(super) struct Caller {
     pub(super) dirs: [Ino; 2],
 }
 
+/// What a try hears when its retry waits in its place. Its client has given it up, but without an answer it would count as
+/// under way for as long as its connection stands.
+pub(super) const SUPERSEDED: Status = Status::Deadline;
+
+/// A reply made into a refusal with [`SUPERSEDED`].
+pub(super) fn superseded(mut reply: Effect) -> Effect {
+    if let Effect::Reply { status, detail, body, dirs, promised, .. } = &mut reply {
+        (*status, *detail) = (SUPERSEDED, SUPERSEDED.text().to_owned());
+        (*body, *dirs, *promised) = (Bytes::new(), Bytes::new(), false);
+    }
+    reply
+}
+
 impl Caller {
     pub(super) fn new(conn: ConnId, req: ReqId, op: Op, rid: RequestId) -> Caller {
         Caller { conn, req, op, rid, dirs: [Ino(0); 2] }

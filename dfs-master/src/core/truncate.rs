@@ -51,18 +51,12 @@ pub(super) struct Truncates {
 }
 
 impl Truncates {
-    /// Whether a repeated request is one of these; its caller waits then.
-    pub(super) fn adopt(&mut self, origin: Origin, caller: Caller) -> bool {
+    /// Who waits for a request, if it is one of these.
+    pub(super) fn caller_of(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
         let same = |cut: &&mut (Cut, Phase)| {
             cut.0.origin.is_some_and(|other| (other.session, other.rid) == (origin.session, origin.rid))
         };
-        match self.jobs.values_mut().find(same) {
-            Some((cut, _)) => {
-                cut.caller = Some(caller);
-                true
-            }
-            None => false,
-        }
+        self.jobs.values_mut().find(same).map(|(cut, _)| &mut cut.caller)
     }
 
     /// Takes the job out that `origin` asked for. Another's stays: an intent that came second fails, and the

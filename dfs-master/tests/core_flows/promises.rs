@@ -56,6 +56,7 @@ fn a_change_waits_until_who_was_told_has_heard_of_it() {
     // A retry waits with it.
     let again = cluster.send(b.conn, &chmod(file, 0o600), rid, rid);
     assert!(cluster.answer(b.conn, again).is_none());
+    assert_eq!(cluster.answer(b.conn, asked).unwrap().status, Status::Deadline, "it is under way no longer");
     let getattr = Getattr { ino: file };
     assert_eq!(cluster.ask(a.conn, &getattr).unwrap().mode & 0o777, 0o600, "it is done all the same");
     cluster.ask(a.conn, &CalledBack { numbers: vec![call.number] }).unwrap();

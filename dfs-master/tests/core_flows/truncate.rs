@@ -82,6 +82,11 @@ fn nothing_is_given_out_between_the_records() {
     assert_eq!(cluster.ask(client.conn, &set_size(attr.ino, 0)).unwrap_err(), Status::Recovering);
     // The same request again waits along, and is answered when the chunk was recovered and zeroed.
     let again = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
+    assert_eq!(
+        cluster.answer(client.conn, req).unwrap().status,
+        Status::Deadline,
+        "it is under way no longer"
+    );
     cluster.run(8_000);
     let answered = cluster.answer(client.conn, again).expect("the cut goes on with another primary");
     assert_eq!(answered.status, Status::Ok);
