@@ -21,6 +21,7 @@ use crate::net::Net;
 use crate::promises::{Told, ToldAttr};
 use crate::recall::Back;
 use crate::shared::{Shared, Until, lock};
+use crate::view::View;
 
 /// How long closed handles are gathered into one message.
 const RELEASE_GATHER: Duration = Duration::from_millis(10);
@@ -47,7 +48,6 @@ impl Releases {
 /// An open that was answered.
 #[derive(Clone, Copy, Debug)]
 struct Opening {
-    incarnation: u64,
     handle: Handle,
     access: Access,
     truncate: Option<Truncate>,
@@ -107,7 +107,6 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         let until = shared.patience();
         let handle = shared.session.handle();
-        let incarnation = shared.session.incarnation();
         let _turn = OpenTurn::begin(shared);
         shared.may_come(parent, name);
         let (name, mode) = (Name::from(name), mode.into());
@@ -115,7 +114,7 @@ impl<N: Net> Client<N> {
             let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
         };
-        let answer = shared.ask_as(caller, Scope::Session(incarnation), until, make).await?;
+        let answer = shared.ask_as(caller, Scope::Any, until, make).await?;
         let made = answer.body.new;
         let told = if made { answer.told_of_new() } else { answer.told };
         let Answer { body: Created { opened, .. }, index, link, dirs_told, .. } = answer;
@@ -128,8 +127,8 @@ impl<N: Net> Client<N> {
         let ino = opened.attr.ino;
         lock(&shared.attrs).note(&opened.attr, told);
         let truncate = truncate.then_some(Truncate::Blind);
-        let new = Opening { incarnation, handle, access, truncate };
-        let cut = match shared.install(new, Answer { body: opened, index, link, dirs_told, told })? {
+        let new = Opening { handle, access, truncate };
+        let cut = match shared.install(new, Answer { body: opened, index, link, dirs_told, told }) {
             Installed::Open(attr, file) => {
                 let mut state = file.open.inode.lock();
                 state.making = made && access.write;
@@ -221,10 +220,14 @@ impl<N: Net> Shared<N> {
             let handle = self.session.handle();
             let incarnation = self.session.incarnation();
             let make = |creds| Open { ino, handle, access, truncate: truncate.is_some(), creds };
-            let answer = self.ask_as(caller, Scope::Session(incarnation), until, make).await?;
+            let answer = match self.ask_as(caller, Scope::Any, until, make).await {
+                // Nobody knows whether it was done, and what it has opened ended with that session.
+                Err(Error::Io) if truncate.is_none() && self.session.incarnation() != incarnation => continue,
+                answer => answer?,
+            };
             lock(&self.attrs).note(&answer.body.attr, answer.told);
-            let new = Opening { incarnation, handle, access, truncate };
-            match self.install(new, answer)? {
+            let new = Opening { handle, access, truncate };
+            match self.install(new, answer) {
                 Installed::Open(attr, file) => return Ok((attr, file)),
                 Installed::CutAgain(file) => return Box::pin(self.cut_again(file, caller, until)).await,
                 Installed::Again => {}
@@ -251,25 +254,23 @@ impl<N: Net> Shared<N> {
     }
 
     /// Makes a handle of the master's answer.
-    fn install(self: &Arc<Self>, new: Opening, answer: Answer<Opened>) -> Result<Installed> {
-        let Opening { incarnation, handle, access, truncate } = new;
+    fn install(self: &Arc<Self>, new: Opening, answer: Answer<Opened>) -> Installed {
+        let Opening { handle, access, truncate } = new;
         let Opened { attr, grant, first } = answer.body;
         let told = answer.told;
         let chunk = self.session.facts().chunk_size;
-        let inode = Arc::clone(
-            lock(&self.inodes)
-                .entry(attr.ino)
-                .or_insert_with(|| Arc::new(Inode::new(attr.ino, incarnation, chunk))),
-        );
+        // Held until the inode is: nobody forgets it in between, and who takes the session up or loses it, after the link
+        // is gone, finds it with its handle.
+        let mut inodes = lock(&self.inodes);
+        let View { link, incarnation, .. } = self.session.view.get();
+        if link != Some(answer.link) {
+            return Installed::Again;
+        }
+        let new = || Arc::new(Inode::new(attr.ino, incarnation, chunk));
+        let inode = Arc::clone(inodes.entry(attr.ino).or_insert_with(new));
         let mut state = inode.lock();
-        if state.dead || inode.incarnation != incarnation {
-            return Err(Error::Io);
-        }
+        drop(inodes);
         state.take_owed(lock(&self.owed).take(attr.ino));
-        // Under the inode's lock: taking the session up looks at its handles under it, after the link is gone.
-        if self.session.view.get().link != Some(answer.link) {
-            return Ok(Installed::Again);
-        }
         let grant = self.grant_after(attr.ino, state.grant, grant);
         let held = state.may_cache() && state.gate != Gate::Draining;
         state.in_kernel &= held;
@@ -316,7 +317,7 @@ impl<N: Net> Shared<N> {
         let file = FileHandle::new(&inode, &state, handle, access, pages);
         let shown = ToldAttr { attr: state.show(attr), told };
         drop(state);
-        Ok(if cut_again { Installed::CutAgain(file) } else { Installed::Open(shown, file) })
+        if cut_again { Installed::CutAgain(file) } else { Installed::Open(shown, file) }
     }
 
     /// What counts of the grant that is held and the one that an open was answered with.

@@ -143,6 +143,8 @@ impl<N: Net> Shared<N> {
         }
         let mapped = match state.places.get(&index)? {
             Mapped::Hole => Some(Mapped::Hole),
+            // Nobody served it when a map came by. Asked for by itself, it is waited for.
+            Mapped::Place(place) if place.members.is_empty() => None,
             Mapped::Place(place) => self.is_fresh(place).then(|| Mapped::Place(Arc::clone(place))),
         };
         mapped.map(|mapped| (mapped, state.size_epoch))

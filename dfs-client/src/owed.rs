@@ -86,9 +86,8 @@ impl Owed {
             self.chunks.insert(ino, old.into_iter().chain(new).collect());
         }
         // Handles that are left see that the inode is dead, and say so themselves.
-        if state.handles.is_empty() {
-            self.add(ino, &Change { last: state.last_change, lost: state.latch.is_unheard() }, durable);
-        }
+        let lost = state.handles.is_empty() && state.latch.is_unheard();
+        self.add(ino, &Change { last: state.last_change, lost }, durable);
     }
 
     /// A record of this mount changed an inode that it does not know, or no longer.

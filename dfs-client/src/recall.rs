@@ -245,11 +245,6 @@ impl<N: Net> Shared<N> {
     pub(crate) fn take_up(self: &Arc<Self>, resumed: &SessionResumed, durable: LogIndex, new_term: bool) {
         let grants: BTreeMap<Ino, Grant> = resumed.grants.iter().copied().collect();
         let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
-        if resumed.tail_lost {
-            log::error!("the master lost its last records: unsynced changes may be gone");
-            lock(&self.dir_changes).tail_lost(durable);
-            lock(&self.owed).tail_lost(durable);
-        }
         for inode in inodes {
             let mut state = inode.lock();
             if new_term || resumed.tail_lost {
@@ -281,14 +276,12 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// The session ended without us: whatever it had open is dead.
+    /// The session ended without us: whatever it had open is dead. Whether its last changes stand, the next session hears.
     pub(crate) fn lose_everything(&self) {
         let inodes = std::mem::take(&mut *lock(&self.inodes));
         lock(&self.dirty).clear();
         lock(&self.idle).clear();
-        // Its session may have gone with the master's last records.
         let durable = self.session.log_seen().1;
-        lock(&self.dir_changes).tail_lost(durable);
         lock(&self.returns).forget_all();
         for inode in inodes.values() {
             let mut state = inode.lock();
@@ -304,7 +297,6 @@ impl<N: Net> Shared<N> {
             let (ack, _) = Ack::new();
             self.upcalls.invalidate(inode.ino, ack);
         }
-        lock(&self.owed).tail_lost(durable);
     }
 }
 

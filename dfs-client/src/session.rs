@@ -16,7 +16,7 @@ use dfs_proto::meta::{
     SessionResumed,
 };
 use dfs_proto::planted;
-use dfs_proto::request::Request;
+use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkSize, MasterMs, Micros};
 use tokio::sync::Notify;
@@ -158,6 +158,12 @@ impl Session {
         (state.seen, state.durable)
     }
 
+    /// [`Session::log_seen`], after the highest term.
+    fn last_seen(&self) -> (Term, LogIndex, LogIndex) {
+        let state = lock(&self.state);
+        (state.term, state.seen, state.durable)
+    }
+
     /// Learns from a reply to a request sent at `sent`.
     pub(crate) fn heard(&self, header: &Header, sent: Micros) {
         let words = header.words;
@@ -165,6 +171,10 @@ impl Session {
         state.clock.observe(words.word2, MasterMs(words.word1), sent);
         state.lease_until = state.lease_until.max(lease_until(sent, state.facts.lease_ms));
         state.last_sent = state.last_sent.max(sent);
+        if matches!(header.op, Op::OpenSession | Op::ResumeSession) {
+            // Its log may be another than the one that was seen: until that is taken in, nothing more counts as durable.
+            return;
+        }
         let high = state.term.0 >> 32 << 32;
         state.term = state.term.max(Term(high | u64::from(words.word2)));
         state.seen = state.seen.max(LogIndex(words.word0));
@@ -386,9 +396,18 @@ impl<N: Net> Shared<N> {
     async fn open_session(&self, link: LinkId) -> Result<(), NetError> {
         self.disbelieve().await;
         let crate::Config { name, os_boot, recover, .. } = &self.config;
-        let request =
-            OpenSession { name: name.clone(), os_boot: *os_boot, recover: *recover, promises: true };
+        let (seen_term, seen_index, durable) = self.session.last_seen();
+        let request = OpenSession {
+            name: name.clone(),
+            os_boot: *os_boot,
+            recover: *recover,
+            promises: true,
+            seen_term,
+            seen_index,
+        };
         let (opened, sent) = self.say(link, &request, self.config.master_deadline).await?;
+        // The session before may have gone with the master's last records.
+        self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
         lock(&self.promises).hold_for(opened.promise_ms);
         lock(&self.servers).replace(opened.servers);
@@ -401,13 +420,11 @@ impl<N: Net> Shared<N> {
 
     async fn resume_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
         self.disbelieve().await;
-        let (session, seen_term, seen_index, durable) = {
-            let state = lock(&self.session.state);
-            (state.id, state.term, state.seen, state.durable)
-        };
+        let session = self.session.id();
         if session == NO_SESSION {
             return self.open_session(link).await;
         }
+        let (seen_term, seen_index, durable) = self.session.last_seen();
         let (opens, locks) = self.claims();
         let crate::Config { name, os_boot, recover, .. } = &self.config;
         let request = ResumeSession {
@@ -423,6 +440,10 @@ impl<N: Net> Shared<N> {
         };
         match self.say(link, &request, self.config.master_deadline).await {
             Ok((resumed, sent)) => {
+                if resumed.tail_lost {
+                    log::error!("the master lost its last records: unsynced changes may be gone");
+                    self.lose_changes_after(durable);
+                }
                 self.session.resumed(&resumed, sent);
                 self.take_up(&resumed, durable, resumed.term != seen_term);
                 lock(&self.servers).replace(resumed.servers);
@@ -437,6 +458,12 @@ impl<N: Net> Shared<N> {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// What was changed by a later record than this, of directories and of files that are forgotten, is reported as lost.
+    fn lose_changes_after(&self, kept: LogIndex) {
+        lock(&self.dir_changes).tail_lost(kept);
+        lock(&self.owed).tail_lost(kept);
     }
 
     /// What the session has open, and what of it is locked.

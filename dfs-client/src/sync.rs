@@ -365,14 +365,16 @@ impl<N: Net> Shared<N> {
             let ask = async move {
                 if writes {
                     let only = Some(unsynced.chunk);
-                    return match shared.write_place(&inode, unsynced.index, was, only, until).await {
+                    match shared.write_place(&inode, unsynced.index, was, only, until).await {
                         // Truncated away since: there is nothing left to keep.
                         Err(Refused::Final(Error::Stale)) if !inode.lock().dead => {
                             inode.lock().unsynced.remove(&unsynced.chunk);
-                            Ok(None)
+                            return Ok(None);
                         }
-                        place => Ok(Some((unsynced, place?))),
-                    };
+                        // This mount's last writer has closed the file meanwhile.
+                        Err(Refused::Final(Error::BadHandle)) => {}
+                        place => return Ok(Some((unsynced, place?))),
+                    }
                 }
                 if was.is_some() {
                     // The question makes the master look at the chunk's members.

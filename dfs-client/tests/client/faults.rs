@@ -5,8 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_client::{Error, Patience, SetAttrs};
 use dfs_proto::ids::{ChunkVersion, Ino, ServerNum};
+use dfs_proto::meta::Access;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
 use tokio::task::JoinSet;
 
 use crate::fake::{CHUNK, FakeNet, Fault, WHO, pattern};
@@ -233,6 +235,106 @@ async fn an_evicted_session_loses_its_files_and_says_so() {
     put(&client, &again, 0, &pattern(10, 1)).await;
     client.flush(&again).await.unwrap();
     assert_eq!(get(&client, &again, 0, 10).await, pattern(10, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_changes_of_an_ended_session_are_reported_only_if_the_master_lost_them() {
+    for (lost, told) in [(false, Ok(())), (true, Err(Error::Io))] {
+        let net = FakeNet::new();
+        net.world().master.not_durable = 100;
+        let client = net.client().await;
+        let mut inos = Vec::new();
+        for name in ["closed", "read since"] {
+            let file = make(&client, name).await;
+            put(&client, &file, 0, &pattern(10, 1)).await;
+            client.flush(&file).await.unwrap();
+            inos.push(file.ino());
+            client.release(file);
+        }
+        // It stays open behind its program's back.
+        let read = Access { read: true, write: false };
+        client.release(client.open(inos[1], read, false, WHO).await.unwrap());
+        {
+            let master = &mut net.world().master;
+            master.end_sessions();
+            (master.tail_lost, master.not_durable) = (lost, 0);
+        }
+        // The first answer does not come either.
+        net.fault(Op::OpenSession, Fault::LoseRequest);
+        net.cut_links();
+        for ino in inos {
+            let file = client.open(ino, RW, false, WHO).await.unwrap();
+            assert_eq!(client.fsync(&file, false).await, told);
+        }
+        assert_eq!(client.fsyncdir(&client.opendir(Ino::ROOT)).await, told);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_open_that_the_end_of_its_session_overtakes_is_made_in_the_next() {
+    for fault in [Fault::Slow(Duration::from_secs(60)), Fault::LateReply(Duration::from_millis(500))] {
+        let net = FakeNet::new();
+        let ino = make(&net.client().await, "a").await.ino();
+        let client = net.client().await;
+        net.fault(Op::Open, fault);
+        let theirs = client.clone();
+        let open = tokio::spawn(async move { theirs.open(ino, RW, false, WHO).await });
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        net.world().master.end_sessions();
+        net.cut_links();
+        let file = open.await.unwrap().unwrap();
+        put(&client, &file, 0, &pattern(10, 1)).await;
+        client.fsync(&file, false).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_file_that_is_made_after_a_session_ended_unnoticed_is_made() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    net.world().master.end_sessions();
+    let file = make(&client, "a").await;
+    put(&client, &file, 0, &pattern(10, 1)).await;
+    client.fsync(&file, false).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_fsync_waits_for_a_chunk_that_nobody_served_when_its_neighbour_was_asked_for() {
+    let net = FakeNet::new();
+    let writer = net.client().await;
+    let file = make(&writer, "a").await;
+    put(&writer, &file, 0, &pattern(5 * CHUNK as usize, 1)).await;
+    writer.shutdown(Duration::from_secs(5)).await.unwrap();
+    {
+        let master = &mut net.world().master;
+        master.owed = master.files[&file.ino()].chunks.clone().into_iter().collect();
+        master.files.get_mut(&file.ino()).unwrap().grant = None;
+        master.recovering = Some(ChunkIndex(4));
+    }
+    let client = net.client().await;
+    let read = client.open(file.ino(), Access { read: true, write: false }, false, WHO).await.unwrap();
+    // The map that comes for this goes to the end of the file.
+    get(&client, &read, u64::from(CHUNK) + 100, 10).await;
+    assert!(net.world().master.recovering.is_some());
+    assert_eq!(client.fsync(&read, false).await, Ok(()));
+    assert_eq!(net.world().master.recovering, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_readers_fsync_outlasts_the_right_to_write() {
+    let net = FakeNet::new();
+    net.world().master.shared = true;
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    put(&client, &file, 0, &pattern(10, 1)).await;
+    let read = client.open(file.ino(), Access { read: true, write: false }, false, WHO).await.unwrap();
+    net.fault(Op::Sync, Fault::Answer(Status::WrongChunkVersion));
+    // As when the writer's close reaches the master first.
+    net.fault(Op::MapWrite, Fault::Answer(Status::BadHandle));
+    net.take_log();
+    assert_eq!(client.fsync(&read, false).await, Ok(()));
+    let log = net.take_log();
+    assert_eq!(log.iter().filter(|op| **op == Op::Sync).count(), 2, "{log:?}");
 }
 
 #[tokio::test(start_paused = true)]

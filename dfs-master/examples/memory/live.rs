@@ -121,8 +121,12 @@ impl Live {
         }
         self.beat();
         self.client = self.connect(Role::Client);
-        let open =
-            OpenSession { name: "host:/mnt".into(), os_boot: OsBootId(9), recover: false, promises: true };
+        let open = OpenSession {
+            name: "host:/mnt".into(),
+            os_boot: OsBootId(9),
+            promises: true,
+            ..OpenSession::default()
+        };
         self.session = self.ask(self.client, &open).session;
         self.tick();
     }

@@ -50,7 +50,10 @@ pub(super) enum Then {
         index: ChunkIndex,
         only: Option<ChunkId>,
     },
-    OpenSession(Caller),
+    OpenSession {
+        caller: Caller,
+        tail_kept: bool,
+    },
     CloseSession(Caller),
     Recovered(Caller),
     Policy(Caller),
@@ -72,7 +75,7 @@ impl Then {
             Then::Reply(caller)
             | Then::ReplyDurable(caller)
             | Then::Place { caller, .. }
-            | Then::OpenSession(caller)
+            | Then::OpenSession { caller, .. }
             | Then::CloseSession(caller)
             | Then::Recovered(caller)
             | Then::Policy(caller)
@@ -366,7 +369,7 @@ impl Core {
                     self.fail(caller, status);
                 }
             }
-            Then::OpenSession(caller) => self.session_opened(caller, answer, index),
+            Then::OpenSession { caller, tail_kept } => self.session_opened(caller, tail_kept, answer, index),
             Then::CloseSession(caller) => self.reply_at(caller, &Done {}, index, super::After::Now),
             Then::Recovered(caller) => {
                 let (report, after) = (self.recover_report(), self.after_durable(index));

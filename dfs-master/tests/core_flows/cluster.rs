@@ -384,7 +384,12 @@ impl Cluster {
         let opened: SessionOpened = self
             .ask(
                 conn,
-                &OpenSession { name: "mnt".into(), os_boot: OsBootId(9), recover: false, promises: true },
+                &OpenSession {
+                    name: "mnt".into(),
+                    os_boot: OsBootId(9),
+                    promises: true,
+                    ..OpenSession::default()
+                },
             )
             .unwrap();
         let client = Client { conn, session: opened.session };

@@ -6,7 +6,7 @@ use dfs_proto::conn::Role;
 use dfs_proto::ids::{Handle, Ino, LogIndex, OsBootId, SessionId, Term};
 use dfs_proto::meta::{
     Attr, CloseSession, Commit, Creds, EvictSession, Getattr, GrantKind, KeepAlive, Lookup, MadeDir, Mkdir,
-    Open, OpenClaim, Opened, Release, Removed, ResumeSession, SessionList, Unlink,
+    Open, OpenClaim, OpenSession, Opened, Release, Removed, ResumeSession, SessionList, Unlink,
 };
 use dfs_proto::status::Status;
 
@@ -191,17 +191,29 @@ fn a_lost_tail_is_told() {
 }
 
 #[test]
+fn a_new_session_hears_whether_the_log_has_what_the_last_one_saw() {
+    for (records_lost, kept) in [(0, true), (1, false)] {
+        let mut cluster = Cluster::new(0, 1);
+        let client = cluster.client();
+        let made = cluster.send(client.conn, &mkdir("d"), 1, 1);
+        let words = cluster.answer(client.conn, made).unwrap().words;
+        cluster.restart(records_lost);
+        let (seen_term, seen_index) = (Term(u64::from(words.word2)), LogIndex(words.word0));
+        // The second time the log is long enough in any case.
+        for _ in 0..2 {
+            let conn = cluster.connect(Role::Client);
+            let open = OpenSession { seen_term, seen_index, ..OpenSession::default() };
+            assert_eq!(cluster.ask(conn, &open).unwrap().tail_kept, kept);
+        }
+    }
+}
+
+#[test]
 fn a_new_session_waits_for_the_disk() {
     let mut cluster = Cluster::new(0, 1);
     cluster.power_held = true;
     let conn = cluster.connect(Role::Client);
-    let request = dfs_proto::meta::OpenSession {
-        name: "m".into(),
-        os_boot: dfs_proto::ids::OsBootId(1),
-        recover: false,
-        promises: true,
-    };
-    let req = cluster.send(conn, &request, 0, 0);
+    let req = cluster.send(conn, &OpenSession::default(), 0, 0);
     let answered = cluster.answer(conn, req).unwrap();
     assert_eq!(answered.after, After::Durable(LogIndex(answered.words.word0)));
     // A mutation's answer does not, and says how much is missing.

@@ -11,7 +11,7 @@ use crate::units::ChunkSize;
 
 /// Opens a session. Not a mutation in the sense of kept answers: the answer to a lost one is a session
 /// that nobody uses and that ends with its lease.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OpenSession {
     /// Host name and mount point, for people.
     pub name: String,
@@ -21,6 +21,11 @@ pub struct OpenSession {
     /// It answers [`Callback`](super::Callback): promises are of use to it.
     #[serde(default)]
     pub promises: bool,
+    /// As of [`ResumeSession`], of the session before this one, which has ended. Zeros if there was none.
+    #[serde(default)]
+    pub seen_term: Term,
+    #[serde(default)]
+    pub seen_index: LogIndex,
 }
 request!(OpenSession => SessionOpened);
 
@@ -41,6 +46,9 @@ pub struct SessionOpened {
     /// How long a promise holds after the request that it answers was sent; 0: none is given.
     #[serde(default)]
     pub promise_ms: u64,
+    /// The log has all that the session before saw, on its disk. Else what that changed last may be lost.
+    #[serde(default)]
+    pub tail_kept: bool,
     pub servers: Servers,
 }
 

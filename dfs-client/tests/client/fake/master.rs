@@ -37,6 +37,10 @@ pub(crate) struct Master {
     /// What other mounts wrote and have not synced.
     pub(crate) owed: Vec<(ChunkIndex, ChunkId)>,
     pub(crate) tail_lost: bool,
+    /// So many of the log's last records are not on the disk.
+    pub(crate) not_durable: u32,
+    /// Nobody serves the chunk at this index, until it is asked for by itself.
+    pub(crate) recovering: Option<ChunkIndex>,
     /// Servers have it in their stamps, too.
     pub(crate) term: u32,
     pub(crate) commits: Vec<Commit>,
@@ -92,6 +96,8 @@ impl Master {
             shared: false,
             owed: Vec::new(),
             tail_lost: false,
+            not_durable: 0,
+            recovering: None,
             term: 1,
             commits: Vec::new(),
             setattrs: 0,
@@ -164,7 +170,8 @@ impl Master {
     fn stamped(&self, reply: Outgoing, now: Micros) -> Outgoing {
         // Who shares it with nobody is called back for nothing.
         let flags = reply.flags.with(PROMISED);
-        let words = Words { word0: self.index, word1: now.as_ms(), word2: self.term, word3: 0 };
+        let words =
+            Words { word0: self.index, word1: now.as_ms(), word2: self.term, word3: self.not_durable };
         Outgoing { flags, ..reply.with_words(words) }
     }
 
@@ -299,6 +306,7 @@ impl Master {
             lease_ms: 30_000,
             server_lease_ms: 6_000,
             promise_ms: 8_000,
+            tail_kept: !std::mem::take(&mut self.tail_lost),
             servers: self.servers(),
         }
     }
@@ -393,7 +401,15 @@ impl Master {
         let (size, size_epoch) = (file.attr.size, file.attr.size_epoch);
         let wanted = map.first..ChunkIndex(map.first.0 + u64::from(map.count));
         let indices: Vec<ChunkIndex> = file.chunks.range(wanted).map(|(index, _)| *index).collect();
-        let places = indices.into_iter().map(|index| self.place(session, map.ino, index)).collect();
+        if self.recovering.take_if(|index| *index == map.first).is_some() {
+            return Err(Status::Recovering);
+        }
+        let mut places: Vec<_> =
+            indices.into_iter().map(|index| self.place(session, map.ino, index)).collect();
+        for place in places.iter_mut().filter(|place| Some(place.index) == self.recovering) {
+            place.members.clear();
+            place.capability.rights.write = false;
+        }
         Ok(ReadMap { size, size_epoch, places })
     }
 

@@ -1,7 +1,7 @@
 //! A session's life: opened, taken up again, kept alive, closed, expired.
 
 use dfs_proto::control::ServerEvent;
-use dfs_proto::ids::{ChunkId, Ino, LogIndex, SessionId};
+use dfs_proto::ids::{ChunkId, Ino, LogIndex, SessionId, Term};
 use dfs_proto::meta::Done;
 use dfs_proto::meta::{
     Alive, CloseSession, EvictSession, Grant, GrantBack, GrantKind, KeepAlive, OpenSession, Release,
@@ -17,7 +17,7 @@ use crate::core::reply::{Caller, low_half};
 
 impl Core {
     pub(super) fn open_session(&mut self, caller: Caller, request: &OpenSession) -> Result<(), Status> {
-        let OpenSession { name, os_boot, recover, promises } = request.clone();
+        let OpenSession { name, os_boot, recover, promises, seen_term, seen_index } = request.clone();
         if let Some(link) = self.links.get_mut(&caller.conn) {
             (link.recover, link.promises) = (recover, promises);
         }
@@ -25,13 +25,20 @@ impl Core {
             self.look_only_session(caller);
             return Ok(());
         }
-        self.propose(None, Command::OpenSession { name, os_boot }, Then::OpenSession(caller))?;
+        let then = Then::OpenSession { caller, tail_kept: !self.lost_tail(seen_term, seen_index) };
+        self.propose(None, Command::OpenSession { name, os_boot }, then)?;
         Ok(())
     }
 
     /// Answers once the record is on the disk: a session number that a power cut takes back could be
-    /// given to another client.
-    pub(super) fn session_opened(&mut self, caller: Caller, answer: &Answer, index: LogIndex) {
+    /// given to another client. All records before it are there then, too.
+    pub(super) fn session_opened(
+        &mut self,
+        caller: Caller,
+        tail_kept: bool,
+        answer: &Answer,
+        index: LogIndex,
+    ) {
         let Answer::Session(session) = answer else { return self.fail(caller, Status::NoSession) };
         let Some(link) = self.links.get_mut(&caller.conn) else {
             // Nobody will ever use it.
@@ -43,7 +50,7 @@ impl Core {
         self.soft.sessions.opened(*session, caller.conn, self.now.mono);
         self.listens(*session, promises);
         let after = self.after_durable(index);
-        self.reply_at(caller, &self.opened(*session), index, after);
+        self.reply_at(caller, &SessionOpened { tail_kept, ..self.opened(*session) }, index, after);
     }
 
     pub(in crate::core) fn opened(&self, session: SessionId) -> SessionOpened {
@@ -57,6 +64,7 @@ impl Core {
             lease_ms: self.config.session_lease_ms,
             server_lease_ms: self.config.server_lease_ms,
             promise_ms: self.config.promise_ms,
+            tail_kept: false,
             servers: self.state.servers.directory(),
         }
     }
@@ -83,7 +91,7 @@ impl Core {
         let resumed = SessionResumed {
             term: self.term(),
             lease_ms: self.config.session_lease_ms,
-            tail_lost: self.lost_tail(&request),
+            tail_lost: self.lost_tail(request.seen_term, request.seen_index),
             grants,
             servers: self.state.servers.directory(),
         };
@@ -140,8 +148,7 @@ impl Core {
     }
 
     /// Whether the client saw a record that this log does not have.
-    fn lost_tail(&self, request: &ResumeSession) -> bool {
-        let (term, index) = (request.seen_term, request.seen_index);
+    fn lost_tail(&self, term: Term, index: LogIndex) -> bool {
         // What the leader of that term had there is there still, unless a later one has put something else in its
         // place, whose term is higher. Of what a snapshot covers, only that the terms up to it are not higher.
         index > self.raft.last()
