@@ -108,6 +108,10 @@ const KINDS: [Kind; 20] = [
     Kind::CutClient,
 ];
 
+/// Of [`Fault::class`].
+pub(super) const FAILED_SYNCS: &str = "failed syncs";
+pub(super) const FULL_DISK: &str = "full disk";
+
 /// When the first fault may strike: after the programs made their files.
 const FIRST_US: u64 = 300_000;
 
@@ -254,9 +258,9 @@ impl Fault {
             Fault::Kill(..) | Fault::KillServers(_) | Fault::KillClient(_) => "killed",
             Fault::Power(..) | Fault::PowerAll(_) => "power cut",
             Fault::Strike(..) => "ended in the middle of its disk's work",
-            Fault::FailSyncs(..) => "failed syncs",
+            Fault::FailSyncs(..) => FAILED_SYNCS,
             Fault::HangDisk(..) => "hung disk",
-            Fault::FillDisks { .. } => "full disk",
+            Fault::FillDisks { .. } => FULL_DISK,
             Fault::Pause(..) | Fault::PauseClient(..) => "paused",
             Fault::Stall(..) => "paused, with its clock",
             Fault::Cut(..) | Fault::Isolate(..) | Fault::Break(..) | Fault::CutClient(..) => "cut off",

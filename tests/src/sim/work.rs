@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::net::NetError;
-use dfs_client::{Caller, Client, Config, FileHandle, Hedging, NoUpcalls, Patience, Upcalls};
+use dfs_client::{Caller, Client, Config, Error, FileHandle, Hedging, NoUpcalls, Patience, Upcalls};
 use dfs_disk::sim::Rng;
 use dfs_proto::conn::Role;
-use dfs_proto::ids::{Ino, ServerNum};
+use dfs_proto::ids::{Ino, ServerNum, SessionId};
 use dfs_proto::meta::Access;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
@@ -54,6 +54,8 @@ pub(super) struct Program {
     pub(super) actor: Actor,
     pub(super) rng: Rng,
     pub(super) crowded: bool,
+    /// Its mount gives up after some seconds.
+    soft: bool,
     closed: UnboundedSender<FileHandle>,
 }
 
@@ -66,6 +68,25 @@ impl Program {
     pub(super) fn release(&self, handle: FileHandle) {
         // Its receiver ends with the client.
         let _ = self.closed.send(handle);
+    }
+
+    /// Every error has a cause: what can be waited for is no reason to fail. `session`: the one that the call needs to go on.
+    pub(super) fn judge<T>(&self, call: &str, result: &Result<T, Error>, session: Option<SessionId>) {
+        let Err(error) = result else { return };
+        let ended = session.is_some_and(|session| session != self.client.session());
+        self.shared.act(|world| {
+            let has_cause = match error {
+                Error::TimedOut => self.soft,
+                Error::NoSpace => world.may_lack_room(),
+                // What it could not write by the time of a recall it has given up.
+                Error::Io if self.soft => true,
+                Error::Io | Error::Stale => ended || world.may_have_lost(),
+                _ => false,
+            };
+            if !has_cause {
+                world.violate("cause", format!("{:?}'s {call} fails without a cause: {error}", self.actor));
+            }
+        });
     }
 
     pub(super) fn is_quiet(&self) -> bool {
@@ -269,7 +290,7 @@ async fn make_files(client: &Client<SimNet>, count: u32) -> Option<Vec<(FileNum,
 /// The directory that all change.
 async fn make_shared(client: &Client<SimNet>) -> Option<Ino> {
     let ino = match client.mkdir(Ino::ROOT, b"shared", 0o755, ROOT).await {
-        Err(dfs_client::Error::Exists) => client.lookup(Ino::ROOT, b"shared", ROOT).await.ok()?.ino,
+        Err(Error::Exists) => client.lookup(Ino::ROOT, b"shared", ROOT).await.ok()?.ino,
         made => made.ok()?.ino,
     };
     client.fsyncdir(&client.opendir(Ino::ROOT)).await.ok()?;
@@ -320,6 +341,7 @@ async fn run_programs(shared: &Arc<Shared>, slot: u16, new: &NewClient) {
         actor: Actor { client: number, stream },
         rng: Rng::new(rng.bits()),
         crowded: shared.act(|world| world.shape.crowded),
+        soft,
         closed: closed.clone(),
     };
     let more = if shared.act(|world| world.shape.crowded) { 2 } else { 0 };

@@ -15,7 +15,7 @@ use super::client::ClientNode;
 use super::copies::Copies;
 use super::describe;
 use super::fabric::{Event, Fabric, Happening, Node};
-use super::faults::{Fault, Plan, Strike};
+use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, Plan, Strike};
 use super::master::Master;
 use super::server::{Server, Setup};
 use super::trace::Trace;
@@ -232,6 +232,19 @@ impl World {
     #[must_use]
     pub fn min_write(&self) -> usize {
         if self.shape.goal >= 3 { 2 } else { 1 }
+    }
+
+    /// Whether a fault has struck that takes what was written and not synced.
+    #[must_use]
+    pub fn may_have_lost(&self) -> bool {
+        self.power_cuts > 0 || self.faults.contains_key(FAILED_SYNCS)
+    }
+
+    /// Whether disks may be full or take nothing new, or have been so.
+    #[must_use]
+    pub fn may_lack_room(&self) -> bool {
+        self.shape.small_disks
+            || [FULL_DISK, FAILED_SYNCS].iter().any(|class| self.faults.contains_key(class))
     }
 
     /// Notes an event in the trace.

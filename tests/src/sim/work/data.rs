@@ -1,7 +1,7 @@
 //! A program that writes, reads, truncates, punches and syncs the shared files.
 
-use dfs_client::{CacheState, FileHandle, SetAttrs};
-use dfs_proto::ids::Ino;
+use dfs_client::{CacheState, Error, FileHandle, SetAttrs};
+use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::units::ChunkIndex;
 
 use super::{BOTH, Program, READ, ROOT};
@@ -21,6 +21,15 @@ struct Open {
     ino: Ino,
     handle: FileHandle,
     writable: bool,
+    /// The file is open as long as this goes on.
+    session: SessionId,
+}
+
+impl Open {
+    fn outcome_of<T>(&self, program: &Program, call: &str, result: &Result<T, Error>) -> Outcome {
+        program.judge(call, result, Some(self.session));
+        outcome_of(result)
+    }
 }
 
 /// Whether the program goes on with the handle.
@@ -87,7 +96,10 @@ async fn open_as(
     let actor = program.actor;
     let cut = truncate
         .then(|| program.shared.act(|world| world.history.write(actor, file, Stamp::ZERO, 0, FILE_SECTORS)));
+    let session = program.client.session();
     let opened = program.client.open(ino, access, truncate, ROOT).await;
+    // Nobody knows whether the file was cut.
+    program.judge("open", &opened, truncate.then_some(session));
     let outcome = outcome_of(&opened);
     program.shared.act(|world| {
         world.operations += 1;
@@ -104,7 +116,7 @@ async fn open_as(
             )
         });
     });
-    Some(Open { file, ino, handle: opened.ok()?, writable })
+    Some(Open { file, ino, handle: opened.ok()?, writable, session: program.client.session() })
 }
 
 fn outcome_of<T, E>(result: &Result<T, E>) -> Outcome {
@@ -153,7 +165,7 @@ async fn write(program: &mut Program, open: &Open) -> Next {
     let count = bytes.len();
     let wrote = program.client.write(&open.handle, first * SECTOR_U64, bytes.into(), false).await;
     let through = before == CacheState::Shared && program.client.cache_state(open.ino) == CacheState::Shared;
-    let outcome = outcome_of(&wrote);
+    let outcome = open.outcome_of(program, "write", &wrote);
     program.shared.act(|world| {
         world.operations += 1;
         world.history.write_returned(record, outcome, through);
@@ -181,7 +193,7 @@ async fn truncate(program: &mut Program, open: &Open) -> Next {
     });
     let set = SetAttrs { size: Some(sectors * SECTOR_U64), ..SetAttrs::default() };
     let cut = program.client.setattr(open.ino, Some(&open.handle), set, ROOT).await;
-    let outcome = outcome_of(&cut);
+    let outcome = open.outcome_of(program, "truncation", &cut);
     program.shared.act(|world| {
         world.operations += 1;
         world.history.write_returned(record, outcome, true);
@@ -212,7 +224,7 @@ async fn punch(program: &mut Program, open: &Open) -> Next {
     if grows && done.is_ok() {
         done = program.client.extend(&open.handle, offset + bytes).await;
     }
-    let outcome = outcome_of(&done);
+    let outcome = open.outcome_of(program, "punch", &done);
     program.shared.act(|world| {
         world.operations += 1;
         // Zeros are not buffered.
@@ -246,7 +258,7 @@ async fn flush(program: &mut Program, open: &Open, kind: FlushKind) -> Next {
             program.client.fsync(&open.handle, datasync).await
         }
     };
-    let outcome = outcome_of(&done);
+    let outcome = open.outcome_of(program, "flush", &done);
     program.shared.act(|world| {
         world.operations += 1;
         world.history.flush_returned(record, outcome);
@@ -286,6 +298,7 @@ async fn read(program: &mut Program, open: &Open) -> Next {
     let len = u32::try_from(count * SECTOR_U64).unwrap_or(u32::MAX);
     let before = program.client.cache_state(open.ino);
     let read = program.client.read(&open.handle, first * SECTOR_U64, len).await;
+    program.judge("read", &read, Some(open.session));
     let cached = before != CacheState::Shared || program.client.cache_state(open.ino) != CacheState::Shared;
     program.shared.act(|world| {
         world.operations += 1;
