@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dfs_proto::chunk::{Sync, SyncChunk, Synced};
 use dfs_proto::frame::Outgoing;
-use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, ServerNum};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, ServerNum, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, Commit, FailedPlace, OpenChunkList, OpenChunks, SetTime, Suspicion};
 use dfs_proto::status::Status;
 use dfs_proto::trace;
@@ -162,6 +162,8 @@ impl<N: Net> Shared<N> {
             match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
                 Ok(answer) => break (answer, writes, pending),
                 Err(Refused::OldEpoch) => self.was_cut(inode, until).await?,
+                Err(Refused::Final(Error::Invalid))
+                    if self.went_back(inode, request.size_epoch, until).await? => {}
                 // Everything of the session is lost, and latched.
                 Err(Refused::SessionLost) => return Ok(()),
                 Err(Refused::Final(Error::Stale)) => {
@@ -204,6 +206,24 @@ impl<N: Net> Shared<N> {
         }
         state.take_answer(&answer);
         Ok(())
+    }
+
+    /// Whether the truncation that began `epoch` went with the master's last records. The file is as the master has it then.
+    pub(crate) async fn went_back(&self, inode: &Inode, epoch: SizeEpoch, until: Until) -> Result<bool> {
+        if inode.lock().tails_lost == 0 {
+            return Ok(false);
+        }
+        let request = dfs_proto::meta::Getattr { ino: inode.ino };
+        let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+        let went_back = answer.body.size_epoch < epoch;
+        if went_back {
+            let mut state = inode.lock();
+            // A late answer of before may have been taken for the first word since.
+            state.rewound = true;
+            state.places.clear();
+            state.take_answer(&answer);
+        }
+        Ok(went_back)
     }
 
     /// F1 to F4 of the specification.

@@ -313,6 +313,7 @@ impl<N: Net> Shared<N> {
                 Ok(()) => {}
                 // Truncated by another mount in between: what lay in chunks that were dropped is written again.
                 Err(Refused::OldEpoch) => inode.lock().places.clear(),
+                Err(Refused::Final(Error::Invalid)) if self.went_back(inode, epoch, until).await? => {}
                 Err(refused) => return Err(refused.into()),
             }
         }

@@ -211,6 +211,7 @@ impl<N: Net> Shared<N> {
             match self.commit_through(inode, size, size.is_some(), epoch, until).await {
                 Ok(()) => return Ok(()),
                 Err(Refused::OldEpoch) => self.was_cut(inode, until).await?,
+                Err(Refused::Final(Error::Invalid)) if self.went_back(inode, epoch, until).await? => {}
                 Err(refused) => return Err(refused.into()),
             }
             until.check()?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::{Error, Patience, SetAttrs};
+use dfs_client::{Client, Error, FileHandle, Patience, SetAttrs};
 use dfs_proto::ids::{ChunkVersion, Ino, ServerNum};
 use dfs_proto::meta::Access;
 use dfs_proto::request::Op;
@@ -145,6 +145,49 @@ async fn a_master_that_went_back_to_a_lower_term_is_read_under() {
     net.cut_links();
     let read = tokio::time::timeout(Duration::from_secs(20), get(&client, &file, 0, 5000)).await;
     assert_eq!(read, Ok(pattern(5000, 1)));
+}
+
+/// A file of 5,000 bytes that is open, and whose truncation to 4,000 the master is about to have lost.
+async fn cut_in_vain(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
+    let file = make(client, "a").await;
+    put(client, &file, 0, &pattern(5000, 1)).await;
+    client.fsync(&file, false).await.unwrap();
+    let before = net.world().master.files[&file.ino()].attr;
+    let set = SetAttrs { size: Some(4000), ..SetAttrs::default() };
+    client.setattr(file.ino(), Some(&file), set, WHO).await.unwrap();
+    // On the servers, and its time not with the master.
+    put(client, &file, 0, &pattern(CHUNK as usize, 1)).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let master = &mut net.world().master;
+    master.files.get_mut(&file.ino()).unwrap().attr = before;
+    master.tail_lost = true;
+    file
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_whose_truncation_the_master_lost_can_be_synced() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = cut_in_vain(&net, &client).await;
+    net.cut_links();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(client.flush(&file).await, Ok(()));
+    assert_eq!(client.fsync(&file, false).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_written_after_the_master_lost_a_truncation_counts() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = cut_in_vain(&net, &client).await;
+    net.cut_links();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    // A whole window, which leaves at once.
+    put(&client, &file, CHUNK.into(), &pattern(CHUNK as usize, 2)).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    client.getattr(file.ino()).await.unwrap();
+    client.fsync(&file, false).await.unwrap();
+    assert_eq!(net.world().master.files[&file.ino()].attr.size, 2 * u64::from(CHUNK));
 }
 
 #[tokio::test(start_paused = true)]

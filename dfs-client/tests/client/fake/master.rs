@@ -440,6 +440,9 @@ impl Master {
         if of_bytes && commit.size_epoch < file.attr.size_epoch {
             return Err(Status::OldEpoch);
         }
+        if commit.size_epoch > file.attr.size_epoch {
+            return Err(Status::Invalid);
+        }
         file.attr.size = file.attr.size.max(commit.size_at_least.unwrap_or(0));
         match commit.mtime {
             Some(SetTime::Now) => drop(self.touch(commit.ino)),
