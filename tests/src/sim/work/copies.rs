@@ -79,7 +79,9 @@ async fn change(program: &mut Program, files: &mut [Option<Known>; FILES], at: u
     let Some(mut file) = files[at].take() else { return };
     let tails_lost = program.shared.act(|world| world.tails_lost);
     let source = files[from].as_ref();
+    let session = program.client.session();
     let done = perform(program, &mut file, source, what).await;
+    program.judge("change of a copy", &done, Some(session));
     let known = program.shared.act(|world| {
         world.operations += 1;
         world.note([70, file.ino.0, u64::from(done.is_ok())], || format!("{} {what:?}: {done:?}", file.name));
@@ -175,7 +177,9 @@ async fn look(program: &Program, file: Option<&Known>) {
     let Ok(handle) = program.client.open(*ino, READ, false, ROOT).await else { return };
     // More than there is, to see that there is no more.
     let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX).saturating_add(1);
+    let session = program.client.session();
     let found = program.client.read(&handle, 0, len).await;
+    program.judge("read of a copy", &found, Some(session));
     program.release(handle);
     program.shared.act(|world| {
         world.operations += 1;

@@ -64,7 +64,11 @@ async fn one(program: &mut Program, home: Ino) {
         }
         world.note([50, u64::from(first), 0], || format!("{actor:?} begins {op:?}"));
     });
+    let session = program.client.session();
     let result = perform(program, home, op).await;
+    if answer_of(result).is_none() {
+        program.judge("call on a name", &result, Some(session));
+    }
     program.shared.act(|world| {
         world.operations += 1;
         world.note([51, u64::from(first), u64::from(result.is_ok())], || {
@@ -87,7 +91,9 @@ async fn one(program: &mut Program, home: Ino) {
 
 async fn sync(program: &mut Program, home: Ino) {
     let began = program.shared.act(|world| world.history.tick());
+    let session = program.client.session();
     let synced = program.client.fsyncdir(&program.client.opendir(home)).await;
+    program.judge("fsync of a directory", &synced, Some(session));
     let actor = program.actor;
     program.shared.act(|world| {
         world.note([52, 0, 0], || format!("{actor:?} fsyncs its directory: {synced:?}"));
