@@ -112,7 +112,8 @@ impl Owed {
     pub(crate) fn tail_lost(&mut self, durable: LogIndex) {
         for change in self.changes.values_mut() {
             change.lost |= change.last > durable;
-            change.last = change.last.min(durable);
+            // Lost or on the disk, whatever becomes of later records.
+            change.last = LogIndex(0);
         }
     }
 
@@ -228,6 +229,8 @@ mod tests {
         owed.note_change(Ino(3), LogIndex(9), LogIndex(4));
         owed.note_change(Ino(4), LogIndex(3), LogIndex(4));
         owed.tail_lost(LogIndex(7));
+        // Once more, before anything was heard of the new log.
+        owed.tail_lost(LogIndex(0));
         assert!(!owed.take(Ino(2)).lost && !owed.take(Ino(4)).lost);
         assert!(owed.take(Ino(3)).lost);
         assert!(!owed.take(Ino(3)).lost, "it reports it from then on");
