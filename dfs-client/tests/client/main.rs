@@ -15,6 +15,7 @@ mod kept;
 mod locks;
 mod model;
 mod promises;
+mod sessions;
 mod zeros;
 
 use bytes::Bytes;

@@ -295,7 +295,8 @@ fn on_hold_only_who_asked_to_see_what_may_be_old_is_told_anything() {
     assert_eq!(cluster.ask(client.conn, &map).unwrap_err(), Status::Hold);
     // Neither a session that anybody opens, nor a change by one that looks.
     let other = cluster.connect(Role::Client);
-    let request = OpenSession { name: "m".into(), os_boot: OsBootId(1), ..OpenSession::default() };
+    let request =
+        OpenSession { name: "m".into(), os_boot: OsBootId(1), promises: true, ..OpenSession::default() };
     assert_eq!(cluster.ask(other, &request).unwrap_err(), Status::Hold);
     let looks = cluster.connect(Role::Client);
     cluster.ask(looks, &OpenSession { recover: true, ..request }).unwrap();

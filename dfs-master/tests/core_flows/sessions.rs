@@ -213,7 +213,9 @@ fn a_new_session_waits_for_the_disk() {
     let mut cluster = Cluster::new(0, 1);
     cluster.power_held = true;
     let conn = cluster.connect(Role::Client);
-    let req = cluster.send(conn, &OpenSession::default(), 0, 0);
+    let request =
+        OpenSession { name: "m".into(), os_boot: OsBootId(1), promises: true, ..OpenSession::default() };
+    let req = cluster.send(conn, &request, 0, 0);
     let answered = cluster.answer(conn, req).unwrap();
     assert_eq!(answered.after, After::Durable(LogIndex(answered.words.word0)));
     // A mutation's answer does not, and says how much is missing.

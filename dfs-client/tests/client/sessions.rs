@@ -1,0 +1,178 @@
+//! What programs see when their mount's session ends, or the master has lost its last records.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use dfs_client::{Client, Error, FileHandle, SetAttrs};
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::Access;
+use dfs_proto::request::Op;
+
+use crate::fake::{CHUNK, FakeNet, Fault, WHO, pattern};
+use crate::{RW, get, make, put};
+
+#[tokio::test(start_paused = true)]
+async fn an_evicted_session_loses_its_files_and_says_so() {
+    let net = FakeNet::new();
+    let (client, kernel) = net.client_with(|_| ()).await;
+    let clean = make(&client, "clean").await;
+    let dirty = make(&client, "dirty").await;
+    let other = client.open(dirty.ino(), RW, false, WHO).await.unwrap();
+    assert_eq!(client.try_write(&dirty, 0, b"buffered", false), Some(Ok(8)));
+    net.world().master.end_sessions();
+    net.cut_links();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(client.write(&dirty, 0, Bytes::from_static(b"x"), false).await, Err(Error::Io));
+    assert_eq!(client.write(&dirty, 0, Bytes::from_static(b"x"), false).await, Err(Error::Stale));
+    assert_eq!(client.fsync(&other, false).await, Err(Error::Io));
+    assert_eq!(client.flush(&other).await, Ok(()));
+    assert_eq!(client.flush(&clean).await, Ok(()));
+    assert_eq!(client.read(&clean, 0, 1).await, Err(Error::Stale));
+    assert_eq!(kernel.invalidated.lock().unwrap().len(), 2);
+    let again = client.open(dirty.ino(), RW, false, WHO).await.unwrap();
+    put(&client, &again, 0, &pattern(10, 1)).await;
+    client.flush(&again).await.unwrap();
+    assert_eq!(get(&client, &again, 0, 10).await, pattern(10, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_changes_of_an_ended_session_are_reported_only_if_the_master_lost_them() {
+    for (lost, told) in [(false, Ok(())), (true, Err(Error::Io))] {
+        let net = FakeNet::new();
+        net.world().master.not_durable = 100;
+        let client = net.client().await;
+        let mut inos = Vec::new();
+        for name in ["closed", "read since"] {
+            let file = make(&client, name).await;
+            put(&client, &file, 0, &pattern(10, 1)).await;
+            client.flush(&file).await.unwrap();
+            inos.push(file.ino());
+            client.release(file);
+        }
+        // It stays open behind its program's back.
+        let read = Access { read: true, write: false };
+        client.release(client.open(inos[1], read, false, WHO).await.unwrap());
+        {
+            let master = &mut net.world().master;
+            master.end_sessions();
+            (master.tail_lost, master.not_durable) = (lost, 0);
+        }
+        // The first answer does not come either.
+        net.fault(Op::OpenSession, Fault::LoseRequest);
+        net.cut_links();
+        for ino in inos {
+            let file = client.open(ino, RW, false, WHO).await.unwrap();
+            assert_eq!(client.fsync(&file, false).await, told);
+        }
+        assert_eq!(client.fsyncdir(&client.opendir(Ino::ROOT)).await, told);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_open_that_the_end_of_its_session_overtakes_is_made_in_the_next() {
+    for fault in [Fault::Slow(Duration::from_secs(60)), Fault::LateReply(Duration::from_millis(500))] {
+        let net = FakeNet::new();
+        let ino = make(&net.client().await, "a").await.ino();
+        let client = net.client().await;
+        net.fault(Op::Open, fault);
+        let theirs = client.clone();
+        let open = tokio::spawn(async move { theirs.open(ino, RW, false, WHO).await });
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        net.world().master.end_sessions();
+        net.cut_links();
+        let file = open.await.unwrap().unwrap();
+        put(&client, &file, 0, &pattern(10, 1)).await;
+        client.fsync(&file, false).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_file_that_is_made_after_a_session_ended_unnoticed_is_made() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    net.world().master.end_sessions();
+    let file = make(&client, "a").await;
+    put(&client, &file, 0, &pattern(10, 1)).await;
+    client.fsync(&file, false).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_that_has_ended_is_not_taken_up_again() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let before = client.session();
+    net.world().master.end_sessions();
+    net.fault(Op::OpenSession, Fault::LoseRequest);
+    net.world().log.clear();
+    net.cut_links();
+    let count = |op| net.world().log.iter().filter(|seen| **seen == op).count();
+    while count(Op::ResumeSession) == 0 {
+        tokio::time::sleep(Duration::from_micros(10)).await;
+    }
+    net.world().master.revive(before);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_ne!(client.session(), before);
+    assert_eq!(count(Op::ResumeSession), 1);
+}
+
+/// An operator has accepted the loss of what came after an old copy of the master's log.
+#[tokio::test(start_paused = true)]
+async fn a_master_that_went_back_to_a_lower_term_is_read_under() {
+    let net = FakeNet::new();
+    net.world().master.term = 9;
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    put(&client, &file, 0, &pattern(5000, 1)).await;
+    client.flush(&file).await.unwrap();
+    assert_eq!(get(&client, &file, 0, 5000).await, pattern(5000, 1));
+    {
+        let master = &mut net.world().master;
+        (master.term, master.tail_lost) = (3, true);
+    }
+    net.cut_links();
+    let read = tokio::time::timeout(Duration::from_secs(20), get(&client, &file, 0, 5000)).await;
+    assert_eq!(read, Ok(pattern(5000, 1)));
+}
+
+/// A file of 5,000 bytes that is open, and whose truncation to 4,000 the master is about to have lost.
+async fn cut_in_vain(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
+    let file = make(client, "a").await;
+    put(client, &file, 0, &pattern(5000, 1)).await;
+    client.fsync(&file, false).await.unwrap();
+    let before = net.world().master.files[&file.ino()].attr;
+    let set = SetAttrs { size: Some(4000), ..SetAttrs::default() };
+    client.setattr(file.ino(), Some(&file), set, WHO).await.unwrap();
+    // On the servers, and its time not with the master.
+    put(client, &file, 0, &pattern(CHUNK as usize, 1)).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let master = &mut net.world().master;
+    master.files.get_mut(&file.ino()).unwrap().attr = before;
+    master.tail_lost = true;
+    file
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_whose_truncation_the_master_lost_can_be_synced() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = cut_in_vain(&net, &client).await;
+    net.cut_links();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(client.flush(&file).await, Ok(()));
+    assert_eq!(client.fsync(&file, false).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_written_after_the_master_lost_a_truncation_counts() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = cut_in_vain(&net, &client).await;
+    net.cut_links();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    // A whole window, which leaves at once.
+    put(&client, &file, CHUNK.into(), &pattern(CHUNK as usize, 2)).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    client.getattr(file.ino()).await.unwrap();
+    client.fsync(&file, false).await.unwrap();
+    assert_eq!(net.world().master.files[&file.ino()].attr.size, 2 * u64::from(CHUNK));
+}
