@@ -58,7 +58,7 @@ impl<N: Net> Shared<N> {
         }
         if inode.lock().rewound {
             // Under a lower size epoch than the one that is known, a write would be taken for one that was cut.
-            self.was_cut(inode, until).await?;
+            self.take_epoch(inode, until).await?;
         }
         // An index has one chunk, however often it is asked for.
         let mut request = MapWrite { ino: inode.ino, index, failed, only, acked: None };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dfs_proto::chunk::{Sync, SyncChunk, Synced};
 use dfs_proto::frame::Outgoing;
-use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, ServerNum, SizeEpoch};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, ServerNum};
 use dfs_proto::meta::{ChunkPlace, Commit, FailedPlace, OpenChunkList, OpenChunks, SetTime, Suspicion};
 use dfs_proto::status::Status;
 use dfs_proto::trace;
@@ -161,9 +161,7 @@ impl<N: Net> Shared<N> {
             };
             match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
                 Ok(answer) => break (answer, writes, pending),
-                Err(Refused::OldEpoch) => self.was_cut(inode, until).await?,
-                Err(Refused::Final(Error::Invalid))
-                    if self.went_back(inode, request.size_epoch, until).await? => {}
+                Err(Refused::OldEpoch) => self.take_epoch(inode, until).await?,
                 // Everything of the session is lost, and latched.
                 Err(Refused::SessionLost) => return Ok(()),
                 Err(Refused::Final(Error::Stale)) => {
@@ -194,36 +192,27 @@ impl<N: Net> Shared<N> {
         Ok(())
     }
 
-    /// The file was truncated before a commit: by another mount after our grant ended, or by an open of ours. What
-    /// was to be committed is cut with the rest. What was written after the cut, under its epoch, still is to be.
-    pub(crate) async fn was_cut(&self, inode: &Inode, until: Until) -> Result<()> {
+    /// Takes the master's size epoch for ours.
+    ///
+    /// A higher one: the file was truncated, by another mount after our grant ended or by an open of ours. What was to be
+    /// committed is cut with the rest. What was written after the cut, under its epoch, still is to be.
+    ///
+    /// A lower one: the truncation went with the master's last records, and the file is as the master has it.
+    pub(crate) async fn take_epoch(&self, inode: &Inode, until: Until) -> Result<()> {
+        let known = inode.size_epoch();
         let request = dfs_proto::meta::Getattr { ino: inode.ino };
         let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
         let mut state = inode.lock();
         if answer.body.size_epoch > state.size_epoch {
             state.places.clear();
             state.touched = false;
+        } else if answer.body.size_epoch < known {
+            state.places.clear();
+            // A late answer of before the loss may have been taken for the first word since.
+            state.rewound = true;
         }
         state.take_answer(&answer);
         Ok(())
-    }
-
-    /// Whether the truncation that began `epoch` went with the master's last records. The file is as the master has it then.
-    pub(crate) async fn went_back(&self, inode: &Inode, epoch: SizeEpoch, until: Until) -> Result<bool> {
-        if inode.lock().tails_lost == 0 {
-            return Ok(false);
-        }
-        let request = dfs_proto::meta::Getattr { ino: inode.ino };
-        let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
-        let went_back = answer.body.size_epoch < epoch;
-        if went_back {
-            let mut state = inode.lock();
-            // A late answer of before may have been taken for the first word since.
-            state.rewound = true;
-            state.places.clear();
-            state.take_answer(&answer);
-        }
-        Ok(went_back)
     }
 
     /// F1 to F4 of the specification.

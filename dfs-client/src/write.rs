@@ -312,8 +312,10 @@ impl<N: Net> Shared<N> {
                 // What lies in chunks that the master knows nothing of any more is written again.
                 Ok(()) => {}
                 // Truncated by another mount in between: what lay in chunks that were dropped is written again.
-                Err(Refused::OldEpoch) => inode.lock().places.clear(),
-                Err(Refused::Final(Error::Invalid)) if self.went_back(inode, epoch, until).await? => {}
+                Err(Refused::OldEpoch) => {
+                    self.take_epoch(inode, until).await?;
+                    inode.lock().places.clear();
+                }
                 Err(refused) => return Err(refused.into()),
             }
         }

@@ -105,7 +105,7 @@ impl<N: Net> Shared<N> {
             if map.size_epoch > inode.size_epoch() {
                 // Cut while an open of ours was under way, which brought a grant and the places of before: what is a hole
                 // now is not one there.
-                self.was_cut(inode, until).await?;
+                self.take_epoch(inode, until).await?;
                 self.pause(&mut backoff, until).await?;
                 continue;
             }
@@ -210,8 +210,7 @@ impl<N: Net> Shared<N> {
             let epoch = inode.size_epoch();
             match self.commit_through(inode, size, size.is_some(), epoch, until).await {
                 Ok(()) => return Ok(()),
-                Err(Refused::OldEpoch) => self.was_cut(inode, until).await?,
-                Err(Refused::Final(Error::Invalid)) if self.went_back(inode, epoch, until).await? => {}
+                Err(Refused::OldEpoch) => self.take_epoch(inode, until).await?,
                 Err(refused) => return Err(refused.into()),
             }
             until.check()?;

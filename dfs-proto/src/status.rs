@@ -137,7 +137,7 @@ statuses! {
     Corrupt = 117, "stored block is corrupt";
     /// The capability is malformed, expired, or for other rights.
     BadCapability = 118, "capability not valid for this";
-    /// The write's truncation epoch is older than the chunk's: take a new capability.
+    /// The size epoch of a write or a commit is not the file's any more: ask the master for the one that is.
     OldEpoch = 119, "file was truncated since";
     /// The master's log lost its last records: drop all cached state, report loss.
     TailLost = 120, "the master lost its last records";

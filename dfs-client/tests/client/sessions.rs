@@ -163,6 +163,15 @@ async fn a_file_whose_truncation_the_master_lost_can_be_synced() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refused_commit_is_enough_to_learn_of_a_lost_truncation() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    // The link stands, so nothing else tells of it: as where a late answer has undone what the mount was told.
+    let file = cut_in_vain(&net, &client).await;
+    assert_eq!(tokio::time::timeout(Duration::from_secs(1), client.flush(&file)).await, Ok(Ok(())));
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_is_written_after_the_master_lost_a_truncation_counts() {
     let net = FakeNet::new();
     let client = net.client().await;

@@ -177,8 +177,8 @@ fn what_is_written_or_open_for_writing_is_not_shared() {
     cluster.open(client, from.ino, 4, crate::cluster::RW).unwrap();
     assert_eq!(cluster.ask(client.conn, &share), Err(Status::Busy));
     release(&mut cluster, client, from.ino, 4);
-    let old = ShareChunk { size_epoch: SizeEpoch(3), ..share };
-    assert_eq!(cluster.ask(client.conn, &old), Err(Status::Invalid));
+    let lost = ShareChunk { size_epoch: SizeEpoch(3), ..share };
+    assert_eq!(cluster.ask(client.conn, &lost), Err(Status::OldEpoch));
     let behind = ShareChunk { index: ChunkIndex(1), ..share };
     assert_eq!(cluster.ask(client.conn, &behind), Err(Status::Invalid));
     cluster.ask(client.conn, &share).unwrap();

@@ -492,8 +492,7 @@ impl Model {
         }
         if op.size_at_least.is_some() || op.mtime.is_some() || op.clear_privileges {
             node.check_file()?;
-            ensure(op.size_epoch.0 >= node.epoch, Status::OldEpoch)?;
-            ensure(op.size_epoch.0 == node.epoch, Status::Invalid)?;
+            ensure(op.size_epoch.0 == node.epoch, Status::OldEpoch)?;
             ensure(node.intent.is_none(), Status::Recovering)?;
             ensure(op.size_at_least.is_none_or(|size| i64::try_from(size).is_ok()), Status::TooBig)?;
             node.size = node.size.max(op.size_at_least.unwrap_or(0));
@@ -536,8 +535,7 @@ impl Model {
         node.check_file()?;
         let from = self.node(op.from)?;
         from.check_file()?;
-        ensure(op.size_epoch.0 >= node.epoch, Status::OldEpoch)?;
-        ensure(op.size_epoch.0 == node.epoch, Status::Invalid)?;
+        ensure(op.size_epoch.0 == node.epoch, Status::OldEpoch)?;
         ensure(node.intent.is_none() && from.intent.is_none(), Status::Recovering)?;
         ensure(op.size_at_least < 1 << 63, Status::TooBig)?;
         ensure(op.index.0.saturating_mul(CHUNK) < op.size_at_least, Status::Invalid)?;

@@ -359,7 +359,7 @@ fn sizes_and_epochs() {
     assert_eq!((attr.size, attr.size_epoch), (2 * CHUNK, SizeEpoch(1)));
     assert_eq!(dropped, [ChunkId(102), ChunkId(103)]);
     assert_eq!(ns.check(&commit(file, 0, Some(3 * CHUNK), None)), Err(Status::OldEpoch));
-    assert_eq!(ns.check(&commit(file, 2, Some(3 * CHUNK), None)), Err(Status::Invalid));
+    assert_eq!(ns.check(&commit(file, 2, Some(3 * CHUNK), None)), Err(Status::OldEpoch));
     // Elsewhere it is two, and nothing else happens to the file between them.
     let intent = NsCommand::TruncateIntent(TruncateIntent {
         ino: file,

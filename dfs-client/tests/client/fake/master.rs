@@ -437,11 +437,8 @@ impl Master {
         self.commits.push(commit.clone());
         let file = self.files.get_mut(&commit.ino).ok_or(Status::Stale)?;
         let of_bytes = commit.size_at_least.is_some() || commit.mtime.is_some();
-        if of_bytes && commit.size_epoch < file.attr.size_epoch {
+        if of_bytes && commit.size_epoch != file.attr.size_epoch {
             return Err(Status::OldEpoch);
-        }
-        if commit.size_epoch > file.attr.size_epoch {
-            return Err(Status::Invalid);
         }
         file.attr.size = file.attr.size.max(commit.size_at_least.unwrap_or(0));
         match commit.mtime {

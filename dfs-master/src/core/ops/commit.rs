@@ -33,8 +33,8 @@ pub struct Commit {
 pub(super) fn check_epoch(ns: &Namespace, ino: Ino, inode: &Inode, epoch: SizeEpoch) -> Result<(), Status> {
     match epoch.cmp(&inode.size_epoch) {
         std::cmp::Ordering::Less if planted!(OldEpochCommit) => Ok(()),
-        std::cmp::Ordering::Less => Err(Status::OldEpoch),
-        std::cmp::Ordering::Greater => Err(Status::Invalid),
+        // A higher one is that of a truncation which went with the last records of a master that lost its power.
+        std::cmp::Ordering::Less | std::cmp::Ordering::Greater => Err(Status::OldEpoch),
         std::cmp::Ordering::Equal if ns.intent(ino).is_some() => Err(Status::Recovering),
         std::cmp::Ordering::Equal => Ok(()),
     }
