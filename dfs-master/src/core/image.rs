@@ -21,7 +21,7 @@ use super::servers::{Maintenance, Server};
 use super::sessions::Session;
 use super::state::{Cluster, State, Trail};
 use super::tombstones::Tombstone;
-use crate::log::entry::ConfState;
+use crate::log::entry::{ConfState, EntryId};
 use crate::log::snapshot::Section;
 
 const HEAD: u16 = 1;
@@ -40,12 +40,26 @@ const MAINTENANCE: u16 = 10;
 const FOR_LOAD: u16 = 11;
 /// Absent from what builds wrote in which every chunk had one place.
 const SHARED: u16 = 12;
+/// Absent from what builds wrote that forgot where terms began. It is of the log, and no part of the state's hash.
+const TERMS: u16 = 13;
 /// Of every section as this build writes it.
 const VERSION: u16 = 1;
-const ALL: [u16; 11] =
-    [HEAD, NAMESPACE, CHUNKS, TOMBSTONES, SESSIONS, SERVERS, TRAIL, POLICY, MAINTENANCE, FOR_LOAD, SHARED];
+const ALL: [u16; 12] = [
+    HEAD,
+    NAMESPACE,
+    CHUNKS,
+    TOMBSTONES,
+    SESSIONS,
+    SERVERS,
+    TRAIL,
+    POLICY,
+    MAINTENANCE,
+    FOR_LOAD,
+    SHARED,
+    TERMS,
+];
 /// Later builds made these: a snapshot without them is an older one.
-const LATER: [u16; 4] = [POLICY, MAINTENANCE, FOR_LOAD, SHARED];
+const LATER: [u16; 5] = [POLICY, MAINTENANCE, FOR_LOAD, SHARED, TERMS];
 
 /// A block is closed when it has grown to this: far below a block's limit, whatever one entry takes.
 const BLOCK_BYTES: usize = 128 << 10;
@@ -66,6 +80,8 @@ const EACH_RECORD: u64 = 16;
 pub struct StateImage {
     state: Box<State>,
     conf: ConfState,
+    /// The first entries of the last terms up to that index, in their order.
+    terms: Vec<EntryId>,
 }
 
 /// What there is one of. Further heads, of a state where very many chunks were given up, have the rest of these alone.
@@ -94,7 +110,15 @@ pub enum ImageError {
 
 impl StateImage {
     pub(super) fn new(state: State, conf: ConfState) -> StateImage {
-        StateImage { state: Box::new(state), conf }
+        StateImage { state: Box::new(state), conf, terms: Vec::new() }
+    }
+
+    pub(super) fn with_terms(self, terms: Vec<EntryId>) -> StateImage {
+        StateImage { terms, ..self }
+    }
+
+    pub(super) fn terms(&self) -> &[EntryId] {
+        &self.terms
     }
 
     /// The group's members.
@@ -114,7 +138,12 @@ impl StateImage {
     /// # Errors
     /// The sink's first.
     pub fn write<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
-        self.state.write(sink)
+        self.state.write(sink)?;
+        let mut terms = Blocks::new(TERMS, sink);
+        for first in &self.terms {
+            terms.put(first)?;
+        }
+        terms.end()
     }
 
     pub(super) fn into_state(self) -> State {
@@ -326,6 +355,7 @@ struct Places {
 pub struct ImageReader {
     state: State,
     namespace: NamespaceReader,
+    terms: Vec<EntryId>,
     has_head: bool,
 }
 
@@ -344,7 +374,8 @@ impl ImageReader {
         if let Some(missing) = needed.find(|id| !sections.iter().any(|section| section.id == *id)) {
             return Err(ImageError::Missing(missing));
         }
-        Ok(ImageReader { state: State::empty(), namespace: NamespaceReader::new(), has_head: false })
+        let (state, namespace) = (State::empty(), NamespaceReader::new());
+        Ok(ImageReader { state, namespace, terms: Vec::new(), has_head: false })
     }
 
     /// Takes the next block.
@@ -392,6 +423,7 @@ impl ImageReader {
                     });
                 }
             }),
+            TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(ImageError::Newer { id, version: VERSION }),
         }
     }
@@ -405,7 +437,7 @@ impl ImageReader {
             return Err(ImageError::Missing(HEAD));
         }
         let state = State { ns: self.namespace.finish()?, ..self.state };
-        Ok(StateImage::new(state, ConfState::default()))
+        Ok(StateImage::new(state, ConfState::default()).with_terms(self.terms))
     }
 }
 

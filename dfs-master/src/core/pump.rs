@@ -22,6 +22,9 @@ use crate::log::entry::{EntryId, EntryKind, HardState, LogEntry};
 /// copies every one.
 const INODES_A_MS: u64 = 100;
 
+/// A snapshot keeps where so many terms began. Who was away for more starts of the master is taken to have seen lost records.
+const TERMS_KEPT: usize = 4096;
+
 /// A proposal that is not applied.
 #[derive(Debug)]
 pub(super) struct Pending {
@@ -36,7 +39,7 @@ pub(super) struct LogProgress {
     /// On the disk up to here.
     pub(super) durable: LogIndex,
     pub(super) applied_term: Term,
-    /// Where each term that is known begins; before the first is what a snapshot covers, of that term or lower ones.
+    /// Where each term that is known begins; before the first is what snapshots forgot, of that term or lower ones.
     terms: BTreeMap<LogIndex, Term>,
     /// The term and vote written last.
     voted: HardState,
@@ -75,18 +78,26 @@ impl LogProgress {
         }
     }
 
-    /// The term of the entry at `index`; of what a snapshot covers, the highest that it can be.
+    /// The first entries of the terms that a snapshot at `index` keeps.
+    fn terms_up_to(&self, index: LogIndex) -> Vec<EntryId> {
+        let firsts = self.terms.range(..=index).map(|(index, term)| EntryId { index: *index, term: *term });
+        let mut kept: Vec<EntryId> = firsts.rev().take(TERMS_KEPT).collect();
+        kept.reverse();
+        kept
+    }
+
+    /// The term of the entry at `index`; where that is forgotten, the highest that it can be.
     pub(super) fn term_at(&self, index: LogIndex) -> Term {
         let first = || self.terms.first_key_value().map(|(_, term)| *term);
         self.known_term_at(index).or_else(first).unwrap_or_default()
     }
 
-    /// The term of the entry at `index`, unless a snapshot covers it.
+    /// The term of the entry at `index`, unless it is forgotten.
     pub(super) fn known_term_at(&self, index: LogIndex) -> Option<Term> {
         self.terms.range(..=index).next_back().map(|(_, term)| *term)
     }
 
-    /// Whether a term is one of this log's, or may be one of those that a snapshot covers.
+    /// Whether a term is one of this log's, or may be one of those that are forgotten.
     pub(super) fn may_have_had(&self, term: Term) -> bool {
         let is_covered = self.terms.first_key_value().is_none_or(|(_, first)| term <= *first);
         is_covered || self.terms.values().any(|known| *known == term)
@@ -303,7 +314,8 @@ impl Core {
         self.log.snapshot_wanted = false;
         self.log.bytes = 0;
         self.log.records = 0;
-        let image = StateImage::new(self.state.clone(), self.raft.conf());
+        let terms = self.log.terms_up_to(self.state.applied);
+        let image = StateImage::new(self.state.clone(), self.raft.conf()).with_terms(terms);
         self.log.held = Some((self.state.applied, self.log.applied_term, image));
         self.release_snapshot();
     }

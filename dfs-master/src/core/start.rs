@@ -31,6 +31,7 @@ impl Core {
     /// When the recovered parts do not fit each other or this build.
     pub fn new(config: CoreConfig, recovered: Recovered, now: Now) -> Result<Core, StartError> {
         let Recovered { snapshot, mut entries, mut hard_state } = recovered;
+        let mut terms = snapshot.as_ref().map_or_else(Vec::new, |snapshot| snapshot.image.terms().to_vec());
         let (mut state, mut base, conf) = match snapshot {
             Some(snapshot) => {
                 let base = EntryId { index: snapshot.index, term: snapshot.term };
@@ -41,7 +42,7 @@ impl Core {
         state.applied = base.index;
         let mut applied_term = base.term;
         let snapshot_index = base.index;
-        let mut terms = vec![base];
+        terms.push(base);
         terms.extend(entries.iter().map(LogEntry::id));
         if let Some(first) = entries.first()
             && first.index.0 != base.index.0 + 1

@@ -619,6 +619,18 @@ impl Cluster {
         assert!(self.core.is_leading());
     }
 
+    /// The master starts twice: the second time from a snapshot of the term that the first began.
+    pub(crate) fn restart_from_snapshot(&mut self) {
+        let records = std::mem::replace(&mut self.config.snapshot_records, 1);
+        self.restart(0);
+        self.rejoin_all();
+        self.client();
+        self.run(1_000);
+        assert_eq!(self.snapshot.as_ref().map(|(_, term, ..)| *term), Some(self.hard_state.term));
+        self.config.snapshot_records = records;
+        self.restart(0);
+    }
+
     /// A process that starts from what is on the disk now has a state of this hash.
     pub(crate) fn snapshot_is_equal(&self, hash: u64) {
         let core = Core::new(self.config.clone(), self.recovered(), now_at(self.now_ms)).unwrap();

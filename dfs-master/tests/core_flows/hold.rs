@@ -91,6 +91,15 @@ fn who_heard_of_one_master_is_not_taken_in_by_another_that_began_with_a_copy_of_
 }
 
 #[test]
+fn a_snapshot_does_not_hide_that_the_log_lacks_a_term() {
+    let mut cluster = Cluster::with(1, 1, |config| config.term_skip = 3);
+    let passed_over = Term(cluster.hard_state.term.0 + 1);
+    cluster.restart_from_snapshot();
+    cluster.servers[0].max_term = passed_over;
+    assert_eq!(cluster.join(0), Err(Status::Behind));
+}
+
+#[test]
 fn a_term_that_a_snapshot_covers_is_none_that_the_log_lacks() {
     let mut cluster = Cluster::with(1, 1, |config| (config.term_skip, config.snapshot_records) = (3, 5));
     cluster.servers[0].max_term = cluster.entries.last().unwrap().term;

@@ -191,6 +191,25 @@ fn a_lost_tail_is_told() {
 }
 
 #[test]
+fn who_missed_a_whole_term_hears_the_truth_of_records_that_a_snapshot_covers() {
+    for (records_lost, lost) in [(0, false), (1, true)] {
+        let mut cluster = Cluster::new(0, 1);
+        let client = cluster.client();
+        let made = cluster.send(client.conn, &mkdir("d"), 1, 1);
+        let words = cluster.answer(client.conn, made).unwrap().words;
+        let (seen_term, seen_index) = (Term(u64::from(words.word2)), LogIndex(words.word0));
+        cluster.restart(records_lost);
+        // The second snapshot has it from the first.
+        for _ in 0..2 {
+            cluster.restart_from_snapshot();
+            let conn = cluster.connect(Role::Client);
+            let resume = ResumeSession { seen_term, seen_index, ..resume_of(client.session) };
+            assert_eq!(cluster.ask(conn, &resume).unwrap().tail_lost, lost);
+        }
+    }
+}
+
+#[test]
 fn a_new_session_hears_whether_the_log_has_what_the_last_one_saw() {
     for (records_lost, kept) in [(0, true), (1, false)] {
         let mut cluster = Cluster::new(0, 1);

@@ -80,7 +80,6 @@ impl Program {
                 Error::NoSpace => world.may_lack_room(),
                 // What it could not write by the time of a recall it has given up.
                 Error::Io if self.soft => true,
-                Error::Io if world.may_doubt_its_log() => true,
                 Error::Io | Error::Stale => ended || world.may_have_lost(),
                 Error::NotFound => world.tails_lost > 0,
                 _ => false,

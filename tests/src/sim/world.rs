@@ -108,7 +108,6 @@ pub struct World {
     /// Of each class.
     faults: BTreeMap<&'static str, u64>,
     power_cuts: u64,
-    master_starts: u32,
     /// How often the master lost records with its power.
     pub tails_lost: u64,
     over: bool,
@@ -217,7 +216,6 @@ impl World {
             operations: 0,
             faults: BTreeMap::new(),
             power_cuts: 0,
-            master_starts: 0,
             tails_lost: 0,
             copies: Copies::default(),
             faults_strike: options.faults,
@@ -240,13 +238,6 @@ impl World {
     #[must_use]
     pub fn may_have_lost(&self) -> bool {
         self.power_cuts > 0 || self.faults.contains_key(FAILED_SYNCS)
-    }
-
-    /// Whether the master may take records for lost that it has: of what a snapshot covers it does not know the terms, so
-    /// it can't tell a mount that has missed a whole term.
-    #[must_use]
-    pub fn may_doubt_its_log(&self) -> bool {
-        self.master_starts > 2
     }
 
     /// Whether disks may be full or take nothing new, or have been so.
@@ -363,7 +354,6 @@ impl World {
             return;
         }
         self.note([20, 0, 0], || "master starts".to_owned());
-        self.master_starts += 1;
         if let Err(error) = self.master.start(&mut self.fabric) {
             if self.master.disk().stopped() {
                 return self.struck(Node::Master);

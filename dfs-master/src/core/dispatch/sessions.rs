@@ -150,7 +150,7 @@ impl Core {
     /// Whether the client saw a record that this log does not have.
     fn lost_tail(&self, term: Term, index: LogIndex) -> bool {
         // What the leader of that term had there is there still, unless a later one has put something else in its
-        // place, whose term is higher. Of what a snapshot covers, only that the terms up to it are not higher.
+        // place, whose term is higher. Of terms that are forgotten, only that they are not higher than the first known.
         index > self.raft.last()
             || low_half(self.log.term_at(index).0) > low_half(term.0)
             || !self.log.may_have_had(term)
