@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use dfs_proto::chunk::version_word;
+use dfs_proto::chunk::{Member, version_word};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
 use dfs_proto::ids::{ServerNum, SizeEpoch};
@@ -135,6 +135,8 @@ impl<N: Net> Shared<N> {
         let piece = wanted.piece;
         let mut tried: Vec<ServerNum> = Vec::new();
         let mut primary = false;
+        // Who sent the read to a primary that failed it, or that the place does not name.
+        let mut pending: Option<Member> = None;
         let size_epoch = source.size_epoch();
         let mut backoff = Backoff::default();
         let (mut rotten, mut rotten_rounds) = (0, 0);
@@ -170,8 +172,12 @@ impl<N: Net> Shared<N> {
             };
             match next {
                 ChunkNext::Fail(error) => return Err(error.into()),
-                ChunkNext::Primary => primary = true,
-                ChunkNext::Elsewhere | ChunkNext::Suspect { .. } | ChunkNext::Corrupt => {
+                ChunkNext::Primary if is_left(place.members.first(), member, &tried) => primary = true,
+                ChunkNext::Primary
+                | ChunkNext::Elsewhere
+                | ChunkNext::Suspect { .. }
+                | ChunkNext::Corrupt => {
+                    pending = member.filter(|_| next == ChunkNext::Primary).or(pending);
                     rotten += usize::from(next == ChunkNext::Corrupt);
                     tried.extend(member.map(|member| member.server));
                 }
@@ -184,6 +190,9 @@ impl<N: Net> Shared<N> {
                             "no member has a good copy; see `dfs damaged`"
                         );
                         return Err(Error::Io.into());
+                    }
+                    if let Some(member) = pending.take() {
+                        self.tell(member, place.chunk(), Suspicion::Pending);
                     }
                     rotten = 0;
                     tried.clear();
@@ -201,12 +210,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    fn after_read(
-        self: &Arc<Self>,
-        place: &ChunkPlace,
-        member: dfs_proto::chunk::Member,
-        error: &NetError,
-    ) -> ChunkNext {
+    fn after_read(self: &Arc<Self>, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {
         log::debug!("read of {} at {}: {error}", place.chunk(), member.server);
         if matches!(error, NetError::Status(Status::NoChunk, _)) {
             self.report(member, place.chunk(), Suspicion::Missing);
@@ -256,6 +260,11 @@ impl<N: Net> Shared<N> {
         }
         Ok(Some(cut_out(&frame.payload, wanted.piece)))
     }
+}
+
+/// Whether the primary is yet to be asked, now that `answered` has.
+fn is_left(primary: Option<&Member>, answered: Option<Member>, tried: &[ServerNum]) -> bool {
+    primary.is_some_and(|primary| Some(*primary) != answered && !tried.contains(&primary.server))
 }
 
 /// The piece's bytes out of the whole blocks around it; zeros where the blocks end early.

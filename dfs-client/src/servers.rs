@@ -172,11 +172,15 @@ impl<N: Net> Shared<N> {
         answer
     }
 
-    /// Tells the master, without waiting for its answer.
+    /// [`Shared::tell`], if it is news.
     pub(crate) fn report(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
-        if !lock(&self.servers).is_news(member, what, self.now()) {
-            return;
+        if lock(&self.servers).is_news(member, what, self.now()) {
+            self.tell(member, chunk, what);
         }
+    }
+
+    /// Tells the master, without waiting for its answer.
+    pub(crate) fn tell(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
         let report = SuspectReport { server: member.server, boot: member.boot, chunk: Some(chunk), what };
         let shared = Arc::clone(self);
         self.spawn(async move {

@@ -484,6 +484,9 @@ pub struct ForwardSyncChunk {
     pub config: ConfigNum,
     /// Everything up to here has to be on disk.
     pub seq: Seq,
+    /// Every write up to here is on all members: what was synced is read there at once, whatever becomes of the primary.
+    #[serde(default)]
+    pub committed: Seq,
     pub to: BootId,
 }
 

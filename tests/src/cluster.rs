@@ -102,6 +102,11 @@ impl Cluster {
         signal(self.dir.path(), member, Signal::CONT);
     }
 
+    /// kill -9 of a member, in microseconds: without a new process, and without waiting for its end.
+    pub fn kill_at_once(&self, member: &str) {
+        signal(self.dir.path(), member, Signal::KILL);
+    }
+
     /// `dfs ARGS` with the cluster's master; what it prints.
     ///
     /// # Panics

@@ -83,6 +83,25 @@ fn reads_go_on_while_a_holder_is_killed() {
     });
 }
 
+/// Nobody writes to them again, so nobody but the reader can ask for their recovery.
+#[test]
+fn files_closed_just_before_their_primary_died_are_read_after_its_lease() {
+    let cluster = Cluster::up(&["--servers", "2"]);
+    let second = cluster.mount_again();
+    for n in 0..8 {
+        fs::write(cluster.path(&format!("f{n}")), block(n, 0)).unwrap();
+    }
+    // Within the 20 ms in which the other member has not heard that both have the bytes.
+    cluster.kill_at_once("cs1");
+    let clock = stopwatch();
+    // Who still finds the primary named has proof of its death, on this machine.
+    cluster.wait_for("a server down", |status| status["servers_up"] == 1);
+    for n in 0..8 {
+        assert!(fs::read(second.0.join(format!("f{n}"))).unwrap() == block(n, 0));
+    }
+    assert!(clock() < STALL_MAX, "stalled {:?}", clock());
+}
+
 #[test]
 fn writes_go_on_after_each_server_is_killed_in_turn() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);

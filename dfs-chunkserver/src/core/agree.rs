@@ -47,11 +47,12 @@ impl Core {
         }
         let waits = replica.members.len();
         lead.agreeing = Some(Agreeing { last: lead.last, waits, digests: BTreeMap::new() });
-        let (version, config, seq) = (replica.version, replica.config, lead.last);
+        let (version, config, seq, committed) =
+            (replica.version, replica.config, lead.last, replica.committed);
         let others: Vec<Member> = replica.members.iter().copied().filter(|member| *member != me).collect();
         self.work.disk(replica.disk, DiskWork::Agree { chunk, version }, DiskOp::Digest { chunk }, out);
         for member in others {
-            let ask = ForwardSyncChunk { chunk, version, config, seq, to: member.boot };
+            let ask = ForwardSyncChunk { chunk, version, config, seq, committed, to: member.boot };
             let work = PeerWork::Agree { chunk, version, member };
             self.work.sync(member, work, vec![ask], true, out);
         }

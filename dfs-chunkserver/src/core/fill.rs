@@ -282,6 +282,7 @@ impl Core {
             version: replica.version,
             config: replica.config,
             seq: replica.applied.highest(),
+            committed: replica.committed,
             to: fill.learner.boot,
         };
         let work = PeerWork::Fill(FillId { chunk, attempt: fill.attempt, part: None });

@@ -93,6 +93,7 @@ impl Core {
             version: replica.version,
             config: replica.config,
             seq: replica.applied.highest(),
+            committed: replica.committed,
             to: me.boot,
         };
         Ok(Targets { disk: replica.made.then_some(replica.disk), others, ask })
@@ -271,11 +272,11 @@ impl Core {
     }
 
     /// The disk to sync; none if the replica has no file yet.
-    fn admit_sync(&self, ask: &ForwardSyncChunk) -> Result<Option<DiskIx>, Status> {
+    fn admit_sync(&mut self, ask: &ForwardSyncChunk) -> Result<Option<DiskIx>, Status> {
         if ask.to != self.identity.boot || self.stopped {
             return Err(Status::NotServing);
         }
-        let replica = self.replicas.get(&ask.chunk).ok_or(Status::NoChunk)?;
+        let replica = self.replicas.get_mut(&ask.chunk).ok_or(Status::NoChunk)?;
         if replica.version > ask.version {
             return Err(Status::WrongChunkVersion);
         }
@@ -286,6 +287,7 @@ impl Core {
                 Status::NotServing
             });
         }
+        replica.commit(ask.committed);
         Ok(replica.made.then_some(replica.disk))
     }
 

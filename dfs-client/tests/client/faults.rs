@@ -319,6 +319,27 @@ async fn reads_that_may_be_old_or_are_spoiled_are_made_elsewhere() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_read_that_is_sent_to_a_dead_primary_asks_the_master() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    put(&client, &file, 0, &pattern(5000, 4)).await;
+    client.flush(&file).await.unwrap();
+    net.world().log.clear();
+    // Whoever is asked first: no member has the bytes for this mount until the master has changed something.
+    for _ in 0..50 {
+        net.fault(Op::Read, Fault::Answer(Status::Redirect));
+        net.fault(Op::Read, Fault::Unreachable { dead: false });
+    }
+    assert_eq!(get(&client, &file, 0, 5000).await, pattern(5000, 4));
+    let log = net.world().log.clone();
+    let count = |ops: &[Op], of: Op| ops.iter().filter(|op| **op == of).count();
+    let most = log.split(|op| *op == Op::MapRead).map(|round| count(round, Op::Read)).max();
+    assert!(most <= Some(5), "{most:?} reads without a question to the master");
+    assert!(count(&log, Op::Suspect) >= 10, "only a report makes the master recover the chunk");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_version_is_asked_for() {
     let net = FakeNet::new();
     let client = net.client().await;

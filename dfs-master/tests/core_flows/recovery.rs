@@ -55,6 +55,25 @@ fn a_dead_secondary_is_left_out_after_its_lease() {
 }
 
 #[test]
+fn a_reader_that_waits_for_a_dead_primary_has_the_chunk_recovered_after_its_lease() {
+    let mut cluster = Cluster::new(3, 2);
+    let client = cluster.client();
+    let (_, place) = cluster.written_file(client, "f");
+    let (left, chunk) = (place.members[1], Some(place.chunk()));
+    let report = SuspectReport { server: left.server, boot: left.boot, chunk, what: Suspicion::Pending };
+    let has_gone_on = |cluster: &mut Cluster| {
+        cluster.ask(client.conn, &Suspect { reports: vec![report] }).unwrap();
+        read_place(cluster, client, &place).is_ok_and(|read| read.capability.version > ChunkVersion(1))
+    };
+    assert!(!has_gone_on(&mut cluster), "a primary that lives is only slow");
+    cluster.kill(place.members[0].server);
+    let began = cluster.now_ms;
+    cluster.until(60_000, has_gone_on);
+    let took = cluster.now_ms - began;
+    assert!((5_000..=6_500).contains(&took), "{took}");
+}
+
+#[test]
 fn a_stopped_member_is_not_waited_for_once_its_lease_is_over() {
     let mut cluster = Cluster::new(3, 2);
     let client = cluster.client();

@@ -235,6 +235,8 @@ pub enum Suspicion {
     ReadOnly,
     /// Nobody wrote to it, and its disk takes no writes any more: it should be elsewhere.
     Stranded,
+    /// It sends a reader to the primary, and the reader gets nothing there.
+    Pending,
 }
 
 /// Asks which chunks of a file may have bytes of other sessions that are not on the disks of all members.

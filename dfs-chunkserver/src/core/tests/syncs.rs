@@ -36,6 +36,17 @@ fn done_when_every_disk_has_it() {
 }
 
 #[test]
+fn what_was_synced_is_read_without_the_primary() {
+    let mut bench = Bench::new(2);
+    bench.create(&[1, 2]);
+    let cap = bench.cap(1, 1);
+    assert_eq!(bench.read(2, cap, 0), Err(Status::Redirect), "not known to be on all yet");
+    let call = bench.sync(1, cap);
+    assert_eq!(result(&bench, call), Some(Status::Ok));
+    assert_eq!(bench.read(2, cap, 0), Ok(1));
+}
+
+#[test]
 fn a_sync_error_fails_the_replica_for_good() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);

@@ -94,6 +94,14 @@ impl Core {
                         self.stranded(chunk, report.server, report.boot);
                     }
                 }
+                // What a primary left pending only a recovery settles, and no writer may ever ask for one.
+                Suspicion::Pending => {
+                    if let Some(chunk) = report.chunk
+                        && let Some(meta) = self.state.chunks.get(chunk)
+                    {
+                        self.recover_on_demand(chunk, &meta);
+                    }
+                }
                 Suspicion::Missing => {
                     if let Some(chunk) = report.chunk {
                         self.missing(chunk, report.server);
