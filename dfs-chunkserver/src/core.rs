@@ -74,7 +74,7 @@ use crate::core::work::{DiskWork, Jobs, Work};
 pub use crate::core::damage::DamageCounts;
 pub use crate::core::scrub::PERIOD_MS as SCRUB_PERIOD_MS;
 
-pub use crate::core::read::{ReadEnd, ReadRequest, ReadStart, ReadTicket};
+pub use crate::core::read::{ReadEnd, ReadStart, ReadTicket};
 
 /// A store takes nothing below this share of its space: what is left is for headers, logs and repair.
 const RESERVE_PARTS: u64 = 20;

@@ -4,17 +4,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_proto::chunk::{Capability, Range};
+use dfs_proto::chunk::{Capability, Range, ReadRequest, Stamp};
 use dfs_proto::conn::Responder;
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::header::{Header, Words};
+use dfs_proto::header::Header;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::clock;
-use crate::core::io::{Reply, Stamp};
-use crate::core::{ReadEnd, ReadRequest, ReadStart, ReadTicket};
+use crate::core::io::Reply;
+use crate::core::{ReadEnd, ReadStart, ReadTicket};
 use crate::exec::{fault_of, wire_crcs};
 use crate::server::Server;
 use crate::store::{ReadBlocks, ReadMode, StoreError};
@@ -35,15 +35,13 @@ pub(crate) struct ReadCall {
 impl Server {
     /// Takes a READ's frame.
     pub(crate) fn read(self: &Arc<Self>, frame: &Frame, reply: Responder) {
-        let Some((capability, _)) = Capability::from_bytes(&frame.meta) else {
+        let Some(request) = ReadRequest::from_frame(frame) else {
             return reply.fail(Status::Malformed, "READ without a capability");
         };
-        let Words { word0, word2, word3, .. } = frame.header.words;
-        if word0 != capability.chunk.0 {
+        if frame.header.words.word0 != request.capability.chunk.0 {
             return reply.fail(Status::BadCapability, "");
         }
         self.load.begin(0);
-        let request = ReadRequest { capability, range: Range { offset: word2, len: word3 } };
         self.serve_read(ReadCall { reply, header: frame.header, request, began: clock::now(), tries: 0 });
     }
 
@@ -54,12 +52,7 @@ impl Server {
         };
         let header = frame.header;
         let ask = move |server: &Server| server.with_core(|core| core.may_tell_data(clock::now(), &cap));
-        let words = move |stamp: Stamp| Words {
-            word0: cap.chunk.0,
-            word1: stamp.now.0,
-            word2: low_half(stamp.term.0),
-            word3: 0,
-        };
+        let words = move |stamp: Stamp| stamp.to_words(cap.chunk);
         let on = match ask(self) {
             Err(status) => return reply.send(Outgoing::error(&header, status, "")),
             Ok((stamp, None)) => return reply.send(Outgoing::reply_to(&header).with_words(words(stamp))),
@@ -162,12 +155,7 @@ impl Server {
         let data = blocks.map_or_else(Bytes::new, |blocks| blocks.data);
         let meta: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect();
         self.load.end(Op::Read, Micros(clock::now().0.saturating_sub(read.began.0)), true);
-        let words = Words {
-            word0: read.request.capability.chunk.0,
-            word1: stamp.now.0,
-            word2: low_half(stamp.term.0),
-            word3: 0,
-        };
+        let words = stamp.to_words(read.request.capability.chunk);
         let out = Outgoing::reply_to(&read.header).with_words(words).with_load(self.load.header());
         read.reply.send(out.with_meta(Bytes::from(meta)).with_payload(data));
     }
@@ -196,8 +184,4 @@ impl Drop for HeldRead {
             self.server.end_read_with(read, Status::Overloaded);
         }
     }
-}
-
-fn low_half(value: u64) -> u32 {
-    u32::try_from(value & u64::from(u32::MAX)).unwrap_or(0)
 }

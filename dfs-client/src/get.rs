@@ -2,21 +2,20 @@
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
-use dfs_proto::chunk::{Member, version_word};
-use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::header::Words;
-use dfs_proto::ids::{ServerNum, SizeEpoch};
+use bytes::Bytes;
+use dfs_proto::chunk::{self, Member, ReadRequest, bytes_read, zeros};
+use dfs_proto::frame::Frame;
+use dfs_proto::ids::{ChunkId, GrantId, ServerNum, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, Suspicion};
 use dfs_proto::planted;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
-use dfs_proto::units::{BLOCK_SIZE, IO_MAX, MasterMs};
 
 use crate::call::Refused;
 use crate::core::clock::Stamp;
+use crate::core::opids::OpIds;
 use crate::core::retry::{Backoff, ChunkNext, after_chunk};
-use crate::core::split::{Piece, blocks_match};
+use crate::core::split::Piece;
 use crate::error::Error;
 use crate::inode::{Inode, Mapped};
 use crate::maps::MapView;
@@ -26,18 +25,6 @@ use crate::shared::{Shared, Until};
 /// How often every member may say that it has no good copy before the program is told: the pauses in between come
 /// to some five seconds, and members mend each other's blocks in less than one.
 const ROTTEN_ROUNDS: u32 = 12;
-
-static ZEROS: [u8; IO_MAX as usize] = [0; IO_MAX as usize];
-
-/// Zeros that cost nothing; at most one request's worth.
-fn zeros(len: u32) -> Bytes {
-    Bytes::from_static(&ZEROS[..usize_of(len)])
-}
-
-fn usize_of(len: u32) -> usize {
-    // No machine that runs this has smaller pointers.
-    usize::try_from(len).unwrap_or(usize::MAX)
-}
 
 /// What is asked of a chunk's members.
 #[derive(Clone, Copy, Debug)]
@@ -152,11 +139,22 @@ impl<N: Net> Shared<N> {
             let next = match member {
                 Some(first) => {
                     let deadline = until.cap(self.config.chunk_deadline);
-                    let ask = |server| message(&place, server, wanted);
+                    let grant = self.at_rest(inode, place.chunk());
+                    let ask = |server| {
+                        let (capability, at_rest) = (place.capability_for(server), grant.is_some());
+                        ReadRequest { capability, range: piece.range, at_rest }.to_message(wanted.op)
+                    };
                     let among = (&place.members[..], &tried[..]);
                     let (from, answer) = self.call_either(among, first, piece.range.len, ask, deadline).await;
                     member = Some(from);
                     match answer {
+                        // Our word for it does not hold any more.
+                        Ok(frame)
+                            if chunk::Stamp::from_words(&frame.header.words).pending
+                                && self.at_rest(inode, place.chunk()) != grant =>
+                        {
+                            ChunkNext::Again
+                        }
                         Ok(frame) => match self.accept(&frame, wanted, until).await? {
                             Some(bytes) => return Ok(bytes),
                             None => ChunkNext::Elsewhere,
@@ -210,6 +208,16 @@ impl<N: Net> Shared<N> {
         }
     }
 
+    /// The grant by which every write to the chunk so far was acknowledged, if there is one: others' were before it was given,
+    /// or the master would have had the chunk closed first. What a secondary has pending is then on all members, and is read
+    /// there although the primary died before it said so. That holds for a read if it is the same grant before and after.
+    fn at_rest(&self, inode: &Inode, chunk: ChunkId) -> Option<GrantId> {
+        let lease_stands = !self.session.lease_left(self.now()).is_zero();
+        let state = inode.lock();
+        let answered = state.given_up == 0 && state.ops.get(&chunk).is_none_or(OpIds::are_answered);
+        (lease_stands && state.may_cache() && answered).then_some(state.grant.id)
+    }
+
     fn after_read(self: &Arc<Self>, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {
         log::debug!("read of {} at {}: {error}", place.chunk(), member.server);
         if matches!(error, NetError::Status(Status::NoChunk, _)) {
@@ -240,8 +248,8 @@ impl<N: Net> Shared<N> {
 
     /// The piece's bytes, if the answer is whole and its server's lease had not ended.
     async fn accept(&self, frame: &Frame, wanted: Wanted, until: Until) -> Result<Option<Bytes>, Refused> {
-        let words = frame.header.words;
-        let stamp = || self.session.stamp(words.word2, MasterMs(words.word1), self.now());
+        let chunk::Stamp { term, granted, .. } = chunk::Stamp::from_words(&frame.header.words);
+        let stamp = || self.session.stamp(term, granted, self.now());
         let mut verdict = stamp();
         if verdict == Stamp::OtherTerm {
             self.renew(until).await?;
@@ -254,63 +262,15 @@ impl<N: Net> Shared<N> {
         if wanted.op == Op::DataMap {
             return Ok(Some(frame.meta.clone()));
         }
-        if !blocks_match(&frame.payload, &frame.meta) {
+        let bytes = bytes_read(frame, wanted.piece.range);
+        if bytes.is_none() {
             log::warn!("a read came back with bytes that do not match their checksums");
-            return Ok(None);
         }
-        Ok(Some(cut_out(&frame.payload, wanted.piece)))
+        Ok(bytes)
     }
 }
 
 /// Whether the primary is yet to be asked, now that `answered` has.
 fn is_left(primary: Option<&Member>, answered: Option<Member>, tried: &[ServerNum]) -> bool {
     primary.is_some_and(|primary| Some(*primary) != answered && !tried.contains(&primary.server))
-}
-
-/// The piece's bytes out of the whole blocks around it; zeros where the blocks end early.
-fn cut_out(blocks: &Bytes, piece: Piece) -> Bytes {
-    let skip = usize_of(piece.range.offset % BLOCK_SIZE);
-    let len = usize_of(piece.range.len);
-    let have = blocks.slice(skip.min(blocks.len())..(skip + len).min(blocks.len()));
-    if have.len() == len {
-        return have;
-    }
-    if have.is_empty() {
-        return zeros(piece.range.len);
-    }
-    let mut out = BytesMut::with_capacity(len);
-    out.extend_from_slice(&have);
-    out.resize(len, 0);
-    out.freeze()
-}
-
-fn message(place: &ChunkPlace, server: ServerNum, wanted: Wanted) -> Outgoing {
-    let Wanted { op, piece } = wanted;
-    let cap = place.capability_for(server);
-    let words = Words {
-        word0: cap.chunk.0,
-        word1: version_word(cap.version, cap.config),
-        word2: piece.range.offset,
-        word3: piece.range.len,
-    };
-    Outgoing::new(op).with_words(words).with_meta(Bytes::copy_from_slice(&cap.to_bytes()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use dfs_proto::chunk::Range;
-    use dfs_proto::units::ChunkIndex;
-
-    #[test]
-    fn short_answers_are_filled_with_zeros() {
-        let piece = |offset, len| Piece { index: ChunkIndex(0), range: Range { offset, len }, offset: 0 };
-        let blocks = Bytes::from((0..4200u32).map(|i| (i % 200) as u8).collect::<Vec<u8>>());
-        assert_eq!(cut_out(&blocks, piece(8192 + 10, 20)), blocks.slice(10..30));
-        let over = cut_out(&blocks, piece(4090, 300));
-        assert_eq!((over.len(), over[0], over[105], over[106]), (300, 90, 195, 196));
-        let short = cut_out(&blocks, piece(100, 4200));
-        assert_eq!((short.len(), short[4099], short[4100]), (4200, 199, 0));
-        assert_eq!(cut_out(&Bytes::new(), piece(0, 5)), Bytes::from_static(&[0; 5]));
-    }
 }

@@ -2,8 +2,7 @@
 //! metadata, because they are the hot path; the rest is MessagePack.
 //!
 //! Header words of a request: `word0` chunk id, `word1` version `<< 32 |` config, `word2` offset in the
-//! chunk, `word3` length in bytes (READ only). Of a READ's reply: `word0` chunk id, `word1` the
-//! [`MasterMs`] of the lease grant that the answer rests on, `word2` that grant's term (low 32 bits).
+//! chunk, `word3` length in bytes (READ only). Of a READ's reply: [`Stamp::to_words`].
 //! Of a WRITE's reply: `word1` the sequence number.
 //!
 //! Checksums. A READ's reply carries whole 4 KiB blocks, from the block that holds `offset`, and in its
@@ -13,9 +12,11 @@
 
 mod capability;
 mod mend;
+mod read;
 
 pub use capability::*;
 pub use mend::*;
+pub use read::*;
 
 use serde::{Deserialize, Serialize};
 use zerocopy::byteorder::little_endian::{U16, U32, U64};

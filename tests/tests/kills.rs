@@ -83,23 +83,36 @@ fn reads_go_on_while_a_holder_is_killed() {
     });
 }
 
-/// Nobody writes to them again, so nobody but the reader can ask for their recovery.
-#[test]
-fn files_closed_just_before_their_primary_died_are_read_after_its_lease() {
+/// How long files are in the reading that were written in the 20 ms before a server died, in which a primary has not yet told
+/// the other member that both have the bytes. Nobody writes to them again.
+fn stall_after_last_writes(stay_open: bool) -> Duration {
     let cluster = Cluster::up(&["--servers", "2"]);
     let second = cluster.mount_again();
-    for n in 0..8 {
-        fs::write(cluster.path(&format!("f{n}")), block(n, 0)).unwrap();
-    }
-    // Within the 20 ms in which the other member has not heard that both have the bytes.
+    let name = |n| format!("f{n}");
+    let files: Vec<_> = (0..8).map(|n| create(&cluster.path(&name(n)))).collect();
+    // With a reader on another mount nobody has a grant, and writes go through.
+    let _readers: Vec<_> =
+        (0..8).filter(|_| stay_open).map(|n| fs::File::open(second.0.join(name(n))).unwrap()).collect();
+    (0..).zip(&files).for_each(|(n, file)| file.write_all_at(&block(n, 0), 0).unwrap());
+    let _writers = stay_open.then_some(files);
     cluster.kill_at_once("cs1");
-    let clock = stopwatch();
     // Who still finds the primary named has proof of its death, on this machine.
     cluster.wait_for("a server down", |status| status["servers_up"] == 1);
-    for n in 0..8 {
-        assert!(fs::read(second.0.join(format!("f{n}"))).unwrap() == block(n, 0));
-    }
-    assert!(clock() < STALL_MAX, "stalled {:?}", clock());
+    let clock = stopwatch();
+    (0..8).for_each(|n| assert!(fs::read(second.0.join(name(n))).unwrap() == block(n, 0)));
+    clock()
+}
+
+#[test]
+fn files_closed_just_before_their_primary_died_are_read_at_once() {
+    let stalled = stall_after_last_writes(false);
+    assert!(stalled < READ_STALL_MAX, "stalled {stalled:?}");
+}
+
+#[test]
+fn files_that_are_being_written_when_their_primary_dies_are_read_after_its_lease() {
+    let stalled = stall_after_last_writes(true);
+    assert!(stalled < STALL_MAX, "stalled {stalled:?}");
 }
 
 #[test]

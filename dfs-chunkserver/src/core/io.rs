@@ -17,7 +17,7 @@ use dfs_proto::ids::{
 };
 use dfs_proto::note::FileNote;
 use dfs_proto::status::Status;
-use dfs_proto::units::{ChunkIndex, MasterMs};
+use dfs_proto::units::ChunkIndex;
 
 /// A request that is owed a reply, numbered by the driver.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
@@ -521,13 +521,6 @@ pub enum Reply {
     Deleted(Vec<Status>),
     Held(Holdings),
     Examined(Examined),
-}
-
-/// The lease grant that a read rests on; the client checks it (R4).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stamp {
-    pub term: Term,
-    pub now: MasterMs,
 }
 
 /// Who this process is.

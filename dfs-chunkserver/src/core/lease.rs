@@ -4,13 +4,11 @@
 //! Keeps I8's half of this side: the lease counts from when the heartbeat was *sent*, so this server always
 //! stops before the master stops counting on it.
 
-use dfs_proto::chunk::Given;
+use dfs_proto::chunk::{Given, Stamp};
 use dfs_proto::control::{HeartbeatReply, Registered};
 use dfs_proto::ids::Term;
 use dfs_proto::planted;
 use dfs_proto::units::{MasterMs, Micros};
-
-use crate::core::io::Stamp;
 
 /// Two clocks drift apart by at most one part in this many: the fault model's 1 % each.
 const DRIFT_PARTS: u64 = 100;
@@ -59,7 +57,7 @@ impl Lease {
         self.grant = Some(Grant {
             sent: reply.t_send,
             until: reply.t_send.plus_ms(registration.lease_ms),
-            stamp: Stamp { term: reply.term, now: reply.now },
+            stamp: Stamp::new(reply.term, reply.now),
         });
     }
 
@@ -93,7 +91,8 @@ impl Lease {
     pub(crate) fn may_be_past(&self, expires: MasterMs, now: Micros) -> bool {
         let Some(grant) = self.grant else { return true };
         let since = now.ms_since(grant.sent);
-        let bound = grant.stamp.now.0.saturating_add(since).saturating_add(since.div_ceil(DRIFT_PARTS / 2));
+        let bound =
+            grant.stamp.granted.0.saturating_add(since).saturating_add(since.div_ceil(DRIFT_PARTS / 2));
         bound > expires.0
     }
 }

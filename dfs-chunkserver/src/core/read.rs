@@ -1,7 +1,7 @@
 //! Reads, at any member: what is checked before the disk is read, and again after (R2, R3, I6). The read
 //! takes effect at the disk read between the two.
 
-use dfs_proto::chunk::{Capability, Range};
+use dfs_proto::chunk::{Capability, Range, ReadRequest, Stamp};
 use dfs_proto::ids::{ChunkId, ChunkVersion};
 use dfs_proto::key::IssuedKey;
 use dfs_proto::planted;
@@ -10,16 +10,9 @@ use dfs_proto::units::{IO_MAX, Micros};
 
 use crate::core::Core;
 use crate::core::heat::Access;
-use crate::core::io::{CallToken, DiskFault, DiskIx, Effect, Stamp};
+use crate::core::io::{CallToken, DiskFault, DiskIx, Effect};
 use crate::core::lead::PARKED_MAX;
 use crate::core::replica::{Blocks, Replica, Standing};
-
-/// A client's READ.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ReadRequest {
-    pub capability: Capability,
-    pub range: Range,
-}
 
 /// How a read goes on.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,6 +35,7 @@ pub struct ReadTicket {
     version: ChunkVersion,
     blocks: Blocks,
     begun: u64,
+    pending: bool,
 }
 
 /// What becomes of a read's data.
@@ -73,12 +67,17 @@ impl Core {
         let num = self.num.ok_or(Status::NotServing)?;
         let replica = self.readable(cap)?;
         let blocks = Blocks::of(&[request.range]);
+        let mut pending = false;
         if replica.is_primary(num) {
             if replica.lead.as_ref().is_some_and(|lead| lead.is_written(&blocks)) {
                 return Ok(ReadStart::Wait);
             }
         } else if replica.is_pending(&blocks) && !planted!(ShowPending) {
-            return Err(Status::Redirect);
+            // The reader's word is for what this member has acknowledged.
+            if !request.at_rest || !replica.applying.is_empty() {
+                return Err(Status::Redirect);
+            }
+            pending = true;
         }
         let start = if replica.made {
             ReadStart::Go(ReadTicket {
@@ -88,9 +87,10 @@ impl Core {
                 version: replica.version,
                 blocks,
                 begun: replica.begun.count(),
+                pending,
             })
         } else {
-            ReadStart::Nothing(stamp)
+            ReadStart::Nothing(Stamp { pending, ..stamp })
         };
         self.heat.note(now, cap.chunk, Access::Read, request.range.len);
         Ok(start)
@@ -151,7 +151,7 @@ impl Core {
             return ReadEnd::Again;
         }
         match read {
-            Ok(()) => ReadEnd::Send(stamp),
+            Ok(()) => ReadEnd::Send(Stamp { pending: ticket.pending, ..stamp }),
             Err(fault) => {
                 self.fault_found(now, ticket.chunk, fault, out);
                 ReadEnd::Refused(fault.status())

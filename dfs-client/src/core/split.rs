@@ -72,15 +72,6 @@ pub(crate) fn part_crcs(offset: u32, parts: &[Bytes], out: &mut Vec<u32>) {
     out.extend(open.map(|crc| crc.0));
 }
 
-/// Whether `data`, whole blocks as a server stores them, has these checksums. A last block may be short.
-pub(crate) fn blocks_match(data: &[u8], crcs: &[u8]) -> bool {
-    let (crcs, rest) = crcs.as_chunks::<4>();
-    let mut blocks = dfs_proto::checksum::block_crcs(data);
-    rest.is_empty()
-        && crcs.iter().all(|want| blocks.next() == Some(Crc(u32::from_le_bytes(*want))))
-        && blocks.next().is_none()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -122,16 +113,5 @@ mod tests {
             part_crcs(offset, &parts, &mut cut);
             assert_eq!(whole, cut);
         }
-    }
-
-    #[test]
-    fn stored_blocks_are_checked() {
-        let data = vec![7u8; 5000];
-        let crcs: Vec<u8> =
-            dfs_proto::checksum::block_crcs(&data).flat_map(|crc| crc.0.to_le_bytes()).collect();
-        assert!(blocks_match(&data, &crcs));
-        assert!(!blocks_match(&data[..4999], &crcs));
-        assert!(!blocks_match(&data, &crcs[..4]));
-        assert!(!blocks_match(&data[..4096], &crcs));
     }
 }

@@ -426,3 +426,23 @@ async fn what_is_written_behind_a_cut_is_committed_however_long_the_file_was() {
     client.flush(&file).await.unwrap();
     assert_eq!(net.world().master.files[&file.ino()].attr.size, chunk + 100);
 }
+
+#[tokio::test(start_paused = true)]
+async fn pending_bytes_are_not_taken_once_the_grant_is_gone() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    put(&client, &file, 0, &pattern(5000, 4)).await;
+    client.flush(&file).await.unwrap();
+    let pending = Fault::Spoil(|reply| {
+        reply.words.word3 = 1;
+        (reply.meta, reply.payload) = (Default::default(), Default::default());
+    });
+    net.fault(Op::Read, pending.clone());
+    assert_eq!(get(&client, &file, 0, 10).await, [0; 10][..], "under the grant they count");
+    net.fault(Op::Read, pending);
+    let grant = grant_of(&net, &file);
+    let recall = async { net.notify(&Recall { ino: file.ino(), grant }) };
+    let (read, ()) = tokio::join!(biased; get(&client, &file, 4000, 10), recall);
+    assert_eq!(read, pattern(5000, 4).slice(4000..4010));
+}

@@ -13,12 +13,14 @@ use dfs_chunkserver::core::io::{
     CallToken, DiskDone, DiskIx, DiskOp, DiskSetup, DiskTask, DiskToken, Effect, Identity, Input, PeerAnswer,
     PeerToken,
 };
-use dfs_chunkserver::core::{Core, ReadRequest, ReadTicket};
+use dfs_chunkserver::core::{Core, ReadTicket};
 use dfs_chunkserver::exec::{self, Context};
 use dfs_chunkserver::store::{Expect, Label, ReadBlocks, Store, StoreConfig};
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
-use dfs_proto::chunk::{Committed, ForwardKind, ForwardSync, Member, Synced, entries_from_bytes};
+use dfs_proto::chunk::{
+    Committed, ForwardKind, ForwardSync, Member, ReadRequest, Synced, entries_from_bytes,
+};
 use dfs_proto::conn::Role;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::{Header, Words};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use dfs_disk::sim::SimDisk;
 use dfs_proto::checksum::crc32c;
-use dfs_proto::chunk::{Capability, ForwardKind, Member, Range, Rights, SyncChunk, WriteMeta};
+use dfs_proto::chunk::{Capability, ForwardKind, Member, Range, ReadRequest, Rights, SyncChunk, WriteMeta};
 use dfs_proto::control::{
     ActiveConfig, AddLearner, Apply, Fence, FenceAnswer, FenceChunk, HeartbeatReply, LearnerReady, OpRecord,
     Registered, ReportTrouble, ServerEvent, Zero,
@@ -19,10 +19,10 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, MasterMs, Micros};
 
 use crate::core::io::{
-    CallToken, DiskIx, DiskSetup, DiskTask, Effect, Identity, Input, PeerAnswer, PeerToken, Reply, Stamp,
+    CallToken, DiskIx, DiskSetup, DiskTask, Effect, Identity, Input, PeerAnswer, PeerToken, Reply,
 };
 use crate::core::primary::COMMIT_DELAY_US;
-use crate::core::{Core, ReadEnd, ReadRequest, ReadStart};
+use crate::core::{Core, ReadEnd, ReadStart};
 use crate::exec::{self, Context};
 use crate::store::{Expect, Label, ReadMode, Store, StoreConfig};
 
@@ -403,7 +403,7 @@ impl Bench {
                 let end = node.core.end_read(now, &ticket, result, &mut effects);
                 effects.into_iter().for_each(|effect| self.effect(num(at), effect));
                 match end {
-                    ReadEnd::Send(Stamp { .. }) => Ok(blocks.unwrap().data.first().copied().unwrap_or(0)),
+                    ReadEnd::Send(_) => Ok(blocks.unwrap().data.first().copied().unwrap_or(0)),
                     ReadEnd::Again => Err(Status::Overloaded),
                     ReadEnd::Refused(status) => Err(status),
                 }
@@ -567,7 +567,7 @@ impl Bench {
 }
 
 pub(crate) fn read_of(cap: Capability, block: u32) -> ReadRequest {
-    ReadRequest { capability: sealed(cap), range: Range { offset: block * 4096, len: 4096 } }
+    ReadRequest { capability: sealed(cap), range: Range { offset: block * 4096, len: 4096 }, at_rest: false }
 }
 
 fn part_crcs(range: Range, data: &[u8]) -> Vec<u32> {

@@ -1,11 +1,11 @@
 //! Reads: from every member, never stale, never of what not all have.
 
-use dfs_proto::chunk::Range;
+use dfs_proto::chunk::{Range, ReadRequest};
 use dfs_proto::control::{Apply, ServerEvent};
 use dfs_proto::ids::SessionId;
 use dfs_proto::status::Status;
 
-use super::bench::{Bench, TERM, is_forward_to, num, read_of};
+use super::bench::{Bench, TERM, is_disk_of, is_forward_to, num, read_of};
 use crate::core::io::{CallToken, Input, Reply};
 use crate::core::{ReadEnd, ReadStart};
 
@@ -34,6 +34,27 @@ fn pending_ranges_redirect_and_the_primary_waits() {
     for n in 2..=3 {
         assert_eq!(bench.read(n, cap, 0), Ok(2), "told soon after");
     }
+}
+
+#[test]
+fn what_is_pending_is_shown_on_the_word_of_a_reader_with_a_grant() {
+    let mut bench = Bench::new(2);
+    bench.create(&[1, 2]);
+    let cap = bench.cap(1, 1);
+    let on_word = |bench: &mut Bench| {
+        let (now, core) = (bench.now, &mut bench.nodes.get_mut(&num(2)).unwrap().core);
+        let start = core.begin_read(now, &ReadRequest { at_rest: true, ..read_of(cap, 0) });
+        let ReadStart::Go(ticket) = start else { return None };
+        let ReadEnd::Send(stamp) = core.end_read(now, &ticket, Ok(()), &mut Vec::new()) else { return None };
+        Some(stamp.pending)
+    };
+    assert_eq!(bench.read(2, cap, 0), Err(Status::Redirect));
+    assert_eq!(on_word(&mut bench), Some(true), "the reader is told that it rests on its word");
+    bench.pass_commits();
+    assert_eq!(on_word(&mut bench), Some(false));
+    bench.hold(|packet| is_disk_of(packet, 2));
+    bench.write(1, cap, 2, BLOCK0, 2);
+    assert_eq!(on_word(&mut bench), None, "nobody can have been told that this is on all members");
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! What clients, other servers and the master ask of a chunk server, and its answers.
 
 use bytes::Bytes;
-use dfs_chunkserver::core::io::{CallToken, DiskFault, Input, Reply, Stamp};
-use dfs_chunkserver::core::{ReadEnd, ReadRequest, ReadStart, ReadTicket};
+use dfs_chunkserver::core::io::{CallToken, DiskFault, Input, Reply};
+use dfs_chunkserver::core::{ReadEnd, ReadStart, ReadTicket};
 use dfs_chunkserver::exec;
 use dfs_chunkserver::store::{ReadBlocks, ReadMode};
 use dfs_proto::chunk::{
-    AskMend, Capability, Committed, ForwardMeta, ForwardSync, Range, Sync, Synced, WriteMeta,
+    AskMend, Committed, ForwardMeta, ForwardSync, Range, ReadRequest, Stamp, Sync, Synced, WriteMeta,
     entries_to_bytes, written_words,
 };
 use dfs_proto::control::{Applied, Deleted};
@@ -75,11 +75,7 @@ impl Running {
                     .map_err(|_| Status::Malformed)?;
                 Input::Forward { call, meta, payload: frame.payload }
             }
-            Op::Read => {
-                let (capability, _) = Capability::from_bytes(&frame.meta).ok_or(Status::Malformed)?;
-                let range = Range { offset: header.words.word2, len: header.words.word3 };
-                return Ok(Asked::Read(ReadRequest { capability, range }));
-            }
+            Op::Read => return ReadRequest::from_frame(&frame).map(Asked::Read).ok_or(Status::Malformed),
             Op::Sync => Input::Sync { call, chunks: frame.decode::<Sync>().map_err(bad)?.chunks },
             Op::ForwardSync => {
                 let chunks = frame.decode::<ForwardSync>().map_err(bad)?.chunks;
@@ -207,12 +203,7 @@ impl Running {
         let Some((conn, header)) = self.calls.remove(&call) else { return };
         let wrong = self.oracle.served(self.now(fabric), ChunkId(header.words.word0));
         self.broken(fabric, wrong);
-        let words = Words {
-            word0: header.words.word0,
-            word1: stamp.now.0,
-            word2: u32::try_from(stamp.term.0 & u64::from(u32::MAX)).unwrap_or(0),
-            word3: 0,
-        };
+        let words = stamp.to_words(ChunkId(header.words.word0));
         let (data, crcs) = match blocks {
             Some(blocks) => (blocks.data.clone(), exec::wire_crcs(&blocks)),
             None => (Bytes::new(), Vec::new()),

@@ -1,0 +1,150 @@
+//! READ as it travels, and its reply taken apart.
+
+use bytes::{Bytes, BytesMut};
+
+use super::{Capability, Range, version_word};
+use crate::checksum::{Crc, block_crcs};
+use crate::frame::{Frame, Outgoing};
+use crate::header::Words;
+use crate::ids::{ChunkId, Term};
+use crate::request::Op;
+use crate::units::{BLOCK_SIZE, IO_MAX, MasterMs};
+
+/// The byte behind the capability of a READ that is [`ReadRequest::at_rest`].
+const AT_REST: u8 = 1;
+
+static ZEROS: [u8; IO_MAX as usize] = [0; IO_MAX as usize];
+
+/// A READ, or a DATA_MAP.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReadRequest {
+    pub capability: Capability,
+    pub range: Range,
+    /// The reader's grant says that every write to the chunk was acknowledged: a secondary shows it what is pending too.
+    pub at_rest: bool,
+}
+
+impl ReadRequest {
+    /// As it travels; `op` is `Read` or `DataMap`.
+    #[must_use]
+    pub fn to_message(&self, op: Op) -> Outgoing {
+        let cap = &self.capability;
+        let words = Words {
+            word0: cap.chunk.0,
+            word1: version_word(cap.version, cap.config),
+            word2: self.range.offset,
+            word3: self.range.len,
+        };
+        let flags: &[u8] = if self.at_rest { &[AT_REST] } else { &[] };
+        Outgoing::new(op).with_words(words).with_meta(Bytes::from([&cap.to_bytes(), flags].concat()))
+    }
+
+    /// `None` without a capability.
+    #[must_use]
+    pub fn from_frame(frame: &Frame) -> Option<ReadRequest> {
+        let (capability, flags) = Capability::from_bytes(&frame.meta)?;
+        let range = Range { offset: frame.header.words.word2, len: frame.header.words.word3 };
+        Some(ReadRequest { capability, range, at_rest: flags == [AT_REST] })
+    }
+}
+
+/// What the answer to a read rests on; whoever uses the bytes checks it (R4).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Stamp {
+    /// Of the server's lease: the low half of the term, and when it was granted.
+    pub term: u32,
+    pub granted: MasterMs,
+    /// Bytes are shown that only the reader's word says all members have ([`ReadRequest::at_rest`]).
+    pub pending: bool,
+}
+
+impl Stamp {
+    /// That of a lease.
+    #[must_use]
+    pub fn new(term: Term, granted: MasterMs) -> Stamp {
+        let term = u32::try_from(term.0 & u64::from(u32::MAX)).unwrap_or(0);
+        Stamp { term, granted, pending: false }
+    }
+
+    /// The words of the reply.
+    #[must_use]
+    pub fn to_words(self, chunk: ChunkId) -> Words {
+        Words { word0: chunk.0, word1: self.granted.0, word2: self.term, word3: u32::from(self.pending) }
+    }
+
+    /// Takes [`Stamp::to_words`] apart.
+    #[must_use]
+    pub fn from_words(words: &Words) -> Stamp {
+        Stamp { term: words.word2, granted: MasterMs(words.word1), pending: words.word3 != 0 }
+    }
+}
+
+/// The bytes of `range` out of the reply to a READ of it, zeros where its blocks end early. `None` when they do not match their
+/// checksums.
+#[must_use]
+pub fn bytes_read(reply: &Frame, range: Range) -> Option<Bytes> {
+    blocks_match(&reply.payload, &reply.meta).then(|| cut_out(&reply.payload, range))
+}
+
+/// Zeros that cost nothing; at most one request's worth.
+#[must_use]
+pub fn zeros(len: u32) -> Bytes {
+    Bytes::from_static(&ZEROS[..usize_of(len)])
+}
+
+fn usize_of(len: u32) -> usize {
+    // No machine that runs this has smaller pointers.
+    usize::try_from(len).unwrap_or(usize::MAX)
+}
+
+/// Whether `data`, whole blocks as a server stores them, has these checksums. A last block may be short.
+fn blocks_match(data: &[u8], crcs: &[u8]) -> bool {
+    let (crcs, rest) = crcs.as_chunks::<4>();
+    let mut blocks = block_crcs(data);
+    rest.is_empty()
+        && crcs.iter().all(|want| blocks.next() == Some(Crc(u32::from_le_bytes(*want))))
+        && blocks.next().is_none()
+}
+
+fn cut_out(blocks: &Bytes, range: Range) -> Bytes {
+    let skip = usize_of(range.offset % BLOCK_SIZE);
+    let len = usize_of(range.len);
+    let have = blocks.slice(skip.min(blocks.len())..(skip + len).min(blocks.len()));
+    if have.len() == len {
+        return have;
+    }
+    if have.is_empty() {
+        return zeros(range.len);
+    }
+    let mut out = BytesMut::with_capacity(len);
+    out.extend_from_slice(&have);
+    out.resize(len, 0);
+    out.freeze()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_answers_are_filled_with_zeros() {
+        let range = |offset, len| Range { offset, len };
+        let blocks = Bytes::from((0..4200u32).map(|i| (i % 200) as u8).collect::<Vec<u8>>());
+        assert_eq!(cut_out(&blocks, range(8192 + 10, 20)), blocks.slice(10..30));
+        let over = cut_out(&blocks, range(4090, 300));
+        assert_eq!((over.len(), over[0], over[105], over[106]), (300, 90, 195, 196));
+        let short = cut_out(&blocks, range(100, 4200));
+        assert_eq!((short.len(), short[4099], short[4100]), (4200, 199, 0));
+        assert_eq!(cut_out(&Bytes::new(), range(0, 5)), Bytes::from_static(&[0; 5]));
+    }
+
+    #[test]
+    fn stored_blocks_are_checked() {
+        let data = vec![7u8; 5000];
+        let crcs: Vec<u8> = block_crcs(&data).flat_map(|crc| crc.0.to_le_bytes()).collect();
+        assert!(blocks_match(&data, &crcs));
+        assert!(!blocks_match(&data[..4999], &crcs));
+        assert!(!blocks_match(&data, &crcs[..4]));
+        assert!(!blocks_match(&data[..4096], &crcs));
+    }
+}
