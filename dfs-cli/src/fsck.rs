@@ -23,6 +23,9 @@ const UNCHECKED: u8 = 2;
 const LOOKS: u32 = 3;
 const BETWEEN_LOOKS: Duration = Duration::from_millis(1200);
 
+/// A server that is gone leaves all its chunks below their goal, which must not hide other findings.
+const BELOW_GOAL_SHOWN: usize = 5;
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Say what is looked at
@@ -174,15 +177,23 @@ fn one_server(
 
 fn show(report: &Report) {
     let colour = colour();
+    let mut below = 0;
     for Found { kind, object, what, advice } in &report.found {
-        println!("{}: {object}: {what}: {advice}", paint(kind, Tone::Bad, colour));
+        let is_below = *kind == FindingKind::BelowGoal.name();
+        below += usize::from(is_below);
+        if !is_below || below <= BELOW_GOAL_SHOWN {
+            println!("{}: {object}: {what}: {advice}", paint(kind, Tone::Bad, colour));
+        }
+    }
+    if below > BELOW_GOAL_SHOWN {
+        let kind = paint(FindingKind::BelowGoal.name(), Tone::Bad, colour);
+        println!("{kind}: and {} more chunks; --json lists them", below - BELOW_GOAL_SHOWN);
     }
     for what in &report.unchecked {
         println!("{}: {what}", paint("not checked", Tone::Bad, colour));
     }
     let Report { found, more, looked, .. } = report;
     let looked = format!("{} inodes, {} chunks, {} replicas", looked.inodes, looked.chunks, looked.replicas);
-    let below = found.iter().filter(|found| found.kind == FindingKind::BelowGoal.name()).count();
     match (found.len() as u64 + more, report.unchecked.is_empty()) {
         (0, true) => println!("clean: {looked}"),
         (0, false) => println!("no finding, and not all was looked at: {looked}"),
