@@ -14,6 +14,7 @@
 //! `answers`, `timers` (what is under way), `heat`.
 
 pub mod io;
+pub mod relay;
 
 mod lease;
 mod replica;

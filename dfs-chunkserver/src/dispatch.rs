@@ -6,7 +6,8 @@ use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use dfs_proto::chunk::{
-    AskMend, Committed, ForwardMeta, ForwardSync, Sync, Synced, WriteMeta, entries_to_bytes, written_words,
+    AskMend, Committed, CopyRange, ForwardMeta, ForwardSync, Sync, Synced, WriteMeta, entries_to_bytes,
+    written_words,
 };
 use dfs_proto::conn::{Conn, Handler, PeerAddr, PeerSaid, Responder, Role};
 use dfs_proto::control::{
@@ -18,9 +19,11 @@ use dfs_proto::header::{Load, Words};
 use dfs_proto::meta::Done;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
+use dfs_proto::trace;
 
 use crate::clock;
 use crate::core::io::{CallToken, Input, Reply};
+use crate::core::relay;
 use crate::headers::network;
 use crate::peers::WITH_DIGEST;
 use crate::server::{OwedCall, Server};
@@ -44,6 +47,7 @@ impl Handler for Public {
             Op::Read => self.0.read(&frame, reply),
             Op::DataMap => self.0.data_map(&frame, reply),
             Op::Write => self.write(frame, reply),
+            Op::CopyRange => self.copy_range(&frame, reply),
             Op::Sync => {
                 self.message::<Sync>(&frame, reply, |call, body| Input::Sync { call, chunks: body.chunks })
             }
@@ -111,6 +115,25 @@ impl Public {
             }
             Err(error) => reply.fail(Status::Malformed, &error.to_string()),
         }
+    }
+
+    fn copy_range(&self, frame: &Frame, reply: Responder) {
+        let copy = match frame.decode::<CopyRange>() {
+            Ok(copy) => copy,
+            Err(error) => return reply.fail(Status::Malformed, &error.to_string()),
+        };
+        let (server, header) = (Arc::clone(&self.0), frame.header);
+        self.0.runtime.spawn(trace::carry(async move {
+            let answer = match server.peers() {
+                Some(peers) => peers.read(copy.from.server, relay::read_of(&copy)).await,
+                None => None,
+            };
+            let Some((meta, payload)) = answer.and_then(|answer| relay::write_of(&copy, &answer)) else {
+                return reply.fail(Status::NoSource, "");
+            };
+            server.load.begin(payload.len());
+            server.request(reply, header, |call| Input::Write { call, meta, payload });
+        }));
     }
 
     fn forward(&self, frame: Frame, reply: Responder) {

@@ -24,6 +24,7 @@ use tokio::sync::Notify;
 
 use crate::clock;
 use crate::core::io::PeerAnswer;
+use crate::core::relay::SOURCE_LIMIT_MS;
 
 /// How long a member may take for a FORWARD or a sync (the I/O deadline of one try).
 const CALL_LIMIT: Duration = Duration::from_secs(5);
@@ -135,7 +136,7 @@ impl Peers {
         let out = Outgoing::new(Op::Forward).with_words(words);
         let out = out.with_meta(Bytes::from(meta.to_bytes())).with_payload(payload);
         let limit = if meta.kind == ForwardKind::Pull { PULL_LIMIT } else { CALL_LIMIT };
-        match self.call(to, out, limit).await {
+        match self.call(to.server, out, limit).await {
             Ok(frame) if !frame.meta.is_empty() => stock_of(&frame),
             Ok(frame) if !frame.payload.is_empty() => PeerAnswer::Compared(frame.payload),
             Ok(_) => PeerAnswer::Ok,
@@ -149,7 +150,7 @@ impl Peers {
             return PeerAnswer::Refused(Status::Malformed);
         };
         let words = Words { word0: if digest { WITH_DIGEST } else { 0 }, ..Words::default() };
-        let frame = match self.call(to, out.with_words(words), CALL_LIMIT).await {
+        let frame = match self.call(to.server, out.with_words(words), CALL_LIMIT).await {
             Ok(frame) => frame,
             Err(answer) => return answer,
         };
@@ -166,8 +167,14 @@ impl Peers {
         }
     }
 
-    async fn call(&self, to: Member, out: Outgoing, limit: Duration) -> Result<Frame, PeerAnswer> {
-        let conn = self.conn(to.server).await?;
+    /// Reads the source of a copy, which may be here; `None` when that is refused or takes too long.
+    pub(crate) async fn read(&self, from: ServerNum, out: Outgoing) -> Option<Frame> {
+        let limit = Duration::from_millis(SOURCE_LIMIT_MS);
+        tokio::time::timeout(limit, self.call(from, out, limit)).await.ok()?.ok()
+    }
+
+    async fn call(&self, to: ServerNum, out: Outgoing, limit: Duration) -> Result<Frame, PeerAnswer> {
+        let conn = self.conn(to).await?;
         conn.call_frame(out, limit).await.map_err(|error| match error {
             CallError::Status(status, _) => {
                 if status == Status::NotServing {

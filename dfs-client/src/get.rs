@@ -61,7 +61,7 @@ impl Source {
 
 impl<N: Net> Shared<N> {
     /// Where the piece of a read that took the file's size under this epoch is; `None` for a hole.
-    async fn place_of(
+    pub(crate) async fn place_of(
         &self,
         inode: &Inode,
         (piece, size_epoch): (Piece, SizeEpoch),
@@ -131,42 +131,17 @@ impl<N: Net> Shared<N> {
             let Some(place) = self.place_of(inode, (piece, size_epoch), &source, until).await? else {
                 return Ok(wanted.nothing());
             };
-            let mut member = if std::mem::take(&mut primary) {
+            let first = if std::mem::take(&mut primary) {
                 place.members.first().copied()
             } else {
                 self.choose(&place.members, &tried)
             };
-            let next = match member {
-                Some(first) => {
-                    let deadline = until.cap(self.config.chunk_deadline);
-                    let grant = self.at_rest(inode, place.chunk());
-                    let ask = |server| {
-                        let (capability, at_rest) = (place.capability_for(server), grant.is_some());
-                        ReadRequest { capability, range: piece.range, at_rest }.to_message(wanted.op)
-                    };
-                    let among = (&place.members[..], &tried[..]);
-                    let (from, answer) = self.call_either(among, first, piece.range.len, ask, deadline).await;
-                    member = Some(from);
-                    match answer {
-                        // Our word for it does not hold any more.
-                        Ok(frame)
-                            if chunk::Stamp::from_words(&frame.header.words).pending
-                                && self.at_rest(inode, place.chunk()) != grant =>
-                        {
-                            ChunkNext::Again
-                        }
-                        Ok(frame) => match self.accept(&frame, wanted, until).await? {
-                            Some(bytes) => return Ok(bytes),
-                            None => ChunkNext::Elsewhere,
-                        },
-                        // Never written as far as the master knows, and as far as a member knows.
-                        Err(NetError::Status(Status::NoChunk, _)) if place.new => {
-                            return Ok(wanted.nothing());
-                        }
-                        Err(error) => self.after_read(&place, from, &error),
-                    }
-                }
-                None => ChunkNext::NewPlace,
+            let (member, next) = match first {
+                Some(first) => match self.ask_member(inode, &place, (first, &tried), wanted, until).await? {
+                    Ok(bytes) => return Ok(bytes),
+                    Err((member, next)) => (Some(member), next),
+                },
+                None => (None, ChunkNext::NewPlace),
             };
             match next {
                 ChunkNext::Fail(error) => return Err(error.into()),
@@ -206,6 +181,34 @@ impl<N: Net> Shared<N> {
             }
             until.check()?;
         }
+    }
+
+    /// Asks `first`, and if that is slow one that was not `tried`. The bytes; or who answered without, and what follows.
+    async fn ask_member(
+        self: &Arc<Self>,
+        inode: &Inode,
+        place: &ChunkPlace,
+        (first, tried): (Member, &[ServerNum]),
+        wanted: Wanted,
+        until: Until,
+    ) -> Result<Result<Bytes, (Member, ChunkNext)>, Refused> {
+        let (range, grant) = (wanted.piece.range, self.at_rest(inode, place.chunk()));
+        let ask = |server| {
+            let (capability, at_rest) = (place.capability_for(server), grant.is_some());
+            ReadRequest { capability, range, at_rest }.to_message(wanted.op)
+        };
+        let deadline = until.cap(self.config.chunk_deadline);
+        let (from, answer) = self.call_either((&place.members, tried), first, range.len, ask, deadline).await;
+        let on_our_word = |frame: &Frame| chunk::Stamp::from_words(&frame.header.words).pending;
+        Ok(match answer {
+            Ok(frame) if on_our_word(&frame) && self.at_rest(inode, place.chunk()) != grant => {
+                Err((from, ChunkNext::Again))
+            }
+            Ok(frame) => self.accept(&frame, wanted, until).await?.ok_or((from, ChunkNext::Elsewhere)),
+            // Never written as far as the master knows, and as far as a member knows.
+            Err(NetError::Status(Status::NoChunk, _)) if place.new => Ok(wanted.nothing()),
+            Err(error) => Err((from, self.after_read(place, from, &error))),
+        })
     }
 
     /// The grant by which every write to the chunk so far was acknowledged, if there is one: others' were before it was given,

@@ -47,6 +47,7 @@ mod read;
 mod get;
 mod seek;
 mod share;
+mod relay;
 mod ahead;
 mod servers;
 mod silence;

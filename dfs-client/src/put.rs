@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dfs_proto::checksum::part_crcs;
 use dfs_proto::chunk::{Range, WriteMeta, cut_of, version_word};
 use dfs_proto::frame::{Outgoing, Payload};
 use dfs_proto::header::Words;
@@ -37,6 +38,15 @@ pub(crate) struct Put {
     pub(crate) zeros_in: Option<ChunkId>,
 }
 
+impl Put {
+    /// One range of bytes.
+    pub(crate) fn of(index: ChunkIndex, range: Range, bytes: Bytes) -> Put {
+        let (parts, mut crcs) = (vec![bytes], Vec::new());
+        part_crcs(range.offset, &parts, &mut crcs);
+        Put { index, ranges: vec![range], crcs, parts, zeros_in: None }
+    }
+}
+
 /// What the master was told of primaries without room.
 struct Full {
     told: Option<FailedPlace>,
@@ -63,12 +73,19 @@ impl Full {
 
 /// An operation id that was taken. Dropped, it will never be sent again, which makes the members drop a
 /// copy that is still under way once they hear from this mount.
-struct Taken<'a> {
+pub(crate) struct Taken<'a> {
     inode: &'a Inode,
     chunk: ChunkId,
-    op: OpId,
+    pub(crate) op: OpId,
     /// It was sent, and not acknowledged.
-    sent: bool,
+    pub(crate) sent: bool,
+}
+
+impl Taken<'_> {
+    /// See [`WriteMeta::done`].
+    pub(crate) fn done(&self) -> OpId {
+        self.inode.lock().ops.get(&self.chunk).map_or(self.op, |ops| ops.done())
+    }
 }
 
 impl Drop for Taken<'_> {
@@ -86,8 +103,29 @@ impl<N: Net> Shared<N> {
         put: &Put,
         until: Until,
     ) -> Result<Arc<ChunkPlace>, Refused> {
+        self.put_as(inode, put, None, until).await
+    }
+
+    /// An id for the next operation on the chunk.
+    pub(crate) async fn take_op<'a>(
+        &self,
+        inode: &'a Inode,
+        chunk: ChunkId,
+        until: Until,
+    ) -> Result<Taken<'a>, Refused> {
+        let op = until.bound(inode.take_op(chunk, self.session.op_floor())).await?;
+        Ok(Taken { inode, chunk, op: op.ok_or(Refused::SessionLost)?, sent: false })
+    }
+
+    /// [`Shared::put`], of an operation that may have been tried before.
+    pub(crate) async fn put_as<'a>(
+        self: &Arc<Self>,
+        inode: &'a Inode,
+        put: &Put,
+        mut taken: Option<Taken<'a>>,
+        until: Until,
+    ) -> Result<Arc<ChunkPlace>, Refused> {
         let mut failed = None;
-        let mut taken: Option<Taken<'_>> = None;
         let mut backoff = Backoff::default();
         let (mut tries, mut rotten) = (0u32, 0u32);
         let mut full = Full::of(put);
@@ -95,28 +133,22 @@ impl<N: Net> Shared<N> {
             let place = self.write_place(inode, put.index, failed.take(), put.zeros_in, until).await?;
             let chunk = place.chunk();
             // Another chunk took the index's place: the old one is not written any more.
-            taken = taken.filter(|taken| taken.chunk == chunk);
-            let op = match &taken {
-                Some(taken) => taken.op,
-                None => {
-                    let op = until.bound(inode.take_op(chunk, self.session.op_floor())).await?;
-                    let op = op.ok_or(Refused::SessionLost)?;
-                    taken = Some(Taken { inode, chunk, op, sent: false });
-                    op
-                }
+            let op = match taken.take().filter(|taken| taken.chunk == chunk) {
+                Some(op) => op,
+                None => self.take_op(inode, chunk, until).await?,
             };
+            let op = taken.insert(op);
             let Some(primary) = place.members.first().copied() else { return Err(Error::Io.into()) };
             let deadline = until.cap(self.config.chunk_deadline);
-            taken.iter_mut().for_each(|taken| taken.sent = true);
-            let call =
-                self.call_server(primary.server, message(inode, &place, primary.server, put, op), deadline);
+            op.sent = true;
+            let call = self.call_server(primary.server, message(&place, primary.server, put, op), deadline);
             let error = match self.unless_moved(inode, std::slice::from_ref(&place), call, until).await {
                 Some(Ok(_)) if !inode.acknowledged(&place) => {
                     inode.forget_place(&place);
                     continue;
                 }
                 Some(Ok(answer)) => {
-                    taken.iter_mut().for_each(|taken| taken.sent = false);
+                    op.sent = false;
                     return Ok(written_at(place, cut_of(&answer.header.words)));
                 }
                 Some(Err(error)) => error,
@@ -177,20 +209,19 @@ impl<N: Net> Shared<N> {
 }
 
 /// An earlier try can have been applied, and cut by a truncation since: then it was before that truncation.
-fn written_at(place: Arc<ChunkPlace>, cut: Option<SizeEpoch>) -> Arc<ChunkPlace> {
+pub(crate) fn written_at(place: Arc<ChunkPlace>, cut: Option<SizeEpoch>) -> Arc<ChunkPlace> {
     let Some(size_epoch) = cut else { return place };
     let mut place = ChunkPlace::clone(&place);
     place.capability.size_epoch = size_epoch;
     Arc::new(place)
 }
 
-fn message(inode: &Inode, place: &ChunkPlace, primary: ServerNum, put: &Put, op: OpId) -> Outgoing {
+fn message(place: &ChunkPlace, primary: ServerNum, put: &Put, taken: &Taken<'_>) -> Outgoing {
     let cap = place.capability_for(primary);
-    let done = inode.lock().ops.get(&cap.chunk).map_or(op, |ops| ops.done());
     let meta = WriteMeta {
         capability: cap,
-        op,
-        done,
+        op: taken.op,
+        done: taken.done(),
         ranges: put.ranges.clone(),
         crcs: put.crcs.clone(),
         zeros: put.zeros_in.is_some(),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use dfs_proto::chunk::FreshLease;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Header;
 use dfs_proto::ids::{Handle, LogIndex, RequestId, SessionId, Term};
@@ -141,6 +142,11 @@ impl Session {
     pub(crate) fn stamp(&self, term: u32, granted: MasterMs, now: Micros) -> Stamp {
         let state = lock(&self.state);
         state.clock.stamp(term, granted, state.facts.server_lease_ms, now)
+    }
+
+    pub(crate) fn fresh_lease(&self, now: Micros) -> Option<FreshLease> {
+        let state = lock(&self.state);
+        state.clock.fresh_lease(state.facts.server_lease_ms, now)
     }
 
     pub(crate) fn op_floor(&self) -> u64 {

@@ -1,22 +1,25 @@
-//! Copies without a byte moved: a chunk that one file has comes to be another's as well, which whoever writes to one of the
+//! copy_file_range(2). What is not shared is copied by the servers (`relay`), and what they can't copy is read and written.
+//!
+//! Shared is without a byte moved: a chunk that one file has comes to be another's as well, which whoever writes to one of the
 //! two first does not notice.
 //!
 //! What the other file had there is overwritten, so this goes as a truncation does: nothing of this mount is under way for the
 //! file meanwhile, and the new size epoch makes an end of all that was sent before.
 
 use dfs_proto::meta::ShareChunk;
-use dfs_proto::units::{ChunkIndex, IO_MAX};
+use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, IO_MAX};
 
 use crate::call::{Refused, Scope};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::inode::FileHandle;
 use crate::net::Net;
+use crate::relay::Prepared;
 use crate::shared::Shared;
 
 /// Less than such a part of a chunk (1 MiB at the default size) is copied: a write to one of the two would cost more later than
-/// sharing saves now.
-const PARTS: u32 = 64;
+/// sharing saves now. And by this mount, with fewer round trips than the servers would need.
+pub(crate) const PARTS: u32 = 64;
 
 /// An open file, and a byte in it.
 pub type Place<'a> = (&'a FileHandle, u64);
@@ -29,6 +32,16 @@ struct Piece {
     /// In the file that is written.
     start: u64,
     end: u64,
+}
+
+/// Who moves the next bytes of a copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Mover {
+    Servers,
+    /// This mount has just written a block so that they can.
+    ServersAtLast,
+    /// They failed, and are not asked again in this call.
+    Mount,
 }
 
 impl<N: Net> Client<N> {
@@ -44,7 +57,7 @@ impl<N: Net> Client<N> {
         len: u64,
         stop: &mut (impl Future + Unpin + Send),
     ) -> Result<u64> {
-        let mut copied = 0;
+        let (mut copied, mut mover) = (0, Mover::Servers);
         while copied < len {
             tokio::select! {
                 biased;
@@ -54,11 +67,7 @@ impl<N: Net> Client<N> {
             let (from, to, len) = ((from, from_at + copied), (to, to_at + copied), len - copied);
             // This goes to its end, which whoever writes to the file next waits for.
             let some = match self.share(from, to, len).await {
-                Ok(0) => tokio::select! {
-                    biased;
-                    _ = &mut *stop => break,
-                    some = self.copy_bytes(from, to, len) => some,
-                },
+                Ok(0) => self.move_bytes(from, to, len, &mut mover, stop).await,
                 shared => shared,
             };
             match some {
@@ -69,6 +78,48 @@ impl<N: Net> Client<N> {
             }
         }
         Ok(copied)
+    }
+
+    /// Returns how many; 0 at the end of `from`, and once `stop` resolves.
+    async fn move_bytes(
+        &self,
+        from: Place<'_>,
+        to: Place<'_>,
+        mut len: u64,
+        mover: &mut Mover,
+        stop: &mut (impl Future + Unpin + Send),
+    ) -> Result<u64> {
+        let before = *mover;
+        if before != Mover::Mount {
+            let prepared = tokio::select! {
+                biased;
+                _ = &mut *stop => return Ok(0),
+                prepared = Box::pin(self.shared.prepare_relay(from, to, len)) => prepared?,
+            };
+            *mover = Mover::Servers;
+            match prepared {
+                Prepared::Ready(relay) => {
+                    // As a chunk that is shared, this goes to its end.
+                    let relayed = Box::pin(self.shared.relay(relay)).await?;
+                    if !relayed.smoothly {
+                        *mover = Mover::Mount;
+                    }
+                    if relayed.bytes > 0 {
+                        return Ok(relayed.bytes);
+                    }
+                }
+                Prepared::AfterAWrite if before == Mover::Servers => {
+                    *mover = Mover::ServersAtLast;
+                    len = len.min(u64::from(BLOCK_SIZE) - to.1 % u64::from(BLOCK_SIZE));
+                }
+                Prepared::AfterAWrite | Prepared::No => {}
+            }
+        }
+        tokio::select! {
+            biased;
+            _ = stop => Ok(0),
+            some = self.copy_bytes(from, to, len) => some,
+        }
     }
 
     async fn copy_bytes(&self, (from, from_at): Place<'_>, (to, to_at): Place<'_>, len: u64) -> Result<u64> {

@@ -14,7 +14,7 @@ use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
 use crate::call::{Refused, Scope};
 use crate::client::Client;
 use crate::core::dirty::Batch;
-use crate::core::split::{part_crcs, pieces};
+use crate::core::split::pieces;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Gate, Inode, State};
 use crate::net::Net;
@@ -364,11 +364,7 @@ impl<N: Net> Shared<N> {
             let place = match place {
                 Some(place) => place,
                 None => {
-                    let mut crcs = Vec::new();
-                    part_crcs(piece.range.offset, std::slice::from_ref(&part), &mut crcs);
-                    let (index, ranges, parts) = (piece.index, vec![piece.range], vec![part]);
-                    let put = Put { index, ranges, crcs, parts, zeros_in: None };
-                    let place = self.put(inode, &put, until).await?;
+                    let place = self.put(inode, &Put::of(piece.index, piece.range, part), until).await?;
                     let end = piece.offset + u64::from(piece.range.len);
                     let put = PutPiece { chunk: place.chunk(), epoch: place.capability.size_epoch, end };
                     done.pieces.insert(piece.index, put);
@@ -426,7 +422,7 @@ impl State {
 }
 
 /// A buffered write is on all members.
-fn note_ack(state: &mut State, place: &ChunkPlace, end: u64) {
+pub(crate) fn note_ack(state: &mut State, place: &ChunkPlace, end: u64) {
     note_end(state, place.capability.size_epoch, end);
     note_unsynced(state, place);
 }

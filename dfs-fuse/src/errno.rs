@@ -69,7 +69,8 @@ pub(crate) fn errno(status: Status) -> c_int {
         | Status::DiskFailed
         | Status::Behind
         | Status::Recalling
-        | Status::NoChunk => libc::EIO,
+        | Status::NoChunk
+        | Status::NoSource => libc::EIO,
     }
 }
 

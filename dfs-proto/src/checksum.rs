@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -121,6 +122,32 @@ pub fn entry_of(crc: Crc) -> u32 {
     crc.0.max(ENTRY_MIN)
 }
 
+/// One checksum for every part of a block that `parts`, laid one behind the other from `offset` in the
+/// chunk, cover.
+pub fn part_crcs(offset: u32, parts: &[Bytes], out: &mut Vec<u32>) {
+    let block = usize::try_from(BLOCK_SIZE).unwrap_or(4096);
+    // Bytes until the next block begins.
+    let mut room = block - usize::try_from(offset % BLOCK_SIZE).unwrap_or(0);
+    let mut open: Option<Crc> = None;
+    for part in parts {
+        let mut rest = part.as_ref();
+        while !rest.is_empty() {
+            let (head, tail) = rest.split_at(rest.len().min(room));
+            let sum = open.map_or_else(|| crc32c(head), |before| before.followed_by(head));
+            room -= head.len();
+            if room == 0 {
+                out.push(sum.0);
+                open = None;
+                room = block;
+            } else {
+                open = Some(sum);
+            }
+            rest = tail;
+        }
+    }
+    out.extend(open.map(|crc| crc.0));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -144,5 +171,20 @@ mod tests {
         let bytes: Vec<u8> = table.iter().flat_map(|crc| crc.to_le_bytes()).collect();
         assert_eq!(digest_of(&table).0, xxhash_rust::xxh3::xxh3_128(&bytes));
         assert_ne!(digest_of(&table), digest_of(&table[1..]));
+    }
+
+    #[test]
+    fn checksums_do_not_depend_on_the_parts() {
+        let data: Vec<u8> = (0..20_000u32).map(|i| (i % 251) as u8).collect();
+        for offset in [0u32, 1, 4095, 4096, 5000] {
+            let mut whole = Vec::new();
+            part_crcs(offset, &[Bytes::from(data.clone())], &mut whole);
+            let range = crate::chunk::Range { offset, len: 20_000 };
+            assert_eq!(whole.len(), usize::try_from(range.blocks()).unwrap());
+            let parts: Vec<Bytes> = data.chunks(777).map(Bytes::copy_from_slice).collect();
+            let mut cut = Vec::new();
+            part_crcs(offset, &parts, &mut cut);
+            assert_eq!(whole, cut);
+        }
     }
 }

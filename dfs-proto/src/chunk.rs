@@ -11,10 +11,12 @@
 //! zeros carries its ranges alone.
 
 mod capability;
+mod copy;
 mod mend;
 mod read;
 
 pub use capability::*;
+pub use copy::*;
 pub use mend::*;
 pub use read::*;
 

@@ -109,6 +109,7 @@ ops! {
     Write = 97;
     Sync = 98;
     DataMap = 99;
+    CopyRange = 100;
     // Chunk server to chunk server.
     Forward = 112;
     Committed = 113;

@@ -159,6 +159,8 @@ statuses! {
     Recalling = 128, "waiting for another mount to let go, try again";
     /// The chunk, replica or learner named is not known here.
     NoChunk = 129, "chunk not known here";
+    /// The bytes of a copy could not be read, and nothing was written: read and write them.
+    NoSource = 130, "the source of a copy could not be read";
 }
 
 impl Status {

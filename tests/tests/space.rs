@@ -7,8 +7,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
+use dfs_tests::admin::get;
 use dfs_tests::cluster::{Cluster, sh};
-use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
+use rustix::fs::{FallocateFlags, SeekFrom, copy_file_range, fallocate, seek};
 
 const SMALL_CHUNKS: [&str; 2] = ["--chunk-size", "65536"];
 const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
@@ -318,4 +319,51 @@ fn a_copy_takes_no_space_until_one_of_the_two_is_written() {
     assert!(fs::read(cluster.path("to")).unwrap() == bytes);
     drop(third);
     assert!(cluster.dfs(&["fsck"]).starts_with("clean"));
+}
+
+/// How many requests of a kind the chunk servers have answered.
+fn served(cluster: &Cluster, op: &str) -> f64 {
+    let of = |server: &&str| {
+        let body = get(cluster.dev("admin", &[server]).trim(), "/metrics").unwrap().body;
+        let counts =
+            body.lines().filter(|line| line.contains("_count{") && line.contains(&format!("op=\"{op}\"")));
+        counts.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum::<f64>()
+    };
+    ["cs1", "cs2", "cs3"].iter().map(of).sum()
+}
+
+fn copy_range((from, mut from_at): (&File, u64), (to, mut to_at): (&File, u64), len: usize) {
+    let mut left = len;
+    while left > 0 {
+        let more = copy_file_range(from, Some(&mut from_at), to, Some(&mut to_at), left).unwrap();
+        assert!(more > 0, "{left} bytes are left");
+        left -= more;
+    }
+}
+
+#[test]
+fn servers_copy_what_cannot_be_shared_also_while_one_of_them_dies() {
+    const LEN: usize = 20 << 20;
+    let cluster = Cluster::up(&["--chunk-size", "8388608"]);
+    let second = cluster.mount_again();
+    let bytes = noise(LEN, 1);
+    let (from, to) = (file(&cluster.path("from")), file(&cluster.path("to")));
+    from.write_all_at(&bytes, 0).unwrap();
+    from.sync_all().unwrap();
+    let writes = served(&cluster, "write");
+    copy_range((&from, 1001), (&to, 77), LEN - 1001);
+    to.sync_all().unwrap();
+    assert!(served(&cluster, "copy_range") >= 19.0);
+    assert!(served(&cluster, "write") - writes <= 4.0, "a block for each chunk, and the last few bytes");
+    assert!(fs::read(second.0.join("to")).unwrap() == [&[0; 77], &bytes[1001..]].concat());
+    // Within one file, and with a server that answers nothing and then is gone.
+    let away = cluster.holders(&cluster.path("from")).remove(0);
+    cluster.dev("pause", &[&away]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| copy_range((&from, 3), (&from, LEN as u64), LEN - 3));
+        cluster.wait_for("a server down", |status| status["servers_up"] == 2);
+        cluster.kill_at_once(&away);
+    });
+    from.sync_all().unwrap();
+    assert!(fs::read(second.0.join("from")).unwrap() == [&bytes[..], &bytes[3..]].concat());
 }

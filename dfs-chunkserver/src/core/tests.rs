@@ -11,6 +11,7 @@ mod look;
 mod read_only;
 mod reads;
 mod recovery;
+mod relay;
 mod scrub;
 mod syncs;
 mod two_disks;

@@ -5,6 +5,7 @@
 //! move on by our own clock, which may be wrong by [`EPS_PERMILLE`]. Invariant (R4): [`MasterClock::upper`]
 //! is never below the master's clock.
 
+use dfs_proto::chunk::FreshLease;
 use dfs_proto::ids::Term;
 use dfs_proto::units::{MasterMs, Micros};
 
@@ -59,6 +60,13 @@ impl MasterClock {
         self.known.map(|known| ahead(known.upper, now))
     }
 
+    /// The leases that [`MasterClock::stamp`] calls live now, for a server that reads in our place.
+    pub(crate) fn fresh_lease(&self, lease_ms: u64, now: Micros) -> Option<FreshLease> {
+        let known = self.known?;
+        let granted = MasterMs(ahead(known.upper, now).0.saturating_add(1).saturating_sub(lease_ms));
+        Some(FreshLease { term: known.term, granted })
+    }
+
     /// R4: whether a lease of `lease_ms` that the master granted at `granted` still stands for certain.
     pub(crate) fn stamp(&self, term: u32, granted: MasterMs, lease_ms: u64, now: Micros) -> Stamp {
         match self.known {
@@ -87,6 +95,15 @@ pub(crate) fn lease_until(sent: Micros, lease_ms: u64) -> Micros {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_is_told_the_bound_that_we_would_judge_by() {
+        let (mut clock, now) = (MasterClock::default(), Micros(9_000_000));
+        clock.observe(3, MasterMs(50_000), Micros(5_000_000));
+        let FreshLease { term, granted } = clock.fresh_lease(6_000, now).unwrap();
+        assert_eq!(clock.stamp(term, granted, 6_000, now), Stamp::Live);
+        assert_eq!(clock.stamp(term, MasterMs(granted.0 - 1), 6_000, now), Stamp::Over);
+    }
 
     #[test]
     fn upper_bound_runs_ahead_of_a_slow_clock() {

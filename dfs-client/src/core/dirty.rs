@@ -9,10 +9,11 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
+use dfs_proto::checksum::part_crcs;
 use dfs_proto::chunk::{RANGES_MAX, Range};
 use dfs_proto::units::{ChunkIndex, ChunkSize};
 
-use crate::core::split::{part_crcs, window};
+use crate::core::split::window;
 
 /// What an extent takes besides its bytes: its place in the tree, its buffer's head, and what the allocator rounds up.
 const EXTENT_COST: u64 = 128;
@@ -248,6 +249,12 @@ impl Dirty {
         Held { parts }
     }
 
+    /// Whether anything of the stretch is dirty or flying.
+    pub(crate) fn has_any(&self, offset: u64, len: u64) -> bool {
+        let end = offset.saturating_add(len);
+        reaches(&self.flying, offset, end) || reaches(&self.extents, offset, end)
+    }
+
     /// Drops dirty bytes from `size` on. Nothing may be flying there. Returns how much memory that frees.
     pub(crate) fn truncate(&mut self, size: u64) -> u64 {
         let before = self.bytes;
@@ -404,6 +411,11 @@ fn hits<T: AsRef<[u8]>>(extents: &BTreeMap<u64, T>, offset: u64, end: u64) -> bo
 /// Where to begin looking for extents with bytes from `offset` on.
 fn first_hit<T>(extents: &BTreeMap<u64, T>, offset: u64) -> u64 {
     extents.range(..=offset).next_back().map_or(offset, |(start, _)| *start)
+}
+
+/// Whether an extent has bytes of `offset..end`.
+fn reaches<T: AsRef<[u8]>>(extents: &BTreeMap<u64, T>, offset: u64, end: u64) -> bool {
+    extents.range(..end).next_back().is_some_and(|(start, extent)| start + len_of(extent.as_ref()) > offset)
 }
 
 /// The part of an extent within `offset..end`, with its place in the file.

@@ -1,9 +1,7 @@
-//! Cutting a file's bytes at chunk and block borders, and the checksums of what is sent.
+//! Cutting a file's bytes at the borders of chunks and requests.
 
-use bytes::Bytes;
-use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::chunk::Range;
-use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, ChunkSize, IO_MAX};
+use dfs_proto::units::{ChunkIndex, ChunkSize, IO_MAX};
 
 /// A stretch of a file within one chunk and no longer than one request may be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,32 +44,6 @@ pub(crate) fn within(chunk: ChunkSize, index: ChunkIndex, from: u64, to: u64) ->
     (len > 0).then_some(Range { offset, len })
 }
 
-/// One checksum for every part of a block that `parts`, laid one behind the other from `offset` in the
-/// chunk, cover.
-pub(crate) fn part_crcs(offset: u32, parts: &[Bytes], out: &mut Vec<u32>) {
-    let block = usize::try_from(BLOCK_SIZE).unwrap_or(4096);
-    // Bytes until the next block begins.
-    let mut room = block - usize::try_from(offset % BLOCK_SIZE).unwrap_or(0);
-    let mut open: Option<Crc> = None;
-    for part in parts {
-        let mut rest = part.as_ref();
-        while !rest.is_empty() {
-            let (head, tail) = rest.split_at(rest.len().min(room));
-            let sum = open.map_or_else(|| crc32c(head), |before| before.followed_by(head));
-            room -= head.len();
-            if room == 0 {
-                out.push(sum.0);
-                open = None;
-                room = block;
-            } else {
-                open = Some(sum);
-            }
-            rest = tail;
-        }
-    }
-    out.extend(open.map(|crc| crc.0));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,20 +70,5 @@ mod tests {
         assert_eq!(part(1, 65_000, 135_000), Some((0, 65_536)));
         assert_eq!(part(2, 65_000, 135_000), Some((0, 3_928)));
         assert_eq!((part(3, 65_000, 135_000), part(1, 5, 5), part(0, 65_536, 65_537)), (None, None, None));
-    }
-
-    #[test]
-    fn checksums_do_not_depend_on_the_parts() {
-        let data: Vec<u8> = (0..20_000u32).map(|i| (i % 251) as u8).collect();
-        for offset in [0u32, 1, 4095, 4096, 5000] {
-            let mut whole = Vec::new();
-            part_crcs(offset, &[Bytes::from(data.clone())], &mut whole);
-            let range = Range { offset, len: 20_000 };
-            assert_eq!(whole.len(), usize::try_from(range.blocks()).unwrap());
-            let parts: Vec<Bytes> = data.chunks(777).map(Bytes::copy_from_slice).collect();
-            let mut cut = Vec::new();
-            part_crcs(offset, &parts, &mut cut);
-            assert_eq!(whole, cut);
-        }
     }
 }

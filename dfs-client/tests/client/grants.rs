@@ -439,7 +439,7 @@ async fn pending_bytes_are_not_taken_once_the_grant_is_gone() {
         (reply.meta, reply.payload) = (Default::default(), Default::default());
     });
     net.fault(Op::Read, pending.clone());
-    assert_eq!(get(&client, &file, 0, 10).await, [0; 10][..], "under the grant they count");
+    assert_eq!(get(&client, &file, 100, 10).await, [0; 10][..], "under the grant they count");
     net.fault(Op::Read, pending);
     let grant = grant_of(&net, &file);
     let recall = async { net.notify(&Recall { ino: file.ino(), grant }) };

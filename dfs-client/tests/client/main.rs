@@ -5,6 +5,7 @@
 
 mod fake;
 
+mod copies;
 mod cost;
 mod cuts;
 mod faults;

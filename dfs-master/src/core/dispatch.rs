@@ -186,6 +186,7 @@ fn role_of(op: Op) -> Option<Role> {
         | Op::Write
         | Op::Sync
         | Op::DataMap
+        | Op::CopyRange
         | Op::Forward
         | Op::Committed
         | Op::ForwardSync

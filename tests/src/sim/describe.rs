@@ -1,6 +1,6 @@
 //! What happened, in words, for whoever reads a trace.
 
-use dfs_proto::chunk::{Capability, ForwardMeta, ForwardSync, Sync, WriteMeta};
+use dfs_proto::chunk::{Capability, CopyRange, ForwardMeta, ForwardSync, Sync, WriteMeta};
 use dfs_proto::control::{
     AddLearner, Applied, Apply, CloneChunk, Delete, Fence, Fenced, HeartbeatReply, LearnerReady, Reconcile,
     Register, Registered, ReportTrouble, Zero,
@@ -95,6 +95,7 @@ fn request(frame: &Frame) -> String {
         Op::AddLearner => of::<AddLearner>(frame),
         Op::Delete => of::<Delete>(frame),
         Op::Zero => of::<Zero>(frame),
+        Op::CopyRange => of::<CopyRange>(frame),
         Op::Sync => of::<Sync>(frame),
         Op::ForwardSync => of::<ForwardSync>(frame),
         Op::Read => {

@@ -19,7 +19,7 @@ use dfs_chunkserver::store::{Expect, Label, ReadBlocks, Store, StoreConfig};
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::chunk::{
-    Committed, ForwardKind, ForwardSync, Member, ReadRequest, Synced, entries_from_bytes,
+    Committed, CopyRange, ForwardKind, ForwardSync, Member, ReadRequest, Synced, entries_from_bytes,
 };
 use dfs_proto::conn::Role;
 use dfs_proto::frame::Outgoing;
@@ -79,6 +79,8 @@ struct Running {
     master: MasterLink,
     peers: Links,
     peer_calls: BTreeMap<CallRef, PeerCall>,
+    /// Copies whose sources are being read.
+    copies: BTreeMap<CallRef, (CallToken, CopyRange)>,
     /// Requests that are owed a reply.
     calls: BTreeMap<CallToken, (ConnRef, Header)>,
     next: u64,
@@ -280,6 +282,7 @@ impl Server {
             master: MasterLink::default(),
             peers: Links::default(),
             peer_calls: BTreeMap::new(),
+            copies: BTreeMap::new(),
             calls: BTreeMap::new(),
             next: 0,
             reads: BTreeMap::new(),
@@ -463,6 +466,9 @@ impl Running {
     }
 
     fn answered(&mut self, fabric: &mut Fabric, call: CallRef, end: CallEnd) {
+        if let Some((asked, copy)) = self.copies.remove(&call) {
+            return self.source_answered(fabric, asked, &copy, end);
+        }
         let Some(what) = self.peer_calls.remove(&call) else {
             self.master_answered(fabric, call, end);
             return;

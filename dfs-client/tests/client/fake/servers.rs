@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::checksum::block_crcs;
-use dfs_proto::chunk::{Capability, Sync, Synced, WriteMeta};
+use dfs_proto::checksum::{block_crcs, part_crcs};
+use dfs_proto::chunk::{Capability, CopyRange, Range, ReadRequest, Sync, Synced, WriteMeta, bytes_read};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
 use dfs_proto::ids::{ChunkId, ChunkVersion, OpId, ServerNum, SessionId, SizeEpoch};
@@ -13,7 +13,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::CHUNK;
+use super::{CHUNK, arrive};
 
 #[derive(Default)]
 pub(crate) struct Servers {
@@ -40,6 +40,7 @@ impl Servers {
         match frame.header.op {
             Op::Read => self.read(num, frame, now),
             Op::Write => self.write(frame),
+            Op::CopyRange => self.copy(num, frame, now),
             Op::Sync => {
                 let sync: Sync = frame.decode().unwrap();
                 let ok = |cap: &Capability| match self.check(cap) {
@@ -88,6 +89,19 @@ impl Servers {
             .with_meta(Bytes::from(crcs))
             .with_payload(Bytes::copy_from_slice(blocks));
         Ok(reply)
+    }
+
+    fn copy(&mut self, num: ServerNum, frame: &Frame, now: Micros) -> Result<Outgoing, Status> {
+        let CopyRange { capability, op, done, range, from } = frame.decode().unwrap();
+        let there = Range { offset: from.offset, ..range };
+        let read =
+            ReadRequest { capability: from.capability, range: there, at_rest: false }.to_message(Op::Read);
+        let blocks = self.read(num, &arrive(read), now).map_err(|_| Status::NoSource)?;
+        let (payload, mut crcs) = (bytes_read(&arrive(blocks), there).unwrap(), Vec::new());
+        part_crcs(range.offset, std::slice::from_ref(&payload), &mut crcs);
+        let (ranges, create) = (vec![range], Vec::new());
+        let meta = WriteMeta { capability, op, done, ranges, crcs, zeros: false, create, note: None };
+        self.write(&Frame { header: frame.header, meta: meta.to_bytes().into(), payload })
     }
 
     fn write(&mut self, frame: &Frame) -> Result<Outgoing, Status> {

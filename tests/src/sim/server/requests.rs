@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use dfs_chunkserver::core::io::{CallToken, DiskFault, Input, Reply};
-use dfs_chunkserver::core::{ReadEnd, ReadStart, ReadTicket};
+use dfs_chunkserver::core::{ReadEnd, ReadStart, ReadTicket, relay};
 use dfs_chunkserver::exec;
 use dfs_chunkserver::store::{ReadBlocks, ReadMode};
 use dfs_proto::chunk::{
-    AskMend, Committed, ForwardMeta, ForwardSync, Range, ReadRequest, Stamp, Sync, Synced, WriteMeta,
-    entries_to_bytes, written_words,
+    AskMend, Committed, CopyRange, ForwardMeta, ForwardSync, Range, ReadRequest, Stamp, Sync, Synced,
+    WriteMeta, entries_to_bytes, written_words,
 };
 use dfs_proto::control::{Applied, Deleted};
 use dfs_proto::frame::{Frame, Outgoing};
@@ -18,7 +18,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
-use super::super::fabric::{ConnRef, Fabric};
+use super::super::fabric::{CallEnd, ConnRef, Fabric};
 use super::{Running, Todo};
 
 /// Tries of a read that writes overtake, before the client is told to come again.
@@ -58,6 +58,27 @@ impl Running {
                 self.reads.insert(call, request);
                 self.begin_read(fabric, call, request);
             }
+            Asked::Copy(copy) => match fabric.server_of(copy.from.server) {
+                Some(node) => {
+                    let (out, limit_us) = (relay::read_of(&copy), relay::SOURCE_LIMIT_MS * 1000);
+                    self.copies.insert(self.peers.call(fabric, &self.who, node, out, limit_us), (call, copy));
+                }
+                None => self.reply(fabric, call, Reply::Failed(Status::NoSource)),
+            },
+        }
+    }
+
+    pub(super) fn source_answered(
+        &mut self,
+        fabric: &mut Fabric,
+        call: CallToken,
+        copy: &CopyRange,
+        end: CallEnd,
+    ) {
+        let write = if let CallEnd::Reply(answer) = end { relay::write_of(copy, &answer) } else { None };
+        match write {
+            Some((meta, payload)) => self.step(fabric, Input::Write { call, meta, payload }),
+            None => self.reply(fabric, call, Reply::Failed(Status::NoSource)),
         }
     }
 
@@ -76,6 +97,7 @@ impl Running {
                 Input::Forward { call, meta, payload: frame.payload }
             }
             Op::Read => return ReadRequest::from_frame(&frame).map(Asked::Read).ok_or(Status::Malformed),
+            Op::CopyRange => return frame.decode().map(Asked::Copy).map_err(bad),
             Op::Sync => Input::Sync { call, chunks: frame.decode::<Sync>().map_err(bad)?.chunks },
             Op::ForwardSync => {
                 let chunks = frame.decode::<ForwardSync>().map_err(bad)?.chunks;
@@ -220,6 +242,7 @@ impl Running {
 enum Asked {
     Input(Input),
     Read(ReadRequest),
+    Copy(CopyRange),
 }
 
 fn split(wide: u128) -> (u64, u64) {

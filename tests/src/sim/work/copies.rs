@@ -14,7 +14,7 @@ use super::super::world::CHUNK_BYTES;
 use super::{BOTH, Program, READ, ROOT};
 
 const FILES: usize = 3;
-/// Files are not much longer.
+/// Files are no longer.
 const CHUNKS: u64 = 3;
 const WRITE_MAX: u64 = 40_000;
 const LEFT_ALONE_US: u64 = 3_000_000;
@@ -31,9 +31,10 @@ struct Known {
 enum Change {
     Write,
     Cut,
-    /// From another one, all behind so many chunks.
+    /// From another one, all that it has from a byte on, to another byte.
     Copy {
-        skip: u64,
+        from: u64,
+        to: u64,
     },
     Remove,
 }
@@ -74,7 +75,12 @@ async fn change(program: &mut Program, files: &mut [Option<Known>; FILES], at: u
         0..3 => Change::Write,
         3 => Change::Cut,
         4 => Change::Remove,
-        _ => Change::Copy { skip: program.below(2) },
+        // Nothing of this can be shared.
+        5..7 => Change::Copy { from: program.below(CHUNK_BYTES.into()), to: program.below(WRITE_MAX) },
+        _ => {
+            let border = program.below(2) * u64::from(CHUNK_BYTES);
+            Change::Copy { from: border, to: border }
+        }
     };
     let Some(mut file) = files[at].take() else { return };
     let tails_lost = program.shared.act(|world| world.tails_lost);
@@ -107,8 +113,8 @@ async fn perform(
     let changed = match what {
         Change::Write => write(program, file, &handle).await,
         Change::Cut => cut(program, file, &handle).await,
-        Change::Copy { skip } => match source {
-            Some(source) => copy(program, file, &handle, source, skip * u64::from(CHUNK_BYTES)).await,
+        Change::Copy { from, to } => match source {
+            Some(source) => copy(program, file, &handle, source, (from, to)).await,
             None => Ok(()),
         },
         Change::Remove => Ok(()),
@@ -144,13 +150,14 @@ async fn copy(
     file: &mut Known,
     handle: &FileHandle,
     source: &Known,
-    start: u64,
+    (start, to): (u64, u64),
 ) -> Result<()> {
     let client = &program.client;
     let from = client.open(source.ino, READ, false, ROOT).await?;
-    let mut at = start;
+    let (mut at, most) = (0, (CHUNKS * u64::from(CHUNK_BYTES)).saturating_sub(to));
     let copied = loop {
-        match client.copy((&from, at), (handle, at), u64::from(CHUNK_BYTES), &mut pending::<()>()).await {
+        let len = (most - at).min(CHUNK_BYTES.into());
+        match client.copy((&from, start + at), (handle, to + at), len, &mut pending::<()>()).await {
             Ok(0) => break Ok(()),
             Ok(more) => at += more,
             Err(error) => break Err(error),
@@ -160,7 +167,7 @@ async fn copy(
     copied?;
     let start = usize::try_from(start).map_err(|_| Error::TooBig)?;
     if let Some(bytes) = source.bytes.get(start..).filter(|bytes| !bytes.is_empty()) {
-        lay(&mut file.bytes, start as u64, bytes);
+        lay(&mut file.bytes, to, &bytes[..bytes.len().min(usize::try_from(most).unwrap_or(0))]);
     }
     Ok(())
 }

@@ -1,0 +1,41 @@
+//! COPY_RANGE: the driver reads the source as its client would, and what comes back is a WRITE like any other. Nothing of it is
+//! known to the core before, so a copy that got no bytes has left no trace.
+
+use bytes::Bytes;
+use dfs_proto::checksum::part_crcs;
+use dfs_proto::chunk::{CopyRange, Range, ReadRequest, Stamp, WriteMeta, bytes_read};
+use dfs_proto::frame::{Frame, Outgoing};
+use dfs_proto::planted;
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use dfs_proto::units::IO_MAX;
+
+/// How long the source may take: the client, which waits five seconds, can ask other members too.
+pub const SOURCE_LIMIT_MS: u64 = 2_000;
+
+fn source(copy: &CopyRange) -> ReadRequest {
+    let range = Range { offset: copy.from.offset, len: copy.range.len };
+    ReadRequest { capability: copy.from.capability, range, at_rest: false }
+}
+
+/// What the source's server is asked.
+#[must_use]
+pub fn read_of(copy: &CopyRange) -> Outgoing {
+    source(copy).to_message(Op::Read)
+}
+
+/// The write, if the source's answer is whole and provably not older than the copy.
+#[must_use]
+pub fn write_of(copy: &CopyRange, answer: &Frame) -> Option<(WriteMeta, Bytes)> {
+    let (stamp, lease) = (Stamp::from_words(&answer.header.words), copy.from.lease);
+    let is_fresh = (stamp.term == lease.term && stamp.granted >= lease.granted) || planted!(SkipReadBound);
+    if answer.header.status != Status::Ok || !is_fresh || !(1..=IO_MAX).contains(&copy.range.len) {
+        return None;
+    }
+    let payload = bytes_read(answer, source(copy).range)?;
+    let mut crcs = Vec::new();
+    part_crcs(copy.range.offset, std::slice::from_ref(&payload), &mut crcs);
+    let CopyRange { capability, op, done, range, .. } = *copy;
+    let (ranges, create) = (vec![range], Vec::new());
+    Some((WriteMeta { capability, op, done, ranges, crcs, zeros: false, create, note: None }, payload))
+}

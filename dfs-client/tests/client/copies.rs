@@ -1,0 +1,68 @@
+//! Copies that servers make: what goes through the mount, and what becomes of one that they could not make.
+
+use std::future::pending;
+
+use dfs_client::Error;
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+
+use crate::fake::{CHUNK, FakeNet, Fault, pattern};
+use crate::{get, make, put};
+
+const LEN: u32 = 3 * CHUNK;
+
+/// Copies so that no chunk can be shared, with these faults. How often reads, writes and copies were asked for.
+async fn copy_with(faults: &[Fault]) -> (FakeNet, [usize; 3]) {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let (from, to, data) = (make(&client, "from").await, make(&client, "to").await, pattern(LEN as usize, 1));
+    put(&client, &from, 0, &data).await;
+    client.flush(&from).await.unwrap();
+    net.take_log();
+    faults.iter().for_each(|fault| net.fault(Op::CopyRange, fault.clone()));
+    let copied = client.copy((&from, 5), (&to, 0), u64::MAX >> 2, &mut pending::<()>()).await;
+    assert_eq!(copied, Ok(u64::from(LEN) - 5));
+    client.fsync(&to, false).await.unwrap();
+    let log = net.take_log();
+    assert_eq!(net.world().master.files[&to.ino()].attr.size, u64::from(LEN) - 5);
+    assert!(get(&client, &to, 0, LEN).await == data.slice(5..));
+    let counts = [Op::Read, Op::Write, Op::CopyRange].map(|of| log.iter().filter(|op| **op == of).count());
+    (net, counts)
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_first_block_of_a_chunk_goes_through_the_mount() {
+    let (_, counts) = copy_with(&[]).await;
+    // Each chunk of the copy has parts of two, but for the last.
+    assert_eq!(counts, [3, 3, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_a_server_could_not_read_goes_through_the_mount() {
+    let (_, [.., copies]) = copy_with(&[Fault::Answer(Status::NoSource)]).await;
+    assert_eq!(copies, 1, "and the rest of the call");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_without_an_answer_takes_effect_once() {
+    let (net, _) = copy_with(&[Fault::LoseReply]).await;
+    assert_eq!(net.world().servers.repeated, 1);
+    let (net, _) = copy_with(&[Fault::LoseRequest]).await;
+    assert_eq!(net.world().servers.repeated, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_onto_full_disks_says_so_itself() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let (from, to) = (make(&client, "from").await, make(&client, "to").await);
+    for file in [&from, &to] {
+        put(&client, file, 0, &pattern(20_000, 1)).await;
+        client.flush(file).await.unwrap();
+    }
+    net.fault(Op::CopyRange, Fault::Answer(Status::NoSpace));
+    (0..2).for_each(|_| net.fault(Op::Write, Fault::Answer(Status::NoSpace)));
+    let copied = client.copy((&from, 0), (&to, 20_000), 20_000, &mut pending::<()>()).await;
+    assert_eq!(copied, Err(Error::NoSpace));
+    assert_eq!(client.getattr(to.ino()).await.unwrap().size, 20_000);
+}
