@@ -58,7 +58,7 @@ pub(super) enum Asked {
     Reconcile { process: Process, chunk: ChunkId, version: ChunkVersion, settle: Settle },
     AddLearner { chunk: ChunkId, learner: Member },
     Delete { server: ServerNum, chunks: Vec<ChunkId> },
-    Zero { ino: Ino, size_epoch: SizeEpoch },
+    Zero { ino: Ino, size_epoch: SizeEpoch, version: ChunkVersion },
     Close { server: ServerNum, chunks: Vec<(ChunkId, Opening)> },
     Withdraw { process: Process, chunks: Vec<WithdrawChunk> },
     StartScrub { server: ServerNum },
@@ -218,7 +218,9 @@ impl Core {
             Asked::AddLearner { chunk, learner } => self.learner_taken(chunk, learner, decode(result)),
             Asked::Delete { server, chunks } => self.deleted(server, &chunks, decode(result)),
             Asked::Close { server, chunks } => self.closed(server, &chunks, decode(result)),
-            Asked::Zero { ino, size_epoch } => self.zeroed(ino, size_epoch, decode(result)),
+            Asked::Zero { ino, size_epoch, version } => {
+                self.zeroed(ino, (size_epoch, version), decode(result))
+            }
             Asked::Withdraw { process, chunks } => self.withdrew(process, &chunks, decode(result)),
             Asked::Clone { place, own, server } => self.cloned(place, own, server, decode(result)),
             Asked::StartScrub { server } => self.scrub_ordered(server, decode(result)),

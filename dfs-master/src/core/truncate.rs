@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::control::Zero;
-use dfs_proto::ids::{Ino, LogIndex, SizeEpoch};
+use dfs_proto::ids::{ChunkVersion, Ino, LogIndex, SizeEpoch};
 use dfs_proto::meta::{self, Done, SetTime};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
@@ -40,7 +40,8 @@ pub(super) struct Cut {
 enum Phase {
     /// Until the time for the next try.
     Waiting(Micros),
-    Zeroing,
+    /// Asked of the primary of this version.
+    Zeroing(ChunkVersion),
     Ending,
 }
 
@@ -194,11 +195,11 @@ impl Core {
             let (version, config, open_num) = (meta.version, meta.config, meta.open_num);
             let offset = boundary.from;
             let request = Zero { term: self.term(), chunk, version, config, open_num, offset, size_epoch };
-            let asked = Asked::Zero { ino, size_epoch };
+            let asked = Asked::Zero { ino, size_epoch, version };
             self.call(primary, &request, asked, COMMAND_DEADLINE_MS, self.state.applied)
         });
         if let Some((_, phase)) = self.soft.truncate.jobs.get_mut(&ino) {
-            *phase = if sent { Phase::Zeroing } else { again };
+            *phase = if sent { Phase::Zeroing(meta.version) } else { again };
         }
         if !sent {
             self.recover_on_demand(chunk, &meta);
@@ -212,10 +213,18 @@ impl Core {
         }
     }
 
-    pub(super) fn zeroed(&mut self, ino: Ino, size_epoch: SizeEpoch, result: Result<Done, Status>) {
+    pub(super) fn zeroed(
+        &mut self,
+        ino: Ino,
+        (size_epoch, version): (SizeEpoch, ChunkVersion),
+        result: Result<Done, Status>,
+    ) {
         let intent = self.state.ns.intent(ino).map(|intent| intent.boundary);
         let Some(boundary) = intent.filter(|boundary| boundary.size_epoch == size_epoch) else { return };
         let Some((_, phase)) = self.soft.truncate.jobs.get_mut(&ino) else { return };
+        if *phase != Phase::Zeroing(version) {
+            return;
+        }
         *phase = Phase::Waiting(self.now.mono.plus_ms(AGAIN_MS));
         let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.cut_is_void(ino) };
         match result {
@@ -245,10 +254,26 @@ impl Core {
 
     pub(super) fn truncate_tick(&mut self) {
         let now = self.now.mono;
-        let due = |phase: &Phase| matches!(phase, Phase::Waiting(until) if *until <= now);
-        let jobs = self.soft.truncate.jobs.iter();
-        let due: Vec<Ino> = jobs.filter(|(_, (_, phase))| due(phase)).map(|(ino, _)| *ino).collect();
-        due.into_iter().for_each(|ino| self.zero(ino));
+        let jobs: Vec<_> = self.soft.truncate.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect();
+        for (ino, phase) in jobs {
+            match phase {
+                Phase::Waiting(until) if until <= now => self.zero(ino),
+                Phase::Zeroing(version) => self.look_at_zeroing(ino, version),
+                Phase::Waiting(_) | Phase::Ending => {}
+            }
+        }
+    }
+
+    /// A primary that has stopped with its connection open is waited for as long as its lease, not until the ZERO's deadline.
+    fn look_at_zeroing(&mut self, ino: Ino, asked: ChunkVersion) {
+        if let Some(chunk) = self.state.ns.intent(ino).map(|intent| intent.boundary.chunk)
+            && let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.version == asked)
+        {
+            self.recover_on_demand(chunk, &meta);
+        } else if let Some((_, phase)) = self.soft.truncate.jobs.get_mut(&ino) {
+            *phase = Phase::Waiting(self.now.mono);
+            self.zero(ino);
+        }
     }
 
     /// A new leader goes on where the one before stopped.

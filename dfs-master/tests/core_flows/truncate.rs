@@ -70,6 +70,21 @@ fn inside_a_chunk_its_tail_is_zeroed_first() {
 }
 
 #[test]
+fn a_primary_that_stops_as_it_is_asked_is_waited_for_as_long_as_its_lease() {
+    let mut cluster = Cluster::new(3, 3);
+    let client = cluster.client();
+    let (attr, places) = two_chunks(&mut cluster, client);
+    cluster.server_mut(places[1].members[0].server).cut_off = true;
+    let (began, rid) = (cluster.now_ms, cluster.last_rid(client) + 1);
+    let req = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), rid, rid);
+    cluster.until(60_000, |cluster| cluster.answer(client.conn, req).is_some());
+    let took = cluster.now_ms - began;
+    assert!((5_000..=6_800).contains(&took), "{took}");
+    let next = &cluster.server(places[1].members[1].server).replicas[&places[1].chunk()];
+    assert_eq!(next.zeroed, Some((100, cluster.epoch(attr.ino))));
+}
+
+#[test]
 fn nothing_is_given_out_between_the_records() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
