@@ -198,7 +198,7 @@ impl<N: Net> Shared<N> {
             ReadRequest { capability, range, at_rest }.to_message(wanted.op)
         };
         let deadline = until.cap(self.config.chunk_deadline);
-        let (from, answer) = self.call_either((&place.members, tried), first, range.len, ask, deadline).await;
+        let (from, answer) = self.call_either((place, tried), first, range.len, ask, deadline).await;
         let on_our_word = |frame: &Frame| chunk::Stamp::from_words(&frame.header.words).pending;
         Ok(match answer {
             Ok(frame) if on_our_word(&frame) && self.at_rest(inode, place.chunk()) != grant => {

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use dfs_proto::chunk::Member;
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::ids::ServerNum;
-use dfs_proto::meta::{ChunkPlace, MapWrite};
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::meta::{ChunkPlace, MapWrite, Suspicion};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -67,13 +67,13 @@ impl<N: Net> Shared<N> {
     /// is read. The answer, and whose it is.
     pub(crate) async fn call_either(
         self: &Arc<Self>,
-        (members, tried): (&[Member], &[ServerNum]),
+        (place, tried): (&ChunkPlace, &[ServerNum]),
         first: Member,
         bytes: u32,
         message: impl Fn(ServerNum) -> Outgoing,
         deadline: Duration,
     ) -> (Member, Result<Frame, NetError>) {
-        let sent = self.now();
+        let (members, sent) = (&place.members[..], self.now());
         let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
         let is_slow_after =
             members.iter().any(is_open).then(|| lock(&self.servers).hedges.asked(bytes)).flatten();
@@ -121,7 +121,7 @@ impl<N: Net> Shared<N> {
             let Some(second) = self.choose(members, &tried) else { return std::future::pending().await };
             self.counts.silent.one_more();
             log::debug!("{} is silent; asking {}", first.server, second.server);
-            (second, self.insist(second, &message, deadline).await)
+            (second, self.insist(second, place.chunk(), &message, deadline).await)
         });
         let (from, answer) = tokio::select! {
             biased;
@@ -184,17 +184,18 @@ impl<N: Net> Shared<N> {
 
     /// Asks until there is an answer, or a word that the chunk has gone on.
     async fn insist(
-        &self,
+        self: &Arc<Self>,
         member: Member,
+        chunk: ChunkId,
         message: impl Fn(ServerNum) -> Outgoing,
         deadline: Duration,
     ) -> Result<Frame, NetError> {
         loop {
             let answer = self.call_server(member.server, message(member.server), deadline).await;
-            let useful =
-                answer.as_ref().map_or_else(|error| after_chunk(error) == ChunkNext::NewPlace, |_| true);
-            if useful {
-                return answer;
+            match answer.as_ref().map_err(after_chunk) {
+                Ok(_) | Err(ChunkNext::NewPlace) => return answer,
+                Err(ChunkNext::Primary) => self.tell(member, chunk, Suspicion::Pending),
+                Err(_) => {}
             }
             // It may be waiting for the silent one itself; that ends with a new version.
             tokio::time::sleep(READ_SILENT).await;

@@ -102,9 +102,9 @@ impl Cluster {
         signal(self.dir.path(), member, Signal::CONT);
     }
 
-    /// kill -9 of a member, in microseconds: without a new process, and without waiting for its end.
-    pub fn kill_at_once(&self, member: &str) {
-        signal(self.dir.path(), member, Signal::KILL);
+    /// Kills or stops a member in microseconds: without a new process, and without waiting for what comes of it.
+    pub fn strike(&self, member: &str, with: Signal) {
+        signal(self.dir.path(), member, with);
     }
 
     /// `dfs ARGS` with the cluster's master; what it prints.

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, sh};
+use rustix::process::Signal;
 
 /// A write and its sync may stall until a silent server is excluded: its lease (6 s) and the change of
 /// config (2 s), and one more for a machine that is busy with other tests.
@@ -85,7 +86,7 @@ fn reads_go_on_while_a_holder_is_killed() {
 
 /// How long files are in the reading that were written in the 20 ms before a server died, in which a primary has not yet told
 /// the other member that both have the bytes. Nobody writes to them again.
-fn stall_after_last_writes(stay_open: bool) -> Duration {
+fn stall_after_last_writes(stay_open: bool, signal: Signal) -> Duration {
     let cluster = Cluster::up(&["--servers", "2"]);
     let second = cluster.mount_again();
     let name = |n| format!("f{n}");
@@ -95,24 +96,31 @@ fn stall_after_last_writes(stay_open: bool) -> Duration {
         (0..8).filter(|_| stay_open).map(|n| fs::File::open(second.0.join(name(n))).unwrap()).collect();
     (0..).zip(&files).for_each(|(n, file)| file.write_all_at(&block(n, 0), 0).unwrap());
     let _writers = stay_open.then_some(files);
-    cluster.kill_at_once("cs1");
-    // Who still finds the primary named has proof of its death, on this machine.
-    cluster.wait_for("a server down", |status| status["servers_up"] == 1);
+    cluster.strike("cs1", signal);
+    if signal == Signal::KILL {
+        // Who still finds the primary named has proof of its death, on this machine.
+        cluster.wait_for("a server down", |status| status["servers_up"] == 1);
+    }
     let clock = stopwatch();
-    (0..8).for_each(|n| assert!(fs::read(second.0.join(name(n))).unwrap() == block(n, 0)));
-    clock()
+    // The last ones first: each read that finds the primary silent takes its time.
+    (0..8).rev().for_each(|n| assert!(fs::read(second.0.join(name(n))).unwrap() == block(n, 0)));
+    let stalled = clock();
+    cluster.strike("cs1", Signal::KILL);
+    stalled
 }
 
 #[test]
 fn files_closed_just_before_their_primary_died_are_read_at_once() {
-    let stalled = stall_after_last_writes(false);
+    let stalled = stall_after_last_writes(false, Signal::KILL);
     assert!(stalled < READ_STALL_MAX, "stalled {stalled:?}");
 }
 
 #[test]
 fn files_that_are_being_written_when_their_primary_dies_are_read_after_its_lease() {
-    let stalled = stall_after_last_writes(true);
-    assert!(stalled < STALL_MAX, "stalled {stalled:?}");
+    for signal in [Signal::KILL, Signal::STOP] {
+        let stalled = stall_after_last_writes(true, signal);
+        assert!(stalled < STALL_MAX, "{signal:?}: stalled {stalled:?}");
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@ use std::path::Path;
 use dfs_tests::admin::get;
 use dfs_tests::cluster::{Cluster, sh};
 use rustix::fs::{FallocateFlags, SeekFrom, copy_file_range, fallocate, seek};
+use rustix::process::Signal;
 
 const SMALL_CHUNKS: [&str; 2] = ["--chunk-size", "65536"];
 const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
@@ -362,7 +363,7 @@ fn servers_copy_what_cannot_be_shared_also_while_one_of_them_dies() {
     std::thread::scope(|scope| {
         scope.spawn(|| copy_range((&from, 3), (&from, LEN as u64), LEN - 3));
         cluster.wait_for("a server down", |status| status["servers_up"] == 2);
-        cluster.kill_at_once(&away);
+        cluster.strike(&away, Signal::KILL);
     });
     from.sync_all().unwrap();
     assert!(fs::read(second.0.join("from")).unwrap() == [&bytes[..], &bytes[3..]].concat());
