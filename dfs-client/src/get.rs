@@ -228,10 +228,9 @@ impl<N: Net> Shared<N> {
         }
         let next = after_chunk(error);
         match next {
-            ChunkNext::Suspect { dead } => {
-                let what = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
-                self.report(member, place.chunk(), what);
-            }
+            ChunkNext::Suspect { dead: true } => self.report(member, place.chunk(), Suspicion::RefusedUnix),
+            // Not told: to exclude a silent member all are fenced until its lease is over, and a read can go to the others.
+            ChunkNext::Suspect { dead: false } => {}
             ChunkNext::Corrupt => {
                 // The server tells the master which block; that it was seen here is worth a word.
                 log::warn!(

@@ -340,6 +340,19 @@ async fn a_read_that_is_sent_to_a_dead_primary_asks_the_master() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_read_that_another_member_serves_has_nobody_excluded() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    put(&client, &file, 0, &pattern(5000, 4)).await;
+    client.flush(&file).await.unwrap();
+    net.fault(Op::Read, Fault::LoseRequest);
+    assert_eq!(get(&client, &file, 100, 10).await, pattern(5000, 4).slice(100..110));
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(!net.world().log.contains(&Op::Suspect));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_read_that_waits_for_a_silent_primary_tells_the_master_meanwhile() {
     let net = FakeNet::new();
     let client = net.client().await;
