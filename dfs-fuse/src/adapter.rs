@@ -51,6 +51,7 @@ use crate::config::{Atime, Options};
 use crate::device::Device;
 use crate::handles::Handles;
 use crate::inodes::Inodes;
+use crate::notify::Notify;
 use crate::stats::{Kind, Stats};
 
 pub(crate) use recall::Recalls;
@@ -70,6 +71,7 @@ pub(crate) struct Shared {
     pub(crate) client: Client<TcpNet>,
     pub(crate) inodes: Arc<Inodes>,
     callbacks: Callbacks,
+    notify: Notify,
     numbers: Numbers,
     tasks: Tasks,
     files: Handles<files::Opened>,
@@ -107,6 +109,7 @@ impl Shared {
             client,
             inodes: Arc::clone(&recalls.inodes),
             callbacks: recalls.callbacks.clone(),
+            notify: recalls.notify.clone(),
             numbers: Numbers { root },
             tasks: Tasks::new(runtime, options.patience, Arc::clone(&stats)),
             files: Handles::new(),
@@ -202,7 +205,7 @@ impl Filesystem for Adapter {
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         self.guarded(Kind::Getattr, ino, || {
-            entries::getattr(&self.shared, caller(req), self.inode(ino), fh.is_some(), reply)
+            entries::getattr(&self.shared, caller(req), self.inode(ino), fh, reply)
         });
     }
 

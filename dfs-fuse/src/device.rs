@@ -1,13 +1,14 @@
 //! What this process tells the kernel unasked: a message of its own on the mount's device each, in the kernel's form
-//! (`linux/fuse.h`). fuser knows two of the three, and keeps to itself whether the kernel knew what it was told to forget.
+//! (`linux/fuse.h`). fuser knows three of the four, and keeps to itself whether the kernel knew what it was told to forget.
 
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
-/// FUSE_NOTIFY_INVAL_INODE, _INVAL_ENTRY and _INC_EPOCH.
+/// FUSE_NOTIFY_INVAL_INODE, _INVAL_ENTRY, _STORE and _INC_EPOCH.
 const INVAL_INODE: i32 = 2;
 const INVAL_ENTRY: i32 = 3;
+const STORE: i32 = 4;
 const INC_EPOCH: i32 = 8;
 
 /// Length of `struct fuse_out_header`: length, code, and the number of a request, which is 0 here.
@@ -30,10 +31,7 @@ impl Device {
     }
 
     fn tell(&self, code: i32, body: &[&[u8]]) -> io::Result<()> {
-        let len = HEADER + body.iter().map(|part| part.len()).sum::<usize>();
-        let mut header = [0; HEADER];
-        header[..4].copy_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_ne_bytes());
-        header[4..8].copy_from_slice(&code.to_ne_bytes());
+        let header = header(code, body.iter().map(|part| part.len()).sum());
         let parts: Vec<IoSlice<'_>> =
             std::iter::once(&header[..]).chain(body.iter().copied()).map(IoSlice::new).collect();
         // The kernel takes a message in one piece or not at all.
@@ -59,6 +57,29 @@ impl Device {
         known(told)
     }
 
+    /// The file is taken for at least so long, which is not 0. Waits for who has its last page.
+    ///
+    /// No message says just that. A store makes the file reach to the end of its bytes, of which there has to be one; but a byte
+    /// would go over what a program may have put into that page. The kernel sets the size before it fetches the byte
+    /// (`fuse_notify_store`), so it is given one that can't be fetched. The test of that is in `tests/tests/coherence.rs`.
+    pub(crate) fn raise_size(&self, number: u64, size: u64) -> io::Result<()> {
+        let (offset, len, padding) = (size.saturating_sub(1), 1_u32, [0; 4]);
+        let body = [&number.to_ne_bytes()[..], &offset.to_ne_bytes(), &len.to_ne_bytes(), &padding].concat();
+        let message = [&header(STORE, body.len() + 1)[..], &body].concat();
+        let parts = [
+            libc::iovec { iov_base: message.as_ptr().cast_mut().cast(), iov_len: message.len() },
+            libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 1 },
+        ];
+        // SAFETY: the kernel only reads the two parts, checks each address as it does, and keeps none.
+        if unsafe { libc::writev(self.0.as_raw_fd(), parts.as_ptr(), 2) } >= 0 {
+            return Ok(());
+        }
+        match io::Error::last_os_error() {
+            error if error.raw_os_error() == Some(libc::EFAULT) => Ok(()),
+            error => known(Err(error)).map(drop),
+        }
+    }
+
     /// A name is looked up again. Waits for its directory's lock.
     pub(crate) fn forget_name(&self, dir: u64, name: &[u8]) -> io::Result<()> {
         let len = u32::try_from(name.len()).unwrap_or(u32::MAX);
@@ -72,6 +93,14 @@ impl Device {
     pub(crate) fn forget_names(&self) -> io::Result<()> {
         self.tell(INC_EPOCH, &[])
     }
+}
+
+/// Of a message with so many bytes behind it.
+fn header(code: i32, body: usize) -> [u8; HEADER] {
+    let mut header = [0; HEADER];
+    header[..4].copy_from_slice(&u32::try_from(HEADER + body).unwrap_or(u32::MAX).to_ne_bytes());
+    header[4..8].copy_from_slice(&code.to_ne_bytes());
+    header
 }
 
 fn known(told: io::Result<()>) -> io::Result<bool> {

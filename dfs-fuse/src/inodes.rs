@@ -5,6 +5,8 @@
 //! Nothing here is true of the file system; it only says what the kernel may believe. Every answer that
 //! carries attributes is noted here before it is sent, so that the kernel never knows more than this.
 
+mod lag;
+
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,6 +19,8 @@ use dfs_proto::units::Timespec;
 use tokio::sync::mpsc;
 
 use crate::clock;
+
+pub(crate) use lag::{Lag, Mark};
 
 /// The kernel may believe nothing for longer: a promise's life, and some.
 const BELIEF_MAX: Duration = Duration::from_secs(60);
@@ -60,6 +64,7 @@ struct Known {
     /// It was told different things a moment ago, and of answers that were under way together it keeps the one that
     /// it took in first: which, is not known here.
     mixed: bool,
+    lag: Lag,
     /// All that it was told last of what programs can hold on to without the cluster's knowledge: directories, FIFOs, sockets
     /// and devices.
     held: Option<Box<Attr>>,
@@ -81,6 +86,7 @@ impl Known {
         let (now, new) = (clock::now(), Told::from(attr));
         self.mixed |= self.told.is_some_and(|(old, at)| old != new && now.duration_since(at) < CHANGE_MEMORY);
         self.told = Some((new, now));
+        self.lag.told(attr.size);
         if !matches!(attr.kind, FileKind::File | FileKind::Symlink) {
             self.held = Some(Box::new(*attr));
         }
@@ -141,7 +147,13 @@ impl Inodes {
     pub(crate) fn forgets_attributes(&self, ino: Ino) {
         if let Some(known) = self.lock().known.get_mut(&ino) {
             (known.told, known.mixed) = (None, false);
+            known.lag.forgets_attributes();
         }
+    }
+
+    /// Looks at how far the kernel is behind a file, or notes it; nothing of one that it does not know.
+    pub(crate) fn lag<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut Lag) -> T) -> T {
+        self.lock().known.get_mut(&ino).map(|known| with(&mut known.lag)).unwrap_or_default()
     }
 
     /// Whether the kernel was told of the inode and has not given it back.
@@ -225,12 +237,13 @@ impl Inodes {
         self.lock().note(ino, Change::Unsettled);
     }
 
-    /// [`Inodes::unsettled`], by a write: the kernel by itself asks again for what one changes.
-    pub(crate) fn written(&self, ino: Ino) {
+    /// [`Inodes::unsettled`], by a write up to `end`: the kernel by itself asks again for what one changes.
+    pub(crate) fn written(&self, ino: Ino, end: u64) {
         let mut state = self.lock();
         state.note(ino, Change::Unsettled);
         if let Some(known) = state.known.get_mut(&ino) {
             known.told = None;
+            known.lag.touch(end);
         }
     }
 
@@ -338,7 +351,7 @@ mod tests {
         inodes.entry(&attr(1));
         assert!(inodes.is_belief_right(INO, Some(&attr(1))));
         assert!(!inodes.is_belief_right(INO, Some(&attr(2))));
-        inodes.written(INO);
+        inodes.written(INO, 1);
         assert!(inodes.is_belief_right(INO, Some(&attr(2))));
     }
 
@@ -350,7 +363,7 @@ mod tests {
         assert!(inodes.is_belief_right(INO, Some(&attr(1))));
         inodes.attributes(&attr(2));
         assert!(!inodes.is_belief_right(INO, Some(&attr(2))));
-        inodes.written(INO);
+        inodes.written(INO, 1);
         assert!(!inodes.is_belief_right(INO, Some(&attr(2))));
         inodes.forgets_attributes(INO);
         inodes.attributes(&attr(3));
@@ -369,13 +382,13 @@ mod tests {
         assert!(!inodes.listing_holds(INO, asked));
         let after = clock::now() + Duration::from_nanos(1);
         assert!(inodes.listing_holds(INO, after));
-        inodes.written(INO);
+        inodes.written(INO, 1);
         assert!(!inodes.listing_holds(INO, after), "the bytes may not be committed");
         inodes.changed(INO);
         assert!(!inodes.listing_holds(INO, clock::now() + CHANGE_MEMORY), "nor by another change");
         inodes.settled(INO);
         assert!(inodes.listing_holds(INO, clock::now() + CHANGE_MEMORY));
-        inodes.written(INO);
+        inodes.written(INO, 1);
         inodes.lock().turned -= CHANGE_MEMORY;
         assert!(!inodes.listing_holds(INO, after), "a change is remembered for that long at least");
         inodes.lock().turned -= CHANGE_MEMORY;

@@ -4,7 +4,7 @@
 //! The rules that keep this free of deadlock. Dropping pages waits for reads of those pages that are under way, and
 //! writes dirty mapped pages back; both are requests to this very process. So: nothing is held while the kernel is
 //! called, no request is answered by these threads, no request's answer waits for pages to be dropped but that of a
-//! write around them, which itself holds none, and before pages are dropped the reads begun earlier are awaited, by a
+//! write around them and of the question before a read, which themselves hold none, and before pages are dropped the reads begun earlier are awaited, by a
 //! task, so that one slow read does not hold up what concerns other inodes. Attributes, which requests do wait for,
 //! are dropped by another thread ([`crate::callbacks`]).
 
@@ -18,6 +18,8 @@ use dfs_proto::ids::Ino;
 pub(crate) trait KernelCache: Send + Sync + 'static {
     /// Pages are read again, and attributes asked for. Waits for requests that are under way on them.
     fn forget_pages(&self, ino: Ino) -> io::Result<()>;
+    /// The file is taken for at least so long. Waits for requests that are under way on its last page.
+    fn raise_size(&self, ino: Ino, size: u64) -> io::Result<()>;
 }
 
 /// So many files may have dirty mapped pages that wait for a server, before others wait with them.
@@ -27,7 +29,7 @@ const THREADS: usize = 4;
 /// counts as forgotten.
 #[derive(Clone, Debug)]
 pub(crate) struct Notify {
-    /// Not bounded by itself: the library has one invalidation at a time for an inode that it holds a grant of.
+    /// Not bounded by itself: there is one for each grant that is recalled, and each request that waits.
     jobs: mpsc::Sender<Job>,
 }
 
@@ -38,7 +40,14 @@ pub(crate) struct Jobs(mpsc::Receiver<Job>);
 #[derive(Debug)]
 struct Job {
     ino: Ino,
+    what: What,
     done: Ack,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum What {
+    ForgetPages,
+    RaiseSize(u64),
 }
 
 /// Both ends. Jobs wait until they are served: there is no kernel to call before the mount is made.
@@ -51,7 +60,14 @@ impl Notify {
     /// Has pages and attributes forgotten, then acknowledges.
     pub(crate) fn pages(&self, ino: Ino, done: Ack) {
         // A job that cannot be sent is dropped, and its Ack says so.
-        drop(self.jobs.send(Job { ino, done }));
+        drop(self.jobs.send(Job { ino, what: What::ForgetPages, done }));
+    }
+
+    /// See [`KernelCache::raise_size`].
+    pub(crate) async fn raise_size(&self, ino: Ino, size: u64) {
+        let (done, raised) = Ack::new();
+        drop(self.jobs.send(Job { ino, what: What::RaiseSize(size), done }));
+        let _ = raised.await;
     }
 }
 
@@ -62,8 +78,12 @@ impl Jobs {
         for _ in 0..THREADS {
             let (jobs, cache) = (Arc::clone(&jobs), Arc::clone(&cache));
             std::thread::Builder::new().name("notify".into()).spawn(move || {
-                while let Some(Job { ino, done }) = next(&jobs) {
-                    complain(ino, cache.forget_pages(ino));
+                while let Some(Job { ino, what, done }) = next(&jobs) {
+                    let told = match what {
+                        What::ForgetPages => cache.forget_pages(ino),
+                        What::RaiseSize(size) => cache.raise_size(ino, size),
+                    };
+                    complain(ino, told);
                     done.ack();
                 }
             })?;
@@ -98,6 +118,10 @@ mod tests {
                 self.0.lock().unwrap().recv().unwrap_err();
             }
             Err(io::Error::from_raw_os_error(libc::EINVAL))
+        }
+
+        fn raise_size(&self, _: Ino, _: u64) -> io::Result<()> {
+            Ok(())
         }
     }
 

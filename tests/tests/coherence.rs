@@ -371,3 +371,50 @@ fn what_both_mounts_append_to_one_file_is_all_there() {
     }
     assert_eq!(text.lines().count(), 4 * LINES);
 }
+
+/// The kernel throws away the attributes that it asks for before a read if something else touches the file meanwhile.
+#[test]
+fn a_descriptor_from_before_a_file_was_shared_reads_what_is_new_whatever_goes_on_beside_it() {
+    const ROUNDS: u64 = 400;
+    type Beside = fn(&Path, &File);
+    let besides: [(&str, Beside); 4] = [
+        ("stat", |_, file| drop(file.metadata().unwrap())),
+        ("write", |_, file| file.write_all_at(b"x", 0).unwrap()),
+        ("open", |path, _| drop(File::open(path).unwrap())),
+        ("read", |_, file| file.read_exact_at(&mut [0; 8], 4096).unwrap()),
+    ];
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let open = |path: &Path| OpenOptions::new().read(true).write(true).open(path).unwrap();
+    let mut stale = Vec::new();
+    for (name, beside) in besides {
+        let path = cluster.path(name);
+        fs::write(&path, [0; 8192]).unwrap();
+        let (reader, writer) = (open(&path), open(&second.0.join(name)));
+        let misses = |at, round: u64| {
+            writer.write_all_at(&round.to_le_bytes(), at).unwrap();
+            let mut found = [0; 8];
+            reader.read_at(&mut found, at).unwrap() != 8 || found != round.to_le_bytes()
+        };
+        let end_is = |size| {
+            writer.set_len(size).unwrap();
+            rustix::fs::seek(&reader, rustix::fs::SeekFrom::End(0)).unwrap() == size
+        };
+        thread::scope(|scope| {
+            let rounds = scope.spawn(|| {
+                let over = (1..=ROUNDS).filter(|round| misses(4096, *round)).count();
+                let behind = (1..=ROUNDS).filter(|round| misses(8192 + 8 * round, *round)).count();
+                (over, behind)
+            });
+            while !rounds.is_finished() {
+                beside(&path, &reader);
+            }
+            stale.push((name, rounds.join().unwrap()));
+        });
+        assert!([20_000, 100, 50, 9_000].into_iter().all(end_is), "{name}");
+    }
+    assert!(
+        stale.iter().all(|(_, missed)| *missed == (0, 0)),
+        "of {ROUNDS} over and behind the end: {stale:?}"
+    );
+}

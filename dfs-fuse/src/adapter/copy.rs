@@ -42,7 +42,7 @@ pub(crate) fn copy(
         then.lose_privileges(ino, caller, caller.uid != 0).await?;
         let (from, to) = ((&*source, from.offset), (&*target, to.offset));
         let copied = then.client.copy(from, to, len.min(COPY_MAX), &mut let_go).await;
-        then.inodes.written(ino);
+        then.inodes.written(ino, copied.map_or(0, |copied| to.1.saturating_add(copied)));
         copied.map(|copied| usize::try_from(copied).unwrap_or(usize::MAX))
     };
     let answer = move |result| {

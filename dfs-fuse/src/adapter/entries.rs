@@ -18,6 +18,7 @@ use fuser::{
 use super::attr::permissions;
 use super::time::told;
 use super::{GENERATION, Shared, empty};
+use crate::inodes::{Lag, Mark};
 
 /// The unit of sizes in statfs, in bytes.
 const STATFS_UNIT: u32 = 4096;
@@ -61,6 +62,24 @@ impl Shared {
     fn answer_attr(&self, attr: &ToldAttr, reply: ReplyAttr) {
         self.inodes.attributes(attr);
         reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.shown(attr));
+    }
+
+    /// Brings the kernel up to `attr` whether or not it takes the answer in, if other mounts may have changed the file.
+    async fn catch_up(&self, attr: &Attr, asked: Mark, through_pages: bool) {
+        let ino = attr.ino;
+        let is_shared = self.client.cache_state(ino) == CacheState::Shared;
+        // First: the last page has zeros where the file has grown.
+        if through_pages && self.inodes.lag(ino, |lag| lag.must_drop(attr, asked, is_shared)) {
+            self.client.forget_pages(ino).await;
+            self.inodes.lag(ino, |lag| lag.dropped(attr));
+        }
+        if self.inodes.lag(ino, |lag| lag.must_raise(attr, asked, is_shared)) {
+            self.notify.raise_size(ino, attr.size).await;
+            self.inodes.lag(ino, |lag| lag.raised(attr, asked));
+        }
+        if !is_shared {
+            self.inodes.lag(ino, |lag| lag.granted(attr));
+        }
     }
 
     /// They were changed.
@@ -110,21 +129,37 @@ pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
     });
 }
 
-/// `for_pages`: the kernel asks by itself, through a descriptor, before it reads what it has of the file.
-pub(crate) fn getattr(shared: &Arc<Shared>, caller: Caller, ino: Ino, for_pages: bool, reply: ReplyAttr) {
-    if let Some(attr) = shared.client.try_getattr(ino) {
+/// `fh`: the kernel asks by itself, before it reads what it has of the file or seeks to its end.
+pub(crate) fn getattr(
+    shared: &Arc<Shared>,
+    caller: Caller,
+    ino: Ino,
+    fh: Option<FileHandle>,
+    reply: ReplyAttr,
+) {
+    let for_pages = fh.is_some();
+    if !(for_pages && shared.inodes.lag(ino, |lag| lag.may_be_behind()))
+        && let Some(attr) = shared.client.try_getattr(ino)
+    {
         return shared.answer_attr(&attr, reply);
     }
     if let Some(attr) = shared.client.try_dir_attr(ino) {
         return shared.answer_attr(&attr, reply);
     }
-    let (asked, then) = (Arc::clone(shared), Arc::clone(shared));
+    let through = fh
+        .and_then(|fh| shared.files.get(fh.0))
+        .map(|file| (shared.inodes.lag(ino, |lag| lag.mark()), !file.direct));
+    let (asker, then) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
-        match asked.client.getattr(ino).await {
+        let attr = match asker.client.getattr(ino).await {
             // A program has it open, or is in it.
-            Err(Error::Stale) => asked.inodes.without_names(ino).ok_or(Error::Stale),
+            Err(Error::Stale) => asker.inodes.without_names(ino).ok_or(Error::Stale),
             answer => answer,
+        }?;
+        if let Some((asked, through_pages)) = through {
+            asker.catch_up(&attr, asked, through_pages).await;
         }
+        Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(mut attr) => {
@@ -182,7 +217,11 @@ pub(crate) fn setattr(
     let file = fh.and_then(|fh| shared.files.get(fh.0));
     let (changer, then) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
+        let truncates = set.size.is_some();
         let result = changer.set_or_drop_privileges(ino, file.as_deref(), set, caller).await;
+        if truncates {
+            changer.inodes.lag(ino, Lag::truncated);
+        }
         changer.inodes.changed(ino);
         result
     };

@@ -25,7 +25,7 @@ const FMODE_EXEC: i32 = 0x20;
 pub(crate) struct Opened {
     file: OpenFile,
     /// Its reads and writes go around the kernel's pages.
-    direct: bool,
+    pub(super) direct: bool,
     /// Nothing was read through it yet, where that moves the time of access.
     unread: Option<Arc<AtomicBool>>,
 }
@@ -206,6 +206,7 @@ pub(crate) fn write(
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let ino = file.ino();
     let Write { offset, append, drops_privileges, mapped, flags } = how;
+    let end = offset.saturating_add(data.len() as u64);
     let bare = mapped || shared.client.is_bare(ino);
     // O_SYNC and O_DSYNC: the kernel asks for an fsync only after what went through the file's pages.
     let syncs = flags & libc::O_DSYNC != 0 && (file.direct || flags & libc::O_DIRECT != 0);
@@ -217,7 +218,7 @@ pub(crate) fn write(
         && !below_pages
         && let Some(result) = shared.client.try_write(&file, offset, data, append)
     {
-        shared.inodes.written(ino);
+        shared.inodes.written(ino, end);
         return answer_write(result.map_err(code), reply);
     }
     // The thread's buffer is used again as soon as this returns.
@@ -228,7 +229,7 @@ pub(crate) fn write(
             then.lose_privileges(ino, caller, drops_privileges).await?;
         }
         let result = then.client.write(&file, offset, data, append).await;
-        then.inodes.written(ino);
+        then.inodes.written(ino, end);
         if below_pages {
             then.client.forget_pages(ino).await;
         }

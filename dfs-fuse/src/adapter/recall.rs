@@ -61,6 +61,10 @@ impl KernelCache for Kernel {
     fn forget_pages(&self, ino: Ino) -> io::Result<()> {
         self.device.forget_pages(self.numbers.number(ino).0).map(drop)
     }
+
+    fn raise_size(&self, ino: Ino, size: u64) -> io::Result<()> {
+        self.device.raise_size(self.numbers.number(ino).0, size)
+    }
 }
 
 impl KernelNames for Kernel {

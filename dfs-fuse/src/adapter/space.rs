@@ -58,7 +58,7 @@ pub(crate) fn fallocate(
         if wish.grows {
             client.extend(&file, offset.saturating_add(len)).await?;
         }
-        then.inodes.written(ino);
+        then.inodes.written(ino, if wish.grows { offset.saturating_add(len) } else { 0 });
         Ok::<(), Error>(())
     };
     shared.tasks.run(caller.pid, operation, empty(reply));

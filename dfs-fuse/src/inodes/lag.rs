@@ -1,0 +1,178 @@
+//! How far the kernel may be behind a file that other mounts change.
+//!
+//! A descriptor that was opened before the file was shared goes on reading through the kernel's pages. Before each read the
+//! kernel asks for the attributes, to take the size and to drop its pages if the mtime has moved. But it throws the answer away
+//! if anything else touched the inode while it waited (`fuse_change_attributes`: another answer, a write, a notification), and
+//! then reads by what it had. So the answer is not relied on: before it, pages are dropped and the size is raised by notifications,
+//! which the kernel always obeys.
+//!
+//! No notification lowers the size, and each makes the kernel throw the answer away. Of a file that became shorter the answer
+//! is therefore left to do all, unless it is lost anyway (docs/semantics.md has what remains).
+
+use dfs_proto::meta::Attr;
+use dfs_proto::units::Timespec;
+
+/// See the module. Of one inode.
+#[derive(Debug, Default)]
+pub(crate) struct Lag {
+    pages: Pages,
+    /// The size that the kernel has lies within these.
+    size_min: u64,
+    size_max: u64,
+    /// An open found the kernel with attributes that are no longer so.
+    is_corrected: bool,
+    mark: Mark,
+}
+
+/// What is known of the kernel's pages.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Pages {
+    /// They were read under a grant, whose recall drops them.
+    #[default]
+    Granted,
+    /// They are no older than the change with this ctime.
+    Since(Timespec),
+    Unknown,
+}
+
+/// What had happened to an inode when the kernel asked about it. The counts wrap.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Mark {
+    /// What makes the kernel throw away answers that it waits for.
+    touches: u32,
+    truncations: u32,
+}
+
+impl Lag {
+    /// To be taken when the kernel asks, before the answer is looked for.
+    pub(crate) fn mark(&self) -> Mark {
+        self.mark
+    }
+
+    /// Whether it may be behind although the file is not shared now.
+    pub(crate) fn may_be_behind(&self) -> bool {
+        self.pages != Pages::Granted || self.is_corrected
+    }
+
+    /// The kernel hears of the inode, and may take the file to reach so far.
+    pub(super) fn touch(&mut self, end: u64) {
+        self.size_max = self.size_max.max(end);
+        self.mark.touches = self.mark.touches.wrapping_add(1);
+    }
+
+    /// An answer has this size, which the kernel may take or not.
+    pub(super) fn told(&mut self, size: u64) {
+        self.size_min = self.size_min.min(size);
+        self.touch(size);
+    }
+
+    pub(super) fn forgets_attributes(&mut self) {
+        self.is_corrected = true;
+        self.touch(0);
+    }
+
+    /// The kernel is about to hear that this mount has set the size.
+    pub(crate) fn truncated(&mut self) {
+        self.mark.truncations = self.mark.truncations.wrapping_add(1);
+    }
+
+    /// Whether pages have to be dropped before `attr` is answered.
+    pub(crate) fn must_drop(&mut self, attr: &Attr, asked: Mark, is_shared: bool) -> bool {
+        if self.pages == Pages::Granted && !is_shared {
+            return false;
+        }
+        if self.pages != Pages::Since(attr.ctime) {
+            self.pages = Pages::Unknown;
+            if attr.size >= self.size_max || self.mark != asked {
+                // The answer is spoiled, and a short read or a late answer to a setattr may have lowered the size unseen.
+                self.told(0);
+                return true;
+            }
+        }
+        self.size_max = attr.size;
+        false
+    }
+
+    /// They were, after `attr` was found.
+    pub(crate) fn dropped(&mut self, attr: &Attr) {
+        self.pages = Pages::Since(attr.ctime);
+    }
+
+    /// Whether the size has to be raised before `attr` is answered. Not over a truncation that may have come after.
+    pub(crate) fn must_raise(&mut self, attr: &Attr, asked: Mark, is_shared: bool) -> bool {
+        let may_be_short = attr.size > self.size_min && (is_shared || self.may_be_behind());
+        let raises = may_be_short && self.mark.truncations == asked.truncations;
+        if raises {
+            self.touch(attr.size);
+        }
+        raises
+    }
+
+    /// It was.
+    pub(crate) fn raised(&mut self, attr: &Attr, asked: Mark) {
+        if self.mark.truncations == asked.truncations {
+            self.size_min = self.size_min.max(attr.size);
+        }
+    }
+
+    /// The kernel was brought up to `attr`, which was found under a grant.
+    pub(crate) fn granted(&mut self, attr: &Attr) {
+        self.is_corrected = false;
+        if self.pages == Pages::Since(attr.ctime) {
+            self.pages = Pages::Granted;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::ids::Ino;
+    use dfs_proto::meta::FileKind;
+
+    use super::*;
+
+    fn attr(size: u64, changed: i64) -> Attr {
+        Attr { size, ctime: Timespec { sec: changed, nsec: 0 }, ..Attr::new(Ino(7), FileKind::File) }
+    }
+
+    #[test]
+    fn pages_go_once_for_each_change_until_there_is_a_grant() {
+        let mut lag = Lag::default();
+        for changed in [attr(10, 1), attr(10, 2), attr(20, 3)] {
+            assert!(lag.must_drop(&changed, lag.mark(), true));
+            assert!(lag.must_drop(&changed, lag.mark(), true), "a second reader must not pass the first");
+            lag.dropped(&changed);
+            assert!(!lag.must_drop(&changed, lag.mark(), true));
+        }
+        lag.granted(&attr(20, 4));
+        assert!(lag.may_be_behind());
+        lag.granted(&attr(20, 3));
+        assert!(!lag.may_be_behind());
+    }
+
+    #[test]
+    fn the_size_is_raised_where_another_mount_may_have_added_and_this_one_has_not_cut() {
+        let (mut lag, long) = (Lag::default(), attr(20, 1));
+        assert!(!lag.must_raise(&long, lag.mark(), false));
+        lag.forgets_attributes();
+        assert!(lag.must_raise(&long, lag.mark(), false));
+        lag.raised(&long, lag.mark());
+        assert!(!lag.must_raise(&long, lag.mark(), true));
+        let asked = lag.mark();
+        lag.truncated();
+        lag.told(5);
+        assert!(!lag.must_raise(&long, asked, true));
+        assert!(lag.must_raise(&long, lag.mark(), true));
+    }
+
+    #[test]
+    fn an_answer_that_makes_the_file_shorter_is_not_spoiled() {
+        let mut lag = Lag::default();
+        lag.touch(20);
+        assert!(!lag.must_drop(&attr(10, 1), lag.mark(), true));
+        assert!(lag.must_drop(&attr(10, 1), lag.mark(), true), "the kernel may not have taken it");
+        let asked = lag.mark();
+        lag.touch(0);
+        assert!(lag.must_drop(&attr(5, 2), asked, true), "it is lost anyway");
+    }
+}
