@@ -135,7 +135,7 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn try_getattr(&self, ino: Ino) -> Option<ToldAttr> {
         let shared = &self.shared;
-        if shared.session.lease_left(shared.now()).is_zero() {
+        if !shared.lease_stands() {
             return None;
         }
         let inode = shared.inode(ino)?;

@@ -115,7 +115,7 @@ impl<N: Net> Shared<N> {
 
     /// Nobody has changed the file or who may read it, and nobody could.
     fn is_as_opened(&self, file: &FileHandle, told: Told) -> bool {
-        let lease_stands = !self.session.lease_left(self.now()).is_zero();
+        let lease_stands = self.lease_stands();
         let state = file.open.inode.lock();
         let as_opened = file.cached() && state.may_cache() && state.gate == Gate::Open;
         lease_stands && as_opened && !self.trust(file.ino(), told).is_zero()

@@ -215,7 +215,7 @@ impl<N: Net> Shared<N> {
     /// or the master would have had the chunk closed first. What a secondary has pending is then on all members, and is read
     /// there although the primary died before it said so. That holds for a read if it is the same grant before and after.
     fn at_rest(&self, inode: &Inode, chunk: ChunkId) -> Option<GrantId> {
-        let lease_stands = !self.session.lease_left(self.now()).is_zero();
+        let lease_stands = self.lease_stands();
         let state = inode.lock();
         let answered = state.given_up == 0 && state.ops.get(&chunk).is_none_or(OpIds::are_answered);
         (lease_stands && state.may_cache() && answered).then_some(state.grant.id)

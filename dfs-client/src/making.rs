@@ -109,7 +109,7 @@ impl<N: Net> Shared<N> {
         caller: Caller,
     ) -> Option<(Attr, Option<impl Future<Output = ()> + Send + use<N>>)> {
         let now = self.now();
-        if set.size.is_some() || self.session.lease_left(now).is_zero() {
+        if set.size.is_some() || !self.lease_stands() {
             return None;
         }
         let mut state = inode.lock();

@@ -49,8 +49,7 @@ impl<N: Net> Client<N> {
             if !inode.lock().may_cache() {
                 return shared.read_through(inode, offset, len, until).await;
             }
-            if !renewed && shared.session.lease_left(shared.now()).is_zero() {
-                // A grant counts only while the session's lease stands.
+            if !renewed && !shared.lease_stands() {
                 shared.renew(until).await?;
                 renewed = true;
                 continue;
@@ -70,7 +69,7 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn try_read(&self, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
         let shared = &self.shared;
-        if !handle.open.access.read || shared.session.lease_left(shared.now()).is_zero() {
+        if !handle.open.access.read || !shared.lease_stands() {
             return None;
         }
         let inode = &handle.open.inode;

@@ -81,8 +81,7 @@ impl<N: Net> Shared<N> {
         let (until, chunk_size) = (self.patience(), self.session.facts().chunk_size);
         let whole = u64::from(chunk_size.bytes());
         let ((_, from_off), (index, to_off)) = (chunk_size.locate(from_at), chunk_size.locate(to_at));
-        let lease_stands = || !self.session.lease_left(self.now()).is_zero();
-        if !from.open.access.read || !lease_stands() || !to.open.inode.lock().may_buffer() {
+        if !from.open.access.read || !self.lease_stands() || !to.open.inode.lock().may_buffer() {
             return Ok(Prepared::No);
         }
         let (mut pieces, size_epoch) = {
@@ -117,7 +116,7 @@ impl<N: Net> Shared<N> {
             self.known_write_place(&state, index, None).filter(|place| !place.new)
         };
         let Some(target) = target else { return Ok(Prepared::AfterAWrite) };
-        if !lease_stands() {
+        if !self.lease_stands() {
             return Ok(Prepared::No);
         }
         let ends = Arc::new(Ends { from, size_epoch, source, to, target, until });

@@ -79,6 +79,11 @@ impl<N: Net> Shared<N> {
         self.net.now()
     }
 
+    /// Whether the session's lease is certainly not over. A grant counts only then.
+    pub(crate) fn lease_stands(&self) -> bool {
+        !self.session.lease_left(self.now()).is_zero()
+    }
+
     /// Goes on beside whoever asks, and for the same program.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // In a box, as it would be held twice else: before its first step, and from then on.

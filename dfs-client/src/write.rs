@@ -3,7 +3,6 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::ids::{ChunkId, SizeEpoch};
@@ -153,8 +152,7 @@ impl<N: Net> Shared<N> {
         data: &[u8],
         append: bool,
     ) -> Result<Buffered> {
-        let now = self.now();
-        let lease_stands = self.session.lease_left(now) > Duration::ZERO;
+        let lease_stands = self.lease_stands();
         let len = len_of(data.len())?;
         let mut state = inode.lock();
         if state.dead {
