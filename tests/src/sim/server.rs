@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dfs_chunkserver::core::io::{
-    CallToken, DiskDone, DiskIx, DiskOp, DiskSetup, DiskTask, DiskToken, Effect, Identity, Input, PeerAnswer,
-    PeerToken,
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, DiskSetup, DiskTask, DiskToken, Effect, Identity, Input,
+    PeerAnswer, PeerToken,
 };
 use dfs_chunkserver::core::{Core, ReadTicket};
 use dfs_chunkserver::exec::{self, Context};
@@ -195,7 +195,8 @@ impl Server {
     pub fn lost_replicas(&mut self) -> bool {
         let Some(running) = self.running.as_mut() else { return false };
         let failed = running.store.metrics().failed;
-        std::mem::replace(&mut running.oracle.failed, failed) < failed
+        let sync_failed = std::mem::take(&mut running.oracle.sync_failed);
+        std::mem::replace(&mut running.oracle.failed, failed) < failed || sync_failed
     }
 
     /// From now on every sync of its disk fails, until its next process starts.
@@ -393,6 +394,9 @@ impl Running {
                 let done = exec::execute(&self.store, self.context, &task.op);
                 if let (DiskOp::Trash { chunk, .. }, DiskDone::Done) = (&task.op, &done) {
                     self.oracle.trashed.push(*chunk);
+                }
+                if let DiskDone::Synced(results) = &done {
+                    self.oracle.sync_failed |= results.contains(&Err(DiskFault::Io));
                 }
                 let delay = if fabric.rng.coin() { 0 } else { fabric.between(1, 500) };
                 self.later(fabric, delay, Todo::DiskDone(task.token, done));

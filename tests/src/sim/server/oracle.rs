@@ -28,6 +28,8 @@ pub(super) struct Oracle {
     pub(super) trashed: Vec<ChunkId>,
     /// Replicas that its disk had failed when somebody looked last.
     pub(super) failed: u64,
+    /// A sync failed since. On a disk where one has failed before the store refuses them without failing the replica, which the core does.
+    pub(super) sync_failed: bool,
 }
 
 impl Oracle {
