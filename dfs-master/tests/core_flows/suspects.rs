@@ -49,6 +49,25 @@ fn a_member_silent_to_its_primary_is_excluded_in_the_end() {
 }
 
 #[test]
+fn two_servers_that_do_not_reach_each_other_are_waited_for_once() {
+    let mut cluster = Cluster::new(3, 3);
+    let client = cluster.client();
+    let [first, second, third, late] = ["a", "b", "c", "d"].map(|name| cluster.written_file(client, name).1);
+    let [one, two, three] = first.members[..] else { panic!("three members") };
+    let mut excludes = |place: &ChunkPlace, by: Member, silent: Member, then_ms| {
+        let conn = cluster.server(by.server).conn;
+        cluster.ask(conn, &is_silent(place, silent)).unwrap();
+        cluster.run(then_ms);
+        cluster.meta(place.chunk()).version > ChunkVersion(1)
+    };
+    assert!(!excludes(&first, one, two, 2_000));
+    assert!(excludes(&first, one, two, 500));
+    assert!(excludes(&second, two, one, 500));
+    assert!(!excludes(&third, one, three, 9_000), "nothing is known of these two");
+    assert!(!excludes(&late, one, two, 500), "they may reach each other again");
+}
+
+#[test]
 fn who_leads_a_chunk_no_more_has_nobody_excluded() {
     let mut cluster = Cluster::new(3, 2);
     let client = cluster.client();

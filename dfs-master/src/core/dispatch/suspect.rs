@@ -31,6 +31,9 @@ struct Doubt {
 #[derive(Clone, Debug, Default)]
 pub(in crate::core) struct Doubts {
     table: BTreeMap<(ChunkId, ServerNum), Doubt>,
+    /// When one of two servers, the lower first, was last excluded on the other's word. A write over several of their chunks
+    /// would wait for the same finding anew at each.
+    apart: BTreeMap<(ServerNum, ServerNum), Micros>,
 }
 
 impl Doubts {
@@ -53,6 +56,17 @@ impl Doubts {
         of_chunk
             .into_iter()
             .any(|((_, other), doubt)| *other != server && now.ms_since(doubt.last) <= DOUBT_FADES_MS)
+    }
+
+    fn are_apart(&self, one: ServerNum, other: ServerNum, now: Micros) -> bool {
+        self.apart
+            .get(&(one.min(other), one.max(other)))
+            .is_some_and(|at| now.ms_since(*at) <= DOUBT_FADES_MS)
+    }
+
+    fn found_apart(&mut self, one: ServerNum, other: ServerNum, now: Micros) {
+        self.apart.retain(|_, at| now.ms_since(*at) <= DOUBT_FADES_MS);
+        self.apart.insert((one.min(other), one.max(other)), now);
     }
 
     /// The chunk has other members now.
@@ -111,7 +125,7 @@ impl Core {
                     // Who has led the chunk and was left out may not have heard that yet.
                     let counts = |chunk: &ChunkId| by.is_none_or(|by| self.is_member(*chunk, by));
                     if let Some(chunk) = report.chunk.filter(counts) {
-                        self.doubt(chunk, report.server, SILENT_TO_PRIMARY_MS, false);
+                        self.silent_to_peer(chunk, report.server, by);
                     }
                 }
             }
@@ -135,23 +149,35 @@ impl Core {
         }
     }
 
-    fn doubt(&mut self, chunk: ChunkId, server: ServerNum, enough_ms: u64, yields: bool) {
-        let Some(meta) = self.state.chunks.get(chunk) else { return };
+    fn silent_to_peer(&mut self, chunk: ChunkId, server: ServerNum, by: Option<ServerNum>) {
+        let now = self.now.mono;
+        let is_known = by.is_some_and(|by| self.soft.doubts.are_apart(by, server, now));
+        let is_excluded = self.doubt(chunk, server, if is_known { 0 } else { SILENT_TO_PRIMARY_MS }, false);
+        // Who has no room has answered.
+        if let Some(by) = by.filter(|_| is_excluded && !self.is_full(server)) {
+            self.soft.doubts.found_apart(by, server, now);
+        }
+    }
+
+    /// Whether the member is excluded for it.
+    fn doubt(&mut self, chunk: ChunkId, server: ServerNum, enough_ms: u64, yields: bool) -> bool {
+        let Some(meta) = self.state.chunks.get(chunk) else { return false };
         let now = self.now.mono;
         // Who leaves refuses what comes to it.
         if !meta.members.contains(server) || meta.leaving == Some(server) {
-            return;
+            return false;
         }
         let all_up = meta.members.iter().all(|member| self.soft.servers.is_up(member, now));
         if !all_up {
             // A member's lease is running out, and recovery follows by itself.
             self.recover_on_demand(chunk, &meta);
-            return;
+            return false;
         }
         let doubted_ms = self.soft.doubts.add(chunk, server, now);
         // A primary waits for its secondaries, so its own word about one of them counts for more.
         let blame_elsewhere = yields && self.soft.doubts.other(chunk, server, now);
-        if doubted_ms >= enough_ms && !blame_elsewhere && meta.members.len() > 1 {
+        let excludes = doubted_ms >= enough_ms && !blame_elsewhere && meta.members.len() > 1;
+        if excludes {
             let is_full = self.is_full(server);
             let why = if is_full { "has had no room for a write" } else { "has not answered" };
             log::warn!(chunk:%, server:%; "a member lives but {why} for {doubted_ms} ms and is excluded");
@@ -162,6 +188,7 @@ impl Core {
                 self.exclude(chunk, server);
             }
         }
+        excludes
     }
 
     /// A process of the same host was refused by the server's socket: that incarnation is dead (L6).
