@@ -378,7 +378,7 @@ fn a_descriptor_from_before_a_file_was_shared_reads_what_is_new_whatever_goes_on
     const ROUNDS: u64 = 400;
     type Beside = fn(&Path, &File);
     let besides: [(&str, Beside); 4] = [
-        ("stat", |_, file| drop(file.metadata().unwrap())),
+        ("stat", |_, file| assert!(file.metadata().unwrap().is_file())),
         ("write", |_, file| file.write_all_at(b"x", 0).unwrap()),
         ("open", |path, _| drop(File::open(path).unwrap())),
         ("read", |_, file| file.read_exact_at(&mut [0; 8], 4096).unwrap()),
