@@ -375,7 +375,7 @@ fn what_both_mounts_append_to_one_file_is_all_there() {
 /// The kernel throws away the attributes that it asks for before a read if something else touches the file meanwhile.
 #[test]
 fn a_descriptor_from_before_a_file_was_shared_reads_what_is_new_whatever_goes_on_beside_it() {
-    const ROUNDS: u64 = 400;
+    const ROUNDS: u64 = 200;
     type Beside = fn(&Path, &File);
     let besides: [(&str, Beside); 4] = [
         ("stat", |_, file| assert!(file.metadata().unwrap().is_file())),

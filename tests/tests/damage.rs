@@ -249,11 +249,11 @@ fn a_rotten_block_of_the_only_replica_costs_that_block() {
 }
 
 #[test]
-fn fsck_sums_up_the_chunks_that_a_server_leaves_below_their_goal() {
+fn fsck_sums_up_chunks_below_their_goal() {
     let cluster = Cluster::up(&["--chunk-size", "65536", "--servers", "3", "--replicas", "3"]);
-    write(&cluster.path("file"), &bytes(8 * CHUNK));
     cluster.dev("stop", &["cs1"]);
-    cluster.wait_for("the loss", |status| status["chunks_below_goal"] == 8);
+    cluster.wait_for("two servers", |status| status["servers_up"] == 2);
+    write(&cluster.path("file"), &bytes(8 * CHUNK));
     let (code, text) = dfs(&cluster, &["fsck"], "");
     assert!(
         code == 1 && text.contains("and 3 more chunks") && text.contains("8 of them chunks below"),
