@@ -4,9 +4,9 @@
 //! The rules that keep this free of deadlock. Dropping pages waits for reads of those pages that are under way, and
 //! writes dirty mapped pages back; both are requests to this very process. So: nothing is held while the kernel is
 //! called, no request is answered by these threads, no request's answer waits for pages to be dropped but that of a
-//! write around them and of the question before a read, which themselves hold none, and before pages are dropped the reads begun earlier are awaited, by a
-//! task, so that one slow read does not hold up what concerns other inodes. Attributes, which requests do wait for,
-//! are dropped by another thread ([`crate::callbacks`]).
+//! write around them and of the question before a read, which themselves hold none, and before pages are dropped the
+//! reads begun earlier are awaited, by a task, so that one slow read does not hold up what concerns other inodes.
+//! Attributes, which other requests wait for too, are dropped by another thread ([`crate::callbacks`]).
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};

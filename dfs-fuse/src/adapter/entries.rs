@@ -151,7 +151,12 @@ pub(crate) fn getattr(
         .map(|file| (shared.inodes.lag(ino, |lag| lag.mark()), !file.direct));
     let (asker, then) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
-        let attr = match asker.client.getattr(ino).await {
+        // It is at hand where only the kernel is behind.
+        let found = match asker.client.try_getattr(ino) {
+            Some(attr) => Ok(attr),
+            None => asker.client.getattr(ino).await,
+        };
+        let attr = match found {
             // A program has it open, or is in it.
             Err(Error::Stale) => asker.inodes.without_names(ino).ok_or(Error::Stale),
             answer => answer,
