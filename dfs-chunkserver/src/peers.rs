@@ -4,8 +4,8 @@
 //! should be, has the table fetched again.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use dfs_proto::ids::{OsBootId, ServerNum};
 use dfs_proto::meta::Servers;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::clock;
 use crate::core::io::PeerAnswer;
@@ -31,6 +31,8 @@ const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// How long a learner may take to fetch a part from other members, while nobody waits for it.
 const PULL_LIMIT: Duration = Duration::from_secs(30);
 const DIAL_LIMIT: Duration = Duration::from_secs(2);
+/// How long the master may take to tell of a server that has joined since the table was fetched.
+const TABLE_LIMIT: Duration = Duration::from_secs(1);
 const DOUBT_AGAIN_US: u64 = 1_000_000;
 /// `word0` of a FORWARD_SYNC whose answer shall carry the chunk's digest in its first two words.
 pub(crate) const WITH_DIGEST: u64 = 1;
@@ -40,7 +42,7 @@ pub(crate) const WITH_DIGEST: u64 = 1;
 pub(crate) struct Peers {
     pool: Pool,
     os_boot: OsBootId,
-    addrs: RwLock<BTreeMap<ServerNum, Addrs>>,
+    addrs: watch::Sender<BTreeMap<ServerNum, Addrs>>,
     /// Someone was not found.
     pub(crate) stale: Notify,
     /// When the table was last doubted because of an answer.
@@ -67,7 +69,13 @@ impl Peers {
     #[must_use]
     pub(crate) fn new(hello: Hello, handler: Arc<dyn Handler>, os_boot: OsBootId) -> Peers {
         let pool = Pool::new(hello, handler, DIAL_LIMIT);
-        Peers { pool, os_boot, addrs: RwLock::default(), stale: Notify::new(), doubted: AtomicU64::new(0) }
+        Peers {
+            pool,
+            os_boot,
+            addrs: watch::Sender::default(),
+            stale: Notify::new(),
+            doubted: AtomicU64::new(0),
+        }
     }
 
     /// Introduces itself so from the next dial on.
@@ -84,11 +92,22 @@ impl Peers {
                 Addrs { unix: unix.map(|path| PeerAddr::Unix(path.into())), tcp: server.tcp.parse().ok() };
             (server.num, addrs)
         });
-        *self.addrs.write().unwrap_or_else(PoisonError::into_inner) = table.collect();
+        self.addrs.send_replace(table.collect());
     }
 
     fn addrs(&self, server: ServerNum) -> Option<Addrs> {
-        self.addrs.read().unwrap_or_else(PoisonError::into_inner).get(&server).cloned()
+        self.addrs.borrow().get(&server).cloned()
+    }
+
+    /// Of a server that is not in the table, after a new one has come: it is not silent for being new.
+    async fn find(&self, server: ServerNum) -> Option<Addrs> {
+        if self.addrs(server).is_none() {
+            self.stale.notify_one();
+            let mut tables = self.addrs.subscribe();
+            let told = tables.wait_for(|table| table.contains_key(&server));
+            tokio::time::timeout(TABLE_LIMIT, told).await.ok()?.ok()?;
+        }
+        self.addrs(server)
     }
 
     /// The connection that stands, without dialling.
@@ -110,7 +129,7 @@ impl Peers {
     }
 
     async fn dial(&self, server: ServerNum) -> Result<Conn, PeerAnswer> {
-        let addrs = self.addrs(server).ok_or(PeerAnswer::Silent)?;
+        let addrs = self.find(server).await.ok_or(PeerAnswer::Silent)?;
         if let Some(unix) = &addrs.unix {
             match self.pool.get(unix).await {
                 Ok(conn) => return Ok(conn),
@@ -226,5 +245,32 @@ impl Peers {
     /// Ends all connections.
     pub(crate) fn close(&self) {
         self.pool.close_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::conn::{CallsOnly, Role};
+    use dfs_proto::ids::ServerId;
+    use dfs_proto::meta::ServerAddr;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_joined_since_the_table_was_fetched_is_dialled_once_the_master_has_told() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (num, os_boot, tcp) = (ServerNum(3), OsBootId(1), listener.local_addr().unwrap().to_string());
+        let list = vec![ServerAddr { num, id: ServerId(3), tcp, unix: None, os_boot }];
+        let peers = Peers::new(Hello::new(Role::ChunkServer, "cs", None), Arc::new(CallsOnly), os_boot);
+        let master = async {
+            peers.stale.notified().await;
+            peers.set_servers(&Servers { epoch: 2, list });
+            listener.accept().await.unwrap()
+        };
+        tokio::select! {
+            biased;
+            found = peers.conn(num) => panic!("given up: {:?}", found.err()),
+            _ = master => {}
+        }
     }
 }

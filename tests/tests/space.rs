@@ -354,7 +354,8 @@ fn servers_copy_what_cannot_be_shared_also_while_one_of_them_dies() {
     let writes = served(&cluster, "write");
     copy_range((&from, 1001), (&to, 77), LEN - 1001);
     to.sync_all().unwrap();
-    assert!(served(&cluster, "copy_range") >= 19.0);
+    let copies = served(&cluster, "copy_range");
+    assert!(copies >= 19.0, "the servers made {copies} copies");
     assert!(served(&cluster, "write") - writes <= 4.0, "a block for each chunk, and the last few bytes");
     assert!(fs::read(second.0.join("to")).unwrap() == [&[0; 77], &bytes[1001..]].concat());
     // Within one file, and with a server that answers nothing and then is gone.
