@@ -93,6 +93,8 @@ pub struct Changed {
     pub names: Vec<(Ino, Vec<u8>)>,
     /// All names in these directories.
     pub dirs: Vec<Ino>,
+    /// The pages of these open files, and their sizes, which are these now.
+    pub files: Vec<(Ino, u64)>,
 }
 
 /// What the library asks of the program around it. Calls come from tasks of the runtime and must not block.

@@ -446,6 +446,12 @@ impl FileHandle {
         self.open.access
     }
 
+    /// How long the file was when the master last said so, with what is buffered here.
+    #[must_use]
+    pub fn known_size(&self) -> u64 {
+        self.open.inode.lock().size
+    }
+
     /// The session that it was opened in has ended: every call on it fails.
     #[must_use]
     pub fn is_stale(&self) -> bool {

@@ -249,7 +249,7 @@ impl<N: Net> Shared<N> {
 
     /// The master calls back: somebody has changed these.
     pub(crate) fn called_back(self: &Arc<Self>, callback: Callback) {
-        let Callback { number, inos, names, dirs } = callback;
+        let Callback { number, inos, names, dirs, files } = callback;
         let parents = names.iter().map(|(dir, _)| *dir);
         lock(&self.promises).call(inos.iter().copied().chain(parents.clone()), self.now());
         parents.clone().for_each(|dir| self.dir_changed(dir));
@@ -257,7 +257,7 @@ impl<N: Net> Shared<N> {
         let (ack, done) = Ack::new();
         if !planted!(KernelNotCalled) {
             let names = names.into_iter().map(|(dir, name)| (dir, name.into_vec())).collect();
-            self.upcalls.changed(Changed { inos, names, dirs }, ack);
+            self.upcalls.changed(Changed { inos, names, dirs, files }, ack);
         }
         let shared = Arc::clone(self);
         let incarnation = self.session.incarnation();

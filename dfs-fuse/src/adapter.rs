@@ -51,7 +51,7 @@ use crate::config::{Atime, Options};
 use crate::device::Device;
 use crate::handles::Handles;
 use crate::inodes::Inodes;
-use crate::notify::Notify;
+use crate::page_cache::PageCache;
 use crate::stats::{Kind, Stats};
 
 pub(crate) use recall::Recalls;
@@ -71,7 +71,7 @@ pub(crate) struct Shared {
     pub(crate) client: Client<TcpNet>,
     pub(crate) inodes: Arc<Inodes>,
     callbacks: Callbacks,
-    notify: Notify,
+    pages: PageCache,
     numbers: Numbers,
     tasks: Tasks,
     files: Handles<files::Opened>,
@@ -109,7 +109,7 @@ impl Shared {
             client,
             inodes: Arc::clone(&recalls.inodes),
             callbacks: recalls.callbacks.clone(),
-            notify: recalls.notify.clone(),
+            pages: recalls.pages.clone(),
             numbers: Numbers { root },
             tasks: Tasks::new(runtime, options.patience, Arc::clone(&stats)),
             files: Handles::new(),

@@ -123,7 +123,7 @@ impl Callbacks {
         ask(&self.attributes, vec![Known::Attributes(ino)]).await;
     }
 
-    /// See [`dfs_client::Upcalls::changed`].
+    /// See [`dfs_client::Upcalls::changed`]; but for pages and sizes.
     pub(crate) fn changed(&self, runtime: &Handle, changed: Changed, done: Ack) {
         // Before there is a mount there is nothing to forget.
         if self.mounted.get().is_none() {
@@ -131,10 +131,12 @@ impl Callbacks {
         }
         let this = self.clone();
         runtime.spawn(async move {
-            let Changed { inos, names, dirs } = changed;
+            let Changed { inos, names, dirs, files: _ } = changed;
             let parents = names.iter().map(|(dir, _)| Known::Directory(*dir));
-            let told = inos.into_iter().map(Known::Attributes).chain(parents).collect();
-            ask(&this.attributes, told).await;
+            let told: Vec<_> = inos.into_iter().map(Known::Attributes).chain(parents).collect();
+            if !told.is_empty() {
+                ask(&this.attributes, told).await;
+            }
             if !names.is_empty() {
                 this.drop_names(names).await;
             }
@@ -291,7 +293,7 @@ mod tests {
     async fn change(callbacks: &Callbacks) {
         let (ack, done) = Ack::new();
         let names = vec![(Ino(5), b"x".to_vec())];
-        let changed = Changed { inos: vec![Ino(7)], names, dirs: Vec::new() };
+        let changed = Changed { inos: vec![Ino(7)], names, ..Changed::default() };
         callbacks.changed(&Handle::current(), changed, ack);
         done.await.unwrap();
     }

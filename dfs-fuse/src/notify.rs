@@ -4,8 +4,8 @@
 //! The rules that keep this free of deadlock. Dropping pages waits for reads of those pages that are under way, and
 //! writes dirty mapped pages back; both are requests to this very process. So: nothing is held while the kernel is
 //! called, no request is answered by these threads, no request's answer waits for pages to be dropped but that of a
-//! write around them and of the question before a read, which themselves hold none, and before pages are dropped the
-//! reads begun earlier are awaited, by a task, so that one slow read does not hold up what concerns other inodes.
+//! write around them, of an open and of the question before a read, which themselves hold none, and before pages are dropped
+//! the reads begun earlier are awaited, by a task, so that one slow read does not hold up what concerns other inodes.
 //! Attributes, which other requests wait for too, are dropped by another thread ([`crate::callbacks`]).
 
 use std::io;
@@ -57,17 +57,21 @@ pub(crate) fn channel() -> (Notify, Jobs) {
 }
 
 impl Notify {
-    /// Has pages and attributes forgotten, then acknowledges.
-    pub(crate) fn pages(&self, ino: Ino, done: Ack) {
-        // A job that cannot be sent is dropped, and its Ack says so.
-        drop(self.jobs.send(Job { ino, what: What::ForgetPages, done }));
+    /// See [`KernelCache::forget_pages`].
+    pub(crate) async fn forget_pages(&self, ino: Ino) {
+        self.ask(ino, What::ForgetPages).await;
     }
 
     /// See [`KernelCache::raise_size`].
     pub(crate) async fn raise_size(&self, ino: Ino, size: u64) {
-        let (done, raised) = Ack::new();
-        drop(self.jobs.send(Job { ino, what: What::RaiseSize(size), done }));
-        let _ = raised.await;
+        self.ask(ino, What::RaiseSize(size)).await;
+    }
+
+    async fn ask(&self, ino: Ino, what: What) {
+        let (done, told) = Ack::new();
+        // A job that cannot be sent is dropped, and its Ack says so.
+        drop(self.jobs.send(Job { ino, what, done }));
+        let _ = told.await;
     }
 }
 
@@ -129,23 +133,21 @@ mod tests {
     async fn a_file_whose_pages_stay_holds_up_no_other() {
         let (notify, jobs) = channel();
         let (stuck, waits) = mpsc::channel();
-        let (ack, mut acked) = Ack::new();
-        notify.pages(Ino(7), ack);
-        let (other, other_acked) = Ack::new();
-        notify.pages(Ino(8), other);
         jobs.serve(Fake(Mutex::new(waits))).unwrap();
-        other_acked.await.unwrap();
-        assert!(acked.try_recv().is_err());
+        let mut first = std::pin::pin!(notify.forget_pages(Ino(7)));
+        tokio::select! {
+            biased;
+            () = &mut first => panic!("its pages are held"),
+            () = notify.forget_pages(Ino(8)) => {}
+        }
         drop(stuck);
-        acked.await.unwrap();
+        first.await;
     }
 
     #[tokio::test]
     async fn without_a_mount_everything_is_forgotten() {
         let (notify, jobs) = channel();
         drop(jobs);
-        let (ack, acked) = Ack::new();
-        notify.pages(Ino(1), ack);
-        assert!(acked.await.is_err());
+        tokio::time::timeout(std::time::Duration::from_secs(60), notify.forget_pages(Ino(1))).await.unwrap();
     }
 }

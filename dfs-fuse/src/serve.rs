@@ -34,6 +34,7 @@ use crate::config::{Config, Origin, Patience};
 use crate::daemon::Report;
 use crate::inodes::Inodes;
 use crate::mount::{self, Manner, Mount, MountPoint};
+use crate::page_cache::PageCache;
 use crate::{admin, callbacks, notify};
 use stop::{End, Signals};
 
@@ -143,7 +144,8 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     let inodes = Arc::new(Inodes::new());
     let (notify, page_jobs) = notify::channel();
     let (callbacks, name_jobs) = callbacks::channel(&inodes);
-    let recalls = Recalls { inodes, notify, callbacks, runtime: runtime.handle().clone() };
+    let pages = PageCache::new(&inodes, notify);
+    let recalls = Recalls { inodes, pages, callbacks, runtime: runtime.handle().clone() };
     let connected = runtime.block_on(async {
         tokio::select! {
             connected = connect(config, &point, &recalls) => connected,

@@ -55,6 +55,7 @@ mod unsettled;
 mod unshare;
 mod watched;
 mod promises;
+mod readers;
 mod writers;
 mod paths;
 mod gc;

@@ -375,7 +375,7 @@ async fn what_is_opened_early_is_closed_if_nobody_comes_and_opened_anew_if_it_ch
     tokio::time::sleep(Duration::from_millis(10)).await;
     net.take_log();
     // Somebody has changed who may read it.
-    net.notify(&Callback { number: 1, inos: vec![inos[2]], names: Vec::new(), dirs: Vec::new() });
+    net.notify(&Callback { number: 1, inos: vec![inos[2]], ..Callback::default() });
     tokio::time::sleep(Duration::from_millis(10)).await;
     client.release(client.open(inos[2], READ, false, WHO).await.unwrap());
     assert_eq!(net.take_log().iter().filter(|op| **op == Op::Open).count(), 1 + 4, "and the next");

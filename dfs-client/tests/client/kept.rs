@@ -47,7 +47,7 @@ async fn a_file_is_opened_again_for_nothing_while_its_attributes_are_promised() 
 #[tokio::test(start_paused = true)]
 async fn after_another_mounts_change_the_master_is_asked() {
     let (net, client, ino) = was_read().await;
-    net.notify(&Callback { number: 1, inos: vec![ino], names: Vec::new(), dirs: Vec::new() });
+    net.notify(&Callback { number: 1, inos: vec![ino], ..Callback::default() });
     assert_eq!(after(&net, 20).await, [Op::CalledBack]);
     assert!(read(&net, &client, ino).await.contains(&Op::Open));
 }

@@ -24,7 +24,7 @@ async fn a_callback_is_confirmed_when_nothing_is_believed_any_more() {
     assert!(client.try_getattr(ino).is_some());
     net.take_log();
     let names = vec![(Ino::ROOT, Name::from(&b"b"[..]))];
-    net.notify(&Callback { number: 3, inos: vec![ino], names, dirs: Vec::new() });
+    net.notify(&Callback { number: 3, inos: vec![ino], names, ..Callback::default() });
     settle().await;
     assert_eq!((client.trust(ino, told.told), client.try_getattr(ino)), (Duration::ZERO, None));
     let changed = kernel.changed.lock().unwrap().clone();
@@ -59,7 +59,7 @@ async fn a_callback_right_behind_the_answer_that_takes_the_session_up_is_confirm
     net.cut_links();
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert!(net.world().log.contains(&Op::ResumeSession) && client.session_left().is_none());
-    net.notify(&Callback { number: 5, inos: vec![ino], names: Vec::new(), dirs: Vec::new() });
+    net.notify(&Callback { number: 5, inos: vec![ino], ..Callback::default() });
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(net.world().master.called_back, [5]);
 }
@@ -96,7 +96,7 @@ async fn a_name_that_is_known_not_to_be_there_is_promised_as_its_directory_is() 
     client.getattr(dir).await.unwrap();
     assert!(left() > Some(Duration::from_secs(5)));
     let names = vec![(dir, Name::from(&b"y"[..]))];
-    net.notify(&Callback { number: 1, inos: Vec::new(), names, dirs: Vec::new() });
+    net.notify(&Callback { number: 1, names, ..Callback::default() });
     settle().await;
     assert_eq!(left(), None);
 }

@@ -73,10 +73,7 @@ impl Shared {
             self.client.forget_pages(ino).await;
             self.inodes.lag(ino, |lag| lag.dropped(attr));
         }
-        if self.inodes.lag(ino, |lag| lag.must_raise(attr, asked, is_shared)) {
-            self.notify.raise_size(ino, attr.size).await;
-            self.inodes.lag(ino, |lag| lag.raised(attr, asked));
-        }
+        self.pages.raise_size(ino, attr.size, asked, is_shared).await;
         if !is_shared {
             self.inodes.lag(ino, |lag| lag.granted(attr));
         }

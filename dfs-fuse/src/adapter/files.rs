@@ -77,6 +77,9 @@ impl Shared {
         if !self.inodes.is_belief_right(ino, fresh.as_deref()) {
             self.inodes.forgets_attributes(ino);
             self.callbacks.attributes(ino).await;
+            if file.access().read && !file.keeps_pages() {
+                Box::pin(self.pages.refresh(ino, file.known_size())).await;
+            }
         }
     }
 
@@ -224,13 +227,18 @@ pub(crate) fn write(
     // The thread's buffer is used again as soon as this returns.
     let data = Bytes::copy_from_slice(data);
     let then = Arc::clone(shared);
+    let holds_pages = (mapped || !file.direct).then(|| shared.pages.write_begins(mapped));
     let operation = async move {
         if !mapped {
             then.lose_privileges(ino, caller, drops_privileges).await?;
         }
         let result = then.client.write(&file, offset, data, append).await;
+        drop(holds_pages);
         then.inodes.written(ino, end);
-        if below_pages {
+        if append && file.direct && file.known_size() > end {
+            // It went behind what another mount has appended, and the kernel takes it for where it sent it.
+            then.pages.refresh(ino, file.known_size()).await;
+        } else if below_pages {
             then.client.forget_pages(ino).await;
         }
         let written = result?;

@@ -11,34 +11,37 @@ use super::attr::Numbers;
 use crate::callbacks::{Callbacks, KernelNames};
 use crate::device::Device;
 use crate::inodes::Inodes;
-use crate::notify::{KernelCache, Notify};
+use crate::notify::KernelCache;
+use crate::page_cache::PageCache;
 use crate::procfs;
 
 /// What the library asks of the mount. Exists before the mount does.
 #[derive(Clone, Debug)]
 pub(crate) struct Recalls {
     pub(crate) inodes: Arc<Inodes>,
-    pub(crate) notify: Notify,
+    pub(crate) pages: PageCache,
     pub(crate) callbacks: Callbacks,
     pub(crate) runtime: Handle,
 }
 
 impl Upcalls for Recalls {
     fn invalidate(&self, ino: Ino, done: Ack) {
-        match self.inodes.reads(ino) {
-            None => self.notify.pages(ino, done),
-            Some(over) => {
-                let notify = self.notify.clone();
-                self.runtime.spawn(async move {
-                    over.wait().await;
-                    notify.pages(ino, done);
-                });
-            }
-        }
+        let pages = self.pages.clone();
+        self.runtime.spawn(async move {
+            pages.forget(ino).await;
+            done.ack();
+        });
     }
 
     fn changed(&self, changed: Changed, done: Ack) {
-        self.callbacks.changed(&self.runtime, changed, done);
+        if changed.files.is_empty() {
+            return self.callbacks.changed(&self.runtime, changed, done);
+        }
+        let this = self.clone();
+        self.runtime.spawn(async move {
+            this.pages.called_back(changed.files.clone()).await;
+            this.callbacks.changed(&this.runtime, changed, done);
+        });
     }
 
     fn forget_all(&self, done: Ack) {

@@ -98,20 +98,25 @@ impl Lag {
         self.pages = Pages::Since(attr.ctime);
     }
 
-    /// Whether the size has to be raised before `attr` is answered. Not over a truncation that may have come after.
-    pub(crate) fn must_raise(&mut self, attr: &Attr, asked: Mark, is_shared: bool) -> bool {
-        let may_be_short = attr.size > self.size_min && (is_shared || self.may_be_behind());
+    /// Pages are about to be dropped although the kernel has not asked.
+    pub(crate) fn drops_unasked(&mut self) {
+        self.told(0);
+    }
+
+    /// Whether the size has to be raised to one that was found after `asked`. Not over a truncation that may have come after.
+    pub(crate) fn must_raise(&mut self, size: u64, asked: Mark, is_shared: bool) -> bool {
+        let may_be_short = size > self.size_min && (is_shared || self.may_be_behind());
         let raises = may_be_short && self.mark.truncations == asked.truncations;
         if raises {
-            self.touch(attr.size);
+            self.touch(size);
         }
         raises
     }
 
     /// It was.
-    pub(crate) fn raised(&mut self, attr: &Attr, asked: Mark) {
+    pub(crate) fn raised(&mut self, size: u64, asked: Mark) {
         if self.mark.truncations == asked.truncations {
-            self.size_min = self.size_min.max(attr.size);
+            self.size_min = self.size_min.max(size);
         }
     }
 
@@ -152,17 +157,17 @@ mod tests {
 
     #[test]
     fn the_size_is_raised_where_another_mount_may_have_added_and_this_one_has_not_cut() {
-        let (mut lag, long) = (Lag::default(), attr(20, 1));
-        assert!(!lag.must_raise(&long, lag.mark(), false));
+        let (mut lag, long) = (Lag::default(), 20);
+        assert!(!lag.must_raise(long, lag.mark(), false));
         lag.forgets_attributes();
-        assert!(lag.must_raise(&long, lag.mark(), false));
-        lag.raised(&long, lag.mark());
-        assert!(!lag.must_raise(&long, lag.mark(), true));
+        assert!(lag.must_raise(long, lag.mark(), false));
+        lag.raised(long, lag.mark());
+        assert!(!lag.must_raise(long, lag.mark(), true));
         let asked = lag.mark();
         lag.truncated();
         lag.told(5);
-        assert!(!lag.must_raise(&long, asked, true));
-        assert!(lag.must_raise(&long, lag.mark(), true));
+        assert!(!lag.must_raise(long, asked, true));
+        assert!(lag.must_raise(long, lag.mark(), true));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{GrantId, Handle, Ino, SessionId};
-use dfs_proto::meta::{Grant, GrantKind, OpenClaim};
+use dfs_proto::meta::{Access, Grant, GrantKind, OpenClaim};
 use dfs_proto::units::Micros;
 
 /// No grant.
@@ -21,7 +21,17 @@ const RECALL_EVERY_MS: u64 = 1000;
 struct OpenFile {
     session: SessionId,
     handle: Handle,
+    read: bool,
     write: bool,
+    /// `None` once the session has read since.
+    refresh: Option<Refresh>,
+}
+
+/// A callback that has a mount's kernel drop its pages of a file, and take its size.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Refresh {
+    pub callback: u64,
+    pub size: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -174,6 +184,18 @@ impl Grants {
         self.is_open(ino, writer, true).then_some(writer)
     }
 
+    /// For each handle that the inode may be read through: whose it is, and its last refresh.
+    pub fn readers(&self, ino: Ino) -> impl Iterator<Item = (SessionId, Option<Refresh>)> + '_ {
+        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
+        opens.iter().filter(|open| open.read).map(|open| (open.session, open.refresh))
+    }
+
+    /// Of all handles that the session has of the inode.
+    pub fn note_refresh(&mut self, ino: Ino, session: SessionId, refresh: Option<Refresh>) {
+        let opens = self.inodes.get_mut(&ino).map_or(&mut [][..], |inode| &mut inode.opens);
+        opens.iter_mut().filter(|open| open.session == session).for_each(|open| open.refresh = refresh);
+    }
+
     /// What the session holds.
     #[must_use]
     pub fn held(&self, ino: Ino, session: SessionId) -> Grant {
@@ -199,9 +221,17 @@ impl Grants {
     ///
     /// # Panics
     /// When something does: the caller recalls first.
-    pub fn open(&mut self, ino: Ino, session: SessionId, handle: Handle, write: bool, cache: bool) -> Grant {
+    pub fn open(
+        &mut self,
+        ino: Ino,
+        session: SessionId,
+        handle: Handle,
+        access: Access,
+        cache: bool,
+    ) -> Grant {
+        let Access { read, write } = access;
         assert!(self.conflicts(ino, session, write).is_empty(), "{ino} opened against a grant");
-        let inode = self.note_open(ino, OpenFile { session, handle, write });
+        let inode = self.note_open(ino, OpenFile { session, handle, read, write, refresh: None });
         let best = if cache { inode.best_for(session, write) } else { GrantKind::None };
         match inode.held_by(session) {
             // It is on its way back; a new one in its place would let its holder keep others out for ever.
@@ -257,7 +287,8 @@ impl Grants {
         write: bool,
         kind: GrantKind,
     ) -> Grant {
-        self.note_open(ino, OpenFile { session, handle, write });
+        // A claim does not say that it only writes.
+        self.note_open(ino, OpenFile { session, handle, read: true, write, refresh: None });
         let wanted = kind.max(self.held(ino, session).kind);
         let foreign = |recall: &RecallOf| recall.session != session;
         let clash = self.conflicts(ino, session, wanted == GrantKind::Write).iter().any(foreign);
@@ -297,7 +328,9 @@ impl Grants {
         written
     }
 
-    fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
+    /// The inodes that the session has open or holds a grant on.
+    #[must_use]
+    pub fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
         let range = (session, Ino(0))..=(session, Ino(u64::MAX));
         self.by_session.range(range).map(|((_, ino), ())| *ino).collect()
     }
@@ -365,6 +398,8 @@ mod tests {
     const INO: Ino = Ino(9);
     const A: SessionId = SessionId(1);
     const B: SessionId = SessionId(2);
+    const READ: Access = Access { read: true, write: false };
+    const WRITE: Access = Access { read: true, write: true };
 
     fn recall_all(grants: &mut Grants, session: SessionId, write: bool) -> usize {
         let found = grants.conflicts(INO, session, write);
@@ -380,58 +415,58 @@ mod tests {
     #[test]
     fn many_read_one_writes() {
         let mut grants = Grants::new(1);
-        assert_eq!(grants.open(INO, A, Handle(1), false, true).kind, GrantKind::Read);
-        assert_eq!(grants.open(INO, B, Handle(1), false, true).kind, GrantKind::Read);
+        assert_eq!(grants.open(INO, A, Handle(1), READ, true).kind, GrantKind::Read);
+        assert_eq!(grants.open(INO, B, Handle(1), READ, true).kind, GrantKind::Read);
         assert_eq!(recall_all(&mut grants, B, true), 2);
         // A still has it open for reading: nobody may cache.
-        assert_eq!(grants.open(INO, B, Handle(2), true, true).kind, GrantKind::None);
+        assert_eq!(grants.open(INO, B, Handle(2), WRITE, true).kind, GrantKind::None);
         assert_eq!(grants.kinds(INO), []);
-        assert_eq!(grants.open(INO, A, Handle(3), false, true).kind, GrantKind::None);
+        assert_eq!(grants.open(INO, A, Handle(3), READ, true).kind, GrantKind::None);
         grants.release(INO, A, Handle(1));
         grants.release(INO, A, Handle(3));
-        assert_eq!(grants.open(INO, B, Handle(4), true, true).kind, GrantKind::Write);
+        assert_eq!(grants.open(INO, B, Handle(4), WRITE, true).kind, GrantKind::Write);
     }
 
     #[test]
     fn a_writer_never_holds_a_read_grant() {
         let mut grants = Grants::new(1);
-        grants.open(INO, A, Handle(1), false, true);
+        grants.open(INO, A, Handle(1), READ, true);
         assert_eq!(recall_all(&mut grants, B, true), 1);
-        assert_eq!(grants.open(INO, B, Handle(1), true, true).kind, GrantKind::None);
-        assert_eq!(grants.open(INO, B, Handle(2), false, true).kind, GrantKind::None);
+        assert_eq!(grants.open(INO, B, Handle(1), WRITE, true).kind, GrantKind::None);
+        assert_eq!(grants.open(INO, B, Handle(2), READ, true).kind, GrantKind::None);
         grants.release(INO, A, Handle(1));
-        assert_eq!(grants.open(INO, B, Handle(3), false, true).kind, GrantKind::Write);
+        assert_eq!(grants.open(INO, B, Handle(3), READ, true).kind, GrantKind::Write);
     }
 
     #[test]
     fn a_grant_outlives_the_last_close() {
         let mut grants = Grants::new(1);
-        let first = grants.open(INO, A, Handle(1), true, true);
+        let first = grants.open(INO, A, Handle(1), WRITE, true);
         assert_eq!(first.kind, GrantKind::Write);
         grants.release(INO, A, Handle(1));
         assert!(!grants.is_open_by_any(INO));
-        assert_eq!(grants.open(INO, A, Handle(2), false, true), first);
+        assert_eq!(grants.open(INO, A, Handle(2), READ, true), first);
         grants.release(INO, A, Handle(2));
         assert_eq!(recall_all(&mut grants, B, false), 1);
-        assert_eq!(grants.open(INO, B, Handle(1), false, true).kind, GrantKind::Read);
+        assert_eq!(grants.open(INO, B, Handle(1), READ, true).kind, GrantKind::Read);
     }
 
     #[test]
     fn a_recalled_grant_is_not_given_out_again() {
         let mut grants = Grants::new(1);
-        grants.open(INO, A, Handle(1), true, true);
+        grants.open(INO, A, Handle(1), WRITE, true);
         let recall = grants.conflicts(INO, B, false)[0];
         grants.recall(&recall, Micros(0));
-        assert_eq!(grants.open(INO, A, Handle(2), true, true), NO_GRANT);
+        assert_eq!(grants.open(INO, A, Handle(2), WRITE, true), NO_GRANT);
         grants.give_back(INO, A, recall.grant);
-        assert_eq!(grants.open(INO, B, Handle(1), false, true).kind, GrantKind::None);
+        assert_eq!(grants.open(INO, B, Handle(1), READ, true).kind, GrantKind::None);
     }
 
     #[test]
     fn an_ended_session_leaves_nothing() {
         let mut grants = Grants::new(1);
-        grants.open(INO, A, Handle(1), true, true);
-        grants.open(Ino(10), A, Handle(2), false, true);
+        grants.open(INO, A, Handle(1), WRITE, true);
+        grants.open(Ino(10), A, Handle(2), READ, true);
         grants.end_session(A);
         assert!(grants.inodes.is_empty() && grants.by_session.is_empty() && grants.handles.is_empty());
     }
@@ -447,10 +482,10 @@ mod tests {
         grants.claim(INO, A, Handle(1), false, GrantKind::None);
         grants.claim(INO, A, Handle(2), true, GrantKind::None);
         grants.claim(INO, B, Handle(1), false, GrantKind::None);
-        grants.open(Ino(10), A, Handle(3), true, true);
+        grants.open(Ino(10), A, Handle(3), WRITE, true);
         assert_eq!(count(&grants), (3, 1));
         // The same handle once more, and one that is not open.
-        grants.open(Ino(10), A, Handle(3), false, true);
+        grants.open(Ino(10), A, Handle(3), READ, true);
         grants.release(INO, B, Handle(7));
         assert_eq!(count(&grants), (3, 1));
         grants.release(INO, A, Handle(1));

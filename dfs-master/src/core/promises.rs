@@ -22,6 +22,7 @@ use super::contract::Effect;
 use super::dispatch::Client;
 use super::lease;
 use super::ops::NsCommand;
+use super::readers;
 use super::reply::{Caller, superseded};
 use super::table::CowTable;
 
@@ -110,10 +111,11 @@ pub(super) struct Promises {
 
 /// What a record changed of what mounts are told.
 #[derive(Debug, Default)]
-struct Touched {
+pub(super) struct Touched {
     inos: Vec<Ino>,
     names: Vec<(Ino, Name)>,
     dirs: Vec<Ino>,
+    files: Vec<(Ino, u64)>,
 }
 
 impl Promises {
@@ -226,6 +228,11 @@ impl Promises {
         }
     }
 
+    /// Whether an answer waits for this callback.
+    pub(super) fn awaits(&self, session: SessionId, number: u64) -> bool {
+        self.calls.contains_key(&(session, number))
+    }
+
     pub(super) fn holds_any(&self) -> bool {
         !self.held.is_empty()
     }
@@ -252,6 +259,11 @@ impl Promises {
 }
 
 impl Touched {
+    /// Open files, with their sizes.
+    pub(super) fn files(files: Vec<(Ino, u64)>) -> Touched {
+        Touched { files, ..Touched::default() }
+    }
+
     /// What mounts were told and is not so any more.
     fn by(command: &Command, answer: &Answer) -> Touched {
         let name = |dir: Ino, name: &Name| (dir, name.clone());
@@ -285,7 +297,7 @@ impl Touched {
             },
             _ => return Touched::default(),
         };
-        Touched { inos, names, dirs: Vec::new() }
+        Touched { inos, names, ..Touched::default() }
     }
 }
 
@@ -345,6 +357,9 @@ impl Core {
         if self.soft.promises.listeners.keys().all(|session| Some(*session) == author) {
             return;
         }
+        if let Some(ino) = readers::written_by(command).filter(|_| !matches!(answer, Answer::Failed(_))) {
+            self.call_readers(ino, asked);
+        }
         let mut touched = Touched::by(command, answer);
         // The answer to an exchange names one of the two. The other has the first one's name now.
         if let (Command::Ns(NsCommand::Rename(op)), Answer::Renamed(_)) = (command, answer)
@@ -392,15 +407,24 @@ impl Core {
         }
     }
 
-    fn call_session_back(&mut self, session: SessionId, touched: Touched, asked: Option<Asked>) {
+    /// Returns the callback's number if an answer waits for it.
+    pub(super) fn call_session_back(
+        &mut self,
+        session: SessionId,
+        touched: Touched,
+        asked: Option<Asked>,
+    ) -> Option<u64> {
         let promises = &mut self.soft.promises;
-        let Some(listener) = promises.listeners.get_mut(&session).filter(|listener| !listener.deaf) else {
-            return;
-        };
+        let listener = promises.listeners.get_mut(&session)?;
+        // A promise ends by itself, but pages and sizes stay: it hears of those when it wakes up.
+        if listener.deaf && touched.files.is_empty() {
+            return None;
+        }
+        let asked = asked.filter(|_| !listener.deaf && !planted!(ChangeNotAwaited));
         listener.last += 1;
         let number = listener.last;
         promises.ending.extend(touched.dirs.iter().map(|dir| ((session, *dir), number)));
-        if let Some(asked) = asked.filter(|_| !planted!(ChangeNotAwaited)) {
+        if let Some(asked) = asked {
             let until = lease::surely_over(self.now.mono, self.config.promise_ms);
             let held =
                 promises.held.entry(asked).or_insert(Held { calls: BTreeSet::new(), until, reply: None });
@@ -410,9 +434,10 @@ impl Core {
         }
         // Without a connection it hears of nothing, and believes nothing when it is back.
         if let Some(conn) = self.soft.sessions.get(session).and_then(|live| live.conn) {
-            let Touched { inos, names, dirs } = touched;
-            self.notify(conn, &Callback { number, inos, names, dirs });
+            let Touched { inos, names, dirs, files } = touched;
+            self.notify(conn, &Callback { number, inos, names, dirs, files });
         }
+        asked.map(|_| number)
     }
 
     pub(super) fn called_back(&mut self, client: &Client, request: &CalledBack) -> Result<(), Status> {

@@ -29,6 +29,7 @@ mod holes;
 mod locks;
 mod old_images;
 mod promises;
+mod readers;
 mod recovery;
 mod repair;
 mod restart;

@@ -17,7 +17,7 @@ pub const PROMISED: Flags = Flags(1 << 8);
 
 /// Master to client, one way: these have changed. Whoever changed them is answered when all who were promised to be called
 /// have said [`CalledBack`], or can believe nothing of before any more.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Callback {
     /// The session's own count.
     pub number: u64,
@@ -28,6 +28,9 @@ pub struct Callback {
     /// All names in these directories, of which nothing is promised any more: others change them time and again.
     #[serde(default)]
     pub dirs: Vec<Ino>,
+    /// The bytes of these files, which the session has open for reading; and how long they are now.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<(Ino, u64)>,
 }
 request!(Callback => Done);
 

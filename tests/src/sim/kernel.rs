@@ -116,7 +116,8 @@ impl Upcalls for Kernel {
 
     fn changed(&self, changed: Changed, done: Ack) {
         {
-            let Changed { inos, names, dirs } = changed;
+            // Its reads all ask.
+            let Changed { inos, names, dirs, files: _ } = changed;
             let mut caches = self.caches();
             for ino in inos {
                 caches.attrs.remove(&ino);

@@ -241,7 +241,7 @@ impl Core {
         cache: bool,
     ) -> Result<(), Status> {
         let write = flow.access.write;
-        let grant = self.soft.grants.open(ino, flow.session, flow.handle, write, cache);
+        let grant = self.soft.grants.open(ino, flow.session, flow.handle, flow.access, cache);
         if write && grant.kind == GrantKind::Write {
             self.writes_hidden(ino, self.asked_by(&flow.caller));
         }

@@ -47,6 +47,8 @@ impl Core {
             }
             places.push(place);
         }
+        // What it reads may go into its kernel's pages.
+        self.soft.grants.note_refresh(ino, client.session, None);
         let map = ReadMap { size: attr.size, size_epoch: attr.size_epoch, places };
         self.reply(client.caller, &map);
         Ok(())

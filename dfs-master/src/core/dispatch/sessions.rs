@@ -96,6 +96,7 @@ impl Core {
             servers: self.state.servers.directory(),
         };
         self.reply(caller, &resumed);
+        self.reader_resumed(session);
         Ok(())
     }
 

@@ -1,0 +1,74 @@
+//! Mounts that read a file which others write. Each of their reads asks, but not all reach them: the kernel serves sendfile and
+//! splice out of the pages that it has, and ends those, copy_file_range and asynchronous reads at the size that it has. So they
+//! are called back before a change of the file's bytes is answered (docs/protocol.md, "Promises").
+//!
+//! Invariant: a change is answered without a callback only to a mount that has confirmed one with the same size, and has not read
+//! since that was sent.
+
+use std::collections::BTreeSet;
+
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::meta::GrantKind;
+
+use super::Core;
+use super::command::{Command, CommitFile};
+use super::grants::Refresh;
+use super::ops::NsCommand;
+use super::promises::{Asked, Touched};
+
+/// Most files of one callback.
+const FILES_MAX: usize = 1024;
+
+/// The file whose bytes or size a record says to have changed.
+pub(super) fn written_by(command: &Command) -> Option<Ino> {
+    match command {
+        Command::Commit(CommitFile { commit, .. }) | Command::Ns(NsCommand::Commit(commit)) => {
+            (commit.mtime.is_some() || commit.size_at_least.is_some()).then_some(commit.ino)
+        }
+        Command::Ns(NsCommand::Truncate(op)) => Some(op.ino),
+        Command::Ns(NsCommand::TruncateFinal(op)) => Some(op.ino),
+        Command::Ns(NsCommand::Share(op)) => Some(op.ino),
+        _ => None,
+    }
+}
+
+impl Core {
+    /// The file was written: calls back who may have pages of it, or another size. The answer waits for them.
+    pub(super) fn call_readers(&mut self, ino: Ino, asked: Option<Asked>) {
+        let author = asked.map(|(session, _)| session);
+        if let Some(author) = author {
+            // Its kernel has another size than it was told.
+            self.soft.grants.note_refresh(ino, author, None);
+        }
+        let others = self.soft.grants.readers(ino).filter(|(session, _)| Some(*session) != author);
+        let others: Vec<_> = others.collect();
+        if others.is_empty() {
+            return;
+        }
+        let Ok(size) = self.state.ns.getattr(ino).map(|attr| attr.size) else { return };
+        let is_behind = |(session, last): &(SessionId, Option<Refresh>)| {
+            last.is_none_or(|last| last.size != size || self.soft.promises.awaits(*session, last.callback))
+        };
+        let behind: BTreeSet<_> = others.into_iter().filter(is_behind).map(|(session, _)| session).collect();
+        for session in behind {
+            let awaited = self.call_session_back(session, Touched::files(vec![(ino, size)]), asked);
+            self.soft.grants.note_refresh(ino, session, awaited.map(|callback| Refresh { callback, size }));
+        }
+    }
+
+    /// The session is back, and may have missed callbacks.
+    pub(super) fn reader_resumed(&mut self, session: SessionId) {
+        let mut files = Vec::new();
+        for ino in self.soft.grants.inodes_of(session) {
+            let grants = &mut self.soft.grants;
+            grants.note_refresh(ino, session, None);
+            let reads = grants.readers(ino).any(|(reader, _)| reader == session);
+            if reads && grants.held(ino, session).kind == GrantKind::None {
+                files.extend(self.state.ns.getattr(ino).map(|attr| (ino, attr.size)));
+            }
+        }
+        for some in files.chunks(FILES_MAX) {
+            self.call_session_back(session, Touched::files(some.to_vec()), None);
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Two mounts with one file open, and the ways to read for which the kernel asks nobody: it goes by its pages and its size.
+
+#![allow(clippy::disallowed_methods, reason = "programs write to a mount as they like")]
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use dfs_tests::cluster::Cluster;
+use rustix::fs::{FallocateFlags, copy_file_range, fallocate, sendfile};
+use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};
+
+const PAGE: usize = 4096;
+/// Longer than any file here.
+const ALL: usize = 8 * PAGE;
+
+fn open(path: &Path, flags: i32) -> File {
+    OpenOptions::new().read(true).write(true).custom_flags(flags).open(path).unwrap()
+}
+
+/// A shared mapping of [`ALL`] bytes.
+struct Mapping(*mut u8);
+
+impl Mapping {
+    fn of(file: &File) -> Mapping {
+        let rights = ProtFlags::READ | ProtFlags::WRITE;
+        // SAFETY: a new mapping, wherever there is room.
+        Mapping(unsafe { mmap(std::ptr::null_mut(), ALL, rights, MapFlags::SHARED, file, 0) }.unwrap().cast())
+    }
+
+    fn at(&self, offset: usize) -> *mut u8 {
+        assert!(offset < ALL);
+        self.0.wrapping_add(offset)
+    }
+
+    fn get(&self, offset: usize) -> u8 {
+        // SAFETY: it is mapped.
+        unsafe { self.at(offset).read_volatile() }
+    }
+
+    fn set(&self, offset: usize, byte: u8) {
+        // SAFETY: it is mapped.
+        unsafe { self.at(offset).write_volatile(byte) };
+    }
+
+    fn sync(&self) {
+        // SAFETY: it is mapped.
+        unsafe { msync(self.0.cast(), ALL, MsyncFlags::SYNC) }.unwrap();
+    }
+}
+
+impl Drop for Mapping {
+    fn drop(&mut self) {
+        // SAFETY: no pointer into it is left.
+        unsafe { munmap(self.0.cast(), ALL) }.unwrap();
+    }
+}
+
+fn by_sendfile(file: &File, _: &Path) -> Vec<u8> {
+    let (mut out, into) = std::io::pipe().unwrap();
+    let mut at = 0;
+    while sendfile(&into, file, Some(&mut at), ALL).unwrap() > 0 {}
+    drop(into);
+    let mut bytes = Vec::new();
+    out.read_to_end(&mut bytes).unwrap();
+    bytes
+}
+
+fn by_copy(file: &File, scratch: &Path) -> Vec<u8> {
+    let (into, mut at) = (File::create(scratch).unwrap(), 0);
+    while copy_file_range(file, Some(&mut at), &into, None, ALL).unwrap() > 0 {}
+    fs::read(scratch).unwrap()
+}
+
+/// One read by io_submit(2), as libaio makes it.
+fn asynchronously(file: &File, _: &Path) -> Vec<u8> {
+    #[repr(align(4096))]
+    struct Aligned([u8; ALL]);
+    let mut bytes = Box::new(Aligned([0; ALL]));
+    // SAFETY: all zeros is a read of nothing.
+    let mut read: libc::iocb = unsafe { std::mem::zeroed() };
+    read.aio_fildes = file.as_raw_fd().cast_unsigned();
+    (read.aio_buf, read.aio_nbytes) = (bytes.0.as_mut_ptr() as u64, ALL as u64);
+    // `struct io_event`, whose third word is the result.
+    let (mut context, mut event, reads) = (0_u64, [0_i64; 4], [&raw mut read]);
+    // SAFETY: the structures are those of these calls, and the read has ended when they and its buffer go.
+    unsafe {
+        assert_eq!(libc::syscall(libc::SYS_io_setup, 1, &raw mut context), 0);
+        assert_eq!(libc::syscall(libc::SYS_io_submit, context, 1_i64, reads.as_ptr()), 1);
+        assert_eq!(
+            libc::syscall(libc::SYS_io_getevents, context, 1_i64, 1_i64, event.as_mut_ptr(), 0_u64),
+            1
+        );
+        assert_eq!(libc::syscall(libc::SYS_io_destroy, context), 0);
+    }
+    bytes.0[..usize::try_from(event[2]).unwrap()].to_vec()
+}
+
+#[test]
+fn reads_for_which_the_kernel_does_not_ask_find_what_another_mount_has_written() {
+    type Way = fn(&File, &Path) -> Vec<u8>;
+    type Change = fn(&File);
+    let ways: [(&str, Way, i32); 3] =
+        [("sendfile", by_sendfile, 0), ("copy", by_copy, 0), ("aio", asynchronously, libc::O_DIRECT)];
+    let changes: [(&str, Change); 8] = [
+        ("over", |file| file.write_all_at(b"over", 10).unwrap()),
+        ("over again", |file| file.write_all_at(b"again", 12).unwrap()),
+        ("in the last page", |file| file.write_all_at(b"last", 5000).unwrap()),
+        ("far behind", |file| file.write_all_at(b"far", 20_000).unwrap()),
+        ("hole", |file| {
+            fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 11).unwrap()
+        }),
+        ("shorter", |file| file.set_len(3000).unwrap()),
+        ("longer", |file| file.set_len(9000).unwrap()),
+        ("room", |file| fallocate(file, FallocateFlags::empty(), 0, 13_000).unwrap()),
+    ];
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let (scratch, mut stale) = (cluster.path("scratch"), Vec::new());
+    for (way, read, flags) in ways {
+        for first in ["reader", "writer"] {
+            let name = format!("{way}, {first} first");
+            let paths = [cluster.path(&name), second.0.join(&name), cluster.local(&name)];
+            paths[1..].iter().for_each(|path| fs::write(path, [b'-'; 5000]).unwrap());
+            let early = (first == "reader").then(|| open(&paths[0], flags));
+            let writers = [open(&paths[1], 0), open(&paths[2], 0)];
+            let reader = early.unwrap_or_else(|| open(&paths[0], flags));
+            assert_eq!(read(&reader, &scratch), [b'-'; 5000], "{name}");
+            for (what, change) in changes {
+                writers.iter().for_each(change);
+                if read(&reader, &scratch) != fs::read(&paths[2]).unwrap() {
+                    stale.push(format!("{name}: {what}"));
+                }
+            }
+        }
+    }
+    assert!(stale.is_empty(), "{} stale: {stale:#?}", stale.len());
+}
+
+#[test]
+fn a_mapping_shows_what_another_mount_has_written() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    fs::write(cluster.path("f"), [0; ALL]).unwrap();
+    let mapped = Mapping::of(&open(&cluster.path("f"), 0));
+    let writer = open(&second.0.join("f"), 0);
+    for round in 1..=100 {
+        for at in [7, PAGE + 200 * usize::from(round)] {
+            writer.write_all_at(&[round], at as u64).unwrap();
+            assert_eq!(mapped.get(at), round, "at {at}");
+        }
+    }
+}
+
+/// Each mount's kernel takes its own append for the one that came first.
+#[test]
+fn after_appends_at_the_same_moment_both_kernels_know_the_end() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    File::create_new(cluster.path("log")).unwrap();
+    let logs = [cluster.path("log"), second.0.join("log")].map(|path| open(&path, libc::O_APPEND));
+    for round in 1..=100 {
+        thread::scope(|scope| {
+            for mut log in &logs {
+                scope.spawn(move || log.write_all(b"line\n").unwrap());
+            }
+        });
+        for log in &logs {
+            assert_eq!(by_sendfile(log, Path::new("")), b"line\n".repeat(2 * round), "round {round}");
+        }
+    }
+}
+
+/// Each write holds pages that the other mount's write waits to be dropped.
+#[test]
+fn mounts_that_write_through_mappings_do_not_wait_for_each_other() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    fs::write(cluster.path("f"), [0; ALL]).unwrap();
+    let files = [cluster.path("f"), second.0.join("f")].map(|path| open(&path, 0));
+    thread::scope(|scope| {
+        for (who, file) in files.iter().enumerate() {
+            scope.spawn(move || {
+                let mapped = Mapping::of(file);
+                for round in 1..=100 {
+                    let began = Instant::now();
+                    mapped.set(who * PAGE, round);
+                    mapped.sync();
+                    // The master gives up after 8 s.
+                    assert!(began.elapsed() < Duration::from_secs(7), "round {round}");
+                }
+            });
+        }
+    });
+    let bytes = fs::read(cluster.path("f")).unwrap();
+    assert_eq!((bytes[0], bytes[PAGE]), (100, 100));
+}
