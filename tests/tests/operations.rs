@@ -305,7 +305,8 @@ fn ops(cluster: &Cluster, args: &[&str]) -> BTreeMap<String, Option<Vec<Value>>>
 
 #[test]
 fn ops_shows_who_waits_for_whom() {
-    let cluster = up();
+    // A write waits at the servers only while their leases last, and for a chunk that was closed at the master instead.
+    let cluster = Cluster::up(&["--", "master", "--lease-ms", "20000", "--close-after", "600"]);
     let at = cluster.path("f");
     sh(&cluster.mount(), "head -c 100000 /dev/urandom >f; sync f");
     let ino = fs::metadata(&at).unwrap().ino();
@@ -321,6 +322,7 @@ fn ops_shows_who_waits_for_whom() {
         Command::new("sh").args(["-c", "echo more >>\"$0\" && sync \"$0\""]).arg(at).spawn().unwrap();
     // Each look waits for those that do not answer.
     let seen = (0..10).map(|_| ops(&cluster, &[])).find(|seen| {
+        println!("{seen:?}");
         let mount = seen.iter().find(|(name, _)| name.starts_with("mount "));
         let flights = mount.and_then(|(_, flights)| flights.clone()).unwrap();
         let is = |flight: &Value, side: &str, op: &str| flight["side"] == side && flight["op"] == op;
