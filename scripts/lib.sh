@@ -19,11 +19,11 @@ need_packages() {
   DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# need_tool CRATE: a program from the Rust registry, kept under target/. Unoptimised: it runs for seconds.
+# need_tool CRATE: a program from the Rust registry, kept under target/. Unoptimised and without debug information: it runs for seconds.
 need_tool() {
   [ -x "$tools/$1" ] && return
   say "building $1"
-  cargo install --debug --quiet --locked --root "$root/target/tools" --target-dir "$root/target/tools-build" "$1"
+  CARGO_PROFILE_DEV_DEBUG=false cargo install --debug --quiet --locked --root "$root/target/tools" --target-dir "$root/target/tools-build" "$1"
 }
 
 need_fuse() { [ -c /dev/fuse ] || die "/dev/fuse is missing: load the fuse module, or give the container the device"; }
