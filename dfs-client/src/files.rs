@@ -293,7 +293,7 @@ impl<N: Net> Shared<N> {
         if !draining {
             state.take_grant(grant);
         }
-        state.handles.insert(handle, access.write);
+        state.handles.insert(handle, access);
         if let Some(idle) = state.idle.take() {
             lock(&self.idle).remove(&idle);
         }

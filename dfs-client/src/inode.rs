@@ -73,8 +73,8 @@ pub(crate) struct State {
     pub(crate) gate: Gate,
     /// Grants that are being given up: the gate opens with the end of the last.
     pub(crate) drains: usize,
-    /// Open handles, and whether each may write.
-    pub(crate) handles: BTreeMap<Handle, bool>,
+    /// Open handles, and what each is for.
+    pub(crate) handles: BTreeMap<Handle, Access>,
     /// The one of them that no program has: see [`crate::kept`].
     pub(crate) kept: Option<Handle>,
     /// The place among the idle, if no handle is open.

@@ -478,10 +478,11 @@ impl<N: Net> Shared<N> {
         let (mut claims, mut locks) = (Vec::new(), Vec::new());
         for inode in inodes {
             let state = inode.lock();
-            claims.extend(state.handles.iter().map(|(handle, write)| OpenClaim {
+            claims.extend(state.handles.iter().map(|(handle, access)| OpenClaim {
                 ino: inode.ino,
                 handle: *handle,
-                write: *write,
+                write: access.write,
+                write_only: !access.read,
                 grant: state.grant.kind,
             }));
             if !planted!(LockNotClaimed) {

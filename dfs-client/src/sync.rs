@@ -363,7 +363,7 @@ impl<N: Net> Shared<N> {
             let was = failed.remove(&unsynced.chunk);
             let (known, writes) = {
                 let state = inode.lock();
-                let writes = state.may_buffer() || state.handles.values().any(|write| *write);
+                let writes = state.may_buffer() || state.handles.values().any(|access| access.write);
                 (self.known_write_place(&state, unsynced.index, was), writes)
             };
             if let Some(place) = known {

@@ -74,12 +74,13 @@ impl Shared {
         let ino = file.ino();
         // Without a grant nothing can be compared: others write as we look.
         let fresh = if file.cached() { self.client.try_getattr(ino) } else { None };
-        if !self.inodes.is_belief_right(ino, fresh.as_deref()) {
+        let is_wrong = !self.inodes.is_belief_right(ino, fresh.as_deref());
+        if is_wrong {
             self.inodes.forgets_attributes(ino);
             self.callbacks.attributes(ino).await;
-            if file.access().read && !file.keeps_pages() {
-                Box::pin(self.pages.refresh(ino, file.known_size())).await;
-            }
+        }
+        if file.access().read && (!file.cached() || (is_wrong && !file.keeps_pages())) {
+            Box::pin(self.pages.refresh(ino, file.known_size())).await;
         }
     }
 
@@ -227,7 +228,7 @@ pub(crate) fn write(
     // The thread's buffer is used again as soon as this returns.
     let data = Bytes::copy_from_slice(data);
     let then = Arc::clone(shared);
-    let holds_pages = (mapped || !file.direct).then(|| shared.pages.write_begins(mapped));
+    let holds_pages = mapped.then(|| shared.pages.mapped_write_begins());
     let operation = async move {
         if !mapped {
             then.lose_privileges(ino, caller, drops_privileges).await?;
@@ -237,7 +238,7 @@ pub(crate) fn write(
         then.inodes.written(ino, end);
         if append && file.direct && file.known_size() > end {
             // It went behind what another mount has appended, and the kernel takes it for where it sent it.
-            then.pages.refresh(ino, file.known_size()).await;
+            Box::pin(then.pages.refresh(ino, file.known_size())).await;
         } else if below_pages {
             then.client.forget_pages(ino).await;
         }

@@ -39,7 +39,7 @@ impl Upcalls for Recalls {
         }
         let this = self.clone();
         self.runtime.spawn(async move {
-            this.pages.called_back(changed.files.clone()).await;
+            this.pages.called_back(&changed.files).await;
             this.callbacks.changed(&this.runtime, changed, done);
         });
     }

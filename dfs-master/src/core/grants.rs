@@ -32,6 +32,8 @@ struct OpenFile {
 pub struct Refresh {
     pub callback: u64,
     pub size: u64,
+    /// Others have written since without one.
+    pub passed: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -279,16 +281,9 @@ impl Grants {
 
     /// Takes up what a resuming session says it holds. The grant it keeps, if any: another session may
     /// have come first.
-    pub fn claim(
-        &mut self,
-        ino: Ino,
-        session: SessionId,
-        handle: Handle,
-        write: bool,
-        kind: GrantKind,
-    ) -> Grant {
-        // A claim does not say that it only writes.
-        self.note_open(ino, OpenFile { session, handle, read: true, write, refresh: None });
+    pub fn claim(&mut self, session: SessionId, claim: OpenClaim) -> Grant {
+        let OpenClaim { ino, handle, write, write_only, grant: kind } = claim;
+        self.note_open(ino, OpenFile { session, handle, read: !write_only, write, refresh: None });
         let wanted = kind.max(self.held(ino, session).kind);
         let foreign = |recall: &RecallOf| recall.session != session;
         let clash = self.conflicts(ino, session, wanted == GrantKind::Write).iter().any(foreign);
@@ -320,7 +315,7 @@ impl Grants {
                 inode.opens.iter().any(|open| (open.session, open.handle) == (session, claim.handle))
             });
             if !known {
-                self.claim(claim.ino, session, claim.handle, claim.write, GrantKind::None);
+                self.claim(session, OpenClaim { grant: GrantKind::None, ..*claim });
             }
         }
         let writes = self.written_by(session);
@@ -401,6 +396,10 @@ mod tests {
     const READ: Access = Access { read: true, write: false };
     const WRITE: Access = Access { read: true, write: true };
 
+    fn claim(ino: Ino, handle: u64, write: bool, grant: GrantKind) -> OpenClaim {
+        OpenClaim { ino, handle: Handle(handle), write, write_only: false, grant }
+    }
+
     fn recall_all(grants: &mut Grants, session: SessionId, write: bool) -> usize {
         let found = grants.conflicts(INO, session, write);
         for recall in &found {
@@ -479,9 +478,9 @@ mod tests {
             assert_eq!((grants.open_files(A), grants.open_files(B)), (of(A), of(B)));
             (of(A), of(B))
         };
-        grants.claim(INO, A, Handle(1), false, GrantKind::None);
-        grants.claim(INO, A, Handle(2), true, GrantKind::None);
-        grants.claim(INO, B, Handle(1), false, GrantKind::None);
+        grants.claim(A, claim(INO, 1, false, GrantKind::None));
+        grants.claim(A, claim(INO, 2, true, GrantKind::None));
+        grants.claim(B, claim(INO, 1, false, GrantKind::None));
         grants.open(Ino(10), A, Handle(3), WRITE, true);
         assert_eq!(count(&grants), (3, 1));
         // The same handle once more, and one that is not open.
@@ -490,7 +489,7 @@ mod tests {
         assert_eq!(count(&grants), (3, 1));
         grants.release(INO, A, Handle(1));
         assert_eq!(count(&grants), (2, 1));
-        let claim = |ino, handle| OpenClaim { ino, handle, write: false, grant: GrantKind::None };
+        let claim = |ino, handle: Handle| claim(ino, handle.0, false, GrantKind::None);
         grants.keep_opens(A, &[claim(INO, Handle(2)), claim(Ino(11), Handle(4)), claim(Ino(12), Handle(5))]);
         assert_eq!(count(&grants), (3, 1));
         grants.end_session(A);
@@ -500,12 +499,12 @@ mod tests {
     #[test]
     fn claims_after_a_restart() {
         let mut grants = Grants::new(100);
-        let write = grants.claim(INO, A, Handle(1), true, GrantKind::Write);
+        let write = grants.claim(A, claim(INO, 1, true, GrantKind::Write));
         assert_eq!(write.kind, GrantKind::Write);
         // A second handle of the same session keeps it.
-        assert_eq!(grants.claim(INO, A, Handle(2), false, GrantKind::None), write);
-        assert_eq!(grants.claim(INO, B, Handle(1), false, GrantKind::Read).kind, GrantKind::None);
-        grants.claim(Ino(10), A, Handle(3), false, GrantKind::Read);
-        assert_eq!(grants.claim(Ino(10), B, Handle(3), false, GrantKind::Read).kind, GrantKind::Read);
+        assert_eq!(grants.claim(A, claim(INO, 2, false, GrantKind::None)), write);
+        assert_eq!(grants.claim(B, claim(INO, 1, false, GrantKind::Read)).kind, GrantKind::None);
+        grants.claim(A, claim(Ino(10), 3, false, GrantKind::Read));
+        assert_eq!(grants.claim(B, claim(Ino(10), 3, false, GrantKind::Read)).kind, GrantKind::Read);
     }
 }

@@ -353,12 +353,12 @@ impl Core {
 
     /// A record was applied: calls back whoever was told what was before. Its answer waits for them.
     pub(super) fn call_back(&mut self, command: &Command, answer: &Answer, asked: Option<Asked>) {
+        if let Some(ino) = readers::written_by(command).filter(|_| !matches!(answer, Answer::Failed(_))) {
+            self.call_readers(ino, asked);
+        }
         let author = asked.map(|(session, _)| session);
         if self.soft.promises.listeners.keys().all(|session| Some(*session) == author) {
             return;
-        }
-        if let Some(ino) = readers::written_by(command).filter(|_| !matches!(answer, Answer::Failed(_))) {
-            self.call_readers(ino, asked);
         }
         let mut touched = Touched::by(command, answer);
         // The answer to an exchange names one of the two. The other has the first one's name now.

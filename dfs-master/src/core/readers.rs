@@ -2,10 +2,10 @@
 //! splice out of the pages that it has, and ends those, copy_file_range and asynchronous reads at the size that it has. So they
 //! are called back before a change of the file's bytes is answered (docs/protocol.md, "Promises").
 //!
-//! Invariant: a change is answered without a callback only to a mount that has confirmed one with the same size, and has not read
-//! since that was sent.
+//! Invariant: a change is answered without a callback only to a mount that has confirmed one with the same size, or was waited for
+//! in vain, and has not read since that was sent.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::GrantKind;
@@ -36,23 +36,34 @@ impl Core {
     /// The file was written: calls back who may have pages of it, or another size. The answer waits for them.
     pub(super) fn call_readers(&mut self, ino: Ino, asked: Option<Asked>) {
         let author = asked.map(|(session, _)| session);
-        if let Some(author) = author {
-            // Its kernel has another size than it was told.
-            self.soft.grants.note_refresh(ino, author, None);
+        let mut readers: BTreeMap<SessionId, Option<Refresh>> = BTreeMap::new();
+        for (session, last) in self.soft.grants.readers(ino) {
+            // A handle that is newer than the last refresh has none.
+            let of_all = readers.entry(session).or_insert(last);
+            *of_all = last.and(*of_all);
         }
-        let others = self.soft.grants.readers(ino).filter(|(session, _)| Some(*session) != author);
-        let others: Vec<_> = others.collect();
-        if others.is_empty() {
+        if readers.is_empty() {
             return;
         }
         let Ok(size) = self.state.ns.getattr(ino).map(|attr| attr.size) else { return };
-        let is_behind = |(session, last): &(SessionId, Option<Refresh>)| {
-            last.is_none_or(|last| last.size != size || self.soft.promises.awaits(*session, last.callback))
-        };
-        let behind: BTreeSet<_> = others.into_iter().filter(is_behind).map(|(session, _)| session).collect();
-        for session in behind {
-            let awaited = self.call_session_back(session, Touched::files(vec![(ino, size)]), asked);
-            self.soft.grants.note_refresh(ino, session, awaited.map(|callback| Refresh { callback, size }));
+        let touched = || Touched::files(vec![(ino, size)]);
+        for (session, last) in readers {
+            let stands =
+                |last: &Refresh| last.size == size && !self.soft.promises.awaits(session, last.callback);
+            let next = if Some(session) == author {
+                if last.is_some_and(|last| last.passed) {
+                    // Its kernel keeps what it wrote, which one of those may have overwritten. Not waited for: the write holds it.
+                    self.call_session_back(session, touched(), None);
+                }
+                // And has a size of its own.
+                None
+            } else if let Some(last) = last.filter(stands) {
+                Some(Refresh { passed: true, ..last })
+            } else {
+                let awaited = self.call_session_back(session, touched(), asked);
+                awaited.map(|callback| Refresh { callback, size, passed: false })
+            };
+            self.soft.grants.note_refresh(ino, session, next);
         }
     }
 

@@ -189,6 +189,7 @@ impl Chaos {
             ino: file.ino,
             handle: Handle(file.handle),
             write: true,
+            write_only: false,
             grant: GrantKind::Write,
         });
         let opens = opens.collect();

@@ -38,7 +38,13 @@ fn an_open_file_outlives_its_name() {
     cluster.run(2_000);
     assert_eq!(cluster.core.state().ns.counts().orphans, 1);
     let conn = cluster.connect(Role::Client);
-    let claim = OpenClaim { ino, handle: Handle(1), write: true, grant: dfs_proto::meta::GrantKind::Write };
+    let claim = OpenClaim {
+        ino,
+        handle: Handle(1),
+        write: true,
+        write_only: false,
+        grant: dfs_proto::meta::GrantKind::Write,
+    };
     cluster.ask(conn, &ResumeSession { opens: vec![claim], ..resume_of(client.session) }).unwrap();
     cluster.run(2_000);
     assert!(cluster.ask(conn, &Getattr { ino }).is_ok());

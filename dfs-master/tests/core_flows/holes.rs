@@ -192,7 +192,13 @@ fn a_record_that_the_log_has_lost_is_made_again() {
     cluster.restart(1);
     assert!(is_there(&cluster, place.chunk()));
     cluster.rejoin_all();
-    let claim = OpenClaim { ino: attr.ino, handle: Handle(HANDLE), write: true, grant: GrantKind::Write };
+    let claim = OpenClaim {
+        ino: attr.ino,
+        handle: Handle(HANDLE),
+        write: true,
+        write_only: false,
+        grant: GrantKind::Write,
+    };
     let client = cluster.resume(client, vec![claim]);
     cluster.run(2_000);
     assert_eq!(cluster.ask(client.conn, &drop_of(&attr, &place)).unwrap().blocks, 0);

@@ -61,9 +61,24 @@ fn a_reader_is_called_when_the_size_moves_or_it_has_read() {
 }
 
 #[test]
+fn whose_write_may_have_been_passed_by_another_is_called_after_it() {
+    let (mut cluster, writer, both, ino) = shared(Access { read: true, write: true });
+    for (who, called) in [(writer, 1), (both, 0), (writer, 1), (writer, 0), (both, 1), (both, 0)] {
+        cluster.ask(who.conn, &write(&cluster, ino, 100)).unwrap();
+        assert_eq!(calls(&mut cluster, both).len(), called);
+    }
+}
+
+#[test]
 fn who_only_writes_is_not_called() {
     let (mut cluster, writer, other, ino) = shared(Access { read: false, write: true });
     cluster.ask(writer.conn, &write(&cluster, ino, 100)).unwrap();
+    assert_eq!(calls(&mut cluster, other), []);
+    cluster.restart(0);
+    cluster.rejoin_all();
+    let claim = OpenClaim { ino, handle: Handle(1), write: true, write_only: true, grant: GrantKind::None };
+    let [writer, other] = [writer, other].map(|client| cluster.resume(client, vec![claim]));
+    cluster.ask(writer.conn, &write(&cluster, ino, 200)).unwrap();
     assert_eq!(calls(&mut cluster, other), []);
 }
 
@@ -91,7 +106,7 @@ fn a_silent_reader_is_waited_for_once_and_told_all_the_same() {
     let asked = cluster.send(writer.conn, &write(&cluster, ino, 200), rid + 1, rid + 1);
     assert!(cluster.answer(writer.conn, asked).is_some());
     assert_eq!(sizes(&mut cluster, reader), [100, 200]);
-    let claim = OpenClaim { ino, handle: Handle(1), write: false, grant: GrantKind::None };
+    let claim = OpenClaim { ino, handle: Handle(1), write: false, write_only: false, grant: GrantKind::None };
     let reader = cluster.resume(reader, vec![claim]);
     assert_eq!(sizes(&mut cluster, reader), [200], "its connection may have lost them");
 }

@@ -8,7 +8,13 @@ use dfs_proto::status::Status;
 use crate::cluster::Cluster;
 
 pub(crate) fn claim(place: &ChunkPlace) -> OpenClaim {
-    OpenClaim { ino: place.capability.ino, handle: Handle(1), write: true, grant: GrantKind::Write }
+    OpenClaim {
+        ino: place.capability.ino,
+        handle: Handle(1),
+        write: true,
+        write_only: false,
+        grant: GrantKind::Write,
+    }
 }
 
 #[test]

@@ -316,7 +316,7 @@ fn grants_come_back_after_a_restart_and_nobody_gets_ahead() {
     // The writer has not come back: it may hold what it held.
     assert_eq!(cluster.open(other, ino, 1, crate::cluster::RO).unwrap_err(), Status::Recalling);
     let conn = cluster.connect(Role::Client);
-    let claim = OpenClaim { ino, handle: Handle(5), write: true, grant: GrantKind::Write };
+    let claim = OpenClaim { ino, handle: Handle(5), write: true, write_only: false, grant: GrantKind::Write };
     let resumed = cluster.ask(conn, &resume(writer.session, vec![claim])).unwrap();
     assert_eq!(resumed.grants.len(), 1);
     assert_eq!(resumed.grants[0].1.kind, GrantKind::Write);

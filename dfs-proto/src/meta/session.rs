@@ -84,6 +84,9 @@ pub struct OpenClaim {
     pub ino: Ino,
     pub handle: Handle,
     pub write: bool,
+    /// It is not read through. Older clients do not say so.
+    #[serde(default)]
+    pub write_only: bool,
     /// The grant that it held.
     pub grant: GrantKind,
 }

@@ -124,7 +124,7 @@ impl Core {
         for open in &request.opens {
             // An inode that the log lost with its tail can't be open.
             if self.state.ns.getattr(open.ino).is_ok() {
-                self.soft.grants.claim(open.ino, session, open.handle, open.write, open.grant);
+                self.soft.grants.claim(session, *open);
             }
         }
         self.held_grants(session, request)
