@@ -27,7 +27,7 @@ fn lookup(cluster: &mut Cluster, client: Client, of: &str) -> Result<Attr, Statu
 }
 
 /// Callbacks to the client since they were looked at last.
-fn calls(cluster: &mut Cluster, client: Client) -> Vec<Callback> {
+pub(crate) fn calls(cluster: &mut Cluster, client: Client) -> Vec<Callback> {
     let told = std::mem::take(&mut cluster.notified);
     let mine = told.into_iter().filter(|(conn, op, _)| *conn == client.conn && *op == Op::Callback);
     mine.map(|(_, _, body)| rmp_serde::from_slice(&body).unwrap()).collect()

@@ -1,10 +1,7 @@
 //! Who reads a file that others write is called back with its size, if its kernel may have another, or pages of it.
 
 use dfs_proto::ids::{Handle, Ino};
-use dfs_proto::meta::{
-    Access, Callback, CalledBack, Commit, GrantBack, GrantKind, MapRead, OpenClaim, SetTime,
-};
-use dfs_proto::request::Op;
+use dfs_proto::meta::{Access, CalledBack, Commit, GrantBack, GrantKind, MapRead, OpenClaim, SetTime};
 use dfs_proto::units::ChunkIndex;
 
 use crate::cluster::{Client, Cluster, RO, commit, set_size};
@@ -29,9 +26,7 @@ fn write(cluster: &Cluster, ino: Ino, end: u64) -> Commit {
 
 /// The sizes that the client was called back with since it was looked at last, each with its callback's number.
 fn calls(cluster: &mut Cluster, client: Client) -> Vec<(u64, u64)> {
-    let told = std::mem::take(&mut cluster.notified);
-    let mine = told.into_iter().filter(|(conn, op, _)| *conn == client.conn && *op == Op::Callback);
-    let calls = mine.map(|(_, _, body)| rmp_serde::from_slice::<Callback>(&body).unwrap());
+    let calls = crate::promises::calls(cluster, client).into_iter();
     calls.flat_map(|call| call.files.into_iter().map(move |(_, size)| (size, call.number))).collect()
 }
 
