@@ -6,7 +6,8 @@
 //! called, no request is answered by these threads, no request's answer waits for pages to be dropped but that of a
 //! write around them, of an open and of the question before a read, which themselves hold none, and before pages are dropped
 //! the reads begun earlier are awaited, by a task, so that one slow read does not hold up what concerns other inodes.
-//! What other mounts wait for is waited for only so long ([`crate::page_cache`]). Attributes, which other requests wait for too, are dropped by another thread ([`crate::callbacks`]).
+//! What other mounts wait for is waited for only so long ([`crate::page_cache`]). Attributes, which other requests
+//! wait for too, are dropped by another thread ([`crate::callbacks`]).
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
