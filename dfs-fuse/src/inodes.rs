@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 use crate::clock;
 
-pub(crate) use lag::{Lag, Mark};
+pub(crate) use lag::{Forced, Lag, Mark};
 
 /// The kernel may believe nothing for longer: a promise's life, and some.
 const BELIEF_MAX: Duration = Duration::from_secs(60);

@@ -13,16 +13,19 @@ use std::time::Duration;
 
 use dfs_proto::ids::Ino;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::inodes::{Inodes, Mark};
+use crate::inodes::{Forced, Inodes, Mark};
 use crate::notify::Notify;
+use crate::procfs;
 
 /// How long a refresh is waited for: longer than a read takes whose server dies.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// And by a callback while mapped pages are written back, which mounts that map one file make each other do all the time:
 /// longer than most writes take.
 const BESIDE_MAPPED: Duration = Duration::from_millis(10);
+/// A thread that has run for so long since it was woken has taken its answer in, which takes microseconds.
+const TAKING_IN: Duration = Duration::from_millis(1);
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -77,9 +80,27 @@ impl PageCache {
     /// The file reaches so far, as was found after `asked`.
     pub(crate) async fn raise_size(&self, ino: Ino, size: u64, asked: Mark, is_shared: bool) {
         let Shared { inodes, notify, .. } = &*self.0;
+        if let Some(answer) = inodes.lag(ino, |lag| lag.will_raise(size, asked)) {
+            drop(timeout(PATIENCE, self.until_taken(ino, answer)).await);
+            inodes.lag(ino, |lag| lag.taken(answer));
+        }
         if inodes.lag(ino, |lag| lag.must_raise(size, asked, is_shared)) {
             notify.raise_size(ino, size).await;
             inodes.lag(ino, |lag| lag.raised(size, asked));
+        }
+    }
+
+    /// The kernel does not say when it has taken an answer in. Its thread does that first, and does not sleep before.
+    async fn until_taken(&self, ino: Ino, answer: Forced) {
+        let mut ran_before = None;
+        while let Some(answer) = self.0.inodes.lag(ino, |lag| lag.untaken(answer)) {
+            if answer.is_sent {
+                let Some(ran) = procfs::time_if_running(answer.thread) else { return };
+                if ran.saturating_sub(*ran_before.get_or_insert(ran)) >= TAKING_IN {
+                    return;
+                }
+            }
+            sleep(TAKING_IN).await;
         }
     }
 

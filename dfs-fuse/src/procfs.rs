@@ -1,5 +1,7 @@
-//! What `/proc` knows about a caller that FUSE does not say: supplementary groups, and whether the caller
-//! was killed while it waits for us.
+//! What `/proc` knows about a caller that FUSE does not say: supplementary groups, whether the caller
+//! was killed while it waits for us, and whether it has run since we answered.
+
+use std::time::Duration;
 
 /// The supplementary groups of a thread; `None` when it is gone or not visible from here.
 pub(crate) fn groups(pid: u32) -> Option<Vec<u32>> {
@@ -19,6 +21,13 @@ pub(crate) fn killed(pid: u32) -> bool {
 /// Whether the thread has a signal that it would take now. Those that it ignores the kernel does not keep.
 pub(crate) fn interrupted(pid: u32) -> bool {
     status(pid).is_some_and(|text| parse_interrupted(&text))
+}
+
+/// The processor time that a thread has had, if it runs or waits for a processor. `None` also where that is not known.
+pub(crate) fn time_if_running(pid: u32) -> Option<Duration> {
+    field(&status(pid)?, "State:").filter(|state| state.trim_start().starts_with('R'))?;
+    let times = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
+    times.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
 }
 
 /// The name of a thread's program; empty when it is gone.

@@ -79,16 +79,28 @@ impl Shared {
         }
     }
 
+    /// Has `answer` sent, to a setattr or a link of the thread `pid`, with the size that the kernel is to take ([`Lag`]).
+    fn force(&self, attr: &Attr, truncates: bool, pid: u32, answer: impl FnOnce(u64)) {
+        let forced = self.inodes.lag(attr.ino, |lag| Some(lag.force(attr.size, truncates, pid)));
+        answer(forced.map_or(attr.size, |forced| forced.size));
+        if let Some(forced) = forced {
+            self.inodes.lag(attr.ino, |lag| lag.sent(forced));
+        }
+    }
+
     /// They were changed.
-    fn answer_setattr(&self, mut attr: Attr, reply: ReplyAttr) {
+    fn answer_setattr(&self, mut attr: Attr, truncates: bool, pid: u32, reply: ReplyAttr) {
         if self.client.cache_state(attr.ino) == CacheState::Shared {
             // Of no other answer does the kernel take a new mtime in and keep its pages, which may be of before another mount's
             // write. Told a wrong one, it drops them when it asks for the right one, which it does before it uses either.
             attr.mtime.nsec ^= 1;
         }
-        self.inodes.attributes(&attr);
-        // The kernel takes this answer in whatever it has learned since it asked: it may not believe it long.
-        reply.attr(&Duration::ZERO, &self.shown(&attr));
+        self.force(&attr, truncates, pid, |size| {
+            let attr = Attr { size, ..attr };
+            self.inodes.attributes(&attr);
+            // The kernel takes this answer in whatever it has learned since it asked: it may not believe it long.
+            reply.attr(&Duration::ZERO, &self.shown(&attr));
+        });
     }
 }
 
@@ -208,9 +220,11 @@ pub(crate) fn setattr(
     set: SetAttrs,
     reply: ReplyAttr,
 ) {
+    shared.inodes.lag(ino, Lag::change_asked);
+    let truncates = set.size.is_some();
     if let Some((attr, flight)) = shared.client.try_setattr(ino, &set, caller) {
         shared.inodes.changed(ino);
-        shared.answer_setattr(attr, reply);
+        shared.answer_setattr(attr, truncates, caller.pid, reply);
         if let Some(flight) = flight {
             shared.tasks.run_on(flight);
         }
@@ -219,7 +233,6 @@ pub(crate) fn setattr(
     let file = fh.and_then(|fh| shared.files.get(fh.0));
     let (changer, then) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
-        let truncates = set.size.is_some();
         let result = changer.set_or_drop_privileges(ino, file.as_deref(), set, caller).await;
         if truncates {
             changer.inodes.lag(ino, Lag::truncated);
@@ -228,7 +241,7 @@ pub(crate) fn setattr(
         result
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
-        Ok(attr) => then.answer_setattr(attr, reply),
+        Ok(attr) => then.answer_setattr(attr, truncates, caller.pid, reply),
         Err(code) => reply.error(code),
     });
 }
@@ -283,13 +296,23 @@ pub(crate) fn symlink(
 
 pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &OsStr), reply: ReplyEntry) {
     let (parent, name) = (to.0, owned(to.1));
-    let (client, then) = (shared.client.clone(), Arc::clone(shared));
+    let (linker, then) = (Arc::clone(shared), Arc::clone(shared));
+    shared.inodes.lag(ino, Lag::change_asked);
     let operation = async move {
-        let attr = client.link(ino, parent, &name, caller).await?;
-        then.inodes.changed(ino);
+        let attr = linker.client.link(ino, parent, &name, caller).await?;
+        linker.inodes.changed(ino);
         Ok(attr)
     };
-    entry(shared, caller.pid, parent, operation, reply);
+    shared.tasks.run(caller.pid, operation, move |result| match result {
+        Ok(linked) => {
+            then.force(&linked, false, caller.pid, |size| {
+                // A size that the master did not say is not promised.
+                let told = if size == linked.size { linked.told } else { Told::default() };
+                then.answer_entry(parent, &ToldAttr { attr: Attr { size, ..linked.attr }, told }, reply);
+            });
+        }
+        Err(code) => reply.error(code),
+    });
 }
 
 pub(crate) fn unlink(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEmpty) {

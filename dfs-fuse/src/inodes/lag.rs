@@ -8,6 +8,10 @@
 //!
 //! No notification lowers the size, and each makes the kernel throw the answer away. Of a file that became shorter the answer
 //! is therefore left to do all, unless it is lost anyway (docs/semantics.md has what remains).
+//!
+//! The answer to a setattr or a link is the opposite: the kernel takes its size whatever it has learned since it asked, when the
+//! program's thread runs next. So that answer gets the size that was raised meanwhile, and what is raised after it waits for that
+//! thread ([`Forced`]). They come one at a time, under the kernel's lock of the inode.
 
 use dfs_proto::meta::Attr;
 use dfs_proto::units::Timespec;
@@ -22,6 +26,22 @@ pub(crate) struct Lag {
     /// An open found the kernel with attributes that are no longer so.
     is_corrected: bool,
     mark: Mark,
+    /// The most that the size was to be raised to since the last setattr or link was asked for.
+    reaches: u64,
+    /// The answer to that, until the kernel is known to have taken it.
+    forced: Option<Forced>,
+}
+
+/// An answer whose size the kernel takes in any case.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Forced {
+    /// Tells it from the inode's others.
+    number: u32,
+    pub(crate) size: u64,
+    /// Which takes it in.
+    pub(crate) thread: u32,
+    /// That thread was woken for it.
+    pub(crate) is_sent: bool,
 }
 
 /// What is known of the kernel's pages.
@@ -74,6 +94,43 @@ impl Lag {
     /// The kernel is about to hear that this mount has set the size.
     pub(crate) fn truncated(&mut self) {
         self.mark.truncations = self.mark.truncations.wrapping_add(1);
+    }
+
+    /// The kernel asks for a setattr or a link; so it has taken the answer to the last one.
+    pub(crate) fn change_asked(&mut self) {
+        (self.reaches, self.forced) = (0, None);
+    }
+
+    /// That is about to be answered, and has found or made the file so long.
+    pub(crate) fn force(&mut self, size: u64, truncates: bool, thread: u32) -> Forced {
+        // Whether another mount's write came before a truncation or after is not known here.
+        let size = if truncates { size } else { size.max(self.reaches) };
+        self.told(size);
+        *self.forced.insert(Forced { number: self.mark.touches, size, thread, is_sent: false })
+    }
+
+    pub(crate) fn sent(&mut self, answer: Forced) {
+        if let Some(forced) = self.forced.as_mut().filter(|forced| forced.number == answer.number) {
+            forced.is_sent = true;
+        }
+    }
+
+    /// What has become of it, unless the kernel has taken it.
+    pub(crate) fn untaken(&self, answer: Forced) -> Option<Forced> {
+        self.forced.filter(|forced| forced.number == answer.number)
+    }
+
+    pub(crate) fn taken(&mut self, answer: Forced) {
+        self.forced.take_if(|forced| forced.number == answer.number);
+    }
+
+    /// The size is going to be raised to one that was found after `asked`. The answer that could lower it again.
+    pub(crate) fn will_raise(&mut self, size: u64, asked: Mark) -> Option<Forced> {
+        if self.mark.truncations != asked.truncations {
+            return None;
+        }
+        self.reaches = self.reaches.max(size);
+        self.forced.filter(|forced| forced.size < size)
     }
 
     /// Whether pages have to be dropped before `attr` is answered.
@@ -168,6 +225,23 @@ mod tests {
         lag.told(5);
         assert!(!lag.must_raise(long, asked, true));
         assert!(lag.must_raise(long, lag.mark(), true));
+    }
+
+    #[test]
+    fn a_forced_answer_has_the_size_that_was_raised_before_it_and_is_waited_for_by_a_later_one() {
+        let mut lag = Lag::default();
+        lag.change_asked();
+        assert_eq!(lag.will_raise(20, lag.mark()), None);
+        let first = lag.force(10, false, 1);
+        assert_eq!(first.size, 20);
+        assert_eq!([20, 30].map(|size| lag.will_raise(size, lag.mark())), [None, Some(first)]);
+        lag.change_asked();
+        assert_eq!(lag.will_raise(40, lag.mark()), None);
+        let second = lag.force(5, true, 1);
+        assert_eq!(second.size, 5, "a truncation says its own");
+        lag.sent(first);
+        lag.taken(first);
+        assert_eq!([lag.untaken(first), lag.untaken(second)], [None, Some(second)]);
     }
 
     #[test]
