@@ -222,6 +222,7 @@ impl Core {
             self.soft.sessions.stood_still(still_ms);
         }
         self.expire_sessions();
+        self.soft.grants.expire_waiters(self.now.mono);
         self.promises_tick();
         self.writers_tick();
         self.refresh_candidates();

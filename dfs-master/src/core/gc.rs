@@ -212,7 +212,7 @@ impl Core {
         let (mut inos, mut chunks, mut next) = (Vec::new(), 0, Ino(0));
         for ino in self.state.ns.orphans().skip_while(|ino| *ino < from).take(ORPHANS) {
             next = Ino(ino.0 + 1);
-            if self.soft.grants.is_open_by_any(ino) || self.state.ns.intent(ino).is_some() {
+            if self.soft.grants.is_in_use(ino) || self.state.ns.intent(ino).is_some() {
                 continue;
             }
             inos.push(ino);

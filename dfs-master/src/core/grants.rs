@@ -3,6 +3,9 @@
 //!
 //! Invariant: while a session holds a Write grant no other holds any, and a Read grant and a foreign
 //! open for writing never stand together.
+//!
+//! Who finds a grant in his way asks again later. Until then none is given anew that would be in his way again: a mount that
+//! opens the file all the time would keep him out for ever. And the file waits for him, should it lose its last name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +18,8 @@ pub const NO_GRANT: Grant = Grant { id: GrantId(0), kind: GrantKind::None };
 
 /// How often a recall is repeated until the grant came back.
 const RECALL_EVERY_MS: u64 = 1000;
+/// For how long it counts that a session was refused: clients ask again within a second.
+const WAITS_MS: u64 = 3000;
 
 /// An open file of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,6 +83,14 @@ impl Inode {
     }
 }
 
+/// A session that has found grants in its way.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Waiter {
+    ino: Ino,
+    session: SessionId,
+    write: bool,
+}
+
 /// A recall to be sent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct RecallOf {
@@ -94,6 +107,8 @@ pub struct Grants {
     by_session: BTreeMap<(SessionId, Ino), ()>,
     /// How many handles a session has, if any.
     handles: BTreeMap<SessionId, u64>,
+    /// When each was last refused.
+    waiters: BTreeMap<Waiter, Micros>,
     next: u64,
 }
 
@@ -105,6 +120,7 @@ impl Grants {
             inodes: BTreeMap::new(),
             by_session: BTreeMap::new(),
             handles: BTreeMap::new(),
+            waiters: BTreeMap::new(),
             next: first.max(1),
         }
     }
@@ -144,11 +160,39 @@ impl Grants {
     /// Whether an open would be given more than the session holds.
     #[must_use]
     pub fn would_give(&self, ino: Ino, session: SessionId, write: bool) -> bool {
-        let best = match self.inodes.get(&ino) {
-            Some(inode) => inode.best_for(session, write),
-            None => GrantKind::Read,
-        };
-        best > self.held(ino, session).kind
+        self.best_for(ino, session, write) > self.held(ino, session).kind
+    }
+
+    /// The best that `session` may hold beside the other opens, and beside those who wait.
+    fn best_for(&self, ino: Ino, session: SessionId, write: bool) -> GrantKind {
+        let unused = Inode::default();
+        let inode = self.inodes.get(&ino).unwrap_or(&unused);
+        let best = inode.best_for(session, write);
+        let mut waiters = self.waiters_for(ino);
+        let in_the_way =
+            waiters.any(|waiter| waiter.session != session && (waiter.write || best == GrantKind::Write));
+        // A Read grant is not left to who writes. What takes its place is recalled once.
+        if in_the_way && inode.held_by(session).is_none() { GrantKind::None } else { best }
+    }
+
+    fn waiters_for(&self, ino: Ino) -> impl Iterator<Item = Waiter> + '_ {
+        let from_here = self.waiters.range(Waiter { ino, session: SessionId(0), write: false }..);
+        from_here.map(|(waiter, _)| *waiter).take_while(move |waiter| waiter.ino == ino)
+    }
+
+    /// The session was refused for [`Grants::conflicts`], and will ask again.
+    pub fn waits(&mut self, ino: Ino, session: SessionId, write: bool, now: Micros) {
+        self.waiters.insert(Waiter { ino, session, write }, now);
+    }
+
+    /// It has, and found none.
+    pub fn passes(&mut self, ino: Ino, session: SessionId, write: bool) {
+        self.waiters.remove(&Waiter { ino, session, write });
+    }
+
+    /// Forgets those who did not ask again.
+    pub fn expire_waiters(&mut self, now: Micros) {
+        self.waiters.retain(|_, refused| now.ms_since(*refused) < WAITS_MS);
     }
 
     /// How many files the session has open; one that it opened twice counts twice.
@@ -162,9 +206,11 @@ impl Grants {
         self.inodes.iter().flat_map(|(ino, inode)| inode.opens.iter().map(|open| (open.session, *ino)))
     }
 
+    /// Whether anybody has it open, or waits to.
     #[must_use]
-    pub fn is_open_by_any(&self, ino: Ino) -> bool {
+    pub fn is_in_use(&self, ino: Ino) -> bool {
         self.inodes.get(&ino).is_some_and(|inode| !inode.opens.is_empty())
+            || self.waiters_for(ino).next().is_some()
     }
 
     /// Whether anybody has it open for writing.
@@ -233,9 +279,10 @@ impl Grants {
     ) -> Grant {
         let Access { read, write } = access;
         assert!(self.conflicts(ino, session, write).is_empty(), "{ino} opened against a grant");
-        let inode = self.note_open(ino, OpenFile { session, handle, read, write, refresh: None });
-        let best = if cache { inode.best_for(session, write) } else { GrantKind::None };
-        match inode.held_by(session) {
+        let held =
+            self.note_open(ino, OpenFile { session, handle, read, write, refresh: None }).held_by(session);
+        let best = if cache { self.best_for(ino, session, write) } else { GrantKind::None };
+        match held {
             // It is on its way back; a new one in its place would let its holder keep others out for ever.
             Some(held) if held.recalled.is_some() => NO_GRANT,
             Some(held) if held.grant.kind >= best => held.grant,
@@ -443,7 +490,7 @@ mod tests {
         let first = grants.open(INO, A, Handle(1), WRITE, true);
         assert_eq!(first.kind, GrantKind::Write);
         grants.release(INO, A, Handle(1));
-        assert!(!grants.is_open_by_any(INO));
+        assert!(!grants.is_in_use(INO));
         assert_eq!(grants.open(INO, A, Handle(2), READ, true), first);
         grants.release(INO, A, Handle(2));
         assert_eq!(recall_all(&mut grants, B, false), 1);

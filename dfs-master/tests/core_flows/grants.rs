@@ -1,7 +1,7 @@
 //! Grants over the wire: who caches, who is told to stop.
 
 use dfs_proto::ids::{ChunkId, Handle, Ino};
-use dfs_proto::meta::{Creds, GrantBack, GrantKind, Recall, Release, Setattr};
+use dfs_proto::meta::{Creds, GrantBack, GrantKind, Recall, Release, Setattr, Unlink};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
@@ -34,6 +34,67 @@ fn a_conflicting_open_fetches_the_grant_back() {
     cluster.ask(a.conn, &Release { handles: vec![(ino, Handle(1))], unsettled: Vec::new() }).unwrap();
     assert_eq!(cluster.open(b, ino, 2, RO).unwrap().grant.kind, GrantKind::Read);
     assert_eq!(cluster.open(a, ino, 2, RO).unwrap().grant.kind, GrantKind::Read);
+}
+
+/// Closes the handle, and gives back what is recalled.
+fn let_go(cluster: &mut Cluster, client: Client, ino: Ino, handle: u64) {
+    let grants = recalls(cluster, client).iter().map(|recall| (ino, recall.grant)).collect();
+    cluster.ask(client.conn, &GrantBack { grants, unsettled: Vec::new() }).unwrap();
+    cluster
+        .ask(client.conn, &Release { handles: vec![(ino, Handle(handle))], unsettled: Vec::new() })
+        .unwrap();
+}
+
+#[test]
+fn no_grant_is_given_anew_in_the_way_of_who_waits() {
+    for (again, waits, then) in
+        [(RO, RW, GrantKind::Write), (RW, RO, GrantKind::Read), (RW, RW, GrantKind::Write)]
+    {
+        let mut cluster = Cluster::new(3, 3);
+        let (a, b) = (cluster.client(), cluster.client());
+        let ino = cluster.create(a, "f", 1).unwrap().opened.attr.ino;
+        assert_eq!(cluster.open(b, ino, 1, waits).unwrap_err(), Status::Recalling);
+        let_go(&mut cluster, a, ino, 1);
+        cluster.run(1000);
+        assert_eq!(cluster.open(a, ino, 2, again).unwrap().grant.kind, GrantKind::None);
+        let_go(&mut cluster, a, ino, 2);
+        assert_eq!(cluster.open(b, ino, 1, waits).unwrap().grant.kind, then);
+    }
+}
+
+#[test]
+fn who_waits_keeps_nobody_from_a_grant_in_vain() {
+    let mut cluster = Cluster::new(3, 3);
+    let [a, b, c] = [(); 3].map(|()| cluster.client());
+    let ino = cluster.create(a, "f", 1).unwrap().opened.attr.ino;
+    for reader in [b, c] {
+        assert_eq!(cluster.open(reader, ino, 1, RO).unwrap_err(), Status::Recalling);
+    }
+    let_go(&mut cluster, a, ino, 1);
+    assert_eq!(cluster.open(b, ino, 1, RO).unwrap().grant.kind, GrantKind::Read, "readers wait together");
+    assert_eq!(cluster.open(a, ino, 2, RW).unwrap_err(), Status::Recalling);
+    let_go(&mut cluster, b, ino, 1);
+    cluster.run(4000);
+    assert_eq!(cluster.open(b, ino, 2, RW).unwrap().grant.kind, GrantKind::Write, "neither has asked again");
+}
+
+#[test]
+fn a_file_that_loses_its_name_stays_for_who_waits_to_open_it() {
+    let mut cluster = Cluster::new(3, 3);
+    let (a, b) = (cluster.client(), cluster.client());
+    for (name, later_ms, opened) in [("soon", 1000, Ok(())), ("late", 5000, Err(Status::Stale))] {
+        let ino = cluster.create(a, name, 1).unwrap().opened.attr.ino;
+        assert_eq!(cluster.open(b, ino, 1, RO).unwrap_err(), Status::Recalling);
+        let_go(&mut cluster, a, ino, 1);
+        cluster
+            .ask(
+                a.conn,
+                &Unlink { parent: Ino::ROOT, name: name.as_bytes().to_vec().into(), creds: Creds::default() },
+            )
+            .unwrap();
+        cluster.run(later_ms);
+        assert_eq!(cluster.open(b, ino, 1, RO).map(drop), opened);
+    }
 }
 
 #[test]

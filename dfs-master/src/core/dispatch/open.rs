@@ -126,8 +126,8 @@ impl Core {
 
     fn open_existing(&mut self, mut flow: OpenFlow, ino: Ino) -> Result<(), Status> {
         let attr = self.state.ns.getattr(ino)?;
-        if attr.nlink == 0 && !self.soft.grants.is_open_by_any(ino) {
-            // The record that frees it may be on its way; the kernel looks the name up again.
+        if self.may_be_freed(&attr) {
+            // The kernel looks the name up again.
             return Err(Status::Stale);
         }
         match attr.kind {
@@ -142,6 +142,11 @@ impl Core {
         self.state.ns.access(ino, flow.rights(), &flow.by)?;
         flow.ino = Some(ino);
         self.open_next(flow, ino)
+    }
+
+    /// The record that frees it may be on its way.
+    fn may_be_freed(&self, attr: &meta::Attr) -> bool {
+        attr.nlink == 0 && !self.soft.grants.is_in_use(attr.ino)
     }
 
     /// A record of the flow was applied.
@@ -289,7 +294,14 @@ impl Core {
                 self.notify(conn, &Recall { ino, grant: recall.grant });
             }
         }
-        if conflicts.is_empty() { Ok(()) } else { Err(Status::Recalling) }
+        if conflicts.is_empty() {
+            self.soft.grants.passes(ino, session, writes);
+            return Ok(());
+        }
+        if self.state.ns.getattr(ino).is_ok_and(|attr| !self.may_be_freed(&attr)) {
+            self.soft.grants.waits(ino, session, writes, self.now.mono);
+        }
+        Err(Status::Recalling)
     }
 
     /// A chunk that can be put on so many servers, or on enough for writing: its id and its place.
