@@ -22,6 +22,7 @@ mod listing;
 mod locks;
 mod privileges;
 mod recall;
+mod retries;
 mod space;
 mod tasks;
 mod time;

@@ -159,6 +159,14 @@ impl Callbacks {
         }
     }
 
+    /// Has names looked up again whose directories an operation has locked that is about to be answered.
+    pub(crate) fn doubt(&self, names: Vec<DirName>) {
+        if self.mounted.get().is_some_and(|mounted| mounted.kernel.forget_names().is_err()) {
+            // An old kernel drops them a moment after. The thread is gone only with the mount.
+            drop(self.names.send(Job { what: names, done: oneshot::channel().0 }));
+        }
+    }
+
     async fn drop_all_names(&self) {
         let Some(mounted) = self.mounted.get() else { return };
         if !mounted.forgets_all || mounted.kernel.forget_names().is_err() {

@@ -9,6 +9,7 @@ mod lag;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -53,9 +54,22 @@ enum Change {
     Unsettled,
 }
 
+/// Stands for a name in a directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct NameHash(u32);
+
+impl NameHash {
+    #[allow(clippy::cast_possible_truncation, reason = "any bits of a hash will do")]
+    pub(crate) fn of(dir: Ino, name: &[u8]) -> NameHash {
+        NameHash(BuildHasherDefault::<DefaultHasher>::new().hash_one((dir, name)) as u32)
+    }
+}
+
 #[derive(Debug, Default)]
 struct Known {
     lookups: u64,
+    /// The last that the kernel was told for it.
+    name: NameHash,
     opens: u32,
     /// Those of them that go through the kernel's pages.
     cached_opens: u32,
@@ -128,11 +142,22 @@ impl Inodes {
     }
 
     /// An entry is about to be answered: the kernel takes a reference and believes `attr`.
-    pub(crate) fn entry(&self, attr: &Attr) {
+    pub(crate) fn entry(&self, attr: &Attr, name: NameHash) {
         let mut state = self.lock();
         let known = state.known.entry(attr.ino).or_default();
         known.lookups += 1;
+        known.name = name;
         known.tell(attr);
+    }
+
+    /// A rename has moved the inode. Whether that is surely the one that the kernel has under the old name.
+    pub(crate) fn moved(&self, ino: Ino, from: NameHash, to: NameHash) -> bool {
+        self.lock().known.get_mut(&ino).is_some_and(|known| std::mem::replace(&mut known.name, to) == from)
+    }
+
+    /// Whether the kernel may have it under another name.
+    pub(crate) fn has_other_name(&self, ino: Ino, name: NameHash) -> bool {
+        self.lock().known.get(&ino).is_some_and(|known| known.lookups > 0 && known.name != name)
     }
 
     /// Attributes are about to be answered.
@@ -335,8 +360,8 @@ mod tests {
     #[test]
     fn an_inode_is_forgotten_when_the_kernel_gave_all_back() {
         let inodes = Inodes::new();
-        inodes.entry(&attr(1));
-        inodes.entry(&attr(1));
+        inodes.entry(&attr(1), NameHash::default());
+        inodes.entry(&attr(1), NameHash::default());
         inodes.opened(INO, true);
         inodes.forget(INO, 2);
         assert!(!inodes.is_belief_right(INO, None));
@@ -348,7 +373,7 @@ mod tests {
     #[test]
     fn belief_is_compared_until_the_kernel_asks_by_itself() {
         let inodes = Inodes::new();
-        inodes.entry(&attr(1));
+        inodes.entry(&attr(1), NameHash::default());
         assert!(inodes.is_belief_right(INO, Some(&attr(1))));
         assert!(!inodes.is_belief_right(INO, Some(&attr(2))));
         inodes.written(INO, 1);
@@ -358,7 +383,7 @@ mod tests {
     #[test]
     fn two_answers_that_differ_leave_it_open_what_is_believed() {
         let inodes = Inodes::new();
-        inodes.entry(&attr(1));
+        inodes.entry(&attr(1), NameHash::default());
         inodes.attributes(&attr(1));
         assert!(inodes.is_belief_right(INO, Some(&attr(1))));
         inodes.attributes(&attr(2));
@@ -416,7 +441,7 @@ mod tests {
     #[test]
     fn a_closed_file_keeps_no_channel_but_for_a_read_under_way() {
         let inodes = Inodes::new();
-        inodes.entry(&attr(1));
+        inodes.entry(&attr(1), NameHash::default());
         for _ in 0..2 {
             inodes.opened(INO, true);
         }

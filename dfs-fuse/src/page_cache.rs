@@ -164,6 +164,7 @@ mod tests {
     use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
     use super::*;
+    use crate::inodes::NameHash;
     use crate::notify::{self, KernelCache};
 
     const HELD: Ino = Ino(7);
@@ -191,7 +192,7 @@ mod tests {
         let ((holder, held), (raised, mut sizes)) = (mpsc::channel(), unbounded_channel());
         jobs.serve(Fake(Mutex::new(held), raised)).unwrap();
         for ino in [HELD, FREE] {
-            inodes.entry(&Attr::new(ino, FileKind::File));
+            inodes.entry(&Attr::new(ino, FileKind::File), NameHash::default());
         }
         let (pages, began) = (PageCache::new(&inodes, notify), Instant::now());
         for size in 1..=20 {

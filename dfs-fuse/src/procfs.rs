@@ -1,5 +1,6 @@
 //! What `/proc` knows about a caller that FUSE does not say: supplementary groups, whether the caller
-//! was killed while it waits for us, and whether it has run since we answered.
+//! was killed while it waits for us, whether it has run since we answered, and
+//! which call a request is part of.
 
 use std::time::Duration;
 
@@ -28,6 +29,25 @@ pub(crate) fn time_if_running(pid: u32) -> Option<Duration> {
     field(&status(pid)?, "State:").filter(|state| state.trim_start().starts_with('R'))?;
     let times = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
     times.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
+}
+
+/// Whether a thread waits in a rename; `None` while it runs. False where this process may not trace it.
+///
+/// Not for a thread that may be closing files, see [`killed`].
+pub(crate) fn renames(pid: u32) -> Option<bool> {
+    const RENAMES: &[libc::c_long] = &[
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_rename,
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_renameat,
+        // renameat, which the libc crate does not name there.
+        #[cfg(target_arch = "aarch64")]
+        38,
+        libc::SYS_renameat2,
+    ];
+    let call = std::fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap_or_default();
+    let number = call.split_whitespace().next().unwrap_or_default();
+    (number != "running").then(|| number.parse().is_ok_and(|number| RENAMES.contains(&number)))
 }
 
 /// The name of a thread's program; empty when it is gone.

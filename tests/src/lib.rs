@@ -3,6 +3,7 @@
 pub mod cluster;
 pub mod admin;
 pub mod browser;
+pub mod late;
 pub mod model;
 pub mod real;
 pub mod crash;

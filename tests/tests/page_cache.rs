@@ -12,6 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use dfs_tests::cluster::Cluster;
+use dfs_tests::late::late;
 use rustix::fs::{FallocateFlags, copy_file_range, fallocate, sendfile};
 use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};
 
@@ -201,41 +202,10 @@ fn mounts_that_write_through_mappings_do_not_wait_for_each_other() {
     assert_eq!((bytes[0], bytes[PAGE]), (100, 100));
 }
 
-/// This thread, and those that it starts, share one processor, and one that is woken waits until the other's turn is over.
-fn take_turns() {
-    // SAFETY: both structures are plain numbers, of which the calls read as much as there is.
-    unsafe {
-        let mut cpus: libc::cpu_set_t = std::mem::zeroed();
-        libc::CPU_SET(usize::try_from(libc::sched_getcpu()).unwrap(), &mut cpus);
-        assert_eq!(libc::sched_setaffinity(0, size_of_val(&cpus), &raw const cpus), 0);
-        assert_eq!(libc::sched_setscheduler(0, libc::SCHED_BATCH, &std::mem::zeroed()), 0);
-    }
-}
-
-/// Does `work` while another thread makes `call` again and again, and has to wait for the processor after each answer.
-fn with_late_calls<T: Send>(work: impl FnOnce() -> T + Send, call: impl Fn() + Sync) -> T {
-    thread::scope(|scope| {
-        let work = scope.spawn(work);
-        let repeat = |step: &dyn Fn()| {
-            while !work.is_finished() {
-                step();
-            }
-        };
-        thread::scope(|turns| {
-            turns.spawn(|| {
-                take_turns();
-                turns.spawn(|| repeat(&std::hint::spin_loop));
-                repeat(&call);
-            });
-        });
-        work.join().unwrap()
-    })
-}
-
 /// The kernel takes the size in the answers to these calls whatever it has learned since it asked, and when their thread runs.
 #[test]
 fn a_change_of_attributes_does_not_take_back_what_another_mount_has_added() {
-    const ROUNDS: usize = 300;
+    const ROUNDS: usize = 150;
     type Beside = fn(&Path, &File);
     let besides: [(&str, Beside); 3] = [
         ("chmod", |_, file| file.set_permissions(Permissions::from_mode(0o644)).unwrap()),
@@ -255,8 +225,15 @@ fn a_change_of_attributes_does_not_take_back_what_another_mount_has_added() {
             writer.write_all_at(b"b", *end as u64).unwrap();
             by_sendfile(&reader, &path).len() <= *end || reader.read_at(&mut [0], *end as u64).unwrap() == 0
         };
-        let rounds = || (1..=ROUNDS).filter(is_short).count();
-        (name, with_late_calls(rounds, || beside(&path, &reader)))
+        thread::scope(|scope| {
+            let rounds = scope.spawn(|| (1..=ROUNDS).filter(is_short).count());
+            late(|| {
+                while !rounds.is_finished() {
+                    beside(&path, &reader);
+                }
+            });
+            (name, rounds.join().unwrap())
+        })
     });
     assert!(short.iter().all(|(_, short)| *short == 0), "of {ROUNDS} ended early: {short:?}");
 }

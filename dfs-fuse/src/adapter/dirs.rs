@@ -14,7 +14,7 @@ use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectoryPlus, ReplyEmpty, Reply
 use super::listing::{Fill, Line, Listing, OpenDir, Sink};
 use super::{GENERATION, Shared, empty};
 use crate::clock;
-use crate::inodes::CHANGE_MEMORY;
+use crate::inodes::{CHANGE_MEMORY, NameHash};
 
 pub(crate) fn opendir(shared: &Arc<Shared>, ino: Ino, flags: i32, reply: ReplyOpen) {
     let (listing, notes_access) =
@@ -57,7 +57,7 @@ impl Sink for Filling<'_> {
         };
         let Filling { shared, reply, dir, name_ttl } = self;
         // Noted first, see [`Shared::attr_ttl`].
-        shared.inodes.entry(attr);
+        shared.inodes.entry(attr, NameHash::of(*dir, &entry.name));
         let name_ttl = *name_ttl.get_or_insert_with(|| shared.name_ttl(*dir, told));
         let ttl = shared.attr_ttl(entry.ino, attr.told).min(name_ttl);
         let (shown, name) = (shared.shown(attr), OsStr::from_bytes(&entry.name));
@@ -184,5 +184,12 @@ async fn list(shared: &Arc<Shared>, dir: &OpenDir, at: At, slot: &Slot) -> Resul
 pub(crate) fn fsyncdir(shared: &Arc<Shared>, pid: u32, fh: FileHandle, reply: ReplyEmpty) {
     let Some(dir) = shared.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
     let client = shared.client.clone();
-    shared.tasks.run(pid, async move { client.fsyncdir(&dir.dir).await }, empty(reply));
+    let operation = async move {
+        match client.fsyncdir(&dir.dir).await {
+            // It was removed: there is nothing left to keep.
+            Err(Error::Stale) => Ok(()),
+            synced => synced,
+        }
+    };
+    shared.tasks.run(pid, operation, empty(reply));
 }

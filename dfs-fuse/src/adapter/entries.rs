@@ -16,9 +16,11 @@ use fuser::{
 };
 
 use super::attr::permissions;
+use super::retries::Cause;
+use super::tasks::code;
 use super::time::told;
 use super::{GENERATION, Shared, empty};
-use crate::inodes::{Lag, Mark};
+use crate::inodes::{Lag, Mark, NameHash};
 
 /// The unit of sizes in statfs, in bytes.
 const STATFS_UNIT: u32 = 4096;
@@ -41,15 +43,16 @@ impl Shared {
         self.callbacks.name_ttl(self.client.trust(dir, told))
     }
 
-    fn answer_entry(&self, parent: Ino, attr: &ToldAttr, reply: ReplyEntry) {
+    fn answer_entry(&self, parent: Ino, name: NameHash, attr: &ToldAttr, reply: ReplyEntry) {
         // Noted first: a forget can come as soon as the kernel has the answer.
-        self.inodes.entry(attr);
+        self.inodes.entry(attr, name);
         let (attr_ttl, name_ttl) = (self.attr_ttl(attr.ino, attr.told), self.name_ttl(parent, attr.told));
         reply.entry_with_ttls(&attr_ttl, &name_ttl, &self.shown(attr), GENERATION);
     }
 
     /// There is no such name.
-    fn answer_nothing(&self, parent: Ino, told: Told, reply: ReplyEntry) {
+    fn answer_nothing(&self, parent: Ino, told: Told, pid: u32, reply: ReplyEntry) {
+        self.tasks.retries.end(pid, Cause::Moved);
         let ttl = self.name_ttl(parent, told);
         if ttl.is_zero() {
             return reply.error(Errno::ENOENT);
@@ -108,13 +111,13 @@ impl Shared {
 fn entry(
     shared: &Arc<Shared>,
     pid: u32,
-    parent: Ino,
+    (parent, name): (Ino, &OsStr),
     operation: impl Future<Output = Result<ToldAttr, Error>> + Send + 'static,
     reply: ReplyEntry,
 ) {
-    let then = Arc::clone(shared);
+    let (then, hash) = (Arc::clone(shared), NameHash::of(parent, name.as_bytes()));
     shared.tasks.run(pid, operation, move |result| match result {
-        Ok(attr) => then.answer_entry(parent, &attr, reply),
+        Ok(attr) => then.answer_entry(parent, hash, &attr, reply),
         Err(code) => reply.error(code),
     });
 }
@@ -126,14 +129,15 @@ fn owned(name: &OsStr) -> Vec<u8> {
 
 pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEntry) {
     if let Some(told) = shared.client.told_absent(parent, name.as_bytes()) {
-        return shared.answer_nothing(parent, told, reply);
+        return shared.answer_nothing(parent, told, caller.pid, reply);
     }
-    let (client, name) = (shared.client.clone(), owned(name));
-    let then = Arc::clone(shared);
-    let operation = async move { client.find(parent, &name, caller).await };
+    let hash = NameHash::of(parent, name.as_bytes());
+    let (finder, then, name) = (Arc::clone(shared), Arc::clone(shared), owned(name));
+    let operation = async move { finder.look_up(parent, &name, caller).await };
     shared.tasks.run(caller.pid, operation, move |result| match result {
-        Ok(Found::Inode(attr)) => then.answer_entry(parent, &attr, reply),
-        Ok(Found::Nothing(told)) => then.answer_nothing(parent, told, reply),
+        Ok(Some(Found::Inode(attr))) => then.answer_entry(parent, hash, &attr, reply),
+        Ok(Some(Found::Nothing(told))) => then.answer_nothing(parent, told, caller.pid, reply),
+        Ok(None) => reply.error(code(Error::Stale)),
         Err(code) => reply.error(code),
     });
 }
@@ -263,9 +267,9 @@ pub(crate) fn mknod(
     reply: ReplyEntry,
 ) {
     let Some((kind, mode, rdev)) = what else { return reply.error(Errno::EINVAL) };
-    let (client, name) = (shared.client.clone(), owned(name));
+    let (client, at, name) = (shared.client.clone(), (parent, name), owned(name));
     let operation = async move { client.mknod(parent, &name, kind, mode, rdev, caller).await };
-    entry(shared, caller.pid, parent, operation, reply);
+    entry(shared, caller.pid, at, operation, reply);
 }
 
 pub(crate) fn mkdir(
@@ -276,9 +280,9 @@ pub(crate) fn mkdir(
     mode: NewMode,
     reply: ReplyEntry,
 ) {
-    let (client, name) = (shared.client.clone(), owned(name));
+    let (client, at, name) = (shared.client.clone(), (parent, name), owned(name));
     let operation = async move { client.mkdir(parent, &name, mode, caller).await };
-    entry(shared, caller.pid, parent, operation, reply);
+    entry(shared, caller.pid, at, operation, reply);
 }
 
 pub(crate) fn symlink(
@@ -289,13 +293,15 @@ pub(crate) fn symlink(
     target: &Path,
     reply: ReplyEntry,
 ) {
-    let (client, name, target) = (shared.client.clone(), owned(name), owned(target.as_os_str()));
+    let (at, target) = ((parent, name), owned(target.as_os_str()));
+    let (client, name) = (shared.client.clone(), owned(name));
     let operation = async move { client.symlink(parent, &name, &target, caller).await };
-    entry(shared, caller.pid, parent, operation, reply);
+    entry(shared, caller.pid, at, operation, reply);
 }
 
 pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &OsStr), reply: ReplyEntry) {
     let (parent, name) = (to.0, owned(to.1));
+    let hash = NameHash::of(parent, &name);
     let (linker, then) = (Arc::clone(shared), Arc::clone(shared));
     shared.inodes.lag(ino, Lag::change_asked);
     let operation = async move {
@@ -308,7 +314,12 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
             then.force(&linked, false, caller.pid, |size| {
                 // A size that the master did not say is not promised.
                 let told = if size == linked.size { linked.told } else { Told::default() };
-                then.answer_entry(parent, &ToldAttr { attr: Attr { size, ..linked.attr }, told }, reply);
+                then.answer_entry(
+                    parent,
+                    hash,
+                    &ToldAttr { attr: Attr { size, ..linked.attr }, told },
+                    reply,
+                );
             });
         }
         Err(code) => reply.error(code),
@@ -342,11 +353,23 @@ pub(crate) fn rename(
     let Some(mode) = rename_mode(flags) else { return reply.error(Errno::EINVAL) };
     let (client, then) = (shared.client.clone(), Arc::clone(shared));
     let (from, to) = ((from.0, owned(from.1)), (to.0, owned(to.1)));
+    shared.tasks.retries.end(caller.pid, Cause::Moved);
     let operation = async move {
         let renamed = client.rename((from.0, &from.1), (to.0, &to.1), mode, caller).await?;
         then.inodes.changed(renamed.ino);
         if let Some(replaced) = renamed.replaced {
             then.inodes.changed(replaced.ino);
+        }
+        // The kernel moves what it has found, which another mount may have replaced since. That one's callback waits for the
+        // rename's lock, and then comes for the old name.
+        let (old, new) = (NameHash::of(from.0, &from.1), NameHash::of(to.0, &to.1));
+        let other = renamed.replaced.filter(|_| mode == RenameMode::Exchange);
+        let as_found = [
+            then.inodes.moved(renamed.ino, old, new),
+            other.is_none_or(|other| then.inodes.moved(other.ino, new, old)),
+        ];
+        if as_found.contains(&false) {
+            then.callbacks.doubt(vec![from, to]);
         }
         Ok(())
     };

@@ -16,6 +16,7 @@ use fuser::{
 
 use super::tasks::code;
 use super::{GENERATION, Shared, empty};
+use crate::inodes::NameHash;
 
 /// The kernel's own mark of an open for execve(2), which it passes on.
 const FMODE_EXEC: i32 = 0x20;
@@ -138,7 +139,7 @@ pub(crate) fn create(
     reply: ReplyCreate,
 ) {
     let (then, undo, client) = (Arc::clone(shared), Arc::clone(shared), shared.client.clone());
-    let name = name.as_bytes().to_vec();
+    let (hash, name) = (NameHash::of(parent, name.as_bytes()), name.as_bytes().to_vec());
     let operation = async move {
         let (exclusive, truncate) = (flags & libc::O_EXCL != 0, flags & libc::O_TRUNC != 0);
         client.create(parent, &name, mode, access(flags), exclusive, truncate, caller).await
@@ -146,7 +147,7 @@ pub(crate) fn create(
     let answer = move |result: Result<(ToldAttr, OpenFile), Errno>| match result {
         Ok((attr, file)) => {
             then.inodes.changed(attr.ino);
-            then.inodes.entry(&attr);
+            then.inodes.entry(&attr, hash);
             let (handle, flags) = then.note_open(file, flags | libc::O_CREAT);
             // The one reply with a single time for name and attributes: the shorter one.
             let ttl = then.attr_ttl(attr.ino, attr.told).min(then.name_ttl(parent, attr.told));

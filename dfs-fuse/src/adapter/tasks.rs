@@ -27,6 +27,7 @@ use dfs_proto::trace;
 use fuser::Errno;
 use tokio::runtime::Handle;
 
+use super::retries::Retries;
 use crate::config::Patience;
 use crate::errno::errno;
 use crate::procfs;
@@ -48,6 +49,7 @@ pub(crate) struct Tasks {
     patience: Patience,
     parked: Arc<Parked>,
     stats: Arc<Stats>,
+    pub(super) retries: Arc<Retries>,
 }
 
 /// Why an operation has no result yet.
@@ -63,7 +65,7 @@ impl Tasks {
         let parked = Arc::new(Parked::default());
         // From then on somebody looks whether its program was killed.
         runtime.spawn(Arc::clone(&parked).resume_old(CHECK));
-        Tasks { runtime, patience, parked, stats }
+        Tasks { runtime, patience, parked, stats, retries: Arc::default() }
     }
 
     /// Runs `operation` for the thread `pid` and hands its outcome to `answer`.
@@ -128,10 +130,11 @@ impl Tasks {
         let _entered = self.runtime.enter();
         let call = Call { what: Stats::at(), pid };
         let (operation, parking) = match begin(Box::pin(operation)) {
-            Started::Done(result) => return answer(result.map_err(|error| call.told(error))),
+            Started::Done(result) => return answer(result.map_err(|error| call.told(error, &self.retries))),
             Started::Waits(operation, parking) => (operation, parking),
         };
         let (stats, place) = (Arc::clone(&self.stats), self.stats.take_along(pid));
+        let retries = Arc::clone(&self.retries);
         let answered = move || place.into_iter().for_each(|place| stats.late_answer(place));
         let rest = async move {
             let mut operation = operation;
@@ -143,7 +146,7 @@ impl Tasks {
             };
             match waited {
                 Ok(result) => {
-                    answer(result.map_err(|error| call.told(error)));
+                    answer(result.map_err(|error| call.told(error, &retries)));
                     answered();
                 }
                 Err(reason) => {

@@ -4,10 +4,10 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use dfs_client::Caller;
+use dfs_client::{Caller, Error};
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::SetxattrMode;
+use dfs_proto::meta::{FileKind, SetxattrMode};
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
 use super::{Shared, empty};
@@ -42,8 +42,18 @@ pub(crate) fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, name: &OsStr, size: 
     if shared.client.is_bare(ino) {
         return reply.error(Errno::ENODATA);
     }
-    let (client, name) = (shared.client.clone(), name.to_vec());
-    let operation = async move { client.getxattr(ino, &name).await };
+    let (asker, name) = (Arc::clone(shared), name.to_vec());
+    let operation = async move {
+        match asker.client.getxattr(ino, &name).await {
+            // Programs may still be in it, and the kernel asks for its ACL before all that they do there.
+            Err(Error::Stale)
+                if asker.inodes.without_names(ino).is_some_and(|attr| attr.kind == FileKind::Dir) =>
+            {
+                Err(Error::NoData)
+            }
+            value => value,
+        }
+    };
     shared.tasks.run(pid, operation, move |result| answer(result, size, reply));
 }
 

@@ -1,4 +1,4 @@
-//! One log line for what a program is told that is the cluster's fault, and not its own.
+//! What a program is told of a failure, and one log line where that is the cluster's fault, and not its own.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use dfs_client::Error;
 use fuser::Errno;
 
+use crate::adapter::retries::{Cause, Retries};
 use crate::clock;
 use crate::procfs;
-use crate::stats::Waiting;
+use crate::stats::{Kind, Waiting};
 
 /// Most lines in a while: a program may try a thousand times a second.
 const LINES: u32 = 10;
@@ -33,8 +34,20 @@ pub(super) struct Call {
 
 impl Call {
     /// The errno for the program.
-    pub(super) fn told(self, error: Error) -> Errno {
-        let code = super::code(error);
+    pub(super) fn told(self, error: Error, retries: &Retries) -> Errno {
+        let is_about_names = |what: Waiting| match what.kind {
+            Kind::Lookup | Kind::Readdir | Kind::Mknod | Kind::Mkdir | Kind::Symlink | Kind::Link => true,
+            Kind::Unlink | Kind::Rmdir | Kind::Rename => true,
+            // At first it may be the file of that name that went, and then the next try makes one.
+            Kind::Create => retries.has(self.pid, Cause::Gone),
+            _ => false,
+        };
+        // The master forgets a removed directory, also while programs are in it. On a local disk they find nothing there.
+        let dir_is_gone = error == Error::Stale && self.what.is_some_and(is_about_names);
+        let code = super::code(if dir_is_gone { Error::NotFound } else { error });
+        if code == Errno::ESTALE {
+            retries.begin(self.pid, Cause::Gone);
+        }
         let fault = [Errno::EIO, Errno::ETIMEDOUT, Errno::ESTALE, Errno::ENOSPC].contains(&code);
         if let Some(Waiting { kind, ino, .. }) = self.what
             && fault

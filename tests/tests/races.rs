@@ -1,0 +1,172 @@
+//! Programs of two mounts that use one name at the same time. A call is several requests of the kernel's, and the other mount
+//! does not wait for the last.
+
+#![allow(clippy::disallowed_methods, reason = "programs write to a mount as they like")]
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Barrier, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use dfs_tests::cluster::Cluster;
+use dfs_tests::late::late;
+use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags};
+
+#[test]
+fn a_mount_that_opens_a_file_all_the_time_keeps_no_other_out() {
+    /// A recall takes some ten milliseconds.
+    const PATIENCE: Duration = Duration::from_secs(30);
+    type Use = fn(&Path);
+    let uses: [(&str, Use); 3] = [
+        ("read", |path| drop(File::open(path).unwrap())),
+        ("append", |path| OpenOptions::new().append(true).open(path).unwrap().write_all(b"x").unwrap()),
+        ("replace", |path| fs::write(path, "x").unwrap()),
+    ];
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    for ((busy, all_the_time), (other, now_and_then)) in
+        uses.iter().flat_map(|busy| uses.map(|other| (*busy, other)))
+    {
+        let name = format!("{busy}-{other}");
+        let (here, there) = (cluster.path(&name), second.0.join(&name));
+        fs::write(&here, "").unwrap();
+        let (began, done) = (Instant::now(), AtomicBool::new(false));
+        let (tick, ticks) = mpsc::sync_channel(0);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let tick = tick;
+                while !done.load(Ordering::Relaxed) && began.elapsed() < PATIENCE {
+                    all_the_time(&here);
+                    let _ = tick.try_send(());
+                }
+            });
+            ticks.iter().take(10).for_each(|()| now_and_then(&there));
+            done.store(true, Ordering::Relaxed);
+        });
+        assert!(began.elapsed() < PATIENCE, "who would {other} the file waited for who did {busy} it");
+    }
+}
+
+#[test]
+fn a_file_that_another_mount_replaces_all_the_time_is_always_there_and_whole() {
+    const LOOKS: usize = 80;
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let (here, there) = (cluster.path("f"), second.0.join("f"));
+    fs::write(&here, "whole").unwrap();
+    let look = || -> io::Result<bool> {
+        fs::set_permissions(&there, Permissions::from_mode(0o600))?;
+        OpenOptions::new().write(true).open(&there)?;
+        Ok(fs::read(&there)? == b"whole" && fs::metadata(&there)?.len() == 5)
+    };
+    let wrong: Vec<_> = thread::scope(|scope| {
+        let looks = scope
+            .spawn(|| late(|| (0..LOOKS).map(|_| look()).filter(|seen| !matches!(seen, Ok(true))).collect()));
+        while !looks.is_finished() {
+            fs::write(cluster.path("new"), "whole").unwrap();
+            fs::rename(cluster.path("new"), &here).unwrap();
+        }
+        looks.join().unwrap()
+    });
+    assert!(wrong.is_empty(), "{} of {LOOKS}, the first: {:?}", wrong.len(), wrong[0]);
+}
+
+#[test]
+fn who_is_in_a_directory_that_another_mount_has_removed_finds_nothing_there() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let local = cluster.local("here");
+    fs::create_dir(&local).unwrap();
+    let inodes = || rustix::fs::statvfs(&second.0).map(|fs| fs.f_files - fs.f_ffree).unwrap();
+    let answers = [(&cluster.mount(), &second.0), (&local, &local)].map(|(here, there)| {
+        fs::write(there.join("f"), "").unwrap();
+        let before = inodes();
+        fs::create_dir(there.join("d")).unwrap();
+        let (dir, file, mode) = (File::open(here.join("d")).unwrap(), here.join("f"), Mode::RWXU);
+        fs::remove_dir(there.join("d")).unwrap();
+        cluster.wait_for("an end of the directory", |_| inodes() == before);
+        [
+            rustix::fs::statat(&dir, "x", AtFlags::empty()).map(drop),
+            rustix::fs::openat(&dir, "x", OFlags::CREATE | OFlags::WRONLY, mode).map(drop),
+            rustix::fs::mkdirat(&dir, "x", mode),
+            rustix::fs::symlinkat("y", &dir, "x"),
+            rustix::fs::linkat(CWD, &file, &dir, "x", AtFlags::empty()),
+            rustix::fs::renameat(CWD, &file, &dir, "x"),
+            rustix::fs::unlinkat(&dir, "x", AtFlags::empty()),
+            rustix::fs::fgetxattr(&dir, "system.posix_acl_access", &mut [0_u8; 64][..]).map(drop),
+            rustix::fs::fsync(&dir),
+            Dir::read_from(&dir).and_then(|mut names| names.try_for_each(|name| name.map(drop))),
+        ]
+    });
+    assert_eq!(answers[0], answers[1]);
+}
+
+/// As workers take jobs from a queue, and readers their mail.
+#[test]
+fn of_two_mounts_that_rename_one_name_one_succeeds() {
+    const NAMES: usize = 150;
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    for dir in ["new", "taken"] {
+        fs::create_dir(cluster.path(dir)).unwrap();
+    }
+    for n in 0..NAMES {
+        let path = cluster.path(&format!("new/{n}"));
+        if n % 3 == 0 { fs::create_dir(path) } else { fs::write(path, "") }.unwrap();
+    }
+    let together = Barrier::new(2);
+    let take_all = |mount: &Path| -> Vec<_> {
+        let take = |n| {
+            let from = mount.join(format!("new/{n}"));
+            let to = mount.join(if n % 2 == 0 { format!("taken/{n}") } else { format!("new/{n}.taken") });
+            // Of some the kernel knows the name already.
+            let known = if n % 5 < 3 { fs::metadata(&from).map(drop) } else { Ok(()) };
+            together.wait();
+            known.and_then(|()| fs::rename(from, to)).map_err(|error| error.kind())
+        };
+        (0..NAMES).map(take).collect()
+    };
+    let (here, there) = thread::scope(|scope| {
+        let there = scope.spawn(|| take_all(&second.0));
+        (late(|| take_all(&cluster.mount())), there.join().unwrap())
+    });
+    let lost = Err(io::ErrorKind::NotFound);
+    let answers = here.into_iter().zip(there).enumerate();
+    let wrong: Vec<_> =
+        answers.filter(|(_, both)| ![(Ok(()), lost), (lost, Ok(()))].contains(both)).collect();
+    assert!(wrong.is_empty(), "{} of {NAMES}: {wrong:?}", wrong.len());
+}
+
+/// The kernel moves the inode that it has found under the name, and the master the one that is there by then.
+#[test]
+fn a_rename_of_a_name_that_another_mount_has_just_replaced_shows_what_it_has_moved() {
+    const ROUNDS: u32 = 300;
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let mounts = [cluster.mount(), second.0.clone()];
+    let differ = |n: &u32| {
+        let [old, new, moved] = ["old", "new", "moved"].map(|name| format!("{n}/{name}"));
+        let [here, there] = &mounts;
+        fs::create_dir(there.join(n.to_string())).unwrap();
+        fs::write(there.join(&new), "").unwrap();
+        fs::write(there.join(&old), "").unwrap();
+        // Else it would be gone, which has the kernel look again.
+        let _open = File::open(here.join(&old)).unwrap();
+        let together = Barrier::new(2);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                together.wait();
+                fs::rename(there.join(&new), there.join(&old)).unwrap();
+            });
+            together.wait();
+            fs::rename(here.join(&old), here.join(&moved)).unwrap();
+        });
+        fs::metadata(here.join(&moved)).unwrap().ino() != fs::metadata(there.join(&moved)).unwrap().ino()
+    };
+    assert_eq!((0..ROUNDS).filter(differ).count(), 0, "of {ROUNDS}");
+}
