@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Format, lints and docs. Warnings are errors here.
+#   scripts/check.sh quick     only what needs no compiler
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 say "format"; cargo fmt --all --check
-say "clippy"; cargo clippy --workspace --all-targets --locked --quiet -- -D warnings
-say "docs"; RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet
 say "scripts"
 for s in scripts/*.sh scripts/*/*.sh .ci/run; do bash -n "$s"; done
 say "tables of docs/reliability.md"; scripts/reliability.sh --check
 # Every source file says what it is for.
 bad=$(git ls-files '*/src/*.rs' | while read -r f; do head -n 1 "$f" | grep -q '^//!' || echo "$f"; done)
 [ -z "$bad" ] || die "no //! header: $bad"
+[ "${1:-}" != quick ] || exit 0
+say "clippy"; cargo clippy --workspace --all-targets --locked --quiet -- -D warnings
+say "docs"; RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet

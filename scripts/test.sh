@@ -10,7 +10,7 @@ need_packages fuse3 chromium fonts-dejavu-core acl attr git jq procps util-linux
 need_fuse
 begin=$(now_ms)
 took() { say "$1: $((($(now_ms) - begin) / 1000)) s since the start"; }
-scripts/check.sh; took "checks done"
+scripts/check.sh quick; took "quick checks done"
 scripts/check-units.sh; took "units done"
 build_for_tests; took "build done"
 # Most tests wait, for leases and for what times out. What needs the processor runs beside them, gives way to them, and is heard of
@@ -33,6 +33,8 @@ beside() {
   set +m
   beside[$1]=$!
 }
+# What has no time limit, and nothing waits for, takes the processor only when nobody else wants it.
+idly() { chrt --idle --pid 0 $BASHPID; "$@"; }
 hear_of() {
   local code=0
   wait "${beside[$1]}" || code=$?
@@ -72,9 +74,9 @@ export -f run_program
 export said
 test_programs >"$said/programs"; took "build of the tests done"
 cargo test --workspace --locked --quiet --doc; took "examples in docs done"
-beside dependencies scripts/check-dependencies.sh
+beside dependencies idly scripts/check-dependencies.sh
 beside previous-version scripts/package-previous.sh
-beside simulated-clusters simulate
+beside simulated-clusters idly simulate
 beside posix-and-databases mounted
 say "tests"
 xargs -P "${LANES:-2}" -n 2 bash -c 'run_program "$@"' - <"$said/programs"
@@ -86,6 +88,8 @@ done
 [ -z "$failed" ] || die "tests failed"
 took "tests done"
 hear_of previous-version
+# The machines leave a processor free, and nothing else needs cargo's lock any more.
+beside lints idly scripts/check.sh
 # What was built is packed; a release build would take longer than the rest of it.
 scripts/test-systemd.sh; took "machines done"
 for name in "${!beside[@]}"; do hear_of "$name"; done
