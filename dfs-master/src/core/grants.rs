@@ -185,7 +185,7 @@ impl Grants {
         self.waiters.insert(Waiter { ino, session, write }, now);
     }
 
-    /// It has, and found none.
+    /// It has, and is through.
     pub fn passes(&mut self, ino: Ino, session: SessionId, write: bool) {
         self.waiters.remove(&Waiter { ino, session, write });
     }

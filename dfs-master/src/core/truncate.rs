@@ -84,6 +84,9 @@ impl Core {
                 // Whoever buffers writes of before has yet to say when they were made.
                 self.clear_grants(ino, client.session, false)?;
             }
+            if mtime.is_some() {
+                self.soft.grants.passes(ino, client.session, false);
+            }
             return self.change(client, command);
         };
         let alone = mode.is_none() && uid.is_none() && gid.is_none() && atime.is_none() && mtime.is_none();
@@ -112,6 +115,7 @@ impl Core {
             return Err(self.unshare(Pointer { ino, index }, chunk, &meta));
         }
         self.clear_grants(ino, client.session, true)?;
+        self.soft.grants.passes(ino, client.session, true);
         if alone && !cuts {
             self.propose(client.origin, Command::Ns(command), Then::Reply(client.caller))?;
             return Ok(());

@@ -246,6 +246,7 @@ impl Core {
         cache: bool,
     ) -> Result<(), Status> {
         let write = flow.access.write;
+        self.soft.grants.passes(ino, flow.session, write);
         let grant = self.soft.grants.open(ino, flow.session, flow.handle, flow.access, cache);
         if write && grant.kind == GrantKind::Write {
             self.writes_hidden(ino, self.asked_by(&flow.caller));
@@ -273,7 +274,7 @@ impl Core {
     /// Makes sure that no other session's grant stands in the way; recalls those that do.
     ///
     /// # Errors
-    /// `Recalling`: the client repeats.
+    /// `Recalling`: the client repeats, and counts as waiting until the caller says that it passes.
     pub(in crate::core) fn clear_grants(
         &mut self,
         ino: Ino,
@@ -295,7 +296,6 @@ impl Core {
             }
         }
         if conflicts.is_empty() {
-            self.soft.grants.passes(ino, session, writes);
             return Ok(());
         }
         if self.state.ns.getattr(ino).is_ok_and(|attr| !self.may_be_freed(&attr)) {
