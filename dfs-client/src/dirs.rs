@@ -179,6 +179,8 @@ impl<N: Net> Client<N> {
             Ok(_) => return Ok(()),
             // A master that commits files only: its log reaches the disk by itself soon.
             Err(Refused::OldEpoch | Refused::Final(Error::IsDir | Error::Invalid | Error::NotSupported)) => {}
+            // It was removed, which is to be on the disk as well.
+            Err(Refused::Final(Error::Stale)) => {}
             Err(refused) => return Err(refused.into()),
         }
         while shared.session.log_seen().1 < seen {

@@ -112,7 +112,7 @@ impl Shared {
             callbacks: recalls.callbacks.clone(),
             pages: recalls.pages.clone(),
             numbers: Numbers { root },
-            tasks: Tasks::new(runtime, options.patience, Arc::clone(&stats)),
+            tasks: Tasks::new(runtime, options.patience, Arc::clone(&stats), Arc::clone(&recalls.inodes)),
             files: Handles::new(),
             dirs: Handles::new(),
             listed: Listed::default(),

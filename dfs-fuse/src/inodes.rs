@@ -70,6 +70,8 @@ struct Known {
     lookups: u64,
     /// The last that the kernel was told for it.
     name: NameHash,
+    /// It had several at some time.
+    linked: bool,
     opens: u32,
     /// Those of them that go through the kernel's pages.
     cached_opens: u32,
@@ -147,12 +149,21 @@ impl Inodes {
         let known = state.known.entry(attr.ino).or_default();
         known.lookups += 1;
         known.name = name;
+        known.linked |= attr.nlink > 1 && attr.kind != FileKind::Dir;
         known.tell(attr);
     }
 
-    /// A rename has moved the inode. Whether that is surely the one that the kernel has under the old name.
+    /// A rename has moved the inode. False if that is not the one that the kernel has under the old name.
     pub(crate) fn moved(&self, ino: Ino, from: NameHash, to: NameHash) -> bool {
-        self.lock().known.get_mut(&ino).is_some_and(|known| std::mem::replace(&mut known.name, to) == from)
+        self.lock()
+            .known
+            .get_mut(&ino)
+            .is_some_and(|known| std::mem::replace(&mut known.name, to) == from || known.linked)
+    }
+
+    /// The last name that the kernel was told for it.
+    pub(crate) fn name(&self, ino: Ino) -> Option<NameHash> {
+        self.lock().known.get(&ino).map(|known| known.name)
     }
 
     /// Whether the kernel may have it under another name.

@@ -170,3 +170,33 @@ fn a_rename_of_a_name_that_another_mount_has_just_replaced_shows_what_it_has_mov
     };
     assert_eq!((0..ROUNDS).filter(differ).count(), 0, "of {ROUNDS}");
 }
+
+/// What is done against those races takes nothing from who is alone.
+#[test]
+fn renames_among_the_links_of_one_file_are_as_on_a_local_disk() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let local = cluster.local("here");
+    fs::create_dir(&local).unwrap();
+    let answers = [(&cluster.mount(), &second.0), (&local, &local)].map(|(here, there)| {
+        fs::write(there.join("a"), "").unwrap();
+        for name in ["b", "c", "d", "e"] {
+            fs::hard_link(there.join("a"), there.join(name)).unwrap();
+        }
+        let rename = |from, to| fs::rename(here.join(from), here.join(to));
+        let unlink = |name| fs::remove_file(there.join(name));
+        let look = |name| fs::metadata(here.join(name)).map(drop);
+        let steps = [
+            rename("b", "a"),
+            unlink("a"),
+            look("c"),
+            unlink("c"),
+            rename("d", "x"),
+            rename("b", "y"),
+            rename("e", "x"),
+        ];
+        let names = ["a", "b", "c", "d", "e", "x", "y"].map(look);
+        [steps, names].map(|answers| answers.map(|answer| answer.map_err(|error| error.kind())))
+    });
+    assert_eq!(answers[0], answers[1]);
+}

@@ -184,12 +184,5 @@ async fn list(shared: &Arc<Shared>, dir: &OpenDir, at: At, slot: &Slot) -> Resul
 pub(crate) fn fsyncdir(shared: &Arc<Shared>, pid: u32, fh: FileHandle, reply: ReplyEmpty) {
     let Some(dir) = shared.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
     let client = shared.client.clone();
-    let operation = async move {
-        match client.fsyncdir(&dir.dir).await {
-            // It was removed: there is nothing left to keep.
-            Err(Error::Stale) => Ok(()),
-            synced => synced,
-        }
-    };
-    shared.tasks.run(pid, operation, empty(reply));
+    shared.tasks.run(pid, async move { client.fsyncdir(&dir.dir).await }, empty(reply));
 }

@@ -8,15 +8,15 @@
 //! inode under both names, for which POSIX has a rename do nothing, and tells its program that it succeeded. Two workers would
 //! have taken one job. So a rename that finds an inode which the kernel has under another name is made to begin anew.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dfs_client::{Caller, Error, Found, Told};
+use dfs_client::{Caller, Error, Found};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, FileKind};
 
 use super::Shared;
-use crate::inodes::NameHash;
+use crate::inodes::{Inodes, NameHash};
 use crate::{clock, procfs};
 
 /// How long a thread may take from one request of a call to the next.
@@ -29,15 +29,20 @@ const FALLING_ASLEEP: Duration = Duration::from_millis(1);
 /// Why a thread was answered ESTALE.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cause {
-    /// An inode was gone. Until a file is held for it.
-    Gone,
-    /// Its rename found an inode that has moved. Until the kernel sends that rename, or a name is not there.
+    /// The inode that had this name was gone.
+    Gone(NameHash),
+    /// Its rename found an inode that has moved. Until the kernel sends that rename, or a name is not there; so it lingers where
+    /// the kernel ends the call by itself.
     Moved,
 }
 
 /// Calls that are being repeated.
-#[derive(Debug, Default)]
-pub(super) struct Retries(Mutex<Vec<Retry>>);
+#[derive(Debug)]
+pub(crate) struct Retries {
+    inodes: Arc<Inodes>,
+    /// No other lock is taken under it.
+    all: Mutex<Vec<Retry>>,
+}
 
 #[derive(Debug)]
 struct Retry {
@@ -62,12 +67,24 @@ impl Retry {
 }
 
 impl Retries {
-    pub(super) fn begin(&self, pid: u32, cause: Cause) {
+    pub(super) fn new(inodes: Arc<Inodes>) -> Arc<Retries> {
+        Arc::new(Retries { inodes, all: Mutex::default() })
+    }
+
+    /// The thread is about to hear that the inode is gone. Whether it has just heard so of what had that name.
+    pub(super) fn gone(&self, pid: u32, ino: Ino) -> bool {
+        let Some(cause) = self.inodes.name(ino).map(Cause::Gone) else { return false };
+        let again = self.has(pid, cause);
+        self.begin(pid, cause);
+        again
+    }
+
+    fn begin(&self, pid: u32, cause: Cause) {
         self.end(pid, cause);
         self.young().push(Retry { pid, cause, since: clock::now(), found: None });
     }
 
-    pub(super) fn has(&self, pid: u32, cause: Cause) -> bool {
+    fn has(&self, pid: u32, cause: Cause) -> bool {
         self.young().iter().any(|retry| retry.is(pid, cause))
     }
 
@@ -81,7 +98,7 @@ impl Retries {
     }
 
     fn young(&self) -> MutexGuard<'_, Vec<Retry>> {
-        let mut retries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut retries = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         retries.retain(|retry| clock::now().duration_since(retry.since) < NEXT_REQUEST);
         retries
     }
@@ -105,31 +122,32 @@ impl Shared {
         name: &[u8],
         caller: Caller,
     ) -> Result<Option<Found>, Error> {
-        let (retries, pid) = (&self.tasks.retries, caller.pid);
-        let found = if retries.has(pid, Cause::Gone) {
+        let (retries, pid, hash) = (&self.tasks.retries, caller.pid, NameHash::of(parent, name));
+        let found = if retries.has(pid, Cause::Gone(hash)) {
             Box::pin(self.find_and_hold(parent, name, caller)).await?
         } else {
             self.client.find(parent, name, caller).await?
         };
         let Found::Inode(attr) = &found else { return Ok(Some(found)) };
-        let has_other_name = self.inodes.has_other_name(attr.ino, NameHash::of(parent, name));
+        let mut suspect = self.inodes.has_other_name(attr.ino, hash);
         if retries.has(pid, Cause::Moved) {
-            // This time both lookups come here, and there is no third time.
+            // This time both lookups come here. The program would hear of a refusal: better that than a false success.
             let before = retries.found(pid, Entry { parent, name: name.to_vec(), ino: attr.ino });
-            if let Some(source) = before.filter(|before| has_other_name && before.ino == attr.ino) {
-                return Ok(match Box::pin(self.client.find(source.parent, &source.name, caller)).await? {
-                    // Two links of one file.
-                    Found::Inode(now) if now.ino == attr.ino => Some(found),
-                    Found::Inode(_) => None,
-                    // The kernel sends the rename then, and the master refuses it.
-                    Found::Nothing(_) => Some(Found::Nothing(Told::default())),
-                });
-            }
-        } else if has_other_name && Box::pin(renames(pid)).await {
+            let source = before.filter(|before| suspect && before.ino == attr.ino);
+            suspect = match source {
+                Some(source) => !Box::pin(self.still_is(&source, caller)).await,
+                None => false,
+            };
+        }
+        if suspect && Box::pin(renames(pid)).await {
             retries.begin(pid, Cause::Moved);
             return Ok(None);
         }
         Ok(Some(found))
+    }
+
+    async fn still_is(&self, entry: &Entry, caller: Caller) -> bool {
+        self.client.lookup(entry.parent, &entry.name, caller).await.is_ok_and(|attr| attr.ino == entry.ino)
     }
 
     /// A lookup for a call whose inode was gone.
@@ -154,7 +172,6 @@ impl Shared {
                     });
                 }
             }
-            self.tasks.retries.end(caller.pid, Cause::Gone);
             return Ok(found);
         }
         self.client.find(parent, name, caller).await

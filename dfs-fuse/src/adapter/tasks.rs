@@ -30,6 +30,7 @@ use tokio::runtime::Handle;
 use super::retries::Retries;
 use crate::config::Patience;
 use crate::errno::errno;
+use crate::inodes::Inodes;
 use crate::procfs;
 use crate::stats::Stats;
 use parked::{Parked, Started, begin};
@@ -61,11 +62,11 @@ enum GaveUp {
 
 impl Tasks {
     /// Runs on `runtime`.
-    pub(crate) fn new(runtime: Handle, patience: Patience, stats: Arc<Stats>) -> Tasks {
+    pub(crate) fn new(runtime: Handle, patience: Patience, stats: Arc<Stats>, inodes: Arc<Inodes>) -> Tasks {
         let parked = Arc::new(Parked::default());
         // From then on somebody looks whether its program was killed.
         runtime.spawn(Arc::clone(&parked).resume_old(CHECK));
-        Tasks { runtime, patience, parked, stats, retries: Arc::default() }
+        Tasks { runtime, patience, parked, stats, retries: Retries::new(inodes) }
     }
 
     /// Runs `operation` for the thread `pid` and hands its outcome to `answer`.
@@ -212,7 +213,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_soft_mount_lets_go_and_undoes_what_came_late() {
         let patience = Patience::Soft { timeo: Duration::from_secs(2) };
-        let tasks = Tasks::new(Handle::current(), patience, Arc::default());
+        let tasks = Tasks::new(Handle::current(), patience, Arc::default(), Arc::new(Inodes::new()));
         let (answers, answered) = mpsc::channel();
         let (undone, undo) = tokio::sync::oneshot::channel();
         let slow = async {
@@ -228,7 +229,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_is_to_stop_has_stopped_when_the_program_is_let_go() {
         let patience = Patience::Soft { timeo: Duration::from_secs(2) };
-        let tasks = Tasks::new(Handle::current(), patience, Arc::default());
+        let tasks = Tasks::new(Handle::current(), patience, Arc::default(), Arc::new(Inodes::new()));
         let alive = Arc::new(());
         let (answers, answered) = tokio::sync::oneshot::channel();
         let seen = Arc::downgrade(&alive);
@@ -244,7 +245,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_hard_mount_waits() {
-        let tasks = Tasks::new(Handle::current(), Patience::Hard, Arc::default());
+        let tasks = Tasks::new(Handle::current(), Patience::Hard, Arc::default(), Arc::new(Inodes::new()));
         let (answers, answered) = tokio::sync::oneshot::channel();
         let slow = async {
             tokio::time::sleep(Duration::from_secs(86_400)).await;
@@ -256,7 +257,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_goes_on_after_an_answer_comes_to_its_end() {
-        let tasks = Tasks::new(Handle::current(), Patience::Hard, Arc::default());
+        let tasks = Tasks::new(Handle::current(), Patience::Hard, Arc::default(), Arc::new(Inodes::new()));
         let (ends, ended) = tokio::sync::oneshot::channel();
         tasks.run_on(async {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use dfs_client::Error;
 use fuser::Errno;
 
-use crate::adapter::retries::{Cause, Retries};
+use crate::adapter::retries::Retries;
 use crate::clock;
 use crate::procfs;
 use crate::stats::{Kind, Waiting};
@@ -35,19 +35,15 @@ pub(super) struct Call {
 impl Call {
     /// The errno for the program.
     pub(super) fn told(self, error: Error, retries: &Retries) -> Errno {
-        let is_about_names = |what: Waiting| match what.kind {
+        // The master forgets a removed directory, also while programs are in it. On a local disk they find nothing there.
+        let dir_is_gone = |what: Waiting| match what.kind {
             Kind::Lookup | Kind::Readdir | Kind::Mknod | Kind::Mkdir | Kind::Symlink | Kind::Link => true,
             Kind::Unlink | Kind::Rmdir | Kind::Rename => true,
             // At first it may be the file of that name that went, and then the next try makes one.
-            Kind::Create => retries.has(self.pid, Cause::Gone),
-            _ => false,
+            kind => retries.gone(self.pid, what.ino) && kind == Kind::Create,
         };
-        // The master forgets a removed directory, also while programs are in it. On a local disk they find nothing there.
-        let dir_is_gone = error == Error::Stale && self.what.is_some_and(is_about_names);
-        let code = super::code(if dir_is_gone { Error::NotFound } else { error });
-        if code == Errno::ESTALE {
-            retries.begin(self.pid, Cause::Gone);
-        }
+        let is_not_found = error == Error::Stale && self.what.is_some_and(dir_is_gone);
+        let code = super::code(if is_not_found { Error::NotFound } else { error });
         let fault = [Errno::EIO, Errno::ETIMEDOUT, Errno::ESTALE, Errno::ENOSPC].contains(&code);
         if let Some(Waiting { kind, ino, .. }) = self.what
             && fault
