@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use dfs_tests::cluster::Cluster;
 use dfs_tests::late::late;
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags};
+use rustix::mount::{MountFlags, UnmountFlags};
 
 #[test]
 fn a_mount_that_opens_a_file_all_the_time_keeps_no_other_out() {
@@ -199,4 +200,28 @@ fn renames_among_the_links_of_one_file_are_as_on_a_local_disk() {
         [steps, names].map(|answers| answers.map(|answer| answer.map_err(|error| error.kind())))
     });
     assert_eq!(answers[0], answers[1]);
+}
+
+#[test]
+fn with_its_option_what_is_mounted_inside_stays_while_two_mounts_fill_a_directory() {
+    const BUSY: Duration = Duration::from_secs(3);
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again_with("submounts");
+    let inside = second.0.join("inside");
+    fs::create_dir(&inside).unwrap();
+    fs::create_dir(cluster.path("busy")).unwrap();
+    rustix::mount::mount("none", &inside, "tmpfs", MountFlags::empty(), None).unwrap();
+    let began = Instant::now();
+    thread::scope(|scope| {
+        for (who, busy) in [cluster.path("busy"), second.0.join("busy")].into_iter().enumerate() {
+            scope.spawn(move || {
+                for n in (0_u32..).take_while(|_| began.elapsed() < BUSY) {
+                    fs::write(busy.join(format!("{who}.{n}")), "").unwrap();
+                    assert!(fs::read_dir(&busy).unwrap().count() > 0);
+                }
+            });
+        }
+    });
+    fs::metadata(&inside).unwrap();
+    rustix::mount::unmount(&inside, UnmountFlags::empty()).expect("it is mounted still");
 }

@@ -58,6 +58,8 @@ impl Upcalls for Recalls {
 pub(crate) struct Kernel {
     pub(super) device: Device,
     pub(super) numbers: Numbers,
+    /// It unmounts what is mounted on a name that it forgets: so it is taken for one that can't forget all.
+    pub(super) submounts: bool,
 }
 
 impl KernelCache for Kernel {
@@ -84,6 +86,6 @@ impl KernelNames for Kernel {
     }
 
     fn forget_names(&self) -> io::Result<()> {
-        self.device.forget_names()
+        if self.submounts { Err(io::ErrorKind::Unsupported.into()) } else { self.device.forget_names() }
     }
 }

@@ -44,6 +44,8 @@ pub(crate) struct Options {
     pub(crate) max_background: u16,
     /// Locks hold against programs of all mounts, and not of this one alone.
     pub(crate) locks: bool,
+    /// Other file systems are mounted inside this one.
+    pub(crate) submounts: bool,
     /// Never use the Unix socket of a master or a chunk server, even on this machine.
     pub(crate) tcp_only: bool,
     /// Mount only this directory of what is named.
@@ -114,6 +116,7 @@ const KNOWN: &[&str] = &[
     "max_background=N",
     "lock",
     "nolock",
+    "submounts",
     "tcp",
     "subdir=DIR",
     "nonempty",
@@ -196,6 +199,7 @@ impl Options {
             cache_bytes: None,
             max_background: MAX_BACKGROUND,
             locks: true,
+            submounts: false,
             tcp_only: false,
             sub: None,
             non_empty: false,
@@ -221,6 +225,7 @@ impl Options {
             "allow_other" => self.allow_other = Some(true),
             "lock" => self.locks = true,
             "nolock" => self.locks = false,
+            "submounts" => self.submounts = true,
             "tcp" => self.tcp_only = true,
             "nonempty" => self.non_empty = true,
             "supervise" => self.supervise = true,
