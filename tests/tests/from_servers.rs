@@ -186,15 +186,15 @@ fn a_lost_master_comes_back_as_it_was() {
     assert_eq!(tree(&cluster), after);
 }
 
-/// Flips a byte in the middle of what each segment and each snapshot of a copy holds: of the log it may need only a few
-/// records at the end.
+/// Flips bytes in the middle of what each segment and each snapshot of a copy holds: of the log it may need only a few
+/// records at the end. More of them than a record's padding has, whose damage harms nothing.
 fn damage(copy: &Path) {
     let files = ["log", "snapshot"].map(|dir| fs::read_dir(copy.join(dir)).unwrap());
     for file in files.into_iter().flatten() {
         let path = file.unwrap().path();
         let mut bytes = fs::read(&path).unwrap();
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-        bytes[used / 2] ^= 0x10;
+        bytes[used / 2..][..8].iter_mut().for_each(|byte| *byte ^= 0x10);
         fs::File::create(&path).unwrap().write_all(&bytes).unwrap();
     }
 }
