@@ -153,7 +153,8 @@ impl Inodes {
         known.tell(attr);
     }
 
-    /// A rename has moved the inode. False if that is not the one that the kernel has under the old name.
+    /// A rename has moved the inode. False if that is not the one that the kernel has under the old name. Of a file
+    /// with several links only the last name is known here, so it is taken for the right one.
     pub(crate) fn moved(&self, ino: Ino, from: NameHash, to: NameHash) -> bool {
         self.lock()
             .known

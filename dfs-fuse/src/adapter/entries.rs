@@ -133,7 +133,7 @@ pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
     }
     let hash = NameHash::of(parent, name.as_bytes());
     let (finder, then, name) = (Arc::clone(shared), Arc::clone(shared), owned(name));
-    let operation = async move { finder.look_up(parent, &name, caller).await };
+    let operation = async move { finder.look_up(parent, &name, hash, caller).await };
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(Some(Found::Inode(attr))) => then.answer_entry(parent, hash, &attr, reply),
         Ok(Some(Found::Nothing(told))) => then.answer_nothing(parent, told, caller.pid, reply),

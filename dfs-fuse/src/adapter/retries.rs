@@ -120,9 +120,10 @@ impl Shared {
         &self,
         parent: Ino,
         name: &[u8],
+        hash: NameHash,
         caller: Caller,
     ) -> Result<Option<Found>, Error> {
-        let (retries, pid, hash) = (&self.tasks.retries, caller.pid, NameHash::of(parent, name));
+        let (retries, pid) = (&self.tasks.retries, caller.pid);
         let found = if retries.has(pid, Cause::Gone(hash)) {
             Box::pin(self.find_and_hold(parent, name, caller)).await?
         } else {

@@ -33,7 +33,7 @@ pub(crate) struct Lag {
 }
 
 /// An answer whose size the kernel takes in any case.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Forced {
     /// Tells it from the inode's others.
     number: u32,

@@ -35,15 +35,11 @@ pub(super) struct Call {
 impl Call {
     /// The errno for the program.
     pub(super) fn told(self, error: Error, retries: &Retries) -> Errno {
-        // The master forgets a removed directory, also while programs are in it. On a local disk they find nothing there.
-        let dir_is_gone = |what: Waiting| match what.kind {
-            Kind::Lookup | Kind::Readdir | Kind::Mknod | Kind::Mkdir | Kind::Symlink | Kind::Link => true,
-            Kind::Unlink | Kind::Rmdir | Kind::Rename => true,
-            // At first it may be the file of that name that went, and then the next try makes one.
-            kind => retries.gone(self.pid, what.ino) && kind == Kind::Create,
+        let error = match self.what {
+            Some(what) if error == Error::Stale => self.gone(what, retries),
+            Some(_) | None => error,
         };
-        let is_not_found = error == Error::Stale && self.what.is_some_and(dir_is_gone);
-        let code = super::code(if is_not_found { Error::NotFound } else { error });
+        let code = super::code(error);
         let fault = [Errno::EIO, Errno::ETIMEDOUT, Errno::ESTALE, Errno::ENOSPC].contains(&code);
         if let Some(Waiting { kind, ino, .. }) = self.what
             && fault
@@ -54,6 +50,21 @@ impl Call {
                 "a program's call failed: {error}; lines of the same request, here and on servers, say more{more}");
         }
         code
+    }
+
+    /// The error for a request whose inode is gone. Notes the call where the kernel will repeat it.
+    ///
+    /// The master forgets a removed directory, also while programs are in it. On a local disk they find nothing there.
+    fn gone(self, what: Waiting, retries: &Retries) -> Error {
+        match what.kind {
+            Kind::Lookup | Kind::Readdir | Kind::Mknod | Kind::Mkdir | Kind::Symlink => Error::NotFound,
+            Kind::Link | Kind::Unlink | Kind::Rmdir | Kind::Rename => Error::NotFound,
+            kind => {
+                let again = retries.gone(self.pid, what.ino);
+                // At first it may be the file of that name that went, and then the next try makes one.
+                if again && kind == Kind::Create { Error::NotFound } else { Error::Stale }
+            }
+        }
     }
 }
 
