@@ -95,6 +95,7 @@ impl<N: Net> Client<N> {
             dir_changes: Mutex::default(),
             early_opens: Mutex::default(),
             kept: Mutex::default(),
+            listings: Mutex::default(),
             walks: Mutex::default(),
             timed: Mutex::default(),
         });

@@ -41,15 +41,16 @@ struct Pages {
     fetching: bool,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Page {
     /// The cookie that it was asked for with.
-    after: u64,
-    asked: Micros,
+    pub(crate) after: u64,
+    /// When that was, or it was last found to be what the master would say.
+    pub(crate) asked: Micros,
     pub(crate) told: Told,
-    parent: Ino,
-    entries: Vec<DirEntry>,
-    end: bool,
+    pub(crate) parent: Ino,
+    pub(crate) entries: Arc<[DirEntry]>,
+    pub(crate) end: bool,
 }
 
 impl Page {
@@ -110,11 +111,7 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         let called = shared.now();
         let (ino, starts) = (dir.inner.ino, cookie == 0);
-        let early = if starts { shared.listed_early(ino).await } else { None };
-        let page = match early {
-            Some(page) => page,
-            None => shared.ask_page(ino, cookie).await?,
-        };
+        let page = if starts { shared.first_page(ino).await? } else { shared.ask_page(ino, cookie).await? };
         shared.listed(ino, starts, &page.entries, page.end);
         if starts {
             shared.list_next(ino, &page.entries);
@@ -193,6 +190,18 @@ impl<N: Net> Client<N> {
 }
 
 impl<N: Net> Shared<N> {
+    async fn first_page(&self, dir: Ino) -> Result<Page> {
+        if let Some(page) = self.kept_listing(dir) {
+            return Ok(page);
+        }
+        let page = match self.listed_early(dir).await {
+            Some(page) => page,
+            None => self.ask_page(dir, 0).await?,
+        };
+        self.keep_listing(dir, &page);
+        Ok(page)
+    }
+
     pub(crate) async fn ask_page(&self, dir: Ino, cookie: u64) -> Result<Page> {
         let request = Readdir { dir, cookie, max: READDIR_MAX, plus: true };
         let asked = self.now();
@@ -210,7 +219,7 @@ impl<N: Net> Shared<N> {
             parent: listing.parent,
             // An empty page that is not the end would have the caller ask for ever.
             end: listing.end || listing.entries.is_empty(),
-            entries: listing.entries,
+            entries: listing.entries.into(),
         })
     }
 

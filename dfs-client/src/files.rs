@@ -258,6 +258,9 @@ impl<N: Net> Shared<N> {
         let Opening { handle, access, truncate } = new;
         let Opened { attr, grant, first } = answer.body;
         let told = answer.told;
+        if truncate.is_some() {
+            self.note_written(attr.ino);
+        }
         let chunk = self.session.facts().chunk_size;
         // Held until the inode is: nobody forgets it in between, and who takes the session up or loses it, after the link
         // is gone, finds it with its handle.
@@ -334,7 +337,9 @@ impl<N: Net> Shared<N> {
     /// The handle is gone, and nothing of it is left to write.
     pub(crate) fn closed(self: &Arc<Self>, inode: &Arc<Inode>, handle: Handle) {
         let mut state = inode.lock();
-        state.handles.remove(&handle);
+        if state.handles.remove(&handle).is_some_and(|access| access.write) {
+            self.note_written(inode.ino);
+        }
         state.making = false;
         let left = state.left_writes();
         let last = state.handles.is_empty();

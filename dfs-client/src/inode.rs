@@ -288,6 +288,11 @@ impl State {
         self.dirty.is_clean() && !self.must_commit()
     }
 
+    /// Whether its attributes may change by this mount's writes.
+    pub(crate) fn is_written(&self) -> bool {
+        self.handles.values().any(|access| access.write) || !self.is_settled()
+    }
+
     pub(crate) fn must_commit(&self) -> bool {
         self.attrs_wait() || self.acked_end > self.committed
     }

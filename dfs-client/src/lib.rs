@@ -3,9 +3,8 @@
 //!
 //! Reading order: [`client`] (what a program calls), [`config`] and [`error`], [`net`] (the seam to the
 //! world); `shared`, `session`, `predecessor`, `call` and `recall` (talking to the master); `promises` (what it told may be
-//! believed); `names`, `absent`, `dirs`, `changes`, `attrs`, `files`, `early`, `kept` and `locks` (the calls of a
-//! filesystem); `inode`,
-//! `making` and `maps` (what is known of a file); `write`, `zeros`, `put`, `share` and `sync`, `read`, `get`, `seek` and `ahead` (its
+//! believed); `names`, `absent`, `dirs`, `listings`, `changes`, `attrs`, `files`, `early`, `kept` and `locks` (the calls of a
+//! filesystem); `inode`, `making` and `maps` (what is known of a file); `write`, `zeros`, `put`, `share` and `sync`, `read`, `get`, `seek` and `ahead` (its
 //! bytes); `servers`, `silence`; `counts`; `core` (decisions without I/O).
 //!
 //! Invariants. No clock but [`net::Net::now`] and tokio's, no randomness but the seed, no threads: a
@@ -28,6 +27,7 @@ mod recall;
 mod names;
 mod absent;
 mod dirs;
+mod listings;
 mod changes;
 mod attrs;
 mod files;
@@ -59,6 +59,7 @@ pub use client::{CacheState, Client, DirHandle, DirPage, FRESH, FileHandle, SetA
 pub use config::{Ack, Caller, Changed, Config, Hedging, NoUpcalls, Patience, Upcalls};
 pub use counts::Counts;
 pub use error::{Error, Result};
+pub use listings::LISTING_LEFT;
 pub use locks::LockAsk;
 pub use promises::{Found, Told, ToldAttr};
 pub use seek::Seek;

@@ -122,6 +122,9 @@ pub(crate) struct Promises {
     called: Marks<u64>,
     /// Our last change of an inode.
     changed: Marks<Own>,
+    /// The count when we were last done with writing a file. No change as the others: while it is open its attributes are
+    /// known better than by any promise.
+    written: Marks<u64>,
     /// The last promise of each directory.
     dirs: Marks<Told>,
     turned: Micros,
@@ -172,11 +175,18 @@ impl Promises {
         if lately { left.min(OWN_CHANGE) } else { left }
     }
 
+    /// The same of a file that is not open for writing here, but may have been.
+    pub(crate) fn unwritten(&self, ino: Ino, told: Told, now: Micros) -> Duration {
+        let written = self.written.last(ino).is_some_and(|last| last > told.count);
+        if written { Duration::ZERO } else { self.trust(ino, told, now) }
+    }
+
     /// What is forgotten is older than anything that can still be believed.
     fn age(&mut self, now: Micros) {
         if now.0.saturating_sub(self.turned.0) > self.life_us {
             self.called.turn();
             self.changed.turn();
+            self.written.turn();
             self.dirs.turn();
             self.turned = now;
         }
@@ -245,6 +255,14 @@ impl<N: Net> Shared<N> {
         }
         let now = self.now();
         lock(&self.promises).trust(ino, told, now)
+    }
+
+    /// The master knows of writes of ours, or of a truncation, that a listing from before does not show.
+    pub(crate) fn note_written(&self, ino: Ino) {
+        let now = self.now();
+        let mut promises = lock(&self.promises);
+        let count = promises.next(now);
+        promises.written.young.insert(ino, count);
     }
 
     /// The master calls back: somebody has changed these.

@@ -26,6 +26,7 @@ use crate::error::{Error, Result};
 use crate::files::Releases;
 use crate::inode::Inode;
 use crate::kept::Kept;
+use crate::listings::Listings;
 use crate::net::Net;
 use crate::owed::Owed;
 use crate::promises::Promises;
@@ -64,6 +65,7 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) promises: Mutex<Promises>,
     pub(crate) early_opens: Mutex<Early>,
     pub(crate) kept: Mutex<Kept>,
+    pub(crate) listings: Mutex<Listings>,
     pub(crate) walks: Mutex<Walks>,
     pub(crate) timed: Mutex<Timed>,
 }

@@ -173,6 +173,7 @@ impl<N: Net> Shared<N> {
                 Err(refused) => return Err(not_committed(inode, pending, refused)),
             }
         };
+        self.note_written(inode.ino);
         let mut state = inode.lock();
         state.last_change = state.last_change.max(answer.index);
         state.attr_changes += 1;
@@ -498,6 +499,7 @@ impl<N: Net> Shared<N> {
         while !self.session.view.get().closed {
             tokio::time::sleep(WRITE_BACK_TICK).await;
             self.sweep_kept();
+            self.sweep_listings();
             let now = self.now();
             let inodes: Vec<_> = lock(&self.dirty).values().cloned().collect();
             for inode in inodes {

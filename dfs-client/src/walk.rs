@@ -50,11 +50,13 @@ impl<N: Net> Shared<N> {
         let dirs =
             entries.iter().filter(|entry| entry.kind == FileKind::Dir).map(|entry| entry.ino).collect();
         let now = self.now();
+        let mut coming = lock(&self.walks).walk.listed(dir, dirs);
+        coming.retain(|next| !self.has_listing(*next));
         let mut fetched = Vec::new();
         {
-            let Walks { walk, pages } = &mut *lock(&self.walks);
+            let pages = &mut lock(&self.walks).pages;
             pages.retain(|_, fetching| Duration::from_micros(now.0.saturating_sub(fetching.since.0)) < LIFE);
-            for next in walk.listed(dir, dirs) {
+            for next in coming {
                 pages.entry(next).or_insert_with(|| {
                     let (page, receiver) = oneshot::channel();
                     fetched.push((next, page));

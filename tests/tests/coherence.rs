@@ -62,6 +62,18 @@ fn names(dir: &Path) -> String {
     names.join(" ")
 }
 
+/// Names with their attributes, from the mount: its kernel lists by itself only while few files are opened.
+fn long_listing(dir: &Path, said: fn(io::Result<fs::Metadata>) -> String) -> String {
+    let opened = dir.with_extension("opened");
+    for _ in 0..40 {
+        File::options().create(true).append(true).open(&opened).unwrap();
+    }
+    let line = |entry: fs::DirEntry| format!("{:?} {}", entry.file_name(), said(entry.metadata()));
+    let mut lines: Vec<String> = fs::read_dir(dir).unwrap().map(|entry| line(entry.unwrap())).collect();
+    lines.sort();
+    lines.join(", ")
+}
+
 /// Bytes as runs of equal ones.
 fn bytes(read: io::Result<Vec<u8>>) -> String {
     match read {
@@ -99,6 +111,7 @@ const LOOKS: &[(&str, Watch)] = &[
     ("stat new", |dir| looking(dir, "new", |path| said(fs::symlink_metadata(path)))),
     ("stat through the symlink", |dir| looking(dir, "l", |path| said(fs::metadata(path)))),
     ("list the directory", |dir| looking(dir, "", names)),
+    ("list with attributes", |dir| looking(dir, "", |dir| long_listing(dir, said))),
     ("list d", |dir| looking(dir, "d", names)),
     ("read f", |dir| looking(dir, "f", read)),
     ("read g", |dir| looking(dir, "g", read)),
@@ -210,6 +223,20 @@ const UNCLOSED: &[(&str, Hold)] = &[
     }),
 ];
 
+fn all_changes() -> impl Iterator<Item = (&'static str, Change)> {
+    let closed = CHANGES.iter().map(|(name, change)| -> (_, Change) {
+        let change = |dir: &Path| {
+            change(dir);
+            None
+        };
+        (*name, Box::new(change))
+    });
+    let unclosed = UNCLOSED
+        .iter()
+        .map(|(name, change)| -> (_, Change) { (*name, Box::new(|dir: &Path| Some(change(dir)))) });
+    closed.chain(unclosed)
+}
+
 fn lay_out(dir: &Path) {
     fs::create_dir(dir).unwrap();
     fs::write(dir.join("f"), [1; 5000]).unwrap();
@@ -240,17 +267,7 @@ fn whatever_one_mount_changes_the_other_sees_at_once_in_every_way() {
     fs::create_dir(&local).unwrap();
     let mut wrong = Vec::new();
     let mut pairs = 0;
-    let closed = CHANGES.iter().map(|(name, change)| -> (_, Change) {
-        let change = |dir: &Path| {
-            change(dir);
-            None
-        };
-        (name, Box::new(change))
-    });
-    let unclosed = UNCLOSED
-        .iter()
-        .map(|(name, change)| -> (_, Change) { (name, Box::new(|dir: &Path| Some(change(dir)))) });
-    for (change_name, change) in closed.chain(unclosed) {
+    for (change_name, change) in all_changes() {
         for (look_name, look) in LOOKS {
             let name = format!("{pairs}");
             let expected = pair(&local.join(&name), &local.join(&name), *look, &change);
@@ -267,6 +284,25 @@ fn whatever_one_mount_changes_the_other_sees_at_once_in_every_way() {
     let changes = CHANGES.len() + UNCLOSED.len();
     println!("{changes} changes, {} ways to look, {pairs} pairs from either mount", LOOKS.len());
     assert!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), 2 * pairs, wrong.join("\n"));
+}
+
+/// Nobody calls a mount back for what it does itself. What it has just made it believes for a moment only: so another makes it.
+#[test]
+fn a_listing_that_a_mount_keeps_shows_what_it_has_changed_itself() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    // All before the first: nothing is promised of files until the master has heard that they are closed.
+    (0..all_changes().count()).for_each(|n| lay_out(&second.0.join(n.to_string())));
+    let with_times = |meta: io::Result<fs::Metadata>| {
+        let times = meta.as_ref().map(|meta| (meta.mtime_nsec(), meta.ctime_nsec())).unwrap();
+        format!("{} {times:?}", said(meta))
+    };
+    for (n, (name, change)) in all_changes().enumerate() {
+        let list = |top: &Path| long_listing(&top.join(n.to_string()), with_times);
+        list(&cluster.mount());
+        let _unclosed = change(&cluster.path(&n.to_string()));
+        assert_eq!(list(&cluster.mount()), list(&second.0), "{name}");
+    }
 }
 
 /// Both mounts make and remove names in one directory all the time, so that its lock is held on both by operations that wait

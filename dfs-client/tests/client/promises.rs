@@ -118,3 +118,39 @@ async fn another_mount_is_told_how_far_the_buffered_bytes_reach() {
     settle().await;
     assert_eq!(net.world().master.sizes[1], TellSize { ino: Ino(999), number: 8, size: 0 });
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_directory_is_listed_again_without_a_message_until_something_in_it_changes() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    let ino = file.ino();
+    client.release(file);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    // Whether the master was asked, and the file's size.
+    let list = async || {
+        net.take_log();
+        let page = client.readdir(&client.opendir(Ino::ROOT), 0).await.unwrap();
+        (net.take_log().contains(&Op::Readdir), page.entries[0].attr.unwrap().size)
+    };
+    assert_eq!([list().await, list().await], [(true, 0), (false, 0)]);
+
+    let file = client.open(ino, RW, false, WHO).await.unwrap();
+    put(&client, &file, 0, &pattern(10, 1)).await;
+    client.flush(&file).await.unwrap();
+    assert_eq!([list().await, list().await], [(true, 10), (true, 10)], "it is open for writing");
+    put(&client, &file, 10, &pattern(10, 1)).await;
+    client.flush(&file).await.unwrap();
+    client.release(file);
+    assert_eq!([list().await, list().await], [(true, 20), (false, 20)]);
+
+    for changed in [ino, Ino::ROOT] {
+        net.notify(&Callback { number: changed.0, inos: vec![changed], ..Callback::default() });
+        settle().await;
+        assert_eq!([list().await, list().await], [(true, 20), (false, 20)]);
+    }
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(list().await, (false, 20));
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(list().await, (true, 20), "the promise is about to end");
+}

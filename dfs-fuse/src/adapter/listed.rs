@@ -10,11 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dfs_client::Told;
+use dfs_client::{LISTING_LEFT as LEFT, Told};
 use dfs_proto::ids::Ino;
 
-/// How much longer the promise must hold: enough to go through a directory.
-const LEFT: Duration = Duration::from_secs(2);
 /// Directories remembered, some 4 MiB; beyond, those that have ended are forgotten, and if that is too few, all.
 const DIRS_MAX: usize = 1 << 16;
 /// Files opened, anywhere, that a listing outlives: as many may have to be asked for.
