@@ -81,7 +81,6 @@ pub(crate) struct Shared {
     max_background: u16,
     /// Programs' locks are the cluster's.
     locks: bool,
-    submounts: bool,
     /// Reading moves times of access.
     relatime: bool,
     /// Those of directories too.
@@ -119,7 +118,6 @@ impl Shared {
             listed: Listed::default(),
             max_background: options.max_background,
             locks: options.locks,
-            submounts: options.submounts,
             relatime: options.atime == Atime::Relative && !options.read_only,
             diratime: options.diratime,
             stats,
@@ -144,11 +142,7 @@ impl Session {
 
     /// The way to the kernel's caches.
     pub(crate) fn kernel(&self, shared: &Shared) -> io::Result<recall::Kernel> {
-        Ok(recall::Kernel {
-            device: Device::of(&self.device)?,
-            numbers: shared.numbers,
-            submounts: shared.submounts,
-        })
+        Ok(recall::Kernel { device: Device::of(&self.device)?, numbers: shared.numbers })
     }
 
     /// Answers requests until the mount is gone.

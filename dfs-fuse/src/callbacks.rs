@@ -4,20 +4,21 @@
 //! The kernel drops a name under its directory's lock, which an operation of this mount may hold that itself waits for
 //! another mount to do the same. So nothing waits for that lock for long: where the kernel can forget all names at once, without
 //! a lock (since Linux 6.16), it is made to. Older kernels are told names for a second only, and one whose directory is locked
-//! goes when it can (docs/semantics.md).
+//! goes when it can (docs/semantics.md). So are all while other file systems are mounted inside ours, which a kernel that
+//! forgets all names would unmount.
 //!
 //! Two threads of their own, since a call into the kernel may wait: for attributes while an inode is on its way out, which may
 //! take writes that this process serves; for names, see above.
 
 use std::io;
-use std::sync::mpsc;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::time::Duration;
 
 use dfs_client::{Ack, Changed};
 use dfs_proto::ids::Ino;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::inodes::Inodes;
 
@@ -80,12 +81,37 @@ struct Job<T> {
 
 struct Mounted {
     kernel: Arc<dyn KernelNames>,
+    /// Whether other file systems are mounted inside ours now.
+    submounts: Box<dyn Fn() -> bool + Send + Sync>,
+    /// A leaf.
+    names: Mutex<Names>,
+}
+
+/// How long the kernel believes names.
+#[derive(Debug)]
+struct Names {
+    /// It has forgotten all when it was last to: so it is told them for as long as they are promised.
     forgets_all: bool,
+    /// When the last of those that it was told so ends.
+    until: Instant,
+}
+
+impl Mounted {
+    fn names(&self) -> MutexGuard<'_, Names> {
+        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has all names looked up again. False where that can't be done, or would unmount something.
+    fn forget_names(&self) -> bool {
+        let forgot = !(self.submounts)() && self.kernel.forget_names().is_ok();
+        self.names().forgets_all = forgot;
+        forgot
+    }
 }
 
 impl std::fmt::Debug for Mounted {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Mounted").field("forgets_all", &self.forgets_all).finish_non_exhaustive()
+        f.debug_struct("Mounted").field("names", &self.names).finish_non_exhaustive()
     }
 }
 
@@ -114,8 +140,10 @@ async fn ask<T>(thread: &mpsc::Sender<Job<T>>, what: Vec<T>) {
 impl Callbacks {
     /// For how long the kernel may believe a name that is promised for `left`.
     pub(crate) fn name_ttl(&self, left: Duration) -> Duration {
-        let forgets_all = self.mounted.get().is_some_and(|mounted| mounted.forgets_all);
-        if forgets_all { left } else { left.min(OLD_KERNEL) }
+        let names = self.mounted.get().map(Mounted::names);
+        let Some(mut names) = names.filter(|names| names.forgets_all) else { return left.min(OLD_KERNEL) };
+        names.until = names.until.max(Instant::now() + left);
+        left
     }
 
     /// Has the attributes asked for again. Waits for no page: requests may wait for this.
@@ -151,17 +179,14 @@ impl Callbacks {
 
     async fn drop_names(&self, names: Vec<DirName>) {
         let dropped = tokio::time::timeout(LOCKED, ask(&self.names, names)).await;
-        if dropped.is_err()
-            && let Some(mounted) = self.mounted.get()
-            && let Err(error) = mounted.kernel.forget_names()
-        {
-            log::debug!("a name goes when its directory is free: {error}");
+        if dropped.is_err() && self.mounted.get().is_some_and(|mounted| !mounted.forget_names()) {
+            log::debug!("a name goes when its directory is free");
         }
     }
 
     /// Has names looked up again whose directories an operation has locked that is about to be answered.
     pub(crate) fn doubt(&self, names: Vec<DirName>) {
-        if self.mounted.get().is_some_and(|mounted| mounted.kernel.forget_names().is_err()) {
+        if self.mounted.get().is_some_and(|mounted| !mounted.forget_names()) {
             // An old kernel drops them a moment after. The thread is gone only with the mount.
             drop(self.names.send(Job { what: names, done: oneshot::channel().0 }));
         }
@@ -169,8 +194,9 @@ impl Callbacks {
 
     async fn drop_all_names(&self) {
         let Some(mounted) = self.mounted.get() else { return };
-        if !mounted.forgets_all || mounted.kernel.forget_names().is_err() {
-            tokio::time::sleep(OLD_KERNEL).await;
+        if !mounted.forget_names() {
+            let until = mounted.names().until.max(Instant::now() + OLD_KERNEL);
+            tokio::time::sleep_until(until).await;
         }
     }
 
@@ -190,11 +216,21 @@ impl Callbacks {
 }
 
 impl Jobs {
-    /// Starts the threads. They end with the last [`Callbacks`].
-    pub(crate) fn serve(self, kernel: impl KernelNames) -> io::Result<()> {
+    /// Starts the threads. They end with the last [`Callbacks`]. `submounts` says whether other file systems are mounted inside.
+    pub(crate) fn serve(
+        self,
+        kernel: impl KernelNames,
+        submounts: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> io::Result<()> {
         let kernel: Arc<dyn KernelNames> = Arc::new(kernel);
         let Jobs { attributes, names, inodes, mounted } = self;
         let by_attributes = Arc::clone(&kernel);
+        let believed = Mutex::new(Names { forgets_all: false, until: Instant::now() });
+        let new = Mounted { kernel, submounts: Box::new(submounts), names: believed };
+        // Finds out whether it can.
+        new.forget_names();
+        // Set once, by the only one who serves.
+        let _ = mounted.set(new);
         std::thread::Builder::new().name("attributes".into()).spawn(move || {
             for job in attributes {
                 job.what.iter().for_each(|known| forget(&*by_attributes, &inodes, *known));
@@ -202,21 +238,18 @@ impl Jobs {
                 let _ = job.done.send(());
             }
         })?;
-        let by_names = Arc::clone(&kernel);
         std::thread::Builder::new().name("names".into()).spawn(move || {
+            let mounted = mounted.wait();
             for job in names {
                 for (dir, name) in &job.what {
-                    complain(*dir, by_names.forget_name(*dir, name));
+                    complain(*dir, mounted.kernel.forget_name(*dir, name));
                 }
                 if job.done.send(()).is_err() {
                     // All names were forgotten meanwhile, but a listing that held the lock may have brought them back.
-                    let _ = by_names.forget_names();
+                    mounted.forget_names();
                 }
             }
         })?;
-        let forgets_all = kernel.forget_names().is_ok();
-        // Set once, by the only one who serves.
-        let _ = mounted.set(Mounted { kernel, forgets_all });
         Ok(())
     }
 }
@@ -247,7 +280,6 @@ fn complain(ino: Ino, result: io::Result<()>) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
@@ -311,7 +343,7 @@ mod tests {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         change(&callbacks).await;
         let kernel = Fake::default();
-        jobs.serve(kernel.clone()).unwrap();
+        jobs.serve(kernel.clone(), || false).unwrap();
         assert_eq!(callbacks.name_ttl(Duration::from_secs(5)), Duration::from_secs(5));
         kernel.take();
         change(&callbacks).await;
@@ -325,7 +357,7 @@ mod tests {
     async fn a_locked_directory_holds_nobody_up() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         let kernel = Fake::default();
-        jobs.serve(kernel.clone()).unwrap();
+        jobs.serve(kernel.clone(), || false).unwrap();
         kernel.take();
         kernel.locked.store(true, Ordering::Relaxed);
         change(&callbacks).await;
@@ -336,12 +368,32 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_kernel_that_cannot_forget_all_is_told_names_for_a_second() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
-        jobs.serve(Fake { old: true, ..Fake::default() }).unwrap();
+        jobs.serve(Fake { old: true, ..Fake::default() }, || false).unwrap();
         assert_eq!(callbacks.name_ttl(Duration::from_secs(5)), OLD_KERNEL);
-        let began = tokio::time::Instant::now();
+        let began = Instant::now();
         let (ack, done) = Ack::new();
         callbacks.forget_all(&Handle::current(), ack);
         done.await.unwrap();
         assert!(began.elapsed() >= OLD_KERNEL);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn with_something_mounted_inside_names_are_left_to_end_by_themselves() {
+        const LONG: Duration = Duration::from_secs(5);
+        let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
+        let (kernel, inside) = (Fake::default(), Arc::new(AtomicBool::new(false)));
+        let seen = Arc::clone(&inside);
+        jobs.serve(kernel.clone(), move || seen.load(Ordering::Relaxed)).unwrap();
+        assert_eq!((callbacks.name_ttl(LONG), kernel.take().len()), (LONG, 1));
+        inside.store(true, Ordering::Relaxed);
+        for wait in [LONG, OLD_KERNEL] {
+            let began = Instant::now();
+            callbacks.drop_all_names().await;
+            assert_eq!((began.elapsed(), callbacks.name_ttl(LONG)), (wait, OLD_KERNEL));
+        }
+        assert!(kernel.take().is_empty());
+        inside.store(false, Ordering::Relaxed);
+        callbacks.drop_all_names().await;
+        assert_eq!((callbacks.name_ttl(LONG), kernel.take().len()), (LONG, 1));
     }
 }

@@ -7,6 +7,7 @@
 
 mod direct;
 mod helper;
+mod inside;
 mod point;
 mod table;
 
@@ -17,6 +18,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+pub(crate) use inside::Inside;
 pub(crate) use point::MountPoint;
 pub(crate) use table::{Device, is_automounted};
 
@@ -107,6 +109,11 @@ impl Mount {
     /// Where.
     pub(crate) fn path(&self) -> &Path {
         self.point.path()
+    }
+
+    /// Begins to look at what is mounted inside.
+    pub(crate) fn inside(&self) -> io::Result<Inside> {
+        Inside::of(self.device)
     }
 
     /// Sets the read-ahead, which only root may.

@@ -217,7 +217,11 @@ fn serve(
         let session =
             Session::start(device, Arc::clone(&shared)).context("the handshake with the kernel failed")?;
         page_jobs.serve(session.kernel(&shared)?).context("cannot start a thread")?;
-        name_jobs.serve(session.kernel(&shared)?).context("cannot start a thread")?;
+        let inside = mount.inside().context("cannot open the table of mounts")?;
+        let always = config.options.submounts;
+        // In doubt there is something.
+        let submounts = move || always || inside.any().unwrap_or(true);
+        name_jobs.serve(session.kernel(&shared)?, submounts).context("cannot start a thread")?;
         write_pid_file(config).context("cannot write the pid file")?;
         answer(session).context("cannot start a thread")
     };

@@ -203,10 +203,10 @@ fn renames_among_the_links_of_one_file_are_as_on_a_local_disk() {
 }
 
 #[test]
-fn with_its_option_what_is_mounted_inside_stays_while_two_mounts_fill_a_directory() {
+fn what_is_mounted_inside_stays_while_two_mounts_fill_a_directory() {
     const BUSY: Duration = Duration::from_secs(3);
     let cluster = Cluster::up(&[]);
-    let second = cluster.mount_again_with("submounts");
+    let second = cluster.mount_again();
     let inside = second.0.join("inside");
     fs::create_dir(&inside).unwrap();
     fs::create_dir(cluster.path("busy")).unwrap();

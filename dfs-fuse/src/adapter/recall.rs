@@ -58,8 +58,6 @@ impl Upcalls for Recalls {
 pub(crate) struct Kernel {
     pub(super) device: Device,
     pub(super) numbers: Numbers,
-    /// It unmounts what is mounted on a name that it forgets: so it is taken for one that can't forget all.
-    pub(super) submounts: bool,
 }
 
 impl KernelCache for Kernel {
@@ -86,6 +84,6 @@ impl KernelNames for Kernel {
     }
 
     fn forget_names(&self) -> io::Result<()> {
-        if self.submounts { Err(io::ErrorKind::Unsupported.into()) } else { self.device.forget_names() }
+        self.device.forget_names()
     }
 }

@@ -44,7 +44,7 @@ pub(crate) struct Options {
     pub(crate) max_background: u16,
     /// Locks hold against programs of all mounts, and not of this one alone.
     pub(crate) locks: bool,
-    /// Other file systems are mounted inside this one.
+    /// Other file systems may be mounted inside this one, where this process does not see them.
     pub(crate) submounts: bool,
     /// Never use the Unix socket of a master or a chunk server, even on this machine.
     pub(crate) tcp_only: bool,

@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+pub(super) const PATH: &str = "/proc/self/mountinfo";
+
 /// The device number of a mounted file system, unique among all that are mounted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Device {
@@ -34,13 +36,13 @@ impl fmt::Display for Device {
 
 /// What is mounted at exactly `path`; of several on top of each other, the one that is seen.
 pub(crate) fn top_at(path: &Path) -> io::Result<Option<Device>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
+    let table = std::fs::read(PATH)?;
     Ok(find(&table, path).map(|mounted| mounted.device))
 }
 
 /// Whether what is seen at exactly `path` covers an automount, which has another one made for whoever goes in after it.
 pub(crate) fn is_automounted(path: &Path) -> bool {
-    std::fs::read("/proc/self/mountinfo").is_ok_and(|table| covers_automount(&table, path))
+    std::fs::read(PATH).is_ok_and(|table| covers_automount(&table, path))
 }
 
 /// Its type, as a line has it. A blank in a path would be escaped.
@@ -67,6 +69,13 @@ fn find(table: &[u8], path: &Path) -> Option<Mounted> {
 fn covers_automount(table: &[u8], path: &Path) -> bool {
     let parent = find(table, path).map(|mounted| mounted.parent);
     lines(table).any(|mounted| mounted.automount && Some(mounted.id) == parent)
+}
+
+/// Whether something is mounted on a name of the device's, in any place where it is seen. What covers it whole is on none.
+pub(super) fn has_inside(table: &[u8], device: Device) -> bool {
+    let all: Vec<Mounted> = lines(table).collect();
+    let has_inside = |ours: &Mounted| all.iter().any(|other| other.parent == ours.id && other.at != ours.at);
+    all.iter().filter(|mounted| mounted.device == device).any(has_inside)
 }
 
 /// `ID PARENT MAJOR:MINOR ROOT MOUNTPOINT OPTIONS... - TYPE SOURCE ...`.
@@ -124,6 +133,15 @@ mod tests {
     fn an_automount_is_seen_under_what_it_made() {
         let covers = |path| covers_automount(TABLE, Path::new(path));
         assert_eq!(["/mnt/auto", "/mnt/a", "/mnt/bare", "/mnt"].map(covers), [true, false, false, false]);
+    }
+
+    #[test]
+    fn what_covers_a_mount_is_not_inside_it() {
+        let ours = Device { major: 0, minor: 51 };
+        let with = |more: &str| has_inside(&[TABLE, more.as_bytes()].concat(), ours);
+        assert!(!with("") && !with("50 41 0:60 / /mnt/a/x rw - tmpfs none rw\n"));
+        assert!(with("50 40 0:60 / /mnt/a/x rw - tmpfs none rw\n"));
+        assert!(with("50 22 0:51 /d /srv rw - fuse.dfs m:1 rw\n51 50 0:60 / /srv/x rw - tmpfs none rw\n"));
     }
 
     #[test]
