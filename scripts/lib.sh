@@ -26,6 +26,17 @@ need_tool() {
   CARGO_PROFILE_DEV_DEBUG=false cargo install --debug --quiet --locked --root "$root/target/tools" --target-dir "$root/target/tools-build" "$1"
 }
 
+# need_built_tool CRATE: the same from conda-forge, where micromamba is there and finds it: for what takes minutes to build.
+need_built_tool() {
+  local kept=$root/target/tools/$1
+  if [ ! -x "$tools/$1" ] && command -v micromamba >/dev/null &&
+    micromamba create --yes --quiet --prefix "$kept" --override-channels --channel conda-forge "$1"; then
+    mkdir -p "$tools"
+    ln -sf "$kept/bin/$1" "$tools/$1"
+  fi
+  need_tool "$1"
+}
+
 need_fuse() { [ -c /dev/fuse ] || die "/dev/fuse is missing: load the fuse module, or give the container the device"; }
 
 # build_daemons: what a cluster runs and the `dfs` command: a third of the time of build_release.
