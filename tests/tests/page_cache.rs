@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{Read, Write};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
@@ -236,4 +236,36 @@ fn a_change_of_attributes_does_not_take_back_what_another_mount_has_added() {
         })
     });
     assert!(short.iter().all(|(_, short)| *short == 0), "of {ROUNDS} ended early: {short:?}");
+}
+
+/// Only an answer makes the kernel's size smaller, and it throws that away if it is told anything else while it waits.
+#[test]
+fn a_file_that_another_mount_has_cut_ends_there_whoever_looks_at_it_meanwhile() {
+    const ROUNDS: usize = 150;
+    type Beside = fn(&File);
+    let besides: [(&str, Beside); 2] =
+        [("read", |file| drop(file.read_at(&mut [0], PAGE as u64))), ("fstat", |file| drop(file.metadata()))];
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let long = besides.map(|(name, beside)| {
+        let path = cluster.path(name);
+        fs::write(&path, "a").unwrap();
+        let (reader, writer) = (open(&path, 0), open(&second.0.join(name), 0));
+        let is_long = |_: &usize| {
+            writer.write_all_at(b"b", PAGE as u64).unwrap();
+            assert_eq!(reader.read_at(&mut [0], PAGE as u64).unwrap(), 1);
+            writer.set_len(PAGE as u64).unwrap();
+            (&reader).seek(SeekFrom::End(0)).unwrap() != PAGE as u64
+        };
+        thread::scope(|scope| {
+            let rounds = scope.spawn(|| (0..ROUNDS).filter(is_long).count());
+            late(|| {
+                while !rounds.is_finished() {
+                    beside(&reader);
+                }
+            });
+            (name, rounds.join().unwrap())
+        })
+    });
+    assert!(long.iter().all(|(_, long)| *long == 0), "of {ROUNDS} had the old end: {long:?}");
 }

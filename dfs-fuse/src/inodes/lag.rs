@@ -7,7 +7,8 @@
 //! which the kernel always obeys.
 //!
 //! No notification lowers the size, and each makes the kernel throw the answer away. Of a file that became shorter the answer
-//! is therefore left to do all, unless it is lost anyway (docs/semantics.md has what remains).
+//! is therefore left to do all, unless it is lost anyway. After the callback of a truncation, which drops the pages, all answers are
+//! left alone until the file changes again: the kernel takes one of them ([`Cut`]; docs/semantics.md has what remains).
 //!
 //! The answer to a setattr or a link is the opposite: the kernel takes its size whatever it has learned since it asked, when the
 //! program's thread runs next. So that answer gets the size that was raised meanwhile, and what is raised after it waits for that
@@ -23,6 +24,8 @@ pub(crate) struct Lag {
     /// The size that the kernel has lies within these.
     size_min: u64,
     size_max: u64,
+    /// The most that it was told since the last callback. Unlike `size_max` it does not count on an answer to be taken.
+    longest: u64,
     /// An open found the kernel with attributes that are no longer so.
     is_corrected: bool,
     mark: Mark,
@@ -30,6 +33,15 @@ pub(crate) struct Lag {
     reaches: u64,
     /// The answer to that, until the kernel is known to have taken it.
     forced: Option<Forced>,
+    cut: Option<Cut>,
+}
+
+/// Another mount has made the file shorter than the kernel may take it for, and called back.
+#[derive(Clone, Copy, Debug)]
+struct Cut {
+    size: u64,
+    /// Of the first answer since.
+    ctime: Option<Timespec>,
 }
 
 /// An answer whose size the kernel takes in any case.
@@ -77,6 +89,7 @@ impl Lag {
     /// The kernel hears of the inode, and may take the file to reach so far.
     pub(super) fn touch(&mut self, end: u64) {
         self.size_max = self.size_max.max(end);
+        self.longest = self.longest.max(end);
         self.mark.touches = self.mark.touches.wrapping_add(1);
     }
 
@@ -94,6 +107,15 @@ impl Lag {
     /// The kernel is about to hear that this mount has set the size.
     pub(crate) fn truncated(&mut self) {
         self.mark.truncations = self.mark.truncations.wrapping_add(1);
+        self.cut = None;
+    }
+
+    /// Another mount has written the file, which is so long now. Its pages are about to be dropped.
+    pub(crate) fn called_back(&mut self, size: u64) {
+        if size < std::mem::replace(&mut self.longest, size).max(self.size_max) {
+            self.truncated();
+            self.cut = Some(Cut { size, ctime: None });
+        }
     }
 
     /// The kernel asks for a setattr or a link; so it has taken the answer to the last one.
@@ -138,7 +160,16 @@ impl Lag {
         if self.pages == Pages::Granted && !is_shared {
             return false;
         }
-        if self.pages != Pages::Since(attr.ctime) {
+        if let Some(cut) = &mut self.cut {
+            if asked.truncations != self.mark.truncations {
+                // It may be of before the cut, and is lost.
+                return false;
+            }
+            if attr.size != cut.size || *cut.ctime.get_or_insert(attr.ctime) != attr.ctime {
+                self.cut = None;
+            }
+        }
+        if self.cut.is_none() && self.pages != Pages::Since(attr.ctime) {
             self.pages = Pages::Unknown;
             if attr.size >= self.size_max || self.mark != asked {
                 // The answer is spoiled, and a short read or a late answer to a setattr may have lowered the size unseen.
@@ -180,6 +211,8 @@ impl Lag {
     /// The kernel was brought up to `attr`, which was found under a grant.
     pub(crate) fn granted(&mut self, attr: &Attr) {
         self.is_corrected = false;
+        // With it goes what kept pages from being dropped once more.
+        self.cut = None;
         if self.pages == Pages::Since(attr.ctime) {
             self.pages = Pages::Granted;
         }
@@ -253,5 +286,23 @@ mod tests {
         let asked = lag.mark();
         lag.touch(0);
         assert!(lag.must_drop(&attr(5, 2), asked, true), "it is lost anyway");
+    }
+
+    #[test]
+    fn after_the_callback_of_a_cut_no_answer_is_spoiled_until_the_file_changes_again() {
+        let mut lag = Lag::default();
+        lag.touch(20);
+        assert!(!lag.must_drop(&attr(10, 2), lag.mark(), true), "the kernel may not take it");
+        let before = lag.mark();
+        lag.called_back(10);
+        assert!(!lag.must_drop(&attr(20, 1), before, true) && !lag.must_raise(20, before, true));
+        let asked = lag.mark();
+        for _ in 0..2 {
+            assert!(!lag.must_drop(&attr(10, 2), asked, true));
+            lag.told(10);
+        }
+        assert!(lag.must_drop(&attr(10, 3), lag.mark(), true));
+        lag.called_back(10);
+        assert!(lag.must_drop(&attr(10, 4), lag.mark(), true), "that was no cut");
     }
 }
