@@ -73,6 +73,17 @@ impl<T> Answer<T> {
     }
 }
 
+/// A change may have been made without an answer. Nobody calls us back for it, so if none comes no promise is worth anything.
+struct Unanswered<'a, N: Net>(Option<&'a Shared<N>>);
+
+impl<N: Net> Drop for Unanswered<'_, N> {
+    fn drop(&mut self) {
+        if let Some(shared) = self.0 {
+            shared.end_promises();
+        }
+    }
+}
+
 impl<N: Net> Shared<N> {
     /// Asks in whatever session there is.
     pub(crate) async fn ask<R: Request>(&self, request: &R) -> Result<R::Reply, Refused> {
@@ -91,6 +102,7 @@ impl<N: Net> Shared<N> {
         let mut ticket = None;
         // The incarnation in which a try may have taken effect.
         let mut unknown_in = None;
+        let mut unanswered = Unanswered(None);
         loop {
             let (link, incarnation) = self.link(until).await?;
             if matches!(scope, Scope::Session(bound) if bound != incarnation) {
@@ -108,6 +120,7 @@ impl<N: Net> Shared<N> {
             let deadline = until.cap(self.config.master_deadline);
             let error = match self.net.call(&Peer::Master(link), out, deadline).await {
                 Ok(frame) => {
+                    unanswered.0 = None;
                     self.session.heard(&frame.header, sent);
                     let body = frame.decode().map_err(|_| Error::Io)?;
                     let index = LogIndex(frame.header.words.word0);
@@ -125,6 +138,7 @@ impl<N: Net> Shared<N> {
                 NetError::Status(..) | NetError::Unreachable { .. } => ticket = None,
                 NetError::Deadline | NetError::Closed | NetError::Malformed => unknown_in = Some(incarnation),
             }
+            unanswered.0 = (R::MUTATION && unknown_in.is_some()).then_some(self);
             self.after_failure(&error, link)?;
             self.pause(&mut backoff, until).await?;
         }

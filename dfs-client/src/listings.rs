@@ -60,7 +60,8 @@ impl Listings {
 impl<N: Net> Shared<N> {
     /// The first page of the directory came from the master.
     pub(crate) fn keep_listing(&self, dir: Ino, page: &Page) {
-        if page.end && self.trust(dir, page.told) >= LISTING_LEFT {
+        let is_whole = page.end && page.entries.iter().all(|entry| entry.attr.is_some());
+        if is_whole && self.trust(dir, page.told) >= LISTING_LEFT {
             lock(&self.listings).add(dir, page.clone());
         }
     }
@@ -77,12 +78,11 @@ impl<N: Net> Shared<N> {
         let now = self.now();
         let inos = || page.entries.iter().map(|entry| entry.ino);
         // First: who stops writing is noted among the promises before he is gone here.
-        let stands = page.entries.iter().all(|entry| entry.attr.is_some())
-            && !inos().any(|ino| self.inode(ino).is_some_and(|inode| inode.lock().is_written()))
-            && {
-                let promises = lock(&self.promises);
-                inos().chain([dir]).all(|ino| promises.unwritten(ino, page.told, now) >= LISTING_LEFT)
-            };
+        if inos().any(|ino| self.inode(ino).is_some_and(|inode| inode.lock().is_written())) {
+            return None;
+        }
+        let promises = lock(&self.promises);
+        let stands = inos().chain([dir]).all(|ino| promises.unwritten(ino, page.told, now) >= LISTING_LEFT);
         stands.then_some(Page { asked: now, ..page })
     }
 

@@ -312,7 +312,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// The connection is gone, and with it the master's way to call: nothing new is answered by what was told.
+    /// Nothing new is answered by what was told: as when the connection is gone, and with it the master's way to call.
     pub(crate) fn end_promises(&self) {
         lock(&self.promises).end_all();
         *lock(&self.attrs) = AttrCache::default();

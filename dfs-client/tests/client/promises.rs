@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dfs_client::{Error, Patience};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{AskSize, Attr, Callback, FileKind, Name, TellSize};
 use dfs_proto::request::Op;
@@ -153,4 +154,18 @@ async fn a_directory_is_listed_again_without_a_message_until_something_in_it_cha
     assert_eq!(list().await, (false, 20));
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(list().await, (true, 20), "the promise is about to end");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listing_shows_what_was_made_by_a_call_that_gave_up() {
+    let net = FakeNet::new();
+    let client = net.client_with(|config| config.patience = Patience::Soft(Duration::from_secs(1))).await.0;
+    let count = async || client.readdir(&client.opendir(Ino::ROOT), 0).await.unwrap().entries.len();
+    assert_eq!(count().await, 0);
+    net.fault(Op::Create, Fault::LateReply(Duration::from_secs(60)));
+    assert_eq!(
+        client.create(Ino::ROOT, b"a", 0o644, RW, true, false, WHO).await.err(),
+        Some(Error::TimedOut)
+    );
+    assert_eq!(count().await, 1);
 }
