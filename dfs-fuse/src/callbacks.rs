@@ -26,6 +26,8 @@ use crate::inodes::Inodes;
 const OLD_KERNEL: Duration = Duration::from_secs(1);
 /// How long a directory's lock is waited for: longer than most operations hold it.
 const LOCKED: Duration = Duration::from_millis(2);
+/// Between two looks at what is mounted inside, when no name is to be forgotten.
+const MOUNTS_PAUSE: Duration = Duration::from_secs(1);
 /// Between two looks whether the kernel has taken in what it was just told.
 const TAKING_IN: Duration = Duration::from_micros(50);
 /// How often: 100 ms in all, after which the kernel has forgotten the inode and its word is on its way.
@@ -81,6 +83,8 @@ struct Job<T> {
 
 struct Mounted {
     kernel: Arc<dyn KernelNames>,
+    /// It knows how to forget all names.
+    is_new: bool,
     /// Whether other file systems are mounted inside ours now.
     submounts: Box<dyn Fn() -> bool + Send + Sync>,
     /// A leaf.
@@ -90,7 +94,7 @@ struct Mounted {
 /// How long the kernel believes names.
 #[derive(Debug)]
 struct Names {
-    /// It has forgotten all when it was last to: so it is told them for as long as they are promised.
+    /// It could be made to forget all at the last look: so it is told them for as long as they are promised.
     forgets_all: bool,
     /// When the last of those that it was told so ends.
     until: Instant,
@@ -103,9 +107,13 @@ impl Mounted {
 
     /// Has all names looked up again. False where that can't be done, or would unmount something.
     fn forget_names(&self) -> bool {
-        let forgot = !(self.submounts)() && self.kernel.forget_names().is_ok();
-        self.names().forgets_all = forgot;
-        forgot
+        self.may_forget_names() && self.kernel.forget_names().is_ok()
+    }
+
+    fn may_forget_names(&self) -> bool {
+        let may = self.is_new && !(self.submounts)();
+        self.names().forgets_all = may;
+        may
     }
 }
 
@@ -226,9 +234,9 @@ impl Jobs {
         let Jobs { attributes, names, inodes, mounted } = self;
         let by_attributes = Arc::clone(&kernel);
         let believed = Mutex::new(Names { forgets_all: false, until: Instant::now() });
-        let new = Mounted { kernel, submounts: Box::new(submounts), names: believed };
-        // Finds out whether it can.
-        new.forget_names();
+        let is_new = kernel.forget_names().is_ok();
+        let new = Mounted { kernel, is_new, submounts: Box::new(submounts), names: believed };
+        new.may_forget_names();
         // Set once, by the only one who serves.
         let _ = mounted.set(new);
         std::thread::Builder::new().name("attributes".into()).spawn(move || {
@@ -240,7 +248,15 @@ impl Jobs {
         })?;
         std::thread::Builder::new().name("names".into()).spawn(move || {
             let mounted = mounted.wait();
-            for job in names {
+            loop {
+                let job = match names.recv_timeout(MOUNTS_PAUSE) {
+                    Ok(job) => job,
+                    Err(mpsc::RecvTimeoutError::Disconnected) => return,
+                    Err(mpsc::RecvTimeoutError::Timeout) => {
+                        mounted.may_forget_names();
+                        continue;
+                    }
+                };
                 for (dir, name) in &job.what {
                     complain(*dir, mounted.kernel.forget_name(*dir, name));
                 }

@@ -120,7 +120,6 @@ impl PageCache {
 
     /// [`PageCache::refresh`] of files whose writers wait for it.
     pub(crate) async fn called_back(&self, files: &[(Ino, u64)]) {
-        files.iter().for_each(|(ino, size)| self.0.inodes.lag(*ino, |lag| lag.called_back(*size)));
         let refreshes: Vec<_> = files.iter().map(|(ino, size)| self.refresh(*ino, *size)).collect();
         for refresh in refreshes {
             let mut refresh = std::pin::pin!(refresh);
@@ -140,6 +139,7 @@ impl PageCache {
             });
             // First: the last page has zeros where the file has grown.
             self.forget(ino).await;
+            self.0.inodes.lag(ino, |lag| lag.dropped_unasked(size));
             self.raise_size(ino, size, asked, true).await;
         }
     }

@@ -71,10 +71,14 @@ impl Shared {
     async fn catch_up(&self, attr: &Attr, asked: Mark, through_pages: bool) {
         let ino = attr.ino;
         let is_shared = self.client.cache_state(ino) == CacheState::Shared;
+        let is_over = || self.inodes.lag(ino, |lag| lag.is_cut_since(asked));
         // First: the last page has zeros where the file has grown.
-        if through_pages && self.inodes.lag(ino, |lag| lag.must_drop(attr, asked, is_shared)) {
+        if through_pages && !is_over() && self.inodes.lag(ino, |lag| lag.must_drop(attr, asked, is_shared)) {
             self.client.forget_pages(ino).await;
             self.inodes.lag(ino, |lag| lag.dropped(attr));
+        }
+        if is_over() {
+            return;
         }
         self.pages.raise_size(ino, attr.size, asked, is_shared).await;
         if !is_shared {

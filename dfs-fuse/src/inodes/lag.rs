@@ -7,7 +7,7 @@
 //! which the kernel always obeys.
 //!
 //! No notification lowers the size, and each makes the kernel throw the answer away. Of a file that became shorter the answer
-//! is therefore left to do all, unless it is lost anyway. After the callback of a truncation, which drops the pages, all answers are
+//! is therefore left to do all, unless it is lost anyway. Once the pages were dropped for the callback of a truncation, all answers are
 //! left alone until the file changes again: the kernel takes one of them ([`Cut`]; docs/semantics.md has what remains).
 //!
 //! The answer to a setattr or a link is the opposite: the kernel takes its size whatever it has learned since it asked, when the
@@ -24,7 +24,7 @@ pub(crate) struct Lag {
     /// The size that the kernel has lies within these.
     size_min: u64,
     size_max: u64,
-    /// The most that it was told since the last callback. Unlike `size_max` it does not count on an answer to be taken.
+    /// The most that it was told since the last refresh. Unlike `size_max` it does not count on an answer to be taken.
     longest: u64,
     /// An open found the kernel with attributes that are no longer so.
     is_corrected: bool,
@@ -36,7 +36,7 @@ pub(crate) struct Lag {
     cut: Option<Cut>,
 }
 
-/// Another mount has made the file shorter than the kernel may take it for, and called back.
+/// Another mount has made the file shorter than the kernel may take it for, and its pages were dropped since.
 #[derive(Clone, Copy, Debug)]
 struct Cut {
     size: u64,
@@ -72,7 +72,10 @@ enum Pages {
 pub(crate) struct Mark {
     /// What makes the kernel throw away answers that it waits for.
     touches: u32,
+    /// By this mount.
     truncations: u32,
+    /// By others.
+    cuts: u32,
 }
 
 impl Lag {
@@ -107,15 +110,13 @@ impl Lag {
     /// The kernel is about to hear that this mount has set the size.
     pub(crate) fn truncated(&mut self) {
         self.mark.truncations = self.mark.truncations.wrapping_add(1);
-        self.cut = None;
+        (self.cut, self.longest) = (None, 0);
     }
 
-    /// Another mount has written the file, which is so long now. Its pages are about to be dropped.
-    pub(crate) fn called_back(&mut self, size: u64) {
-        if size < std::mem::replace(&mut self.longest, size).max(self.size_max) {
-            self.truncated();
-            self.cut = Some(Cut { size, ctime: None });
-        }
+    /// Whether what was found after `asked` may be of before another mount's truncation. The kernel has thrown the answer away then,
+    /// and is to be told nothing for it.
+    pub(crate) fn is_cut_since(&self, asked: Mark) -> bool {
+        self.mark.cuts != asked.cuts
     }
 
     /// The kernel asks for a setattr or a link; so it has taken the answer to the last one.
@@ -160,15 +161,7 @@ impl Lag {
         if self.pages == Pages::Granted && !is_shared {
             return false;
         }
-        if let Some(cut) = &mut self.cut {
-            if asked.truncations != self.mark.truncations {
-                // It may be of before the cut, and is lost.
-                return false;
-            }
-            if attr.size != cut.size || *cut.ctime.get_or_insert(attr.ctime) != attr.ctime {
-                self.cut = None;
-            }
-        }
+        self.cut.take_if(|cut| attr.size != cut.size || *cut.ctime.get_or_insert(attr.ctime) != attr.ctime);
         if self.cut.is_none() && self.pages != Pages::Since(attr.ctime) {
             self.pages = Pages::Unknown;
             if attr.size >= self.size_max || self.mark != asked {
@@ -188,7 +181,16 @@ impl Lag {
 
     /// Pages are about to be dropped although the kernel has not asked.
     pub(crate) fn drops_unasked(&mut self) {
+        self.cut = None;
         self.told(0);
+    }
+
+    /// They were, for a file that is so long now.
+    pub(crate) fn dropped_unasked(&mut self, size: u64) {
+        if size < std::mem::replace(&mut self.longest, size).max(self.size_max) {
+            self.mark.cuts = self.mark.cuts.wrapping_add(1);
+            self.cut = Some(Cut { size, ctime: None });
+        }
     }
 
     /// Whether the size has to be raised to one that was found after `asked`. Not over a truncation that may have come after.
@@ -289,20 +291,23 @@ mod tests {
     }
 
     #[test]
-    fn after_the_callback_of_a_cut_no_answer_is_spoiled_until_the_file_changes_again() {
+    fn after_the_refresh_for_a_cut_no_answer_is_spoiled_until_the_file_changes_again() {
         let mut lag = Lag::default();
         lag.touch(20);
         assert!(!lag.must_drop(&attr(10, 2), lag.mark(), true), "the kernel may not take it");
         let before = lag.mark();
-        lag.called_back(10);
-        assert!(!lag.must_drop(&attr(20, 1), before, true) && !lag.must_raise(20, before, true));
+        lag.dropped_unasked(10);
         let asked = lag.mark();
+        assert!(lag.is_cut_since(before) && !lag.is_cut_since(asked));
         for _ in 0..2 {
             assert!(!lag.must_drop(&attr(10, 2), asked, true));
             lag.told(10);
         }
         assert!(lag.must_drop(&attr(10, 3), lag.mark(), true));
-        lag.called_back(10);
+        lag.dropped_unasked(10);
         assert!(lag.must_drop(&attr(10, 4), lag.mark(), true), "that was no cut");
+        lag.dropped_unasked(5);
+        lag.drops_unasked();
+        assert!(lag.must_drop(&attr(5, 6), before, true), "they are not gone yet");
     }
 }

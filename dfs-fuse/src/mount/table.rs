@@ -54,6 +54,8 @@ struct Mounted {
     parent: u32,
     device: Device,
     at: Vec<u8>,
+    /// It shows its file system from the root on.
+    whole: bool,
     /// An automount, which is there to be mounted over.
     automount: bool,
 }
@@ -71,11 +73,12 @@ fn covers_automount(table: &[u8], path: &Path) -> bool {
     lines(table).any(|mounted| mounted.automount && Some(mounted.id) == parent)
 }
 
-/// Whether something is mounted on a name of the device's, in any place where it is seen. What covers it whole is on none.
+/// Whether something is mounted on a name of the device's, in any place where it is seen. What covers its root is on none.
 pub(super) fn has_inside(table: &[u8], device: Device) -> bool {
     let all: Vec<Mounted> = lines(table).collect();
-    let has_inside = |ours: &Mounted| all.iter().any(|other| other.parent == ours.id && other.at != ours.at);
-    all.iter().filter(|mounted| mounted.device == device).any(has_inside)
+    let is_in =
+        |other: &Mounted, ours: &Mounted| other.parent == ours.id && !(ours.whole && other.at == ours.at);
+    all.iter().filter(|ours| ours.device == device).any(|ours| all.iter().any(|other| is_in(other, ours)))
 }
 
 /// `ID PARENT MAJOR:MINOR ROOT MOUNTPOINT OPTIONS... - TYPE SOURCE ...`.
@@ -86,7 +89,8 @@ fn parse(line: &[u8]) -> Option<Mounted> {
     let (major, minor) = text()?.split_once(':')?;
     let device = Device { major: major.parse().ok()?, minor: minor.parse().ok()? };
     let automount = line.windows(AUTOMOUNT.len()).any(|part| part == AUTOMOUNT);
-    Some(Mounted { id, parent, device, at: unescape(fields.nth(1)?), automount })
+    let whole = fields.next()? == b"/";
+    Some(Mounted { id, parent, device, at: unescape(fields.next()?), whole, automount })
 }
 
 /// The kernel writes blanks, newlines and backslashes as a backslash and three octal digits.
@@ -141,7 +145,7 @@ mod tests {
         let with = |more: &str| has_inside(&[TABLE, more.as_bytes()].concat(), ours);
         assert!(!with("") && !with("50 41 0:60 / /mnt/a/x rw - tmpfs none rw\n"));
         assert!(with("50 40 0:60 / /mnt/a/x rw - tmpfs none rw\n"));
-        assert!(with("50 22 0:51 /d /srv rw - fuse.dfs m:1 rw\n51 50 0:60 / /srv/x rw - tmpfs none rw\n"));
+        assert!(with("50 22 0:51 /d /srv rw - fuse.dfs m:1 rw\n51 50 0:60 / /srv rw - tmpfs none rw\n"));
     }
 
     #[test]
