@@ -62,6 +62,8 @@ for round in $(seq "$rounds"); do
       export TMPDIR=$out
       start_cluster --replicas 2 "${flag[@]}"
       "$bench/fsbench.sh" "$mnt" | tee "$out/dfs-$kind.$round" )
+    # The lines behind a failure work on less than they should, and would look fast.
+    ! grep -q FAILED "$out/dfs-$kind.$round" || die "a workload failed, so no table is written. Is the disk full? All rounds are kept until the end"
   done
   passthrough
 done
