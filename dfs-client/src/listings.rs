@@ -2,7 +2,7 @@
 //! own, but can't use them once files were read: it has to ask for their times of access.
 //!
 //! Invariant: one is shown only if the master would answer the same. Nobody has changed the directory or any inode in it since it
-//! was asked for, and this mount writes none of them.
+//! was asked for, and this mount writes none of them. But for counts of blocks, which the master changes without a callback.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
