@@ -91,7 +91,7 @@ pub trait Net: Clone + Send + Sync + 'static {
     /// Ends a master link; calls on it fail with [`NetError::Closed`].
     fn hang_up(&self, link: LinkId);
 
-    /// Does all of `sends`, and what that sends to the master may leave together at its end.
+    /// Does all of `sends`, and what that sends to one peer may leave together at its end.
     fn together(&self, sends: impl FnOnce()) {
         sends();
     }

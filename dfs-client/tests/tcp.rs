@@ -83,19 +83,23 @@ async fn what_is_sent_together_leaves_at_the_end() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec![bound.to_string()]);
     let (notices, mut incoming) = mpsc::channel(8);
-    let master = Peer::Master(net.dial_master(notices).await.unwrap());
-    net.call(&master, ask(), WAIT).await.unwrap();
-    incoming.recv().await.unwrap();
+    let mut peers = Vec::new();
+    for _ in 0..2 {
+        let peer = Peer::Master(net.dial_master(notices.clone()).await.unwrap());
+        net.call(&peer, ask(), WAIT).await.unwrap();
+        incoming.recv().await.unwrap();
+        peers.push(peer);
+    }
     // The connection's reader sends what waits, too, before it waits itself.
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let mut calls = [0, 1].map(|_| Box::pin(net.call(&master, ask(), WAIT)));
+    let mut calls = [0, 1, 0].map(|peer| Box::pin(net.call(&peers[peer], ask(), WAIT)));
     poll_fn(|context| {
         net.together(|| {
             for call in &mut calls {
                 assert!(call.as_mut().poll(context).is_pending());
             }
             std::thread::sleep(Duration::from_millis(50));
-            assert!(incoming.try_recv().is_err(), "the master has heard of one already");
+            assert!(incoming.try_recv().is_err(), "a peer has heard of one already");
         });
         Poll::Ready(())
     })

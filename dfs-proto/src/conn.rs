@@ -20,6 +20,7 @@ mod pool;
 mod reader;
 mod responder;
 mod stream;
+mod together;
 
 use std::fmt;
 use std::sync::Arc;
@@ -40,10 +41,11 @@ pub use listen::Listener;
 pub use pool::Pool;
 pub use responder::Responder;
 pub use stream::Stream;
+pub use together::together;
 
 use crate::conn::calls::Calls;
 use crate::conn::flight::{Entry, Serving};
-use crate::conn::outbox::{Cork, Left, Outbox, Waiter};
+use crate::conn::outbox::{Left, Outbox, Waiter};
 use crate::conn::reader::Reader;
 use crate::frame::wire::WireFrame;
 use crate::frame::{Frame, Outgoing};
@@ -247,7 +249,8 @@ impl Conn {
         }
         let entry = Entry::new(out.op, &out.meta, began, trace);
         let call = inner.calls.start(until, entry)?;
-        inner.send(WireFrame::new(out, call.id, deadline_ms)?)?;
+        let frame = WireFrame::new(out, call.id, deadline_ms)?;
+        together::send(self, frame)?;
         let answer = call.reply().await;
         entry.over(Side::Calls, &inner.peer);
         let frame = answer?;
@@ -263,14 +266,6 @@ impl Conn {
         out.flags = out.flags.with(Flags::ONE_WAY);
         out.load = Load::of_trace(trace::current());
         self.inner.send(WireFrame::new(out, CallId::default(), 0)?)
-    }
-
-    /// Does all of `sends`, and what that sends here from this thread leaves together at its end.
-    pub fn together(&self, sends: impl FnOnce()) {
-        let cork = Cork::new(self.inner.id);
-        sends();
-        drop(cork);
-        self.inner.after(self.inner.outbox.flush());
     }
 
     /// Who is at the other end.

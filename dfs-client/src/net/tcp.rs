@@ -130,11 +130,7 @@ impl Net for TcpNet {
     }
 
     fn together(&self, sends: impl FnOnce()) {
-        let newest = lock(&self.inner.links).values().next_back().cloned();
-        match newest {
-            Some(master) => master.together(sends),
-            None => sends(),
-        }
+        dfs_proto::conn::together(sends);
     }
 
     async fn call(&self, to: &Peer, out: Outgoing, deadline: Duration) -> Result<Frame, NetError> {
