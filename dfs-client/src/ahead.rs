@@ -108,6 +108,18 @@ impl<N: Net> Shared<N> {
         (offset, len): (u64, u64),
         plan: Plan,
     ) {
+        self.plan_ahead(inode, state, (offset, len), plan).into_iter().for_each(|fetch| self.spawn(fetch));
+    }
+
+    /// The fetches of [`Shared::run_ahead`], not begun. Readers wait for each until it is over or dropped.
+    pub(crate) fn plan_ahead(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        state: &mut State,
+        (offset, len): (u64, u64),
+        plan: Plan,
+    ) -> Vec<impl Future<Output = ()> + Send + use<N>> {
+        let mut fetches = Vec::new();
         let read_end = offset.saturating_add(len);
         let step = window(self.session.facts().chunk_size);
         let behind = plan.behind / step;
@@ -115,7 +127,7 @@ impl<N: Net> Shared<N> {
         let left = std::mem::replace(&mut state.ahead, kept);
         self.memory.free(left.values().map(|slot| slot.charged()).sum());
         if state.gate == Gate::Cutting {
-            return;
+            return fetches;
         }
         let mut at = offset / step;
         while at * step < plan.ahead_to && state.ahead.len() < SLOTS_MAX {
@@ -126,21 +138,22 @@ impl<N: Net> Shared<N> {
                 len > 0 && !read_now && !state.ahead.contains_key(&at) && !state.dirty.overlaps(start, len);
             if wanted {
                 if !self.memory.has_spare(len) {
-                    return;
+                    break;
                 }
                 self.memory.add(len);
                 let slot = Arc::new(Slot::new(start, len));
                 state.ahead.insert(at, Arc::clone(&slot));
                 let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
-                let size_epoch = state.size_epoch;
-                self.spawn(async move { shared.fetch_slot(&inode, slot, size_epoch).await });
+                let (slot, size_epoch) = (Fetching(slot), state.size_epoch);
+                fetches.push(async move { shared.fetch_slot(&inode, slot, size_epoch).await });
             }
             at += 1;
         }
+        fetches
     }
 
-    async fn fetch_slot(self: Arc<Self>, inode: &Inode, slot: Arc<Slot>, size_epoch: SizeEpoch) {
-        let fetching = Fetching(Arc::clone(&slot));
+    async fn fetch_slot(self: Arc<Self>, inode: &Inode, fetching: Fetching, size_epoch: SizeEpoch) {
+        let slot = &fetching.0;
         let until = self.patience();
         for piece in pieces(self.session.facts().chunk_size, slot.start, slot.len) {
             // A slot is one window, and that is one piece.

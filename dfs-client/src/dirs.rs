@@ -32,13 +32,14 @@ struct Dir {
     ino: Ino,
     /// Held for look-ups and copies of entries.
     pages: Mutex<Pages>,
+    /// Held while the next page is being fetched.
+    fetching: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Debug, Default)]
 struct Pages {
     current: Option<Arc<Page>>,
     next: Option<Arc<Page>>,
-    fetching: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -100,13 +101,22 @@ impl<N: Net> Client<N> {
     /// Starts a listing; no round trip.
     #[must_use]
     pub fn opendir(&self, ino: Ino) -> DirHandle {
-        DirHandle { inner: Arc::new(Dir { ino, pages: Mutex::default() }) }
+        DirHandle { inner: Arc::new(Dir { ino, pages: Mutex::default(), fetching: Arc::default() }) }
     }
 
     /// Entries from behind `cookie` (0: from the start); the next page's cookie is the last entry's.
     pub async fn readdir(&self, dir: &DirHandle, cookie: u64) -> Result<DirPage> {
         if let Some(page) = self.try_readdir(dir, cookie) {
             return Ok(page);
+        }
+        let is_next =
+            lock(&dir.inner.pages).current.as_ref().is_some_and(|page| page.last_cookie() == cookie);
+        if cookie != 0 && is_next {
+            // What is on its way is not asked for twice.
+            drop(dir.inner.fetching.lock().await);
+            if let Some(page) = self.try_readdir(dir, cookie) {
+                return Ok(page);
+            }
         }
         let shared = &self.shared;
         let called = shared.now();
@@ -123,7 +133,6 @@ impl<N: Net> Client<N> {
             pages.next = None;
         }
         let at = page.position(cookie).unwrap_or(0);
-        shared.look_ahead(dir, &page, at);
         Ok(shared.serve(&page, at, called))
     }
 
@@ -150,7 +159,8 @@ impl<N: Net> Client<N> {
             }
         };
         let (page, at) = found?;
-        self.shared.look_ahead(dir, &page, at);
+        // Not for a page that just came from the master: who stops after it, or finds it changed, has no use for the next.
+        self.shared.look_ahead(dir, &page);
         Some(self.shared.serve(&page, at, called))
     }
 
@@ -223,17 +233,14 @@ impl<N: Net> Shared<N> {
         })
     }
 
-    /// Fetches the next page once half of this one was read.
-    fn look_ahead(self: &Arc<Self>, dir: &DirHandle, page: &Arc<Page>, at: usize) {
-        if page.end || at + SERVE_MAX < page.entries.len() / 2 {
+    /// Fetches the page behind this one.
+    fn look_ahead(self: &Arc<Self>, dir: &DirHandle, page: &Arc<Page>) {
+        if page.end {
             return;
         }
-        {
-            let mut pages = lock(&dir.inner.pages);
-            if pages.fetching || pages.next.is_some() {
-                return;
-            }
-            pages.fetching = true;
+        let Ok(fetching) = Arc::clone(&dir.inner.fetching).try_lock_owned() else { return };
+        if lock(&dir.inner.pages).next.is_some() {
+            return;
         }
         let (shared, dir, page) = (Arc::clone(self), dir.clone(), Arc::clone(page));
         self.spawn(async move {
@@ -241,10 +248,9 @@ impl<N: Net> Shared<N> {
             if let Ok(next) = &next {
                 shared.listed(dir.inner.ino, false, &next.entries, next.end);
             }
-            let mut pages = lock(&dir.inner.pages);
-            pages.fetching = false;
             // A failure shows when the page is asked for.
-            pages.next = next.ok().map(Arc::new);
+            lock(&dir.inner.pages).next = next.ok().map(Arc::new);
+            drop(fetching);
         });
     }
 
@@ -252,10 +258,15 @@ impl<N: Net> Shared<N> {
         let stop = (at + SERVE_MAX).min(page.entries.len());
         let mut entries = page.entries[at..stop].to_vec();
         let age = page.age(called);
+        // What came just now may be shown, if not believed.
+        if !age.is_zero() {
+            let (promises, now) = (lock(&self.promises), self.now());
+            for entry in &mut entries {
+                // Changed since: asked for by name.
+                entry.attr.take_if(|_| promises.trust(entry.ino, page.told, now).is_zero());
+            }
+        }
         for entry in entries.iter_mut().filter(|entry| entry.attr.is_some()) {
-            // Changed since: asked for by name. What came just now may be shown, if not believed.
-            let holds = age.is_zero() || !self.trust(entry.ino, page.told).is_zero();
-            entry.attr = entry.attr.filter(|_| holds);
             if let Some(inode) = self.inode(entry.ino) {
                 let state = inode.lock();
                 // A time that the master has yet to give is asked for by name.

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Access, DirEntry};
+use dfs_proto::meta::{Access, DirEntry, FileKind};
 use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
 
@@ -32,6 +32,8 @@ const LIFE_US: u64 = 1_000_000;
 const LIFE: Duration = Duration::from_micros(LIFE_US);
 /// A larger one is opened only: its program may want a part.
 const SMALL: u64 = 1 << 20;
+/// Files that wait for their program: those of a few directories, each in the one before.
+const WAITING_MAX: usize = 512;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -49,6 +51,8 @@ pub(crate) struct Early {
 struct Opening {
     caller: Caller,
     since: Micros,
+    /// It was named a second time, and waits from then on.
+    is_renewed: bool,
     file: oneshot::Receiver<(FileHandle, Told)>,
 }
 
@@ -57,7 +61,7 @@ fn is_like(a: Caller, b: Caller) -> bool {
     (a.uid, a.gid) == (b.uid, b.gid) && (a.uid == 0 || a.pid == b.pid)
 }
 
-/// Runs all of them as one: what they ask the master for at a time leaves together.
+/// Runs all of them as one: what they ask one server for at a time leaves together.
 async fn together<N: Net>(net: N, mut tasks: Vec<Pin<Box<impl Future<Output = ()>>>>) {
     poll_fn(|context| {
         net.together(|| tasks.retain_mut(|task| task.as_mut().poll(context).is_pending()));
@@ -69,11 +73,14 @@ async fn together<N: Net>(net: N, mut tasks: Vec<Pin<Box<impl Future<Output = ()
 impl<N: Net> Shared<N> {
     /// The file, if it was opened for this program already. Says what it opens, too.
     pub(crate) async fn opened_early(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<FileHandle> {
-        let (opening, next) = {
+        let (opening, mut next, is_fast) = {
             let mut early = lock(&self.early_opens);
             early.caller = caller;
-            (early.files.remove(&ino), early.reader.opened(ino))
+            (early.files.remove(&ino), early.reader.opened(ino), early.reader.is_fast())
         };
+        if is_fast && opening.as_ref().is_some_and(|opening| is_like(opening.caller, caller)) {
+            next.extend(self.coming_files());
+        }
         self.open_early(next, caller);
         let opening = opening?;
         if !is_like(opening.caller, caller) {
@@ -100,6 +107,11 @@ impl<N: Net> Shared<N> {
         self.open_early(next, caller);
     }
 
+    /// See [`Reader::in_order`].
+    pub(crate) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
+        lock(&self.early_opens).reader.in_order(entries, kind)
+    }
+
     /// The file is gone, and its program reads no directory.
     pub(crate) fn was_removed(self: &Arc<Self>, ino: Ino) {
         let opening = {
@@ -123,13 +135,26 @@ impl<N: Net> Shared<N> {
 
     fn open_early(self: &Arc<Self>, files: Vec<Ino>, caller: Caller) {
         let mut opens = Vec::with_capacity(files.len());
+        let now = self.now();
         for ino in files {
+            if let Some(opening) = lock(&self.early_opens).files.get_mut(&ino)
+                && is_like(opening.caller, caller)
+            {
+                // It was named from afar, and its program is near now.
+                if !std::mem::replace(&mut opening.is_renewed, true) {
+                    opening.since = now;
+                }
+                continue;
+            }
+            if lock(&self.early_opens).files.len() >= WAITING_MAX {
+                break;
+            }
             // What is open here, its program has.
             if self.inode(ino).is_some_and(|inode| !inode.lock().handles.is_empty()) {
                 continue;
             }
             let (opened, file) = oneshot::channel();
-            let opening = Opening { caller, since: self.now(), file };
+            let opening = Opening { caller, since: now, is_renewed: false, file };
             let (replaced, first) = {
                 let mut early = lock(&self.early_opens);
                 (early.files.insert(ino, opening), !std::mem::replace(&mut early.swept, true))
@@ -156,12 +181,18 @@ impl<N: Net> Shared<N> {
         let _turn = OpenTurn::begin(self);
         let (attr, file) = self.open_file(ino, READ, None, caller, Until::within(LIFE)).await.ok()?;
         let inode = &file.open.inode;
-        let mut state = inode.lock();
-        if state.may_cache() && (1..=SMALL).contains(&state.size) {
+        let fetches = {
+            let mut state = inode.lock();
             let all = Plan { ahead_to: state.size, behind: 0 };
-            self.run_ahead(inode, &mut state, (0, 0), all);
+            let is_wanted = state.may_cache() && (1..=SMALL).contains(&state.size);
+            is_wanted.then(|| self.plan_ahead(inode, &mut state, (0, 0), all))
+        };
+        for mut fetch in fetches.into_iter().flatten().map(Box::pin) {
+            // Its first step here, so that its request leaves with the other files'.
+            if fetch.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                self.spawn(fetch);
+            }
         }
-        drop(state);
         Some((file, attr.told))
     }
 
@@ -187,10 +218,11 @@ impl<N: Net> Shared<N> {
                 let mut early = lock(&self.early_opens);
                 let is_old = |opening: &Opening| now.0.saturating_sub(opening.since.0) > LIFE_US;
                 let old: Vec<_> = early.files.extract_if(.., |_, opening| is_old(opening)).collect();
-                if !old.is_empty() {
-                    early.reader.was_wrong();
-                }
                 early.swept = !early.files.is_empty();
+                early.reader.aged(old.len());
+                if !early.swept {
+                    early.reader.rests();
+                }
                 (old, !early.swept)
             };
             self.close_early(old.into_iter().map(|(_, opening)| opening));

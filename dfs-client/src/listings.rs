@@ -5,9 +5,11 @@
 //! was asked for, and this mount writes none of them. But for counts of blocks, which the master changes without a callback.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::Ino;
+use dfs_proto::meta::DirEntry;
 use dfs_proto::units::Micros;
 
 use crate::dirs::Page;
@@ -66,10 +68,10 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Whether [`Shared::kept_listing`] is likely to have one; without a look at the entries.
-    pub(crate) fn has_listing(&self, dir: Ino) -> bool {
-        let told = lock(&self.listings).pages.get(&dir).map(|page| page.told);
-        told.is_some_and(|told| self.trust(dir, told) >= LISTING_LEFT)
+    /// What [`Shared::kept_listing`] is likely to have; without a look at the entries.
+    pub(crate) fn kept_entries(&self, dir: Ino) -> Option<Arc<[DirEntry]>> {
+        let page = lock(&self.listings).pages.get(&dir)?.clone();
+        (self.trust(dir, page.told) >= LISTING_LEFT).then_some(page.entries)
     }
 
     /// The directory's listing, if the master would give the same now.

@@ -163,7 +163,7 @@ impl Promises {
         told.count < self.floor || self.called.last(ino).is_some_and(|last| last > told.count)
     }
 
-    fn trust(&self, ino: Ino, told: Told, now: Micros) -> Duration {
+    pub(crate) fn trust(&self, ino: Ino, told: Told, now: Micros) -> Duration {
         let own = self.changed.last(ino);
         if self.is_called_back(ino, told) || own.is_some_and(|own| own.count > told.count) {
             return Duration::ZERO;

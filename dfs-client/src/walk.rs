@@ -3,6 +3,7 @@
 //! What came is shown while it is promised: then nobody has changed the directory since.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,46 +33,78 @@ pub(crate) struct Walks {
 #[derive(Debug)]
 struct Fetching {
     since: Micros,
-    page: oneshot::Receiver<Page>,
+    /// `None`: its program waits for it.
+    page: Option<oneshot::Receiver<Page>>,
 }
 
 impl<N: Net> Shared<N> {
     /// The first page of the directory, if it was asked for already and holds.
     pub(crate) async fn listed_early(&self, dir: Ino) -> Option<Page> {
         let called = self.now();
-        let fetching = lock(&self.walks).pages.remove(&dir)?;
-        let page = fetching.page.await.ok()?;
+        let fetching = lock(&self.walks).pages.get_mut(&dir)?.page.take()?;
+        let page = fetching.await.ok()?;
         let fresh = page.age(called) < LIFE;
         (fresh && !self.trust(dir, page.told).is_zero()).then_some(page)
     }
 
     /// A program lists the directory, whose first entries these are.
     pub(crate) fn list_next(self: &Arc<Self>, dir: Ino, entries: &[DirEntry]) {
-        let dirs =
-            entries.iter().filter(|entry| entry.kind == FileKind::Dir).map(|entry| entry.ino).collect();
-        let now = self.now();
-        let mut coming = lock(&self.walks).walk.listed(dir, dirs);
-        coming.retain(|next| !self.has_listing(*next));
-        let mut fetched = Vec::new();
+        let dirs = self.in_order(entries, FileKind::Dir);
         {
-            let pages = &mut lock(&self.walks).pages;
+            let Walks { walk, pages } = &mut *lock(&self.walks);
+            pages.remove(&dir);
+            walk.listed(dir, dirs);
+        }
+        self.list_coming();
+    }
+
+    /// See [`Walk::files`].
+    pub(crate) fn coming_files(&self) -> Vec<Ino> {
+        lock(&self.walks).walk.files()
+    }
+
+    fn list_coming(self: &Arc<Self>) {
+        let now = self.now();
+        let coming = {
+            let Walks { walk, pages } = &mut *lock(&self.walks);
             pages.retain(|_, fetching| Duration::from_micros(now.0.saturating_sub(fetching.since.0)) < LIFE);
-            for next in coming {
-                pages.entry(next).or_insert_with(|| {
-                    let (page, receiver) = oneshot::channel();
-                    fetched.push((next, page));
-                    Fetching { since: now, page: receiver }
-                });
+            let lacking = walk.dirs().into_iter().filter(|dir| !pages.contains_key(dir));
+            lacking.map(|dir| (dir, walk.is_seen(dir))).collect::<Vec<_>>()
+        };
+        for (dir, is_seen) in coming {
+            match self.kept_entries(dir) {
+                Some(_) if is_seen => {}
+                Some(entries) => self.see(dir, &entries),
+                None => self.list_early(dir, now),
             }
         }
-        for (dir, page) in fetched {
-            let shared = Arc::clone(self);
-            self.spawn(async move {
-                // A failure shows when its program asks.
-                if let Ok(first) = shared.ask_page(dir, 0).await {
-                    let _ = page.send(first);
-                }
-            });
-        }
+    }
+
+    fn list_early(self: &Arc<Self>, dir: Ino, since: Micros) {
+        let (sender, page) = oneshot::channel();
+        match lock(&self.walks).pages.entry(dir) {
+            Entry::Vacant(place) => place.insert(Fetching { since, page: Some(page) }),
+            Entry::Occupied(_) => return,
+        };
+        let shared = Arc::clone(self);
+        self.spawn(async move {
+            // A failure shows when its program asks.
+            let Ok(first) = shared.ask_page(dir, 0).await else { return };
+            let entries = Arc::clone(&first.entries);
+            // Only what is news leads further, so that a walk without its program ends.
+            let is_news = {
+                let Walks { walk, pages } = &*lock(&shared.walks);
+                pages.get(&dir).is_some_and(|fetching| fetching.page.is_some()) && !walk.is_seen(dir)
+            };
+            if sender.send(first).is_ok() && is_news {
+                shared.see(dir, &entries);
+                shared.list_coming();
+            }
+        });
+    }
+
+    fn see(&self, dir: Ino, entries: &[DirEntry]) {
+        let (dirs, files) = (self.in_order(entries, FileKind::Dir), self.in_order(entries, FileKind::File));
+        lock(&self.walks).walk.seen(dir, dirs, files);
     }
 }

@@ -16,6 +16,10 @@ const FILES_MAX: usize = 8 << 10;
 const SKIPPED_MAX: usize = 3;
 /// Files that are named ahead of the one that is opened.
 const AHEAD_MAX: usize = 16;
+/// The same for a program that is fast: the more share their way, the less each costs.
+const AHEAD_FAST: usize = 64;
+/// Files that a fast program opens between two calls of [`Reader::aged`]: it comes for what is named before that is given up.
+const FAST: usize = 2 * AHEAD_FAST;
 /// So many in a row, and the next directory will be read as well.
 const SURE: usize = 4;
 /// A program that reads a tree may list so many directories, each in the one before, until it comes to a file. One that lists
@@ -82,6 +86,11 @@ impl Listing {
         Some([listed, number, sorted.name_ranks[listed]])
     }
 
+    /// Whether a program that reads in this order will come back to it.
+    fn has_more(&self, order: Order) -> bool {
+        self.last.map_or(0, |last| last[order as usize] + 1) < self.files.len()
+    }
+
     /// How far files were named in this order.
     fn named_to(&self, order: Order) -> usize {
         if self.named.0 == order { self.named.1 } else { 0 }
@@ -114,6 +123,8 @@ pub(crate) struct Reader {
     run: usize,
     /// Directories in a row that were listed, of which files were named for nothing else, and no file was opened since.
     unproven: usize,
+    /// Files of the run that were opened since the last call of [`Reader::aged`], and between that and the one before.
+    pace: [usize; 2],
 }
 
 impl Reader {
@@ -130,10 +141,11 @@ impl Reader {
             self.was_wrong();
         }
         let sure = ends && self.run >= SURE;
-        let next = if sure { listing.name(self.order, 0, AHEAD_MAX / 2) } else { Vec::new() };
+        let next = if sure { listing.name(self.order, 0, self.ahead() / 2) } else { Vec::new() };
         self.unproven += usize::from(!next.is_empty());
         if self.listings.len() >= LISTINGS_MAX {
-            self.listings.pop_front();
+            let done = self.listings.iter().position(|listing| !listing.has_more(self.order));
+            self.listings.remove(done.unwrap_or(0));
         }
         self.listings.push_back(listing);
         next
@@ -141,13 +153,11 @@ impl Reader {
 
     /// A program opens this file to read it. Files that it will open next, each named once.
     pub(crate) fn opened(&mut self, ino: Ino) -> Vec<Ino> {
-        let found = self.listings.iter_mut().rev().find_map(|listing| {
-            let places = listing.places(ino)?;
-            Some((listing, places))
-        });
-        let Some((listing, places)) = found else { return Vec::new() };
+        let mut listings = self.listings.iter_mut().enumerate().rev();
+        let found = listings.find_map(|(at, listing)| Some((at, listing.places(ino)?)));
+        let Some((at, places)) = found else { return Vec::new() };
         self.unproven = 0;
-        let last = listing.last.replace(places);
+        let last = self.listings[at].last.replace(places);
         // How many files were left out, if it is this order.
         let left_out = |order: Order| match last {
             Some(last) => places[order as usize].checked_sub(last[order as usize] + 1),
@@ -157,13 +167,17 @@ impl Reader {
         let possible =
             orders.filter_map(|order| Some((left_out(order).filter(|left| *left <= SKIPPED_MAX)?, order)));
         let Some((_, order)) = possible.min_by_key(|(left, _)| *left) else {
-            self.run = 0;
+            self.was_wrong();
             return Vec::new();
         };
-        self.run = if order == self.order { self.run + 1 } else { 1 };
+        if order != self.order {
+            self.was_wrong();
+        }
         self.order = order;
-        let next = places[order as usize] + 1;
-        let ahead = (4 * self.run).min(AHEAD_MAX);
+        self.run += 1;
+        self.pace[0] += 1;
+        let (next, ahead) = (places[order as usize] + 1, self.ahead());
+        let listing = &mut self.listings[at];
         // Some at a time: they share their way.
         let enough = listing.named_to(order) >= next + ahead.div_ceil(2);
         if enough { Vec::new() } else { listing.name(order, next, next + ahead) }
@@ -171,7 +185,49 @@ impl Reader {
 
     /// What was named was not opened.
     pub(crate) fn was_wrong(&mut self) {
-        (self.run, self.unproven) = (0, 0);
+        (self.run, self.unproven, self.pace) = (0, 0, [0; 2]);
+    }
+
+    /// Half the time has passed for which a file waits for its program. So many have waited in vain.
+    pub(crate) fn aged(&mut self, given_up: usize) {
+        self.pace = [0, self.pace[0]];
+        if given_up == 0 {
+            return;
+        }
+        if self.is_fast() && given_up <= self.pace[1] / 2 {
+            // It is deep in a tree, and will come back.
+            self.listings.iter_mut().for_each(|listing| listing.named.1 = 0);
+        } else {
+            self.was_wrong();
+        }
+    }
+
+    /// No file waits, and nobody calls [`Reader::aged`] until one does.
+    pub(crate) fn rests(&mut self) {
+        self.pace = [0; 2];
+    }
+
+    /// Whether it is worth opening files of directories that the program has not come to.
+    pub(crate) fn is_fast(&self) -> bool {
+        self.pace.iter().any(|files| *files >= FAST)
+    }
+
+    fn ahead(&self) -> usize {
+        if self.is_fast() { AHEAD_FAST } else { (4 * self.run).min(AHEAD_MAX) }
+    }
+
+    /// The entries of a kind, as the program will come to them.
+    pub(crate) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
+        let mut entries: Vec<&DirEntry> = entries.iter().filter(|entry| entry.kind == kind).collect();
+        match self.order {
+            Order::Number if self.run >= SURE => entries.sort_by_key(|entry| entry.ino),
+            // Many who sort the files take the directories as they come.
+            Order::Name if self.run >= SURE && kind == FileKind::File => {
+                entries.sort_by(|a, b| a.name.cmp(&b.name))
+            }
+            Order::Listed | Order::Number | Order::Name => {}
+        }
+        entries.into_iter().map(|entry| entry.ino).collect()
     }
 }
 
@@ -241,6 +297,41 @@ mod tests {
         }
         assert_eq!(reader.opened(Ino(4711)), [], "never listed");
         assert_eq!(inos(&reader.opened(Ino(1001))), [1002, 1003, 1004, 1005], "over the pages' border");
+    }
+
+    #[test]
+    fn a_fast_program_gets_more_and_again_what_was_given_up_while_it_was_elsewhere() {
+        let mut reader = Reader::default();
+        let all: Vec<u64> = (1..1000).filter(|ino| ino % 10 != 0).collect();
+        reader.listed(DIR, true, &entries(&all), true);
+        let named: usize = all[..200].iter().map(|ino| reader.opened(Ino(*ino)).len()).sum();
+        assert!(named >= 198 + AHEAD_FAST / 2, "{named}");
+        reader.aged(AHEAD_FAST);
+        assert_eq!(inos(&reader.opened(Ino(all[200]))), all[201..201 + AHEAD_FAST]);
+        all[201..400].iter().for_each(|ino| drop(reader.opened(Ino(*ino))));
+        reader.aged(2 * AHEAD_FAST);
+        assert!(!reader.is_fast(), "it leaves out much of what is named");
+    }
+
+    #[test]
+    fn a_directory_with_files_left_outlives_those_that_were_read() {
+        let mut reader = Reader::default();
+        reader.listed(DIR, true, &entries(&[1, 2, 3]), true);
+        reader.opened(Ino(1));
+        for dir in 2..100 {
+            reader.listed(Ino(dir), true, &entries(&[dir * 10 + 1]), true);
+            reader.opened(Ino(dir * 10 + 1));
+        }
+        assert_eq!(inos(&reader.opened(Ino(2))), [3]);
+    }
+
+    #[test]
+    fn directories_are_expected_in_the_order_of_the_files() {
+        let (mut reader, listed) = (Reader::default(), entries(&[30, 6, 2, 10, 4, 1, 3, 5, 20]));
+        reader.listed(DIR, true, &listed, true);
+        assert_eq!(inos(&reader.in_order(&listed, FileKind::Dir)), [30, 10, 20]);
+        (1..7).for_each(|ino| drop(reader.opened(Ino(ino))));
+        assert_eq!(inos(&reader.in_order(&listed, FileKind::Dir)), [10, 20, 30]);
     }
 
     #[test]

@@ -1,14 +1,20 @@
-//! Which directory a program will list next.
+//! Which directories a program will list next, and which of their files it will open.
 //!
 //! Programs that go through a tree (find, grep -r, rm -r) list a directory, then the first one in it with all that is below, then
 //! the next. One that was listed in its turn says that it goes on so.
 
+use std::collections::BTreeMap;
+
 use dfs_proto::ids::Ino;
 
 /// Directories that are named ahead: one would do if each were read for as long as the way to the master takes.
-const AHEAD_MAX: usize = 4;
+const AHEAD_MAX: usize = 8;
+/// Files of those that are named ahead, some at a time.
+const FILES_AHEAD: usize = 64;
 /// Of deeper trees the upper directories are forgotten.
 const DEPTH_MAX: usize = 32;
+/// Directories that were seen into and that the program has not come to; beyond, those that are far off are forgotten.
+const SEEN_MAX: usize = 8 * AHEAD_MAX;
 
 /// A directory that was listed, and has not been left.
 #[derive(Debug)]
@@ -20,19 +26,31 @@ struct Level {
     next: usize,
 }
 
+/// What is in a directory that the program has not come to.
+#[derive(Debug)]
+struct Seen {
+    dirs: Vec<Ino>,
+    files: Vec<Ino>,
+    /// So many of them.
+    named: usize,
+}
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Walk {
     levels: Vec<Level>,
+    seen: BTreeMap<Ino, Seen>,
     /// Directories listed in their turn, one after the other.
     run: usize,
+    /// Nothing has happened since [`Walk::files`] was called.
+    is_named: bool,
 }
 
 impl Walk {
-    /// A program lists the directory, which has these in it. Those that it will list next.
-    pub(crate) fn listed(&mut self, dir: Ino, dirs: Vec<Ino>) -> Vec<Ino> {
+    /// A program lists the directory, which has these in it.
+    pub(crate) fn listed(&mut self, dir: Ino, dirs: Vec<Ino>) {
         self.levels.pop_if(|level| level.dir == dir);
-        self.run = if self.next().next() == Some(dir) { self.run + 1 } else { 0 };
+        self.run = if self.in_levels().next() == Some(dir) { self.run + 1 } else { 0 };
         while let Some(level) = self.levels.last_mut() {
             if let Some(at) = level.dirs.iter().position(|found| *found == dir) {
                 level.next = at + 1;
@@ -44,10 +62,62 @@ impl Walk {
             self.levels.remove(0);
         }
         self.levels.push(Level { dir, dirs, next: 0 });
-        self.next().take(self.run.min(AHEAD_MAX)).collect()
+        self.seen.retain(|seen, _| self.run > 0 && *seen != dir);
+        self.is_named = false;
     }
 
-    fn next(&self) -> impl Iterator<Item = Ino> {
+    /// One of [`Walk::dirs`] has these in it.
+    pub(crate) fn seen(&mut self, dir: Ino, dirs: Vec<Ino>, mut files: Vec<Ino>) {
+        if self.seen.len() >= SEEN_MAX {
+            let near = self.dirs();
+            self.seen.retain(|seen, _| near.contains(seen));
+        }
+        files.truncate(FILES_AHEAD);
+        self.seen.insert(dir, Seen { dirs, files, named: 0 });
+        self.is_named = false;
+    }
+
+    pub(crate) fn is_seen(&self, dir: Ino) -> bool {
+        self.seen.contains_key(&dir)
+    }
+
+    /// The directories that the program will list next.
+    pub(crate) fn dirs(&self) -> Vec<Ino> {
+        let (mut coming, mut outer) = (Vec::new(), self.in_levels());
+        // The last comes first.
+        let mut below = Vec::new();
+        while coming.len() < self.run.min(AHEAD_MAX)
+            && let Some(dir) = below.pop().or_else(|| outer.next())
+        {
+            coming.push(dir);
+            let inside =
+                self.seen.get(&dir).into_iter().flat_map(|seen| seen.dirs.iter().take(AHEAD_MAX).rev());
+            below.extend(inside);
+        }
+        coming
+    }
+
+    /// Files of those that are to be opened now, for a program that reads all. Each is named once.
+    pub(crate) fn files(&mut self) -> Vec<Ino> {
+        if std::mem::replace(&mut self.is_named, true) {
+            return Vec::new();
+        }
+        let (mut files, mut room) = (Vec::new(), FILES_AHEAD);
+        for dir in self.dirs() {
+            let Some(seen) = self.seen.get_mut(&dir) else { continue };
+            // Some at a time: they share their way.
+            if files.is_empty() && room <= FILES_AHEAD / 2 {
+                break;
+            }
+            let to = seen.files.len().min(room);
+            files.extend(seen.files.get(seen.named..to).unwrap_or_default());
+            seen.named = seen.named.max(to);
+            room -= to;
+        }
+        files
+    }
+
+    fn in_levels(&self) -> impl Iterator<Item = Ino> {
         self.levels.iter().rev().flat_map(|level| &level.dirs[level.next..]).copied()
     }
 }
@@ -57,8 +127,30 @@ mod tests {
     use super::*;
 
     fn listed(walk: &mut Walk, dir: u64, dirs: &[u64]) -> Vec<u64> {
-        let next = walk.listed(Ino(dir), dirs.iter().copied().map(Ino).collect());
-        next.into_iter().map(|dir| dir.0).collect()
+        walk.listed(Ino(dir), inos(dirs.iter().copied()));
+        walk.dirs().into_iter().map(|dir| dir.0).collect()
+    }
+
+    fn inos(numbers: impl IntoIterator<Item = u64>) -> Vec<Ino> {
+        numbers.into_iter().map(Ino).collect()
+    }
+
+    #[test]
+    fn what_is_seen_below_comes_first_and_its_files_are_named_once() {
+        let walk = &mut Walk::default();
+        listed(walk, 1, &[2, 3, 4, 5, 6, 7, 8]);
+        (2..6).for_each(|dir| drop(listed(walk, dir, &[])));
+        walk.seen(Ino(6), inos([60, 61]), inos(100..110));
+        walk.seen(Ino(7), Vec::new(), inos(200..300));
+        walk.seen(Ino(60), Vec::new(), inos(300..330));
+        assert_eq!(walk.dirs(), inos([6, 60, 61, 7]));
+        assert_eq!(walk.files(), inos((100..110).chain(300..330).chain(200..224)));
+        assert_eq!(walk.files(), []);
+        assert_eq!(listed(walk, 6, &[60, 61]), [60, 61, 7, 8]);
+        listed(walk, 60, &[]);
+        assert_eq!(walk.files(), inos(224..264), "the others when it is there");
+        listed(walk, 99, &[]);
+        assert!(walk.seen.is_empty() && walk.files().is_empty(), "another walk");
     }
 
     #[test]
@@ -91,5 +183,7 @@ mod tests {
             assert_eq!(listed(walk, dir, &[dir + 1]), if dir == 1 { vec![] } else { vec![dir + 1] });
         }
         assert_eq!(walk.levels.len(), DEPTH_MAX);
+        (2000..3000).for_each(|dir| walk.seen(Ino(dir), Vec::new(), Vec::new()));
+        assert!(walk.seen.len() <= SEEN_MAX);
     }
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::{CacheState, Caller, Client, SetAttrs};
+use dfs_client::{CacheState, SetAttrs};
 use dfs_proto::acl::{ACCESS, Acl, DEFAULT, Named};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Access, Attr, Callback, FileKind, SetTime, SetxattrMode};
+use dfs_proto::meta::{Access, Attr, FileKind, SetTime, SetxattrMode};
 use dfs_proto::request::Op;
 use dfs_proto::units::Timespec;
 
@@ -186,12 +186,13 @@ async fn listings_come_in_pages() {
         if page.end {
             break;
         }
-        tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(names.len(), 2000);
     assert!(names.is_sorted());
-    assert!(inline >= 6, "{inline}");
-    assert_eq!(net.take_log().iter().filter(|op| **op == Op::Readdir).count(), 2);
+    assert_eq!(inline, 6);
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    let asked = net.take_log().iter().filter(|op| **op == Op::Readdir).count();
+    assert_eq!(asked, 2, "who is faster than the next page waits for it");
 }
 
 #[tokio::test(start_paused = true)]
@@ -321,73 +322,4 @@ async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
     assert_eq!(net.take_log(), [Op::Setxattr, Op::Setxattr]);
     client.removexattr(ino, ACCESS, WHO).await.unwrap();
     assert_eq!(net.take_log(), [Op::Removexattr]);
-}
-
-/// Files of the root with 100 bytes each, listed.
-async fn listed(client: &Client<FakeNet>, count: u8) -> Vec<Ino> {
-    let mut inos = Vec::new();
-    for at in 0..count {
-        let file = make(client, &format!("f{at:02}")).await;
-        put(client, &file, 0, &pattern(100, at)).await;
-        client.flush(&file).await.unwrap();
-        inos.push(file.ino());
-        client.release(file);
-    }
-    client.readdir(&client.opendir(Ino::ROOT), 0).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    inos
-}
-
-const READ: Access = Access { read: true, write: false };
-
-#[tokio::test(start_paused = true)]
-async fn who_reads_a_directory_finds_its_files_open_and_read() {
-    let net = FakeNet::new();
-    let client = net.client().await;
-    let inos = listed(&client, 30).await;
-    for (at, ino) in (0..).zip(&inos) {
-        let began = tokio::time::Instant::now();
-        let file = client.open(*ino, READ, false, WHO).await.unwrap();
-        if at >= 2 {
-            assert_eq!(began.elapsed(), Duration::ZERO, "file {at}");
-            assert_eq!(client.try_read(&file, 0, 4096), Some(Ok(pattern(100, at))), "file {at}");
-        } else {
-            assert_eq!(get(&client, &file, 0, 4096).await, pattern(100, at));
-        }
-        client.release(file);
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    // What was read stays open for as long as its attributes are promised.
-    tokio::time::sleep(Duration::from_secs(9)).await;
-    let world = net.world();
-    let count = |op| world.log.iter().filter(|logged| **logged == op).count();
-    assert_eq!((count(Op::Open), world.master.releases), (30, 60), "each once, and none is left open");
-}
-
-#[tokio::test(start_paused = true)]
-async fn what_is_opened_early_is_closed_if_nobody_comes_and_opened_anew_if_it_changed() {
-    let net = FakeNet::new();
-    let client = net.client().await;
-    let inos = listed(&client, 10).await;
-    for ino in &inos[..2] {
-        client.release(client.open(*ino, READ, false, WHO).await.unwrap());
-    }
-    tokio::time::sleep(Duration::from_millis(10)).await;
-    net.take_log();
-    // Somebody has changed who may read it.
-    net.notify(&Callback { number: 1, inos: vec![inos[2]], ..Callback::default() });
-    tokio::time::sleep(Duration::from_millis(10)).await;
-    client.release(client.open(inos[2], READ, false, WHO).await.unwrap());
-    assert_eq!(net.take_log().iter().filter(|op| **op == Op::Open).count(), 1 + 4, "and the next");
-    // Another user's rights are his own.
-    let other = Caller { uid: 7, gid: 7, pid: 9 };
-    let began = tokio::time::Instant::now();
-    client.release(client.open(inos[3], READ, false, other).await.unwrap());
-    assert!(began.elapsed() > Duration::ZERO);
-    // What was read stays open for as long as its attributes are promised.
-    tokio::time::sleep(Duration::from_secs(9)).await;
-    let world = net.world();
-    let opens: usize = world.master.files.values().map(|file| file.opens).sum();
-    assert_eq!(world.master.releases, opens, "all are closed");
-    assert_eq!(client.memory_used(), 0);
 }

@@ -8,6 +8,7 @@ mod fake;
 mod copies;
 mod cost;
 mod cuts;
+mod early;
 mod faults;
 mod full;
 mod grants;

@@ -28,6 +28,8 @@ pub(crate) struct Master {
     pub(crate) names: BTreeMap<Vec<u8>, Ino>,
     /// Directories that were made. Their names are among the others.
     pub(crate) dirs: Vec<Ino>,
+    /// What these directories list, in place of all names.
+    pub(crate) listings: BTreeMap<Ino, Vec<DirEntry>>,
     pub(crate) versions: BTreeMap<ChunkId, ChunkVersion>,
     pub(crate) written: std::collections::BTreeSet<ChunkId>,
     pub(crate) sessions: BTreeMap<SessionId, Option<LinkId>>,
@@ -89,6 +91,7 @@ impl Master {
             files: BTreeMap::new(),
             names: BTreeMap::new(),
             dirs: Vec::new(),
+            listings: BTreeMap::new(),
             versions: BTreeMap::new(),
             written: Default::default(),
             sessions: BTreeMap::new(),
@@ -489,6 +492,9 @@ impl Master {
     }
 
     fn readdir(&self, readdir: Readdir) -> Listing {
+        if let Some(entries) = self.listings.get(&readdir.dir) {
+            return Listing { parent: Ino::ROOT, entries: entries.clone(), end: true };
+        }
         let all = self.names.iter().enumerate();
         let cookie = usize::try_from(readdir.cookie).unwrap();
         let entries: Vec<DirEntry> = all
