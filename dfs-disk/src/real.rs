@@ -119,6 +119,8 @@ impl Disk for RealDisk {
         let flags = OFlags::RDWR | OFlags::CLOEXEC | create;
         // Chunks hold users' bytes: nobody but the server's own account may look.
         let fd = rustix::fs::openat(&self.0.dir, relative(path)?, flags, Mode::RUSR | Mode::WUSR)?;
+        // A read is not to cost the disk a write. Refused to others than the owner; open(2) would make the file and then refuse.
+        let _ = rustix::fs::fcntl_setfl(&fd, OFlags::NOATIME);
         Ok(RealFile { file: File::from(fd), root: self.0.clone(), direct: false })
     }
 
