@@ -37,7 +37,8 @@ pub(crate) struct Inodes {
 
 #[derive(Debug)]
 struct State {
-    known: HashMap<Ino, Known>,
+    /// In boxes: a table that grows has room for three times its entries, and moves them all.
+    known: HashMap<Ino, Box<Known>>,
     /// Changed since `turned`.
     changed: HashMap<Ino, Change>,
     /// Changed in the [`CHANGE_MEMORY`] before.
