@@ -26,7 +26,7 @@ use crate::inodes::Inodes;
 const OLD_KERNEL: Duration = Duration::from_secs(1);
 /// How long a directory's lock is waited for: longer than most operations hold it.
 const LOCKED: Duration = Duration::from_millis(2);
-/// Between two looks at what is mounted inside, when no name is to be forgotten.
+/// Between two looks at what is mounted inside.
 const MOUNTS_PAUSE: Duration = Duration::from_secs(1);
 /// Between two looks whether the kernel has taken in what it was just told.
 const TAKING_IN: Duration = Duration::from_micros(50);
@@ -248,14 +248,16 @@ impl Jobs {
         })?;
         std::thread::Builder::new().name("names".into()).spawn(move || {
             let mounted = mounted.wait();
+            let mut looked = Instant::now();
             loop {
-                let job = match names.recv_timeout(MOUNTS_PAUSE) {
+                if looked.elapsed() >= MOUNTS_PAUSE {
+                    mounted.may_forget_names();
+                    looked = Instant::now();
+                }
+                let job = match names.recv_timeout(MOUNTS_PAUSE.saturating_sub(looked.elapsed())) {
                     Ok(job) => job,
                     Err(mpsc::RecvTimeoutError::Disconnected) => return,
-                    Err(mpsc::RecvTimeoutError::Timeout) => {
-                        mounted.may_forget_names();
-                        continue;
-                    }
+                    Err(mpsc::RecvTimeoutError::Timeout) => continue,
                 };
                 for (dir, name) in &job.what {
                     complain(*dir, mounted.kernel.forget_name(*dir, name));

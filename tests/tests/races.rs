@@ -4,10 +4,13 @@
 #![allow(clippy::disallowed_methods, reason = "programs write to a mount as they like")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Barrier, mpsc};
 use std::thread;
@@ -202,18 +205,13 @@ fn renames_among_the_links_of_one_file_are_as_on_a_local_disk() {
     assert_eq!(answers[0], answers[1]);
 }
 
-#[test]
-fn what_is_mounted_inside_stays_while_two_mounts_fill_a_directory() {
+/// Both make files in one directory and list it, for which a kernel is told to forget all names if it may be.
+fn fill_a_directory(mounts: [&Path; 2]) {
     const BUSY: Duration = Duration::from_secs(3);
-    let cluster = Cluster::up(&[]);
-    let second = cluster.mount_again();
-    let inside = second.0.join("inside");
-    fs::create_dir(&inside).unwrap();
-    fs::create_dir(cluster.path("busy")).unwrap();
-    rustix::mount::mount("none", &inside, "tmpfs", MountFlags::empty(), None).unwrap();
+    fs::create_dir(mounts[0].join("busy")).unwrap();
     let began = Instant::now();
     thread::scope(|scope| {
-        for (who, busy) in [cluster.path("busy"), second.0.join("busy")].into_iter().enumerate() {
+        for (who, busy) in mounts.map(|mount| mount.join("busy")).into_iter().enumerate() {
             scope.spawn(move || {
                 for n in (0_u32..).take_while(|_| began.elapsed() < BUSY) {
                     fs::write(busy.join(format!("{who}.{n}")), "").unwrap();
@@ -222,6 +220,69 @@ fn what_is_mounted_inside_stays_while_two_mounts_fill_a_directory() {
             });
         }
     });
+}
+
+#[test]
+fn what_is_mounted_inside_stays_while_two_mounts_fill_a_directory() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let inside = second.0.join("inside");
+    fs::create_dir(&inside).unwrap();
+    rustix::mount::mount("none", &inside, "tmpfs", MountFlags::empty(), None).unwrap();
+    fill_a_directory([&cluster.path(""), &second.0]);
     fs::metadata(&inside).unwrap();
     rustix::mount::unmount(&inside, UnmountFlags::empty()).expect("it is mounted still");
+}
+
+#[test]
+fn what_a_container_has_mounted_inside_stays_with_the_option_for_it() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again_with("submounts");
+    let inside = second.0.join("inside");
+    fs::create_dir(&inside).unwrap();
+    // It lets go of other tests' mounts, which could not end else.
+    let script = r#"for other in $(findmnt -rn -o TARGET -t fuse.dfs); do [ "$other" = "$1" ] || umount -lc "$other"; done
+        mount -t tmpfs none "$1/inside" && : >"$1/inside/own" && echo && read -r _ && test -e "$1/inside/own""#;
+    let mut container = Command::new("unshare")
+        .args(["--mount", "--propagation", "private", "sh", "-c", script, "sh"])
+        .arg(&second.0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    container.stdout.take().unwrap().read_exact(&mut [0]).expect("it has mounted");
+    assert!(!inside.join("own").exists(), "the mount can't see that");
+    fill_a_directory([&cluster.path(""), &second.0]);
+    container.stdin.take().unwrap().write_all(b"\n").unwrap();
+    assert!(container.wait().unwrap().success(), "it is mounted still");
+}
+
+#[test]
+fn who_reads_a_tree_sees_what_another_mount_has_changed_just_ahead_of_him() {
+    const DIRS: usize = 100;
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    for dir in 0..DIRS {
+        fs::create_dir(cluster.path(&dir.to_string())).unwrap();
+        (0..5).for_each(|file| fs::write(cluster.path(&format!("{dir}/{file}")), "old").unwrap());
+    }
+    let listed =
+        |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();
+    for (nth, dir) in listed(&second.0).iter().enumerate() {
+        let mut wanted: BTreeMap<OsString, String> =
+            (0..5).map(|file| (file.to_string().into(), "old".to_owned())).collect();
+        // Seldom, so that the reader stays one for whom files are fetched ahead.
+        if nth > DIRS / 2 && nth % 8 == 0 {
+            let other = cluster.path("").join(dir);
+            for (name, bytes) in [("0", "new"), ("1", "longer"), ("2", ""), ("5", "made")] {
+                fs::write(other.join(name), bytes).unwrap();
+                wanted.insert(name.into(), bytes.to_owned());
+            }
+            fs::remove_file(other.join("3")).unwrap();
+            wanted.remove(OsStr::new("3"));
+        }
+        let dir = second.0.join(dir);
+        let read = |name: OsString| (name.clone(), fs::read_to_string(dir.join(name)).unwrap());
+        assert_eq!(listed(&dir).into_iter().map(read).collect::<BTreeMap<_, _>>(), wanted, "{nth}");
+    }
 }
