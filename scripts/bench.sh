@@ -4,7 +4,7 @@
 #   scripts/bench.sh compare moosefs      dfs and MooseFS in one sitting, 2 replicas each: a table of ratios, saved
 #                                         as docs/bench/compare-moosefs.md; exits 1 when a line misses its bar
 # For compare: ROUNDS (1) rounds of each in turn, medians are compared; SIZE (1G) of the big file; TREE, a tar file
-# (/usr/include and /usr/share/perl), of which `ulimit -Hn` has to hold twice the entries.
+# (/usr/include and /usr/share/perl, or so much of them as fits), of which `ulimit -Hn` has to hold twice the entries.
 # Beside them run MooseFS with its own syncing on, and libfuse's passthrough_ll: what FUSE costs before any network or replica.
 # The bars: no line slower than MooseFS (5 % is equal); create and find 3x as fast; untar, cp, grep and rm 4x, or within 1.25
 # times passthrough's time; cached stat and open as fast as passthrough. The line that syncs each write has no bar: MooseFS's
@@ -28,11 +28,24 @@ chattr +T "$out" 2>/dev/null || true
 rounds=${ROUNDS:-1}
 trap 'rm -rf "$out"' EXIT
 trap 'exit 130' INT TERM
+entries_max=$((($(ulimit -Hn) - 2000) / 2))
+if [ -z "${TREE:-}" ]; then
+  export TREE=$out/tree.tar
+  (cd / && find usr/include usr/share/perl) | sed -n "1,${entries_max}p" | tar -C / --no-recursion -cf "$TREE" -T -
+fi
+entries=$(tar -tf "$TREE" | wc -l)
+[ "$entries" -le $entries_max ] || die "$TREE has $entries entries, and passthrough has descriptors for $entries_max: raise ulimit -Hn"
 # Each system is up only while it is measured, so that neither pays for the other's memory and dirty pages; what
-# it stored goes at the end of all, for the same reason.
+# it stored goes at the end of all, for the same reason, but for its few large files.
 export KEEP=1
 # shellcheck disable=SC2046
 gcc -O2 -w -o "$out/passthrough_ll" /usr/share/doc/libfuse3-dev/examples/passthrough_ll.c $(pkg-config --cflags --libs fuse3)
+# measured NAME: that system's round is over.
+measured() {
+  # The lines behind a failure work on less than they should, and would look fast.
+  ! grep -q FAILED "$out/$1.$round" || die "a workload failed on $1, so no table is written. Is the disk full?"
+  find "$out" -mindepth 2 -type f -size +8M -delete
+}
 # moosefs NAME
 moosefs() (
   say "$1, round $round"
@@ -54,7 +67,9 @@ passthrough() (
 )
 for round in $(seq "$rounds"); do
   DURABLE=1 moosefs moosefs-syncing
+  measured moosefs-syncing
   moosefs moosefs
+  measured moosefs
   for kind in tcp unix; do
     say "dfs over $kind, round $round"
     sync
@@ -62,10 +77,10 @@ for round in $(seq "$rounds"); do
       export TMPDIR=$out
       start_cluster --replicas 2 "${flag[@]}"
       "$bench/fsbench.sh" "$mnt" | tee "$out/dfs-$kind.$round" )
-    # The lines behind a failure work on less than they should, and would look fast.
-    ! grep -q FAILED "$out/dfs-$kind.$round" || die "a workload failed, so no table is written. Is the disk full? All rounds are kept until the end"
+    measured dfs-$kind
   done
   passthrough
+  measured passthrough
 done
 
 table=$root/docs/bench/compare-moosefs.md
@@ -76,11 +91,9 @@ my ($out, $rounds) = @ARGV; my (%v, @order, %unit);
 my @systems = qw(passthrough moosefs-syncing moosefs dfs-tcp dfs-unix);
 for my $sys (@systems) { for my $r (1 .. $rounds) {
   open my $f, '<', "$out/$sys.$r" or die "$sys: $!";
-  my %failed;
   while (<$f>) { my ($n, $x, $u) = split; next unless defined $x;
     push @order, $n unless exists $unit{$n}; $unit{$n} ||= $u // '';
-    # How long it took to fail is no figure.
-    push @{$v{$n}{$sys}}, $x unless $failed{$n} ||= $x eq 'FAILED'; } } }
+    push @{$v{$n}{$sys}}, $x; } } }
 sub median { my @s = sort { $a <=> $b } grep { /^[\d.]+$/ } @{$_[0] || []}; @s ? $s[$#s / 2] : undef }
 my ($missed, $lines) = (0, 0);
 print "| workload | unit | passthrough | MooseFS, syncing | MooseFS | dfs, TCP | dfs, Unix sockets | ratio | bar |\n", '|---' x 9, "|\n";
@@ -107,7 +120,7 @@ P
   echo "mount on one machine, 2 replicas. MooseFS $(dpkg-query -W -f='${Version}' moosefs-master) as it comes: it syncs neither data nor metadata"
   echo "on fsync. dfs: fsync puts data on the disks of both replicas and metadata on the master's disk."
   echo "MooseFS, syncing: data at close, metadata with each record. passthrough: libfuse's passthrough_ll on the same disk."
-  echo "Made by \`scripts/bench.sh compare moosefs\` ($rounds round(s), SIZE=${SIZE:-1G}, a tree of $(tar -tf "${TREE:-/tmp/tree.tar}" | wc -l) entries)."
+  echo "Made by \`scripts/bench.sh compare moosefs\` ($rounds round(s), SIZE=${SIZE:-1G}, a tree of $entries entries)."
   echo
   cat "$table.new"
 } >"$table"

@@ -1,6 +1,7 @@
 // lookbench cached DIR: stat, and open + read + close, of 500 small files that were just used, for two seconds each.
 // lookbench fill DIR N: makes N empty files, named by their numbers.
 // lookbench list DIR N: lists them with attributes; fails unless each is there once. Other names are passed over.
+//   Its limit is the rate at which the kernel alone could do that, by this program's own processor time.
 // Prints "workload value unit" lines.
 #define _GNU_SOURCE
 #include <ctype.h>
@@ -76,6 +77,7 @@ static void list(long count) {
   }
   if (found != count) errx(1, "%ld of %ld entries", found, count);
   printf("list %.0f entries/s\n", count / (now() - began));
+  printf("limit %.0f entries/s\n", count / ((double)clock() / CLOCKS_PER_SEC));
 }
 
 int main(int argc, char **argv) {
