@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use dfs_proto::ids::SizeEpoch;
+use dfs_proto::units::ChunkSize;
 use tokio::sync::Notify;
 
 use crate::core::ahead::Plan;
@@ -68,11 +69,6 @@ impl Slot {
         }
     }
 
-    /// Whether all of a stretch lies in the window as it was fetched.
-    pub(crate) fn spans(&self, offset: u64, len: u64) -> bool {
-        offset >= self.start && offset + len <= self.start + self.len
-    }
-
     fn cut(&self, bytes: &Bytes, offset: u64, len: u64) -> Bytes {
         let from = usize::try_from(offset - self.start).unwrap_or(usize::MAX).min(bytes.len());
         let to = usize::try_from(len).unwrap_or(usize::MAX).saturating_add(from).min(bytes.len());
@@ -82,6 +78,14 @@ impl Slot {
     fn set(&self, fetched: Fetched) {
         *lock(&self.state) = fetched;
         self.done.notify_waiters();
+    }
+}
+
+impl State {
+    /// The window in which all of a stretch lies, as it is being fetched or was.
+    pub(crate) fn slot_over(&self, chunk: ChunkSize, offset: u64, len: u64) -> Option<&Arc<Slot>> {
+        let slot = self.ahead.get(&(offset / window(chunk)))?;
+        (offset >= slot.start && offset + len <= slot.start + slot.len).then_some(slot)
     }
 }
 

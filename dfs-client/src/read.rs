@@ -10,7 +10,7 @@ use crate::ahead::Slot;
 use crate::call::{Refused, Scope};
 use crate::client::Client;
 use crate::core::dirty::Held;
-use crate::core::split::{Piece, pieces, window};
+use crate::core::split::{Piece, pieces};
 use crate::error::{Error, Result};
 use crate::get::Source;
 use crate::inode::{FileHandle, Inode, State};
@@ -81,9 +81,7 @@ impl<N: Net> Client<N> {
         if len == 0 {
             return Some(Ok(Bytes::new()));
         }
-        let step = window(shared.session.facts().chunk_size);
-        let slot = state.ahead.get(&(offset / step)).filter(|slot| slot.spans(offset, len));
-        let bytes = slot.and_then(|slot| slot.ready(offset, len))?;
+        let bytes = state.slot_over(shared.session.facts().chunk_size, offset, len)?.ready(offset, len)?;
         shared.follow(handle, &mut state, offset, len);
         Some(Ok(bytes))
     }
@@ -101,7 +99,6 @@ impl<N: Net> Shared<N> {
     /// None when the grant ended meanwhile.
     fn start_read(self: &Arc<Self>, handle: &FileHandle, offset: u64, len: u64) -> Option<Start> {
         let chunk = self.session.facts().chunk_size;
-        let step = window(chunk);
         let mut state = handle.open.inode.lock();
         if !state.may_cache() {
             return None;
@@ -111,8 +108,7 @@ impl<N: Net> Shared<N> {
         let held = state.dirty.held(offset, len);
         self.follow(handle, &mut state, offset, len);
         let pieces = pieces(chunk, offset, len).into_iter().map(|piece| {
-            let len = u64::from(piece.range.len);
-            let slot = state.ahead.get(&(piece.offset / step)).filter(|slot| slot.spans(piece.offset, len));
+            let slot = state.slot_over(chunk, piece.offset, u64::from(piece.range.len));
             (piece, slot.map(Arc::clone))
         });
         let pieces = pieces.collect();

@@ -9,7 +9,7 @@ use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 
 use crate::call::Refused;
 use crate::client::Client;
-use crate::core::split::{Piece, window};
+use crate::core::split::Piece;
 use crate::error::{Error, Result};
 use crate::get::Source;
 use crate::inode::{FileHandle, Inode, Mapped};
@@ -30,7 +30,7 @@ impl<N: Net> Client<N> {
     pub async fn seek(&self, handle: &FileHandle, offset: u64, what: Seek) -> Result<Option<u64>> {
         let shared = &self.shared;
         let inode = &handle.open.inode;
-        if let Some(size) = shared.is_data_to_end(inode, offset) {
+        if let Some(size) = shared.size_if_all_data(inode, offset) {
             return Ok(Some(if what == Seek::Data { offset } else { size }));
         }
         let until = shared.patience();
@@ -51,15 +51,15 @@ impl<N: Net> Client<N> {
 impl<N: Net> Shared<N> {
     /// The file's size, if what was fetched ahead shows that it has no hole from `offset` on: grep and cp ask that of each
     /// file but the smallest.
-    fn is_data_to_end(&self, inode: &Inode, offset: u64) -> Option<u64> {
-        let (lease_stands, step) = (self.lease_stands(), window(self.session.facts().chunk_size));
+    fn size_if_all_data(&self, inode: &Inode, offset: u64) -> Option<u64> {
+        let (lease_stands, chunk) = (self.lease_stands(), self.session.facts().chunk_size);
         let state = inode.lock();
         if !lease_stands || !state.may_cache() || offset >= state.size {
             return None;
         }
         let from = offset - offset % u64::from(BLOCK_SIZE);
         let len = state.size - from;
-        let bytes = state.ahead.get(&(from / step)).filter(|slot| slot.spans(from, len))?.ready(from, len)?;
+        let bytes = state.slot_over(chunk, from, len)?.ready(from, len)?;
         let is_data = |block: &[u8]| block.iter().any(|byte| *byte != 0);
         (bytes.len() as u64 == len && bytes.chunks(BLOCK_SIZE as usize).all(is_data)).then_some(state.size)
     }

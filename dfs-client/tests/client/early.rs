@@ -55,9 +55,8 @@ async fn who_reads_a_directory_finds_its_files_open_and_read() {
     }
     // What was read stays open for as long as its attributes are promised.
     tokio::time::sleep(Duration::from_secs(9)).await;
-    let world = net.world();
-    let count = |op| world.log.iter().filter(|logged| **logged == op).count();
-    assert_eq!((count(Op::Open), world.master.releases), (30, 60), "each once, and none is left open");
+    let opens = asked(&net, Op::Open);
+    assert_eq!((opens, net.world().master.releases), (30, 60), "each once, and none is left open");
 }
 
 #[tokio::test(start_paused = true)]
