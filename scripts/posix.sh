@@ -64,9 +64,16 @@ sendfile = 2.0
 posix_fadvise = 1.0
 C
 # In runs, each with the next seed: fsx never unmaps what it has read, gets slower with every mapping, and aborts at vm.max_map_count.
-run=20000
-for ((left = ops, seed = ${SEED:-7}; left > 0; left -= run, seed++)); do
-  (cd "$mnt" && "$tools/fsx" -N $((left < run ? left : run)) -S $seed -f "$work/fsx.toml" "$mnt/fsx.bin" >"$work/fsx.out" 2>&1) ||
-    { tail -n 30 "$work/fsx.out"; die "fsx failed with SEED=$seed"; }
-done
-tail -n 1 "$work/fsx.out"
+# Four at a time, each on a file of its own: one waits for answers most of the time.
+run=20000 seed=${SEED:-7}
+# fsx_run OPERATIONS SEED. At 255 xargs begins no more.
+fsx_run() {
+  local out=$work/fsx.$2.out
+  (cd "$mnt" && "$tools/fsx" -N "$1" -S "$2" -f "$work/fsx.toml" "$mnt/fsx.$2.bin" >"$out" 2>&1) ||
+    { tail -n 30 "$out"; echo "fsx failed with SEED=$2" >&2; return 255; }
+}
+export -f fsx_run
+export work mnt tools
+for ((left = ops; left > 0; left -= run, seed++)); do echo $((left < run ? left : run)) $seed; done |
+  xargs -P 4 -n 2 bash -c 'fsx_run "$@"' - || die "fsx failed"
+tail -q -n 1 "$work"/fsx.*.out | uniq -c
