@@ -65,6 +65,11 @@ impl Page {
         (at < self.entries.len() || self.end).then_some(at)
     }
 
+    /// The entries of one answer to the caller.
+    fn part(&self, at: usize) -> &[DirEntry] {
+        &self.entries[at..self.entries.len().min(at + SERVE_MAX)]
+    }
+
     /// How long before the call it was asked for.
     pub(crate) fn age(&self, called: Micros) -> Duration {
         Duration::from_micros(called.0.saturating_sub(self.asked.0))
@@ -145,9 +150,8 @@ impl<N: Net> Client<N> {
         }
         let called = self.shared.now();
         let usable = |page: &Arc<Page>| {
-            // Without promises its attributes would have to be asked for one by one.
-            let fits = page.age(called) <= FRESH && !self.shared.trust(dir.inner.ino, page.told).is_zero();
-            fits.then(|| page.position(cookie)).flatten().map(|at| (Arc::clone(page), at))
+            let at = page.position(cookie).filter(|_| page.age(called) <= FRESH)?;
+            self.shared.is_promised(dir.inner.ino, page, at, called).then(|| (Arc::clone(page), at))
         };
         let found = {
             let mut pages = lock(&dir.inner.pages);
@@ -248,15 +252,28 @@ impl<N: Net> Shared<N> {
             if let Ok(next) = &next {
                 shared.listed(dir.inner.ino, false, &next.entries, next.end);
             }
-            // A failure shows when the page is asked for.
-            lock(&dir.inner.pages).next = next.ok().map(Arc::new);
-            drop(fetching);
+            let mut pages = lock(&dir.inner.pages);
+            // Not for a listing that has begun again since: it would lack what was made before that.
+            if pages.current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &page)) {
+                // A failure shows when the page is asked for.
+                pages.next = next.ok().map(Arc::new);
+            }
+            drop((pages, fetching));
         });
     }
 
+    /// Whether the names of the part at `at` are still so; else they and their attributes would have to be asked for one by one. It
+    /// may lack names that other mounts have made since the listing began, as POSIX allows.
+    fn is_promised(&self, dir: Ino, page: &Page, at: usize, now: Micros) -> bool {
+        let promises = lock(&self.promises);
+        let is_trusted = |ino| !promises.trust(ino, page.told, now).is_zero();
+        let stands = |entry: &DirEntry| entry.attr.is_some() && is_trusted(entry.ino);
+        is_trusted(dir)
+            || !promises.trust_listed(dir, page.told, now).is_zero() && page.part(at).iter().all(stands)
+    }
+
     fn serve(&self, page: &Page, at: usize, called: Micros) -> DirPage {
-        let stop = (at + SERVE_MAX).min(page.entries.len());
-        let mut entries = page.entries[at..stop].to_vec();
+        let mut entries = page.part(at).to_vec();
         let age = page.age(called);
         // What came just now may be shown, if not believed.
         if !age.is_zero() {
@@ -273,7 +290,7 @@ impl<N: Net> Shared<N> {
                 entry.attr = entry.attr.filter(|_| !state.attrs_wait()).map(|attr| state.show(attr));
             }
         }
-        let end = page.end && stop == page.entries.len();
+        let end = page.end && at + entries.len() == page.entries.len();
         DirPage { parent: page.parent, entries, end, told: page.told, age }
     }
 }

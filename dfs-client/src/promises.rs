@@ -120,6 +120,8 @@ pub(crate) struct Promises {
     floor: u64,
     /// The count at an inode's last callback.
     called: Marks<u64>,
+    /// The count at the callback with which a directory's promise ended last.
+    ended: Marks<u64>,
     /// Our last change of an inode.
     changed: Marks<Own>,
     /// The count when we were last done with writing a file. No change as the others: while it is open its attributes are
@@ -164,8 +166,19 @@ impl Promises {
     }
 
     pub(crate) fn trust(&self, ino: Ino, told: Told, now: Micros) -> Duration {
+        if self.is_called_back(ino, told) { Duration::ZERO } else { self.left(ino, told, now) }
+    }
+
+    /// See [`Client::trust_listed`].
+    pub(crate) fn trust_listed(&self, dir: Ino, told: Told, now: Micros) -> Duration {
+        let has_ended = told.count < self.floor || self.ended.last(dir).is_some_and(|last| last > told.count);
+        if has_ended { Duration::ZERO } else { self.left(dir, told, now) }
+    }
+
+    /// Of a promise, whatever others have done.
+    fn left(&self, ino: Ino, told: Told, now: Micros) -> Duration {
         let own = self.changed.last(ino);
-        if self.is_called_back(ino, told) || own.is_some_and(|own| own.count > told.count) {
+        if own.is_some_and(|own| own.count > told.count) {
             return Duration::ZERO;
         }
         let left = Duration::from_micros(told.until.0.saturating_sub(now.0));
@@ -185,6 +198,7 @@ impl Promises {
     fn age(&mut self, now: Micros) {
         if now.0.saturating_sub(self.turned.0) > self.life_us {
             self.called.turn();
+            self.ended.turn();
             self.changed.turn();
             self.written.turn();
             self.dirs.turn();
@@ -215,8 +229,10 @@ impl Promises {
         }
     }
 
-    fn call(&mut self, inos: impl Iterator<Item = Ino>, now: Micros) {
+    /// `ended`: directories of which nothing is promised any more.
+    fn call(&mut self, inos: impl Iterator<Item = Ino>, ended: &[Ino], now: Micros) {
         let count = self.next(now);
+        self.ended.young.extend(ended.iter().map(|dir| (*dir, count)));
         self.called.young.extend(inos.map(|ino| (ino, count)));
     }
 
@@ -246,6 +262,14 @@ impl<N: Net> Client<N> {
     pub fn trust(&self, ino: Ino, told: Told) -> Duration {
         self.shared.trust(ino, told)
     }
+
+    /// The same of those names of a listing that came with attributes, while these are believed: also when other mounts have changed other
+    /// names there. Whoever takes a name from an inode changes that inode.
+    #[must_use]
+    pub fn trust_listed(&self, dir: Ino, told: Told) -> Duration {
+        let now = self.shared.now();
+        lock(&self.shared.promises).trust_listed(dir, told, now)
+    }
 }
 
 impl<N: Net> Shared<N> {
@@ -269,7 +293,7 @@ impl<N: Net> Shared<N> {
     pub(crate) fn called_back(self: &Arc<Self>, callback: Callback) {
         let Callback { number, inos, names, dirs, files } = callback;
         let parents = names.iter().map(|(dir, _)| *dir);
-        lock(&self.promises).call(inos.iter().copied().chain(parents.clone()), self.now());
+        lock(&self.promises).call(inos.iter().copied().chain(parents.clone()), &dirs, self.now());
         parents.clone().for_each(|dir| self.dir_changed(dir));
         inos.iter().copied().chain(parents).for_each(|ino| self.forget_attrs(ino));
         let (ack, done) = Ack::new();
@@ -347,14 +371,14 @@ mod tests {
         let told = promises.told(before, at(1), true);
         assert_eq!(promises.trust(INO, told, at(3)), Duration::from_secs(6));
         assert_eq!(promises.trust(INO, told, at(9)), Duration::ZERO);
-        promises.call([INO].into_iter(), at(3));
+        promises.call([INO].into_iter(), &[], at(3));
         assert_eq!(promises.trust(INO, told, at(3)), Duration::ZERO);
         assert_eq!(promises.trust(Ino(8), told, at(3)), Duration::from_secs(6));
         let after = promises.told(promises.count(), at(3), true);
         assert_eq!(promises.trust(INO, after, at(4)), Duration::from_secs(7));
         // An answer that was under way for as long as a promise holds is worth nothing by itself.
-        promises.call([Ino(9)].into_iter(), at(12));
-        promises.call([Ino(9)].into_iter(), at(21));
+        promises.call([Ino(9)].into_iter(), &[], at(12));
+        promises.call([Ino(9)].into_iter(), &[], at(21));
         assert_eq!(promises.called.last(INO), None, "it would be kept for ever");
         promises.end_all();
         assert_eq!(promises.trust(INO, after, at(4)), Duration::ZERO);
@@ -392,7 +416,7 @@ mod tests {
             "an answer of before the change may still be on its way"
         );
         assert_eq!(asked(Micros(2_000_000)), Duration::from_secs(8));
-        promises.call([INO].into_iter(), now);
+        promises.call([INO].into_iter(), &[], now);
         assert_eq!(promises.change(INO, with, now), Told::default(), "somebody else has changed it since");
     }
 }

@@ -476,10 +476,7 @@ impl Filesystem for Adapter {
     }
 
     fn releasedir(&self, _req: &Request, ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
-        self.guarded(Kind::Releasedir, ino, || {
-            self.shared.dirs.remove(fh.0);
-            reply.ok();
-        });
+        self.guarded(Kind::Releasedir, ino, || dirs::releasedir(&self.shared, fh, reply));
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {

@@ -26,6 +26,9 @@ use crate::inodes::Inodes;
 const OLD_KERNEL: Duration = Duration::from_secs(1);
 /// How long a directory's lock is waited for: longer than most operations hold it.
 const LOCKED: Duration = Duration::from_millis(2);
+/// The same of a directory that was being listed so long ago at most. A listing holds the lock for longer, and waits for no other
+/// mount; and to forget all names would have its program ask for each one that it has just read.
+const LISTED: Duration = Duration::from_millis(20);
 /// Between two looks at what is mounted inside.
 const MOUNTS_PAUSE: Duration = Duration::from_secs(1);
 /// Between two looks whether the kernel has taken in what it was just told.
@@ -98,6 +101,8 @@ struct Names {
     forgets_all: bool,
     /// When the last of those that it was told so ends.
     until: Instant,
+    /// Of which directory it asked for entries last, and when.
+    listed: Option<(Ino, Instant)>,
 }
 
 impl Mounted {
@@ -154,6 +159,20 @@ impl Callbacks {
         left
     }
 
+    /// The kernel asks for entries of the directory, whose lock it holds until it has taken them in.
+    pub(crate) fn lists(&self, dir: Ino) {
+        if let Some(mounted) = self.mounted.get() {
+            mounted.names().listed = Some((dir, Instant::now()));
+        }
+    }
+
+    /// It was closed. What holds its lock next may be a change that waits for another mount.
+    pub(crate) fn listing_ends(&self, dir: Ino) {
+        if let Some(mounted) = self.mounted.get() {
+            mounted.names().listed.take_if(|(listed, _)| *listed == dir);
+        }
+    }
+
     /// Has the attributes asked for again. Waits for no page: requests may wait for this.
     pub(crate) async fn attributes(&self, ino: Ino) {
         ask(&self.attributes, vec![Known::Attributes(ino)]).await;
@@ -186,8 +205,14 @@ impl Callbacks {
     }
 
     async fn drop_names(&self, names: Vec<DirName>) {
-        let dropped = tokio::time::timeout(LOCKED, ask(&self.names, names)).await;
-        if dropped.is_err() && self.mounted.get().is_some_and(|mounted| !mounted.forget_names()) {
+        let Some(mounted) = self.mounted.get() else { return };
+        let is_listed = mounted
+            .names()
+            .listed
+            .is_some_and(|(listed, at)| at.elapsed() < LISTED && names.iter().any(|(dir, _)| *dir == listed));
+        let patience = if is_listed { LISTED } else { LOCKED };
+        let dropped = tokio::time::timeout(patience, ask(&self.names, names)).await;
+        if dropped.is_err() && !mounted.forget_names() {
             log::debug!("a name goes when its directory is free");
         }
     }
@@ -233,7 +258,7 @@ impl Jobs {
         let kernel: Arc<dyn KernelNames> = Arc::new(kernel);
         let Jobs { attributes, names, inodes, mounted } = self;
         let by_attributes = Arc::clone(&kernel);
-        let believed = Mutex::new(Names { forgets_all: false, until: Instant::now() });
+        let believed = Mutex::new(Names { forgets_all: false, until: Instant::now(), listed: None });
         let is_new = kernel.forget_names().is_ok();
         let new = Mounted { kernel, is_new, submounts: Box::new(submounts), names: believed };
         new.may_forget_names();
@@ -380,6 +405,25 @@ mod tests {
         kernel.locked.store(true, Ordering::Relaxed);
         change(&callbacks).await;
         assert_eq!(kernel.take(), ["attr 7", "dir 5", "all"]);
+        kernel.locked.store(false, Ordering::Relaxed);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_listing_is_given_longer_to_let_go_of_its_directory() {
+        let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
+        let kernel = Fake::default();
+        jobs.serve(kernel.clone(), || false).unwrap();
+        kernel.locked.store(true, Ordering::Relaxed);
+        let wait = async |dir| {
+            let began = Instant::now();
+            callbacks.drop_names(vec![(dir, b"x".to_vec())]).await;
+            began.elapsed()
+        };
+        callbacks.lists(Ino(5));
+        assert_eq!([wait(Ino(6)).await, wait(Ino(5)).await, wait(Ino(5)).await], [LOCKED, LISTED, LOCKED]);
+        callbacks.lists(Ino(5));
+        callbacks.listing_ends(Ino(5));
+        assert_eq!(wait(Ino(5)).await, LOCKED);
         kernel.locked.store(false, Ordering::Relaxed);
     }
 

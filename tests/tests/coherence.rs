@@ -8,6 +8,7 @@
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
+use std::mem::MaybeUninit;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +16,7 @@ use std::thread;
 
 use dfs_tests::cluster::Cluster;
 use rustix::fs::{
-    AtFlags, CWD, Dir, FallocateFlags, FileType, Mode, RenameFlags, Timespec, Timestamps, XattrFlags,
+    AtFlags, CWD, Dir, FallocateFlags, FileType, Mode, RawDir, RenameFlags, Timespec, Timestamps, XattrFlags,
     utimensat,
 };
 
@@ -353,30 +354,126 @@ fn a_directory_that_both_mounts_fill_at_once_shows_each_change_at_once() {
 fn a_directory_that_was_just_listed_shows_what_another_mount_has_done_since() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
-    let (by, at) = (cluster.path("listed"), second.0.join("listed"));
-    fs::create_dir(&by).unwrap();
-    fs::write(by.join("first"), "").unwrap();
-    let mut open = Dir::read_from(File::open(&at).unwrap()).unwrap();
-    let mut again = || {
-        open.rewind();
-        let names = open.by_ref().map(|entry| entry.unwrap().file_name().to_str().unwrap().to_owned());
-        let mut names: Vec<String> = names.filter(|name| !name.starts_with('.')).collect();
-        names.sort();
-        names.join(" ")
-    };
-    for n in 0..40 {
-        let before = fs::metadata(&by).unwrap();
-        let listed = names(&at);
-        assert_eq!((names(&at), again()), (listed.clone(), listed.clone()));
-        let name = format!("f{n:02}");
+    // Beside a descriptor that stays open, others do not use what the kernel keeps.
+    for (dir, rewinds) in [("opened", false), ("rewound", true)] {
+        let (by, at) = (cluster.path(dir), second.0.join(dir));
+        fs::create_dir(&by).unwrap();
+        fs::write(by.join("first"), "").unwrap();
+        let mut open = rewinds.then(|| Dir::new(File::open(&at).unwrap()).unwrap());
+        let mut again = || {
+            let Some(open) = &mut open else { return names(&at) };
+            open.rewind();
+            let names = open.by_ref().map(|entry| entry.unwrap().file_name().to_str().unwrap().to_owned());
+            let mut names: Vec<String> = names.filter(|name| !name.starts_with('.')).collect();
+            names.sort();
+            names.join(" ")
+        };
+        for n in 0..40 {
+            let before = fs::metadata(&by).unwrap();
+            let listed = names(&at);
+            assert_eq!((names(&at), again()), (listed.clone(), listed.clone()));
+            let name = format!("f{n:02}");
+            fs::write(by.join(&name), "").unwrap();
+            let time = Timespec { tv_sec: before.mtime(), tv_nsec: before.mtime_nsec() };
+            let times = Timestamps { last_access: time, last_modification: time };
+            utimensat(CWD, &by, &times, AtFlags::empty()).unwrap();
+            assert_eq!(fs::metadata(&at).unwrap().modified().unwrap(), before.modified().unwrap());
+            let mut expected: Vec<&str> = listed.split(' ').chain([name.as_str()]).collect();
+            expected.sort_unstable();
+            let expected = expected.join(" ");
+            assert_eq!((names(&at), again()), (expected.clone(), expected), "after {name} was made");
+        }
+    }
+}
+
+/// A directory that is read a page of memory at a time.
+struct Reader {
+    dir: File,
+    names: Vec<String>,
+}
+
+impl Reader {
+    fn open(dir: &Path) -> Reader {
+        Reader { dir: File::open(dir).unwrap(), names: Vec::new() }
+    }
+
+    /// One getdents(2). False at the end.
+    fn step(&mut self) -> bool {
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut entries = RawDir::new(&self.dir, &mut buffer);
+        while let Some(entry) = entries.next() {
+            let name = entry.unwrap().file_name().to_str().unwrap().to_owned();
+            self.names.extend(Some(name).filter(|name| !name.starts_with('.')));
+            if entries.is_buffer_empty() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// All names, in the order in which they came.
+    fn finish(mut self) -> Vec<String> {
+        while self.step() {}
+        self.names
+    }
+}
+
+fn fill(dir: &Path, files: usize) {
+    fs::create_dir(dir).unwrap();
+    for n in 0..files {
+        File::create_new(dir.join(n.to_string())).unwrap();
+    }
+}
+
+/// The kernel keeps one list of a directory, to which any reader adds who goes on where it ends.
+#[test]
+fn a_listing_from_before_a_change_hides_it_from_no_later_one() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let (by, at) = (cluster.path("dir"), second.0.join("dir"));
+    fill(&by, 200);
+    for n in 0..20 {
+        let name = format!("new{n}");
+        // So that the kernel has no list that stands.
+        fs::write(by.join(format!("other{n}")), "").unwrap();
+        let mut earlier = Reader::open(&at);
+        earlier.step();
+        // It begins a list anew only after it had a whole one.
+        Reader::open(&at).finish();
         fs::write(by.join(&name), "").unwrap();
-        let time = Timespec { tv_sec: before.mtime(), tv_nsec: before.mtime_nsec() };
-        let times = Timestamps { last_access: time, last_modification: time };
-        utimensat(CWD, &by, &times, AtFlags::empty()).unwrap();
-        assert_eq!(fs::metadata(&at).unwrap().modified().unwrap(), before.modified().unwrap());
-        let mut expected: Vec<&str> = listed.split(' ').chain([name.as_str()]).collect();
-        expected.sort_unstable();
-        assert_eq!((names(&at), again()), (expected.join(" "), expected.join(" ")), "after {name} was made");
+        let mut later = Reader::open(&at);
+        assert!(later.step() && later.step());
+        earlier.finish();
+        assert!(later.finish().contains(&name), "{name} was made before the directory was opened");
+        assert!(Reader::open(&at).finish().contains(&name), "{name} is missing when both are done");
+    }
+}
+
+/// Entries that were fetched before their reader gets to them are shown although other names have changed since.
+#[test]
+fn what_another_mount_changes_ahead_of_a_listing_is_seen_by_name() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let (by, at) = (cluster.path("dir"), second.0.join("dir"));
+    fill(&by, 600);
+    // Among what the kernel is being given, and behind that.
+    for place in [100, 400, 110, 410] {
+        let before = Reader::open(&by).finish();
+        let (moved, replaced, linked) = (&before[place], &before[place + 1], &before[place + 2]);
+        fs::hard_link(by.join(linked), cluster.path(&format!("link{place}"))).unwrap();
+        let mut reader = Reader::open(&at);
+        reader.step();
+        fs::rename(by.join(moved), by.join(replaced)).unwrap();
+        fs::remove_file(by.join(linked)).unwrap();
+        // Its attributes are believed again, which says nothing of that name.
+        fs::metadata(second.0.join(format!("link{place}"))).unwrap();
+        let listed = reader.finish();
+        for name in &before {
+            let ino = |dir: &Path| fs::metadata(dir.join(name)).map(|meta| meta.ino()).ok();
+            assert_eq!(ino(&at), ino(&by), "{name}");
+            let times = listed.iter().filter(|other| *other == name).count();
+            assert!(times == 1 || times == 0 && ino(&by).is_none(), "{name} is listed {times} times");
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dfs_client::{Error, Patience};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{AskSize, Attr, Callback, FileKind, Name, TellSize};
+use dfs_proto::meta::{AskSize, Attr, Callback, FileKind, Name, READDIR_MAX, TellSize};
 use dfs_proto::request::Op;
 
 use crate::fake::{FakeNet, Fault, File, WHO, pattern};
@@ -154,6 +154,51 @@ async fn a_directory_is_listed_again_without_a_message_until_something_in_it_cha
     assert_eq!(list().await, (false, 20));
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(list().await, (true, 20), "the promise is about to end");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listing_goes_on_without_a_message_while_others_change_other_names() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    for n in 0..600 {
+        client.release(make(&client, &format!("{n:03}")).await);
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let dir = client.opendir(Ino::ROOT);
+    let first = client.readdir(&dir, 0).await.unwrap();
+    let cookie = first.entries.last().unwrap().cookie;
+    let second = client.try_readdir(&dir, cookie).unwrap();
+    // Whether the second and the third part are at hand, and the names are believed.
+    let after = async |inos: &[Ino], dirs: &[Ino]| {
+        let names = vec![(Ino::ROOT, Name::from(&b"other"[..]))];
+        net.notify(&Callback { inos: inos.to_vec(), names, dirs: dirs.to_vec(), ..Callback::default() });
+        settle().await;
+        let cookies = [cookie, second.entries.last().unwrap().cookie];
+        let is_believed = !client.trust_listed(Ino::ROOT, first.told).is_zero();
+        (cookies.map(|cookie| client.try_readdir(&dir, cookie).is_some()), is_believed)
+    };
+    assert_eq!(after(&[], &[]).await, ([true, true], true));
+    assert_eq!(client.trust(Ino::ROOT, first.told), Duration::ZERO, "the listing is whole no more");
+    assert_eq!(after(&[second.entries[9].ino], &[]).await, ([false, true], true));
+    assert_eq!(after(&[], &[Ino::ROOT]).await, ([false, false], false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listing_that_begins_again_takes_no_page_that_was_asked_for_before() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    for n in 0..=READDIR_MAX {
+        client.release(make(&client, &format!("{n:04}")).await);
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let dir = client.opendir(Ino::ROOT);
+    let cookie = client.readdir(&dir, 0).await.unwrap().entries.last().unwrap().cookie;
+    net.fault(Op::Readdir, Fault::LateReply(Duration::from_millis(80)));
+    client.try_readdir(&dir, cookie).unwrap();
+    settle().await;
+    client.readdir(&dir, 0).await.unwrap();
+    settle().await;
+    assert!(client.try_readdir(&dir, READDIR_MAX.into()).is_none());
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,28 +11,45 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
 
+use super::listed::Cache;
 use super::listing::{Fill, Line, Listing, OpenDir, Sink};
 use super::{GENERATION, Shared, empty};
 use crate::clock;
 use crate::inodes::{CHANGE_MEMORY, NameHash};
 
 pub(crate) fn opendir(shared: &Arc<Shared>, ino: Ino, flags: i32, reply: ReplyOpen) {
-    let (listing, notes_access) =
-        (Mutex::new(Listing::default()), shared.diratime && shared.notes_access(flags));
-    let dir = OpenDir { dir: shared.client.opendir(ino), listing, notes_access };
-    let mut flags = FopenFlags::FOPEN_CACHE_DIR;
-    if shared.listed.stands(ino, |dir, told| shared.name_ttl(dir, told)) {
-        flags |= FopenFlags::FOPEN_KEEP_CACHE;
-    }
+    let cache = shared.listed.take(ino, |dir, told| shared.name_ttl(dir, told));
+    let dir = OpenDir {
+        dir: shared.client.opendir(ino),
+        listing: Mutex::new(Listing::default()),
+        notes_access: shared.diratime && shared.notes_access(flags),
+        caches: cache != Cache::Passed,
+    };
+    let flags = match cache {
+        Cache::Kept => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
+        Cache::Fresh => FopenFlags::FOPEN_CACHE_DIR,
+        Cache::Passed => FopenFlags::FOPEN_KEEP_CACHE,
+    };
     reply.opened(FileHandle(shared.dirs.add(Arc::new(dir))), flags);
+}
+
+pub(crate) fn releasedir(shared: &Shared, fh: FileHandle, reply: ReplyEmpty) {
+    if let Some(dir) = shared.dirs.remove(fh.0) {
+        shared.callbacks.listing_ends(dir.dir.ino());
+        if dir.caches {
+            shared.listed.give_back(dir.dir.ino());
+        }
+    }
+    reply.ok();
 }
 
 struct Filling<'a> {
     shared: &'a Shared,
     reply: &'a mut ReplyDirectoryPlus,
     dir: Ino,
-    /// How long its names may be believed. Looked up once, for all are of one page: a callback that comes while the reply is
-    /// being filled has the kernel drop names that went in before it, and so those that go in after it.
+    /// How long names may be believed that are shown with the attributes of their listing. Looked up once, for all are of one page: a
+    /// callback that comes while the reply is being filled has the kernel drop names that went in before it, and so those that go in
+    /// after it.
     name_ttl: Option<Duration>,
 }
 
@@ -58,7 +75,11 @@ impl Sink for Filling<'_> {
         let Filling { shared, reply, dir, name_ttl } = self;
         // Noted first, see [`Shared::attr_ttl`].
         shared.inodes.entry(attr, NameHash::of(*dir, &entry.name));
-        let name_ttl = *name_ttl.get_or_insert_with(|| shared.name_ttl(*dir, told));
+        let name_ttl = if entry.attr.is_some() && attr.told == told {
+            *name_ttl.get_or_insert_with(|| shared.callbacks.name_ttl(shared.client.trust_listed(*dir, told)))
+        } else {
+            shared.name_ttl(*dir, told)
+        };
         let ttl = shared.attr_ttl(entry.ino, attr.told).min(name_ttl);
         let (shown, name) = (shared.shown(attr), OsStr::from_bytes(&entry.name));
         let full = reply.add(shown.ino, next, name, &ttl, &shown, GENERATION);
@@ -95,6 +116,7 @@ pub(crate) fn readdir(
     mut reply: ReplyDirectoryPlus,
 ) {
     let Some(dir) = shared.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
+    shared.callbacks.lists(dir.dir.ino());
     let at = At { offset, began: clock::now() };
     if fill_at_once(shared, &dir, at, &mut reply) {
         return reply.ok();
@@ -162,7 +184,7 @@ async fn list(shared: &Arc<Shared>, dir: &OpenDir, at: At, slot: &Slot) -> Resul
             Fill::Fetch { cookie } => {
                 let called = clock::now();
                 let page = shared.client.readdir(&dir.dir, cookie).await?;
-                if cookie == 0 {
+                if cookie == 0 && dir.caches {
                     let left = |dir, told| shared.name_ttl(dir, told);
                     shared.listed.begins(dir.dir.ino(), page.told, left);
                 }

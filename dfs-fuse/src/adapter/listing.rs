@@ -21,6 +21,8 @@ pub(crate) struct OpenDir {
     pub(crate) listing: Mutex<Listing>,
     /// To list it moves its time of access.
     pub(crate) notes_access: bool,
+    /// It has the list that the kernel keeps ([`super::listed`]).
+    pub(crate) caches: bool,
 }
 
 /// See the module.
