@@ -17,12 +17,13 @@ make_image() {
   mkfs.ext4 -q -F -d "$tree" "$image.new"
   mkdir -p "$at"
   mount -o loop "$image.new" "$at"
+  trap 'umount -l "$root/target/systemd/mounted"' EXIT
   mkdir -p "$at/host" "$at/lib/modules"
   cp -a /usr/lib/uml/modules/* "$at/lib/modules/"
   cp /etc/resolv.conf "$at/etc/"
   chroot "$at" sh -ec 'apt-get update -q
     DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends autofs strace
-    apt-get clean; rm -rf /var/lib/apt/lists/*' >"$image.log" 2>&1 || { umount "$at"; die "see $image.log"; }
+    apt-get clean; rm -rf /var/lib/apt/lists/*' >"$image.log" 2>&1 || die "see $image.log"
   printf 'fuse\nautofs4\n' >"$at/etc/modules-load.d/dfs-test.conf"
   cat >"$at/etc/systemd/system/dfs-test.service" <<'T'
 [Unit]
@@ -34,6 +35,7 @@ T
   mkdir -p "$at/etc/systemd/system/multi-user.target.wants"
   ln -s ../dfs-test.service "$at/etc/systemd/system/multi-user.target.wants/"
   umount "$at"
+  trap - EXIT
   mv "$image.new" "$image"
 }
 [ "$image" -nt "$tree.done" ] || make_image

@@ -5,7 +5,8 @@
 # left, upgrade and removal.
 # Mounts that systemd makes when somebody goes in have a machine of their own (test-automount.sh): it takes a kernel that has them.
 # As root, with /dev/fuse.
-# KEEP_PACKAGES=1 takes the packages that are there; DFS_BIN packs these programs.
+# Usage: scripts/test-systemd.sh [prepare | five]    only the packages and the Debian tree; only the five machines, with those
+# DFS_BIN packs these programs.
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/machines.sh"
 cd "$root"
@@ -18,15 +19,19 @@ mount=mnt-dfs.${autofs:+auto}mount
 begin=$(now_ms)
 step() { say "$(($(now_ms) - begin)) ms: $*"; }
 
-make_tree
-if [ -z "${KEEP_PACKAGES:-}" ] || [ ! -d target/packages/upgrade ]; then
+prepare() {
+  make_tree
   scripts/package.sh 1
   scripts/package.sh 2 upgrade
-fi
-scripts/package-previous.sh
-scripts/check-packages.sh
-step "a machine whose mount is made when somebody goes in"
-scripts/test-automount.sh
+  scripts/package-previous.sh
+  scripts/check-packages.sh
+}
+case ${1:-} in
+  prepare) prepare; exit ;;
+  five) [ -d target/packages/previous ] || die "no packages: run it with prepare first" ;;
+  "") prepare; step "a machine whose mount is made when somebody goes in"; scripts/test-automount.sh ;;
+  *) die "usage: scripts/test-systemd.sh [prepare | five]" ;;
+esac
 step "boot of five machines"
 start_machines master "${servers[@]}" client
 

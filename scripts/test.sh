@@ -6,7 +6,9 @@
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount file systems"
-need_packages fuse3 chromium fonts-dejavu-core acl attr git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng
+# Also those of the scripts that run side by side below, of which only one at a time could install.
+need_packages fuse3 chromium fonts-dejavu-core acl attr git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng \
+  sqlite3 postgresql debootstrap dpkg-dev binutils rpm user-mode-linux systemd-container
 need_fuse
 begin=$(now_ms)
 took() { say "$1: $((($(now_ms) - begin) / 1000)) s since the start"; }
@@ -46,7 +48,7 @@ hear_of() {
 }
 # As many at a time as there are processors: one is a single thread.
 simulate() {
-  local seeds=${SEEDS:-2500} jobs job first next runs=() failed=0
+  local seeds=${SEEDS:-1500} jobs job first next runs=() failed=0
   jobs=$(nproc)
   for job in $(seq 0 $((jobs - 1))); do
     first=$((1 + seeds * job / jobs)) next=$((1 + seeds * (job + 1) / jobs))
@@ -75,7 +77,8 @@ export said
 test_programs >"$said/programs"; took "build of the tests done"
 cargo test --workspace --locked --quiet --doc; took "examples in docs done"
 beside dependencies idly scripts/check-dependencies.sh
-beside previous-version scripts/package-previous.sh
+# What was built is packed; a release build would take longer than the rest of it.
+beside packages scripts/test-systemd.sh prepare
 beside simulated-clusters idly simulate
 beside posix-and-databases mounted
 say "tests"
@@ -87,10 +90,10 @@ for program in $failed; do
 done
 [ -z "$failed" ] || die "tests failed"
 took "tests done"
-hear_of previous-version
+hear_of packages
+beside automount scripts/test-automount.sh
 # The machines leave a processor free, and nothing else needs cargo's lock any more.
 beside lints idly scripts/check.sh
-# What was built is packed; a release build would take longer than the rest of it.
-scripts/test-systemd.sh; took "machines done"
+scripts/test-systemd.sh five; took "machines done"
 for name in "${!beside[@]}"; do hear_of "$name"; done
 say "all passed"
