@@ -66,8 +66,11 @@ passthrough() (
   "$bench/fsbench.sh" "$out/through" | tee "$out/passthrough.$round"
 )
 for round in $(seq "$rounds"); do
-  DURABLE=1 moosefs moosefs-syncing
-  measured moosefs-syncing
+  # No bar goes by it, and it takes the longest.
+  if [ "$round" = 1 ]; then
+    DURABLE=1 moosefs moosefs-syncing
+    measured moosefs-syncing
+  fi
   moosefs moosefs
   measured moosefs
   for kind in tcp unix; do
@@ -89,7 +92,7 @@ perl - "$out" "$rounds" >"$table.new" <<'P' && status=0 || status=$?
 use strict; use warnings;
 my ($out, $rounds) = @ARGV; my (%v, @order, %unit);
 my @systems = qw(passthrough moosefs-syncing moosefs dfs-tcp dfs-unix);
-for my $sys (@systems) { for my $r (1 .. $rounds) {
+for my $sys (@systems) { for my $r (1 .. ($sys eq 'moosefs-syncing' ? 1 : $rounds)) {
   open my $f, '<', "$out/$sys.$r" or die "$sys: $!";
   while (<$f>) { my ($n, $x, $u) = split; next unless defined $x;
     push @order, $n unless exists $unit{$n}; $unit{$n} ||= $u // '';
@@ -119,7 +122,7 @@ P
   echo "One sitting on $(date -u +%F): $(nproc) CPUs, kernel $(uname -r | cut -d- -f1), one disk. Both: a master, three chunk servers and one"
   echo "mount on one machine, 2 replicas. MooseFS $(dpkg-query -W -f='${Version}' moosefs-master) as it comes: it syncs neither data nor metadata"
   echo "on fsync. dfs: fsync puts data on the disks of both replicas and metadata on the master's disk."
-  echo "MooseFS, syncing: data at close, metadata with each record. passthrough: libfuse's passthrough_ll on the same disk."
+  echo "MooseFS, syncing: data at close, metadata with each record; one round. passthrough: libfuse's passthrough_ll on the same disk."
   echo "Made by \`scripts/bench.sh compare moosefs\` ($rounds round(s), SIZE=${SIZE:-1G}, a tree of $entries entries)."
   echo
   cat "$table.new"
