@@ -162,7 +162,12 @@ impl Promises {
     }
 
     fn is_called_back(&self, ino: Ino, told: Told) -> bool {
-        told.count < self.floor || self.called.last(ino).is_some_and(|last| last > told.count)
+        self.is_overtaken(&self.called, ino, told)
+    }
+
+    /// Whether one of these callbacks, or the end of all promises, came after it was asked for.
+    fn is_overtaken(&self, by: &Marks<u64>, ino: Ino, told: Told) -> bool {
+        told.count < self.floor || by.last(ino).is_some_and(|last| last > told.count)
     }
 
     pub(crate) fn trust(&self, ino: Ino, told: Told, now: Micros) -> Duration {
@@ -171,8 +176,7 @@ impl Promises {
 
     /// See [`Client::trust_listed`].
     pub(crate) fn trust_listed(&self, dir: Ino, told: Told, now: Micros) -> Duration {
-        let has_ended = told.count < self.floor || self.ended.last(dir).is_some_and(|last| last > told.count);
-        if has_ended { Duration::ZERO } else { self.left(dir, told, now) }
+        if self.is_overtaken(&self.ended, dir, told) { Duration::ZERO } else { self.left(dir, told, now) }
     }
 
     /// Of a promise, whatever others have done.
