@@ -15,8 +15,10 @@ need_packages() {
   [ ${#missing[@]} -eq 0 ] && return
   [ "$(id -u)" = 0 ] || die "needs the packages ${missing[*]}: install them, or run as root"
   say "installing ${missing[*]}"
-  apt-get update -q >/dev/null || true
-  DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends "${missing[@]}" >/dev/null
+  # Scripts run side by side, and apt refuses the second. --close: a service that a package starts would keep the lock.
+  local in_turn=(flock --close /run/dfs-packages.lock)
+  "${in_turn[@]}" apt-get update -q >/dev/null || true
+  DEBIAN_FRONTEND=noninteractive "${in_turn[@]}" apt-get install -yq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
 # need_tool CRATE: a program from the Rust registry, kept under target/. Unoptimised and without debug information: it runs for seconds.
