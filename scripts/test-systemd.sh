@@ -101,12 +101,16 @@ done
 mount_daemon() { on client sh -ec 'for p in $(pgrep -x mount.dfs); do [ "$(ps -o ppid= -p $p | tr -d " ")" = 1 ] || echo $p; done'; }
 # mounts DIR: ids of the mounts of dfs that are there, without going into it.
 mounts() { on client findmnt -n -t fuse.dfs -o ID "$1" || true; }
-# replaced DIR ID: another mount is there, and no second one.
-replaced() { local now; now=$(mounts "$1"); [[ $now =~ ^[0-9]+$ ]] && [ "$now" != "$2" ]; }
+# replaced DIR PID: another daemon serves it, and there is no second mount. Not by the mount's id, which the kernel gives again.
+replaced() {
+  local now
+  now=$(mount_daemon)
+  [[ $now =~ ^[0-9]+$ ]] && [ "$now" != "$2" ] && on client ls "$1" && [[ $(mounts "$1") =~ ^[0-9]+$ ]]
+}
 step "kill -9 of the mount's daemon on client"
-on client grep -H mount /proc/"$(mount_daemon)"/cgroup || true
-old=$(mounts /mnt/dfs)
-on client sh -c "kill -9 $(mount_daemon)"
+old=$(mount_daemon)
+on client grep -H mount "/proc/$old/cgroup" || true
+on client sh -c "kill -9 $old"
 # Programs go in all the while.
 came_back() { on client ls /mnt/dfs/share && replaced /mnt/dfs "$old"; }
 await - 20 "one new mount at /mnt/dfs" came_back

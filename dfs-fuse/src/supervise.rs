@@ -2,8 +2,8 @@
 //! begins another one when that did not end by itself.
 //!
 //! The kernel keeps the mount of a dead daemon, in which every call fails with ENOTCONN, and no daemon can take it over.
-//! The successor has a session with the cluster first; then it takes the dead mount out of the tree and mounts. So no
-//! program ever finds the empty directory underneath and writes there, however long the cluster is away.
+//! The successor has a session with the cluster first; then it takes the dead mount out of the tree and mounts. So only
+//! between these two calls can a program find the empty directory underneath, however long the cluster is away.
 //!
 //! Over an automount the successor only takes the dead mount away. The next one is the automount's to make, for whoever
 //! goes in: two that mount at one place cover one another, and systemd then waits for ever at the machine's end.
