@@ -43,6 +43,12 @@ pub struct Told {
     until: Micros,
 }
 
+impl Told {
+    fn left(self, now: Micros) -> Duration {
+        Duration::from_micros(self.until.0.saturating_sub(now.0))
+    }
+}
+
 /// An inode's attributes, and what was promised with them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ToldAttr {
@@ -174,6 +180,11 @@ impl Promises {
         if self.is_called_back(ino, told) { Duration::ZERO } else { self.left(ino, told, now) }
     }
 
+    /// See [`Client::trust_name`].
+    pub(crate) fn trust_name(&self, dir: Ino, told: Told, now: Micros) -> Duration {
+        if self.trust(dir, told, now).is_zero() { Duration::ZERO } else { told.left(now) }
+    }
+
     /// See [`Client::trust_listed`].
     pub(crate) fn trust_listed(&self, dir: Ino, told: Told, now: Micros) -> Duration {
         if self.is_overtaken(&self.ended, dir, told) { Duration::ZERO } else { self.left(dir, told, now) }
@@ -185,7 +196,7 @@ impl Promises {
         if own.is_some_and(|own| own.count > told.count) {
             return Duration::ZERO;
         }
-        let left = Duration::from_micros(told.until.0.saturating_sub(now.0));
+        let left = told.left(now);
         let asked = Micros(told.until.0.saturating_sub(self.life_us));
         let lately =
             own.is_some_and(|own| Duration::from_micros(asked.0.saturating_sub(own.at.0)) < OWN_CHANGE);
@@ -265,6 +276,14 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn trust(&self, ino: Ino, told: Told) -> Duration {
         self.shared.trust(ino, told)
+    }
+
+    /// The same of one name that was found or made. A change of our own just before does not shorten that: the kernel makes our
+    /// changes of names in its own cache as well, under the directory's lock, so that no answer can undo one.
+    #[must_use]
+    pub fn trust_name(&self, dir: Ino, told: Told) -> Duration {
+        let now = self.shared.now();
+        lock(&self.shared.promises).trust_name(dir, told, now)
     }
 
     /// The same of those names of a listing that came with attributes, while these are believed: also when other mounts have changed other
@@ -410,6 +429,8 @@ mod tests {
         let with = promises.change(INO, before, now);
         assert_eq!(promises.trust(INO, before, now), Duration::ZERO);
         assert_eq!(promises.trust(INO, with, now), OWN_CHANGE);
+        assert_eq!(promises.trust_name(INO, before, now), Duration::ZERO);
+        assert_eq!(promises.trust_name(INO, with, now), Duration::from_secs(8));
         let mut asked = |at: Micros| {
             let told = promises.told(promises.count(), at, true);
             promises.trust(INO, told, at)

@@ -43,10 +43,15 @@ impl Shared {
         self.callbacks.name_ttl(self.client.trust(dir, told))
     }
 
+    /// The same of one name there that was found or made.
+    pub(super) fn entry_ttl(&self, dir: Ino, told: Told) -> Duration {
+        self.callbacks.name_ttl(self.client.trust_name(dir, told))
+    }
+
     fn answer_entry(&self, parent: Ino, name: NameHash, attr: &ToldAttr, reply: ReplyEntry) {
         // Noted first: a forget can come as soon as the kernel has the answer.
         self.inodes.entry(attr, name);
-        let (attr_ttl, name_ttl) = (self.attr_ttl(attr.ino, attr.told), self.name_ttl(parent, attr.told));
+        let (attr_ttl, name_ttl) = (self.attr_ttl(attr.ino, attr.told), self.entry_ttl(parent, attr.told));
         reply.entry_with_ttls(&attr_ttl, &name_ttl, &self.shown(attr), GENERATION);
     }
 

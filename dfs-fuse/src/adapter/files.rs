@@ -150,7 +150,7 @@ pub(crate) fn create(
             then.inodes.entry(&attr, hash);
             let (handle, flags) = then.note_open(file, flags | libc::O_CREAT);
             // The one reply with a single time for name and attributes: the shorter one.
-            let ttl = then.attr_ttl(attr.ino, attr.told).min(then.name_ttl(parent, attr.told));
+            let ttl = then.attr_ttl(attr.ino, attr.told).min(then.entry_ttl(parent, attr.told));
             reply.created(&ttl, &then.shown(&attr), GENERATION, handle, flags);
         }
         Err(code) => reply.error(code),

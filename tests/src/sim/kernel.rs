@@ -59,14 +59,14 @@ impl Kernel {
         {
             return Ok(found);
         }
-        let (found, told) = match client.find(dir, name, ROOT).await? {
+        let (found, left) = match client.find(dir, name, ROOT).await? {
             Found::Inode(attr) => {
                 self.told(client, &attr);
-                (Some(attr.ino), attr.told)
+                (Some(attr.ino), client.trust_name(dir, attr.told))
             }
-            Found::Nothing(told) => (None, told),
+            Found::Nothing(told) => (None, client.trust(dir, told)),
         };
-        let until = self.until(client.trust(dir, told));
+        let until = self.until(left);
         self.caches().names.insert(key, (found, until));
         Ok(found)
     }
