@@ -66,20 +66,13 @@ pub(crate) struct Answer<T> {
     pub(crate) told: Told,
 }
 
-impl<T> Answer<T> {
-    /// For how long an inode that was just made, and its name, may be believed.
-    pub(crate) fn told_of_new(&self) -> Told {
-        self.dirs_told.unwrap_or(self.told)
-    }
-}
-
 /// A change may have been made without an answer. Nobody calls us back for it, so if none comes no promise is worth anything.
 struct Unanswered<'a, N: Net>(Option<&'a Shared<N>>);
 
 impl<N: Net> Drop for Unanswered<'_, N> {
     fn drop(&mut self) {
         if let Some(shared) = self.0 {
-            shared.end_promises();
+            shared.doubt_all();
         }
     }
 }

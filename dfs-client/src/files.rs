@@ -116,7 +116,9 @@ impl<N: Net> Client<N> {
         };
         let answer = shared.ask_as(caller, Scope::Any, until, make).await?;
         let made = answer.body.new;
-        let told = if made { answer.told_of_new() } else { answer.told };
+        // Of a file that was there the name is not promised.
+        let told =
+            if made { shared.told_of_new(&answer, answer.body.opened.attr).told } else { Told::default() };
         let Answer { body: Created { opened, .. }, index, link, dirs_told, .. } = answer;
         if made {
             shared.dir_was_changed(parent, index);

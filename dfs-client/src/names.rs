@@ -105,9 +105,9 @@ impl<N: Net> Client<N> {
         if made.body.watched {
             shared.made_dir(made.body.attr.ino, made.link);
         }
-        let told = made.told_of_new();
-        lock(&shared.attrs).note(&made.body.attr, told);
-        Ok(ToldAttr { attr: made.body.attr, told })
+        let new = shared.told_of_new(&made, made.body.attr);
+        lock(&shared.attrs).note(&new.attr, new.told);
+        Ok(new)
     }
 
     /// Makes a node of any kind but directory and symlink.
@@ -134,7 +134,7 @@ impl<N: Net> Client<N> {
                 creds,
             })
             .await
-            .map(ToldAttr::of_new)
+            .map(|made| shared.told_of_new(&made, made.body))
     }
 
     pub async fn symlink(&self, parent: Ino, name: &[u8], target: &[u8], caller: Caller) -> Result<ToldAttr> {
@@ -149,7 +149,7 @@ impl<N: Net> Client<N> {
                 creds,
             })
             .await
-            .map(ToldAttr::of_new)
+            .map(|made| shared.told_of_new(&made, made.body))
     }
 
     pub async fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {

@@ -56,13 +56,6 @@ pub struct ToldAttr {
     pub told: Told,
 }
 
-impl ToldAttr {
-    /// Of an inode that was just made.
-    pub(crate) fn of_new(answer: Answer<Attr>) -> ToldAttr {
-        ToldAttr { attr: answer.body, told: answer.told_of_new() }
-    }
-}
-
 impl Deref for ToldAttr {
     type Target = Attr;
 
@@ -279,7 +272,7 @@ impl<N: Net> Client<N> {
     }
 
     /// The same of one name that was found or made. A change of our own just before does not shorten that: the kernel makes our
-    /// changes of names in its own cache as well, under the directory's lock, so that no answer can undo one.
+    /// changes of names in its own cache as well, and an answer of before does not undo them.
     #[must_use]
     pub fn trust_name(&self, dir: Ino, told: Told) -> Duration {
         let now = self.shared.now();
@@ -302,6 +295,14 @@ impl<N: Net> Shared<N> {
         }
         let now = self.now();
         lock(&self.promises).trust(ino, told, now)
+    }
+
+    /// For how long an inode that was just made, and its name, may be believed. The answer may have waited for one mount
+    /// while another found the inode, and changed it.
+    pub(crate) fn told_of_new<T>(&self, answer: &Answer<T>, attr: Attr) -> ToldAttr {
+        let is_changed = lock(&self.promises).is_called_back(attr.ino, answer.told);
+        let told = if is_changed { Told::default() } else { answer.dirs_told.unwrap_or(answer.told) };
+        ToldAttr { attr, told }
     }
 
     /// The master knows of writes of ours, or of a truncation, that a listing from before does not show.
@@ -363,6 +364,12 @@ impl<N: Net> Shared<N> {
     pub(crate) fn end_promises(&self) {
         lock(&self.promises).end_all();
         *lock(&self.attrs) = AttrCache::default();
+    }
+
+    /// The same, and the kernel forgets all as soon as it can.
+    pub(crate) fn doubt_all(&self) {
+        self.end_promises();
+        self.upcalls.forget_all(Ack::new().0);
     }
 
     /// Has the kernel forget all that it was told. Before a master hears of the session again: it takes it for one that

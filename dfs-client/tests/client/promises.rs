@@ -84,6 +84,35 @@ async fn a_name_made_in_a_directory_before_the_answer_to_its_making_is_there() {
     }
 }
 
+/// The answer waits for a third mount, and a second one changes what was made.
+#[tokio::test(start_paused = true)]
+async fn a_callback_before_the_answer_to_a_making_ends_what_that_says() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let quiet = client.mkdir(Ino::ROOT, b"c", 0o755, WHO).await.unwrap();
+    assert!(client.trust(quiet.ino, quiet.told) > Duration::from_secs(5));
+    assert!(client.trust_name(Ino::ROOT, quiet.told) > Duration::from_secs(5));
+    net.fault(Op::Mkdir, Fault::LateReply(Duration::from_millis(100)));
+    let theirs = client.clone();
+    let making = tokio::spawn(async move { theirs.mkdir(Ino::ROOT, b"d", 0o755, WHO).await.unwrap() });
+    settle().await;
+    let dir = *net.world().master.dirs.last().unwrap();
+    net.notify(&Callback { number: 1, inos: vec![dir], ..Callback::default() });
+    assert_eq!(client.trust(dir, making.await.unwrap().told), Duration::ZERO);
+}
+
+/// Nobody calls back for a change of one's own, and the kernel takes one that failed for not made.
+#[tokio::test(start_paused = true)]
+async fn the_kernel_forgets_all_after_a_change_that_gave_up() {
+    let net = FakeNet::new();
+    let (client, kernel) =
+        net.client_with(|config| config.patience = Patience::Soft(Duration::from_secs(1))).await;
+    let before = *kernel.forgotten.lock().unwrap();
+    net.fault(Op::Mkdir, Fault::LateReply(Duration::from_secs(60)));
+    assert_eq!(client.mkdir(Ino::ROOT, b"d", 0o755, WHO).await.err(), Some(Error::TimedOut));
+    assert_eq!(*kernel.forgotten.lock().unwrap(), before + 1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_name_that_is_known_not_to_be_there_is_promised_as_its_directory_is() {
     let net = FakeNet::new();

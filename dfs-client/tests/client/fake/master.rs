@@ -197,7 +197,9 @@ impl Master {
             Op::Mkdir => {
                 let ino = Ino(self.number());
                 self.dirs.push(ino);
+                let parents = Outgoing::reply(head, &vec![Attr::new(Ino::ROOT, FileKind::Dir)]).meta;
                 Outgoing::reply(head, &MadeDir { attr: Attr::new(ino, FileKind::Dir), watched: true })
+                    .with_payload(parents)
             }
             Op::Lookup => {
                 let lookup: Lookup = body(frame)?;

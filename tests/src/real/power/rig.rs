@@ -35,7 +35,7 @@ const MOUNTS_TOO: u64 = 8;
 /// A log segment of 64 MiB, the next one and a snapshot need three times as much; sparse.
 const IMAGE_BYTES: u64 = 2 << 30;
 
-/// So long a kernel believes a name that a mount told it (a second), and what a busy machine adds.
+/// So long a kernel believes a directory that was just changed (a second), and what a busy machine adds.
 const BELIEF: Duration = Duration::from_millis(1500);
 
 /// Programs finish what they are at within a lease of a dead session and the bound of a recovery.
