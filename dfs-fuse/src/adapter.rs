@@ -12,6 +12,7 @@
 
 mod atime;
 mod attr;
+mod busy_poll;
 mod copy;
 mod dirs;
 mod entries;
@@ -59,6 +60,7 @@ pub(crate) use recall::Recalls;
 pub(crate) use xattrs::PROBE;
 
 use attr::{Numbers, new_mode};
+use busy_poll::BusyPoll;
 use listed::Listed;
 use listing::OpenDir;
 use tasks::{Tasks, guarded};
@@ -79,6 +81,7 @@ pub(crate) struct Shared {
     dirs: Handles<Arc<OpenDir>>,
     listed: Listed,
     max_background: u16,
+    busy_poll: bool,
     /// Programs' locks are the cluster's.
     locks: bool,
     /// Reading moves times of access.
@@ -117,6 +120,7 @@ impl Shared {
             dirs: Handles::new(),
             listed: Listed::default(),
             max_background: options.max_background,
+            busy_poll: options.busy_poll,
             locks: options.locks,
             relatime: options.atime == Atime::Relative && !options.read_only,
             diratime: options.diratime,
@@ -136,7 +140,9 @@ impl Session {
         // The kernel checks who may use the mount; fuser would check again, and wrongly refuse the close of a
         // descriptor that a program of another user inherited.
         let acl = fuser::SessionACL::All;
-        let fuser = fuser::Session::from_fd(Adapter { shared, acls: false }, device, acl, config)?;
+        let poll = BusyPoll::where_possible().filter(|_| shared.busy_poll);
+        let adapter = Adapter { shared, acls: false, poll, device: Device::of(&device)? };
+        let fuser = fuser::Session::from_fd(adapter, device, acl, config)?;
         Ok(Session { fuser, device: beside })
     }
 
@@ -157,6 +163,8 @@ pub(crate) struct Adapter {
     shared: Arc<Shared>,
     /// The kernel obeys access control lists; to keep them without would pretend.
     acls: bool,
+    poll: Option<BusyPoll>,
+    device: Device,
 }
 
 fn caller(req: &Request) -> Caller {
@@ -164,8 +172,17 @@ fn caller(req: &Request) -> Caller {
 }
 
 impl Adapter {
-    /// Runs a handler, and counts how long its request took if it is answered when that returns.
+    /// Runs a request's handler, and may look for the next request.
     fn guarded(&self, kind: Kind, on: INodeNo, handler: impl FnOnce()) {
+        let handler = || self.counted(kind, on, handler);
+        match &self.poll {
+            Some(poll) => poll.serve(handler, || self.device.has_request()),
+            None => handler(),
+        }
+    }
+
+    /// Runs a handler, and counts how long its request took if it is answered when that returns.
+    fn counted(&self, kind: Kind, on: INodeNo, handler: impl FnOnce()) {
         let _at = self.shared.stats.begin(kind, self.inode(on));
         guarded(handler);
         self.shared.stats.leave();
@@ -201,7 +218,8 @@ impl Filesystem for Adapter {
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
-        self.guarded(Kind::Forget, ino, || self.shared.inodes.forget(self.inode(ino), nlookup));
+        // One request may bring thousands.
+        self.counted(Kind::Forget, ino, || self.shared.inodes.forget(self.inode(ino), nlookup));
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {

@@ -1,9 +1,11 @@
-//! What this process tells the kernel unasked: a message of its own on the mount's device each, in the kernel's form
-//! (`linux/fuse.h`). fuser knows three of the four, and keeps to itself whether the kernel knew what it was told to forget.
+//! The mount's device beside fuser: whether a request waits, and what this process tells the kernel unasked, a message each in
+//! the kernel's form (`linux/fuse.h`). fuser knows three of the four, and keeps to itself whether the kernel knew what it was told to forget.
 
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// FUSE_NOTIFY_INVAL_INODE, _INVAL_ENTRY, _STORE and _INC_EPOCH.
 const INVAL_INODE: i32 = 2;
@@ -28,6 +30,12 @@ impl Device {
     /// Another descriptor of the same mount.
     pub(crate) fn of(device: impl AsFd) -> io::Result<Device> {
         Ok(Device(File::from(device.as_fd().try_clone_to_owned()?)))
+    }
+
+    /// Whether a read would return at once: with a request, or because the mount is gone.
+    pub(crate) fn has_request(&self) -> bool {
+        let mut device = [PollFd::new(&self.0, PollFlags::IN)];
+        poll(&mut device, Some(&Timespec::default())) != Ok(0)
     }
 
     fn tell(&self, code: i32, body: &[&[u8]]) -> io::Result<()> {

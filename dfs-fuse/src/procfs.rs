@@ -112,6 +112,12 @@ fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name))
 }
 
+/// How long the machine's processors have been idle since its start, all together, in hundredths of a second.
+pub(crate) fn idle_time() -> Option<Duration> {
+    let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
+    Duration::try_from_secs_f64(uptime.split_whitespace().nth(1)?.parse().ok()?).ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -42,6 +42,8 @@ pub(crate) struct Options {
     /// Bytes that the client may buffer and cache; `None` leaves it to the client.
     pub(crate) cache_bytes: Option<u64>,
     pub(crate) max_background: u16,
+    /// A processor that is to spare may be used to look for the next request.
+    pub(crate) busy_poll: bool,
     /// Locks hold against programs of all mounts, and not of this one alone.
     pub(crate) locks: bool,
     /// Other file systems may be mounted inside this one, where this process does not see them.
@@ -114,6 +116,8 @@ const KNOWN: &[&str] = &[
     "timeo=DECISECONDS",
     "cache=BYTES[k|m|g]",
     "max_background=N",
+    "busy_poll",
+    "nobusy_poll",
     "lock",
     "nolock",
     "submounts",
@@ -198,6 +202,7 @@ impl Options {
             timeo_in_vain: false,
             cache_bytes: None,
             max_background: MAX_BACKGROUND,
+            busy_poll: true,
             locks: true,
             submounts: false,
             tcp_only: false,
@@ -223,6 +228,8 @@ impl Options {
             "diratime" => self.diratime = true,
             "nodiratime" => self.diratime = false,
             "allow_other" => self.allow_other = Some(true),
+            "busy_poll" => self.busy_poll = true,
+            "nobusy_poll" => self.busy_poll = false,
             "lock" => self.locks = true,
             "nolock" => self.locks = false,
             "submounts" => self.submounts = true,

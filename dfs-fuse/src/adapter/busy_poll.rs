@@ -1,0 +1,252 @@
+//! Busy polling: while requests follow each other closely and a processor is to spare, one thread looks for the next request
+//! instead of sleeping.
+//!
+//! A program that makes small files waits for some ten requests a file, one after the other. To wake a thread on an idle
+//! processor costs more than most of them, above all in a virtual machine. The kernel wakes nobody only while nobody sleeps in
+//! the device: so the other thread stands by elsewhere, until requests pile up or the first polls no more.
+//!
+//! To yield is not enough where processors are short: it gives way only within the daemon's own scheduling group, and a program
+//! that shares a processor with the polling thread takes half as long again. Hence [`Window`].
+//!
+//! Invariant: a thread stands by for no longer than twice [`STAND_BY`] after the other has last begun to poll.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::{clock, procfs};
+
+/// Of one poll: longer than a small file's close takes.
+const LIMIT: Duration = Duration::from_millis(1);
+/// Ten of the units in which the kernel tells idle time.
+const WINDOW: Duration = Duration::from_millis(100);
+/// Between requests, on average. A wake-up is some 20 µs: beyond this a processor would buy less than a twentieth.
+const GAP_MAX: Duration = Duration::from_micros(400);
+/// Of one processor.
+const SPARE_PERCENT: u32 = 70;
+/// A look that takes longer was not all this thread's time.
+const LOOK_MAX: Duration = Duration::from_micros(5);
+/// Between two looks of the thread that stands by.
+const STAND_BY: Duration = Duration::from_millis(5);
+/// Requests in a row that were waiting already, for which the second thread is called. One program has up to three under way:
+/// the kernel does not wait for releases.
+const BACKLOG: u32 = 8;
+
+/// What is counted for a while, to decide about the next.
+#[derive(Debug)]
+struct Window {
+    began: Instant,
+    /// Of all processors until then.
+    idle: Option<Duration>,
+    requests: u32,
+    /// Processor time that went into polling.
+    polled: Duration,
+}
+
+impl Window {
+    fn new(began: Instant, idle: Option<Duration>) -> Window {
+        Window { began, idle, requests: 0, polled: Duration::ZERO }
+    }
+
+    /// Whether to poll in the one that follows it.
+    fn speaks_for_polling(&self, next: &Window) -> bool {
+        let (Some(before), Some(after)) = (self.idle, next.idle) else { return false };
+        let (length, idle) = (next.began - self.began, after.saturating_sub(before));
+        // What polling took may have been somebody's: then the next window, without it, shows what is to spare.
+        let spare = if idle.is_zero() { idle } else { idle + self.polled };
+        GAP_MAX * self.requests >= length && spare * 100 >= length * SPARE_PERCENT
+    }
+}
+
+/// Shared by the two threads that read requests.
+#[derive(Debug)]
+pub(super) struct BusyPoll {
+    /// See [`procfs::idle_time`].
+    idle_time: fn() -> Option<Duration>,
+    /// Threads that are at a request.
+    serving: AtomicUsize,
+    /// A leaf.
+    state: Mutex<State>,
+    called: Condvar,
+}
+
+#[derive(Debug)]
+struct State {
+    window: Window,
+    /// By the window before.
+    pays: bool,
+    stands_by: bool,
+    polls: u64,
+    /// See [`BACKLOG`].
+    in_a_row: u32,
+}
+
+impl State {
+    /// `polls`: as many as there were at the look before.
+    fn keeps_standing_by(&self, polls: u64) -> bool {
+        self.polls != polls && self.in_a_row < BACKLOG
+    }
+}
+
+impl BusyPoll {
+    /// None where there is one processor, or this process is kept from some or has a quota: what is idle may not be its to use.
+    pub(super) fn where_possible() -> Option<BusyPoll> {
+        let ours = std::thread::available_parallelism().ok()?.get();
+        // SAFETY: it takes and gives a number.
+        let online = unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) };
+        (ours > 1 && usize::try_from(online) == Ok(ours)).then(|| BusyPoll::new(procfs::idle_time))
+    }
+
+    fn new(idle_time: fn() -> Option<Duration>) -> BusyPoll {
+        let window = Window::new(clock::now(), idle_time());
+        let state = Mutex::new(State { window, pays: false, stands_by: false, polls: 0, in_a_row: 0 });
+        BusyPoll { idle_time, serving: AtomicUsize::new(0), state, called: Condvar::new() }
+    }
+
+    /// Runs `handler`, and returns when this thread is to read the device again. `has_request`: whether that would return at once.
+    pub(super) fn serve(&self, handler: impl FnOnce(), has_request: impl Fn() -> bool) {
+        self.serving.fetch_add(1, Ordering::Relaxed);
+        handler();
+        let is_alone = self.serving.fetch_sub(1, Ordering::Relaxed) == 1;
+        if !self.count_request() || !is_alone {
+            return;
+        }
+        let waits = has_request();
+        let mut state = self.state();
+        state.in_a_row = if waits { state.in_a_row.saturating_add(1) } else { 0 };
+        if waits {
+            if state.in_a_row >= BACKLOG && state.stands_by {
+                self.called.notify_one();
+            }
+        } else if state.stands_by {
+            state.polls += 1;
+            drop(state);
+            let polled = poll(has_request);
+            self.state().window.polled += polled;
+        } else {
+            self.stand_by(state);
+        }
+    }
+
+    /// Whether polling pays now.
+    fn count_request(&self) -> bool {
+        let (mut state, now) = (self.state(), clock::now());
+        state.window.requests += 1;
+        if now - state.window.began >= WINDOW {
+            let next = Window::new(now, (self.idle_time)());
+            state.pays = state.window.speaks_for_polling(&next);
+            state.window = next;
+        }
+        state.pays
+    }
+
+    fn stand_by(&self, mut state: MutexGuard<'_, State>) {
+        state.stands_by = true;
+        while state.stands_by {
+            let polls = state.polls;
+            (state, _) = self.called.wait_timeout(state, STAND_BY).unwrap_or_else(PoisonError::into_inner);
+            state.stands_by = state.keeps_standing_by(polls);
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Until there is a request, or for [`LIMIT`]. The processor time that it took.
+fn poll(has_request: impl Fn() -> bool) -> Duration {
+    let began = clock::now();
+    let (mut looked, mut took) = (began, Duration::ZERO);
+    loop {
+        std::thread::yield_now();
+        let (found, now) = (has_request(), clock::now());
+        took += (now - looked).min(LOOK_MAX);
+        looked = now;
+        if found || now - began >= LIMIT {
+            return took;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicBool;
+
+    use super::*;
+
+    #[test]
+    fn it_pays_with_many_requests_and_a_processor_to_spare() {
+        let pays = |requests, idle_ms: Option<u64>, polled_ms| {
+            let (began, polled) = (clock::now(), Duration::from_millis(polled_ms));
+            let window = Window { began, idle: Some(Duration::from_secs(9)), requests, polled };
+            let idle = idle_ms.map(|ms| Duration::from_millis(9000 + ms));
+            window.speaks_for_polling(&Window::new(began + WINDOW, idle))
+        };
+        assert!(pays(1000, Some(90), 0));
+        assert!(pays(1000, Some(20), 70), "what polling took would have been idle");
+        assert!(!pays(100, Some(190), 0), "few requests");
+        assert!(!pays(1000, Some(10), 0), "a busy machine");
+        assert!(!pays(1000, Some(10), 50), "half of a processor that somebody else wants");
+        assert!(!pays(1000, Some(0), 90), "most of one, by the weight of its group");
+        assert!(!pays(1000, None, 0));
+    }
+
+    /// One whose last window spoke for it, and whose present one does not end.
+    fn paying() -> BusyPoll {
+        let poll = BusyPoll::new(|| None);
+        poll.state().pays = true;
+        poll.state().window.began += Duration::from_secs(3600);
+        poll
+    }
+
+    /// Whether a request that leaves the device empty has it looked at again and again.
+    fn polls(poll: &BusyPoll) -> bool {
+        let looks = AtomicUsize::new(0);
+        poll.serve(|| (), || looks.fetch_add(1, Ordering::Relaxed) > 0);
+        looks.into_inner() > 1
+    }
+
+    #[test]
+    fn a_mount_at_rest_does_not_look() {
+        BusyPoll::new(procfs::idle_time).serve(|| (), || panic!("it looks"));
+        assert!(procfs::idle_time().is_some());
+    }
+
+    #[test]
+    fn one_thread_polls_while_the_other_stands_by_and_both_come_back() {
+        let (poll, over) = (paying(), AtomicBool::new(false));
+        let end = clock::now() + Duration::from_secs(30);
+        let thread = || {
+            while !over.load(Ordering::Relaxed) {
+                assert!(clock::now() < end, "nobody polls");
+                over.fetch_or(polls(&poll), Ordering::Relaxed);
+            }
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(thread);
+            thread();
+        });
+        assert!(!poll.state().stands_by);
+    }
+
+    #[test]
+    fn nobody_stands_by_beside_a_thread_that_is_held_up() {
+        let poll = paying();
+        poll.serve(|| poll.serve(|| (), || panic!("it looks")), || true);
+    }
+
+    #[test]
+    fn a_backlog_needs_both_threads() {
+        let poll = paying();
+        let stays = || poll.state().keeps_standing_by(0);
+        assert!(!stays(), "the other does not poll");
+        poll.state().polls = 1;
+        (1..BACKLOG).for_each(|_| poll.serve(|| (), || true));
+        assert!(stays());
+        poll.serve(|| (), || true);
+        assert!(!stays());
+        poll.state().stands_by = true;
+        assert!(polls(&poll) && stays(), "it is over");
+    }
+}
