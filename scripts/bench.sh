@@ -40,8 +40,15 @@ entries=$(tar -tf "$TREE" | wc -l)
 export KEEP=1
 # shellcheck disable=SC2046
 gcc -O2 -w -o "$out/passthrough_ll" /usr/share/doc/libfuse3-dev/examples/passthrough_ll.c $(pkg-config --cflags --libs fuse3)
+# Ticks of all processors so far, and those of them that a virtual machine's host has kept from it.
+ticks() { awk '/^cpu / { for (i = 2; i <= 9; i++) all += $i; print all, $9 }' /proc/stat; }
+ticks_before=$(ticks)
 # measured NAME: that system's round is over.
 measured() {
+  local now
+  now=$(ticks)
+  echo "$ticks_before $now" | awk -v name="$1" '{ printf "%s %.1f\n", name, 100 * ($4 - $2) / ($3 - $1) }' >>"$out/steal"
+  ticks_before=$now
   # The lines behind a failure work on less than they should, and would look fast.
   ! grep -q FAILED "$out/$1.$round" || die "a workload failed on $1, so no table is written. Is the disk full?"
   find "$out" -mindepth 2 -type f -size +8M -delete
@@ -126,6 +133,8 @@ P
   echo "Made by \`scripts/bench.sh compare moosefs\` ($rounds round(s), SIZE=${SIZE:-1G}, a tree of $entries entries)."
   echo
   cat "$table.new"
+  echo
+  echo "Steal time in each round, in %:$(awk '{ of[$1] = of[$1] " " $2 } END { for (name in of) print " " name of[name] }' "$out/steal" | sort | paste -sd';')."
 } >"$table"
 rm -f "$table.new"
 say "$table"
