@@ -10,11 +10,16 @@
 //!
 //! Invariant: a thread stands by for no longer than twice [`STAND_BY`] after the other has last begun to poll.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::{clock, procfs};
+
+const _: () = assert!(
+    super::init::THREADS == 2,
+    "one thread polls and one stands by: a third would sleep in the device"
+);
 
 /// Of one poll: longer than a small file's close takes.
 const LIMIT: Duration = Duration::from_millis(1);
@@ -38,31 +43,35 @@ struct Window {
     began: Instant,
     /// Of all processors until then.
     idle: Option<Duration>,
-    requests: u32,
     /// Processor time that went into polling.
     polled: Duration,
 }
 
 impl Window {
     fn new(began: Instant, idle: Option<Duration>) -> Window {
-        Window { began, idle, requests: 0, polled: Duration::ZERO }
+        Window { began, idle, polled: Duration::ZERO }
     }
 
-    /// Whether to poll in the one that follows it.
-    fn speaks_for_polling(&self, next: &Window) -> bool {
+    /// Whether to poll in the one that follows it, with so many requests in this.
+    fn speaks_for_polling(&self, requests: u32, next: &Window) -> bool {
         let (Some(before), Some(after)) = (self.idle, next.idle) else { return false };
         let (length, idle) = (next.began - self.began, after.saturating_sub(before));
         // What polling took may have been somebody's: then the next window, without it, shows what is to spare.
         let spare = if idle.is_zero() { idle } else { idle + self.polled };
-        GAP_MAX * self.requests >= length && spare * 100 >= length * SPARE_PERCENT
+        GAP_MAX * requests >= length && spare * 100 >= length * SPARE_PERCENT
     }
 }
 
 /// Shared by the two threads that read requests.
 #[derive(Debug)]
 pub(super) struct BusyPoll {
-    /// See [`procfs::idle_time`].
-    idle_time: fn() -> Option<Duration>,
+    began: Instant,
+    /// After `began`: it is known without the lock which request begins the next.
+    window_began_ms: AtomicU64,
+    /// In this window.
+    requests: AtomicU32,
+    /// By the window before.
+    pays: AtomicBool,
     /// Threads that are at a request.
     serving: AtomicUsize,
     /// A leaf.
@@ -73,8 +82,6 @@ pub(super) struct BusyPoll {
 #[derive(Debug)]
 struct State {
     window: Window,
-    /// By the window before.
-    pays: bool,
     stands_by: bool,
     polls: u64,
     /// See [`BACKLOG`].
@@ -94,13 +101,20 @@ impl BusyPoll {
         let ours = std::thread::available_parallelism().ok()?.get();
         // SAFETY: it takes and gives a number.
         let online = unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) };
-        (ours > 1 && usize::try_from(online) == Ok(ours)).then(|| BusyPoll::new(procfs::idle_time))
+        (ours > 1 && usize::try_from(online) == Ok(ours)).then(|| BusyPoll::new(clock::now()))
     }
 
-    fn new(idle_time: fn() -> Option<Duration>) -> BusyPoll {
-        let window = Window::new(clock::now(), idle_time());
-        let state = Mutex::new(State { window, pays: false, stands_by: false, polls: 0, in_a_row: 0 });
-        BusyPoll { idle_time, serving: AtomicUsize::new(0), state, called: Condvar::new() }
+    fn new(began: Instant) -> BusyPoll {
+        let window = Window::new(began, procfs::idle_time());
+        BusyPoll {
+            began,
+            window_began_ms: AtomicU64::new(0),
+            requests: AtomicU32::new(0),
+            pays: AtomicBool::new(false),
+            serving: AtomicUsize::new(0),
+            state: Mutex::new(State { window, stands_by: false, polls: 0, in_a_row: 0 }),
+            called: Condvar::new(),
+        }
     }
 
     /// Runs `handler`, and returns when this thread is to read the device again. `has_request`: whether that would return at once.
@@ -130,14 +144,18 @@ impl BusyPoll {
 
     /// Whether polling pays now.
     fn count_request(&self) -> bool {
-        let (mut state, now) = (self.state(), clock::now());
-        state.window.requests += 1;
-        if now - state.window.began >= WINDOW {
-            let next = Window::new(now, (self.idle_time)());
-            state.pays = state.window.speaks_for_polling(&next);
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        let now = clock::now();
+        let now_ms = u64::try_from((now - self.began).as_millis()).unwrap_or(u64::MAX);
+        let next_if_over =
+            |ms| (Duration::from_millis(now_ms.saturating_sub(ms)) >= WINDOW).then_some(now_ms);
+        if self.window_began_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next_if_over).is_ok() {
+            let (next, mut state) = (Window::new(now, procfs::idle_time()), self.state());
+            let requests = self.requests.swap(0, Ordering::Relaxed);
+            self.pays.store(state.window.speaks_for_polling(requests, &next), Ordering::Relaxed);
             state.window = next;
         }
-        state.pays
+        self.pays.load(Ordering::Relaxed)
     }
 
     fn stand_by(&self, mut state: MutexGuard<'_, State>) {
@@ -171,17 +189,15 @@ fn poll(has_request: impl Fn() -> bool) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicBool;
-
     use super::*;
 
     #[test]
     fn it_pays_with_many_requests_and_a_processor_to_spare() {
         let pays = |requests, idle_ms: Option<u64>, polled_ms| {
             let (began, polled) = (clock::now(), Duration::from_millis(polled_ms));
-            let window = Window { began, idle: Some(Duration::from_secs(9)), requests, polled };
+            let window = Window { began, idle: Some(Duration::from_secs(9)), polled };
             let idle = idle_ms.map(|ms| Duration::from_millis(9000 + ms));
-            window.speaks_for_polling(&Window::new(began + WINDOW, idle))
+            window.speaks_for_polling(requests, &Window::new(began + WINDOW, idle))
         };
         assert!(pays(1000, Some(90), 0));
         assert!(pays(1000, Some(20), 70), "what polling took would have been idle");
@@ -194,9 +210,8 @@ mod tests {
 
     /// One whose last window spoke for it, and whose present one does not end.
     fn paying() -> BusyPoll {
-        let poll = BusyPoll::new(|| None);
-        poll.state().pays = true;
-        poll.state().window.began += Duration::from_secs(3600);
+        let poll = BusyPoll::new(clock::now() + Duration::from_secs(3600));
+        poll.pays.store(true, Ordering::Relaxed);
         poll
     }
 
@@ -209,7 +224,7 @@ mod tests {
 
     #[test]
     fn a_mount_at_rest_does_not_look() {
-        BusyPoll::new(procfs::idle_time).serve(|| (), || panic!("it looks"));
+        BusyPoll::new(clock::now()).serve(|| (), || panic!("it looks"));
         assert!(procfs::idle_time().is_some());
     }
 
