@@ -100,7 +100,7 @@ pub struct Core {
     calls: BTreeMap<CallNum, Asked>,
     last_call: CallNum,
     /// Requests that came while this node, which leads without doubt, was still taking over.
-    early: Vec<Early>,
+    early: Vec<Deferred>,
     /// This node leads, and has applied everything that was committed before.
     leading: bool,
     soft: Soft,
@@ -126,9 +126,9 @@ struct Link {
     promises: bool,
 }
 
-/// A request that waits for the leader's first record.
+/// A request as it came, to be served later.
 #[derive(Clone, Debug)]
-struct Early {
+struct Deferred {
     caller: reply::Caller,
     rid: RequestId,
     done: RequestId,
@@ -161,7 +161,7 @@ impl Core {
             Input::Request { conn, req, op, rid, done, body } => {
                 let caller = reply::Caller::new(conn, req, op, rid);
                 if !self.leading && self.raft.leads() && self.early.len() < EARLY_MAX {
-                    self.early.push(Early { caller, rid, done, body });
+                    self.early.push(Deferred { caller, rid, done, body });
                 } else {
                     self.request(caller, rid, done, &body);
                 }

@@ -56,6 +56,26 @@ fn a_mount_that_opens_a_file_all_the_time_keeps_no_other_out() {
     }
 }
 
+/// Counted in truncations, which a busy machine makes slower too.
+#[test]
+fn a_program_that_truncates_a_file_all_the_time_keeps_no_writer_out() {
+    /// For ten times open, write and close, which take three turns each and one recall.
+    const CUTS_MAX: usize = 1000;
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    fs::write(cluster.path("f"), [7; 9000]).unwrap();
+    let file = OpenOptions::new().write(true).open(cluster.path("f")).unwrap();
+    let cuts = thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for _ in 0..10 {
+                OpenOptions::new().write(true).open(second.0.join("f")).unwrap().write_all(b"x").unwrap();
+            }
+        });
+        (0..CUTS_MAX).take_while(|_| !writer.is_finished()).map(|_| file.set_len(5000).unwrap()).count()
+    });
+    assert!(cuts < CUTS_MAX, "the writer waited for all {cuts} truncations");
+}
+
 #[test]
 fn a_file_that_another_mount_replaces_all_the_time_is_always_there_and_whole() {
     const LOOKS: usize = 80;

@@ -267,6 +267,9 @@ impl Core {
         {
             return Ok(());
         }
+        if self.waits_for_cut(&client, body) {
+            return Ok(());
+        }
         self.serve(&client, body)
     }
 

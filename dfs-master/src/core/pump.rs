@@ -150,6 +150,7 @@ impl Core {
                 self.lead();
             }
             if self.leading {
+                self.serve_behind_cuts();
                 self.recovery_pump();
                 self.push_events();
                 self.answer_drops();

@@ -4,6 +4,8 @@
 //! Invariant: from the first record to the second no capability of the inode is given out and no size is
 //! committed; a new leader takes the second half up from the log, and zeroing twice does no harm.
 
+mod queue;
+
 use std::collections::BTreeMap;
 
 use dfs_proto::control::Zero;
@@ -38,7 +40,7 @@ pub(super) struct Cut {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Until the time for the next try.
+    /// Until the first tick from this time on.
     Waiting(Micros),
     /// Asked of the primary of this version.
     Zeroing(ChunkVersion),
@@ -49,6 +51,7 @@ enum Phase {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Truncates {
     jobs: BTreeMap<Ino, (Cut, Phase)>,
+    queues: queue::Queues,
 }
 
 impl Truncates {
@@ -124,7 +127,8 @@ impl Core {
         let cut = Cut { caller: Some(client.caller), ino, rest, origin: client.origin };
         // With attributes to follow, the answer is theirs.
         let origin = if alone { client.origin } else { None };
-        self.propose(origin, Command::Ns(command), Then::Cut(Box::new(cut)))?;
+        let index = self.propose(origin, Command::Ns(command), Then::Cut(Box::new(cut)))?;
+        self.soft.truncate.queues.cut_begins(ino, index);
         Ok(())
     }
 
@@ -190,7 +194,6 @@ impl Core {
             return self.end_cut(ino, size_epoch);
         }
         let Some(meta) = self.state.chunks.get(chunk) else { return self.cut_is_void(ino) };
-        let again = Phase::Waiting(self.now.mono.plus_ms(AGAIN_MS));
         let primary = meta.members.primary().filter(|server| {
             meta.is_active()
                 && matches!(self.member_standing(chunk, &meta, 0, *server), MemberStanding::Serving(_))
@@ -203,7 +206,7 @@ impl Core {
             self.call(primary, &request, asked, COMMAND_DEADLINE_MS, self.state.applied)
         });
         if let Some((_, phase)) = self.soft.truncate.jobs.get_mut(&ino) {
-            *phase = if sent { Phase::Zeroing(meta.version) } else { again };
+            *phase = if sent { Phase::Zeroing(meta.version) } else { Phase::Waiting(self.now.mono) };
         }
         if !sent {
             self.recover_on_demand(chunk, &meta);
@@ -229,7 +232,8 @@ impl Core {
         if *phase != Phase::Zeroing(version) {
             return;
         }
-        *phase = Phase::Waiting(self.now.mono.plus_ms(AGAIN_MS));
+        let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { AGAIN_MS };
+        *phase = Phase::Waiting(self.now.mono.plus_ms(wait_ms));
         let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.cut_is_void(ino) };
         match result {
             Ok(Done {}) => self.end_cut(ino, size_epoch),
@@ -257,6 +261,7 @@ impl Core {
     }
 
     pub(super) fn truncate_tick(&mut self) {
+        self.refuse_overdue();
         let now = self.now.mono;
         let jobs: Vec<_> = self.soft.truncate.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect();
         for (ino, phase) in jobs {

@@ -1,11 +1,14 @@
 //! Setting sizes: at borders, inside a chunk, over failures and restarts.
 
 use dfs_proto::conn::Role;
-use dfs_proto::meta::{Attr, ChunkPlace, CloseSession, Commit, Getattr, MapRead, Setattr};
+use dfs_proto::ids::Handle;
+use dfs_proto::meta::{
+    Attr, ChunkPlace, CloseSession, Commit, Creds, Getattr, MapRead, MapWrite, Open, Opened, Setattr,
+};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
-use crate::cluster::{Client, Cluster, commit, resume_of, set_size};
+use crate::cluster::{Client, Cluster, RW, TICK_MS, commit, resume_of, set_size};
 
 const CHUNK: u64 = 64 << 10;
 
@@ -93,8 +96,16 @@ fn nothing_is_given_out_between_the_records() {
     cluster.kill(primary);
     let req = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
     assert!(cluster.answer(client.conn, req).is_none());
-    assert_eq!(cluster.map_write(client, attr.ino, 0).unwrap_err(), Status::Recovering);
-    assert_eq!(cluster.ask(client.conn, &set_size(attr.ino, 0)).unwrap_err(), Status::Recovering);
+    let place = MapWrite { ino: attr.ino, index: ChunkIndex(0), failed: None, only: None, acked: None };
+    let behind = [
+        cluster.send(client.conn, &place, 901, 900),
+        cluster.send(client.conn, &set_size(attr.ino, 0), 902, 900),
+    ];
+    // Refused long before their client would take the master for silent.
+    cluster.run(1_100);
+    for req in behind {
+        assert_eq!(cluster.answer(client.conn, req).unwrap().status, Status::Recovering);
+    }
     // The same request again waits along, and is answered when the chunk was recovered and zeroed.
     let again = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
     assert_eq!(
@@ -110,6 +121,33 @@ fn nothing_is_given_out_between_the_records() {
     let next = cluster.meta(places[1].chunk()).members.primary().unwrap();
     assert_ne!(next, primary);
     assert!(cluster.server(next).replicas[&places[1].chunk()].zeroed.is_some());
+}
+
+#[test]
+fn what_a_cut_is_in_the_way_of_is_served_in_turn_before_the_next_cut() {
+    let mut cluster = Cluster::new(3, 3);
+    let client = cluster.client();
+    let (attr, _) = two_chunks(&mut cluster, client);
+    let ino = attr.ino;
+    let open = Open { ino, handle: Handle(7), access: RW, truncate: false, creds: Creds::default() };
+    cluster.log_held = true;
+    let first = cluster.send(client.conn, &set_size(ino, 300), 900, 900);
+    // While its intent is being written, and while it stands.
+    let second = cluster.send(client.conn, &set_size(ino, 200), 901, 900);
+    cluster.write_log();
+    assert!(cluster.core.state().ns.intent(ino).is_some());
+    let opened = cluster.send(client.conn, &open, 902, 900);
+    let third = cluster.send(client.conn, &set_size(ino, 100), 903, 900);
+    cluster.log_held = false;
+    cluster.write_log();
+    let mut body = |req| {
+        let answered = cluster.answer(client.conn, req).unwrap();
+        assert_eq!(answered.status, Status::Ok);
+        answered.body
+    };
+    let sizes = [first, second, third].map(|req| rmp_serde::from_slice::<Attr>(&body(req)).unwrap().size);
+    assert_eq!(sizes, [300, 200, 100]);
+    assert_eq!(rmp_serde::from_slice::<Opened>(&body(opened)).unwrap().attr.size, 200);
 }
 
 #[test]
@@ -182,7 +220,7 @@ fn a_chunk_nobody_has_yet_gets_a_new_version_and_is_zeroed() {
     let (ino, place) = (created.opened.attr.ino, created.opened.first.unwrap());
     cluster.ask(client.conn, &set_size(ino, 1000)).unwrap();
     let req = cluster.send(client.conn, &set_size(ino, 10), 900, 900);
-    cluster.run(2_000);
+    cluster.run(TICK_MS);
     let answered = cluster.answer(client.conn, req).unwrap();
     assert_eq!(answered.status, Status::Ok);
     // Late writes under the old capability are refused by the version.
