@@ -101,6 +101,16 @@ async fn a_callback_before_the_answer_to_a_making_ends_what_that_says() {
     assert_eq!(client.trust(dir, making.await.unwrap().told), Duration::ZERO);
 }
 
+/// The master promises the attributes of the file that it found, and nothing of its directory.
+#[tokio::test(start_paused = true)]
+async fn a_create_that_finds_the_file_there_is_promised_no_name() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    make(&client, "a").await;
+    let (found, _file) = client.create(Ino::ROOT, b"a", 0o644, RW, false, false, WHO).await.unwrap();
+    assert_eq!(client.trust_name(Ino::ROOT, found.told), Duration::ZERO);
+}
+
 /// Nobody calls back for a change of one's own, and the kernel takes one that failed for not made.
 #[tokio::test(start_paused = true)]
 async fn the_kernel_forgets_all_after_a_change_that_gave_up() {
