@@ -107,6 +107,8 @@ pub(crate) struct State {
     pub(crate) flushing: usize,
     /// Bytes buffered since a flush began.
     pub(crate) since_flush: u64,
+    /// Bytes that were held when it began, less those that have landed since.
+    pub(crate) flush_owes: u64,
     /// How far acknowledged writes reach.
     pub(crate) acked_end: u64,
     /// The size that the master knows.
@@ -187,6 +189,7 @@ impl Inode {
             dirty_since: None,
             flushing: 0,
             since_flush: 0,
+            flush_owes: 0,
             acked_end: 0,
             committed: 0,
             touched: false,

@@ -64,7 +64,7 @@ impl<'a> Flushing<'a> {
     fn begin(inode: &'a Inode) -> Flushing<'a> {
         let mut state = inode.lock();
         if state.flushing == 0 {
-            state.since_flush = 0;
+            (state.since_flush, state.flush_owes) = (0, state.dirty.bytes_held());
         }
         state.flushing += 1;
         Flushing(inode)

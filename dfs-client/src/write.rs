@@ -24,7 +24,7 @@ use crate::shared::{Shared, Until, lock};
 pub(crate) const FLIGHTS_MAX: usize = 8;
 /// Dirty bytes of one file, scattered over windows that do not fill, that are sent without being asked for.
 const SCATTERED_MAX: u64 = 8 << 20;
-/// What may be buffered behind a flush before writers wait for it, so that every flush ends.
+/// What may be buffered behind a flush before writers wait for it.
 const BEHIND_FLUSH_MAX: u64 = 32 << 20;
 
 /// What became of a write that may not wait.
@@ -167,8 +167,7 @@ impl<N: Net> Shared<N> {
         if !lease_stands {
             return Ok(Buffered::Renew);
         }
-        let behind = state.flushing > 0 && state.since_flush > BEHIND_FLUSH_MAX;
-        if behind || !self.memory.has_room(len) {
+        if state.waits_for_flush() || !self.memory.has_room(len) {
             self.pump(inode, &mut state);
             return Ok(Buffered::Wait);
         }
@@ -252,6 +251,7 @@ impl<N: Net> Shared<N> {
         drop(put);
         let mut state = inode.lock();
         let freed = state.dirty.landed(flight);
+        state.flush_owes = state.flush_owes.saturating_sub(bytes);
         match answer {
             Ok(place) => note_ack(&mut state, &place, end),
             Err(refused) => {
@@ -412,6 +412,12 @@ fn len_of(len: usize) -> Result<u64> {
 }
 
 impl State {
+    /// A flush ends when nothing is dirty, which beside a steady writer is never: so writes wait for it once it has brought as much
+    /// to the servers as it found.
+    fn waits_for_flush(&self) -> bool {
+        self.flushing > 0 && (self.flush_owes == 0 || self.since_flush > BEHIND_FLUSH_MAX)
+    }
+
     /// What is to be sent next, of all that is dirty or of what is due, if another request may be under way.
     pub(crate) fn next_batch(&mut self, all: bool) -> Option<Batch> {
         let may = self.gate != Gate::Cutting && self.dirty.flights() < FLIGHTS_MAX;

@@ -107,6 +107,11 @@ impl Dirty {
         self.bytes
     }
 
+    /// Dirty and flying.
+    pub(crate) fn bytes_held(&self) -> u64 {
+        self.bytes + self.flying_bytes
+    }
+
     /// Nothing dirty, nothing flying.
     pub(crate) fn is_clean(&self) -> bool {
         self.extents.is_empty() && self.flying.is_empty()

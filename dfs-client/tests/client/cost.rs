@@ -10,7 +10,7 @@ use dfs_proto::meta::{Access, Attr, FileKind, SetTime, SetxattrMode};
 use dfs_proto::request::Op;
 use dfs_proto::units::Timespec;
 
-use crate::fake::{CHUNK, FakeNet, File, WHO, pattern};
+use crate::fake::{CHUNK, FakeNet, Fault, File, WHO, pattern};
 use crate::{RW, get, make, put};
 
 #[tokio::test(start_paused = true)]
@@ -322,4 +322,30 @@ async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
     assert_eq!(net.take_log(), [Op::Setxattr, Op::Setxattr]);
     client.removexattr(ino, ACCESS, WHO).await.unwrap();
     assert_eq!(net.take_log(), [Op::Removexattr]);
+}
+
+/// Something is dirty again whenever an answer comes.
+#[tokio::test(start_paused = true)]
+async fn a_close_ends_although_another_program_goes_on_writing() {
+    const ROUND_TRIP: Duration = Duration::from_millis(10);
+    for append in [false, true] {
+        let net = FakeNet::new();
+        let client = net.client().await;
+        let file = make(&client, "log").await;
+        (0..10_000).for_each(|_| net.fault(Op::Write, Fault::Slow(ROUND_TRIP)));
+        let writer = async {
+            loop {
+                client.write(&file, 0, pattern(10, 1), append).await.unwrap();
+                tokio::time::sleep(ROUND_TRIP / 10).await;
+            }
+        };
+        let closes = async {
+            for _ in 0..3 {
+                tokio::time::sleep(ROUND_TRIP / 2).await;
+                assert!(client.try_flush(&file).is_none(), "the writer goes on");
+                tokio::time::timeout(3 * ROUND_TRIP, client.flush(&file)).await.unwrap().unwrap();
+            }
+        };
+        tokio::select! { biased; () = writer => {} () = closes => {} }
+    }
 }
