@@ -184,7 +184,7 @@ impl Cluster {
         self.local("cluster/master")
     }
 
-    /// Mounts it a second time.
+    /// Mounts it once more.
     ///
     /// # Panics
     /// When that fails.
@@ -199,8 +199,9 @@ impl Cluster {
     /// When that fails.
     #[must_use]
     pub fn mount_again_with(&self, options: &str) -> SecondMount {
-        let second = self.local("second");
-        std::fs::create_dir(&second).expect("a directory to mount at");
+        let second =
+            (2..100).map(|n| self.local(&format!("mount{n}"))).find(|path| std::fs::create_dir(path).is_ok());
+        let second = second.expect("a directory to mount at");
         let master = self.dev("addr", &[]);
         let mount = Command::new(self.bin.join("dfs-fuse"))
             .args(["--master", master.trim(), "-o", options])

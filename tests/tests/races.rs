@@ -58,22 +58,27 @@ fn a_mount_that_opens_a_file_all_the_time_keeps_no_other_out() {
 
 /// Counted in truncations, which a busy machine makes slower too.
 #[test]
-fn a_program_that_truncates_a_file_all_the_time_keeps_no_writer_out() {
-    /// For ten times open, write and close, which take three turns each and one recall.
+fn programs_that_truncate_a_file_all_the_time_keep_no_writer_out() {
+    /// Of each, for ten times open, write and close: some 30 are needed.
     const CUTS_MAX: usize = 1000;
     let cluster = Cluster::up(&[]);
-    let second = cluster.mount_again();
+    let (second, third) = (cluster.mount_again(), cluster.mount_again());
     fs::write(cluster.path("f"), [7; 9000]).unwrap();
-    let file = OpenOptions::new().write(true).open(cluster.path("f")).unwrap();
-    let cuts = thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            for _ in 0..10 {
-                OpenOptions::new().write(true).open(second.0.join("f")).unwrap().write_all(b"x").unwrap();
-            }
-        });
-        (0..CUTS_MAX).take_while(|_| !writer.is_finished()).map(|_| file.set_len(5000).unwrap()).count()
+    let open = |path: &Path| OpenOptions::new().write(true).open(path).unwrap();
+    let (cutters, written) = ([open(&cluster.path("f")), open(&second.0.join("f"))], AtomicBool::new(false));
+    thread::scope(|scope| {
+        for file in &cutters {
+            scope.spawn(|| {
+                let turns = (0..CUTS_MAX).take_while(|_| !written.load(Ordering::Relaxed));
+                assert!(
+                    turns.map(|_| file.set_len(5000).unwrap()).count() < CUTS_MAX,
+                    "the writer waited for all"
+                );
+            });
+        }
+        (0..10).for_each(|_| open(&third.0.join("f")).write_all(b"x").unwrap());
+        written.store(true, Ordering::Relaxed);
     });
-    assert!(cuts < CUTS_MAX, "the writer waited for all {cuts} truncations");
 }
 
 #[test]

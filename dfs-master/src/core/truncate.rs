@@ -261,7 +261,7 @@ impl Core {
     }
 
     pub(super) fn truncate_tick(&mut self) {
-        self.refuse_overdue();
+        self.queues_tick();
         let now = self.now.mono;
         let jobs: Vec<_> = self.soft.truncate.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect();
         for (ino, phase) in jobs {

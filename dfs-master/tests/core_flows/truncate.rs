@@ -151,6 +151,34 @@ fn what_a_cut_is_in_the_way_of_is_served_in_turn_before_the_next_cut() {
 }
 
 #[test]
+fn the_next_cut_waits_for_the_commit_of_who_waited_for_a_place_but_not_for_ever() {
+    for commits in [true, false] {
+        let mut cluster = Cluster::new(3, 3);
+        let client = cluster.client();
+        let ino = two_chunks(&mut cluster, client).0.ino;
+        let map = MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None };
+        cluster.log_held = true;
+        cluster.send(client.conn, &set_size(ino, 300), 900, 900);
+        let place = cluster.send(client.conn, &map, 901, 900);
+        let next = cluster.send(client.conn, &set_size(ino, 200), 902, 900);
+        cluster.log_held = false;
+        cluster.write_log();
+        let place: ChunkPlace =
+            rmp_serde::from_slice(&cluster.answer(client.conn, place).unwrap().body).unwrap();
+        assert!(cluster.answer(client.conn, next).is_none());
+        if commits {
+            let written =
+                Commit { size_epoch: place.capability.size_epoch, size_at_least: Some(400), ..commit(ino) };
+            let req = cluster.send(client.conn, &written, 903, 900);
+            assert_eq!(cluster.answer(client.conn, req).unwrap().status, Status::Ok);
+        } else {
+            cluster.run(200);
+        }
+        assert_eq!(cluster.answer(client.conn, next).unwrap().status, Status::Ok);
+    }
+}
+
+#[test]
 fn a_cut_whose_session_ends_before_its_last_record_ends_all_the_same() {
     let mut cluster = Cluster::new(3, 3);
     let (client, other) = (cluster.client(), cluster.client());
