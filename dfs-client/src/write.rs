@@ -177,7 +177,9 @@ impl<N: Net> Shared<N> {
         state.size = state.size.max(at + len);
         state.since_flush += len;
         self.wrote(&mut state);
-        if state.dirty.full_windows() > 0 || state.dirty.bytes() > SCATTERED_MAX {
+        // A flush whose bytes a cut has dropped has no request at whose end these would be sent, and would wait for them for ever.
+        let flush_idles = state.flushing > 0 && state.dirty.flights() == 0;
+        if flush_idles || state.dirty.full_windows() > 0 || state.dirty.bytes() > SCATTERED_MAX {
             self.pump(inode, &mut state);
         }
         self.write_back_later(inode, &mut state);

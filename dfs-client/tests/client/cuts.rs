@@ -147,3 +147,22 @@ async fn a_read_shows_no_bytes_behind_a_cut_of_what_was_only_buffered() {
     let (read, ()) = tokio::join!(read, cutting);
     assert!(read.is_empty(), "{:?}", &read[..8]);
 }
+
+/// The close finds bytes that the cut drops, and then a write that has waited for the cut, which nobody else sends.
+#[tokio::test(start_paused = true)]
+async fn a_close_that_began_during_a_cut_ends() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    put(&client, &file, 0, &pattern(5000, 1)).await;
+    net.fault(Op::Setattr, Fault::Slow(Duration::from_millis(100)));
+    let write = async {
+        after(10).await;
+        put(&client, &file, 0, &pattern(100, 2)).await;
+    };
+    let close = async {
+        after(20).await;
+        tokio::time::timeout(Duration::from_secs(60), client.flush(&file)).await.unwrap().unwrap();
+    };
+    tokio::join!(biased; cut(&client, &file, 0), write, close);
+}
