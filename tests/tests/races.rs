@@ -59,26 +59,30 @@ fn a_mount_that_opens_a_file_all_the_time_keeps_no_other_out() {
 /// Counted in truncations, which a busy machine makes slower too.
 #[test]
 fn programs_that_truncate_a_file_all_the_time_keep_no_writer_out() {
-    /// Of each, for ten times open, write and close: some 30 are needed.
-    const CUTS_MAX: usize = 1000;
+    /// Of each, for fifty times open, write and close: about a thousand are usual.
+    const CUTS_MAX: usize = 15_000;
     let cluster = Cluster::up(&[]);
     let (second, third) = (cluster.mount_again(), cluster.mount_again());
-    fs::write(cluster.path("f"), [7; 9000]).unwrap();
     let open = |path: &Path| OpenOptions::new().write(true).open(path).unwrap();
-    let (cutters, written) = ([open(&cluster.path("f")), open(&second.0.join("f"))], AtomicBool::new(false));
-    thread::scope(|scope| {
-        for file in &cutters {
-            scope.spawn(|| {
-                let turns = (0..CUTS_MAX).take_while(|_| !written.load(Ordering::Relaxed));
-                assert!(
-                    turns.map(|_| file.set_len(5000).unwrap()).count() < CUTS_MAX,
-                    "the writer waited for all"
-                );
-            });
-        }
-        (0..10).for_each(|_| open(&third.0.join("f")).write_all(b"x").unwrap());
-        written.store(true, Ordering::Relaxed);
-    });
+    // Inside a chunk a truncation is a cut of two records; to nothing it is one, and drops the chunk.
+    for size in [5000, 0] {
+        fs::write(cluster.path("f"), [7; 9000]).unwrap();
+        let (cutters, written) =
+            ([open(&cluster.path("f")), open(&second.0.join("f"))], AtomicBool::new(false));
+        thread::scope(|scope| {
+            for file in &cutters {
+                scope.spawn(|| {
+                    let turns = (0..CUTS_MAX).take_while(|_| !written.load(Ordering::Relaxed));
+                    assert!(
+                        turns.map(|_| file.set_len(size).unwrap()).count() < CUTS_MAX,
+                        "the writer waited for all to {size}"
+                    );
+                });
+            }
+            (0..50).for_each(|_| open(&third.0.join("f")).write_all(&vec![1; 1 << 20]).unwrap());
+            written.store(true, Ordering::Relaxed);
+        });
+    }
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! Setting sizes: at borders, inside a chunk, over failures and restarts.
 
+use dfs_master::core::ReqId;
 use dfs_proto::conn::Role;
-use dfs_proto::ids::Handle;
+use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{
-    Attr, ChunkPlace, CloseSession, Commit, Creds, Getattr, MapRead, MapWrite, Open, Opened, Setattr,
+    Attr, ChunkPlace, CloseSession, Commit, Creds, Getattr, GrantBack, MapRead, MapWrite, Open, Opened,
+    Setattr,
 };
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -150,32 +152,107 @@ fn what_a_cut_is_in_the_way_of_is_served_in_turn_before_the_next_cut() {
     assert_eq!(rmp_serde::from_slice::<Opened>(&body(opened)).unwrap().attr.size, 200);
 }
 
+/// A file of two chunks that both of two mounts have open for writing.
+fn shared_file(cluster: &mut Cluster) -> (Attr, Client, Client) {
+    let (writer, cutter) = (cluster.client(), cluster.client());
+    let attr = two_chunks(cluster, writer).0;
+    let grants = vec![(attr.ino, cluster.open(writer, attr.ino, 50, RW).unwrap().grant.id)];
+    cluster.ask(writer.conn, &GrantBack { grants, unsettled: Vec::new() }).unwrap();
+    cluster.open(cutter, attr.ino, 50, RW).unwrap();
+    (attr, writer, cutter)
+}
+
+fn first_place(ino: Ino) -> MapWrite {
+    MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None }
+}
+
+fn status(cluster: &mut Cluster, client: Client, req: ReqId) -> Option<Status> {
+    cluster.answer(client.conn, req).map(|answer| answer.status)
+}
+
 #[test]
 fn the_next_cut_waits_for_the_commit_of_who_waited_for_a_place_but_not_for_ever() {
     for commits in [true, false] {
         let mut cluster = Cluster::new(3, 3);
-        let client = cluster.client();
-        let ino = two_chunks(&mut cluster, client).0.ino;
-        let map = MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None };
+        let (Attr { ino, size_epoch: old, .. }, writer, cutter) = shared_file(&mut cluster);
+        let written = |size_epoch| Commit { size_epoch, size_at_least: Some(400), ..commit(ino) };
         cluster.log_held = true;
-        cluster.send(client.conn, &set_size(ino, 300), 900, 900);
-        let place = cluster.send(client.conn, &map, 901, 900);
-        let next = cluster.send(client.conn, &set_size(ino, 200), 902, 900);
+        cluster.send(cutter.conn, &set_size(ino, 300), 900, 900);
+        let place = cluster.send(writer.conn, &first_place(ino), 900, 900);
+        let next = cluster.send(cutter.conn, &set_size(ino, 200), 901, 900);
+        // Of another thread: it neither waits for the next cut nor ends the turn.
+        let stale = cluster.send(writer.conn, &written(old), 901, 900);
         cluster.log_held = false;
         cluster.write_log();
         let place: ChunkPlace =
-            rmp_serde::from_slice(&cluster.answer(client.conn, place).unwrap().body).unwrap();
-        assert!(cluster.answer(client.conn, next).is_none());
+            rmp_serde::from_slice(&cluster.answer(writer.conn, place).unwrap().body).unwrap();
+        assert_eq!(status(&mut cluster, writer, stale), Some(Status::OldEpoch));
+        assert_eq!(status(&mut cluster, cutter, next), None);
         if commits {
-            let written =
-                Commit { size_epoch: place.capability.size_epoch, size_at_least: Some(400), ..commit(ino) };
-            let req = cluster.send(client.conn, &written, 903, 900);
-            assert_eq!(cluster.answer(client.conn, req).unwrap().status, Status::Ok);
+            let req = cluster.send(writer.conn, &written(place.capability.size_epoch), 902, 900);
+            assert_eq!(status(&mut cluster, writer, req), Some(Status::Ok));
         } else {
             cluster.run(200);
         }
-        assert_eq!(cluster.answer(client.conn, next).unwrap().status, Status::Ok);
+        assert_eq!(status(&mut cluster, cutter, next), Some(Status::Ok));
     }
+}
+
+/// Empties the file under the writer, whose commit is refused for it. A commit that would count.
+fn lose_a_write(cluster: &mut Cluster, attr: Attr, writer: Client, cutter: Client) -> Commit {
+    let written = |size_epoch| Commit { size_epoch, size_at_least: Some(400), ..commit(attr.ino) };
+    let emptied = cluster.ask(cutter.conn, &set_size(attr.ino, 0)).unwrap();
+    assert_eq!(cluster.ask(writer.conn, &written(attr.size_epoch)), Err(Status::OldEpoch));
+    written(emptied.size_epoch)
+}
+
+#[test]
+fn who_lost_a_write_to_a_truncation_has_a_turn_before_the_next() {
+    for by_open in [false, true] {
+        let mut cluster = Cluster::new(3, 3);
+        let (attr, writer, cutter) = shared_file(&mut cluster);
+        let again = lose_a_write(&mut cluster, attr, writer, cutter);
+        let open =
+            Open { ino: attr.ino, handle: Handle(77), access: RW, truncate: true, creds: Creds::default() };
+        let next = if by_open {
+            cluster.send(cutter.conn, &open, 900, 900)
+        } else {
+            cluster.send(cutter.conn, &set_size(attr.ino, 0), 900, 900)
+        };
+        assert_eq!(status(&mut cluster, cutter, next), None);
+        assert_eq!(cluster.ask(writer.conn, &again).unwrap().size, 400);
+        assert_eq!(status(&mut cluster, cutter, next), Some(Status::Ok));
+    }
+}
+
+/// Its mount would not commit before the truncation is answered.
+#[test]
+fn a_truncation_does_not_wait_for_the_turn_of_its_own_mount() {
+    let mut cluster = Cluster::new(3, 3);
+    let (attr, writer, cutter) = shared_file(&mut cluster);
+    lose_a_write(&mut cluster, attr, writer, cutter);
+    let own = cluster.send(writer.conn, &set_size(attr.ino, 0), 900, 900);
+    assert_eq!(status(&mut cluster, writer, own), Some(Status::Ok));
+}
+
+#[test]
+fn a_truncation_that_was_given_up_while_it_waited_does_not_cut_what_its_mount_writes_next() {
+    let mut cluster = Cluster::new(3, 3);
+    let (Attr { ino, .. }, writer, soft) = shared_file(&mut cluster);
+    cluster.log_held = true;
+    cluster.send(soft.conn, &set_size(ino, 300), 900, 900);
+    cluster.send(writer.conn, &first_place(ino), 900, 900);
+    cluster.send(soft.conn, &set_size(ino, 0), 901, 900);
+    cluster.log_held = false;
+    cluster.write_log();
+    let written = Commit { size_epoch: cluster.epoch(ino), size_at_least: Some(400), ..commit(ino) };
+    cluster.log_held = true;
+    let req = cluster.send(soft.conn, &written, 902, 902);
+    cluster.send(writer.conn, &written, 901, 901);
+    cluster.log_held = false;
+    cluster.write_log();
+    assert_eq!(status(&mut cluster, soft, req), Some(Status::Ok));
+    assert_eq!(cluster.core.state().ns.getattr(ino).unwrap().size, 400);
 }
 
 #[test]

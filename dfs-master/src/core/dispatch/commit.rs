@@ -26,7 +26,12 @@ impl Core {
         // A size alone is that of writes whose time was told before: ctime stays with it, as whoever wrote has seen them.
         let at = if mtime.is_none() && atime.is_none() { self.state.ns.getattr(ino)?.ctime } else { now };
         let commit = ops::Commit { ino, size_epoch, size_at_least, mtime, atime, clear_privileges, now: at };
-        self.state.ns.check(&NsCommand::Commit(commit.clone()))?;
+        let checked = self.state.ns.check(&NsCommand::Commit(commit.clone()));
+        if checked == Err(Status::OldEpoch) {
+            self.write_is_lost(ino, client.session);
+        }
+        checked?;
+        self.write_counts(ino, client.session);
         let set = set.map(|set| {
             let CommitSet { mode, uid, gid, atime, mtime, creds } = set;
             ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by: By::from(&creds) }

@@ -90,6 +90,9 @@ impl Core {
         if only.is_some() && there != only {
             return Err(Status::Stale);
         }
+        if failed.is_some_and(|failed| Some(failed.chunk) != there) {
+            self.write_is_lost(ino, session);
+        }
         match there {
             Some(chunk) => {
                 match failed.filter(|failed| failed.chunk == chunk) {

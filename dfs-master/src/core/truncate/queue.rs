@@ -1,10 +1,11 @@
 //! Requests that a cut is in the way of wait for its end here, and are served in the order in which they came. Refused and asked
 //! again, they would find the next cut of a program that truncates in a loop, every time.
 //!
-//! A write counts only if no cut comes between its place and its commit. So who was given a place here has a turn, and the next cut
-//! waits for that.
+//! A write counts only if no truncation comes between its place and its commit. So a mount that was given a place here, or has lost a
+//! write, has a turn, and the truncations of other mounts wait for that. Everything else overtakes them.
 //!
-//! To wait here is to be slow on the wire: a request is looked at anew when its turn comes, its session and its id too.
+//! To wait here is to be slow on the wire: a request is looked at anew when it is served, its session and its id too. But on the wire
+//! no later request of the mount overtakes it, so what a mount has given up is dropped.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,15 +17,17 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use crate::core::command::Origin;
 use crate::core::dispatch::{Client, decode};
+use crate::core::reply::Caller;
 use crate::core::{Core, Deferred};
 
 /// Then a request is refused and its client asks again, long before it would take the master for silent. It also bounds how many wait.
 const WAIT_MAX_MS: u64 = 1_000;
-/// Of the writers' turn between two cuts: some have nothing to commit, or are gone.
+/// Of the writers' turn between two truncations: some have nothing to commit, or are gone.
 const TURN_MAX_MS: u64 = 200;
 
-/// Of the files that are being cut.
+/// Of the files that are being cut, or whose writers have a turn.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queues(BTreeMap<Ino, Queue>);
 
@@ -32,80 +35,111 @@ pub(super) struct Queues(BTreeMap<Ino, Queue>);
 struct Queue {
     /// The record that begins the newest cut.
     intent: LogIndex,
-    /// With when each came.
-    waiting: VecDeque<(Micros, Deferred)>,
-    /// Who has asked for a place since the last cut, and has not committed.
+    /// The oldest first.
+    waiting: VecDeque<Waiting>,
+    /// Who has a turn, until its commit.
     writers: BTreeSet<SessionId>,
-    /// When the first of them asked.
+    /// For the first of them.
     turn_began: Micros,
 }
 
+#[derive(Clone, Debug)]
+struct Waiting {
+    came: Micros,
+    session: SessionId,
+    truncates: bool,
+    request: Deferred,
+}
+
 impl Queue {
-    /// Whether a request waits although no cut is under way.
-    fn holds_back(&self, op: Op) -> bool {
-        op == Op::Setattr && !self.writers.is_empty()
+    /// Whether a request waits although no cut is under way. A mount does not commit while it truncates, so not for its own turn.
+    fn holds_back(&self, session: SessionId, truncates: bool) -> bool {
+        truncates && self.writers.iter().any(|writer| *writer != session)
     }
 
-    /// A request is served between two cuts.
-    fn passes(&mut self, op: Op, session: SessionId, now: Micros) {
-        if op == Op::MapWrite {
-            if self.writers.is_empty() {
-                self.turn_began = now;
-            }
-            self.writers.insert(session);
-        } else if op == Op::Commit {
-            self.writers.remove(&session);
+    fn give_turn(&mut self, session: SessionId, now: Micros) {
+        if self.writers.is_empty() {
+            self.turn_began = now;
         }
+        self.writers.insert(session);
     }
 
-    /// The first that waits, if it may be served between two cuts.
+    /// Takes out the first that may be served between two cuts.
     fn next(&mut self) -> Option<Deferred> {
-        self.waiting.front().filter(|(_, request)| !self.holds_back(request.caller.op))?;
-        self.waiting.pop_front().map(|(_, request)| request)
+        let at = self.waiting.iter().position(|next| !self.holds_back(next.session, next.truncates))?;
+        self.waiting.remove(at).map(|next| next.request)
+    }
+
+    /// Takes out the requests that the mount of `origin` waits for no longer.
+    fn given_up(&mut self, origin: Origin) -> Vec<Caller> {
+        let mut callers = Vec::new();
+        self.waiting.retain(|Waiting { session, request, .. }| {
+            let over = *session == origin.session && (1..origin.done.0).contains(&request.rid.0);
+            callers.extend(over.then_some(request.caller));
+            !over
+        });
+        callers
     }
 }
 
 impl Queues {
     pub(super) fn cut_begins(&mut self, ino: Ino, intent: LogIndex) {
-        self.0.entry(ino).or_default().intent = intent;
+        let queue = self.0.entry(ino).or_default();
+        queue.intent = intent;
+        queue.writers.clear();
     }
 }
 
 impl Core {
-    /// Keeps the request for later if a cut is in its way. Whether it does.
+    /// Keeps the request for later if a cut or a turn is in its way. Whether it does.
     pub(in crate::core) fn waits_for_cut(&mut self, client: &Client, body: &[u8]) -> bool {
         if self.soft.truncate.queues.0.is_empty() {
             return false;
         }
         let (Client { caller, session, origin }, now) = (*client, self.now.mono);
-        let Some(ino) = self.file_to_write(caller.op, body) else { return false };
+        let Some((ino, truncates)) = self.file_to_write(caller.op, body) else { return false };
         let is_being_cut = self.is_being_cut(ino);
         let Some(queue) = self.soft.truncate.queues.0.get_mut(&ino) else { return false };
-        if !is_being_cut && !queue.holds_back(caller.op) {
-            queue.passes(caller.op, session, now);
-            return false;
+        let given_up = origin.map(|origin| queue.given_up(origin)).unwrap_or_default();
+        let waits = is_being_cut || queue.holds_back(session, truncates);
+        if waits {
+            let done = origin.map(|origin| origin.done).unwrap_or_default();
+            let request = Deferred { caller, rid: caller.rid, done, body: Bytes::copy_from_slice(body) };
+            queue.waiting.push_back(Waiting { came: now, session, truncates, request });
+        } else if caller.op == Op::MapWrite {
+            queue.give_turn(session, now);
         }
-        let done = origin.map(|origin| origin.done).unwrap_or_default();
-        let request = Deferred { caller, rid: caller.rid, done, body: Bytes::copy_from_slice(body) };
-        queue.waiting.push_back((now, request));
-        true
+        given_up.into_iter().for_each(|caller| self.fail(caller, Status::Invalid));
+        waits
     }
 
-    /// The file of a request that is not served while that is cut.
-    fn file_to_write(&self, op: Op, body: &[u8]) -> Option<Ino> {
+    /// A truncation has made a write of the session void, which is going to be written again.
+    pub(in crate::core) fn write_is_lost(&mut self, ino: Ino, session: SessionId) {
+        self.soft.truncate.queues.0.entry(ino).or_default().give_turn(session, self.now.mono);
+    }
+
+    /// The session commits under the file's epoch.
+    pub(in crate::core) fn write_counts(&mut self, ino: Ino, session: SessionId) {
+        if let Some(queue) = self.soft.truncate.queues.0.get_mut(&ino) {
+            queue.writers.remove(&session);
+        }
+    }
+
+    /// The file of a request that is not served while that is cut, and whether the request truncates it.
+    fn file_to_write(&self, op: Op, body: &[u8]) -> Option<(Ino, bool)> {
         match op {
-            Op::Open => decode(body)
-                .ok()
-                .filter(|open: &Open| open.access.write || open.truncate)
-                .map(|open| open.ino),
-            Op::Create => {
-                let create: Create = decode(body).ok()?;
-                let (ino, _) = self.state.ns.child(create.parent, &create.name)?;
-                (!create.exclusive && (create.access.write || create.truncate)).then_some(ino)
+            Op::Open => {
+                let Open { ino, access, truncate, .. } = decode(body).ok()?;
+                (access.write || truncate).then_some((ino, truncate))
             }
-            Op::Setattr => decode(body).ok().and_then(|set: Setattr| set.size.map(|_| set.ino)),
-            Op::MapWrite => decode(body).ok().map(|map: MapWrite| map.ino),
-            Op::Commit => decode(body).ok().map(|commit: Commit| commit.ino),
+            Op::Create => {
+                let Create { parent, name, exclusive, access, truncate, .. } = decode(body).ok()?;
+                let (ino, _) = self.state.ns.child(parent, &name)?;
+                (!exclusive && (access.write || truncate)).then_some((ino, truncate))
+            }
+            Op::Setattr => decode(body).ok().and_then(|set: Setattr| set.size.map(|_| (set.ino, true))),
+            Op::MapWrite => decode(body).ok().map(|map: MapWrite| (map.ino, false)),
+            Op::Commit => decode(body).ok().map(|commit: Commit| (commit.ino, false)),
             _ => None,
         }
     }
@@ -116,7 +150,7 @@ impl Core {
         queue.is_some_and(|queue| self.state.applied < queue.intent || self.state.ns.intent(ino).is_some())
     }
 
-    /// Serves who waited for a cut that is over, up to the one that begins the next.
+    /// Serves who waited for a cut or a turn that is over, up to the one that begins the next cut.
     pub(in crate::core) fn serve_behind_cuts(&mut self) {
         let inos: Vec<Ino> = self.soft.truncate.queues.0.keys().copied().collect();
         for ino in inos {
@@ -141,8 +175,8 @@ impl Core {
             if now.ms_since(queue.turn_began) >= TURN_MAX_MS {
                 queue.writers.clear();
             }
-            let count = queue.waiting.partition_point(|(came, _)| now.ms_since(*came) >= WAIT_MAX_MS);
-            overdue.extend(queue.waiting.drain(..count).map(|(_, request)| request.caller));
+            let count = queue.waiting.partition_point(|next| now.ms_since(next.came) >= WAIT_MAX_MS);
+            overdue.extend(queue.waiting.drain(..count).map(|next| next.request.caller));
         }
         overdue.into_iter().for_each(|caller| self.fail(caller, Status::Recovering));
     }
