@@ -247,7 +247,8 @@ fn a_truncation_that_was_given_up_while_it_waited_does_not_cut_what_its_mount_wr
     cluster.write_log();
     let written = Commit { size_epoch: cluster.epoch(ino), size_at_least: Some(400), ..commit(ino) };
     cluster.log_held = true;
-    let req = cluster.send(soft.conn, &written, 902, 902);
+    // It waits for an older request still, so its word of what is over says nothing.
+    let req = cluster.send(soft.conn, &written, 902, 900);
     cluster.send(writer.conn, &written, 901, 901);
     cluster.log_held = false;
     cluster.write_log();

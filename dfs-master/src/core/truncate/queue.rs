@@ -4,20 +4,19 @@
 //! A write counts only if no truncation comes between its place and its commit. So a mount that was given a place here, or has lost a
 //! write, has a turn, and the truncations of other mounts wait for that. Everything else overtakes them.
 //!
-//! To wait here is to be slow on the wire: a request is looked at anew when it is served, its session and its id too. But on the wire
-//! no later request of the mount overtakes it, so what a mount has given up is dropped.
+//! To wait here is to be slow on the wire: a request is looked at anew when it is served, its session and its id too. But a
+//! truncation is never served behind a later commit of its own mount.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use dfs_proto::ids::{Ino, LogIndex, SessionId};
+use dfs_proto::ids::{Ino, LogIndex, RequestId, SessionId};
 use dfs_proto::meta::{Commit, Create, MapWrite, Open, Setattr};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::command::Origin;
 use crate::core::dispatch::{Client, decode};
 use crate::core::reply::Caller;
 use crate::core::{Core, Deferred};
@@ -52,7 +51,7 @@ struct Waiting {
 }
 
 impl Queue {
-    /// Whether a request waits although no cut is under way. A mount does not commit while it truncates, so not for its own turn.
+    /// Whether a request waits although no cut is under way. Not for its own mount's turn, whose commit may wait for it.
     fn holds_back(&self, session: SessionId, truncates: bool) -> bool {
         truncates && self.writers.iter().any(|writer| *writer != session)
     }
@@ -70,13 +69,13 @@ impl Queue {
         self.waiting.remove(at).map(|next| next.request)
     }
 
-    /// Takes out the requests that the mount of `origin` waits for no longer.
-    fn given_up(&mut self, origin: Origin) -> Vec<Caller> {
+    /// Takes out the truncations that the session has asked for before the request `rid`.
+    fn overtaken(&mut self, session: SessionId, rid: RequestId) -> Vec<Caller> {
         let mut callers = Vec::new();
-        self.waiting.retain(|Waiting { session, request, .. }| {
-            let over = *session == origin.session && (1..origin.done.0).contains(&request.rid.0);
-            callers.extend(over.then_some(request.caller));
-            !over
+        self.waiting.retain(|older| {
+            let overtaken = older.session == session && older.truncates && older.request.rid < rid;
+            callers.extend(overtaken.then_some(older.request.caller));
+            !overtaken
         });
         callers
     }
@@ -100,17 +99,20 @@ impl Core {
         let Some((ino, truncates)) = self.file_to_write(caller.op, body) else { return false };
         let is_being_cut = self.is_being_cut(ino);
         let Some(queue) = self.soft.truncate.queues.0.get_mut(&ino) else { return false };
-        let given_up = origin.map(|origin| queue.given_up(origin)).unwrap_or_default();
-        let waits = is_being_cut || queue.holds_back(session, truncates);
-        if waits {
+        if is_being_cut || queue.holds_back(session, truncates) {
             let done = origin.map(|origin| origin.done).unwrap_or_default();
             let request = Deferred { caller, rid: caller.rid, done, body: Bytes::copy_from_slice(body) };
             queue.waiting.push_back(Waiting { came: now, session, truncates, request });
-        } else if caller.op == Op::MapWrite {
-            queue.give_turn(session, now);
+            return true;
         }
-        given_up.into_iter().for_each(|caller| self.fail(caller, Status::Invalid));
-        waits
+        if caller.op == Op::MapWrite {
+            queue.give_turn(session, now);
+        } else if caller.op == Op::Commit {
+            // A soft mount may have given them up, and they would cut what it has written since. If not, it asks again.
+            let overtaken = queue.overtaken(session, caller.rid);
+            overtaken.into_iter().for_each(|caller| self.fail(caller, Status::Recovering));
+        }
+        false
     }
 
     /// A truncation has made a write of the session void, which is going to be written again.
