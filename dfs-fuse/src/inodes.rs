@@ -9,7 +9,7 @@ mod lag;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -38,12 +38,33 @@ pub(crate) struct Inodes {
 #[derive(Debug)]
 struct State {
     /// In boxes: a table that grows has room for three times its entries, and moves them all.
-    known: HashMap<Ino, Box<Known>>,
+    known: HashMap<Ino, Box<Known>, BuildHasherDefault<Neighbours>>,
     /// Changed since `turned`.
     changed: HashMap<Ino, Change>,
     /// Changed in the [`CHANGE_MEMORY`] before.
     changed_before: HashMap<Ino, Change>,
     turned: Instant,
+}
+
+/// Puts each run of eight inode numbers side by side in a table, and scatters the runs. A listing goes through numbers that were given
+/// out one after the other, and would miss the processor's cache for each. No user chooses them.
+#[derive(Default)]
+struct Neighbours(u64);
+
+impl Hasher for Neighbours {
+    fn write(&mut self, _: &[u8]) {
+        unreachable!("an inode number is one u64");
+    }
+
+    fn write_u64(&mut self, ino: u64) {
+        // The table takes the place from the lowest bits, and tells entries there apart by the highest seven.
+        let run = (ino >> 3).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32);
+        self.0 = (run << 3) ^ (ino & 7) ^ (ino << 61);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
 }
 
 /// The last change of an inode through this mount.
@@ -136,7 +157,7 @@ impl Inodes {
     /// Knows nothing.
     pub(crate) fn new() -> Inodes {
         let state = State {
-            known: HashMap::new(),
+            known: HashMap::default(),
             changed: HashMap::new(),
             changed_before: HashMap::new(),
             turned: clock::now(),
