@@ -19,6 +19,9 @@ use super::segment::{self, Header, Spare, SparePlan};
 use super::sync::{Latch, Place, SyncHandle, Synced};
 use super::{DIR, LogConfig};
 
+const PAGE: usize = 4096;
+static ZEROS: [u8; PAGE] = [0; PAGE];
+
 /// A segment that is there: its first record, and the last entry before it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Known {
@@ -201,9 +204,15 @@ impl<D: Disk> LogWriter<D> {
             return Ok(());
         }
         let current = self.unsynced.back_mut().ok_or(io::ErrorKind::NotFound)?;
-        current.file.write_at(&[IoSlice::new(&self.buf)], self.at)?;
+        let after = self.at + self.buf.len() as u64;
+        // A page that is begun is written to its end, with the zeros that it has: for a part of one that the kernel has dropped since
+        // the segment was made, it would first read the disk, and every mount would wait.
+        let page_end = after.next_multiple_of(PAGE as u64).min(self.end);
+        let begins_page = page_end > self.at.next_multiple_of(PAGE as u64);
+        let rest = usize::try_from(page_end.saturating_sub(after)).ok().filter(|_| begins_page).unwrap_or(0);
+        current.file.write_at(&[IoSlice::new(&self.buf), IoSlice::new(&ZEROS[..rest])], self.at)?;
         current.last = self.shape.record;
-        self.at += self.buf.len() as u64;
+        self.at = after;
         self.buf.clear();
         Ok(())
     }
