@@ -15,6 +15,7 @@
 mod attr;
 mod flight;
 mod session;
+mod name;
 mod names;
 mod files;
 mod scrub;
@@ -34,6 +35,7 @@ pub use flight::*;
 pub use goal::*;
 pub use load::*;
 pub use lock::*;
+pub use name::Name;
 pub use names::*;
 pub use promise::*;
 pub use scrub::*;

@@ -78,7 +78,7 @@ fn registered() -> Command {
 fn samples() -> Vec<Command> {
     let now = Timespec { sec: 1_700_000_000, nsec: 5 };
     let by = dfs_master::core::namespace::Caller { uid: 1, gid: 2, groups: None };
-    let name = serde_bytes::ByteBuf::from(b"name".to_vec());
+    let name = dfs_proto::meta::Name::from(b"name".to_vec());
     let chunk = NewChunk { id: ChunkId(77), members: vec![ServerNum(1), ServerNum(2)] };
     let create =
         ops::Create { parent: Ino::ROOT, name: name.clone(), mode: 0o644.into(), now, by: by.clone() };

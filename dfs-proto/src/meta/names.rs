@@ -2,12 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Name;
 use crate::ids::{Handle, Ino};
 use crate::meta::{Access, Attr, Creds, Done, FileKind, Opened, SetTime, request};
 use crate::request::{Op, Request};
-
-/// Bytes of a name: 1..=255, without `/` and NUL, not `.` or `..`.
-pub type Name = serde_bytes::ByteBuf;
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde gives a reference")]
 fn is_nothing(bits: &u16) -> bool {
@@ -113,7 +111,7 @@ request!(mut Mknod => Attr);
 pub struct Symlink {
     pub parent: Ino,
     pub name: Name,
-    pub target: serde_bytes::ByteBuf,
+    pub target: Name,
     pub creds: Creds,
 }
 request!(mut Symlink => Attr);
@@ -126,7 +124,7 @@ request!(Readlink => LinkTarget);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LinkTarget {
-    pub target: serde_bytes::ByteBuf,
+    pub target: Name,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -237,7 +235,7 @@ request!(Getxattr => XattrValue);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct XattrValue {
-    pub value: serde_bytes::ByteBuf,
+    pub value: Name,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -254,7 +252,7 @@ pub enum SetxattrMode {
 pub struct Setxattr {
     pub ino: Ino,
     pub name: Name,
-    pub value: serde_bytes::ByteBuf,
+    pub value: Name,
     pub mode: SetxattrMode,
     pub creds: Creds,
 }

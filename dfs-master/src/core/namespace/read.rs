@@ -118,13 +118,14 @@ impl Namespace {
             return Ok(listing);
         };
         let max = max.clamp(1, READDIR_MAX) as usize;
+        listing.entries.reserve(usize::try_from(directory.len()).map_or(max, |len| len.min(max)));
         for entry in directory.from(from) {
             if listing.entries.len() == max {
                 listing.end = false;
                 break;
             }
             listing.entries.push(DirEntry {
-                name: Name::from(entry.name.to_vec()),
+                name: Name::from(entry.name),
                 ino: entry.ino,
                 kind: entry.kind,
                 cookie: entry.cookie,

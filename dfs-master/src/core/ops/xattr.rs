@@ -54,7 +54,9 @@ impl Setxattr {
             return Err(Status::NoSpace);
         }
         match space {
-            Space::User | Space::Trusted | Space::Security => Ok((inode, Some(Cow::from(&**self.value)))),
+            Space::User | Space::Trusted | Space::Security => {
+                Ok((inode, Some(Cow::from(self.value.as_slice()))))
+            }
             Space::Acl(kind) => {
                 let (inode, value) = set_acl(kind, inode, &self.value, &self.by)?;
                 Ok((inode, value.map(Cow::from)))
