@@ -6,7 +6,7 @@
 entries=${ENTRIES:-1000000}
 need_packages fuse3 gcc libc6-dev e2fsprogs
 need_fuse
-build_daemons
+build_optimised
 before_stop() {
   [ -z "${changer:-}" ] || { kill "$changer"; wait "$changer"; }
   umount -l "$work/second"

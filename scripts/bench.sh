@@ -20,7 +20,7 @@ esac
 
 need_packages moosefs-master moosefs-chunkserver moosefs-client iproute2 perl libfuse3-dev pkg-config
 need_fuse
-build_release
+build_optimised
 out=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-bench.XXXXXX")
 # What is made in here goes to parts of the disk of its own: ext4 without a journal makes new files slowly, for minutes, where
 # many were deleted.

@@ -56,6 +56,13 @@ build_release() {
   (cd "$root" && cargo build --release --quiet --locked --workspace --bins)
 }
 
+# build_optimised: sets $bin to the programs that are packed and measured, unless DFS_BIN names others.
+build_optimised() {
+  [ -z "${DFS_BIN:-}" ] || return 0
+  "$root/scripts/build-optimised.sh"
+  bin=$root/target/optimised/bin
+}
+
 # build_for_tests: the programs that tests run, in a directory of their own: `cargo test` puts its unoptimised ones in target/debug.
 # Sets $bin.
 build_for_tests() {

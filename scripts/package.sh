@@ -8,7 +8,7 @@
 cd "$root"
 umask 022
 need_packages dpkg-dev binutils rpm jq
-build_release
+build_optimised
 revision=${1:-1}
 out=$root/target/packages${2:+/$2}
 stage=$root/target/packages/stage
