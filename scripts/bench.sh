@@ -131,6 +131,7 @@ P
   echo "on fsync. dfs: fsync puts data on the disks of both replicas and metadata on the master's disk."
   echo "MooseFS, syncing: data at close, metadata with each record; one round. passthrough: libfuse's passthrough_ll on the same disk."
   echo "Made by \`scripts/bench.sh compare moosefs\` ($rounds round(s), SIZE=${SIZE:-1G}, a tree of $entries entries)."
+  echo "dfs's programs: ${DFS_BIN:+those of DFS_BIN, not }the packages' profile-guided build."
   echo
   cat "$table.new"
   echo
