@@ -102,7 +102,7 @@ impl Namespace {
     pub fn readlink(&self, ino: Ino) -> Result<LinkTarget, Status> {
         self.inode(ino)?;
         let target = self.symlinks.get(ino.0).ok_or(Status::Invalid)?;
-        Ok(LinkTarget { target: Name::from(target.to_vec()) })
+        Ok(LinkTarget { target: Name::from(&target[..]) })
     }
 
     /// The entries behind a cookie; see [`dfs_proto::meta::Readdir`].
@@ -155,7 +155,7 @@ impl Namespace {
             return Err(Status::NoData);
         }
         let value = self.xattrs.get(ino.0).and_then(|all| all.get(name)).ok_or(Status::NoData)?;
-        Ok(XattrValue { value: Name::from(value.to_vec()) })
+        Ok(XattrValue { value: Name::from(&value[..]) })
     }
 
     /// The names of all extended attributes, sorted.
@@ -164,7 +164,7 @@ impl Namespace {
     /// `Stale`.
     pub fn listxattr(&self, ino: Ino) -> Result<XattrNames, Status> {
         self.inode(ino)?;
-        let names = self.xattrs.get(ino.0).map(|all| all.keys().map(|name| Name::from(name.to_vec())));
+        let names = self.xattrs.get(ino.0).map(|all| all.keys().map(|name| Name::from(&name[..])));
         Ok(XattrNames { names: names.into_iter().flatten().collect() })
     }
 
