@@ -34,7 +34,8 @@ work_on() {
   for copy in 1 2 3; do cp -a "$one/tree" "$one/copy$copy"; done
   diff -r "$one/tree" "$other/copy1"
   find "$other" -ls >/dev/null
-  grep -r dfs "$other/copy2" >/dev/null
+  # Counted: into /dev/null, it would leave each file at its first match.
+  grep -rc dfs "$other/copy2" | wc -l >/dev/null
   mv "$one"/copy3/docs/* "$one/copy3/tests"
   (cd "$one/empty" && seq 10000 | xargs touch)
   ls -l "$other/empty" >/dev/null
