@@ -87,6 +87,27 @@ fn a_failed_write_is_for_ever() {
 }
 
 #[test]
+fn a_page_is_written_whole_when_it_is_begun_and_only_then() {
+    // A bad last byte of the second page shows which append reaches it.
+    let config = LogConfig { segment_bytes: 4 * 4096 };
+    let first_to_fail = |bad_from: u64| {
+        let disk = SimDisk::new(1, 64 << 20);
+        init(&disk, &identity(), config).unwrap();
+        let mut writer = recover(&disk, Options::default()).unwrap().into_writer(config).unwrap();
+        writer.append(&[hard_state(1)]).unwrap();
+        (1..100).find(|&index| {
+            if index == bad_from {
+                disk.fail_range(Call::Write, "log/", 8191..8192);
+            }
+            writer.append(&[entry(index, 1)]).is_err()
+        })
+    };
+    let begins = first_to_fail(1).unwrap();
+    let fills = first_to_fail(begins + 1).unwrap();
+    assert!(fills > begins + 10, "entry {begins} begins the page, and entry {fills} fills it");
+}
+
+#[test]
 fn a_failed_sync_is_for_ever() {
     let disk = fresh(1);
     let mut writer = begun(&disk);
