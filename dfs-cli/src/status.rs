@@ -14,7 +14,11 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         return Ok(());
     }
     let count = |n: u64| (n.to_string(), if n == 0 { Tone::Plain } else { Tone::Bad });
-    let (below, below_tone) = count(report.chunks_below_goal);
+    let (below, below_tone) = match (report.chunks_below_goal, report.replicas_away) {
+        (below, 0) => count(below),
+        // The count follows a server's loss by seconds.
+        (below, away) => (format!("{below} so far; {away} replicas are on servers that are down"), Tone::Bad),
+    };
     let (recovering, recovering_tone) = count(report.chunks_recovering);
     let (diverged, diverged_tone) = count(report.replicas_diverged);
     let (gone, gone_tone) = count(report.chunks_unavailable);

@@ -181,6 +181,7 @@ mod tests {
             total_bytes: 1000,
             free_bytes: 500,
             chunks: 3,
+            replicas_away: 0,
             chunks_below_goal: 0,
             chunks_recovering: 0,
             chunks_open: 0,

@@ -21,6 +21,8 @@ impl Core {
         let (blocks_damaged, blocks_hopeless) = self.damaged_blocks();
         let known: Vec<&Server> =
             self.state.servers.iter().filter(|server| !self.is_gone(server.num)).collect();
+        let away = known.iter().filter(|server| !self.soft.servers.is_up(server.num, self.now.mono));
+        let replicas_away = away.map(|server| self.state.chunks.replicas_on(server.num)).sum();
         ClusterReport {
             cluster: self.config.cluster,
             generation: self.generation(),
@@ -40,6 +42,7 @@ impl Core {
             total_bytes,
             free_bytes,
             chunks: self.state.chunks.len(),
+            replicas_away,
             chunks_below_goal: counts.below_goal,
             chunks_recovering: counts.recovering,
             chunks_open: counts.open,

@@ -274,6 +274,21 @@ fn reports_tell_what_is_there() {
 }
 
 #[test]
+fn status_tells_of_a_dead_servers_replicas_before_its_lease_is_over() {
+    let mut cluster = Cluster::new(3, 3);
+    let client = cluster.client();
+    let (_, place) = cluster.written_file(client, "f");
+    cluster.written_file(client, "g");
+    let told = |cluster: &mut Cluster| {
+        let status = cluster.ask(client.conn, &dfs_proto::meta::ClusterStatus {}).unwrap();
+        (status.servers_up, status.replicas_away)
+    };
+    assert_eq!(told(&mut cluster), (3, 0));
+    cluster.kill(cluster.meta(place.chunk()).members.primary().unwrap());
+    assert_eq!(told(&mut cluster), (2, 2));
+}
+
+#[test]
 fn a_new_leader_calls_nothing_full_before_its_servers_are_back() {
     let mut cluster = Cluster::new(3, 3);
     cluster.client();

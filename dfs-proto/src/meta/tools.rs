@@ -37,7 +37,10 @@ pub struct ClusterReport {
     pub total_bytes: u64,
     pub free_bytes: u64,
     pub chunks: u64,
-    /// Fewer members than the goal.
+    /// On servers that are not up, at this moment.
+    #[serde(default)]
+    pub replicas_away: u64,
+    /// Fewer members than the goal. A server that is away counts until its lease is over and the chunks were looked at again.
     pub chunks_below_goal: u64,
     pub chunks_recovering: u64,
     /// Written, and not closed since: a restart of a server that has them costs a recovery.
