@@ -11,8 +11,11 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::ExitCode;
 
 use rustix::pipe::PipeFlags;
+use serde::{Deserialize, Serialize};
 
-/// What the child writes when the mount is live, before the number of its session. No error text begins with it.
+use crate::mount::Device;
+
+/// What the child writes when the mount is live, before [`Mounted`]. No error text begins with it.
 const LIVE: u8 = 0;
 
 /// What it writes instead when no mount was to be made: likewise.
@@ -40,12 +43,20 @@ pub(crate) struct Child {
 /// What a daemon reported.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
-    /// With the number of its session.
-    Live(u64),
+    Live(Mounted),
     /// The dead mount that it was to replace is gone; who made that one makes the next.
     LeftToAutomount,
     /// In one line.
     Failed(String),
+}
+
+/// What a daemon has made. Who looked into the table of mounts instead would find what has become of it since.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Mounted {
+    pub(crate) session: u64,
+    pub(crate) device: Device,
+    /// It covers an automount.
+    pub(crate) automounted: bool,
 }
 
 /// How a daemon ended.
@@ -99,7 +110,10 @@ impl Child {
         // A read error leaves the report empty, which is answered below.
         let _ = (&self.pipe).take(REPORT_MAX).read_to_end(&mut report);
         match report.split_first() {
-            Some((&LIVE, session)) => Outcome::Live(session.try_into().map_or(0, u64::from_le_bytes)),
+            Some((&LIVE, mounted)) => serde_json::from_slice(mounted).map_or_else(
+                |error| Outcome::Failed(format!("dfs-fuse: the daemon's report is garbled: {error}")),
+                Outcome::Live,
+            ),
             Some((&LEFT, _)) => Outcome::LeftToAutomount,
             Some(_) => Outcome::Failed(String::from_utf8_lossy(&report).trim_end().to_owned()),
             None => {
@@ -141,7 +155,7 @@ impl Report {
 
     /// The mount is live: lets go of the terminal, then of the waiting command. Until here the daemon is in
     /// the command's process group, so that Ctrl-C ends both.
-    pub(crate) fn live(self, session: u64) -> io::Result<()> {
+    pub(crate) fn live(self, mounted: Mounted) -> io::Result<()> {
         let Some(mut pipe) = self.pipe else { return Ok(()) };
         rustix::process::setsid()?;
         // The daemon must not keep the directory it was started in from being unmounted or removed.
@@ -149,14 +163,14 @@ impl Report {
         let null = File::options().read(true).write(true).open("/dev/null")?;
         redirect_standard_streams(&null.into())?;
         let mut report = vec![LIVE];
-        report.extend(session.to_le_bytes());
+        serde_json::to_writer(&mut report, &mounted)?;
         pipe.write_all(&report)
     }
 
     /// What a daemon of this process reported.
     pub(crate) fn pass_on(self, outcome: &Outcome) -> io::Result<()> {
         match outcome {
-            Outcome::Live(session) => self.live(*session),
+            Outcome::Live(mounted) => self.live(*mounted),
             Outcome::LeftToAutomount => {
                 self.left_to_automount();
                 Ok(())

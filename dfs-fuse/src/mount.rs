@@ -111,6 +111,11 @@ impl Mount {
         self.point.path()
     }
 
+    /// Its number.
+    pub(crate) fn device(&self) -> Device {
+        self.device
+    }
+
     /// Begins to look at what is mounted inside.
     pub(crate) fn inside(&self) -> io::Result<Inside> {
         Inside::of(self.device)

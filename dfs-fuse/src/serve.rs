@@ -31,7 +31,7 @@ use tokio::sync::oneshot;
 
 use crate::adapter::{Recalls, Session, Shared};
 use crate::config::{Config, Origin, Patience};
-use crate::daemon::Report;
+use crate::daemon::{Mounted, Report};
 use crate::inodes::Inodes;
 use crate::mount::{self, Manner, Mount, MountPoint};
 use crate::page_cache::PageCache;
@@ -87,7 +87,12 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report) -> Ex
             return ExitCode::FAILURE;
         }
     };
-    if let Err(error) = report.live(live.shared.client.session().0) {
+    let made = Mounted {
+        session: live.shared.client.session().0,
+        device: live.mount.device(),
+        automounted: mount::is_automounted(live.mount.path()),
+    };
+    if let Err(error) = report.live(made) {
         log::error!("cannot let go of the terminal: {error}");
     }
     let mounted = format!("mounted {} on {}", config.spec.source(), live.mount.path().display());

@@ -11,6 +11,7 @@
 //! The process has one thread, so that it can fork, and no handlers of signals: who ends it leaves a mount that works and
 //! has no successor.
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use log::Level;
 
 use crate::clock;
 use crate::config::{Config, Origin};
-use crate::daemon::{self, Child, Fate, Outcome, Report, Side};
+use crate::daemon::{self, Child, Fate, Mounted, Outcome, Report, Side};
 use crate::mount::{Device, is_automounted};
 use crate::serve::{self, LOST};
 
@@ -71,11 +72,11 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
         }
         let began = clock::now();
         match outcome {
-            Outcome::Live(session) => match wait(&config, &child) {
+            Outcome::Live(mounted) => match wait(&config, &child, mounted) {
                 Ended::ByItself(code) => return code,
                 Ended::Crashed { left: device } => {
                     left = device;
-                    config.dead_session = Some(session);
+                    config.dead_session = Some(mounted.session);
                 }
             },
             Outcome::LeftToAutomount => {
@@ -88,7 +89,7 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
                 say(Level::Warn, &format!("{line}; trying again"));
             }
         }
-        if Device::at(&config.mount_point) != left {
+        if !is_as_left(&config.mount_point, left) {
             say(Level::Info, "somebody else unmounted, or mounted here: this mount is over");
             return ExitCode::SUCCESS;
         }
@@ -105,6 +106,11 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
     }
 }
 
+/// Whether nobody has unmounted or mounted at `path`. Another mount may have the dead one's number; but it answers.
+fn is_as_left(path: &Path, left: Option<Device>) -> bool {
+    Device::at(path) == left && (left.is_none() || std::fs::read_dir(path).is_err())
+}
+
 /// How a daemon that had mounted came to its end.
 enum Ended {
     /// It was asked to, or somebody unmounted.
@@ -114,11 +120,10 @@ enum Ended {
     },
 }
 
-fn wait(config: &Config, child: &Child) -> Ended {
-    let (device, automounted) = (Device::at(&config.mount_point), is_automounted(&config.mount_point));
+fn wait(config: &Config, child: &Child, mounted: Mounted) -> Ended {
     let fate = child.fate();
     let left = match fate {
-        Fate::Exit(code) if code == i32::from(LOST) && automounted => {
+        Fate::Exit(code) if code == i32::from(LOST) && mounted.automounted => {
             return Ended::ByItself(ExitCode::SUCCESS);
         }
         // It took the mount out of the tree itself.
@@ -126,7 +131,7 @@ fn wait(config: &Config, child: &Child) -> Ended {
         Fate::Exit(code) => {
             return Ended::ByItself(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from));
         }
-        Fate::Signal(_) | Fate::Unknown => device,
+        Fate::Signal(_) | Fate::Unknown => Some(mounted.device),
     };
     say(Level::Error, &format!("the daemon of {} {fate}: mounting again", config.mount_point.display()));
     Ended::Crashed { left }

@@ -3,16 +3,18 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 #![allow(clippy::disallowed_methods, reason = "a file of a test need not survive")]
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, SecondMount, binaries, refusal};
 use dfs_tests::real::clock;
+use rustix::process::{Pid, Signal, kill_process};
 
 /// What is promised.
 const BACK_WITHIN: Duration = Duration::from_secs(2);
@@ -54,9 +56,51 @@ fn daemon(at: &Path) -> Option<u32> {
     Some(child.0)
 }
 
+/// The pipes that a process has open.
+fn pipes(pid: u32) -> HashSet<PathBuf> {
+    let open = fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
+    let names = open.filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
+    names.filter(|name| name.to_string_lossy().starts_with("pipe:")).collect()
+}
+
+fn signal(pid: u32, signal: Signal) -> rustix::io::Result<()> {
+    kill_process(Pid::from_raw(i32::try_from(pid).unwrap()).unwrap(), signal)
+}
+
 fn kill_9(pid: u32) {
-    let pid = rustix::process::Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();
-    rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
+    signal(pid, Signal::KILL).unwrap();
+}
+
+/// A process that stands still until this is dropped.
+struct Stopped(u32);
+
+impl Stopped {
+    fn new(pid: u32) -> Stopped {
+        signal(pid, Signal::STOP).unwrap();
+        Stopped(pid)
+    }
+}
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        // One that is gone needs no waking.
+        let _ = signal(self.0, Signal::CONT);
+    }
+}
+
+/// Kills the daemon while no successor can reach the master. The successor, which waits for it.
+fn kill_with_master_paused(cluster: &Cluster, at: &Path) -> u32 {
+    cluster.dev("pause", &["master"]);
+    let dies = daemon(at).unwrap();
+    kill_9(dies);
+    // It starts threads only when it has looked at the mount point.
+    let has_threads = |pid: &u32| fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|all| all.count() > 1);
+    let successor = || Ok(daemon(at).filter(|pid| *pid != dies).filter(has_threads));
+    clock::poll(PATIENCE, successor).unwrap().expect("no other daemon")
+}
+
+fn unmount(at: &Path) {
+    assert!(Command::new("umount").arg("-l").arg(at).status().unwrap().success());
 }
 
 /// Until it holds; how long that took.
@@ -113,10 +157,7 @@ fn while_the_cluster_is_away_nothing_is_written_underneath() {
     let (_, mount) = mounted(&cluster, "soft,timeo=50");
     let at = mount.0.clone();
     fs::write(at.join("kept"), b"before").unwrap();
-    cluster.dev("pause", &["master"]);
-    let dies = daemon(&at).unwrap();
-    kill_9(dies);
-    until("other daemon", PATIENCE, || daemon(&at).is_some_and(|pid| pid != dies));
+    kill_with_master_paused(&cluster, &at);
     let code = File::create(at.join("stray")).unwrap_err().raw_os_error();
     assert!(matches!(code, Some(libc::ENOTCONN | libc::ECONNABORTED)), "{code:?}");
     cluster.dev("resume", &["master"]);
@@ -134,12 +175,50 @@ fn who_unmounts_a_dead_mount_ends_its_supervisor() {
     cluster.dev("pause", &["master"]);
     kill_9(daemon(&at).unwrap());
     until("dead mount", PATIENCE, || fs::read_dir(&at).is_err());
-    assert!(Command::new("umount").arg("-l").arg(&at).status().unwrap().success());
+    unmount(&at);
     cluster.dev("resume", &["master"]);
     until("end of its processes", PATIENCE, || processes(&at).is_empty());
     assert_eq!(fs::read_dir(&at).unwrap().count(), 0);
     // Nothing is there to unmount any more; before, a mount that should not be there is in the way of the clean-up.
     std::mem::forget(mount);
+}
+
+#[test]
+fn a_supervisor_that_comes_late_knows_that_the_mount_was_taken_away() {
+    let cluster = Cluster::up(&[]);
+    let (_, mount) = mounted(&cluster, "rw");
+    let at = mount.0.clone();
+    fs::write(at.join("kept"), b"before").unwrap();
+    let successor = kill_with_master_paused(&cluster, &at);
+    let (_, supervisor) = processes(&at).into_iter().find(|(pid, _)| *pid == successor).unwrap();
+    // It sleeps through all of the successor's life.
+    let asleep = Stopped::new(supervisor);
+    cluster.dev("resume", &["master"]);
+    // The pipe for the report is the supervisor's own: others it has inherited from here.
+    let own = &pipes(supervisor) - &pipes(std::process::id());
+    let has_reported = || pipes(successor).is_disjoint(&own);
+    until("mount", PATIENCE, || is_back(&at) && has_reported());
+    kill_9(successor);
+    unmount(&at);
+    drop(asleep);
+    until("end of its processes", PATIENCE, || processes(&at).is_empty());
+    assert_eq!(fs::read_dir(&at).unwrap().count(), 0);
+    std::mem::forget(mount);
+}
+
+#[test]
+fn what_was_mounted_in_place_of_a_dead_mount_stays() {
+    let cluster = Cluster::up(&[]);
+    let (_, mount) = mounted(&cluster, "rw");
+    let at = mount.0.clone();
+    kill_with_master_paused(&cluster, &at);
+    unmount(&at);
+    // It gets the lowest free device number: the dead mount's, unless another test's mount comes or goes just now.
+    assert!(Command::new("mount").args(["-t", "tmpfs", "other"]).arg(&at).status().unwrap().success());
+    fs::write(at.join("other"), b"not dfs").unwrap();
+    cluster.dev("resume", &["master"]);
+    until("end of its processes", PATIENCE, || processes(&at).is_empty());
+    assert_eq!(fs::read(at.join("other")).unwrap(), b"not dfs");
 }
 
 #[test]

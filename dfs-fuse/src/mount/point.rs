@@ -43,16 +43,10 @@ impl MountPoint {
         left: Option<Device>,
     ) -> Result<MountPoint, MountError> {
         let place = beside(path).map_err(|error| refusal(path, error))?;
-        let there = Device::at(&place);
-        if left.is_some() && there != left {
-            return Err(MountError::Unmounted(place));
-        }
-        match there {
-            // What the kernel remembers of a dead mount's root it still tells; only what needs the daemon shows it.
-            Some(device) if std::fs::read_dir(&place).is_err_and(|error| is_dead(&error)) => {
-                Ok(MountPoint { path: place, mode: libc::S_IFDIR, dead: Some(device) })
-            }
-            Some(_) | None => MountPoint::check(path, non_empty_allowed),
+        match dead_at(&place) {
+            dead if left.is_some() && dead != left => Err(MountError::Unmounted(place)),
+            Some(device) => Ok(MountPoint { path: place, mode: libc::S_IFDIR, dead: Some(device) }),
+            None => MountPoint::check(path, non_empty_allowed),
         }
     }
 
@@ -62,7 +56,7 @@ impl MountPoint {
     /// When it is not there any more: who unmounted it wants none here.
     pub(crate) fn dead(&self) -> Result<Option<Device>, MountError> {
         match self.dead {
-            Some(device) if Device::at(&self.path) != Some(device) => {
+            Some(device) if dead_at(&self.path) != Some(device) => {
                 Err(MountError::Unmounted(self.path.clone()))
             }
             dead => Ok(dead),
@@ -87,6 +81,12 @@ fn beside(path: &Path) -> io::Result<PathBuf> {
         (Some(parent), Some(name)) if !path.is_symlink() => Ok(parent.canonicalize()?.join(name)),
         _ => path.canonicalize(),
     }
+}
+
+/// The mount at `place`, if its daemon is gone.
+fn dead_at(place: &Path) -> Option<Device> {
+    // What the kernel remembers of a dead mount's root it still tells; only what needs the daemon shows it.
+    Device::at(place).filter(|_| std::fs::read_dir(place).is_err_and(|error| is_dead(&error)))
 }
 
 /// In-flight calls of a daemon's end, and all later ones.

@@ -6,10 +6,13 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+
 pub(super) const PATH: &str = "/proc/self/mountinfo";
 
-/// The device number of a mounted file system, unique among all that are mounted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The device number of a mounted file system, unique among all that are mounted. The next mount gets that of
+/// one that is gone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Device {
     major: u32,
     minor: u32,
