@@ -38,11 +38,12 @@ enum Buffered {
     Through,
 }
 
-/// How far a write that goes through has come.
+/// Progress of a write-through call across its retries.
 #[derive(Debug, Default)]
 struct Placed {
     at: u64,
-    pieces: BTreeMap<ChunkIndex, PutPiece>,
+    /// Completed pieces by file offset. A chunk holds several pieces if it is larger than one request.
+    pieces: BTreeMap<u64, PutPiece>,
 }
 
 /// A piece that all members of a chunk have.
@@ -348,7 +349,7 @@ impl<N: Net> Shared<N> {
             let stop = from + usize::try_from(piece.range.len).map_err(|_| Error::TooBig)?;
             let part = data.slice(from..stop);
             from = stop;
-            let place = match done.pieces.get(&piece.index) {
+            let place = match done.pieces.get(&piece.offset) {
                 Some(put) => {
                     let place = self.write_place(inode, piece.index, None, None, until).await?;
                     let kept = place.chunk() == put.chunk;
@@ -367,7 +368,7 @@ impl<N: Net> Shared<N> {
                     let place = self.put(inode, &Put::of(piece.index, piece.range, part), until).await?;
                     let end = piece.offset + u64::from(piece.range.len);
                     let put = PutPiece { chunk: place.chunk(), epoch: place.capability.size_epoch, end };
-                    done.pieces.insert(piece.index, put);
+                    done.pieces.insert(piece.offset, put);
                     place
                 }
             };

@@ -215,3 +215,26 @@ fn what_is_open_is_there_when_its_name_is_gone() {
     fs::create_dir(&local).unwrap();
     assert_eq!(sh(&cluster.mount(), script), sh(&local, script));
 }
+
+#[test]
+fn write_across_request_boundary_is_complete_while_another_mount_reads() {
+    const MIB: usize = 1 << 20;
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    let mut expected = vec![b'.'; 3 * MIB];
+    fs::write(cluster.path("f"), &expected).unwrap();
+    let reader = File::open(second.0.join("f")).unwrap();
+    let writer = OpenOptions::new().write(true).open(cluster.path("f")).unwrap();
+    let writes = [(MIB - 4, 8), (MIB - 1, 1), (MIB, 1), (2 * MIB - 1, 2), (17, 4 * MIB - 20)];
+    for (byte, (at, len)) in (b'a'..).zip(writes) {
+        writer.write_all_at(&vec![byte; len], at as u64).unwrap();
+        expected.resize(expected.len().max(at + len), 0);
+        expected[at..at + len].fill(byte);
+        let mut found = vec![0; expected.len()];
+        reader.read_exact_at(&mut found, 0).unwrap();
+        assert!(found == expected, "{len} bytes at {at}");
+    }
+    OpenOptions::new().append(true).open(cluster.path("f")).unwrap().write_all(b"appended").unwrap();
+    expected.extend(b"appended");
+    assert!(fs::read(second.0.join("f")).unwrap() == expected);
+}
