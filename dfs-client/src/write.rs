@@ -349,7 +349,8 @@ impl<N: Net> Shared<N> {
             let stop = from + usize::try_from(piece.range.len).map_err(|_| Error::TooBig)?;
             let part = data.slice(from..stop);
             from = stop;
-            let place = match done.pieces.get(&piece.offset) {
+            let key = if planted!(PiecesByChunk) { piece.index.0 } else { piece.offset };
+            let place = match done.pieces.get(&key) {
                 Some(put) => {
                     let place = self.write_place(inode, piece.index, None, None, until).await?;
                     let kept = place.chunk() == put.chunk;
@@ -368,7 +369,7 @@ impl<N: Net> Shared<N> {
                     let place = self.put(inode, &Put::of(piece.index, piece.range, part), until).await?;
                     let end = piece.offset + u64::from(piece.range.len);
                     let put = PutPiece { chunk: place.chunk(), epoch: place.capability.size_epoch, end };
-                    done.pieces.insert(piece.offset, put);
+                    done.pieces.insert(key, put);
                     place
                 }
             };

@@ -124,6 +124,8 @@ mod active {
         CloseTakesError,
         /// A client writes at a place that a truncation overtook.
         PlaceFromBeforeCut,
+        /// A write-through call records completed pieces by chunk index and skips the other pieces of that chunk.
+        PiecesByChunk,
     }
 
     /// # Panics
