@@ -36,6 +36,8 @@ pub(crate) struct Put {
     /// Zeros, without checksums and parts, for no other chunk than this: one in its place has them but for what was
     /// written since.
     pub(crate) zeros_in: Option<ChunkId>,
+    /// The only size epoch in which the offset is valid. Set for appends, which fail with `OldEpoch` after a truncation.
+    pub(crate) epoch: Option<SizeEpoch>,
 }
 
 impl Put {
@@ -43,7 +45,7 @@ impl Put {
     pub(crate) fn of(index: ChunkIndex, range: Range, bytes: Bytes) -> Put {
         let (parts, mut crcs) = (vec![bytes], Vec::new());
         part_crcs(range.offset, &parts, &mut crcs);
-        Put { index, ranges: vec![range], crcs, parts, zeros_in: None }
+        Put { index, ranges: vec![range], crcs, parts, zeros_in: None, epoch: None }
     }
 }
 
@@ -131,6 +133,9 @@ impl<N: Net> Shared<N> {
         let mut full = Full::of(put);
         loop {
             let place = self.write_place(inode, put.index, failed.take(), put.zeros_in, until).await?;
+            if put.epoch.is_some_and(|epoch| epoch != place.capability.size_epoch) {
+                return Err(Refused::OldEpoch);
+            }
             let chunk = place.chunk();
             // Another chunk took the index's place: the old one is not written any more.
             let op = match taken.take().filter(|taken| taken.chunk == chunk) {

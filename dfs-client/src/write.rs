@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_proto::ids::{ChunkId, SizeEpoch};
-use dfs_proto::meta::{ChunkPlace, Commit, SetTime};
+use dfs_proto::meta::{ChunkPlace, Commit, ReadMap, SetTime};
 use dfs_proto::planted;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
 
@@ -42,6 +42,8 @@ enum Buffered {
 #[derive(Debug, Default)]
 struct Placed {
     at: u64,
+    /// For an append, the size epoch in which `at` was the end of the file.
+    append_epoch: Option<SizeEpoch>,
     /// Completed pieces by file offset. A chunk holds several pieces if it is larger than one request.
     pieces: BTreeMap<u64, PutPiece>,
 }
@@ -61,6 +63,20 @@ impl Placed {
     fn end(&self, epoch: SizeEpoch) -> Option<u64> {
         self.pieces.values().filter(|piece| piece.epoch >= epoch).map(|piece| piece.end).max()
     }
+
+    /// Returns whether an append of `len` bytes was complete before a truncation that may have kept it. Repeating it could
+    /// store it twice.
+    fn precedes_truncation(&self, len: u64, map: &ReadMap) -> bool {
+        let complete = self.pieces.values().any(|piece| piece.end == self.at + len);
+        complete && map.size > self.at && self.append_epoch.is_some_and(|epoch| epoch < map.size_epoch)
+    }
+
+    /// Positions an append at the end of the file. A truncation erases the stored pieces, so the append starts again.
+    fn seek_end(&mut self, map: &ReadMap) {
+        if self.pieces.is_empty() || self.append_epoch != Some(map.size_epoch) {
+            *self = Placed { at: map.size, append_epoch: Some(map.size_epoch), pieces: BTreeMap::new() };
+        }
+    }
 }
 
 impl<N: Net> Client<N> {
@@ -76,7 +92,11 @@ impl<N: Net> Client<N> {
             changed.as_mut().enable();
             let mut freed = std::pin::pin!(shared.memory.freed.notified());
             freed.as_mut().enable();
-            match shared.buffer(inode, offset, &data, append)? {
+            // A write grant can arrive during a write-through append. The cached size is behind until that append commits.
+            let turn = if append { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
+            let buffered = shared.buffer(inode, offset, &data, append)?;
+            drop(turn);
+            match buffered {
                 Buffered::Done => return Ok(data.len()),
                 Buffered::Renew => shared.renew(until).await?,
                 Buffered::Through => {
@@ -114,6 +134,7 @@ impl<N: Net> Client<N> {
         if let Err(error) = checked {
             return Some(Err(error));
         }
+        let _turn = if append { Some(handle.open.inode.append_turn.try_lock().ok()?) } else { None };
         match shared.buffer(&handle.open.inode, offset, data, append) {
             Ok(Buffered::Done) => Some(Ok(data.len())),
             Ok(Buffered::Wait | Buffered::Renew | Buffered::Through) => None,
@@ -159,6 +180,9 @@ impl<N: Net> Shared<N> {
         if state.dead {
             return Err(Error::Stale);
         }
+        if data.is_empty() {
+            return Ok(Buffered::Done);
+        }
         if state.gate != Gate::Open {
             return Ok(Buffered::Wait);
         }
@@ -168,7 +192,9 @@ impl<N: Net> Shared<N> {
         if !lease_stands {
             return Ok(Buffered::Renew);
         }
-        if state.waits_for_flush() || !self.memory.has_room(len) {
+        // Prefetched data may keep half of the budget, so a call larger than the other half might never find room.
+        let admitted = self.memory.has_room(len) || self.memory.has_spare(0);
+        if state.waits_for_flush() || !admitted {
             self.pump(inode, &mut state);
             return Ok(Buffered::Wait);
         }
@@ -244,7 +270,7 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn fly(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
         let Batch { flight, index, bytes, end, .. } = batch;
         let crcs = batch.crcs();
-        let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None };
+        let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
         // Buffered bytes are kept as long as it takes, on a soft mount too as long as its patience.
         let answer = tokio::select! {
             biased;
@@ -285,27 +311,23 @@ impl<N: Net> Shared<N> {
     ) -> Result<bool> {
         let inode = &handle.open.inode;
         let turn = if append { Some(self.begin_append(handle, until).await?) } else { None };
-        let mut done = Placed::default();
+        let mut done = Placed { at: offset, ..Placed::default() };
         loop {
-            let tails_lost = {
-                let mut state = inode.lock();
-                // What is on the replicas stays: somebody may have read it, and somebody else written over it.
-                if state.may_buffer() && (append || done.pieces.is_empty()) {
-                    // It reaches as far as it does: a truncation has to know.
-                    for put in done.pieces.values() {
-                        note_end(&mut state, put.epoch, put.end);
-                    }
-                    return Ok(false);
+            let tails_lost = inode.lock().tails_lost;
+            if append {
+                let map = self.ask_map(inode, ChunkIndex(0), 1, until).await?;
+                if done.precedes_truncation(len_of(data.len())?, &map) {
+                    break;
                 }
-                state.tails_lost
-            };
-            if append && done.pieces.is_empty() {
-                done.at = self.ask_map(inode, ChunkIndex(0), 1, until).await?.size;
-            } else if !append {
-                done.at = offset;
+                done.seek_end(&map);
+            }
+            // Stored pieces are never buffered again: another client may have read or overwritten them.
+            if done.pieces.is_empty() && inode.lock().may_buffer() {
+                return Ok(false);
             }
             let Some(epoch) = self.put_pieces(inode, &mut done, data, append, until).await? else {
                 inode.lock().places.clear();
+                until.check()?;
                 continue;
             };
             match self.commit_through(inode, done.end(epoch), false, epoch, until).await {
@@ -329,11 +351,11 @@ impl<N: Net> Shared<N> {
         Ok(true)
     }
 
-    /// Puts `data` on all replicas, but for the pieces whose chunks have them. The epoch that all pieces were
-    /// written under; none if they differ.
+    /// Stores the missing pieces of `data` on all replicas. Returns their common size epoch, or `None` if a truncation
+    /// intervened and the caller must retry.
     ///
-    /// A piece is not put twice into a chunk: if the file was cut meanwhile and the chunk is still there, the
-    /// write came before the cut, and another mount's write may be over it by now.
+    /// A piece is never stored twice in one chunk. If the chunk survived a truncation, the piece is ordered before that
+    /// truncation, and another client may have overwritten it since.
     async fn put_pieces(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -343,7 +365,7 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Result<Option<SizeEpoch>> {
         let len = len_of(data.len())?;
-        let mut epoch: Option<SizeEpoch> = None;
+        let mut epoch = done.append_epoch;
         let mut from = 0;
         for piece in pieces(self.session.facts().chunk_size, done.at, len) {
             let stop = from + usize::try_from(piece.range.len).map_err(|_| Error::TooBig)?;
@@ -355,7 +377,7 @@ impl<N: Net> Shared<N> {
                     let place = self.write_place(inode, piece.index, None, None, until).await?;
                     let kept = place.chunk() == put.chunk;
                     if append && !kept {
-                        // Cut away: it goes to where the file ends now.
+                        // The chunk is gone, so the append starts again at the current end.
                         *done = Placed::default();
                         return Ok(None);
                     }
@@ -366,7 +388,11 @@ impl<N: Net> Shared<N> {
             let place = match place {
                 Some(place) => place,
                 None => {
-                    let place = self.put(inode, &Put::of(piece.index, piece.range, part), until).await?;
+                    let put = Put { epoch: done.append_epoch, ..Put::of(piece.index, piece.range, part) };
+                    let place = match self.put(inode, &put, until).await {
+                        Err(Refused::OldEpoch) if append => return Ok(None),
+                        place => place?,
+                    };
                     let end = piece.offset + u64::from(piece.range.len);
                     let put = PutPiece { chunk: place.chunk(), epoch: place.capability.size_epoch, end };
                     done.pieces.insert(key, put);

@@ -128,7 +128,8 @@ impl<N: Net> Shared<N> {
                     let Some(range) = within(chunk_size, place.index, offset, end) else { continue };
                     let whole = Some(range) == within(chunk_size, place.index, 0, reach);
                     let (ranges, crcs, parts) = (vec![range], Vec::new(), Vec::new());
-                    let put = Put { index: place.index, ranges, crcs, parts, zeros_in: Some(place.chunk()) };
+                    let zeros_in = Some(place.chunk());
+                    let put = Put { index: place.index, ranges, crcs, parts, zeros_in, epoch: None };
                     let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
                     let task = async move {
                         let place = shared.put_hole(&inode, put, until).await?;

@@ -65,9 +65,13 @@ pub(crate) struct FakeNet {
 
 impl FakeNet {
     pub(crate) fn new() -> FakeNet {
+        FakeNet::with_chunk_size(CHUNK)
+    }
+
+    pub(crate) fn with_chunk_size(chunk_size: u32) -> FakeNet {
         let world = World {
-            master: Master::new(),
-            servers: Servers::default(),
+            master: Master::new(chunk_size),
+            servers: Servers { chunk_size, ..Servers::default() },
             faults: BTreeMap::new(),
             log: Vec::new(),
             links: BTreeMap::new(),
@@ -295,5 +299,12 @@ impl FakeNet {
 pub(crate) const WHO: Caller = Caller { uid: 0, gid: 0, pid: 1 };
 
 pub(crate) fn pattern(len: usize, seed: u8) -> Bytes {
-    (0..len).map(|i| (i % 251) as u8 ^ seed).collect::<Vec<u8>>().into()
+    let period: Vec<u8> = (0..251).map(|byte| byte ^ seed).collect();
+    Bytes::from(period.repeat(len.div_ceil(period.len()))).slice(..len)
+}
+
+/// Truncates or zero-extends `data`. `Vec::resize` writes single bytes in unoptimised builds, which is too slow for large chunks.
+pub(crate) fn resize(data: &mut Vec<u8>, len: usize) {
+    data.truncate(len);
+    data.extend_from_slice(&vec![0; len - data.len()]);
 }

@@ -5,6 +5,7 @@
 
 mod fake;
 
+mod appends;
 mod copies;
 mod cost;
 mod cuts;

@@ -14,8 +14,6 @@ use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, MasterMs, Micros, Timespec};
 
-use super::CHUNK;
-
 pub(crate) struct File {
     pub(crate) attr: Attr,
     pub(crate) chunks: BTreeMap<ChunkIndex, ChunkId>,
@@ -72,6 +70,7 @@ pub(crate) struct Master {
     pub(crate) dropped: Vec<ChunkId>,
     /// How many servers there are, and members of each chunk.
     pub(crate) members: u16,
+    chunk_size: u32,
     next: u64,
 }
 
@@ -86,7 +85,7 @@ fn body<R: Request>(frame: &Frame) -> Result<R, Status> {
 }
 
 impl Master {
-    pub(crate) fn new() -> Master {
+    pub(crate) fn new(chunk_size: u32) -> Master {
         Master {
             files: BTreeMap::new(),
             names: BTreeMap::new(),
@@ -120,6 +119,7 @@ impl Master {
             zeros: Vec::new(),
             dropped: Vec::new(),
             members: 2,
+            chunk_size,
             next: 100,
         }
     }
@@ -306,7 +306,7 @@ impl Master {
             cluster: ClusterId(1),
             generation: Generation(1),
             term: Term(self.term.into()),
-            chunk_size: ChunkSize::try_from(CHUNK).unwrap(),
+            chunk_size: ChunkSize::try_from(self.chunk_size).unwrap(),
             goal: 2,
             lease_ms: 30_000,
             server_lease_ms: 6_000,
@@ -427,7 +427,7 @@ impl Master {
                 self.dropped.push(hole.chunk);
             }
         }
-        file.attr.blocks = file.chunks.len() as u64 * u64::from(CHUNK) / 512;
+        file.attr.blocks = file.chunks.len() as u64 * u64::from(self.chunk_size) / 512;
         Ok(file.attr)
     }
 
@@ -463,11 +463,11 @@ impl Master {
         let file = self.files.get_mut(&ino).unwrap();
         if size < file.attr.size {
             file.attr.size_epoch.0 += 1;
-            let last = size.div_ceil(CHUNK.into());
+            let last = size.div_ceil(self.chunk_size.into());
             file.chunks.retain(|index, _| index.0 < last);
-            let index = ChunkIndex(size / u64::from(CHUNK));
+            let index = ChunkIndex(size / u64::from(self.chunk_size));
             if let Some(chunk) = file.chunks.get(&index) {
-                let offset = u32::try_from(size % u64::from(CHUNK)).unwrap();
+                let offset = u32::try_from(size % u64::from(self.chunk_size)).unwrap();
                 self.zeros.push((*chunk, offset, file.attr.size_epoch));
             }
         }

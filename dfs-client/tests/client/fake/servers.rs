@@ -11,12 +11,13 @@ use dfs_proto::header::Words;
 use dfs_proto::ids::{ChunkId, ChunkVersion, OpId, ServerNum, SessionId, SizeEpoch};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
+use dfs_proto::units::{IO_MAX, Micros};
 
-use super::{CHUNK, arrive};
+use super::{arrive, resize};
 
 #[derive(Default)]
 pub(crate) struct Servers {
+    pub(crate) chunk_size: u32,
     pub(crate) chunks: BTreeMap<ChunkId, Vec<u8>>,
     pub(crate) versions: BTreeMap<ChunkId, ChunkVersion>,
     /// Cut under this epoch: writes under an older one are refused.
@@ -75,6 +76,7 @@ impl Servers {
         self.check(&cap)?;
         let data = self.chunks.get(&cap.chunk).ok_or(Status::NoChunk)?;
         let words = frame.header.words;
+        assert!(words.word3 <= IO_MAX, "read exceeds the request limit");
         let from = usize::try_from(words.word2).unwrap() / 4096 * 4096;
         let to = usize::try_from(words.word2 + words.word3).unwrap().div_ceil(4096) * 4096;
         let mut blocks = data[from.min(data.len())..to.min(data.len())].to_vec();
@@ -106,6 +108,7 @@ impl Servers {
 
     fn write(&mut self, frame: &Frame) -> Result<Outgoing, Status> {
         let meta = WriteMeta::from_bytes(&frame.meta, frame.payload.len()).unwrap();
+        assert!(frame.payload.len() <= IO_MAX as usize, "write exceeds the request limit");
         let cap = meta.capability;
         self.check(&cap)?;
         if self.epochs.get(&cap.chunk).is_some_and(|epoch| cap.size_epoch < *epoch) {
@@ -140,7 +143,7 @@ impl Servers {
             let (part, rest) = payload.split_at(usize::try_from(range.len).unwrap());
             payload = rest;
             let (from, to) = (usize::try_from(range.offset).unwrap(), usize::try_from(range.end()).unwrap());
-            assert!(to <= usize::try_from(CHUNK).unwrap());
+            assert!(to <= usize::try_from(self.chunk_size).unwrap());
             let mut at = from;
             while at < to {
                 let stop = (at / 4096 + 1) * 4096;
@@ -150,7 +153,7 @@ impl Servers {
                 at = stop;
             }
             if data.len() < to {
-                data.resize(to.div_ceil(4096) * 4096, 0);
+                resize(data, to.next_multiple_of(4096));
             }
             data[from..to].copy_from_slice(part);
         }
