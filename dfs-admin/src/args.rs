@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
+use dfs_proto::conn::{Endpoint, port};
 
 use crate::serve::Bound;
 
@@ -13,10 +14,10 @@ const OFF: &str = "off";
 /// For the command line of a daemon, to be flattened into it.
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default)]
 pub struct AdminArgs {
-    /// IP:PORT of the admin port: /healthz, /readyz, /metrics. Who reaches it sees names of files and servers, so it is
-    /// for this machine or for a network that you trust; port 0 takes a free one, `off` opens none. A master that is
-    /// told nothing tries 127.0.0.1:9401, a chunk server 127.0.0.1:9721; a mount has none
-    #[arg(long, value_name = "IP:PORT")]
+    /// Address of the admin port (/healthz, /readyz, /metrics), or `off`. It shows file and server names, so expose it
+    /// only to a trusted network. The default port is 9401 for a master, 9721 for a chunk server and 9731 for a mount;
+    /// port 0 takes a free one. Without this option, masters and chunk servers try 127.0.0.1 and mounts open no port
+    #[arg(long, value_name = "HOST[:PORT]")]
     pub admin: Option<String>,
     /// File that gets the admin port's address
     #[arg(long, value_name = "PATH")]
@@ -26,10 +27,10 @@ pub struct AdminArgs {
 /// Why there is no admin port.
 #[derive(Debug, thiserror::Error)]
 pub enum BadAdmin {
-    #[error("--admin {0}: expected IP:PORT, such as 127.0.0.1:9401, or {OFF}")]
+    #[error("--admin {0}: expected HOST[:PORT], such as localhost or 127.0.0.1:9401, or {OFF}")]
     Address(String),
     #[error("--admin {0}: {1}: choose another address, or --admin {OFF}")]
-    Bind(SocketAddr, std::io::Error),
+    Bind(Endpoint, std::io::Error),
 }
 
 impl AdminArgs {
@@ -40,8 +41,8 @@ impl AdminArgs {
     /// When what was asked for can't be had.
     pub fn bind(&self, default: Option<SocketAddr>) -> Result<Option<Bound>, BadAdmin> {
         let Some(text) = self.admin.as_deref() else {
-            let Some(addr) = default else { return Ok(None) };
-            return match Bound::new(addr, self.admin_port_file.clone()) {
+            let Some(addr) = default.map(Endpoint::from) else { return Ok(None) };
+            return match Bound::new(&addr, self.admin_port_file.clone()) {
                 Ok(bound) => Ok(Some(bound)),
                 Err(error) => {
                     log::warn!("no admin port: {}", BadAdmin::Bind(addr, error));
@@ -52,8 +53,11 @@ impl AdminArgs {
         if text == OFF {
             return Ok(None);
         }
-        let addr: SocketAddr = text.parse().map_err(|_no_address| BadAdmin::Address(text.to_owned()))?;
-        let bound = Bound::new(addr, self.admin_port_file.clone());
+        // Only mounts have no default address.
+        let default_port = default.map_or(port::MOUNT_ADMIN, |addr| addr.port());
+        let addr =
+            Endpoint::parse(text, default_port).map_err(|_no_address| BadAdmin::Address(text.to_owned()))?;
+        let bound = Bound::new(&addr, self.admin_port_file.clone());
         bound.map(Some).map_err(|error| BadAdmin::Bind(addr, error))
     }
 }
@@ -73,9 +77,9 @@ mod tests {
         assert!(args(Some("off")).bind(None).unwrap().is_none());
         assert!(args(None).bind(None).unwrap().is_none());
         assert!(args(Some("127.0.0.1:0")).bind(None).unwrap().is_some());
-        for wrong in ["", "9401", "localhost", "here:1"] {
+        for wrong in ["", "9401", "localhost:", "a b:1"] {
             let said = args(Some(wrong)).bind(None).unwrap_err().to_string();
-            assert!(said.contains("expected IP:PORT"), "{said}");
+            assert!(said.contains("expected HOST[:PORT]"), "{said}");
         }
         let other = TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = other.local_addr().unwrap();

@@ -17,6 +17,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use dfs_disk::real::replace_file_at;
+use dfs_proto::conn::Endpoint;
 use prometheus_client::encoding::prometheus_text;
 
 use crate::host::is_of_this_machine;
@@ -31,7 +32,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 /// A port that is open and not served yet: so a daemon learns before it does anything else that it can't have it.
 #[derive(Debug)]
 pub struct Bound {
-    listener: TcpListener,
+    listeners: Vec<TcpListener>,
+    /// The host name given with `--admin`, if any.
+    name: Option<String>,
     addr: SocketAddr,
     port_file: Option<PathBuf>,
 }
@@ -43,11 +46,14 @@ struct Here {
 }
 
 impl Bound {
-    pub(crate) fn new(addr: SocketAddr, port_file: Option<PathBuf>) -> io::Result<Bound> {
-        let listener = TcpListener::bind(addr)?;
-        listener.set_nonblocking(true)?;
-        let addr = listener.local_addr()?;
-        Ok(Bound { listener, addr, port_file })
+    pub(crate) fn new(endpoint: &Endpoint, port_file: Option<PathBuf>) -> io::Result<Bound> {
+        let listeners = endpoint.bind()?;
+        let addr = listeners[0].local_addr()?;
+        let name = match endpoint {
+            Endpoint::Name(host, _) => Some(host.clone()),
+            Endpoint::Literal(_) => None,
+        };
+        Ok(Bound { listeners, name, addr, port_file })
     }
 
     /// Serves `daemon`, and `more`, on a thread of its own for as long as the process lives; `beside` runs there, too.
@@ -62,22 +68,27 @@ impl Bound {
         more: Router,
         beside: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
-        let Bound { listener, addr, port_file } = self;
+        let Bound { listeners, name, addr, port_file } = self;
         let here = Here { daemon, inside };
         let own = Router::new()
             .route("/healthz", get(healthz))
             .route("/readyz", get(readyz))
             .route("/metrics", get(metrics))
             .with_state(here);
-        let mut routes = secured(own.merge(more));
-        if addr.ip().is_loopback() {
-            routes = routes.layer(middleware::from_fn(only_this_machine));
-        }
+        let routes = secured(own.merge(more));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let serve = async move {
             drop(tokio::spawn(beside));
-            let listener = tokio::net::TcpListener::from_std(listener)?;
-            axum::serve(Bounded::new(listener), routes).await
+            let mut servers = tokio::task::JoinSet::new();
+            for listener in listeners {
+                let mut routes = routes.clone();
+                if listener.local_addr()?.ip().is_loopback() {
+                    routes = routes.layer(middleware::from_fn_with_state(name.clone(), only_this_machine));
+                }
+                let listener = Bounded::new(tokio::net::TcpListener::from_std(listener)?);
+                servers.spawn(axum::serve(listener, routes).into_future());
+            }
+            servers.join_all().await.into_iter().collect::<io::Result<()>>()
         };
         std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
             if let Err(error) = runtime.block_on(serve) {
@@ -112,9 +123,11 @@ pub fn secured(routes: Router) -> Router {
     }))
 }
 
-async fn only_this_machine(request: Request, next: Next) -> Response {
+async fn only_this_machine(State(name): State<Option<String>>, request: Request, next: Next) -> Response {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    if is_of_this_machine(host) {
+    let is_configured =
+        name.zip(host.split(':').next()).is_some_and(|(name, host)| name.eq_ignore_ascii_case(host));
+    if is_configured || is_of_this_machine(host) {
         return next.run(request).await;
     }
     let why =

@@ -14,7 +14,8 @@ use crate::clock;
 use crate::server::Server;
 
 /// Beside the port of the chunks.
-pub(crate) const USUAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9721);
+pub(crate) const USUAL: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), dfs_proto::conn::port::CHUNK_SERVER_ADMIN);
 
 /// A disk that has not answered by then hangs. Less than the admin port waits for all of it.
 const DISK_LIMIT: Duration = Duration::from_millis(1500);

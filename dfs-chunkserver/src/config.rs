@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Parser;
 use dfs_admin::AdminArgs;
 use dfs_daemon::settings::FileArgs;
-use dfs_proto::conn::PeerAddr;
+use dfs_proto::conn::{BadEndpoint, Endpoint, port};
 
 /// Disk threads beyond this only wait for one another.
 const IO_THREADS_MAX: usize = 64;
@@ -17,14 +17,14 @@ const IO_THREADS_MAX: usize = 64;
     after_help = "`dfs-chunkserver headers --disk DIR` prints what the headers on a stopped server's disk say."
 )]
 pub struct Args {
-    /// The master's HOST:PORT, or unix:/PATH
+    /// The master's HOST[:PORT] (default port 9400), or unix:/PATH
     #[arg(long, value_name = "ADDR")]
     pub master: String,
-    /// IP:PORT to listen at; port 0 takes a free one
-    #[arg(long, value_name = "IP:PORT", default_value = "0.0.0.0:9720")]
+    /// Address to listen on. A name stands for all its local addresses; port 0 takes a free port
+    #[arg(long, value_name = "HOST[:PORT]", default_value = "0.0.0.0:9720")]
     pub listen: String,
-    /// IP:PORT that others reach this server at, if not the one it listens at
-    #[arg(long, value_name = "IP:PORT")]
+    /// Address that clients and other servers dial. Host and port default to those of --listen
+    #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Option<String>,
     /// Unix socket for mounts and servers on this host
     #[arg(long, value_name = "PATH")]
@@ -61,9 +61,10 @@ pub struct Args {
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Resolved again at each dial.
-    pub master: String,
-    pub listen: PeerAddr,
-    pub advertise: Option<String>,
+    pub master: Endpoint,
+    pub listen: Endpoint,
+    /// Port 0 stands for the bound port.
+    pub advertise: Endpoint,
     pub unix: Option<PathBuf>,
     pub disks: Vec<PathBuf>,
     pub labels: Vec<(String, String)>,
@@ -79,11 +80,13 @@ pub struct Config {
 /// What is wrong with the command line.
 #[derive(Debug, thiserror::Error)]
 pub enum BadConfig {
-    #[error("--listen {0}: expected IP:PORT, such as 127.0.0.1:9720 or [::]:9720")]
+    #[error("--master {0}")]
+    Master(BadEndpoint),
+    #[error("--listen {0}: expected HOST[:PORT], such as node1, 127.0.0.1:9720 or [::]:9720")]
     Listen(String),
-    #[error("--advertise {0}: expected IP:PORT without a wildcard, such as 10.0.0.5:9720")]
+    #[error("--advertise {0}: expected HOST[:PORT] without a wildcard, such as node1 or 10.0.0.5:9720")]
     Advertise(String),
-    #[error("--listen {0} does not say which address others can dial: add --advertise IP:PORT")]
+    #[error("--listen {0} does not say which address others can dial: add --advertise HOST[:PORT]")]
     Wildcard(String),
     #[error("--label {0}: expected KEY=VALUE")]
     Label(String),
@@ -99,18 +102,19 @@ impl Args {
     /// # Errors
     /// The first thing that is wrong.
     pub fn check(self) -> Result<Config, BadConfig> {
-        let listen = match self.listen.parse() {
-            Ok(PeerAddr::Tcp(addr)) => addr,
-            Ok(PeerAddr::Unix(_)) | Err(_) => return Err(BadConfig::Listen(self.listen)),
+        let master = Endpoint::parse(&self.master, port::MASTER).map_err(BadConfig::Master)?;
+        let listen = match Endpoint::parse(&self.listen, port::CHUNK_SERVER) {
+            Ok(listen) if listen.port().is_some() => listen,
+            Ok(_) | Err(_) => return Err(BadConfig::Listen(self.listen)),
         };
-        if let Some(advertise) = &self.advertise {
-            let dialled: Result<std::net::SocketAddr, _> = advertise.parse();
-            if dialled.is_ok_and(|addr| addr.ip().is_unspecified()) || !advertise.contains(':') {
-                return Err(BadConfig::Advertise(advertise.clone()));
-            }
-        } else if listen.ip().is_unspecified() {
-            return Err(BadConfig::Wildcard(self.listen));
-        }
+        let advertise = match self.advertise {
+            Some(text) => match Endpoint::parse(&text, 0) {
+                Ok(advertise) if !advertise.is_wildcard() => advertise,
+                Ok(_) | Err(_) => return Err(BadConfig::Advertise(text)),
+            },
+            None if listen.is_wildcard() => return Err(BadConfig::Wildcard(self.listen)),
+            None => listen.clone(),
+        };
         let mut labels = Vec::with_capacity(self.labels.len());
         for label in self.labels {
             match label.split_once('=') {
@@ -126,9 +130,9 @@ impl Args {
             return Err(BadConfig::Threads(self.io_threads));
         }
         Ok(Config {
-            master: self.master,
-            listen: PeerAddr::Tcp(listen),
-            advertise: self.advertise,
+            master,
+            listen,
+            advertise,
             unix: self.unix,
             disks: self.disks,
             labels,
@@ -160,7 +164,10 @@ mod tests {
         assert!(check(&["--listen", "127.0.0.1:0"]).is_ok());
         assert!(matches!(check(&[]), Err(BadConfig::Wildcard(_))));
         assert!(check(&["--advertise", "10.0.0.5:1"]).is_ok());
-        assert!(matches!(check(&["--listen", "x"]), Err(BadConfig::Listen(_))));
+        assert!(matches!(check(&["--listen", "x:y"]), Err(BadConfig::Listen(_))));
+        for wrong in ["0.0.0.0", "[::]:1", "0:1", "a:b", "9720"] {
+            assert!(matches!(check(&["--advertise", wrong]), Err(BadConfig::Advertise(_))), "{wrong}");
+        }
         let listen = ["--listen", "127.0.0.1:0"];
         assert!(matches!(check(&[&listen[..], &["--label", "x"]].concat()), Err(BadConfig::Label(_))));
         assert!(matches!(check(&[&listen[..], &["--disk", "/d"]].concat()), Err(BadConfig::SameDisk(_))));

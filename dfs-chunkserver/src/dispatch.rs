@@ -11,8 +11,8 @@ use dfs_proto::chunk::{
 };
 use dfs_proto::conn::{Conn, Handler, PeerAddr, PeerSaid, Responder, Role};
 use dfs_proto::control::{
-    AddLearner, Applied, Apply, CloneChunk, Close, Delete, Deleted, Examine, Fence, Look, Reconcile,
-    StartScrub, Withdraw, Zero,
+    AddLearner, Applied, Apply, CloneChunk, Close, Delete, Deleted, Examine, Fence, Look, PROBES_MAX,
+    PeerProbes, ProbePeers, Reconcile, StartScrub, Withdraw, Zero,
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{Load, Words};
@@ -44,6 +44,7 @@ impl Handler for Public {
         };
         match frame.header.op {
             Op::ListHeaders | Op::ListCopies | Op::ReadCopy => network::answer(&self.0, conn, &frame, reply),
+            ProbePeers::OP => self.probe_peers(conn, &frame, reply),
             Op::Read => self.0.read(&frame, reply),
             Op::DataMap => self.0.data_map(&frame, reply),
             Op::Write => self.write(frame, reply),
@@ -134,6 +135,23 @@ impl Public {
             server.load.begin(payload.len());
             server.request(reply, header, |call| Input::Write { call, meta, payload });
         }));
+    }
+
+    fn probe_peers(&self, conn: &Conn, frame: &Frame, reply: Responder) {
+        if !matches!(&conn.peer().said, PeerSaid::Hello(hello) if hello.role == Role::Tool) {
+            return reply.fail(Status::WrongRole, "only an operator's tool may probe peers");
+        }
+        let servers = match frame.decode() {
+            Ok(ProbePeers { servers }) if servers.len() <= PROBES_MAX => servers,
+            Ok(_) => return reply.fail(Status::TooLarge, "too many servers in one probe"),
+            Err(error) => return reply.fail(Status::Malformed, &error.to_string()),
+        };
+        let (server, header) = (Arc::clone(&self.0), frame.header);
+        self.0.runtime.spawn(async move {
+            let Some(peers) = server.peers() else { return reply.fail(Status::NotServing, "still starting") };
+            let results = peers.probe(&servers).await;
+            reply.send(Outgoing::reply(&header, &PeerProbes { results }));
+        });
     }
 
     fn forward(&self, frame: Frame, reply: Responder) {

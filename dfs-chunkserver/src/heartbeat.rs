@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use dfs_daemon::notify;
-use dfs_proto::conn::{CallError, Conn, ConnError, Hello, PeerAddr, Role};
+use dfs_proto::conn::{CallError, Conn, DialError, Hello, PeerAddr, Role};
 use dfs_proto::control::{
     DiskReport, GracefulStop, Heartbeat, INVENTORY_PART, Inventory, LearnerReady, Register, Registered,
     ReplicaInfo, ServerLoad,
@@ -24,7 +24,7 @@ use crate::core::io::Input;
 use crate::dispatch::FromMaster;
 use crate::load::{Around, At};
 use crate::server::{Report, Server};
-use crate::startup::{Ids, disk_report, master_addr, public_addr};
+use crate::startup::{Ids, disk_report, public_addr};
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// A control request's deadline of one try.
@@ -86,10 +86,12 @@ impl Link {
         }
     }
 
-    async fn connect(&self) -> Result<Conn, ConnError> {
-        let addr = master_addr(&self.config.master).await?;
-        let handler = Arc::new(FromMaster(Arc::clone(&self.server)));
-        let (conn, _welcome) = Conn::connect_near(&addr, self.hello(), handler, CONNECT_LIMIT).await?;
+    async fn connect(&self) -> Result<Conn, DialError> {
+        let connect = |addr| async move {
+            let handler = Arc::new(FromMaster(Arc::clone(&self.server)));
+            Conn::connect_near(&addr, self.hello(), handler, CONNECT_LIMIT).await
+        };
+        let (conn, _welcome) = self.config.master.dial(connect).await?;
         Ok(conn)
     }
 

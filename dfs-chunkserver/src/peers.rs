@@ -13,10 +13,10 @@ use dfs_proto::chunk::{
     AskMend, Committed, ForwardKind, ForwardMeta, ForwardSync, ForwardSyncChunk, Member, Synced,
     entries_from_bytes,
 };
-use dfs_proto::conn::{CallError, Conn, Handler, Hello, PeerAddr, Pool};
+use dfs_proto::conn::{CallError, Conn, Handler, Hello, PeerAddr, Pool, Resolver};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
-use dfs_proto::ids::{OsBootId, ServerNum};
+use dfs_proto::ids::{BootId, OsBootId, ServerNum};
 use dfs_proto::meta::Servers;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -41,6 +41,7 @@ pub(crate) const WITH_DIGEST: u64 = 1;
 #[derive(Debug)]
 pub(crate) struct Peers {
     pool: Pool,
+    resolver: Resolver,
     os_boot: OsBootId,
     addrs: watch::Sender<BTreeMap<ServerNum, Addrs>>,
     /// Someone was not found.
@@ -53,7 +54,15 @@ pub(crate) struct Peers {
 struct Addrs {
     /// Only for a process under the same kernel.
     unix: Option<PeerAddr>,
-    tcp: Option<PeerAddr>,
+    /// As advertised: it may be a name.
+    tcp: Arc<str>,
+}
+
+/// Why a peer could not be dialled.
+struct Unreachable {
+    /// Its Unix socket refused the connection, which proves that the process is dead.
+    dead: bool,
+    why: String,
 }
 
 /// A member's blocks, if what came is whole.
@@ -71,6 +80,7 @@ impl Peers {
         let pool = Pool::new(hello, handler, DIAL_LIMIT);
         Peers {
             pool,
+            resolver: Resolver::default(),
             os_boot,
             addrs: watch::Sender::default(),
             stale: Notify::new(),
@@ -89,7 +99,7 @@ impl Peers {
             let same_kernel = server.os_boot == self.os_boot;
             let unix = server.unix.as_ref().filter(|_| same_kernel);
             let addrs =
-                Addrs { unix: unix.map(|path| PeerAddr::Unix(path.into())), tcp: server.tcp.parse().ok() };
+                Addrs { unix: unix.map(|path| PeerAddr::Unix(path.into())), tcp: server.tcp.as_str().into() };
             (server.num, addrs)
         });
         self.addrs.send_replace(table.collect());
@@ -113,35 +123,59 @@ impl Peers {
     /// The connection that stands, without dialling.
     fn live(&self, server: ServerNum) -> Option<Conn> {
         let addrs = self.addrs(server)?;
-        [addrs.unix, addrs.tcp].into_iter().flatten().find_map(|addr| self.pool.live(&addr))
+        let local = addrs.unix.and_then(|unix| self.pool.live(&unix));
+        local.or_else(|| self.resolver.live(&self.pool, &addrs.tcp))
     }
 
-    /// A connection; the error says what a member's silence means.
+    /// Returns a connection, or the failure in the form that the core takes.
     async fn conn(&self, server: ServerNum) -> Result<Conn, PeerAnswer> {
         if let Some(conn) = self.live(server) {
             return Ok(conn);
         }
-        let found = self.dial(server).await;
-        if found.is_err() {
+        self.dial(server).await.map_err(|Unreachable { dead, why }| {
+            log::debug!(server:%; "{why}");
             self.stale.notify_one();
-        }
-        found
+            if dead { PeerAnswer::Dead } else { PeerAnswer::Silent }
+        })
     }
 
-    async fn dial(&self, server: ServerNum) -> Result<Conn, PeerAnswer> {
-        let addrs = self.find(server).await.ok_or(PeerAnswer::Silent)?;
+    async fn dial(&self, server: ServerNum) -> Result<Conn, Unreachable> {
+        let unknown = || Unreachable { dead: false, why: "the master has not sent its address".to_owned() };
+        let addrs = self.find(server).await.ok_or_else(unknown)?;
         if let Some(unix) = &addrs.unix {
             match self.pool.get(unix).await {
                 Ok(conn) => return Ok(conn),
-                Err(error) if error.proves_death() => return Err(PeerAnswer::Dead),
+                Err(error) if error.proves_death() => {
+                    return Err(Unreachable { dead: true, why: error.to_string() });
+                }
                 Err(error) => log::debug!("{error}"),
             }
         }
-        let tcp = addrs.tcp.as_ref().ok_or(PeerAnswer::Silent)?;
-        self.pool.get(tcp).await.map_err(|error| {
-            log::debug!("{error}");
-            PeerAnswer::Silent
-        })
+        let conn = self.resolver.get(&self.pool, &addrs.tcp).await;
+        conn.map_err(|error| Unreachable { dead: false, why: error.to_string() })
+    }
+
+    /// Resolves the server's name again in the background.
+    fn refresh(&self, server: ServerNum) {
+        if let Some(addrs) = self.addrs(server) {
+            self.resolver.refresh(&addrs.tcp);
+        }
+    }
+
+    /// Pings the servers concurrently, for `dfs doctor`. Returns the incarnation that replied for each.
+    pub(crate) async fn probe(&self, servers: &[ServerNum]) -> Vec<Result<BootId, String>> {
+        // Fetch the table first, or a server that has just moved would be reported as unreachable.
+        let mut tables = self.addrs.subscribe();
+        self.stale.notify_one();
+        _ = tokio::time::timeout(TABLE_LIMIT, tables.changed()).await;
+        futures_util::future::join_all(servers.iter().map(|server| self.ping(*server))).await
+    }
+
+    async fn ping(&self, server: ServerNum) -> Result<BootId, String> {
+        self.refresh(server);
+        let conn = self.dial(server).await.map_err(|error| error.why)?;
+        conn.call_frame(Outgoing::new(Op::Ping), CALL_LIMIT).await.map_err(|error| error.to_string())?;
+        conn.peer().boot().ok_or_else(|| "the peer did not identify itself".to_owned())
     }
 
     /// Sends a FORWARD and waits for its answer.
@@ -194,7 +228,7 @@ impl Peers {
 
     async fn call(&self, to: ServerNum, out: Outgoing, limit: Duration) -> Result<Frame, PeerAnswer> {
         let conn = self.conn(to).await?;
-        conn.call_frame(out, limit).await.map_err(|error| match error {
+        conn.call_frame(out, limit).await.inspect_err(|_| self.refresh(to)).map_err(|error| match error {
             CallError::Status(status, _) => {
                 if status == Status::NotServing {
                     self.doubt();

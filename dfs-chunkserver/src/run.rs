@@ -49,9 +49,9 @@ const SHORT_PARTS: u64 = 10;
 /// When it can't start; the text says what to do.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let startup = Startup::begin("starting")?;
-    let listener = Listener::bind(&config.listen).await?;
+    let listeners = Listener::bind_all(&config.listen)?;
     let admin_port = config.admin.bind(Some(admin::USUAL))?;
-    let addr = listener.local_addr().clone();
+    let addr = listeners[0].local_addr().clone();
     let ready = open_disks(&config, &addr, &startup).await?;
     // Not before: a socket that nobody listens at proves to others that the last process is dead, and opening
     // disks after a crash can take long.
@@ -98,9 +98,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         roles: RoleSet::of(&[Role::Client, Role::ChunkServer, Role::Tool]),
         handler: public,
     };
-    tokio::spawn(listener.serve(acceptor.clone()));
-    if let Some(unix) = unix {
-        tokio::spawn(unix.serve(acceptor));
+    for listener in listeners.into_iter().chain(unix) {
+        tokio::spawn(listener.serve(acceptor.clone()));
     }
     tokio::spawn(link.run(reports_out));
     let mut terminate = signal(SignalKind::terminate())?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dfs_daemon::notify::Startup;
 use dfs_disk::real::RealDisk;
-use dfs_proto::conn::{CallsOnly, Conn, ConnError, Hello, PeerAddr, Role};
+use dfs_proto::conn::{Conn, ConnError, DialError, Endpoint, Hello, PeerAddr, Role};
 use dfs_proto::control::{DiskReport, Register, Registered};
 use dfs_proto::ids::{BootId, ClusterId, DiskId, Generation, LogIndex, OsBootId, ServerId, Term};
 use dfs_proto::status::Status;
@@ -157,17 +157,22 @@ async fn reach_master(config: &Config, startup: &Startup) -> Result<(Conn, Clust
     startup.stage(&format!("waiting for the master at {}", config.master));
     loop {
         let hello = Hello::new(Role::ChunkServer, config.name.clone(), None);
-        match connect(config, hello).await {
-            Ok(conn) => return Ok(conn),
+        match Conn::dial(&config.master, &hello, CONNECT_LIMIT).await {
+            Ok((conn, welcome)) => return Ok((conn, welcome.cluster)),
             // An upgrade of the cluster has got to one of the two only.
-            Err(error @ ConnError::Handshake { status: Status::WrongVersion, .. }) if !told => {
+            Err(DialError::Connect(error @ ConnError::Handshake { status: Status::WrongVersion, .. }))
+                if !told =>
+            {
                 log::warn!("{error}; waiting until both have the same version of dfs");
                 startup.stage(&format!("the master at {} has another version: {error}", config.master));
                 told = true;
             }
-            Err(ConnError::Handshake { status: Status::WrongVersion, .. }) => {}
-            Err(error @ (ConnError::Handshake { .. } | ConnError::Frame { .. })) => {
-                return Err(StartError::Refused { master: config.master.clone(), reason: error.to_string() });
+            Err(DialError::Connect(ConnError::Handshake { status: Status::WrongVersion, .. })) => {}
+            Err(error @ DialError::Connect(ConnError::Handshake { .. } | ConnError::Frame { .. })) => {
+                return Err(StartError::Refused {
+                    master: config.master.to_string(),
+                    reason: error.to_string(),
+                });
             }
             Err(error) if told => log::debug!("{error}"),
             Err(error) => {
@@ -179,24 +184,6 @@ async fn reach_master(config: &Config, startup: &Startup) -> Result<(Conn, Clust
         startup.step();
         tokio::time::sleep(RETRY).await;
     }
-}
-
-async fn connect(config: &Config, hello: Hello) -> Result<(Conn, ClusterId), ConnError> {
-    let addr = master_addr(&config.master).await?;
-    let (conn, welcome) = Conn::connect(&addr, hello, Arc::new(CallsOnly), CONNECT_LIMIT).await?;
-    Ok((conn, welcome.cluster))
-}
-
-/// Resolves the master's name anew each time: it may have moved.
-pub(crate) async fn master_addr(master: &str) -> Result<PeerAddr, ConnError> {
-    if let Ok(addr) = master.parse() {
-        return Ok(addr);
-    }
-    let unnamed = || PeerAddr::Unix(PathBuf::from(master));
-    let unreachable = |source| ConnError::Unreachable { addr: unnamed(), source: Arc::new(source) };
-    let mut found = tokio::net::lookup_host(master).await.map_err(unreachable)?;
-    let none = || unreachable(std::io::Error::other("the name has no address"));
-    found.next().map(PeerAddr::Tcp).ok_or_else(none)
 }
 
 /// The first registration of a server without a labelled disk: it learns where it belongs.
@@ -220,13 +207,16 @@ async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result
     };
     match conn.call(&register, REGISTER_LIMIT).await {
         Ok(reply) => Ok(reply.body),
-        Err(error) => Err(StartError::Refused { master: config.master.clone(), reason: error.to_string() }),
+        Err(error) => {
+            Err(StartError::Refused { master: config.master.to_string(), reason: error.to_string() })
+        }
     }
 }
 
-/// What others dial.
+/// Returns the address that clients and peers dial.
 pub(crate) fn public_addr(config: &Config, bound: &PeerAddr) -> String {
-    config.advertise.clone().unwrap_or_else(|| bound.to_string())
+    let port = Endpoint::Literal(bound.clone()).port().unwrap_or_default();
+    config.advertise.clone().or_port(port).to_string()
 }
 
 /// A disk as the master is told of it, from when it was last measured: a disk that hangs must not hold up

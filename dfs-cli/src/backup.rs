@@ -33,12 +33,12 @@ pub(crate) fn backup(target: &Target, args: &BackupArgs) -> ExitCode {
 }
 
 fn make(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
-    let addr = target.addr(None)?;
-    let LogListing { snapshots, segments, .. } = target.ask(&ListLog {}, None)?;
+    let line = target.line(None)?;
+    let LogListing { snapshots, segments, .. } = line.ask(&ListLog {})?;
     let size = snapshots.iter().map(|one| one.len).chain(segments.iter().map(|one| one.len)).sum();
     let fetched = |progress: &Progress| progress.at(bytes_in(&args.to));
     run_master(target, Progress::of_bytes("copying the log", size), fetched, |master| {
-        master.arg("backup").arg("--from").arg(addr.to_string()).arg("--to").arg(&args.to);
+        master.arg("backup").arg("--from").arg(line.addr().to_string()).arg("--to").arg(&args.to);
         Ok(())
     })
 }

@@ -1,14 +1,12 @@
 //! Finding and asking the master: one connection, one question, one answer.
 
-use std::net::ToSocketAddrs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use dfs_proto::conn::{CallsOnly, Conn, Hello, PeerAddr, Role};
-use dfs_proto::ids::{ClusterId, Ino};
+use dfs_proto::conn::{Conn, Endpoint, Hello, PeerAddr, PeerSaid, Role, port};
+use dfs_proto::ids::{BootId, ClusterId, Ino};
 use dfs_proto::request::Request;
 
 /// How long a command waits for the master: long enough for one that replays its log on a busy machine,
@@ -32,6 +30,24 @@ pub(crate) struct Line {
 }
 
 impl Line {
+    /// Returns the address that accepted the connection.
+    pub(crate) fn addr(&self) -> &PeerAddr {
+        &self.conn.peer().addr
+    }
+
+    /// Returns the name that the peer gave in the handshake.
+    pub(crate) fn name(&self) -> &str {
+        match &self.conn.peer().said {
+            PeerSaid::Hello(hello) => &hello.name,
+            PeerSaid::Welcome(welcome) => &welcome.name,
+        }
+    }
+
+    /// Returns the incarnation of the peer process.
+    pub(crate) fn boot(&self) -> Option<BootId> {
+        self.conn.peer().boot()
+    }
+
     pub(crate) fn ask<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
         let reply = self.runtime.block_on(self.conn.call(request, PATIENCE_OF_LINE));
         Ok(reply.context("refused")?.body)
@@ -77,29 +93,29 @@ impl Target {
         runtime()?.block_on(dial(&addr)).map(drop)
     }
 
-    /// The master that [`Target::ask`] would ask.
-    pub(crate) fn addr(&self, path: Option<&Path>) -> anyhow::Result<PeerAddr> {
+    /// Returns the addresses that [`Target::ask`] would try.
+    pub(crate) fn addr(&self, path: Option<&Path>) -> anyhow::Result<Vec<Endpoint>> {
         let addr = match (&self.master, path) {
             (Some(addr), _) => addr.clone(),
             (None, Some(path)) => master_of_mount(path)?,
             (None, None) => match only_mount()? {
                 Some(addr) => addr,
                 None => bail!(
-                    "which cluster? Name its master with --master HOST:PORT or in DFS_MASTER \
+                    "which cluster? Name its master with --master HOST[:PORT] or in DFS_MASTER \
                      (`dfs dev addr --dir DIR` prints a local one's)"
                 ),
             },
         };
-        parse(&addr)
+        parse_masters(&addr)
     }
 }
 
 /// A connection to a chunk server, which has to be of `cluster` if that is known, and the cluster that it is of.
 pub(crate) fn chunk_server(addr: &str, cluster: Option<ClusterId>) -> anyhow::Result<(Line, ClusterId)> {
     let runtime = runtime()?;
-    let parsed = parse(addr)?;
+    let parsed = Endpoint::parse(addr, port::CHUNK_SERVER)?;
     let hello = Hello::new(Role::Tool, "dfs", cluster);
-    let dialled = runtime.block_on(Conn::connect(&parsed, hello, Arc::new(CallsOnly), PATIENCE));
+    let dialled = runtime.block_on(Conn::dial(&parsed, &hello, PATIENCE));
     let (conn, welcome) =
         dialled.map_err(|error| anyhow!("no answer from the chunk server {addr}: {error}"))?;
     Ok((Line { runtime, conn }, welcome.cluster))
@@ -109,21 +125,25 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-async fn dial(addr: &PeerAddr) -> anyhow::Result<Conn> {
+async fn dial(masters: &[Endpoint]) -> anyhow::Result<Conn> {
     let hello = Hello::new(Role::Tool, "dfs", None);
-    let dialled = Conn::connect(addr, hello, Arc::new(CallsOnly), PATIENCE).await;
-    let (conn, _) = dialled
-        .map_err(|error| anyhow!("no answer from the master: {error}; is dfs-master running there?"))?;
-    Ok(conn)
+    let mut errors = Vec::new();
+    for master in masters {
+        match Conn::dial(master, &hello, PATIENCE).await {
+            Ok((conn, _)) => return Ok(conn),
+            Err(error) => errors.push(error.to_string()),
+        }
+    }
+    bail!("no answer from the master: {}; is dfs-master running there?", errors.join("; "))
 }
 
-/// An address with a name or number for its host.
-fn parse(text: &str) -> anyhow::Result<PeerAddr> {
-    if let Ok(addr) = text.parse() {
-        return Ok(addr);
+/// Parses one address, or a comma-separated list as in a mount's source.
+fn parse_masters(text: &str) -> anyhow::Result<Vec<Endpoint>> {
+    // The path of a Unix socket may contain commas.
+    if let Ok(master) = Endpoint::parse(text, port::MASTER) {
+        return Ok(vec![master]);
     }
-    let found = text.to_socket_addrs().ok().and_then(|mut all| all.next());
-    found.map(PeerAddr::Tcp).ok_or_else(|| anyhow!("{text:?} is no address: give HOST:PORT or unix:/PATH"))
+    text.split(',').map(|master| Ok(Endpoint::parse(master, port::MASTER)?)).collect()
 }
 
 /// One dfs mount of this machine.

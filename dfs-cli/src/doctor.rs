@@ -1,11 +1,12 @@
 //! `dfs doctor`: what on this machine and in its cluster is not as dfs needs it, and what to do. It changes nothing.
 //!
 //! Reading order: [`machine`] (kernel, clock, mounts), [`processes`] (ports and limits of daemons), [`disks`] (what chunk servers'
-//! files name), [`cluster`] (what the master says).
+//! files name), [`cluster`] (what the master says), [`network`] (connections to and between chunk servers).
 
 mod cluster;
 mod disks;
 mod machine;
+mod network;
 mod processes;
 
 use std::path::{Path, PathBuf};

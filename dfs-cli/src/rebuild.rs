@@ -15,7 +15,7 @@ pub(crate) struct Args {
     #[arg(long = "disk", value_name = "DIR", required_unless_present = "servers")]
     disks: Vec<PathBuf>,
     /// A chunk server that runs and has lost its master; give all that are not given by their disks
-    #[arg(long = "server", value_name = "HOST:PORT")]
+    #[arg(long = "server", value_name = "HOST[:PORT]")]
     servers: Vec<String>,
     /// The new master's directory, which must not be there yet or be empty. Without it, only tell what would come of it
     #[arg(long, value_name = "DIR")]

@@ -23,7 +23,7 @@ pub(crate) struct Args {
     #[arg(long = "disk", value_name = "DIR", requires = "from_servers", group = "sources")]
     pub(crate) disks: Vec<PathBuf>,
     /// A chunk server that runs and has lost its master, whose copies are fetched; give all that are not given by their disks
-    #[arg(long = "server", value_name = "HOST:PORT", requires = "from_servers", group = "sources")]
+    #[arg(long = "server", value_name = "HOST[:PORT]", requires = "from_servers", group = "sources")]
     pub(crate) servers: Vec<String>,
     /// Where copies are fetched to, and removed from at the end: room for the master's directory, once for each server
     #[arg(long, value_name = "DIR", requires = "servers", default_value = "/var/tmp")]

@@ -3,13 +3,14 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use dfs_proto::conn::{Endpoint, port};
 use dfs_proto::meta::{ChunkChanges, ClusterStatus, Heat, Policy, ScrubStatus, ServerList, SessionList};
 use dfs_proto::request::Request;
 use serde::{Deserialize, Serialize};
@@ -128,10 +129,10 @@ fn daemons(etc: &Path, bundle: &mut Bundle) {
         bundle.missing.push(format!("options of daemons: there are none in {}", etc.join("dfs").display()));
     }
     for name in names {
-        let (binary, usual) = match name.split('-').next() {
-            Some("master") => ("dfs-master", Some("127.0.0.1:9401")),
-            Some("chunkserver") => ("dfs-chunkserver", Some("127.0.0.1:9721")),
-            Some("fuse") => ("dfs-fuse", None),
+        let (binary, usual, default_port) = match name.split('-').next() {
+            Some("master") => ("dfs-master", Some("127.0.0.1"), port::MASTER_ADMIN),
+            Some("chunkserver") => ("dfs-chunkserver", Some("127.0.0.1"), port::CHUNK_SERVER_ADMIN),
+            Some("fuse") => ("dfs-fuse", None, port::MOUNT_ADMIN),
             _ => continue,
         };
         let file = etc.join("dfs").join(format!("{name}.toml"));
@@ -140,9 +141,11 @@ fn daemons(etc: &Path, bundle: &mut Bundle) {
         let options = said.and_then(|text| Ok(toml::from_str::<Options>(&String::from_utf8_lossy(&text))?));
         match options {
             Ok(Options { admin }) => {
-                let Some(admin) = admin.as_deref().or(usual) else { continue };
+                let Some(admin) = admin.as_deref().or(usual).filter(|admin| *admin != "off") else {
+                    continue;
+                };
                 for page in ["metrics", "healthz", "readyz"] {
-                    let got = http_get(admin, page);
+                    let got = http_get(admin, default_port, page);
                     bundle.bytes(
                         &format!("daemons/{name}/{page}.txt"),
                         got.with_context(|| format!("{name} at {admin}")),
@@ -252,9 +255,13 @@ impl Bundle {
 }
 
 /// What an admin port of this machine answers.
-fn http_get(addr: &str, page: &str) -> anyhow::Result<Vec<u8>> {
-    let addr: SocketAddr = addr.parse().with_context(|| format!("{addr:?}"))?;
-    let mut stream = TcpStream::connect_timeout(&addr, PATIENCE)?;
+fn http_get(admin: &str, default_port: u16, page: &str) -> anyhow::Result<Vec<u8>> {
+    let mut connected = Err(std::io::ErrorKind::AddrNotAvailable.into());
+    for addr in Endpoint::parse(admin, default_port)?.socket_addrs()? {
+        connected = connected.or_else(|_: std::io::Error| TcpStream::connect_timeout(&addr, PATIENCE));
+    }
+    let mut stream = connected?;
+    let addr = stream.peer_addr()?;
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.write_all(format!("GET /{page} HTTP/1.0\r\nHost: {addr}\r\n\r\n").as_bytes())?;
     let mut answer = Vec::new();

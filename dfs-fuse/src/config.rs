@@ -78,8 +78,8 @@ pub(crate) enum ConfigError {
 #[derive(Debug, Parser)]
 #[command(name = "dfs-fuse", version, max_term_width = 100)]
 pub(crate) struct DaemonArgs {
-    /// The master's address; several are separated by commas. `:/DIR` after it mounts that directory only
-    #[arg(long, value_name = "HOST:PORT", env = "DFS_MASTER")]
+    /// The master's address (default port 9400); several are separated by commas. `:/DIR` after it mounts that directory only
+    #[arg(long, value_name = "HOST[:PORT]", env = "DFS_MASTER")]
     master: String,
     /// An empty directory
     #[arg(value_name = "MNT")]
@@ -109,7 +109,7 @@ pub(crate) struct DaemonArgs {
 #[derive(Debug, Parser)]
 #[command(name = HELPER_NAME, version, max_term_width = 100)]
 struct HelperArgs {
-    /// `HOST:PORT[,HOST:PORT...][:/DIR]`
+    /// `HOST[:PORT][,HOST[:PORT]...][:/DIR]`
     spec: String,
     /// An empty directory
     #[arg(value_name = "MNT")]
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_master_is_needed() {
-        assert!(matches!(parse("dfs-fuse --master m1 /mnt/a"), Err(ConfigError::Spec(_))));
+        assert!(matches!(parse("dfs-fuse --master m1:x /mnt/a"), Err(ConfigError::Spec(_))));
         assert!(matches!(parse("mount.dfs m1:9000"), Err(ConfigError::Settings(SettingsError::Usage(_)))));
     }
 

@@ -17,7 +17,8 @@ use tokio::runtime::Handle;
 use crate::driver::Driver;
 
 /// Beside the port of the cluster.
-pub(crate) const USUAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9401);
+pub(crate) const USUAL: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), dfs_proto::conn::port::MASTER_ADMIN);
 
 struct Port(Arc<Driver>);
 

@@ -3,7 +3,6 @@
 
 use std::io::IoSlice;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -11,7 +10,7 @@ use dfs_disk::real::RealDisk;
 use dfs_disk::{Disk, DiskFile, Open, replace_file};
 use dfs_master::log::{self as wal, RecordNum, segment, snapshot};
 use dfs_proto::checksum::crc32c;
-use dfs_proto::conn::{CallError, CallsOnly, Conn, Hello, Reply, Role};
+use dfs_proto::conn::{CallError, Conn, Hello, Reply, Role};
 use dfs_proto::control::{LOG_READ_MAX, ListLog, LogBytes, LogFile, LogListing, ReadLog};
 use dfs_proto::ids::LogIndex;
 use dfs_proto::listing::{BACKUP, Backup, CopyAbout, ListedCopy};
@@ -91,7 +90,7 @@ fn listed(dir: &Path, backup: &Backup) -> ListedCopy {
 
 async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<(Backup, u64)> {
     let hello = Hello::new(Role::Tool, "dfs-master backup", None);
-    let dialled = Conn::connect(&args.from, hello, Arc::new(CallsOnly), PATIENCE).await;
+    let dialled = Conn::dial(&args.from, &hello, PATIENCE).await;
     let (conn, welcome) = dialled.map_err(|error| anyhow!("no answer from the master: {error}"))?;
     wal::prepare(disk)?;
     for _ in 0..TIMES {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use dfs_admin::AdminArgs;
 use dfs_daemon::settings::FileArgs;
-use dfs_proto::conn::PeerAddr;
+use dfs_proto::conn::{Endpoint, port};
 use dfs_proto::units::ChunkSize;
 
 /// The dfs master: the namespace, and where every chunk is.
@@ -65,9 +65,9 @@ pub(crate) struct ReplayArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
-    /// Where the master listens, IP:PORT or unix:/PATH
-    #[arg(long)]
-    pub(crate) from: PeerAddr,
+    /// The master's HOST[:PORT] (default port 9400), or unix:/PATH
+    #[arg(long, value_parser = |text: &str| Endpoint::parse(text, port::MASTER))]
+    pub(crate) from: Endpoint,
     /// The directory to make
     #[arg(long)]
     pub(crate) to: PathBuf,
@@ -139,8 +139,8 @@ pub(crate) struct Run {
     /// The directory that `dfs-master init` made
     #[arg(long)]
     pub(crate) data: PathBuf,
-    /// Address to listen at, IP:PORT; port 0 takes a free one
-    #[arg(long, default_value = "0.0.0.0:9400")]
+    /// Address to listen on. A name stands for all its local addresses; port 0 takes a free port
+    #[arg(long, value_name = "HOST[:PORT]", default_value = "0.0.0.0:9400")]
     pub(crate) listen: String,
     /// Unix socket to listen at too, for processes of this machine
     #[arg(long)]

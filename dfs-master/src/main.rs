@@ -14,7 +14,6 @@ mod restore;
 mod start;
 
 use std::io::ErrorKind;
-use std::net::ToSocketAddrs;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +25,7 @@ use dfs_daemon::settings::Settings;
 use dfs_daemon::{logging, pages, reload};
 use dfs_disk::real::replace_file_at;
 use dfs_master::core::Input;
-use dfs_proto::conn::{Acceptor, BindError, Listener, PeerAddr, RoleSet, Welcome};
+use dfs_proto::conn::{Acceptor, BindError, Endpoint, Listener, PeerAddr, RoleSet, Welcome, port};
 use dfs_proto::ids::BootId;
 use dfs_proto::words::in_words;
 use tokio::signal::unix::{SignalKind, signal};
@@ -105,7 +104,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     let startup = Startup::begin("reading the log")?;
     reload::on_hangup(&tokio::runtime::Handle::current(), settings, str::to_owned);
     // Addresses first: a second master on a busy port must not touch the log.
-    let mut listeners = vec![listen(&run.listen).await?];
+    let mut listeners = listen(&run.listen)?;
     let mut unix = None;
     if let Some(path) = &run.unix {
         match Listener::bind(&PeerAddr::Unix(path.clone())).await {
@@ -191,8 +190,7 @@ async fn run_until_end(driver: &Arc<Driver>) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn listen(text: &str) -> anyhow::Result<Listener> {
-    let ip = text.to_socket_addrs().ok().and_then(|mut all| all.next());
-    let ip = ip.ok_or_else(|| anyhow!("--listen {text}: no such address; give IP:PORT"))?;
-    Listener::bind(&PeerAddr::Tcp(ip)).await.context("choose another address with --listen")
+fn listen(text: &str) -> anyhow::Result<Vec<Listener>> {
+    let endpoint = Endpoint::parse(text, port::MASTER).context("--listen")?;
+    Listener::bind_all(&endpoint).context("choose another address with --listen")
 }

@@ -10,6 +10,7 @@
 
 mod addr;
 mod calls;
+mod endpoint;
 mod error;
 mod flight;
 mod handshake;
@@ -18,6 +19,7 @@ mod listen;
 mod outbox;
 mod pool;
 mod reader;
+mod resolver;
 mod responder;
 mod stream;
 mod together;
@@ -31,6 +33,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 pub use addr::{BadPeerAddr, PeerAddr};
+pub use endpoint::{BadEndpoint, DialError, Endpoint, port};
 pub use error::{BindError, CallError, ConnError};
 #[doc(hidden)]
 pub use flight::Book;
@@ -39,6 +42,7 @@ pub use handshake::{Acceptor, HANDSHAKE_MAX};
 pub use hello::{FEATURES, Hello, Role, RoleSet, Welcome};
 pub use listen::Listener;
 pub use pool::Pool;
+pub use resolver::Resolver;
 pub use responder::Responder;
 pub use stream::Stream;
 pub use together::together;
@@ -50,6 +54,7 @@ use crate::conn::reader::Reader;
 use crate::frame::wire::WireFrame;
 use crate::frame::{Frame, Outgoing};
 use crate::header::{CallId, Flags, Header, Load, Words};
+use crate::ids::BootId;
 use crate::meta::Side;
 use crate::request::{Op, Request};
 use crate::status::Status;
@@ -123,6 +128,17 @@ pub struct PeerInfo {
     pub said: PeerSaid,
 }
 
+impl PeerInfo {
+    /// Returns the incarnation that the peer gave in the handshake.
+    #[must_use]
+    pub fn boot(&self) -> Option<BootId> {
+        match &self.said {
+            PeerSaid::Hello(hello) => hello.boot,
+            PeerSaid::Welcome(welcome) => Some(welcome.boot),
+        }
+    }
+}
+
 /// What the peer said in the handshake.
 #[derive(Clone, Debug)]
 pub enum PeerSaid {
@@ -160,7 +176,18 @@ impl Conn {
         Ok((Conn::start(shaken, peer, handler), welcome))
     }
 
-    /// The same over the Unix socket that the peer names, where that leads to the very process that answered: on one machine
+    /// Connects to any address of `endpoint`, for a caller that serves no requests. `limit` applies to each address.
+    pub async fn dial(
+        endpoint: &Endpoint,
+        hello: &Hello,
+        limit: Duration,
+    ) -> Result<(Conn, Welcome), DialError> {
+        endpoint
+            .dial(|addr| async move { Conn::connect(&addr, hello.clone(), Arc::new(CallsOnly), limit).await })
+            .await
+    }
+
+    /// [`Conn::connect`] over the Unix socket that the peer names, where that leads to the very process that answered: on one machine
     /// a message costs half of what it does over TCP.
     pub async fn connect_near(
         addr: &PeerAddr,

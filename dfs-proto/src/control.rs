@@ -8,11 +8,13 @@
 mod copy;
 mod headers;
 mod look;
+mod probe;
 mod scrub;
 
 pub use copy::*;
 pub use headers::*;
 pub use look::*;
+pub use probe::*;
 pub use scrub::*;
 
 use serde::{Deserialize, Serialize, Serializer};

@@ -9,4 +9,5 @@ pub mod real;
 pub mod crash;
 pub mod rot;
 pub mod record;
+pub mod sandbox;
 pub mod sim;

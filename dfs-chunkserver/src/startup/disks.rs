@@ -173,7 +173,7 @@ impl Disks<'_> {
         match error {
             OpenError::Locked => StartError::Locked(path),
             OpenError::ForeignCluster { found, expected } => {
-                StartError::ForeignCluster { path, master: self.config.master.clone(), found, expected }
+                StartError::ForeignCluster { path, master: self.config.master.to_string(), found, expected }
             }
             OpenError::ForeignServer { found, expected } => {
                 StartError::ForeignServer { path, found, expected }

@@ -3,7 +3,7 @@
 use dfs_proto::ids::ClusterId;
 use dfs_proto::meta::{ClusterReport, ClusterStatus, ServerList, ServerReports};
 
-use super::{Findings, processes};
+use super::{Findings, network};
 use crate::connect::Target;
 
 /// The cluster that was asked, if one was.
@@ -19,7 +19,11 @@ pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterId
     match asked {
         Ok((status, servers)) => {
             judge(&status, &servers, env!("CARGO_PKG_VERSION"), findings);
-            processes::reach(servers.servers.iter().filter(|server| server.up), findings);
+            network::check(
+                status.cluster,
+                servers.servers.iter().filter(|server| server.up).collect(),
+                findings,
+            );
             Some(status.cluster)
         }
         Err(error) => {

@@ -1,10 +1,10 @@
 //! What the files of chunk servers under systemd name: that the server takes the file, and that its unit may use the disks.
 
 use std::ffi::OsStr;
-use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dfs_proto::conn::port;
 use dfs_proto::ids::ClusterId;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -26,7 +26,7 @@ const UNFIT: [(u64, &str); 4] =
 struct Options {
     #[serde(default)]
     disk: Vec<PathBuf>,
-    listen: SocketAddr,
+    listen: String,
 }
 
 /// Of a disk's label.
@@ -47,7 +47,7 @@ pub(super) fn look(etc: &Path, cluster: Option<ClusterId>, findings: &mut Findin
             }
         };
         findings.good(&what, format!("is understood, {} disks", disks.len()));
-        processes::port("dfs-chunkserver", &file, listen, findings);
+        processes::port("dfs-chunkserver", &file, &listen, port::CHUNK_SERVER, findings);
         let writable = writable(etc, &name);
         for disk in disks {
             of_disk(&name, &disk, user, &writable, cluster, findings);

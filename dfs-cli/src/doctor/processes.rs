@@ -2,14 +2,11 @@
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::channel;
-use std::thread;
 
-use dfs_proto::meta::ServerReport;
+use dfs_proto::conn::{Endpoint, port};
 use serde::Deserialize;
 
 use super::Findings;
-use crate::connect::chunk_server;
 
 /// Programs whose processes are looked at, and how many files each may have to open on a busy machine: what its unit gives it, but
 /// for a chunk server, which goes on with fewer and opens them again and again.
@@ -19,33 +16,11 @@ const DAEMONS: [(&str, u64); 4] =
 /// A process that uses so many of ten of its descriptors is soon out of them.
 const NEARLY_ALL: u64 = 8;
 
-/// Whether this machine gets to where servers say that they are.
-pub(super) fn reach<'a>(servers: impl Iterator<Item = &'a ServerReport>, findings: &mut Findings) {
-    let (say, said) = channel();
-    for server in servers {
-        let (say, name, at) = (say.clone(), server.name.clone(), server.addr.tcp.clone());
-        thread::spawn(move || say.send((name, chunk_server(&at, None).map(drop), at)));
-    }
-    drop(say);
-    let mut answers: Vec<_> = said.iter().collect();
-    answers.sort_by(|one, other| one.0.cmp(&other.0));
-    for (name, answer, at) in answers {
-        match answer {
-            Ok(()) => findings.good(&format!("port of {name}"), format!("{at} is reached from here")),
-            Err(error) => findings.wrong(
-                &format!("port of {name}"),
-                format!("{error:#}"),
-                "mounts and servers need it: does a firewall stop it, and is `advertise` an address of that machine?",
-            ),
-        }
-    }
-}
-
 /// What is looked at of a master's options.
 #[derive(Deserialize)]
 struct Master {
     data: PathBuf,
-    listen: SocketAddr,
+    listen: String,
 }
 
 /// The port of the master that was made on this machine, if one was.
@@ -56,7 +31,7 @@ pub(super) fn master(etc: &Path, findings: &mut Findings) {
     }
     match super::disks::options::<Master>("dfs-master", &file) {
         Ok(Master { data, listen }) if data.join("cluster.json").exists() => {
-            port("dfs-master", &file, listen, findings);
+            port("dfs-master", &file, &listen, port::MASTER, findings);
         }
         Ok(_) => {}
         Err(error) => findings.wrong(
@@ -69,12 +44,15 @@ pub(super) fn master(etc: &Path, findings: &mut Findings) {
 
 /// Whether `daemon`, whose options are in `file`, has or can have the port that it is to listen on. The port itself is not tried: a
 /// daemon that starts at this moment would not get it.
-pub(super) fn port(daemon: &str, file: &Path, listen: SocketAddr, findings: &mut Findings) {
+pub(super) fn port(daemon: &str, file: &Path, listen: &str, default_port: u16, findings: &mut Findings) {
     let what = format!("port {listen}");
-    if let Err(error) = TcpListener::bind((listen.ip(), 0)) {
-        let todo = format!("give an address of this machine as `listen` in {}", file.display());
-        return findings.wrong(&what, error.to_string(), &todo);
-    }
+    let listen = match local_addr(listen, default_port) {
+        Ok(addr) => addr,
+        Err(error) => {
+            let todo = format!("give an address of this machine as `listen` in {}", file.display());
+            return findings.wrong(&what, error.to_string(), &todo);
+        }
+    };
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(std::fs::read_to_string);
     let Some(socket) = tables.iter().flatten().find_map(|table| listener(table, listen.port())) else {
         let todo = format!("{} is for a {daemon} that does not run: start it if it should", file.display());
@@ -89,6 +67,13 @@ pub(super) fn port(daemon: &str, file: &Path, listen: SocketAddr, findings: &mut
         ),
         None => findings.advice(&what, "is taken", "run this as root to learn by whom"),
     }
+}
+
+/// Returns the first address of `listen` that belongs to this machine.
+fn local_addr(listen: &str, default_port: u16) -> anyhow::Result<SocketAddr> {
+    let addrs = Endpoint::parse(listen, default_port)?.socket_addrs()?;
+    let local = addrs.into_iter().find(|addr| TcpListener::bind((addr.ip(), 0)).is_ok());
+    local.ok_or_else(|| anyhow::anyhow!("is not an address of this machine"))
 }
 
 /// The process that has a socket.

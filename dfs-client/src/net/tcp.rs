@@ -10,10 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use dfs_proto::conn::{
-    CallError, CallsOnly, Conn, ConnError, Handler, Hello, PeerAddr, Pool, Responder, Role,
+    CallError, CallsOnly, Conn, ConnError, DialError, Endpoint, Handler, Hello, PeerAddr, Pool, Resolver,
+    Responder, Role, port,
 };
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::ids::{ClusterId, OsBootId, ServerNum};
+use dfs_proto::ids::{ClusterId, OsBootId};
 use dfs_proto::meta::ServerAddr;
 use dfs_proto::units::Micros;
 use rustix::time::{ClockId, clock_gettime};
@@ -23,7 +24,7 @@ use crate::net::{LinkId, Net, NetError, Notice, Notices, Peer};
 /// How the network is set up.
 #[derive(Clone, Debug)]
 pub struct TcpConfig {
-    /// `HOST:PORT` or `unix:PATH` of every master.
+    /// `HOST[:PORT]` or `unix:PATH` of every master. The default port is 9400.
     pub masters: Vec<String>,
     /// Host name and mount point, for people.
     pub name: String,
@@ -52,8 +53,7 @@ struct Inner {
     /// The cluster of the first master that answered.
     found: OnceLock<ClusterId>,
     servers: Pool,
-    /// Resolved addresses of chunk servers. Held for look-ups only.
-    resolved: Mutex<BTreeMap<ServerNum, (String, Vec<PeerAddr>)>>,
+    resolver: Resolver,
 }
 
 impl TcpNet {
@@ -68,7 +68,7 @@ impl TcpNet {
                 next_master: AtomicUsize::new(0),
                 found: OnceLock::new(),
                 servers,
-                resolved: Mutex::default(),
+                resolver: Resolver::default(),
             }),
         }
     }
@@ -91,36 +91,34 @@ impl Net for TcpNet {
             return Err(unreachable);
         }
         let turn = inner.next_master.fetch_add(1, Ordering::Relaxed) % masters.len();
-        let addrs = resolve(&masters[turn]).await.map_err(|error| {
-            log::warn!(master = masters[turn].as_str(); "a master's address is not known: {error}");
-            NetError::Unreachable { dead: false }
+        let master = Endpoint::parse(&masters[turn], port::MASTER).map_err(|error| {
+            log::warn!("master: {error}");
+            unreachable
         })?;
-        let mut last = unreachable;
-        for addr in addrs {
-            let cluster = inner.config.cluster.or_else(|| inner.found.get().copied());
+        let cluster = inner.config.cluster.or_else(|| inner.found.get().copied());
+        let connect = |addr| {
             let hello = Hello::new(Role::Client, inner.config.name.clone(), cluster);
             let handler = Arc::new(MasterHandler { notices: notices.clone() });
             let limit = inner.config.dial_timeout;
-            let dialled = if inner.config.unix {
-                Conn::connect_near(&addr, hello, handler, limit).await
-            } else {
-                Conn::connect(&addr, hello, handler, limit).await
-            };
-            match dialled {
-                Ok((conn, welcome)) => {
-                    // Who came first stays.
-                    let _ = inner.found.set(welcome.cluster);
-                    let link = LinkId(conn.id());
-                    lock(&inner.links).insert(link, conn);
-                    return Ok(link);
-                }
-                Err(error) => {
-                    log::debug!("master: {error}");
-                    last = dial_error(&error);
+            async move {
+                if inner.config.unix {
+                    Conn::connect_near(&addr, hello, handler, limit).await
+                } else {
+                    Conn::connect(&addr, hello, handler, limit).await
                 }
             }
-        }
-        Err(last)
+        };
+        let (conn, welcome) = master.dial(connect).await.map_err(|error| {
+            let level =
+                if matches!(error, DialError::Lookup(_)) { log::Level::Warn } else { log::Level::Debug };
+            log::log!(level, "master: {error}");
+            endpoint_error(&error)
+        })?;
+        // The first cluster that replies is the only one accepted afterwards.
+        let _ = inner.found.set(welcome.cluster);
+        let link = LinkId(conn.id());
+        lock(&inner.links).insert(link, conn);
+        Ok(link)
     }
 
     fn hang_up(&self, link: LinkId) {
@@ -138,7 +136,12 @@ impl Net for TcpNet {
             Peer::Master(link) => lock(&self.inner.links).get(link).cloned().ok_or(NetError::Closed)?,
             Peer::Server(addr) => self.inner.server(addr).await?,
         };
-        conn.call_frame(out, deadline).await.map_err(call_error)
+        conn.call_frame(out, deadline).await.map_err(|error| {
+            if let Peer::Server(addr) = to {
+                self.inner.resolver.refresh(&addr.tcp);
+            }
+            call_error(error)
+        })
     }
 }
 
@@ -158,30 +161,10 @@ impl Inner {
                 Err(error) => log::debug!("chunk server {}: {error}", addr.num),
             }
         }
-        self.over_tcp(addr).await
-    }
-
-    async fn over_tcp(&self, addr: &ServerAddr) -> Result<Conn, NetError> {
-        let known = lock(&self.resolved).get(&addr.num).filter(|known| known.0 == addr.tcp).cloned();
-        let addrs = match known {
-            Some((_, addrs)) => addrs,
-            None => {
-                let addrs = resolve(&addr.tcp).await.map_err(|_| NetError::Unreachable { dead: false })?;
-                lock(&self.resolved).insert(addr.num, (addr.tcp.clone(), addrs.clone()));
-                addrs
-            }
-        };
-        let mut last = NetError::Unreachable { dead: false };
-        for peer in addrs {
-            match self.servers.get(&peer).await {
-                Ok(conn) => return Ok(conn),
-                Err(error) => {
-                    log::debug!("chunk server {}: {error}", addr.num);
-                    last = dial_error(&error);
-                }
-            }
-        }
-        Err(last)
+        self.resolver.get(&self.servers, &addr.tcp).await.map_err(|error| {
+            log::debug!("chunk server {}: {error}", addr.num);
+            endpoint_error(&error)
+        })
     }
 }
 
@@ -205,15 +188,21 @@ impl Handler for MasterHandler {
     }
 }
 
-/// The addresses of `HOST:PORT` or `unix:PATH`.
+/// Resolves a master's `HOST[:PORT]` or `unix:PATH`.
 ///
 /// # Errors
-/// As the resolver failed.
+/// If the text is malformed or the lookup fails.
 pub async fn resolve(text: &str) -> io::Result<Vec<PeerAddr>> {
-    if let Ok(addr) = text.parse::<PeerAddr>() {
-        return Ok(vec![addr]);
+    let endpoint = Endpoint::parse(text, port::MASTER);
+    let endpoint = endpoint.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+    endpoint.resolve().await.map_err(io::Error::other)
+}
+
+fn endpoint_error(error: &DialError) -> NetError {
+    match error {
+        DialError::Lookup(_) => NetError::Unreachable { dead: false },
+        DialError::Connect(error) => dial_error(error),
     }
-    Ok(tokio::net::lookup_host(text).await?.map(PeerAddr::Tcp).collect())
 }
 
 fn dial_error(error: &ConnError) -> NetError {

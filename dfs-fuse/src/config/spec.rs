@@ -1,9 +1,11 @@
-//! What is mounted: `HOST:PORT[,HOST:PORT...][:/DIR]`.
+//! The mount source: `HOST[:PORT][,HOST[:PORT]...][:/DIR]`.
+
+use dfs_proto::conn::{Endpoint, port};
 
 /// The masters to ask, and the directory that becomes the mount's root.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Spec {
-    /// As given, `HOST:PORT` each; never empty. Names are resolved later, on each attempt to connect.
+    /// As given, `HOST[:PORT]` each; never empty. Names are resolved later, on each attempt to connect.
     pub(crate) masters: Vec<String>,
     /// Absolute path within the file system; `/` is all of it.
     pub(crate) sub: Vec<u8>,
@@ -12,9 +14,9 @@ pub(crate) struct Spec {
 /// Why a text is no [`Spec`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum SpecError {
-    #[error("{0:?} is no master address: give HOST:PORT, as in master1:9000")]
+    #[error("{0:?} is no master address: give HOST[:PORT], as in master1 or master1:9400")]
     Address(String),
-    #[error("{0:?} has no master address before the path: give HOST:PORT:/DIR")]
+    #[error("{0:?} has no master address before the path: give HOST[:PORT]:/DIR")]
     NoMaster(String),
     #[error("{0:?}: the directory to mount must not contain '..'")]
     Upward(String),
@@ -63,16 +65,11 @@ impl Spec {
 }
 
 fn address(text: &str) -> Result<String, SpecError> {
-    let bad = || SpecError::Address(text.to_owned());
-    let (host, port) = text.rsplit_once(':').ok_or_else(bad)?;
-    // A colon in the host is an IPv6 address, which needs brackets to be told from its port.
-    let host_ok = match host.strip_prefix('[') {
-        Some(rest) => rest.strip_suffix(']').is_some_and(|ip| ip.parse::<std::net::Ipv6Addr>().is_ok()),
-        None => !host.is_empty() && !host.contains([':', '/', ' ']),
-    };
-    match port.parse::<u16>() {
-        Ok(port) if port != 0 && host_ok => Ok(text.to_owned()),
-        Ok(_) | Err(_) => Err(bad()),
+    // `unix:/PATH` would read as a directory on the host "unix", and `::1:9000` as either of two addresses.
+    let ambiguous = text == "unix" || (text.matches(':').count() > 1 && !text.starts_with('['));
+    match Endpoint::parse(text, port::MASTER).map(|master| master.port()) {
+        Ok(Some(1..)) if !ambiguous => Ok(text.to_owned()),
+        Ok(_) | Err(_) => Err(SpecError::Address(text.to_owned())),
     }
 }
 
@@ -88,6 +85,7 @@ mod tests {
         assert_eq!(spec.source(), "a:1,[::1]:2:/x//y/");
         assert_eq!(Spec::parse("10.0.0.1:9000").unwrap().source(), "10.0.0.1:9000");
         assert_eq!(Spec::parse("h:1:/").unwrap().source(), "h:1");
+        assert_eq!(Spec::parse("h,[::1]:/x").unwrap().masters, ["h", "[::1]"]);
     }
 
     #[test]
@@ -102,7 +100,7 @@ mod tests {
 
     #[test]
     fn refuses() {
-        for text in ["", "a", "a:", "a:0", "a:70000", ":1", "::1:9000", "a:1,", "[x]:1", "a b:1"] {
+        for text in ["", "unix:/run/x", "a:", "a:0", "a:70000", ":1", "::1:9000", "a:1,", "[x]:1", "a b:1"] {
             assert!(
                 matches!(Spec::parse(text), Err(SpecError::Address(_) | SpecError::NoMaster(_))),
                 "{text:?}"

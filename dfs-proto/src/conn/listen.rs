@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use crate::conn::{Acceptor, BindError, Conn, PeerAddr, Stream};
+use crate::conn::{Acceptor, BindError, Conn, Endpoint, PeerAddr, Stream};
 
 /// Handshakes at once: more strangers than that wait in the system's queue.
 const HANDSHAKES: usize = 1024;
@@ -68,6 +68,21 @@ impl Listener {
                 Ok(Listener { socket: Socket::Unix(socket, file), addr: addr.clone() })
             }
         }
+    }
+
+    /// Binds all local addresses of a TCP endpoint, at least one. See [`Endpoint::bind`].
+    pub fn bind_all(endpoint: &Endpoint) -> io::Result<Vec<Listener>> {
+        let explain = |error: io::Error| match error.kind() {
+            kind @ io::ErrorKind::AddrInUse => {
+                io::Error::new(kind, format!("{endpoint} is in use by another process"))
+            }
+            kind => io::Error::new(kind, format!("cannot listen at {endpoint}: {error}")),
+        };
+        let register = |socket: std::net::TcpListener| {
+            let addr = PeerAddr::Tcp(socket.local_addr()?);
+            Ok(Listener { socket: Socket::Tcp(TcpListener::from_std(socket)?), addr })
+        };
+        endpoint.bind().map_err(explain)?.into_iter().map(register).collect()
     }
 
     /// Where it listens, with the port that the system chose for port 0.

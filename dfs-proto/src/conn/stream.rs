@@ -23,9 +23,10 @@ use crate::conn::PeerAddr;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// Unanswered probes after which the connection is broken; with [`UNACKED_MAX_MS`] the first of them is enough.
 const KEEPALIVE_PROBES: u32 = 3;
-/// A TCP peer whose kernel has not acknowledged what was sent for so long is cut off: whoever waits for it learns
-/// so, and dials, instead of waiting out its calls. Six retransmissions on a local network; a process that is
-/// merely slow or stopped has a kernel that acknowledges.
+/// `TCP_USER_TIMEOUT`: the kernel aborts a connection whose data stays unacknowledged for this long, so callers
+/// reconnect without waiting for their deadlines. It also aborts when the peer's receive window stays zero for this long.
+/// A stopped or overloaded process therefore loses its connection once its socket buffer is full, and an abort does not
+/// prove that the peer is dead.
 const UNACKED_MAX_MS: u32 = 2_000;
 
 /// How long a full Unix socket is left alone where there is no descriptor to wait with.

@@ -1,0 +1,106 @@
+//! Checks the connections from this machine to each chunk server, and between the chunk servers.
+
+use std::thread;
+
+use dfs_proto::conn::CallError;
+use dfs_proto::control::{PROBES_MAX, ProbePeers};
+use dfs_proto::ids::{BootId, ClusterId};
+use dfs_proto::meta::ServerReport;
+use dfs_proto::status::Status;
+
+use super::Findings;
+use crate::connect::{Line, chunk_server};
+
+const REMEDY: &str =
+    "check the firewall, and that the server's `advertise` leads to that server from every machine";
+
+/// The replies of one chunk server.
+struct Reached {
+    boot: Option<BootId>,
+    /// One result per server, including itself.
+    peers: anyhow::Result<Vec<Result<BootId, String>>>,
+}
+
+/// Checks all connections among `servers`, which the master reports as up.
+pub(super) fn check(cluster: ClusterId, mut servers: Vec<&ServerReport>, findings: &mut Findings) {
+    servers.sort_by(|one, other| one.name.cmp(&other.name));
+    let reach = |server: &ServerReport| {
+        let (line, _) = chunk_server(&server.addr.tcp, Some(cluster))?;
+        anyhow::ensure!(
+            line.name() == server.name,
+            "{} leads to the server {}",
+            server.addr.tcp,
+            line.name()
+        );
+        Ok(Reached { boot: line.boot(), peers: probe(&line, &servers) })
+    };
+    let replies: Vec<anyhow::Result<Reached>> = thread::scope(|scope| {
+        let threads: Vec<_> = servers.iter().map(|server| scope.spawn(move || reach(server))).collect();
+        threads.into_iter().map(|thread| thread.join().expect("a probe does not panic")).collect()
+    });
+    let boots: Vec<Option<BootId>> = replies.iter().map(|reply| reply.as_ref().ok()?.boot).collect();
+    for (server, reply) in servers.iter().zip(replies) {
+        let (what, at) = (format!("port of {}", server.name), &server.addr.tcp);
+        match reply {
+            Err(error) => findings.wrong(&what, format!("{error:#}"), REMEDY),
+            Ok(Reached { boot, .. }) if boots.iter().filter(|other| **other == boot).count() > 1 => {
+                findings.wrong(
+                    &what,
+                    format!("{at} and another server's address lead to the same process"),
+                    REMEDY,
+                );
+            }
+            Ok(reached) => {
+                findings.good(&what, format!("{at} is reached from here"));
+                if servers.len() > 1 {
+                    judge_peers(server, reached, &servers, &boots, findings);
+                }
+            }
+        }
+    }
+}
+
+fn probe(line: &Line, servers: &[&ServerReport]) -> anyhow::Result<Vec<Result<BootId, String>>> {
+    let mut results = Vec::new();
+    for batch in servers.chunks(PROBES_MAX) {
+        let servers = batch.iter().map(|server| server.addr.num).collect();
+        results.extend(line.ask(&ProbePeers { servers })?.results);
+    }
+    anyhow::ensure!(results.len() == servers.len(), "the reply omits servers");
+    Ok(results)
+}
+
+fn judge_peers(
+    server: &ServerReport,
+    reached: Reached,
+    servers: &[&ServerReport],
+    boots: &[Option<BootId>],
+    findings: &mut Findings,
+) {
+    let what = format!("peers of {}", server.name);
+    let results = match reached.peers {
+        Ok(results) => results,
+        Err(error) if matches!(error.downcast_ref(), Some(CallError::Status(Status::WrongRole, _))) => {
+            let todo = "upgrade it: this version also cannot replicate to servers that advertise a name";
+            return findings.advice(&what, "not checked: the server is too old for this check", todo);
+        }
+        Err(error) => {
+            return findings.wrong(&what, format!("not checked: {error:#}"), "read the server's log");
+        }
+    };
+    let mut all_reached = true;
+    for ((peer, boot), result) in servers.iter().zip(boots).zip(results) {
+        let why = match result {
+            // Replication does not need this connection, and a server behind NAT may lack it.
+            _ if peer.addr.num == server.addr.num => continue,
+            Ok(found) if boot.is_none_or(|boot| boot == found) => continue,
+            Ok(_) => "a different process replies there".to_owned(),
+            Err(why) => why,
+        };
+        all_reached = false;
+        findings.wrong(&what, format!("cannot reach {} at {}: {why}", peer.name, peer.addr.tcp), REMEDY);
+    }
+    if all_reached {
+        findings.good(&what, "reaches all other servers that are up");
+    }
+}

@@ -1,0 +1,162 @@
+//! Daemons started with the manual's commands, in private network and mount namespaces.
+//!
+//! A test can use default ports, its own hosts file and small disks here. The namespaces belong to the calling thread
+//! and its children, and have only a loopback interface. Every method panics on failure.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
+use tempfile::TempDir;
+
+use crate::cluster::binaries;
+use crate::real::clock;
+use crate::real::daemon::{Daemon, Host};
+
+/// Time limit of a script or a wait.
+const LIMIT_S: u64 = 120;
+
+/// A directory with daemons, removed on drop.
+#[derive(Debug)]
+pub struct Sandbox {
+    daemons: BTreeMap<String, Daemon>,
+    dir: TempDir,
+}
+
+impl Sandbox {
+    /// Moves the calling thread into new namespaces, in which `hosts` is the only name service.
+    #[must_use]
+    pub fn enter(hosts: &str) -> Sandbox {
+        // SAFETY: these flags affect neither memory nor the descriptor table.
+        let unshared = unsafe { libc::unshare(libc::CLONE_NEWNS | libc::CLONE_NEWNET) };
+        assert_eq!(unshared, 0, "unshare needs root: {}", std::io::Error::last_os_error());
+        mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+            .expect("private mounts");
+        let base = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
+        // This namespace's copies of other tests' mounts would keep their filesystems alive.
+        detach_mounts(|at| {
+            at.strip_prefix(&base).is_ok_and(|rest| rest.to_string_lossy().starts_with("dfs-"))
+        });
+        let dir = TempDir::with_prefix_in("dfs-test.", base).expect("temporary directory");
+        let sandbox = Sandbox { daemons: BTreeMap::new(), dir };
+        sandbox.set_hosts(hosts);
+        sandbox.sh("ip link set lo up; echo 'hosts: files' > nsswitch.conf; echo 'multi on' > host.conf
+            for file in hosts nsswitch.conf host.conf; do mount --bind $file /etc/$file; done");
+        sandbox
+    }
+
+    /// Replaces the contents of the hosts file.
+    pub fn set_hosts(&self, hosts: &str) {
+        self.sh(&format!("echo '{hosts}' > hosts"));
+    }
+
+    /// Starts the master, after creating the cluster if there is none.
+    pub fn master(&mut self, replicas: u8, options: &str) {
+        self.sh(&format!("[ -d master ] || dfs-master init --data master --replicas {replicas}"));
+        let command = format!("exec dfs-master run --data master --port-file master.port {options}");
+        self.start("master", &command, "test -s master.port");
+    }
+
+    /// Mounts an ext4 filesystem of `mib` MiB as the disk of chunk server `name`.
+    pub fn disk(&self, name: &str, mib: u64) {
+        self.sh(&format!(
+            "truncate -s {mib}M {name}.img; mkfs.ext4 -q -m0 -b 4096 {name}.img; mkdir {name}; mount -o loop {name}.img {name}"
+        ));
+    }
+
+    /// Starts a chunk server. It sees the file `NAME.hosts` as its hosts file, if that exists.
+    pub fn server(&mut self, name: &str, options: &str) {
+        let command = format!(
+            "mkdir -p {name}/disk; exec unshare -m sh -ec '[ ! -e {name}.hosts ] || mount --bind {name}.hosts /etc/hosts
+             exec dfs-chunkserver --name {name} --disk {name}/disk --port-file {name}.port {options}'"
+        );
+        self.start(name, &command, &format!("test -s {name}.port"));
+    }
+
+    /// Mounts the cluster on the directory `name`.
+    pub fn mount(&mut self, name: &str, options: &str) {
+        let command = format!("mkdir -p {name}; exec dfs-fuse -f {options} {name}");
+        self.start(name, &command, &format!("mountpoint -q {name}"));
+    }
+
+    fn start(&mut self, name: &str, command: &str, ready: &str) {
+        self.sh(&format!("rm -f {name}.port"));
+        let mut daemon = Daemon::new(name, self.dir.path().join(format!("{name}.log")));
+        daemon.spawn(&Host::default(), Path::new("bash"), &self.bash_args(command)).expect("bash runs");
+        let is_ready = || {
+            std::thread::sleep(Duration::from_millis(50));
+            self.try_sh(ready).status.success().then_some(())
+        };
+        daemon.wait_ready(is_ready).expect("the daemon starts");
+        self.daemons.insert(name.to_owned(), daemon);
+    }
+
+    /// Stops a daemon gracefully.
+    pub fn stop(&mut self, name: &str) {
+        let daemon = self.daemons.get_mut(name).expect("a daemon of that name");
+        daemon.signal(rustix::process::Signal::TERM).and_then(|()| daemon.wait_gone()).expect("it stops");
+    }
+
+    fn bash_args(&self, script: &str) -> [String; 3] {
+        let bin = std::path::absolute(binaries()).expect("a working directory");
+        let setup =
+            format!("cd '{}'; PATH='{}':$PATH; unset DFS_MASTER", self.dir.path().display(), bin.display());
+        ["-ceuo".to_owned(), "pipefail".to_owned(), format!("{setup}; export LC_ALL=C\n{script}")]
+    }
+
+    /// Runs a script in the directory, with the dfs programs on `PATH`.
+    #[must_use]
+    pub fn try_sh(&self, script: &str) -> Output {
+        // Files instead of pipes: a process that hangs on a mount would keep a pipe open past the time limit.
+        let [out, err] = ["stdout", "stderr"].map(|name| self.dir.path().join(name));
+        let create = |path| std::fs::File::create(path).expect("an output file");
+        let mut command = Command::new("timeout");
+        command.args(["-sKILL", &LIMIT_S.to_string(), "bash"]).args(self.bash_args(script));
+        let status = command.stdout(create(&out)).stderr(create(&err)).status().expect("bash runs");
+        let [stdout, stderr] = [&out, &err].map(|path| std::fs::read(path).expect("an output file"));
+        Output { status, stdout, stderr }
+    }
+
+    /// Runs a script that must succeed, and returns its output.
+    pub fn sh(&self, script: &str) -> String {
+        let output = self.try_sh(script);
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    /// Repeats a script until it succeeds.
+    pub fn wait_for(&self, script: &str) {
+        let deadline = clock::now() + Duration::from_secs(LIMIT_S);
+        loop {
+            let output = self.try_sh(script);
+            if output.status.success() {
+                return;
+            }
+            assert!(clock::now() < deadline, "{script}: {output:?}");
+            std::thread::sleep(Duration::from_millis(250));
+        }
+    }
+}
+
+impl Drop for Sandbox {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.daemons.iter().for_each(|(name, daemon)| eprintln!("== {name}\n{}", daemon.log_tail(30)));
+        }
+        self.daemons.clear();
+        detach_mounts(|at| at.starts_with(self.dir.path()));
+    }
+}
+
+/// Detaches the selected mounts from this thread's namespace.
+fn detach_mounts(selected: impl Fn(&Path) -> bool) {
+    let table = std::fs::read_to_string("/proc/thread-self/mounts").unwrap_or_default();
+    for at in table.lines().rev().filter_map(|line| line.split(' ').nth(1)).map(Path::new) {
+        if selected(at) && !binaries().starts_with(at) {
+            // Its owner may have removed the mount point meanwhile.
+            _ = unmount(at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
+        }
+    }
+}
