@@ -7,8 +7,8 @@ use std::time::Duration;
 use dfs_proto::acl::{self, Acl};
 use dfs_proto::ids::{Ino, LogIndex, SizeEpoch};
 use dfs_proto::meta::{
-    AskSize, Attr, Commit, Creds, FileKind, Getattr, Getxattr, Listxattr, Name, Removexattr, SetTime,
-    Setattr, Setxattr, SetxattrMode, TellSize, changed_dirs,
+    AskSize, Attr, Commit, Creds, FileKind, Getattr, Getxattr, InodeFlags, Listxattr, Name, Removexattr,
+    SetTime, Setattr, Setxattr, SetxattrMode, TellSize, changed_dirs,
 };
 use dfs_proto::request::Request;
 use dfs_proto::units::{ChunkIndex, ChunkSize};
@@ -129,9 +129,7 @@ impl<N: Net> Client<N> {
         Ok(ToldAttr { attr: state.show(attr), told })
     }
 
-    /// The attributes when they are at hand and true: under a grant, and promised. Of a file that
-    /// is being made they are what its program set; its time of change is given when it is closed. (The kernel
-    /// looks at a file's mode before each chown(2).)
+    /// Returns the cached attributes if a grant and a lease cover them and no buffered change awaits its timestamp.
     #[must_use]
     pub fn try_getattr(&self, ino: Ino) -> Option<ToldAttr> {
         let shared = &self.shared;
@@ -142,7 +140,8 @@ impl<N: Net> Client<N> {
         let state = inode.lock();
         let ToldAttr { attr, told } = state.attr?;
         let true_still = !shared.trust(ino, told).is_zero();
-        (true_still && state.may_cache() && !state.touched).then(|| ToldAttr { attr: state.show(attr), told })
+        (true_still && state.may_cache() && !state.attrs_wait())
+            .then(|| ToldAttr { attr: state.show(attr), told })
     }
 
     /// The attributes of a directory as this mount's last change has left them, if nobody has changed it since.
@@ -236,7 +235,7 @@ impl<N: Net> Client<N> {
         if self.try_setxattr(ino, name, value, caller) {
             return Ok(());
         }
-        if is_acl(name) {
+        if is_acl(name) || name == InodeFlags::XATTR {
             shared.settle_pending(ino, shared.patience()).await?;
         }
         // A list that says no more than a mode becomes one: `cp -p` sets such a one on each copy.
@@ -322,7 +321,8 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Asks as the caller, and once more with its groups if the master needs them.
+    /// Sends a request as the caller. Repeats it with the caller's groups if the master needs them, or if it refused
+    /// a call that a kernel has authorized.
     pub(crate) async fn ask_as<R: Request>(
         &self,
         caller: Caller,
@@ -331,15 +331,20 @@ impl<N: Net> Shared<N> {
         make: impl Fn(Creds) -> R + Send,
     ) -> Result<Answer<R::Reply>> {
         let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
+        let checked = self.upcalls.kernel_checks_permissions();
         {
             // Gone before the second question: the future of every request would have room for both.
             let request = make(creds.clone());
             let answer = self.ask_in(&request, scope, until).await;
-            if !matches!(answer, Err(Refused::Groups)) {
-                return Ok(answer?);
+            match answer {
+                Err(Refused::Groups) => {}
+                Err(Refused::Final(Error::Access | Error::NotPermitted)) if checked => {}
+                answer => return Ok(answer?),
             }
         }
-        let groups = self.upcalls.groups(caller.pid).unwrap_or_default();
+        let mut groups = self.upcalls.groups(caller.pid).unwrap_or_default();
+        groups.retain(|group| *group != Creds::KERNEL_CHECKED);
+        groups.extend(checked.then_some(Creds::KERNEL_CHECKED));
         let request = make(Creds { groups: Some(groups), ..creds });
         Ok(self.ask_in(&request, scope, until).await?)
     }

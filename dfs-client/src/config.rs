@@ -112,6 +112,12 @@ pub trait Upcalls: Send + Sync + 'static {
     /// The supplementary groups of a process; `None` when they cannot be found. Asked only when a
     /// permission check came to depend on them.
     fn groups(&self, pid: u32) -> Option<Vec<u32>>;
+
+    /// Returns whether a kernel authorizes every call before it reaches the client. If so, the master accepts calls
+    /// that the caller's uid and groups alone would not allow, except those reserved for an inode's owner.
+    fn kernel_checks_permissions(&self) -> bool {
+        false
+    }
 }
 
 /// For programs without a kernel cache: nothing to invalidate, no groups.

@@ -1,6 +1,8 @@
 //! Opening and closing files, and what is kept of a file after its last close: the grant, so that the
 //! next open needs no recall, until there are too many.
 
+mod unnamed;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

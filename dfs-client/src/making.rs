@@ -71,7 +71,9 @@ fn surely_granted(attr: &Attr, set: &SetAttrs, caller: Caller) -> bool {
     let narrows = set.mode.is_some_and(|mode| attr.mode & !mode & 0o777 != 0);
     let by_clock = [set.atime, set.mtime].contains(&Some(SetTime::Now));
     let old = |time: Option<SetTime>| matches!(time, Some(SetTime::At(at)) if at.sec < 0);
-    owns && (root || !gives_away)
+    // An inode with extended attributes may have flags that forbid the change.
+    owns && !attr.xattrs
+        && (root || !gives_away)
         && !(special || bad_id || narrows || by_clock)
         && !old(set.atime)
         && !old(set.mtime)

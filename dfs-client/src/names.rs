@@ -2,8 +2,9 @@
 
 use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{
-    Creds, FileKind, FsStats, Link, Lookup, Mkdir, Mknod, Name, NewMode, Readlink, Removed, Rename,
-    RenameMode, Renamed, Rmdir, Statfs, Symlink, Unlink,
+    Attr, Creds, FileKind, FsStats, Getxattr, InodeFlags, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name,
+    NewMode, Readdir, Readlink, Removed, Rename, RenameMode, RenameWhiteout, Renamed, Rmdir, Statfs, Symlink,
+    Unlink,
 };
 use dfs_proto::request::Request;
 
@@ -32,6 +33,19 @@ impl<N: Net> Shared<N> {
             dirs.iter().for_each(|dir| self.changed_attrs(*dir));
         }
         answer
+    }
+
+    /// Fails with `NotSupported` if the master predates unnamed files and whiteouts. Such a master closes the connection
+    /// on an unknown operation, so the client probes for the inode flags, which arrived in the same version.
+    pub(crate) async fn require_format_2(&self) -> Result<()> {
+        match self
+            .ask(&Getxattr { ino: Ino::ROOT, name: Name::from(InodeFlags::XATTR) })
+            .await
+            .map_err(Error::from)
+        {
+            Ok(_) | Err(Error::NoData) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// The directory was changed by the record at this index.
@@ -156,12 +170,33 @@ impl<N: Net> Client<N> {
         Ok(self.shared.ask(&Readlink { ino }).await?.target.into_vec())
     }
 
+    /// Returns the directory that contains `dir`. The root is its own parent.
+    pub async fn parent(&self, dir: Ino) -> Result<Ino> {
+        Ok(self.shared.ask(&Readdir { dir, cookie: u64::MAX, max: 1, plus: false }).await?.parent)
+    }
+
     pub async fn link(&self, ino: Ino, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
+        self.send_link(ino, (parent, name), caller, |link| link).await
+    }
+
+    /// Gives a name to an open file from [`Client::create_unnamed`].
+    pub async fn link_unnamed(&self, ino: Ino, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
+        self.shared.require_format_2().await?;
+        self.send_link(ino, (parent, name), caller, LinkUnnamed).await
+    }
+
+    async fn send_link<R: Request<Reply = Attr>>(
+        &self,
+        ino: Ino,
+        (parent, name): (Ino, &[u8]),
+        caller: Caller,
+        request: fn(Link) -> R,
+    ) -> Result<ToldAttr> {
         let shared = &self.shared;
         shared.may_come(parent, name);
         let name = Name::from(name);
         let Answer { body: attr, told, .. } = shared
-            .change_names(caller, &[parent], |creds| Link { ino, parent, name: name.clone(), creds })
+            .change_names(caller, &[parent], |creds| request(Link { ino, parent, name: name.clone(), creds }))
             .await?;
         shared.changed_attrs(ino);
         let shown = shared.inode(ino).map(|inode| inode.lock().show(attr));
@@ -201,13 +236,36 @@ impl<N: Net> Client<N> {
         mode: RenameMode,
         caller: Caller,
     ) -> Result<Renamed> {
+        self.send_rename(from, to, mode, caller, |rename| rename).await
+    }
+
+    /// Renames and atomically leaves a whiteout (character device 0:0) under the old name.
+    pub async fn rename_whiteout(
+        &self,
+        from: (Ino, &[u8]),
+        to: (Ino, &[u8]),
+        mode: RenameMode,
+        caller: Caller,
+    ) -> Result<Renamed> {
+        self.shared.require_format_2().await?;
+        self.send_rename(from, to, mode, caller, RenameWhiteout).await
+    }
+
+    async fn send_rename<R: Request<Reply = Renamed>>(
+        &self,
+        from: (Ino, &[u8]),
+        to: (Ino, &[u8]),
+        mode: RenameMode,
+        caller: Caller,
+        request: fn(Rename) -> R,
+    ) -> Result<Renamed> {
         let shared = &self.shared;
         shared.may_come(to.0, to.1);
         let (parent, name) = (from.0, Name::from(from.1));
         let (new_parent, new_name) = (to.0, Name::from(to.1));
         let make = |creds| {
             let (name, new_name) = (name.clone(), new_name.clone());
-            Rename { parent, name, new_parent, new_name, mode, creds }
+            request(Rename { parent, name, new_parent, new_name, mode, creds })
         };
         let mut renamed = shared.change_names(caller, &[parent, new_parent], make).await?.body;
         shared.changed_attrs(renamed.ino);

@@ -1,9 +1,8 @@
 //! Client to master: sessions, names, open files, chunk maps and grants; and what the master pushes back.
 //!
-//! Permission checks. The mount runs with `default_permissions`, so the kernel has checked already, from what
-//! it was told; the master checks again from the truth with [`Creds`]. FUSE hands over no
-//! supplementary groups, so they are sent only when the master answers `NeedGroups`: it does when a check
-//! fails that another group could pass.
+//! Permission checks. The master checks each request against its [`Creds`]. The first attempt carries only a uid and
+//! a gid; the client adds supplementary groups after `NeedGroups`. A mount's kernel has already checked the call with
+//! rights that the master cannot see, so a mount repeats a refused request with [`Creds::KERNEL_CHECKED`].
 //!
 //! Header words of a reply from the master: `word0` log index of the record that the answer rests on,
 //! `word1` the master's time ([`crate::units::MasterMs`]), `word2` the term's low 32 bits, `word3` how many records of
@@ -13,6 +12,7 @@
 //! a list of [`Attr`]. The kernel forgets them with every such change and asks before the next one.
 
 mod attr;
+mod flags;
 mod flight;
 mod session;
 mod name;
@@ -31,6 +31,7 @@ pub use attr::*;
 pub use check::*;
 pub use damage::*;
 pub use files::*;
+pub use flags::InodeFlags;
 pub use flight::*;
 pub use goal::*;
 pub use load::*;

@@ -81,6 +81,9 @@ ops! {
     Listxattr = 47;
     Removexattr = 48;
     Statfs = 49;
+    CreateUnnamed = 50;
+    LinkUnnamed = 51;
+    RenameWhiteout = 52;
     // Client to master: open files and chunks.
     Open = 64;
     Release = 65;

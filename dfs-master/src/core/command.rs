@@ -17,8 +17,9 @@ use super::policy::Thresholds;
 use super::servers::ServerInfo;
 use super::state::Mark;
 
-/// The envelope's version: the first byte of every record.
-const VERSION: u8 = 1;
+/// The first byte of every new record. Version 2 has the layout of version 1, but a version 1 master would replay
+/// kernel-checked callers and inode flags with a different result, so it must refuse these records.
+const VERSION: u8 = 2;
 
 /// One record of the log.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -314,7 +315,7 @@ impl Record {
     pub fn decode(bytes: &[u8]) -> Result<Record, BadCommand> {
         match bytes.split_first() {
             None => Err(BadCommand::Empty),
-            Some((&VERSION, rest)) => Ok(postcard::from_bytes(rest)?),
+            Some((1..=VERSION, rest)) => Ok(postcard::from_bytes(rest)?),
             Some((version, _)) => Err(BadCommand::Version(*version)),
         }
     }

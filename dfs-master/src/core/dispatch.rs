@@ -125,6 +125,9 @@ fn role_of(op: Op) -> Option<Role> {
         | Op::Unlink
         | Op::Rmdir
         | Op::Rename
+        | Op::CreateUnnamed
+        | Op::LinkUnnamed
+        | Op::RenameWhiteout
         | Op::Readdir
         | Op::Getxattr
         | Op::Setxattr
@@ -277,6 +280,12 @@ impl Core {
     fn asked_before(&mut self, client: &Client, origin: Origin, body: &[u8]) -> Result<bool, Status> {
         let session = self.state.sessions.get(client.session).ok_or(Status::NoSession)?;
         let answer = match session.known(origin.rid) {
+            // An unnamed file lost its handle with the connection and may be freed already. The client starts over.
+            Known::Answered(Answer::Attr(attr))
+                if client.caller.op == Op::CreateUnnamed && self.may_be_freed(attr) =>
+            {
+                return Err(Status::Stale);
+            }
             // Attributes as of the record that the reply will name: by them clients tell newer from older.
             Known::Answered(Answer::Attr(attr)) => {
                 Answer::Attr(self.state.ns.getattr(attr.ino).unwrap_or(*attr))
@@ -315,6 +324,7 @@ impl Core {
         Ok(match client.caller.op {
             Op::Open => Then::Open(Box::new(OpenFlow::of_open(client, &decode(body)?))),
             Op::Create => Then::Open(Box::new(OpenFlow::of_create(client, &decode(body)?))),
+            Op::CreateUnnamed => Then::Open(Box::new(OpenFlow::of_unnamed(client, &decode(body)?))),
             Op::MapWrite => {
                 let meta::MapWrite { ino, index, only, .. } = decode(body)?;
                 Then::Place { caller: client.caller, session: client.session, ino, index, only }
@@ -330,6 +340,7 @@ impl Core {
             Op::KeepAlive => self.keep_alive(client, &decode(body)?),
             Op::Open => self.open(client, &decode(body)?),
             Op::Create => self.create(client, &decode(body)?),
+            Op::CreateUnnamed => self.create_unnamed(client, &decode(body)?),
             Op::Release => self.release(client, &decode(body)?),
             Op::GrantBack => self.grant_back(client, &decode(body)?),
             Op::MapRead => self.map_read(client, &decode(body)?),

@@ -10,6 +10,7 @@
 mod chunk;
 mod commit;
 mod create;
+mod flags;
 mod free;
 mod goal;
 mod link;
@@ -24,6 +25,8 @@ mod share;
 mod symlink;
 mod truncate;
 mod unlink;
+mod unnamed;
+mod whiteout;
 mod xattr;
 
 use dfs_proto::ids::{ChunkId, Ino};
@@ -46,6 +49,7 @@ pub use share::Share;
 pub use symlink::Symlink;
 pub use truncate::{Boundary, Intent, Truncate, TruncateBy, TruncateFinal, TruncateIntent, TruncateStep};
 pub use unlink::Unlink;
+pub use unnamed::CreateUnnamed;
 pub use xattr::{Removexattr, Setxattr};
 
 use super::namespace::Namespace;
@@ -72,6 +76,9 @@ pub enum NsCommand {
     Removexattr(Removexattr),
     FreeInodes(FreeInodes),
     Share(Share),
+    CreateUnnamed(CreateUnnamed),
+    LinkUnnamed(Link),
+    RenameWhiteout(Rename),
 }
 
 /// What came of a command.
@@ -103,11 +110,13 @@ impl NsCommand {
             NsCommand::Mkdir(op) => one(op.parent),
             NsCommand::Mknod(op) => one(op.parent),
             NsCommand::Symlink(op) => one(op.parent),
-            NsCommand::Link(op) => one(op.parent),
+            NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => one(op.parent),
             NsCommand::Unlink(op) => one(op.parent),
             NsCommand::Rmdir(op) => one(op.parent),
-            NsCommand::Rename(op) if op.parent == op.new_parent => one(op.parent),
-            NsCommand::Rename(op) => [op.parent, op.new_parent],
+            NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) if op.parent == op.new_parent => {
+                one(op.parent)
+            }
+            NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => [op.parent, op.new_parent],
             _ => [Ino(0); 2],
         }
     }
@@ -120,12 +129,16 @@ impl Namespace {
     /// The status that the caller gets; `NeedGroups` when the answer depends on groups that the command
     /// does not name.
     pub fn check(&self, command: &NsCommand) -> Result<(), Status> {
+        self.check_flags(command)?;
         match command {
             NsCommand::Create(op) => op.check(self),
             NsCommand::Mkdir(op) => op.check(self),
             NsCommand::Mknod(op) => op.check(self),
             NsCommand::Symlink(op) => op.check(self),
-            NsCommand::Link(op) => op.check(self).map(drop),
+            NsCommand::CreateUnnamed(op) => op.check(self).map(drop),
+            NsCommand::Link(op) => op.check(self, false).map(drop),
+            NsCommand::LinkUnnamed(op) => op.check(self, true).map(drop),
+            NsCommand::RenameWhiteout(op) => whiteout::check(op, self).map(drop),
             NsCommand::Unlink(op) => op.check(self).map(drop),
             NsCommand::Rmdir(op) => op.check(self).map(drop),
             NsCommand::Rename(op) => op.check(self).map(drop),
@@ -148,12 +161,16 @@ impl Namespace {
     /// # Errors
     /// As [`Namespace::check`]; nothing has changed then.
     pub fn apply(&mut self, command: &NsCommand) -> Result<NsOutcome, Status> {
+        self.check_flags(command)?;
         match command {
             NsCommand::Create(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::Mkdir(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::Mknod(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::Symlink(op) => op.apply(self).map(NsOutcome::Attr),
-            NsCommand::Link(op) => op.apply(self).map(NsOutcome::Attr),
+            NsCommand::CreateUnnamed(op) => op.apply(self).map(NsOutcome::Attr),
+            NsCommand::Link(op) => op.apply(self, false).map(NsOutcome::Attr),
+            NsCommand::LinkUnnamed(op) => op.apply(self, true).map(NsOutcome::Attr),
+            NsCommand::RenameWhiteout(op) => whiteout::apply(op, self).map(NsOutcome::Renamed),
             NsCommand::Unlink(op) => op.apply(self).map(NsOutcome::Removed),
             NsCommand::Rmdir(op) => op.apply(self).map(NsOutcome::Removed),
             NsCommand::Rename(op) => op.apply(self).map(NsOutcome::Renamed),

@@ -113,9 +113,11 @@ impl Core {
             (Command::Create { create, .. }, Answer::Created(attr)) => (attr.ino, &create.name),
             (Command::Ns(NsCommand::Mkdir(ops::Mkdir { name, .. })), Answer::Attr(attr)) => (attr.ino, name),
             (Command::Ns(NsCommand::Mknod(ops::Mknod { name, .. })), Answer::Attr(attr)) => (attr.ino, name),
-            (Command::Ns(NsCommand::Rename(ops::Rename { new_name, .. })), Answer::Renamed(renamed)) => {
-                (renamed.ino, new_name)
-            }
+            (Command::Ns(NsCommand::LinkUnnamed(link)), Answer::Attr(attr)) => (attr.ino, &link.name),
+            (
+                Command::Ns(NsCommand::Rename(op) | NsCommand::RenameWhiteout(op)),
+                Answer::Renamed(renamed),
+            ) => (renamed.ino, &op.new_name),
             _ => return,
         };
         if let Ok(inode) = self.state.ns.inode(ino) {

@@ -276,10 +276,12 @@ impl Touched {
                 NsCommand::Mkdir(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
                 NsCommand::Mknod(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
                 NsCommand::Symlink(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
-                NsCommand::Link(op) => (vec![op.ino], vec![name(op.parent, &op.name)]),
+                NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => {
+                    (vec![op.ino], vec![name(op.parent, &op.name)])
+                }
                 NsCommand::Unlink(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
                 NsCommand::Rmdir(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
-                NsCommand::Rename(op) => {
+                NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
                     (inos_of(answer), vec![name(op.parent, &op.name), name(op.new_parent, &op.new_name)])
                 }
                 NsCommand::Setattr(op) => (vec![op.ino], Vec::new()),
@@ -290,8 +292,11 @@ impl Touched {
                 NsCommand::Share(op) => (vec![op.ino], Vec::new()),
                 NsCommand::Setxattr(op) => (vec![op.ino], Vec::new()),
                 NsCommand::Removexattr(op) => (vec![op.ino], Vec::new()),
-                // Where bytes are is no attribute, and what is freed had no name.
-                NsCommand::SetChunk(_) | NsCommand::ClearChunk(_) | NsCommand::FreeInodes(_) => {
+                // Chunk locations are not attributes, and unnamed inodes are in no directory.
+                NsCommand::SetChunk(_)
+                | NsCommand::ClearChunk(_)
+                | NsCommand::FreeInodes(_)
+                | NsCommand::CreateUnnamed(_) => {
                     return Touched::default();
                 }
             },

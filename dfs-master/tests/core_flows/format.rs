@@ -154,7 +154,10 @@ fn records_are_the_ones_of_the_fixture() {
         let origin =
             (at % 2 == 0).then_some(Origin { session: SessionId(4), rid: RequestId(10), done: RequestId(9) });
         let record = Record { origin, wall: Timespec { sec: 1_700_000_001, nsec: 6 }, command };
-        let bytes = record.encode();
+        let mut bytes = record.encode();
+        assert_eq!((bytes[0], Record::decode(&bytes).as_ref()), (2, Ok(&record)));
+        // Version 1 differs only in this byte, and stays readable.
+        bytes[0] = 1;
         assert_eq!(Record::decode(&bytes).as_ref(), Ok(&record));
         for byte in bytes {
             write!(now, "{byte:02x}").unwrap();

@@ -65,6 +65,9 @@ impl Subject {
             | Op::Unlink
             | Op::Rmdir
             | Op::Rename
+            | Op::CreateUnnamed
+            | Op::LinkUnnamed
+            | Op::RenameWhiteout
             | Op::Readdir
             | Op::Getxattr
             | Op::Setxattr

@@ -184,6 +184,12 @@ pub struct Creds {
     pub groups: Option<Vec<u32>>,
 }
 
+impl Creds {
+    /// A reserved entry of `groups`: the client's kernel has authorized the call. No real group has this id, so a
+    /// master that does not know the marker applies its own rules.
+    pub const KERNEL_CHECKED: u32 = u32::MAX;
+}
+
 /// The mode that a program asks for with a new inode, and what its umask takes of it, which does not count where the
 /// directory has a default ACL. Stored as one number, which is the mode where the umask takes nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Name;
 use crate::ids::{Handle, Ino};
-use crate::meta::{Access, Attr, Creds, Done, FileKind, Opened, SetTime, request};
+use crate::meta::{Access, Attr, Creds, Done, FileKind, NewMode, Opened, SetTime, request};
 use crate::request::{Op, Request};
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde gives a reference")]
@@ -62,6 +62,18 @@ pub struct Create {
     pub creds: Creds,
 }
 request!(mut Create => Created);
+
+/// Creates and opens a file without a name (O_TMPFILE). It is freed at its last close unless [`LinkUnnamed`] names it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CreateUnnamed {
+    /// The directory from which the file inherits its group, default ACL and goal.
+    pub parent: Ino,
+    pub mode: NewMode,
+    pub handle: Handle,
+    pub access: Access,
+    pub creds: Creds,
+}
+request!(mut CreateUnnamed => Opened);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Created {
@@ -136,6 +148,12 @@ pub struct Link {
 }
 request!(mut Link => Attr);
 
+/// A [`Link`] that also accepts a file with no links, if the session has it open.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct LinkUnnamed(pub Link);
+request!(mut LinkUnnamed => Attr);
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Unlink {
     pub parent: Ino,
@@ -178,6 +196,12 @@ pub struct Rename {
     pub creds: Creds,
 }
 request!(mut Rename => Renamed);
+
+/// A [`Rename`] that atomically leaves a whiteout (character device 0:0) under the old name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct RenameWhiteout(pub Rename);
+request!(mut RenameWhiteout => Renamed);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Renamed {

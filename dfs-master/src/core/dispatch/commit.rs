@@ -1,7 +1,7 @@
 //! What writers commit: size, times, what is on the disks, what was not used.
 
 use dfs_proto::ids::{ChunkId, Ino};
-use dfs_proto::meta::{Commit, CommitSet, SetTime};
+use dfs_proto::meta::{Commit, CommitSet, InodeFlags, SetTime};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
@@ -32,7 +32,7 @@ impl Core {
         }
         checked?;
         self.write_counts(ino, client.session);
-        let set = set.map(|set| {
+        let set = set.filter(|_| !self.state.ns.flags(ino).intersects(InodeFlags::PROTECTED)).map(|set| {
             let CommitSet { mode, uid, gid, atime, mtime, creds } = set;
             ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by: By::from(&creds) }
         });

@@ -36,9 +36,10 @@ fn command_of(ns: &Namespace, op: Op, body: &[u8], now: Timespec) -> Result<Opti
             let meta::Symlink { parent, name, target, creds } = decode(body)?;
             NsCommand::Symlink(ops::Symlink { parent, name, target, now, by: By::from(&creds) })
         }
-        Op::Link => {
+        Op::Link | Op::LinkUnnamed => {
             let meta::Link { ino, parent, name, creds } = decode(body)?;
-            NsCommand::Link(ops::Link { ino, parent, name, now, by: By::from(&creds) })
+            let link = ops::Link { ino, parent, name, now, by: By::from(&creds) };
+            if op == Op::Link { NsCommand::Link(link) } else { NsCommand::LinkUnnamed(link) }
         }
         Op::Unlink => {
             let meta::Unlink { parent, name, creds } = decode(body)?;
@@ -48,10 +49,11 @@ fn command_of(ns: &Namespace, op: Op, body: &[u8], now: Timespec) -> Result<Opti
             let meta::Rmdir { parent, name, creds } = decode(body)?;
             NsCommand::Rmdir(ops::Rmdir { parent, name, now, by: By::from(&creds) })
         }
-        Op::Rename => {
+        Op::Rename | Op::RenameWhiteout => {
             let meta::Rename { parent, name, new_parent, new_name, mode, creds } = decode(body)?;
             let by = By::from(&creds);
-            NsCommand::Rename(ops::Rename { parent, name, new_parent, new_name, mode, now, by })
+            let rename = ops::Rename { parent, name, new_parent, new_name, mode, now, by };
+            if op == Op::Rename { NsCommand::Rename(rename) } else { NsCommand::RenameWhiteout(rename) }
         }
         Op::Setxattr => {
             let meta::Setxattr { ino, name, value, mode, creds } = decode(body)?;
@@ -68,6 +70,11 @@ fn command_of(ns: &Namespace, op: Op, body: &[u8], now: Timespec) -> Result<Opti
 impl Core {
     pub(super) fn name_request(&mut self, client: &Client, body: &[u8]) -> Result<(), Status> {
         match command_of(&self.state.ns, client.caller.op, body, self.now.wall)? {
+            Some(NsCommand::LinkUnnamed(link))
+                if !self.soft.grants.is_open(link.ino, client.session, false) =>
+            {
+                Err(Status::NotFound)
+            }
             Some(command) => self.change(client, command),
             None => self.name_read(client, body, Size::Unasked),
         }

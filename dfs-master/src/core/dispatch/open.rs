@@ -5,7 +5,7 @@
 //! twice.
 
 use dfs_proto::ids::{ChunkId, Handle, Ino, SessionId};
-use dfs_proto::meta::{self, Access, Created, FileKind, GrantKind, Opened, Recall};
+use dfs_proto::meta::{self, Access, Created, FileKind, GrantKind, InodeFlags, Opened, Recall};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
@@ -71,6 +71,13 @@ impl OpenFlow {
         }
     }
 
+    pub(super) fn of_unnamed(client: &Client, request: &meta::CreateUnnamed) -> OpenFlow {
+        let meta::CreateUnnamed { parent, handle, access, creds, .. } = request.clone();
+        let open = meta::Open { ino: parent, handle, access, truncate: false, creds };
+        // No chunk is allocated: during a second record, the orphan would have no handle and could be freed.
+        OpenFlow { allocated: true, ino: None, ..OpenFlow::of_open(client, &open) }
+    }
+
     pub(in crate::core) fn writes(&self) -> bool {
         self.access.write || self.truncate
     }
@@ -124,6 +131,19 @@ impl Core {
         }
     }
 
+    pub(super) fn create_unnamed(
+        &mut self,
+        client: &Client,
+        request: &meta::CreateUnnamed,
+    ) -> Result<(), Status> {
+        let flow = OpenFlow::of_unnamed(client, request);
+        let (parent, mode, now, by) = (request.parent, request.mode, self.now.wall, flow.by.clone());
+        let command = NsCommand::CreateUnnamed(ops::CreateUnnamed { parent, mode, now, by });
+        self.state.ns.check(&command)?;
+        self.propose(client.origin, Command::Ns(command), Then::Open(Box::new(flow)))?;
+        Ok(())
+    }
+
     fn open_existing(&mut self, mut flow: OpenFlow, ino: Ino) -> Result<(), Status> {
         let attr = self.state.ns.getattr(ino)?;
         if self.may_be_freed(&attr) {
@@ -139,13 +159,20 @@ impl Core {
                 return Err(Status::Invalid);
             }
         }
+        if flow.writes() {
+            self.state.ns.forbid(ino, InodeFlags::IMMUTABLE)?;
+        }
+        if flow.create.is_some() && flow.by.is_kernel_checked() {
+            // The kernel expected a new file and checked only the directory. `Stale` makes it look this one up.
+            self.state.ns.access(ino, flow.rights(), &flow.by.unchecked()).map_err(|_| Status::Stale)?;
+        }
         self.state.ns.access(ino, flow.rights(), &flow.by)?;
         flow.ino = Some(ino);
         self.open_next(flow, ino)
     }
 
     /// The record that frees it may be on its way.
-    fn may_be_freed(&self, attr: &meta::Attr) -> bool {
+    pub(super) fn may_be_freed(&self, attr: &meta::Attr) -> bool {
         attr.nlink == 0 && !self.soft.grants.is_in_use(attr.ino)
     }
 
@@ -167,7 +194,7 @@ impl Core {
                 flow.ino = Some(attr.ino);
                 self.open_next(flow, attr.ino)
             }
-            // It was cut, now or when the request came first.
+            // The file was truncated or created without a name, now or by an earlier attempt.
             (Answer::Attr(attr), None) => {
                 flow.truncate = false;
                 flow.ino = Some(attr.ino);

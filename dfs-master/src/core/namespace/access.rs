@@ -38,6 +38,33 @@ impl Caller {
         self.uid == 0
     }
 
+    /// Returns whether the client's kernel has authorized the call.
+    ///
+    /// This waives every check except ownership. The kernel refreshes attributes before it checks a mode or an ACL,
+    /// but compares the caller with a cached owner that another client may have changed.
+    pub(crate) fn is_kernel_checked(&self) -> bool {
+        self.groups.as_ref().is_some_and(|groups| groups.contains(&Creds::KERNEL_CHECKED))
+    }
+
+    /// Returns the same caller for an inode that its kernel has not seen.
+    pub(crate) fn unchecked(&self) -> Caller {
+        let mut caller = self.clone();
+        if let Some(groups) = &mut caller.groups {
+            groups.retain(|group| *group != Creds::KERNEL_CHECKED);
+        }
+        caller
+    }
+
+    /// Returns whether the caller passes a check that requires a capability on Linux.
+    pub(crate) fn is_capable(&self) -> bool {
+        self.is_root() || self.is_kernel_checked()
+    }
+
+    /// Returns whether the caller may request a setgid bit for that group. A kernel clears a forbidden bit itself.
+    pub(crate) fn may_set_setgid(&self, gid: u32) -> Result<bool, Status> {
+        Ok(self.is_capable() || self.in_group(gid)?)
+    }
+
     pub(crate) fn owns(&self, inode: &Inode) -> bool {
         self.is_root() || self.uid == inode.uid
     }

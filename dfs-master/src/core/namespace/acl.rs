@@ -70,6 +70,9 @@ impl Namespace {
     /// As in the kernel, the owner's rights are those of the mode, and a list is not looked at whose mask gives nothing: who
     /// is named there has what others have.
     pub(crate) fn may(&self, by: &Caller, ino: Ino, inode: &Inode, rights: u16) -> Result<(), Status> {
+        if by.is_kernel_checked() {
+            return Ok(());
+        }
         let by_list = inode.mode & S_IRWXG != 0 && !by.owns(inode);
         match by_list.then(|| self.acl(ino, inode, AclKind::Access)).flatten() {
             None => by.may(inode, rights),

@@ -2,7 +2,7 @@
 
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::{
-    Attr, DirEntry, FileKind, LinkTarget, Listing, Name, READDIR_MAX, XattrNames, XattrValue,
+    Attr, DirEntry, FileKind, InodeFlags, LinkTarget, Listing, Name, READDIR_MAX, XattrNames, XattrValue,
 };
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, NAME_MAX};
@@ -164,8 +164,8 @@ impl Namespace {
     /// `Stale`.
     pub fn listxattr(&self, ino: Ino) -> Result<XattrNames, Status> {
         self.inode(ino)?;
-        let names = self.xattrs.get(ino.0).map(|all| all.keys().map(|name| Name::from(&name[..])));
-        Ok(XattrNames { names: names.into_iter().flatten().collect() })
+        let names = self.xattrs.get(ino.0).into_iter().flat_map(|all| all.keys()).map(|name| &name[..]);
+        Ok(XattrNames { names: names.filter(|name| *name != InodeFlags::XATTR).map(Name::from).collect() })
     }
 
     /// The path from the root, beginning with `/`; `None` for an inode without a name, or whose latest

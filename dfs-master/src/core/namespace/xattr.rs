@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::FileKind;
+use dfs_proto::meta::{FileKind, InodeFlags};
 use dfs_proto::status::Status;
 
 use super::{AclKind, Caller, Inode, Namespace, S_ISVTX, WRITE};
@@ -56,6 +56,8 @@ pub(crate) enum Space {
     Security,
     /// The file's owner.
     Acl(AclKind),
+    /// The inode flags: the owner, with a capability for those that protect.
+    Flags,
 }
 
 impl Space {
@@ -66,6 +68,7 @@ impl Space {
         match name {
             acl::ACCESS => return Ok(Space::Acl(AclKind::Access)),
             acl::DEFAULT => return Ok(Space::Acl(AclKind::Default)),
+            InodeFlags::XATTR => return Ok(Space::Flags),
             _ => {}
         }
         let spaces: [(&[u8], Space); 3] =
@@ -87,7 +90,7 @@ impl Space {
         by: &Caller,
     ) -> Result<(), Status> {
         match self {
-            Space::Trusted | Space::Security if by.is_root() => Ok(()),
+            Space::Trusted | Space::Security if by.is_capable() => Ok(()),
             Space::Trusted | Space::Security => Err(Status::NotPermitted),
             Space::User => {
                 let sticky = inode.kind == FileKind::Dir && inode.mode & S_ISVTX != 0;
@@ -99,8 +102,8 @@ impl Space {
             }
             Space::Acl(_) if inode.kind == FileKind::Symlink => Err(Status::NotSupported),
             Space::Acl(AclKind::Default) if inode.kind != FileKind::Dir => Err(Status::Access),
-            Space::Acl(_) if by.owns(inode) => Ok(()),
-            Space::Acl(_) => Err(Status::NotPermitted),
+            Space::Acl(_) | Space::Flags if by.owns(inode) => Ok(()),
+            Space::Acl(_) | Space::Flags => Err(Status::NotPermitted),
         }
     }
 }

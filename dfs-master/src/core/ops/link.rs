@@ -20,8 +20,8 @@ pub struct Link {
 }
 
 impl Link {
-    /// The inode as it will be.
-    pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
+    /// Returns the inode as it will be. `unnamed`: an inode without links is accepted.
+    pub(super) fn check(&self, ns: &Namespace, unnamed: bool) -> Result<Inode, Status> {
         check_time(self.now)?;
         let inode = ns.inode(self.ino)?;
         check_new_name(ns, self.parent, &self.name, &self.by)?;
@@ -29,14 +29,17 @@ impl Link {
             return Err(Status::NotPermitted);
         }
         match inode.nlink {
-            0 => Err(Status::NotFound),
+            0 if !unnamed => Err(Status::NotFound),
             LINK_MAX.. => Err(Status::TooManyLinks),
             nlink => Ok(Inode { nlink: nlink + 1, ctime: self.now, parent: self.parent, ..inode }),
         }
     }
 
-    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
-        let inode = self.check(ns)?;
+    pub(super) fn apply(&self, ns: &mut Namespace, unnamed: bool) -> Result<Attr, Status> {
+        let inode = self.check(ns, unnamed)?;
+        if unnamed {
+            ns.orphans.remove(self.ino.0);
+        }
         ns.inodes.set(self.ino, &inode);
         ns.entries_mut(self.parent, |entries| entries.insert(&self.name, self.ino, inode.kind));
         ns.update(self.parent, |dir| dir.touch(self.now));

@@ -27,7 +27,7 @@ impl Mknod {
     fn node(&self) -> Result<NewNode<'_>, Status> {
         let payload = match self.kind {
             FileKind::File | FileKind::Fifo | FileKind::Socket => Payload::Nothing,
-            FileKind::BlockDev | FileKind::CharDev if self.by.is_root() => Payload::Device(self.rdev),
+            FileKind::BlockDev | FileKind::CharDev if self.by.is_capable() => Payload::Device(self.rdev),
             FileKind::BlockDev | FileKind::CharDev => return Err(Status::NotPermitted),
             FileKind::Dir | FileKind::Symlink => return Err(Status::Invalid),
         };

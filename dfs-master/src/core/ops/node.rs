@@ -59,6 +59,11 @@ impl NewNode<'_> {
     pub(super) fn check(&self, ns: &Namespace) -> Result<(Inode, Option<Xattrs>), Status> {
         check_time(self.now)?;
         let dir = check_new_name(ns, self.parent, self.name, self.by)?;
+        self.inode_in(ns, &dir)
+    }
+
+    /// Returns the new inode and the ACLs that it inherits from `dir`. Ignores the name.
+    pub(super) fn inode_in(&self, ns: &Namespace, dir: &Inode) -> Result<(Inode, Option<Xattrs>), Status> {
         if ns.next_ino >= INO_END {
             return Err(Status::NoSpace);
         }
@@ -66,13 +71,13 @@ impl NewNode<'_> {
         if is_dir && dir.nlink == u32::MAX {
             return Err(Status::TooManyLinks);
         }
-        let (mut mode, lists) = ns.inherited((self.parent, &dir), self.kind, self.mode & MODE_MASK);
+        let (mut mode, lists) = ns.inherited((self.parent, dir), self.kind, self.mode & MODE_MASK);
         let mut gid = self.by.gid;
         if dir.mode & S_ISGID != 0 {
             gid = dir.gid;
             if is_dir {
                 mode |= S_ISGID;
-            } else if mode & (S_ISGID | S_IXGRP) == S_ISGID | S_IXGRP && !self.by.keeps_setgid(gid)? {
+            } else if mode & (S_ISGID | S_IXGRP) == S_ISGID | S_IXGRP && !self.by.may_set_setgid(gid)? {
                 mode &= !S_ISGID;
             }
         }
@@ -90,18 +95,24 @@ impl NewNode<'_> {
         Ok((inode, lists))
     }
 
-    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
-        let (inode, lists) = self.check(ns)?;
+    /// Stores the inode under the next number, without a directory entry.
+    pub(super) fn store(&self, ns: &mut Namespace, inode: &Inode, lists: Option<Xattrs>) -> Ino {
         let ino = Ino(ns.next_ino);
         ns.next_ino += 1;
         if let Some(lists) = lists {
             ns.xattrs.insert(ino.0, ns.alike.share(lists));
         }
-        ns.inodes.set(ino, &inode);
+        ns.inodes.set(ino, inode);
         if has_goal(self.kind) {
             let goal = ns.goals.get(self.parent);
             ns.goals.set(ino, goal);
         }
+        ino
+    }
+
+    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
+        let (inode, lists) = self.check(ns)?;
+        let ino = self.store(ns, &inode, lists);
         ns.entries_mut(self.parent, |entries| entries.insert(self.name, ino, self.kind));
         let is_dir = self.kind == FileKind::Dir;
         ns.directory_count += u64::from(is_dir);

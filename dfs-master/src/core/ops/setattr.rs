@@ -69,15 +69,15 @@ impl Setattr {
         }
     }
 
-    /// Only root gives files away; an owner may choose among the groups that he is in.
+    /// Checks a change of owner or group. Without a capability, an owner may only choose among its own groups.
     fn check_owner(&self, inode: &Inode) -> Result<(), Status> {
         if self.uid == Some(NOBODY) || self.gid == Some(NOBODY) {
             return Err(Status::Invalid);
         }
-        if self.by.is_root() {
+        let owns = self.by.owns(inode);
+        if owns && self.by.is_capable() {
             return Ok(());
         }
-        let owns = self.by.uid == inode.uid;
         if let Some(uid) = self.uid
             && !(owns && uid == inode.uid)
         {
@@ -102,7 +102,7 @@ impl Setattr {
                 return Err(Status::NotPermitted);
             }
             let mode = mode & MODE_MASK;
-            let drops = mode & S_ISGID != 0 && !self.by.keeps_setgid(self.gid.unwrap_or(inode.gid))?;
+            let drops = mode & S_ISGID != 0 && !self.by.may_set_setgid(self.gid.unwrap_or(inode.gid))?;
             return Ok(if drops { mode & !S_ISGID } else { mode });
         }
         let owner_changes = self.uid.is_some() || self.gid.is_some();

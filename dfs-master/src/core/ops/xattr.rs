@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Name, SetxattrMode};
+use dfs_proto::meta::{InodeFlags, Name, SetxattrMode};
 use dfs_proto::status::Status;
 use dfs_proto::units::{Timespec, XATTR_VALUE_MAX};
 use serde::{Deserialize, Serialize};
@@ -56,6 +56,14 @@ impl Setxattr {
         match space {
             Space::User | Space::Trusted | Space::Security => {
                 Ok((inode, Some(Cow::from(self.value.as_slice()))))
+            }
+            Space::Flags => {
+                let flags = InodeFlags::from_value(&self.value).ok_or(Status::NotSupported)?;
+                let changed = flags.bits() ^ ns.flags(self.ino).bits();
+                if changed & InodeFlags::PROTECTED.bits() != 0 && !self.by.is_capable() {
+                    return Err(Status::NotPermitted);
+                }
+                Ok((inode, (flags.bits() != 0).then(|| Cow::from(self.value.as_slice()))))
             }
             Space::Acl(kind) => {
                 let (inode, value) = set_acl(kind, inode, &self.value, &self.by)?;

@@ -250,7 +250,8 @@ impl State {
     }
 
     fn commit(&mut self, at: At, file: &CommitFile) -> Outcome {
-        let set = file.set.clone().map(NsCommand::Setattr);
+        // An inode flag blocks the attributes but must not lose the acknowledged data.
+        let set = file.set.clone().map(NsCommand::Setattr).filter(|set| self.ns.check_flags(set).is_ok());
         // All of it, or nothing.
         if let Some(Err(status)) = set.as_ref().map(|set| self.ns.check(set)) {
             return Outcome::of(Answer::Failed(status));
