@@ -10,7 +10,7 @@
 //!
 //! Reading order: [`fabric`] (events, time, network), [`master`], [`server`], [`client`] (the nodes), `kernel`,
 //! [`faults`], [`copies`], [`operator`], [`work`] (the programs), [`watch`] (at every moment), [`verify`] (after healing),
-//! [`trace`].
+//! [`trace`], [`geometry`] (sizes and timeouts).
 
 pub mod trace;
 pub mod copies;
@@ -22,6 +22,7 @@ pub mod server;
 pub mod client;
 mod kernel;
 pub mod faults;
+pub mod geometry;
 pub mod options;
 pub mod operator;
 pub mod work;
@@ -195,6 +196,7 @@ async fn run_world(world: World) -> Outcome {
     let mut world = shared.lock();
     let min_write = world.min_write();
     let found = register::check(&world.history, min_write);
-    world.violations.extend(found);
+    let appended = world.appends.check();
+    world.violations.extend(found.into_iter().chain(appended));
     world.outcome()
 }

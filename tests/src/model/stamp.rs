@@ -50,7 +50,7 @@ pub fn fill(stamp: Stamp, file: FileNum, first: u64, count: u64) -> Vec<u8> {
 /// What one sector holds.
 #[must_use]
 pub fn look(bytes: &[u8], file: FileNum, sector: u64) -> Found {
-    if bytes.iter().all(|byte| *byte == 0) {
+    if [0; SECTOR].starts_with(bytes) {
         return Found::Stamp(Stamp::ZERO);
     }
     let (words, rest) = bytes.as_chunks::<8>();

@@ -11,6 +11,8 @@ use super::world::World;
 const HEADERS: [u64; 2] = [0, 4096];
 const TABLE_AT: u64 = 8192;
 const TABLE_SECTOR: u64 = 512;
+/// Bytes of data whose checksums fill one table sector.
+const TABLE_SECTOR_SPAN: u64 = 126 * 4096;
 const DATA_AT: u64 = 128 << 10;
 
 /// Flips bits of a file's chunks.
@@ -34,7 +36,7 @@ fn flip_one(world: &mut World, chunk: &ChunkReport) {
     let rng = &mut world.fabric.rng;
     let at = match rng.below(4) {
         0 => HEADERS[usize::from(rng.coin())] + rng.below(TABLE_SECTOR),
-        1 => TABLE_AT + rng.below(TABLE_SECTOR),
+        1 => TABLE_AT + rng.below(TABLE_SECTOR * u64::from(extent).div_ceil(TABLE_SECTOR_SPAN)),
         _ => DATA_AT + rng.below(u64::from(extent)),
     };
     let bit = u32::try_from(rng.below(8)).unwrap_or(0);

@@ -343,7 +343,7 @@ async fn read_file(shared: &Arc<Shared>, client: &Client<SimNet>, actor: Actor, 
             return shared.act(|world| world.violate("alive", format!("{file:?} does not open: {error:?}")));
         }
     };
-    let sectors = work::data::FILE_SECTORS;
+    let sectors = shared.act(|world| world.shape.geometry.file_sectors());
     let invoke = shared.act(|world| world.history.tick());
     let len = u32::try_from(sectors * SECTOR as u64).unwrap_or(u32::MAX);
     let read = client.read(&handle, 0, len).await;
@@ -463,7 +463,7 @@ fn equal(world: &World, chunk: &ChunkReport, scrubbed: bool) -> Result<(), Strin
 fn stored(world: &World, num: usize, chunk: ChunkId) -> Result<Bytes, String> {
     use dfs_chunkserver::store::{ReadMode, StoreError};
     let store = world.servers[num].store().ok_or_else(|| format!("server {num} is down"))?;
-    let read = store.read(chunk, 0, super::world::CHUNK_BYTES, ReadMode::MayBlock);
+    let read = store.read(chunk, 0, world.shape.geometry.chunk_size.bytes(), ReadMode::MayBlock);
     let mut bytes = match read {
         Ok(blocks) => blocks.data,
         // Nothing was ever written to it.

@@ -3,6 +3,7 @@
 //! Every operation is recorded with its outcome; what the outcome means is the models' business. A program
 //! does one operation at a time on a file that it has open once.
 
+pub(super) mod appends;
 mod copies;
 pub(super) mod data;
 pub(in crate::sim) mod locks;
@@ -25,6 +26,7 @@ use super::Shared;
 use super::client::SimNet;
 use super::copies::Copied;
 use super::fabric::Node;
+use super::geometry::Geometry;
 use super::kernel::Kernel;
 use super::operator;
 use super::verify;
@@ -53,6 +55,7 @@ pub(super) struct Program {
     pub(super) client: Client<SimNet>,
     pub(super) actor: Actor,
     pub(super) rng: Rng,
+    pub(super) geometry: Geometry,
     pub(super) crowded: bool,
     /// Its mount gives up after some seconds.
     soft: bool,
@@ -139,17 +142,17 @@ async fn release_closed(
     }
 }
 
-/// A client's settings: times in proportion to the cluster's short leases.
-fn config_of(new: &NewClient, soft: bool) -> Config {
+/// Returns a client's settings.
+fn config_of(new: &NewClient, soft: bool, geometry: Geometry) -> Config {
     Config {
-        patience: if soft { Patience::Soft(Duration::from_secs(3)) } else { Patience::Hard },
-        memory_bytes: 4 << 20,
+        patience: if soft { Patience::Soft(geometry.soft_timeout) } else { Patience::Hard },
+        memory_bytes: geometry.memory_bytes,
         connect_timeout: Duration::from_secs(30),
-        master_deadline: Duration::from_millis(1_500),
-        chunk_deadline: Duration::from_millis(1_500),
-        keepalive: Duration::from_millis(1_700),
-        idle_grants: 4,
-        owed_files: 2,
+        master_deadline: geometry.master_deadline,
+        chunk_deadline: geometry.chunk_deadline,
+        keepalive: geometry.keepalive,
+        idle_grants: geometry.idle_grants,
+        owed_files: geometry.owed_files,
         // A run has a few dozen reads: hedges are to be among them.
         hedging: Hedging { known_after: 3, one_in: 2 },
         ..Config::new(format!("{:?}", new.node), new.os_boot, new.seed)
@@ -225,7 +228,7 @@ async fn mount(
     soft: bool,
     kernel: Arc<dyn Upcalls>,
 ) -> Option<Client<SimNet>> {
-    let config = config_of(new, soft);
+    let config = config_of(new, soft, shared.act(|world| world.shape.geometry));
     let net = SimNet::new(Arc::clone(shared), new.node);
     match Client::connect(config, net, kernel).await {
         Ok(client) => Some(client),
@@ -341,6 +344,7 @@ async fn run_programs(shared: &Arc<Shared>, slot: u16, new: &NewClient) {
         client: client.clone(),
         actor: Actor { client: number, stream },
         rng: Rng::new(rng.bits()),
+        geometry: shared.act(|world| world.shape.geometry),
         crowded: shared.act(|world| world.shape.crowded),
         soft,
         closed: closed.clone(),
@@ -360,6 +364,11 @@ async fn run_programs(shared: &Arc<Shared>, slot: u16, new: &NewClient) {
     }
     if rng.below(3) == 0 {
         programs.spawn(copies::run(program(7, &mut rng)));
+    }
+    if shared.act(|world| world.shape.appends) {
+        for stream in [20, 21] {
+            programs.spawn(appends::run(program(stream, &mut rng)));
+        }
     }
     drop(closed);
     while programs.join_next().await.is_some() {}

@@ -8,7 +8,6 @@ use dfs_master::core::{CoreConfig, MetadataSync};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ClusterId, Ino, LogIndex, OsBootId, ServerNum};
 use dfs_proto::meta::ClusterReport;
-use dfs_proto::units::ChunkSize;
 use tokio::sync::oneshot;
 
 use super::client::ClientNode;
@@ -16,9 +15,11 @@ use super::copies::Copies;
 use super::describe;
 use super::fabric::{Event, Fabric, Happening, Node};
 use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, Plan, Strike};
+use super::geometry::Geometry;
 use super::master::Master;
 use super::server::{Server, Setup};
 use super::trace::Trace;
+use super::work::appends::AppendLog;
 use super::work::locks::Holder;
 use super::{Options, Outcome};
 use crate::model::history::History;
@@ -26,8 +27,6 @@ use crate::model::names::Directory;
 use crate::model::shared::SharedDirectory;
 use crate::model::{Actor, FileNum, Tick, Violation};
 
-/// Small, so that a run crosses chunk borders often.
-pub const CHUNK_BYTES: u32 = 64 << 10;
 /// Far more than a run writes: full disks are a fault of their own.
 pub(super) const DISK_BYTES: u64 = 1 << 30;
 /// After so long systemd starts a server again that could not start.
@@ -36,6 +35,7 @@ const RESTART_US: u64 = 1_000_000;
 /// What the seed chose of the cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
+    pub geometry: Geometry,
     pub servers: u16,
     pub goal: u8,
     pub clients: u16,
@@ -58,6 +58,8 @@ pub struct Shape {
     pub goals: bool,
     /// The operator evicts mounts that are well.
     pub evicts: bool,
+    /// All clients append to one log and truncate it.
+    pub appends: bool,
 }
 
 /// A client that was just made.
@@ -100,6 +102,7 @@ pub struct World {
     pub shared_names: SharedDirectory,
     /// What programs have locked.
     pub(super) locks: Vec<Holder>,
+    pub(super) appends: AppendLog,
     pub violations: Vec<Violation>,
     pub plan: Plan,
     /// What to do when a disk stops in the middle of something.
@@ -131,6 +134,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
     let clients = u16::try_from(1 + fabric.rng.below(3)).unwrap_or(1);
     let files = u32::try_from(1 + fabric.rng.below(3)).unwrap_or(1);
     Shape {
+        geometry: Geometry::draw(seed),
         servers,
         goal,
         clients,
@@ -146,12 +150,14 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         maintains: seed % 5 == 3,
         goals: seed % 5 == 2,
         evicts: seed % 7 == 4,
+        appends: seed % 9 == 2,
     }
 }
 
 fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
     CoreConfig {
-        chunk_size: ChunkSize::try_from(CHUNK_BYTES).unwrap_or(ChunkSize::DEFAULT),
+        chunk_size: shape.geometry.chunk_size,
+        inflight_max: shape.geometry.inflight_max,
         goal: shape.goal,
         // A third of the defaults, so that a run has three times as many of everything that ends.
         server_lease_ms: 2_000,
@@ -174,7 +180,7 @@ impl World {
         let mut fabric = Fabric::new(seed, Trace::new(options.text, options.echo));
         let shape = shape_of(seed, &mut fabric, options);
         fabric.heat = shape.heat;
-        fabric.disks_of = shape.small_disks.then_some(16 * u64::from(CHUNK_BYTES));
+        fabric.disks_of = shape.small_disks.then_some(16 * u64::from(shape.geometry.chunk_size.bytes()));
         let config = core_config(&mut fabric, shape);
         let cluster = config.cluster;
         let chunk_size = config.chunk_size;
@@ -210,6 +216,7 @@ impl World {
             shared_dir: None,
             shared_names: SharedDirectory::default(),
             locks: Vec::new(),
+            appends: AppendLog::default(),
             violations,
             plan,
             strikes: BTreeMap::new(),

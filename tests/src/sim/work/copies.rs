@@ -10,12 +10,9 @@ use bytes::Bytes;
 use dfs_client::{Error, FileHandle, Result, SetAttrs};
 use dfs_proto::ids::Ino;
 
-use super::super::world::CHUNK_BYTES;
 use super::{BOTH, Program, READ, ROOT};
 
 const FILES: usize = 3;
-/// Files are no longer.
-const CHUNKS: u64 = 3;
 const WRITE_MAX: u64 = 40_000;
 const LEFT_ALONE_US: u64 = 3_000_000;
 
@@ -37,6 +34,11 @@ enum Change {
         to: u64,
     },
     Remove,
+}
+
+/// Returns the size limit of the files: three requests. Copies make files dense, so longer ones would be slow.
+fn size_max(program: &Program) -> u64 {
+    3 * program.geometry.request_bytes()
 }
 
 pub(super) async fn run(mut program: Program) {
@@ -76,9 +78,13 @@ async fn change(program: &mut Program, files: &mut [Option<Known>; FILES], at: u
         3 => Change::Cut,
         4 => Change::Remove,
         // Nothing of this can be shared.
-        5..7 => Change::Copy { from: program.below(CHUNK_BYTES.into()), to: program.below(WRITE_MAX) },
+        5..7 => Change::Copy {
+            from: program.below(program.geometry.request_bytes()),
+            to: program.below(WRITE_MAX),
+        },
         _ => {
-            let border = program.below(2) * u64::from(CHUNK_BYTES);
+            let border = program.below(2) * u64::from(program.geometry.chunk_size.bytes());
+            let border = if border < size_max(program) { border } else { 0 };
             Change::Copy { from: border, to: border }
         }
     };
@@ -128,7 +134,7 @@ async fn perform(
 }
 
 async fn write(program: &mut Program, file: &mut Known, handle: &FileHandle) -> Result<()> {
-    let offset = program.below((CHUNKS - 1) * u64::from(CHUNK_BYTES));
+    let offset = program.below(size_max(program) - WRITE_MAX);
     let len = 1 + program.below(WRITE_MAX);
     let seed = program.below(251);
     let bytes: Vec<u8> = (0..len).map(|at| u8::try_from((at / 512 + seed) % 251).unwrap_or(0)).collect();
@@ -138,7 +144,7 @@ async fn write(program: &mut Program, file: &mut Known, handle: &FileHandle) -> 
 }
 
 async fn cut(program: &mut Program, file: &mut Known, handle: &FileHandle) -> Result<()> {
-    let size = program.below(CHUNKS * u64::from(CHUNK_BYTES));
+    let size = program.below(size_max(program));
     let set = SetAttrs { size: Some(size), ..SetAttrs::default() };
     program.client.setattr(file.ino, Some(handle), set, ROOT).await?;
     file.bytes.resize(usize::try_from(size).map_err(|_| Error::TooBig)?, 0);
@@ -154,9 +160,9 @@ async fn copy(
 ) -> Result<()> {
     let client = &program.client;
     let from = client.open(source.ino, READ, false, ROOT).await?;
-    let (mut at, most) = (0, (CHUNKS * u64::from(CHUNK_BYTES)).saturating_sub(to));
+    let (mut at, most) = (0, size_max(program).saturating_sub(to));
     let copied = loop {
-        let len = (most - at).min(CHUNK_BYTES.into());
+        let len = (most - at).min(program.geometry.chunk_size.bytes().into());
         match client.copy((&from, start + at), (handle, to + at), len, &mut pending::<()>()).await {
             Ok(0) => break Ok(()),
             Ok(more) => at += more,

@@ -8,11 +8,8 @@ use super::{BOTH, Program, READ, ROOT};
 use crate::model::history::{FlushKind, Outcome};
 use crate::model::stamp::{Found, SECTOR, Stamp, fill, look};
 use crate::model::{FileNum, Tick};
+use crate::sim::geometry::BLOCK_SECTORS;
 
-const CHUNK_SECTORS: u64 = 128;
-/// A file reaches over three chunks of 64 KiB.
-pub(in crate::sim) const FILE_SECTORS: u64 = 3 * CHUNK_SECTORS;
-const BLOCK_SECTORS: u64 = 8;
 const SECTOR_U64: u64 = SECTOR as u64;
 
 /// An open file of a program.
@@ -94,8 +91,11 @@ async fn open_as(
 ) -> Option<Open> {
     let access = if writable { BOTH } else { READ };
     let actor = program.actor;
-    let cut = truncate
-        .then(|| program.shared.act(|world| world.history.write(actor, file, Stamp::ZERO, 0, FILE_SECTORS)));
+    let cut = truncate.then(|| {
+        program
+            .shared
+            .act(|world| world.history.write(actor, file, Stamp::ZERO, 0, program.geometry.file_sectors()))
+    });
     let session = program.client.session();
     let opened = program.client.open(ino, access, truncate, ROOT).await;
     // Nobody knows whether the file was cut.
@@ -138,20 +138,8 @@ async fn one(program: &mut Program, open: &Open) -> Next {
     }
 }
 
-/// A place in the file: mostly whole blocks, as programs with pages write. Some are where all programs meet.
-fn place(program: &mut Program) -> (u64, u64) {
-    let most = FILE_SECTORS;
-    let (first, len) = match program.below(10) {
-        2..5 => (program.below(4) * BLOCK_SECTORS, BLOCK_SECTORS * (1 + program.below(2))),
-        0 => (program.below(most), 1 + program.below(20)),
-        1 => (program.below(most / BLOCK_SECTORS) * BLOCK_SECTORS, 8 + program.below(most / 2)),
-        _ => (program.below(most / BLOCK_SECTORS) * BLOCK_SECTORS, BLOCK_SECTORS * (1 + program.below(4))),
-    };
-    (first, len.min(most - first))
-}
-
 async fn write(program: &mut Program, open: &Open) -> Next {
-    let (first, len) = place(program);
+    let (first, len) = program.geometry.range(&mut program.rng);
     let (actor, file) = (program.actor, open.file);
     let before = program.client.cache_state(open.ino);
     let (stamp, record) = program.shared.act(|world| {
@@ -182,14 +170,14 @@ async fn write(program: &mut Program, open: &Open) -> Next {
 async fn truncate(program: &mut Program, open: &Open) -> Next {
     let sectors = match program.below(4) {
         0 => 0,
-        1 => program.below(3) * CHUNK_SECTORS,
-        2 => program.below(FILE_SECTORS / BLOCK_SECTORS) * BLOCK_SECTORS,
-        _ => program.below(FILE_SECTORS),
+        1 => program.geometry.chunk_start(&mut program.rng),
+        2 => program.geometry.sector(&mut program.rng) / BLOCK_SECTORS * BLOCK_SECTORS,
+        _ => program.geometry.sector(&mut program.rng),
     };
     let (actor, file) = (program.actor, open.file);
     let record = program.shared.act(|world| {
         world.note([43, sectors, 0], || format!("{actor:?} truncates {file:?} to {sectors}"));
-        world.history.write(actor, file, Stamp::ZERO, sectors, FILE_SECTORS)
+        world.history.write(actor, file, Stamp::ZERO, sectors, program.geometry.file_sectors())
     });
     let set = SetAttrs { size: Some(sectors * SECTOR_U64), ..SetAttrs::default() };
     let cut = program.client.setattr(open.ino, Some(&open.handle), set, ROOT).await;
@@ -208,11 +196,11 @@ async fn truncate(program: &mut Program, open: &Open) -> Next {
 async fn punch(program: &mut Program, open: &Open) -> Next {
     let (first, len) = match program.below(5) {
         // To the file's end, wherever in its chunk that is.
-        0 => (program.below(3) * CHUNK_SECTORS, FILE_SECTORS),
-        1 => (program.below(3) * CHUNK_SECTORS, CHUNK_SECTORS),
-        _ => place(program),
+        0 => (program.geometry.chunk_start(&mut program.rng), program.geometry.file_sectors()),
+        1 => (program.geometry.chunk_start(&mut program.rng), program.geometry.chunk_sectors()),
+        _ => program.geometry.range(&mut program.rng),
     };
-    let len = len.min(FILE_SECTORS - first);
+    let len = len.min(program.geometry.file_sectors() - first);
     let grows = program.below(4) == 0;
     let (actor, file) = (program.actor, open.file);
     let record = program.shared.act(|world| {
@@ -283,14 +271,16 @@ pub(in crate::sim) fn found_in(bytes: &[u8], file: FileNum, first: u64, count: u
 
 async fn read(program: &mut Program, open: &Open) -> Next {
     let copied = program.copied().filter(|copied| copied.ino == open.ino);
+    let chunk_sectors = program.geometry.chunk_sectors();
     let (first, count) = match copied {
         Some(copied) => {
-            (copied.index.0 * CHUNK_SECTORS + program.below(CHUNK_SECTORS - 16), 1 + program.below(16))
+            let within = (program.geometry.sector(&mut program.rng) % chunk_sectors).min(chunk_sectors - 16);
+            (copied.index.0 * chunk_sectors + within, 1 + program.below(16))
         }
-        None => place(program),
+        None => program.geometry.range(&mut program.rng),
     };
     let (actor, file) = (program.actor, open.file);
-    let index = ChunkIndex(first / CHUNK_SECTORS);
+    let index = ChunkIndex(first / chunk_sectors);
     let (invoke, met): (Tick, bool) = program.shared.act(|world| {
         world.note([47, first, count], || format!("{actor:?} reads {file:?} at {first}+{count}"));
         (world.history.tick(), world.copies.are_of(open.ino, index))
