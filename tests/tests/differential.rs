@@ -5,19 +5,20 @@
 use std::path::PathBuf;
 
 use dfs_tests::cluster::binaries;
-use dfs_tests::real::differential::{Options, run};
+use dfs_tests::real::differential::{Options, Report, Workload, run};
 
-fn is_as_a_local_directory(options: Options) {
+fn is_as_a_local_directory(options: Options) -> Report {
     let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
     let report = run(&Options { dir, bin: binaries(), ..options }).unwrap();
     assert!(report.difference.is_none(), "{}", report.difference.unwrap());
     assert!(report.steps > report.errors, "{report}");
     println!("{report}");
+    report
 }
 
 fn options(mounts: u16, steps: u64) -> Options {
     let (dir, bin) = (PathBuf::new(), PathBuf::new());
-    Options { seed: 1, steps, mounts, files: false, faults: false, dir, bin }
+    Options { seed: 1, steps, mounts, workload: Workload::Names, defaults: false, faults: false, dir, bin }
 }
 
 /// Step 10,303 looks at a file whose mode waits for its close.
@@ -32,12 +33,48 @@ fn names_and_files_on_two_mounts() {
     is_as_a_local_directory(options(2, 15_000));
 }
 
+/// Seed 2 has chunks of 2 MiB, and seed 3 of 256 KiB.
 #[test]
 fn bytes_of_files_on_two_mounts() {
-    is_as_a_local_directory(Options { files: true, ..options(2, 3000) });
+    for seed in [2, 3] {
+        is_as_a_local_directory(Options { seed, workload: Workload::Files, ..options(2, 2000) });
+    }
 }
 
 #[test]
 fn while_daemons_and_mounts_are_killed_and_paused() {
     is_as_a_local_directory(Options { faults: true, ..options(3, 2000) });
+}
+
+fn data_matches_ext4(options: Options) {
+    let kills = options.faults;
+    let report = is_as_a_local_directory(Options { workload: Workload::Data, ..options });
+    assert!(report.exclusive_bytes.min(report.shared_bytes) > 8 << 20, "too little was written: {report}");
+    // The rotation of kills reaches every kind of process within four turns.
+    assert_eq!(report.faults >= 4, kills, "{report}");
+}
+
+#[test]
+fn data_matches_ext4_at_defaults_on_two_mounts() {
+    data_matches_ext4(Options { seed: 1, defaults: true, ..options(2, 800) });
+}
+
+#[test]
+fn data_matches_ext4_at_defaults_on_three_mounts() {
+    data_matches_ext4(Options { seed: 2, defaults: true, ..options(3, 800) });
+}
+
+#[test]
+fn data_matches_ext4_at_defaults_with_kills_on_two_mounts() {
+    data_matches_ext4(Options { seed: 4, defaults: true, faults: true, ..options(2, 500) });
+}
+
+#[test]
+fn data_matches_ext4_at_defaults_with_kills_on_three_mounts() {
+    data_matches_ext4(Options { seed: 3, defaults: true, faults: true, ..options(3, 500) });
+}
+
+#[test]
+fn data_matches_ext4_with_seeded_settings() {
+    data_matches_ext4(Options { seed: 6, ..options(2, 500) });
 }

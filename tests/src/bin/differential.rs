@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use dfs_tests::cluster::binaries;
-use dfs_tests::real::differential::{Options, run};
+use dfs_tests::real::differential::{Options, Workload, run};
 
 /// Do random things on several mounts of one cluster and the same in a local directory, and compare
 #[derive(Debug, Parser)]
@@ -21,6 +21,12 @@ struct Cli {
     /// Mostly reads and writes of files, hardly changes of names
     #[arg(long)]
     files: bool,
+    /// Calls from 1 byte to 32 MiB through descriptors that stay open, compared with a new ext4
+    #[arg(long, conflicts_with = "files")]
+    data: bool,
+    /// Use the default cluster and mount settings instead of drawing them from the seed
+    #[arg(long)]
+    defaults: bool,
     /// Kill and pause daemons meanwhile
     #[arg(long)]
     faults: bool,
@@ -30,8 +36,13 @@ struct Cli {
 }
 
 fn main() -> anyhow::Result<ExitCode> {
-    let Cli { steps, mounts, seed, files, faults, dir } = Cli::parse();
-    let report = run(&Options { seed, steps, mounts, files, faults, dir, bin: binaries() })?;
+    let Cli { steps, mounts, seed, files, data, defaults, faults, dir } = Cli::parse();
+    let workload = match (data, files) {
+        (true, _) => Workload::Data,
+        (false, true) => Workload::Files,
+        (false, false) => Workload::Names,
+    };
+    let report = run(&Options { seed, steps, mounts, workload, defaults, faults, dir, bin: binaries() })?;
     if let Some(difference) = &report.difference {
         println!("DIFFERENCE {difference}");
     }

@@ -1,7 +1,11 @@
 //! Differential runs: random steps, each on one of several mounts of a cluster and the same in a local directory. Both have to
 //! answer alike, whichever mount changed what before; and all mounts have to agree on every attribute, times among them.
 //! With faults, daemons are killed and paused between steps, mounts too.
+//! The seed chooses the settings and the call sizes (`geometry`). The `data` workload runs against a new ext4.
 
+mod bytes;
+mod data;
+mod geometry;
 mod steps;
 
 use std::collections::VecDeque;
@@ -18,13 +22,15 @@ use dfs_disk::sim::Rng;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use self::geometry::Geometry;
 use self::steps::{Answer, Step, do_on, on_file, open, perform, step, whole};
 use super::nodes::{Nodes, Place, Shape, Who};
+use super::volume::{FsKind, Volume};
 use super::{clock, threads};
 
 const SERVERS: u16 = 3;
-/// The smallest, so that files have several.
-const CHUNK: u32 = 65536;
+/// The size of the sparse ext4 image.
+const REFERENCE_BYTES: u64 = 4 << 30;
 /// Files that are open at a time, each on the mount that opened it.
 const OPEN: usize = 8;
 /// Steps from one fault to the next, and until what was struck is back.
@@ -35,14 +41,26 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// What led to a difference.
 const STORY: usize = 40;
 
+/// The mix of operations.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Workload {
+    /// Namespace and file operations in equal parts.
+    Names,
+    /// Mostly reads and writes, as in fsx.
+    Files,
+    /// Calls of up to 32 MiB through descriptors that stay open, compared with ext4 on a loop device.
+    Data,
+}
+
 /// What is to be done.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub seed: u64,
     pub steps: u64,
     pub mounts: u16,
-    /// Mostly reads and writes of files, as fsx does.
-    pub files: bool,
+    pub workload: Workload,
+    /// Use the default settings instead of drawing them from the seed.
+    pub defaults: bool,
     pub faults: bool,
     /// Where state goes, on a disk; removed unless there was a difference.
     pub dir: PathBuf,
@@ -56,6 +74,10 @@ pub struct Report {
     pub steps: u64,
     pub errors: u64,
     pub faults: u64,
+    /// Bytes that the data workload wrote while only one client had the file open.
+    pub exclusive_bytes: u64,
+    /// Bytes that it wrote while several clients had the file open.
+    pub shared_bytes: u64,
     pub took: Duration,
     /// The first one, with the steps before.
     pub difference: Option<String>,
@@ -66,6 +88,14 @@ impl fmt::Display for Report {
         let differences = u8::from(self.difference.is_some());
         let Report { steps, errors, faults, .. } = self;
         write!(f, "steps {steps}, of them errors {errors}, faults {faults}, ")?;
+        if self.exclusive_bytes + self.shared_bytes > 0 {
+            write!(
+                f,
+                "MiB written exclusive {}, shared {}, ",
+                self.exclusive_bytes >> 20,
+                self.shared_bytes >> 20
+            )?;
+        }
         write!(f, "{} s, differences {differences}", clock::seconds(self.took))
     }
 }
@@ -76,6 +106,8 @@ enum Hand {
     Start(Who),
     Kill(Who),
     Signal(Who, Signal),
+    /// Kills and starts a daemon after a delay. Acknowledged at once, so that the kill hits calls in progress.
+    RestartAfter(Who, Duration),
 }
 
 /// # Errors
@@ -83,13 +115,18 @@ enum Hand {
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let mut dir = TempDir::with_prefix_in("dfs-differential.", &options.dir)?;
     let root = dir.path().to_owned();
+    let geometry =
+        if options.defaults { Geometry::defaults(options.seed) } else { Geometry::draw(options.seed) };
+    let (reference, image) = (root.join("reference"), root.join("reference.img"));
+    let ext4 = || Volume::create(FsKind::Ext4, &image, REFERENCE_BYTES, &reference);
+    let _volume = (options.workload == Workload::Data).then(ext4).transpose()?;
     let shape = Shape {
         servers: SERVERS,
         mounts: options.mounts,
-        replicas: 2,
-        chunk_size: CHUNK,
-        unix: true,
-        master_options: Vec::new(),
+        replicas: geometry.replicas,
+        chunk_size: geometry.chunk_size,
+        unix: geometry.unix,
+        master_options: geometry.master_options.clone(),
         server_options: Vec::new(),
     };
     let place = |who: Who| Place {
@@ -98,9 +135,9 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         at: root.join(who.to_string()),
     };
     let mut nodes = Nodes::new(&root, &options.bin, shape, place)?;
+    nodes.mount_options.clone_from(&geometry.mount_options);
     nodes.all().into_iter().try_for_each(|who| nodes.start(who))?;
-    let local = root.join("local");
-    fs::create_dir(&local)?;
+    let local = reference.join("local");
     for dir in steps::DIRS {
         fs::create_dir_all(nodes.at(Who::Mount(0)).join(dir))?;
         fs::create_dir_all(local.join(dir))?;
@@ -113,6 +150,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         away: None,
         local,
         open: Vec::new(),
+        geometry: geometry.clone(),
         rng: Rng::new(options.seed),
         story: VecDeque::new(),
         at: Arc::clone(&at),
@@ -127,7 +165,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     }
     let Ok(ended) = running.join() else { bail!("the programs panicked") };
     let mut report = at.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    report.difference = ended.err().map(|error| format!("{error:#}"));
+    report.difference = ended.err().map(|error| format!("{error:#}\nseed {}: {geometry:?}", options.seed));
     report.took = clock::now().saturating_sub(began);
     if report.difference.is_some() {
         dir.disable_cleanup(true);
@@ -152,8 +190,14 @@ fn serve(
                     Hand::Start(who) => nodes.start(who)?,
                     Hand::Kill(who) => nodes.kill(who)?,
                     Hand::Signal(who, signal) => nodes.signal(who, signal)?,
+                    Hand::RestartAfter(..) => {}
                 }
                 done.send(()).context("the programs have ended")?;
+                if let Hand::RestartAfter(who, delay) = hand {
+                    std::thread::sleep(delay);
+                    nodes.kill(who)?;
+                    nodes.start(who)?;
+                }
             }
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
             Err(RecvTimeoutError::Timeout) => {}
@@ -182,6 +226,7 @@ struct Programs {
     away: Option<usize>,
     local: PathBuf,
     open: Vec<Open>,
+    geometry: Geometry,
     rng: Rng,
     story: VecDeque<String>,
     at: Arc<Mutex<Report>>,
@@ -191,6 +236,9 @@ struct Programs {
 
 impl Programs {
     fn run(mut self, options: &Options) -> anyhow::Result<()> {
+        if options.workload == Workload::Data {
+            return data::run(&mut self, options.steps, options.faults);
+        }
         let mut heal = Vec::new();
         for number in 0..options.steps {
             if options.faults && number % CALM == CALM - 1 {
@@ -200,7 +248,7 @@ impl Programs {
                 heal.drain(..).try_for_each(|hand| self.ask(hand))?;
                 self.away = None;
             }
-            self.one(options.files)?;
+            self.one(options.workload == Workload::Files)?;
             self.report(|report| report.steps += 1);
         }
         heal.drain(..).try_for_each(|hand| self.ask(hand))?;
@@ -271,7 +319,7 @@ impl Programs {
             return self.on_open();
         }
         let mount = self.mount();
-        let step = step(&mut self.rng, files);
+        let step = step(&mut self.rng, &self.geometry, files);
         if let Step::File(path, how, what) = &step
             && self.open.len() < OPEN
             && self.rng.below(4) == 0
@@ -320,7 +368,7 @@ impl Programs {
             self.tell(format!("mount {}: close {slot}", closed.mount));
             return Ok(());
         }
-        let what = on_file(&mut self.rng);
+        let what = on_file(&mut self.rng, &self.geometry);
         let Open { mount, file, local, .. } = &self.open[slot];
         let answers = [do_on(file, what), do_on(local, what)];
         let words = format!("mount {mount}: on open {slot}: {what:?}");

@@ -68,6 +68,8 @@ pub struct Nodes {
     bin: PathBuf,
     shape: Shape,
     nodes: Vec<Node>,
+    /// Each is passed with `-o` to the mounts that start from now on.
+    pub mount_options: Vec<String>,
 }
 
 impl Nodes {
@@ -87,7 +89,7 @@ impl Nodes {
             Node { who, daemon, place: place(who) }
         });
         let nodes = nodes.collect();
-        Ok(Nodes { dir: dir.to_owned(), bin: bin.to_owned(), shape, nodes })
+        Ok(Nodes { dir: dir.to_owned(), bin: bin.to_owned(), shape, nodes, mount_options: Vec::new() })
     }
 
     #[must_use]
@@ -251,6 +253,7 @@ impl Nodes {
         if !self.shape.unix {
             args.extend(words(&["-o", "tcp"]));
         }
+        args.extend(self.mount_options.iter().flat_map(|option| words(&["-o", option])));
         let binary = self.bin.join("dfs-fuse");
         let node = self.node(who)?;
         node.daemon.spawn(&node.place.host, &binary, &args)?;

@@ -1,5 +1,6 @@
 //! What programs do: drawn from a seed, done the same way in any directory, with an answer that can be compared.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
@@ -10,12 +11,12 @@ use std::path::{Path, PathBuf};
 use dfs_disk::sim::Rng;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, XattrFlags};
 
+use super::bytes::{self, pattern};
+use super::geometry::{Geometry, index};
+
 /// Names that steps use. Few, so that they meet each other's.
 pub(super) const DIRS: [&str; 4] = ["", "d", "e", "d/f"];
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
-/// Files stay this long or so: a few chunks of the smallest size.
-const FILE_MAX: u64 = 200_000;
-const MOVED_MAX: u64 = 70_000;
 
 /// What is done with an open file.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +27,19 @@ pub(super) enum OnFile {
     Punch(u64, u64),
     Zero(u64, u64),
     Grow(u64, u64),
-    Map(u64),
+    Map(u64, u64),
+    MapWrite(u64, u64, u8),
+    /// Sequential reads: offset, total length, and length of one call.
+    Stream(u64, u64, u64),
+    /// Short writes at regular distances, then fdatasync.
+    Scatter {
+        at: u64,
+        stride: u64,
+        count: u64,
+        salt: u8,
+    },
+    /// Reads all data of the file.
+    Scan,
     Stat,
     Chmod(u32),
     Sync,
@@ -48,7 +61,7 @@ pub(super) enum How {
 pub(super) enum Step {
     File(PathBuf, How, OnFile),
     /// From the first to the second, at these places, so many bytes.
-    Copy(PathBuf, PathBuf, u64, u64, usize),
+    Copy(PathBuf, PathBuf, u64, u64, u64),
     MakeDir(PathBuf),
     RemoveDir(PathBuf),
     Unlink(PathBuf),
@@ -71,27 +84,32 @@ pub(super) enum Step {
 pub(super) enum Answer {
     Said(String),
     Read(Vec<u8>),
+    /// The offset and checksum of each non-zero block.
+    Blocks(BTreeSet<(u64, u32)>),
 }
 
 impl fmt::Debug for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Answer::Said(text) => f.write_str(text),
-            // As runs of equal bytes.
-            Answer::Read(bytes) => {
-                write!(f, "{} bytes:", bytes.len())?;
-                bytes
-                    .chunk_by(|a, b| a == b)
-                    .take(40)
-                    .try_for_each(|run| write!(f, " {}x{}", run.len(), run[0]))
-            }
+            Answer::Read(bytes) => write!(f, "{} bytes", bytes.len()),
+            Answer::Blocks(blocks) => write!(f, "{} blocks", blocks.len()),
         }
     }
 }
 
 impl Answer {
-    /// Where two reads of as many bytes part, for people.
+    /// Describes where two reads or scans differ.
     pub(super) fn parts_from(&self, other: &Answer) -> String {
+        if let (Answer::Blocks(here), Answer::Blocks(there)) = (self, other) {
+            let wrong: BTreeSet<u64> = here.symmetric_difference(there).map(|(at, _)| *at).collect();
+            return format!(
+                " ({} blocks differ, from {:?} to {:?})",
+                wrong.len(),
+                wrong.first(),
+                wrong.last()
+            );
+        }
         let (Answer::Read(here), Answer::Read(there)) = (self, other) else { return String::new() };
         let wrong = |(a, b): &(&u8, &u8)| a != b;
         let pairs = || here.iter().zip(there);
@@ -106,22 +124,12 @@ pub(super) fn path(rng: &mut Rng) -> PathBuf {
     Path::new(dir).join(NAMES[index(rng, NAMES.len())])
 }
 
-fn index(rng: &mut Rng, len: usize) -> usize {
-    usize::try_from(rng.below(len as u64)).unwrap_or(0)
-}
-
-/// Places often lie on the borders of blocks, which is where mistakes are.
-fn place(rng: &mut Rng, below: u64) -> u64 {
-    let at = rng.below(below);
-    if rng.below(3) == 0 { at & !4095 } else { at }
-}
-
 fn mode(rng: &mut Rng) -> u32 {
     [0o600, 0o640, 0o644, 0o755, 0o711, 0o000][index(rng, 6)]
 }
 
-pub(super) fn on_file(rng: &mut Rng) -> OnFile {
-    let (at, len) = (place(rng, FILE_MAX), 1 + place(rng, MOVED_MAX));
+pub(super) fn on_file(rng: &mut Rng, geometry: &Geometry) -> OnFile {
+    let (at, len) = (geometry.offset(rng), geometry.length(rng));
     match rng.below(23) {
         0..8 => OnFile::Read(at, len),
         8..14 => OnFile::Write(at, len, u8::try_from(1 + rng.below(255)).unwrap_or(1)),
@@ -129,7 +137,7 @@ pub(super) fn on_file(rng: &mut Rng) -> OnFile {
         15 => OnFile::Punch(at, len),
         16 => OnFile::Zero(at, len),
         17 => OnFile::Grow(at, len),
-        18..20 => OnFile::Map(at),
+        18..20 => OnFile::Map(at, len),
         20 => OnFile::Stat,
         21 => OnFile::Chmod(mode(rng)),
         _ => OnFile::Sync,
@@ -137,14 +145,14 @@ pub(super) fn on_file(rng: &mut Rng) -> OnFile {
 }
 
 /// `files`: all but changes of names, and those seldom.
-pub(super) fn step(rng: &mut Rng, files: bool) -> Step {
+pub(super) fn step(rng: &mut Rng, geometry: &Geometry, files: bool) -> Step {
     let (one, two) = (path(rng), path(rng));
     if files && rng.below(20) > 0 || rng.below(2) == 0 {
         let how = [How::Read, How::Write, How::Write, How::Append, How::Create, How::Create, How::CreateNew];
         let how = if rng.below(30) == 0 { How::Empty } else { how[index(rng, how.len())] };
         return match rng.below(12) {
-            0 => Step::Copy(one, two, place(rng, FILE_MAX), place(rng, FILE_MAX), 1 + index(rng, 70_000)),
-            _ => Step::File(one, how, on_file(rng)),
+            0 => Step::Copy(one, two, geometry.offset(rng), geometry.offset(rng), 1 + rng.below(70_000)),
+            _ => Step::File(one, how, on_file(rng, geometry)),
         };
     }
     match rng.below(26) {
@@ -169,14 +177,14 @@ pub(super) fn step(rng: &mut Rng, files: bool) -> Step {
     }
 }
 
-fn said<T: fmt::Display>(result: io::Result<T>) -> Answer {
+pub(super) fn said<T: fmt::Display>(result: io::Result<T>) -> Answer {
     Answer::Said(match result {
         Ok(value) => value.to_string(),
         Err(error) => format!("errno {}", error.raw_os_error().unwrap_or(0)),
     })
 }
 
-fn done(result: io::Result<()>) -> Answer {
+pub(super) fn done(result: io::Result<()>) -> Answer {
     said(result.map(|()| "done"))
 }
 
@@ -193,64 +201,34 @@ fn stat(meta: &fs::Metadata) -> String {
     text
 }
 
-/// Tells its place: bytes that went elsewhere are found.
-fn pattern(len: u64, byte: u8) -> Vec<u8> {
-    (0..len).map(|at| byte.wrapping_add(u8::try_from((at >> 9) & 0x7f).unwrap_or(0)).max(1)).collect()
+fn read(result: io::Result<Vec<u8>>) -> Answer {
+    result.map_or_else(|error| done(Err(error)), Answer::Read)
 }
 
 pub(super) fn do_on(file: &File, what: OnFile) -> Answer {
     let allocate = |mode, at, len| done(rustix::fs::fallocate(file, mode, at, len).map_err(Into::into));
     match what {
-        OnFile::Read(at, len) => read_at(file, at, len),
+        OnFile::Read(at, len) => read(bytes::read(file, at, len, len)),
+        OnFile::Stream(at, len, call) => read(bytes::read(file, at, len, call)),
         OnFile::Write(at, len, byte) => done(file.write_all_at(&pattern(len, byte), at)),
         OnFile::Cut(len) => done(file.set_len(len)),
         OnFile::Punch(at, len) => allocate(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, len),
         OnFile::Zero(at, len) => allocate(FallocateFlags::ZERO_RANGE, at, len),
         OnFile::Grow(at, len) => allocate(FallocateFlags::empty(), at, len),
-        OnFile::Map(len) => map(file, len),
+        OnFile::Map(at, len) => read(bytes::map(file, at, len, None)),
+        OnFile::MapWrite(at, len, salt) => read(bytes::map(file, at, len, Some(salt))),
+        OnFile::Scatter { at, stride, count, salt } => {
+            let data = pattern(count * 8, salt);
+            let written = (0..)
+                .zip(data.chunks(8))
+                .try_for_each(|(nth, part)| file.write_all_at(part, at + nth * stride));
+            done(written.and_then(|()| file.sync_data()))
+        }
+        OnFile::Scan => bytes::scan(file).map_or_else(|error| done(Err(error)), Answer::Blocks),
         OnFile::Stat => said(file.metadata().map(|meta| stat(&meta))),
         OnFile::Chmod(mode) => done(file.set_permissions(Permissions::from_mode(mode))),
         OnFile::Sync => done(file.sync_data()),
     }
-}
-
-fn read_at(file: &File, at: u64, len: u64) -> Answer {
-    let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
-    let mut filled = 0;
-    while filled < bytes.len() {
-        match file.read_at(&mut bytes[filled..], at + filled as u64) {
-            Ok(0) => break,
-            Ok(count) => filled += count,
-            Err(error) => return done(Err(error)),
-        }
-    }
-    bytes.truncate(filled);
-    Answer::Read(bytes)
-}
-
-/// Reads the file's first bytes through a new map.
-fn map(file: &File, len: u64) -> Answer {
-    use rustix::mm::{MapFlags, ProtFlags};
-    let size = match file.metadata() {
-        Ok(meta) => meta.len(),
-        Err(error) => return done(Err(error)),
-    };
-    let len = usize::try_from(len.min(size)).unwrap_or(0);
-    if len == 0 {
-        return Answer::Read(Vec::new());
-    }
-    // SAFETY: the address is the kernel's to choose; nobody truncates the file meanwhile, as steps follow one another.
-    let at = match unsafe {
-        rustix::mm::mmap(std::ptr::null_mut(), len, ProtFlags::READ, MapFlags::SHARED, file, 0)
-    } {
-        Ok(at) => at,
-        Err(error) => return done(Err(error.into())),
-    };
-    // SAFETY: `len` bytes are mapped there, and unmapped below, when they were copied.
-    let bytes = unsafe { std::slice::from_raw_parts(at.cast::<u8>(), len) }.to_vec();
-    // SAFETY: the map made above, which nothing refers to any more.
-    let unmapped = unsafe { rustix::mm::munmap(at, len) };
-    unmapped.map_or_else(|error| done(Err(error.into())), |()| Answer::Read(bytes))
 }
 
 pub(super) fn open(path: &Path, how: How) -> io::Result<File> {
@@ -306,21 +284,8 @@ pub(super) fn perform(root: &Path, step: &Step) -> Answer {
     }
 }
 
-fn copy(from: &Path, to: &Path, [mut from_at, mut to_at]: [u64; 2], len: usize) -> Answer {
-    let mut copied = || -> io::Result<usize> {
-        let (from, to) = (open(from, How::Read)?, open(to, How::Write)?);
-        // The kernel stops at the end that it knows, and asks nobody: docs/semantics.md.
-        from.metadata()?;
-        let mut left = len;
-        while left > 0 {
-            match rustix::fs::copy_file_range(&from, Some(&mut from_at), &to, Some(&mut to_at), left)? {
-                0 => break,
-                count => left -= count,
-            }
-        }
-        Ok(len - left)
-    };
-    said(copied())
+fn copy(from: &Path, to: &Path, offsets: [u64; 2], len: u64) -> Answer {
+    said(open(from, How::Read).and_then(|from| bytes::copy(&from, &open(to, How::Write)?, offsets, len)))
 }
 
 fn set_times(path: &Path, seconds: i64) -> io::Result<()> {
@@ -341,7 +306,7 @@ fn list(path: &Path) -> io::Result<String> {
 /// What there is to see of a name.
 pub(super) fn looks(path: &Path) -> [Step; 4] {
     let path = || path.to_owned();
-    let all = OnFile::Read(0, 4 * FILE_MAX);
+    let all = OnFile::Scan;
     [Step::Stat(path()), Step::List(path()), Step::Attribute(path()), Step::File(path(), How::Read, all)]
 }
 
