@@ -87,6 +87,25 @@ impl NameHash {
     }
 }
 
+/// The owner in the kernel's copy of an inode.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Owner {
+    #[default]
+    Unreported,
+    Is(u32),
+    /// Replies have named different owners, and a check in the kernel may have used any of them.
+    Ambiguous,
+}
+
+/// Two kinds of write that overwrite each other when they meet in one file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SharedWrite {
+    /// The kernel wrote back a mapped page.
+    Mapped = 1,
+    /// Another client wrote the file.
+    Remote = 2,
+}
+
 #[derive(Debug, Default)]
 struct Known {
     lookups: u64,
@@ -94,6 +113,11 @@ struct Known {
     name: NameHash,
     /// It had several at some time.
     linked: bool,
+    owner: Owner,
+    /// Created with O_TMPFILE and not linked yet.
+    unnamed: bool,
+    /// The kinds of [`SharedWrite`] seen since the file was opened, as bits.
+    shared_writes: u8,
     opens: u32,
     /// Those of them that go through the kernel's pages.
     cached_opens: u32,
@@ -125,6 +149,8 @@ impl Known {
         self.mixed |= self.told.is_some_and(|(old, at)| old != new && now.duration_since(at) < CHANGE_MEMORY);
         self.told = Some((new, now));
         self.lag.told(attr.size);
+        let owner = Owner::Is(attr.uid);
+        self.owner = if [Owner::Unreported, owner].contains(&self.owner) { owner } else { Owner::Ambiguous };
         if !matches!(attr.kind, FileKind::File | FileKind::Symlink) {
             self.held = Some(Box::new(*attr));
         }
@@ -194,6 +220,46 @@ impl Inodes {
         self.lock().known.get(&ino).is_some_and(|known| known.lookups > 0 && known.name != name)
     }
 
+    /// Returns whether the kernel's ownership checks have certainly used the owner in `attr`.
+    pub(crate) fn knows_owner(&self, attr: &Attr) -> bool {
+        self.lock().known.get(&attr.ino).is_some_and(|known| known.owner == Owner::Is(attr.uid))
+    }
+
+    /// Records the reply to a setattr, which the kernel always applies, under the lock that its checks take.
+    pub(crate) fn attributes_set(&self, attr: &Attr) {
+        if let Some(known) = self.lock().known.get_mut(&attr.ino) {
+            known.owner = Owner::Unreported;
+            known.tell(attr);
+        }
+    }
+
+    /// Records whether the file was created with O_TMPFILE and still has no name.
+    pub(crate) fn set_unnamed(&self, ino: Ino, unnamed: bool) {
+        if let Some(known) = self.lock().known.get_mut(&ino) {
+            known.unnamed = unnamed;
+        }
+    }
+
+    pub(crate) fn is_unnamed(&self, ino: Ino) -> bool {
+        self.lock().known.get(&ino).is_some_and(|known| known.unnamed)
+    }
+
+    /// Records a write, and warns once per open file when both kinds have occurred.
+    pub(crate) fn note_shared_write(&self, ino: Ino, write: SharedWrite) {
+        let conflicts =
+            self.lock().known.get_mut(&ino).filter(|known| known.opens > 0).is_some_and(|known| {
+                let before = known.shared_writes;
+                known.shared_writes |= write as u8;
+                before != 0 && before != known.shared_writes
+            });
+        if conflicts {
+            log::warn!(ino:%;
+                "a file is written through a shared mapping (mmap) here while another mount also writes it: mapped pages \
+                 are not coherent across mounts, so updates can be lost; use the file from one mount (SQLite: do not use \
+                 WAL mode); 'find MOUNTPOINT -inum {ino}' shows its name");
+        }
+    }
+
     /// Attributes are about to be answered.
     pub(crate) fn attributes(&self, attr: &Attr) {
         // Not noted for the root, which is never looked up and never opened as a file.
@@ -252,6 +318,9 @@ impl Inodes {
         if let Some(known) = state.known.get_mut(&ino) {
             known.opens = known.opens.saturating_sub(1);
             known.cached_opens = known.cached_opens.saturating_sub(u32::from(cached));
+            if known.opens == 0 {
+                known.shared_writes = 0;
+            }
             if known.cached_opens == 0 {
                 // The kernel may keep the inode for days, and a channel takes more than all else of it.
                 known.reads = known.reads.take().filter(|(sender, _)| sender.strong_count() > 1);

@@ -146,6 +146,11 @@ impl Mount {
         Device::at(self.point.path()) == Some(self.device)
     }
 
+    /// Returns whether the mount is still in the tree although its connection was aborted.
+    pub(crate) fn is_dead(&self) -> bool {
+        self.is_seen() && point::dead_at(self.point.path()) == Some(self.device)
+    }
+
     /// Makes the kernel fail every request that is waiting and every later one: the last resort, after
     /// which no thread, of a program or of this process, hangs in the mount.
     pub(crate) fn abort(&self) {

@@ -15,7 +15,7 @@ use dfs_proto::ids::Ino;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::inodes::{Forced, Inodes, Mark};
+use crate::inodes::{Forced, Inodes, Mark, SharedWrite};
 use crate::notify::Notify;
 use crate::procfs;
 
@@ -120,6 +120,9 @@ impl PageCache {
 
     /// [`PageCache::refresh`] of files whose writers wait for it.
     pub(crate) async fn called_back(&self, files: &[(Ino, u64)]) {
+        for (ino, _) in files {
+            self.0.inodes.note_shared_write(*ino, SharedWrite::Remote);
+        }
         let refreshes: Vec<_> = files.iter().map(|(ino, size)| self.refresh(*ino, *size)).collect();
         for refresh in refreshes {
             let mut refresh = std::pin::pin!(refresh);

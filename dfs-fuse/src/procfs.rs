@@ -1,8 +1,29 @@
-//! What `/proc` knows about a caller that FUSE does not say: supplementary groups, whether the caller
-//! was killed while it waits for us, whether it has run since we answered, and
-//! which call a request is part of.
+//! Reads from `/proc` what FUSE does not report about a caller: groups, capabilities, pending signals, processor time
+//! and the current system call.
 
+mod capability;
+
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
+
+pub(crate) use capability::{Capability, capable, capable_for};
+
+/// Whether `/proc` belongs to this process's pid namespace. Otherwise a request's pid names an unrelated process there.
+static SAME_NAMESPACE: LazyLock<bool> = LazyLock::new(|| {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    field(&status, "NSpid:").is_none_or(|pids| pids.split_whitespace().count() == 1)
+});
+
+/// Reads a file of a thread. The pid is 0 for the kernel's own requests and for callers outside our pid namespace.
+fn read(pid: u32, file: &str) -> Option<String> {
+    if pid == 0 || !*SAME_NAMESPACE {
+        return None;
+    }
+    // The thread's name need not be UTF-8.
+    let bytes = std::fs::read(format!("/proc/{pid}/{file}")).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
 
 /// The supplementary groups of a thread; `None` when it is gone or not visible from here.
 pub(crate) fn groups(pid: u32) -> Option<Vec<u32>> {
@@ -19,15 +40,44 @@ pub(crate) fn killed(pid: u32) -> bool {
     status(pid).is_some_and(|text| parse_killed(&text) || parse_gives_up_files(&text) && exiting())
 }
 
-/// Whether the thread has a signal that it would take now. Those that it ignores the kernel does not keep.
-pub(crate) fn interrupted(pid: u32) -> bool {
-    status(pid).is_some_and(|text| parse_interrupted(&text))
+/// Returns the pending signals that the thread does not block. Signal N is bit N - 1.
+pub(crate) fn deliverable_signals(pid: u32) -> Option<u64> {
+    status(pid).map(|text| parse_deliverable(&text))
+}
+
+/// Returns whether the thread has certainly exited. A hidden thread has not.
+pub(crate) fn has_exited(pid: u32) -> bool {
+    let Some(id) = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw) else { return false };
+    rustix::process::test_kill_process(id) == Err(rustix::io::Errno::SRCH)
+        || status(pid).is_some_and(|text| has_state(&text, 'Z'))
+}
+
+/// Returns whether the thread is blocked outside a system call. Not for a thread that closes files, see [`killed`].
+pub(crate) fn in_page_fault(pid: u32) -> bool {
+    read(pid, "syscall").is_some_and(|call| call.starts_with("-1"))
+}
+
+/// Returns the `/proc` directory of this process's thread of that name.
+pub(crate) fn own_thread(name: &str) -> Option<PathBuf> {
+    let mut threads = std::fs::read_dir("/proc/self/task").ok()?.flatten().map(|entry| entry.path());
+    threads.find(|dir| std::fs::read_to_string(dir.join("comm")).is_ok_and(|comm| comm.trim_end() == name))
+}
+
+/// Returns whether a thread from [`own_thread`] sleeps in read(2), waiting for input.
+pub(crate) fn awaits_input(thread: &Path) -> Option<bool> {
+    let read = |file| std::fs::read_to_string(thread.join(file)).ok();
+    let reads = read("syscall")?.split_whitespace().next()?.parse() == Ok(libc::SYS_read);
+    Some(reads && has_state(&read("status")?, 'S'))
+}
+
+fn has_state(status: &str, state: char) -> bool {
+    field(status, "State:").is_some_and(|text| text.trim_start().starts_with(state))
 }
 
 /// The processor time that a thread has had, if it runs or waits for a processor. `None` also where that is not known.
 pub(crate) fn time_if_running(pid: u32) -> Option<Duration> {
-    field(&status(pid)?, "State:").filter(|state| state.trim_start().starts_with('R'))?;
-    let times = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
+    status(pid).filter(|text| has_state(text, 'R'))?;
+    let times = read(pid, "schedstat")?;
     times.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
 }
 
@@ -45,19 +95,19 @@ pub(crate) fn renames(pid: u32) -> Option<bool> {
         38,
         libc::SYS_renameat2,
     ];
-    let call = std::fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap_or_default();
+    let call = read(pid, "syscall").unwrap_or_default();
     let number = call.split_whitespace().next().unwrap_or_default();
     (number != "running").then(|| number.parse().is_ok_and(|number| RENAMES.contains(&number)))
 }
 
 /// The name of a thread's program; empty when it is gone.
 pub(crate) fn name(pid: u32) -> String {
-    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let name = read(pid, "comm").unwrap_or_default();
     name.trim_end().to_owned()
 }
 
 fn stat(pid: u32) -> Option<String> {
-    std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()
+    read(pid, "stat")
 }
 
 /// The kernel takes the table of files from a thread that ends before it closes what is in it.
@@ -78,11 +128,7 @@ fn parse_exiting(text: &str) -> bool {
 }
 
 fn status(pid: u32) -> Option<String> {
-    // The kernel gives 0 for a request of its own, and for a caller in a pid namespace that cannot be named.
-    if pid == 0 {
-        return None;
-    }
-    std::fs::read_to_string(format!("/proc/{pid}/status")).ok()
+    read(pid, "status")
 }
 
 fn parse_groups(text: &str) -> Option<Vec<u32>> {
@@ -95,8 +141,8 @@ fn parse_killed(text: &str) -> bool {
     pending(text) & SIGKILL_BIT != 0
 }
 
-fn parse_interrupted(text: &str) -> bool {
-    pending(text) & !signals(text, "SigBlk:") != 0
+fn parse_deliverable(text: &str) -> u64 {
+    pending(text) & !signals(text, "SigBlk:")
 }
 
 /// Signals that wait for the thread, or for any of its process.
@@ -129,10 +175,10 @@ mod tests {
         assert_eq!(parse_groups(STATUS), Some(vec![4, 24, 1000]));
         assert!(parse_killed(STATUS));
         assert!(!parse_killed(&STATUS.replace("0100", "4000")));
-        assert!(parse_interrupted(STATUS));
+        assert_eq!(parse_deliverable(STATUS), 0x100);
         let blocked = |mask| STATUS.replace("ShdPnd", &format!("SigBlk:\t{mask}\nShdPnd"));
-        assert!(parse_interrupted(&blocked("fffffffffffffeff")));
-        assert!(!parse_interrupted(&blocked("0000000000000100")));
+        assert_eq!(parse_deliverable(&blocked("fffffffffffffeff")), 0x100);
+        assert_eq!(parse_deliverable(&blocked("0000000000000100")), 0);
         assert!(!parse_gives_up_files(STATUS));
         assert!(parse_gives_up_files(&STATUS.replace("64", "0")));
         assert_eq!(parse_groups("Groups:\t \n"), Some(vec![]));

@@ -55,6 +55,9 @@ const DIAL_LIMIT: Duration = Duration::from_secs(3);
 /// `EX_TEMPFAIL` of sysexits.h.
 pub(crate) const LOST: u8 = 75;
 
+/// Exit code by which a daemon tells its supervisor that it left a dead mount in the tree.
+pub(crate) const ABORTED: u8 = 76;
+
 /// fuser warns about every kind of request that it refuses in our place; it is meant to.
 const QUIET: &str = "fuser=error";
 
@@ -65,6 +68,8 @@ struct Live {
     /// How the threads that read requests ended.
     ended: oneshot::Receiver<io::Result<()>>,
     pid_file: Option<PathBuf>,
+    /// A supervisor process waits for this one.
+    supervised: bool,
 }
 
 /// What a start came to.
@@ -106,6 +111,7 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report) -> Ex
         End::Clean => ExitCode::SUCCESS,
         End::BytesLost => ExitCode::FAILURE,
         End::MountLost => ExitCode::from(LOST),
+        End::Aborted => ExitCode::from(ABORTED),
     }
 }
 
@@ -240,7 +246,8 @@ fn serve(
         }
     };
     mount.tune();
-    Ok(Live { mount: Arc::new(mount), shared, ended, pid_file: config.pid_file.clone() })
+    let supervised = config.options.supervise && !config.foreground;
+    Ok(Live { mount: Arc::new(mount), shared, ended, pid_file: config.pid_file.clone(), supervised })
 }
 
 /// A session with the cluster.

@@ -71,6 +71,7 @@ kinds! {
     Getxattr = "getxattr",
     Listxattr = "listxattr",
     Removexattr = "removexattr",
+    Ioctl = "ioctl",
 }
 
 /// All times, by kind.

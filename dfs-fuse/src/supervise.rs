@@ -22,7 +22,7 @@ use crate::clock;
 use crate::config::{Config, Origin};
 use crate::daemon::{self, Child, Fate, Mounted, Outcome, Report, Side};
 use crate::mount::{Device, is_automounted};
-use crate::serve::{self, LOST};
+use crate::serve::{self, ABORTED, LOST};
 
 const NAME: &std::ffi::CStr = c"dfs-fuse";
 
@@ -128,6 +128,7 @@ fn wait(config: &Config, child: &Child, mounted: Mounted) -> Ended {
         }
         // It took the mount out of the tree itself.
         Fate::Exit(code) if code == i32::from(LOST) => None,
+        Fate::Exit(code) if code == i32::from(ABORTED) => Some(mounted.device),
         Fate::Exit(code) => {
             return Ended::ByItself(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from));
         }

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 
 use super::Shared;
 use super::files::answer_write;
+use super::privileges::DataChange;
 
 /// Most bytes of one call: a program that gets a signal is not kept for longer than this takes, and copies the rest by calling again.
 const COPY_MAX: u64 = 64 << 20;
@@ -39,7 +40,7 @@ pub(crate) fn copy(
             then.callbacks.attributes(source.ino()).await;
         }
         let ino = target.ino();
-        then.lose_privileges(ino, caller, caller.uid != 0).await?;
+        then.before_data_change(ino, caller, DataChange { appends: false, unprivileged: None }).await?;
         let (from, to) = ((&*source, from.offset), (&*target, to.offset));
         let copied = then.client.copy(from, to, len.min(COPY_MAX), &mut let_go).await;
         then.inodes.written(ino, copied.map_or(0, |copied| to.1.saturating_add(copied)));

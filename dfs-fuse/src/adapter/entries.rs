@@ -12,7 +12,7 @@ use dfs_proto::meta::{Attr, FileKind, FsStats, NewMode, RenameMode, SetTime};
 use dfs_proto::units::{NAME_MAX, Timespec};
 use fuser::{
     Errno, FileAttr, FileHandle, INodeNo, RenameFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
-    ReplyStatfs, TimeOrNow,
+    ReplyStatfs, ReplyStatx, StatxAttr, TimeOrNow,
 };
 
 use super::attr::permissions;
@@ -24,6 +24,30 @@ use crate::inodes::{Lag, Mark, NameHash};
 
 /// The unit of sizes in statfs, in bytes.
 const STATFS_UNIT: u32 = 4096;
+
+/// The reply to a getattr or a statx.
+pub(crate) enum AttrReply {
+    Stat(ReplyAttr),
+    Statx(ReplyStatx),
+}
+
+impl AttrReply {
+    fn attr(self, ttl: &Duration, attr: &FileAttr) {
+        match self {
+            AttrReply::Stat(reply) => reply.attr(ttl, attr),
+            AttrReply::Statx(reply) => {
+                reply.statx(ttl, &StatxAttr { btime: Some(attr.crtime), ..StatxAttr::from(*attr) })
+            }
+        }
+    }
+
+    fn error(self, code: Errno) {
+        match self {
+            AttrReply::Stat(reply) => reply.error(code),
+            AttrReply::Statx(reply) => reply.error(code),
+        }
+    }
+}
 
 impl Shared {
     /// How long the kernel may believe attributes that were told. Nothing while the inode is open here without a
@@ -48,7 +72,14 @@ impl Shared {
         self.callbacks.name_ttl(self.client.trust_name(dir, told))
     }
 
-    fn answer_entry(&self, parent: Ino, name: NameHash, attr: &ToldAttr, reply: ReplyEntry) {
+    /// Returns a function that invalidates the kernel's negative entry for a name that was created after its caller
+    /// had been interrupted.
+    pub(super) fn late_entry<T>(&self, parent: Ino, name: &OsStr) -> impl FnOnce(T) + Send + use<T> {
+        let (callbacks, name) = (self.callbacks.clone(), owned(name));
+        move |_| callbacks.doubt(vec![(parent, name)])
+    }
+
+    pub(super) fn answer_entry(&self, parent: Ino, name: NameHash, attr: &ToldAttr, reply: ReplyEntry) {
         // Noted first: a forget can come as soon as the kernel has the answer.
         self.inodes.entry(attr, name);
         let (attr_ttl, name_ttl) = (self.attr_ttl(attr.ino, attr.told), self.entry_ttl(parent, attr.told));
@@ -67,7 +98,7 @@ impl Shared {
         reply.entry_with_ttls(&Duration::ZERO, &ttl, &nothing, GENERATION);
     }
 
-    fn answer_attr(&self, attr: &ToldAttr, reply: ReplyAttr) {
+    fn answer_attr(&self, attr: &ToldAttr, reply: AttrReply) {
         self.inodes.attributes(attr);
         reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.shown(attr));
     }
@@ -109,7 +140,7 @@ impl Shared {
         }
         self.force(&attr, truncates, pid, |size| {
             let attr = Attr { size, ..attr };
-            self.inodes.attributes(&attr);
+            self.inodes.attributes_set(&attr);
             // The kernel takes this answer in whatever it has learned since it asked: it may not believe it long.
             reply.attr(&Duration::ZERO, &self.shown(&attr));
         });
@@ -125,10 +156,11 @@ fn entry(
     reply: ReplyEntry,
 ) {
     let (then, hash) = (Arc::clone(shared), NameHash::of(parent, name.as_bytes()));
-    shared.tasks.run(pid, operation, move |result| match result {
+    let answer = move |result| match result {
         Ok(attr) => then.answer_entry(parent, hash, &attr, reply),
         Err(code) => reply.error(code),
-    });
+    };
+    shared.tasks.run_or_undo(pid, operation, answer, shared.late_entry(parent, name));
 }
 
 /// A name as it outlives the request.
@@ -137,6 +169,9 @@ fn owned(name: &OsStr) -> Vec<u8> {
 }
 
 pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEntry) {
+    if name == "." || name == ".." {
+        return super::export::lookup(shared, caller.pid, parent, name == "..", reply);
+    }
     if let Some(told) = shared.client.told_absent(parent, name.as_bytes()) {
         return shared.answer_nothing(parent, told, caller.pid, reply);
     }
@@ -157,7 +192,7 @@ pub(crate) fn getattr(
     caller: Caller,
     ino: Ino,
     fh: Option<FileHandle>,
-    reply: ReplyAttr,
+    reply: AttrReply,
 ) {
     let for_pages = fh.is_some();
     if !(for_pages && shared.inodes.lag(ino, |lag| lag.may_be_behind()))
@@ -231,6 +266,7 @@ pub(crate) fn setattr(
     ino: Ino,
     fh: Option<FileHandle>,
     set: SetAttrs,
+    kill_suid_gid: bool,
     reply: ReplyAttr,
 ) {
     shared.inodes.lag(ino, Lag::change_asked);
@@ -246,7 +282,7 @@ pub(crate) fn setattr(
     let file = fh.and_then(|fh| shared.files.get(fh.0));
     let (changer, then) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
-        let result = changer.set_or_drop_privileges(ino, file.as_deref(), set, caller).await;
+        let result = changer.change_attrs(ino, file.as_deref(), set, caller, kill_suid_gid).await;
         if truncates {
             changer.inodes.lag(ino, Lag::truncated);
         }
@@ -314,7 +350,13 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
     let (linker, then) = (Arc::clone(shared), Arc::clone(shared));
     shared.inodes.lag(ino, Lag::change_asked);
     let operation = async move {
-        let attr = linker.client.link(ino, parent, &name, caller).await?;
+        let attr = if linker.inodes.is_unnamed(ino) {
+            let attr = Box::pin(linker.client.link_unnamed(ino, parent, &name, caller)).await?;
+            linker.inodes.set_unnamed(ino, false);
+            attr
+        } else {
+            linker.client.link(ino, parent, &name, caller).await?
+        };
         linker.inodes.changed(ino);
         Ok(attr)
     };
@@ -338,7 +380,8 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
 pub(crate) fn unlink(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEmpty) {
     let (client, then, name) = (shared.client.clone(), Arc::clone(shared), owned(name));
     let operation = async move {
-        let removed = client.unlink(parent, &name, caller).await?;
+        let removed =
+            then.as_remover(&[(parent, &name)], caller, |by| client.unlink(parent, &name, by)).await?;
         then.inodes.changed(removed.ino);
         Ok(())
     };
@@ -346,8 +389,10 @@ pub(crate) fn unlink(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
 }
 
 pub(crate) fn rmdir(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEmpty) {
-    let (client, name) = (shared.client.clone(), owned(name));
-    let operation = async move { client.rmdir(parent, &name, caller).await.map(drop) };
+    let (then, name) = (Arc::clone(shared), owned(name));
+    let operation = async move {
+        then.as_remover(&[(parent, &name)], caller, |by| then.client.rmdir(parent, &name, by)).await.map(drop)
+    };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
 
@@ -359,12 +404,22 @@ pub(crate) fn rename(
     flags: RenameFlags,
     reply: ReplyEmpty,
 ) {
-    let Some(mode) = rename_mode(flags) else { return reply.error(Errno::EINVAL) };
+    let Some(mode) = rename_mode(flags - RenameFlags::RENAME_WHITEOUT) else {
+        return reply.error(Errno::EINVAL);
+    };
     let (client, then) = (shared.client.clone(), Arc::clone(shared));
     let (from, to) = ((from.0, owned(from.1)), (to.0, owned(to.1)));
     shared.tasks.retries.end(caller.pid, Cause::Moved);
     let operation = async move {
-        let renamed = client.rename((from.0, &from.1), (to.0, &to.1), mode, caller).await?;
+        let (client, source, target) = (&client, (from.0, from.1.as_slice()), (to.0, to.1.as_slice()));
+        let rename = |by| async move {
+            if flags.contains(RenameFlags::RENAME_WHITEOUT) {
+                Box::pin(client.rename_whiteout(source, target, mode, by)).await
+            } else {
+                client.rename(source, target, mode, by).await
+            }
+        };
+        let renamed = then.as_remover(&[source, target], caller, rename).await?;
         then.inodes.changed(renamed.ino);
         if let Some(replaced) = renamed.replaced {
             then.inodes.changed(replaced.ino);
@@ -385,7 +440,6 @@ pub(crate) fn rename(
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
 
-/// RENAME_WHITEOUT is for overlay file systems, whose upper layer we are not.
 fn rename_mode(flags: RenameFlags) -> Option<RenameMode> {
     if flags.is_empty() {
         Some(RenameMode::Replace)
@@ -424,8 +478,7 @@ mod tests {
         assert_eq!(rename_mode(RenameFlags::empty()), Some(RenameMode::Replace));
         assert_eq!(rename_mode(RenameFlags::RENAME_NOREPLACE), Some(RenameMode::NoReplace));
         assert_eq!(rename_mode(RenameFlags::RENAME_EXCHANGE), Some(RenameMode::Exchange));
-        assert_eq!(rename_mode(RenameFlags::RENAME_WHITEOUT), None);
-        assert_eq!(rename_mode(RenameFlags::RENAME_WHITEOUT | RenameFlags::RENAME_NOREPLACE), None);
+        assert_eq!(rename_mode(RenameFlags::RENAME_EXCHANGE | RenameFlags::RENAME_NOREPLACE), None);
     }
 
     #[test]

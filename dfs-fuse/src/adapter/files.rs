@@ -5,18 +5,21 @@ use std::ops::Deref;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::{Caller, Error, FileHandle as OpenFile, ToldAttr};
+use dfs_client::{CacheState, Caller, Error, FileHandle as OpenFile, ToldAttr};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Access, NewMode};
+use dfs_proto::meta::{Access, Attr, InodeFlags, NewMode};
 use fuser::{
     Errno, FileHandle, FopenFlags, LockOwner, ReplyCreate, ReplyData, ReplyEmpty, ReplyOpen, ReplyWrite,
 };
 
+use super::flags::check_write;
+use super::privileges::DataChange;
 use super::tasks::code;
 use super::{GENERATION, Shared, empty};
-use crate::inodes::NameHash;
+use crate::inodes::{NameHash, SharedWrite};
 
 /// The kernel's own mark of an open for execve(2), which it passes on.
 const FMODE_EXEC: i32 = 0x20;
@@ -27,6 +30,8 @@ pub(crate) struct Opened {
     file: OpenFile,
     /// Its reads and writes go around the kernel's pages.
     pub(super) direct: bool,
+    /// The file was append-only when it was opened. The kernel allows a writable mapping regardless.
+    append_only: bool,
     /// Nothing was read through it yet, where that moves the time of access.
     unread: Option<Arc<AtomicBool>>,
 }
@@ -56,20 +61,34 @@ pub(crate) fn open(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, r
     let operation = async move {
         // O_TRUNC comes as a request of its own, see [`super::init`].
         let file = opener.client.open(ino, access(flags), false, caller).await?;
+        let append_only = opener.check_open(&file, flags).await?;
         opener.correct_belief(&file).await;
-        Ok(file)
+        Ok((file, append_only))
     };
-    let answer = move |result: Result<OpenFile, Errno>| match result {
-        Ok(file) => {
-            let (handle, flags) = then.note_open(file, flags);
+    let answer = move |result: Result<(OpenFile, bool), Errno>| match result {
+        Ok((file, append_only)) => {
+            let (handle, flags) = then.note_open(file, flags, append_only);
             reply.opened(handle, flags);
         }
         Err(code) => reply.error(code),
     };
-    shared.tasks.run_or_undo(caller.pid, operation, answer, move |file| undo.client.release(file));
+    shared.tasks.run_or_undo(caller.pid, operation, answer, move |(file, _)| undo.client.release(file));
 }
 
 impl Shared {
+    /// Checks the inode flags against the flags of open(2), and releases the file on failure. Returns whether the
+    /// descriptor may only append.
+    async fn check_open(&self, file: &OpenFile, flags: i32) -> Result<bool, Error> {
+        if !file.access().write {
+            return Ok(false);
+        }
+        let checked = self.inode_flags(file.ino()).await.and_then(|set| {
+            check_write(set, flags & libc::O_APPEND != 0)?;
+            Ok(set.intersects(InodeFlags::APPEND))
+        });
+        checked.inspect_err(|_| self.client.release(file.clone()))
+    }
+
     /// Has the kernel drop attributes that are no longer so, before the program gets its descriptor.
     async fn correct_belief(&self, file: &OpenFile) {
         let ino = file.ino();
@@ -86,7 +105,7 @@ impl Shared {
     }
 
     /// The kernel is about to hear of the open.
-    fn note_open(&self, file: OpenFile, flags: i32) -> (FileHandle, FopenFlags) {
+    fn note_open(&self, file: OpenFile, flags: i32, append_only: bool) -> (FileHandle, FopenFlags) {
         let unread = self.notes_access(flags).then(|| Arc::new(AtomicBool::new(true)));
         let mut flags = open_flags(&file, flags);
         if unread.is_some() && self.atime_may_be_due(file.ino()) {
@@ -95,7 +114,7 @@ impl Shared {
         let direct = flags.contains(FopenFlags::FOPEN_DIRECT_IO);
         file.reaches_kernel();
         self.inodes.opened(file.ino(), !direct);
-        (FileHandle(self.files.add(Opened { file, direct, unread })), flags)
+        (FileHandle(self.files.add(Opened { file, direct, append_only, unread })), flags)
     }
 }
 
@@ -138,27 +157,67 @@ pub(crate) fn create(
     (mode, flags): (NewMode, i32),
     reply: ReplyCreate,
 ) {
-    let (then, undo, client) = (Arc::clone(shared), Arc::clone(shared), shared.client.clone());
+    let (then, undo, opener) = (Arc::clone(shared), Arc::clone(shared), Arc::clone(shared));
+    let late_entry = shared.late_entry(parent, name);
     let (hash, name) = (NameHash::of(parent, name.as_bytes()), name.as_bytes().to_vec());
     let operation = async move {
         let (exclusive, truncate) = (flags & libc::O_EXCL != 0, flags & libc::O_TRUNC != 0);
-        client.create(parent, &name, mode, access(flags), exclusive, truncate, caller).await
+        let (attr, file) =
+            opener.client.create(parent, &name, mode, access(flags), exclusive, truncate, caller).await?;
+        // Another client may have created the file first.
+        let append_only = attr.xattrs && !exclusive && Box::pin(opener.check_open(&file, flags)).await?;
+        Ok((attr, file, append_only))
     };
-    let answer = move |result: Result<(ToldAttr, OpenFile), Errno>| match result {
-        Ok((attr, file)) => {
+    let answer = move |result: Result<(ToldAttr, OpenFile, bool), Errno>| match result {
+        Ok((attr, file, append_only)) => {
             then.inodes.changed(attr.ino);
             then.inodes.entry(&attr, hash);
-            let (handle, flags) = then.note_open(file, flags | libc::O_CREAT);
-            // The one reply with a single time for name and attributes: the shorter one.
-            let ttl = then.attr_ttl(attr.ino, attr.told).min(then.entry_ttl(parent, attr.told));
-            reply.created(&ttl, &then.shown(&attr), GENERATION, handle, flags);
+            let (handle, flags) = then.note_open(file, flags | libc::O_CREAT, append_only);
+            let (attr_ttl, name_ttl) =
+                (then.attr_ttl(attr.ino, attr.told), then.entry_ttl(parent, attr.told));
+            reply.created_with_ttls(&attr_ttl, &name_ttl, &then.shown(&attr), GENERATION, handle, flags);
         }
         Err(code) => reply.error(code),
     };
-    shared.tasks.run_or_undo(caller.pid, operation, answer, move |(_, file)| undo.client.release(file));
+    shared.tasks.run_or_undo(caller.pid, operation, answer, move |(attr, file, _)| {
+        undo.client.release(file);
+        late_entry(attr);
+    });
 }
 
-pub(crate) fn read(shared: &Arc<Shared>, pid: u32, fh: FileHandle, offset: u64, size: u32, reply: ReplyData) {
+/// Serves O_TMPFILE.
+pub(crate) fn create_unnamed(
+    shared: &Arc<Shared>,
+    caller: Caller,
+    parent: Ino,
+    (mode, flags): (NewMode, i32),
+    reply: ReplyCreate,
+) {
+    let (then, undo, client) = (Arc::clone(shared), shared.client.clone(), shared.client.clone());
+    let operation = async move { client.create_unnamed(parent, mode, access(flags), caller).await };
+    let answer = move |result: Result<(ToldAttr, OpenFile), Errno>| match result {
+        Ok((attr, file)) => {
+            then.inodes.entry(&attr, NameHash::default());
+            then.inodes.set_unnamed(attr.ino, true);
+            let (handle, flags) = then.note_open(file, flags | libc::O_CREAT, false);
+            // The kernel subtracts one link itself.
+            let shown = then.shown(&Attr { nlink: 1, ..attr.attr });
+            reply.created(&Duration::ZERO, &shown, GENERATION, handle, flags);
+        }
+        Err(code) => reply.error(code),
+    };
+    shared.tasks.run_or_undo(caller.pid, operation, answer, move |(_, file)| undo.release(file));
+}
+
+pub(crate) fn read(
+    shared: &Arc<Shared>,
+    pid: u32,
+    fh: FileHandle,
+    offset: u64,
+    size: u32,
+    fills_pages: bool,
+    reply: ReplyData,
+) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let accesses = file.first_access();
     let at_hand = if accesses { None } else { shared.client.try_read(&file, offset, size) };
@@ -183,7 +242,7 @@ pub(crate) fn read(shared: &Arc<Shared>, pid: u32, fh: FileHandle, offset: u64, 
         // The pages are the kernel's now; what invalidates them may come.
         drop(token);
     };
-    shared.tasks.run(pid, operation, answer);
+    shared.tasks.run_read(pid, fills_pages, operation, answer);
 }
 
 /// Where and how bytes are to be written.
@@ -212,6 +271,15 @@ pub(crate) fn write(
     let ino = file.ino();
     let Write { offset, append, drops_privileges, mapped, flags } = how;
     let end = offset.saturating_add(data.len() as u64);
+    if mapped {
+        if file.append_only {
+            return reply.error(Errno::EPERM);
+        }
+        shared.inodes.note_shared_write(ino, SharedWrite::Mapped);
+    }
+    // Under a grant the size is exact, so an append at that offset has no earlier request to wait for.
+    let in_order =
+        !append || offset == file.known_size() && shared.client.cache_state(ino) != CacheState::Shared;
     let bare = mapped || shared.client.is_bare(ino);
     // O_SYNC and O_DSYNC: the kernel asks for an fsync only after what went through the file's pages.
     let syncs = flags & libc::O_DSYNC != 0 && (file.direct || flags & libc::O_DIRECT != 0);
@@ -219,6 +287,7 @@ pub(crate) fn write(
     // the kernel would wait for this very write.
     let below_pages = !mapped && file.direct && shared.inodes.has_pages(ino);
     if bare
+        && in_order
         && !syncs
         && !below_pages
         && let Some(result) = shared.client.try_write(&file, offset, data, append)
@@ -230,12 +299,17 @@ pub(crate) fn write(
     let data = Bytes::copy_from_slice(data);
     let then = Arc::clone(shared);
     let holds_pages = mapped.then(|| shared.pages.mapped_write_begins());
+    let ticket = append.then(|| shared.appends.enqueue(ino, offset));
     let operation = async move {
+        if let Some(ticket) = &ticket {
+            ticket.turn().await;
+        }
         if !mapped {
-            then.lose_privileges(ino, caller, drops_privileges).await?;
+            let change = DataChange { appends: append, unprivileged: Some(drops_privileges) };
+            then.before_data_change(ino, caller, change).await?;
         }
         let result = then.client.write(&file, offset, data, append).await;
-        drop(holds_pages);
+        drop((holds_pages, ticket));
         then.inodes.written(ino, end);
         if append && file.direct && file.known_size() > end {
             // It went behind what another mount has appended, and the kernel takes it for where it sent it.

@@ -24,8 +24,7 @@ const MAX_WRITE: u32 = dfs_proto::units::IO_MAX;
 ///   others one by one, each a way to the master. `ls -U` of a large directory takes twice as long for it, once;
 /// - WRITEBACK_CACHE: the kernel would ignore our sizes and times, and with them every other mount;
 /// - HANDLE_KILLPRIV, which V2 replaces: it does not say who writes;
-/// - SETXATTR_EXT and OVER_IO_URING: fuser 0.18 lets the kernel have them and then panics on the first
-///   setxattr, or never answers at all; its other unfinished flags are no use here.
+/// - SETXATTR_EXT: fuser does not pass its flag on.
 const WANTED: &[InitFlags] = &[
     InitFlags::FUSE_PARALLEL_DIROPS,
     InitFlags::FUSE_DO_READDIRPLUS,
@@ -34,6 +33,7 @@ const WANTED: &[InitFlags] = &[
     InitFlags::FUSE_AUTO_INVAL_DATA,
     InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
+    InitFlags::FUSE_EXPORT_SUPPORT,
 ];
 
 /// Locks of the whole cluster; without, the kernel's own hold within this mount.

@@ -1,11 +1,9 @@
 //! Locks of files for programs of all mounts. fuser does not say whether flock(2) or fcntl(2) asks: the former is a lock
 //! of the whole file here, as on NFS, and meets the latter.
 //!
-//! A program that waits for a lock is let go by any signal that it would take: the kernel does not tell us, so its pending
-//! signals are looked at.
+//! Any signal interrupts a lock wait. The kernel turns the EINTR into a restart if the handler has SA_RESTART.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use dfs_client::LockAsk;
 use dfs_proto::locks::{LockKind, Range};
@@ -13,10 +11,6 @@ use dfs_proto::meta::LockHeld;
 use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLock};
 
 use super::{Shared, empty};
-use crate::procfs;
-
-/// How often a waiting program's signals are looked at: it is to be let go within 100 ms.
-const LOOK: Duration = Duration::from_millis(40);
 
 /// What the kernel says of a lock: `typ` as fcntl(2) numbers it.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +56,8 @@ pub(crate) fn set(
     }
     let Some(ask) = lock.ask() else { return reply.error(Errno::EINVAL) };
     let (undo, at) = (client.clone(), file.clone());
-    let operation = async move { client.lock(&file, ask, waits.then(|| signal_for(thread))).await };
+    let signal = waits.then(|| shared.tasks.interrupts.any_signal());
+    let operation = async move { client.lock(&file, ask, signal).await };
     let too_late = move |()| {
         tokio::spawn(async move {
             if let Err(error) = undo.unlock(&at, ask.owner, ask.range).await {
@@ -75,16 +70,6 @@ pub(crate) fn set(
         shared.tasks.run_patiently(thread, operation, empty(reply), too_late);
     } else {
         shared.tasks.run_or_undo(thread, operation, empty(reply), too_late);
-    }
-}
-
-/// Returns when the thread has a signal to take.
-async fn signal_for(thread: u32) {
-    loop {
-        tokio::time::sleep(LOOK).await;
-        if procfs::interrupted(thread) {
-            return;
-        }
     }
 }
 

@@ -51,6 +51,11 @@ impl Upcalls for Recalls {
     fn groups(&self, pid: u32) -> Option<Vec<u32>> {
         procfs::groups(pid)
     }
+
+    fn kernel_checks_permissions(&self) -> bool {
+        // Every mount uses `default_permissions`.
+        true
+    }
 }
 
 /// The kernel's caches.

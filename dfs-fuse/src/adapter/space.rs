@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dfs_client::{Caller, Error, Seek};
 use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLseek};
 
+use super::privileges::DataChange;
 use super::{Shared, empty};
 
 /// What a mode asks for.
@@ -50,8 +51,7 @@ pub(crate) fn fallocate(
         if wish.room {
             client.check_room(&file, offset, len).await?;
         }
-        // The kernel does not say who may keep the bits: as at a truncation, user 0 may.
-        then.lose_privileges(ino, caller, caller.uid != 0).await?;
+        then.before_data_change(ino, caller, DataChange { appends: !wish.zeros, unprivileged: None }).await?;
         if wish.zeros {
             client.punch(&file, offset, len).await?;
         }

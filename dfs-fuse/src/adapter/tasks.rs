@@ -1,10 +1,9 @@
 //! Running what can't be answered at once, so that every request is answered exactly once and in time.
 //!
-//! The kernel waits for an answer without letting signals through (fuser refuses FUSE_INTERRUPT, and the
-//! kernel then stops sending it), so it is on this side that a waiting program is let go: when it was
-//! killed, and on a `soft` mount when its time is up. The operation itself is not cut off in the middle
-//! then: it runs to its end, unheard, and its effect is unknown to the program, as with NFS. But a write stops: it could end
-//! after what the program's successor writes.
+//! The kernel keeps a caller waiting until it has a reply, even after SIGKILL. The caller is released here when it was
+//! killed, when a signal ends its call ([`interrupts`]), or when a `soft` mount times out. The operation still runs to
+//! completion, so its effect is unknown to the caller, as on NFS. A write is cancelled instead, because it could
+//! overwrite a later write.
 //!
 //! An operation begins on the thread that read it: most send a request to a server at their first step, and a
 //! hand-over to another thread before that costs as much as the request's own way there. What then waits is
@@ -15,6 +14,7 @@
 //! it. Operations share only maps, whose locks are held for map operations alone, so that a panic
 //! elsewhere leaves none of them half changed.
 
+mod interrupts;
 mod parked;
 mod told;
 
@@ -32,11 +32,13 @@ use crate::config::Patience;
 use crate::errno::errno;
 use crate::inodes::Inodes;
 use crate::procfs;
-use crate::stats::Stats;
+use crate::stats::{Kind, Stats};
+pub(super) use interrupts::Interrupts;
+use interrupts::Registration;
 use parked::{Parked, Started, begin};
 use told::Call;
 
-/// How often it is checked whether a waiting program was killed. Most operations are long over by then.
+/// The interval at which a waiting caller is checked for signals. Shorter calls are never interrupted.
 const CHECK: Duration = Duration::from_secs(1);
 
 /// How much longer than the library's own limit a `soft` mount waits: the library's answer says more, and
@@ -51,12 +53,28 @@ pub(crate) struct Tasks {
     parked: Arc<Parked>,
     stats: Arc<Stats>,
     pub(super) retries: Arc<Retries>,
+    pub(super) interrupts: Arc<Interrupts>,
+}
+
+/// The thread that made a request.
+#[derive(Clone, Copy, Debug)]
+struct Waiter {
+    pid: u32,
+    /// The request fills the page cache and may be read-ahead. The kernel never interrupts read-ahead, which outlives
+    /// its reader and occupies one of the mount's `max_background` slots.
+    fills_pages: bool,
+}
+
+impl From<u32> for Waiter {
+    fn from(pid: u32) -> Waiter {
+        Waiter { pid, fills_pages: false }
+    }
 }
 
 /// Why an operation has no result yet.
 #[derive(Clone, Copy, Debug)]
 enum GaveUp {
-    Killed,
+    Interrupted,
     TimedOut,
 }
 
@@ -64,9 +82,9 @@ impl Tasks {
     /// Runs on `runtime`.
     pub(crate) fn new(runtime: Handle, patience: Patience, stats: Arc<Stats>, inodes: Arc<Inodes>) -> Tasks {
         let parked = Arc::new(Parked::default());
-        // From then on somebody looks whether its program was killed.
-        runtime.spawn(Arc::clone(&parked).resume_old(CHECK));
-        Tasks { runtime, patience, parked, stats, retries: Retries::new(inodes) }
+        // Only a task checks for signals, so parked operations become tasks well before the first check is due.
+        runtime.spawn(Arc::clone(&parked).resume_old(CHECK / 4));
+        Tasks { runtime, patience, parked, stats, retries: Retries::new(inodes), interrupts: Arc::default() }
     }
 
     /// Runs `operation` for the thread `pid` and hands its outcome to `answer`.
@@ -87,7 +105,7 @@ impl Tasks {
         answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
         undo: impl FnOnce(T) + Send + 'static,
     ) {
-        self.run_for(self.patience, pid, operation, answer, Some(undo));
+        self.run_for(self.patience, pid.into(), operation, answer, Some(undo));
     }
 
     /// [`Tasks::run`], and nothing of the operation happens after its program was let go.
@@ -97,7 +115,7 @@ impl Tasks {
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
         answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_for(self.patience, pid, operation, answer, None::<fn(T)>);
+        self.run_for(self.patience, pid.into(), operation, answer, None::<fn(T)>);
     }
 
     /// [`Tasks::run_or_undo`] for what waits for other programs, and not for servers: a `soft` mount waits as well.
@@ -108,7 +126,18 @@ impl Tasks {
         answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
         undo: impl FnOnce(T) + Send + 'static,
     ) {
-        self.run_for(Patience::Hard, pid, operation, answer, Some(undo));
+        self.run_for(Patience::Hard, pid.into(), operation, answer, Some(undo));
+    }
+
+    /// [`Tasks::run`] for a read. One that fills the page cache also ends when its reader has exited.
+    pub(crate) fn run_read<T: Send + 'static>(
+        &self,
+        pid: u32,
+        fills_pages: bool,
+        operation: impl Future<Output = Result<T, Error>> + Send + 'static,
+        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+    ) {
+        self.run_for(self.patience, Waiter { pid, fills_pages }, operation, answer, Some(drop));
     }
 
     /// Runs what goes on after a request was answered, beginning here as an operation does.
@@ -123,18 +152,20 @@ impl Tasks {
     fn run_for<T: Send + 'static>(
         &self,
         patience: Patience,
-        pid: u32,
+        waiter: Waiter,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
         answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
         undo: Option<impl FnOnce(T) + Send + 'static>,
     ) {
         let _entered = self.runtime.enter();
+        let pid = waiter.pid;
         let call = Call { what: Stats::at(), pid };
         let (operation, parking) = match begin(Box::pin(operation)) {
             Started::Done(result) => return answer(result.map_err(|error| call.told(error, &self.retries))),
             Started::Waits(operation, parking) => (operation, parking),
         };
         let (stats, place) = (Arc::clone(&self.stats), self.stats.take_along(pid));
+        let registration = self.interrupts.register();
         let retries = Arc::clone(&self.retries);
         let answered = move || place.into_iter().for_each(|place| stats.late_answer(place));
         let rest = async move {
@@ -143,7 +174,7 @@ impl Tasks {
                 // The result first: it is what most were woken for, and then no timer is made.
                 biased;
                 result = &mut operation => Ok(result),
-                reason = let_go(pid, patience) => Err(reason),
+                reason = let_go(waiter, call.what.map(|what| what.kind), &registration, patience) => Err(reason),
             };
             match waited {
                 Ok(result) => {
@@ -166,20 +197,47 @@ impl Tasks {
     }
 }
 
-/// Returns when the program need not wait any longer.
-async fn let_go(pid: u32, patience: Patience) -> GaveUp {
-    let killed = async {
+impl Waiter {
+    /// Returns whether a signal, or the thread's exit, ends a request that has waited this long.
+    fn is_released(self, kind: Option<Kind>, registration: &Registration, waited: Duration) -> bool {
+        let Waiter { pid, fills_pages } = self;
+        // A request gets one interrupt at most, so a later SIGKILL must be polled for.
+        if procfs::killed(pid) || fills_pages && procfs::has_exited(pid) {
+            return true;
+        }
+        // A failed page fault would raise SIGBUS instead of running the handler.
+        let Some(kind) = kind.filter(|_| !(fills_pages && procfs::in_page_fault(pid))) else { return false };
+        let signals = procfs::deliverable_signals(pid);
+        let signalled = registration.is_interrupted() || fills_pages && signals.is_some();
+        if signalled && interrupts::ends_call(kind, signals, waited) {
+            registration.note_signalled(pid);
+            return true;
+        }
+        registration.follows_signal(pid, kind)
+    }
+}
+
+/// Resolves when the caller must stop waiting.
+async fn let_go(
+    waiter: Waiter,
+    kind: Option<Kind>,
+    registration: &Registration,
+    patience: Patience,
+) -> GaveUp {
+    let released = async {
+        let since = tokio::time::Instant::now();
         loop {
-            tokio::time::sleep(CHECK).await;
-            if procfs::killed(pid) {
-                return GaveUp::Killed;
+            let follows = kind.is_some_and(|kind| registration.follows_signal(waiter.pid, kind));
+            tokio::time::sleep(if follows { CHECK / 4 } else { CHECK }).await;
+            if waiter.is_released(kind, registration, since.elapsed()) {
+                return GaveUp::Interrupted;
             }
         }
     };
     match patience {
-        Patience::Hard => killed.await,
+        Patience::Hard => released.await,
         Patience::Soft { timeo } => {
-            tokio::time::timeout(timeo + GRACE, killed).await.unwrap_or(GaveUp::TimedOut)
+            tokio::time::timeout(timeo + GRACE, released).await.unwrap_or(GaveUp::TimedOut)
         }
     }
 }
@@ -187,7 +245,7 @@ async fn let_go(pid: u32, patience: Patience) -> GaveUp {
 impl GaveUp {
     fn code(self) -> Errno {
         match self {
-            GaveUp::Killed => Errno::EINTR,
+            GaveUp::Interrupted => Errno::EINTR,
             GaveUp::TimedOut => Errno::ETIMEDOUT,
         }
     }

@@ -1,9 +1,4 @@
-//! Times, to and from fuser.
-//!
-//! fuser 0.18 reads a time before 1970 wrongly when it is set: the kernel's (-5 s, +0.3 s) arrives as 5.3 s
-//! before the epoch instead of 4.7 s. The damage loses nothing, since a negative second and its forward
-//! nanoseconds come through as the two parts of one duration; [`told`] takes them apart again. What
-//! fuser sends to the kernel is right.
+//! Converts timestamps to and from fuser's type.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -17,7 +12,7 @@ pub(crate) fn shown(time: Timespec) -> SystemTime {
     whole.and_then(|whole| whole.checked_add(nanos)).unwrap_or(UNIX_EPOCH)
 }
 
-/// What the kernel said, from what fuser made of it.
+/// Converts a time from a request. Nanoseconds count forward, also before 1970.
 pub(crate) fn told(time: SystemTime) -> Timespec {
     match time.duration_since(UNIX_EPOCH) {
         Ok(after) => {
@@ -25,8 +20,9 @@ pub(crate) fn told(time: SystemTime) -> Timespec {
         }
         Err(before) => {
             let before = before.duration();
-            let sec = 0_i64.checked_sub_unsigned(before.as_secs()).unwrap_or(i64::MIN);
-            Timespec { sec, nsec: before.subsec_nanos() }
+            let nsec = (1_000_000_000 - before.subsec_nanos()) % 1_000_000_000;
+            let sec = 0_i64.saturating_sub_unsigned(before.as_secs()).saturating_sub(i64::from(nsec > 0));
+            Timespec { sec, nsec }
         }
     }
 }
@@ -37,12 +33,6 @@ mod tests {
 
     fn at(sec: i64, nsec: u32) -> Timespec {
         Timespec { sec, nsec }
-    }
-
-    /// As fuser 0.18 converts what the kernel set.
-    fn damaged(time: Timespec) -> SystemTime {
-        let part = Duration::new(time.sec.unsigned_abs(), time.nsec);
-        if time.sec >= 0 { UNIX_EPOCH + part } else { UNIX_EPOCH - part }
     }
 
     #[test]
@@ -56,9 +46,9 @@ mod tests {
             at(-5, 300_000_000),
             at(i64::MAX, 0),
         ] {
-            assert_eq!(told(damaged(time)), time);
+            assert_eq!(told(shown(time)), time);
         }
-        assert_eq!(told(damaged(at(i64::MIN, 0))), at(i64::MIN, 0));
+        assert_eq!(told(shown(at(i64::MIN, 0))), at(i64::MIN, 0));
     }
 
     #[test]

@@ -7,16 +7,17 @@ use std::sync::Arc;
 use dfs_client::{Caller, Error};
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{FileKind, SetxattrMode};
+use dfs_proto::meta::{FileKind, InodeFlags, SetxattrMode};
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
 use super::{Shared, empty};
+use crate::procfs::{self, Capability};
 
 /// What the mount's own watch asks for. Of this namespace the kernel asks nothing else first.
 pub(crate) const PROBE: &str = "security.dfs-alive";
 
-/// When the inode was made, as seconds and nanoseconds since 1970: fuser has no statx. It is not listed, so that no copy takes
-/// it along, and the master lets nobody set a name of its namespace.
+/// The birth time as `seconds.nanoseconds`, for kernels before 6.6, which do not pass statx to FUSE. It is read-only,
+/// and unlisted so that copies omit it.
 const BIRTH: &[u8] = b"dfs.btime";
 
 /// Whether the attribute is one of the two that say who may use a file.
@@ -57,14 +58,23 @@ pub(crate) fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, name: &OsStr, size: 
     shared.tasks.run(pid, operation, move |result| answer(result, size, reply));
 }
 
-pub(crate) fn list(shared: &Arc<Shared>, pid: u32, ino: Ino, size: u32, reply: ReplyXattr) {
+pub(crate) fn list(shared: &Arc<Shared>, caller: Caller, ino: Ino, size: u32, reply: ReplyXattr) {
     // Programs that copy files ask this of each, twice.
     if let Some(names) = shared.client.try_listxattr(ino) {
         return answer(Ok(joined(&names)), size, reply);
     }
     let client = shared.client.clone();
-    let operation = async move { client.listxattr(ino).await };
-    shared.tasks.run(pid, operation, move |result| answer(result.map(|names| joined(&names)), size, reply));
+    let operation = async move {
+        let mut names = client.listxattr(ino).await?;
+        let trusted = |name: &Vec<u8>| name.starts_with(b"trusted.");
+        if names.iter().any(trusted) && !procfs::capable(caller, Capability::SysAdmin) {
+            names.retain(|name| !trusted(name));
+        }
+        Ok(names)
+    };
+    shared
+        .tasks
+        .run(caller.pid, operation, move |result| answer(result.map(|names| joined(&names)), size, reply));
 }
 
 /// Each name with a NUL behind it.
@@ -93,6 +103,10 @@ pub(crate) fn set(
     reply: ReplyEmpty,
 ) {
     let Some(mode) = mode(flags) else { return reply.error(Errno::EINVAL) };
+    if name.as_bytes() == InodeFlags::XATTR {
+        // Only the ioctl makes the kernel check CAP_LINUX_IMMUTABLE.
+        return reply.error(Errno::EOPNOTSUPP);
+    }
     if shared.client.try_setxattr(ino, name.as_bytes(), value, caller) {
         shared.inodes.changed(ino);
         return reply.ok();
@@ -100,7 +114,13 @@ pub(crate) fn set(
     let (client, then) = (shared.client.clone(), Arc::clone(shared));
     let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
     let operation = async move {
-        client.setxattr(ino, &name, &value, mode, caller).await?;
+        let set = |by| client.setxattr(ino, &name, &value, mode, by);
+        if name == acl::ACCESS {
+            let before = then.current_attr(ino).await?;
+            Box::pin(then.change_setgid_inode(&before, caller, Capability::Fowner, set)).await?;
+        } else {
+            then.as_owner(ino, caller, Capability::Fowner, set).await?;
+        }
         then.inodes.changed(ino);
         Ok(())
     };
@@ -117,9 +137,12 @@ fn mode(flags: i32) -> Option<SetxattrMode> {
 }
 
 pub(crate) fn remove(shared: &Arc<Shared>, caller: Caller, ino: Ino, name: &OsStr, reply: ReplyEmpty) {
+    if name.as_bytes() == InodeFlags::XATTR {
+        return reply.error(Errno::EOPNOTSUPP);
+    }
     let (client, then, name) = (shared.client.clone(), Arc::clone(shared), name.as_bytes().to_vec());
     let operation = async move {
-        client.removexattr(ino, &name, caller).await?;
+        then.as_owner(ino, caller, Capability::Fowner, |by| client.removexattr(ino, &name, by)).await?;
         then.inodes.changed(ino);
         Ok(())
     };

@@ -84,7 +84,7 @@ fn beside(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// The mount at `place`, if its daemon is gone.
-fn dead_at(place: &Path) -> Option<Device> {
+pub(super) fn dead_at(place: &Path) -> Option<Device> {
     // What the kernel remembers of a dead mount's root it still tells; only what needs the daemon shows it.
     Device::at(place).filter(|_| std::fs::read_dir(place).is_err_and(|error| is_dead(&error)))
 }

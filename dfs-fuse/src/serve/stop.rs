@@ -17,6 +17,8 @@ use crate::mount::{Manner, Mount};
 
 const GENTLE_LIMIT: Duration = Duration::from_secs(3);
 const LAZY_LIMIT: Duration = Duration::from_secs(1);
+/// The time that a successful `umount -f` gets between aborting the connection and detaching the mount.
+const DETACH_WAIT: Duration = Duration::from_millis(200);
 const WRITE_BACK_LIMIT: Duration = Duration::from_secs(4);
 
 /// The signals that ask for the end.
@@ -35,6 +37,8 @@ pub(crate) enum End {
     BytesLost,
     /// The mount broke, and was taken out of the tree.
     MountLost,
+    /// The connection was aborted. The dead mount stays for the supervisor to replace.
+    Aborted,
 }
 
 impl Signals {
@@ -66,18 +70,16 @@ impl Signals {
 /// Serves until the mount is gone or a signal comes, then cleans up.
 pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> End {
     let served = tokio::select! {
-        ended = &mut live.ended => gone(&live.mount, ended).await,
-        () = signals.any() => {
-            log::info!("asked to end: unmounting");
-            manager::stopping();
-            // A second signal does not wait for the polite part.
-            tokio::select! {
-                () = unmount(&live.mount, &mut live.ended) => {}
-                () = signals.any() => live.mount.abort(),
-            }
-            true
-        }
-    };
+            ended = &mut live.ended => gone(&live.mount, live.supervised, ended).await,
+            () = signals.any() => {
+                log::info!("asked to end: unmounting");
+                manager::stopping();
+                // A second signal does not wait for the polite part.
+                tokio::select! {
+                    () = unmount(&live.mount, &mut live.ended) => {}
+                    () = signals.any() => live.mount.abort(),
+                }
+    End::Clean } };
     let written = live.shared.client.shutdown(WRITE_BACK_LIMIT).await;
     if let Err(error) = &written {
         log::error!("written bytes may be lost: {error}");
@@ -93,30 +95,47 @@ pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> E
         let _ = std::fs::remove_file(path);
     }
     match (served, written) {
-        (false, _) => End::MountLost,
-        (true, Err(_)) => End::BytesLost,
-        (true, Ok(())) => End::Clean,
+        (End::Clean, Err(_)) => End::BytesLost,
+        (end, _) => end,
     }
 }
 
-/// The threads ended by themselves: somebody unmounted, which is true, or the device failed.
-async fn gone(mount: &Arc<Mount>, ended: Result<io::Result<()>, oneshot::error::RecvError>) -> bool {
+/// Finds out why the reader threads ended: an unmount, an aborted connection or a device failure.
+async fn gone(
+    mount: &Arc<Mount>,
+    supervised: bool,
+    ended: Result<io::Result<()>, oneshot::error::RecvError>,
+) -> End {
     match ended {
-        Ok(Ok(())) => {
+        Ok(Ok(())) if !was_aborted(mount).await => {
             log::info!("unmounted");
-            true
+            return End::Clean;
         }
-        Ok(Err(error)) => {
-            log::error!("the FUSE device failed: {error}");
-            let_go(mount, Manner::Lazy, LAZY_LIMIT).await;
-            false
+        Ok(Ok(())) => {
+            log::error!(
+                "the FUSE connection was aborted while the mount was in use, for example by 'umount -f'; use 'umount -l' to detach a busy mount"
+            );
+            if supervised {
+                return End::Aborted;
+            }
         }
-        Err(_) => {
-            log::error!("the threads that answer the kernel ended unexpectedly");
-            let_go(mount, Manner::Lazy, LAZY_LIMIT).await;
-            false
-        }
+        Ok(Err(error)) => log::error!("the FUSE device failed: {error}"),
+        Err(_) => log::error!("the threads that read FUSE requests ended unexpectedly"),
     }
+    let_go(mount, Manner::Lazy, LAZY_LIMIT).await;
+    End::MountLost
+}
+
+/// Tells an abort from an unmount, which fuser reports alike.
+async fn was_aborted(mount: &Arc<Mount>) -> bool {
+    if !mount.is_seen() {
+        return false;
+    }
+    tokio::time::sleep(DETACH_WAIT).await;
+    // A new mount may have taken the device number, and may hang.
+    let mount = Arc::clone(mount);
+    let probe = tokio::task::spawn_blocking(move || mount.is_dead());
+    matches!(tokio::time::timeout(LAZY_LIMIT, probe).await, Ok(Ok(true)))
 }
 
 async fn unmount(mount: &Arc<Mount>, ended: &mut oneshot::Receiver<io::Result<()>>) {

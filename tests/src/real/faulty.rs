@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use fuser::{
     BackgroundSession, BsdFileFlags, Config, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo,
-    LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    LockOwner, MountOption, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
 use rustix::fs::FallocateFlags;
@@ -173,6 +173,7 @@ impl Filesystem for Server {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let set = || {
@@ -195,6 +196,7 @@ impl Filesystem for Server {
         name: &OsStr,
         _mode: u32,
         _umask: u32,
+        _owner: Owner,
         reply: ReplyEntry,
     ) {
         let made = self.0.pass(Fault::Full).and_then(|()| self.0.pass(Fault::Write));
@@ -216,13 +218,14 @@ impl Filesystem for Server {
         newparent: INodeNo,
         newname: &OsStr,
         _flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let passed = self.0.pass(Fault::Write);
         empty(reply, passed.and_then(|()| self.0.tree.rename((parent, name), (newparent, newname))));
     }
 
-    fn open(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         match self.0.tree.file(ino) {
             // Every read comes to us, so that it can fail.
             Ok(_) => reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO),
@@ -238,6 +241,8 @@ impl Filesystem for Server {
         _mode: u32,
         _umask: u32,
         _flags: i32,
+        _kill_suid_gid: bool,
+        _owner: Owner,
         reply: ReplyCreate,
     ) {
         let made = self.0.pass(Fault::Full).and_then(|()| self.0.pass(Fault::Write));

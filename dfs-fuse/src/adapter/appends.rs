@@ -1,0 +1,116 @@
+//! Keeps the requests of one asynchronous append in order.
+//!
+//! The kernel splits a large asynchronous write into requests and sends them all at once. An append goes to the end
+//! of the file whatever its offset, so the requests must run one at a time, by offset. The kernel holds the inode lock
+//! for the whole call, so all queued requests of an inode belong to one call.
+//!
+//! The device delivers requests in order, but another reader thread may hold an earlier one that it has not
+//! dispatched yet. A request therefore first waits until every other reader has dispatched or is idle.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use dfs_proto::ids::Ino;
+use tokio::sync::Notify;
+
+use super::init::THREADS;
+use crate::procfs;
+
+/// fuser names its reader threads with this prefix and their index.
+const READER_NAME: &str = "fuser-";
+/// The pause between checks of a running reader.
+const RECHECK: Duration = Duration::from_millis(1);
+/// Checks before the first pause. A reader that has a processor needs only microseconds.
+const QUICK_CHECKS: u32 = 8;
+/// The time that a reader gets if `/proc` does not show its state.
+const BLIND_WAIT: Duration = Duration::from_millis(20);
+
+thread_local! {
+    static READER: Option<usize> = std::thread::current().name().and_then(|name| name.strip_prefix(READER_NAME)?.parse().ok());
+}
+
+/// The appends in progress on a mount.
+#[derive(Debug, Default)]
+pub(super) struct Appends {
+    /// By inode and the kernel's offset.
+    queue: Mutex<BTreeSet<(Ino, u64)>>,
+    finished: Notify,
+    readers: [Reader; THREADS],
+}
+
+#[derive(Debug, Default)]
+struct Reader {
+    /// Odd from the end of a handler until the thread returns to the device.
+    phase: AtomicU64,
+    proc_dir: OnceLock<Option<PathBuf>>,
+}
+
+/// A request's entry in the queue. Dropping it lets the next request run.
+#[derive(Debug)]
+pub(super) struct Ticket {
+    appends: Arc<Appends>,
+    key: (Ino, u64),
+    reader: Option<usize>,
+}
+
+impl Appends {
+    /// Advances this reader's phase: after each handler, and again before it reads the next request.
+    pub(super) fn advance_reader(&self) {
+        if let Some(reader) = READER.with(|index| self.readers.get((*index)?)) {
+            reader.phase.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    /// Queues a request. Must be called from its handler.
+    pub(super) fn enqueue(self: &Arc<Self>, ino: Ino, offset: u64) -> Ticket {
+        self.queue().insert((ino, offset));
+        Ticket { appends: Arc::clone(self), key: (ino, offset), reader: READER.with(|index| *index) }
+    }
+
+    fn queue(&self) -> MutexGuard<'_, BTreeSet<(Ino, u64)>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until a reader has dispatched any request that it holds now.
+    async fn drain_reader(&self, index: usize) {
+        let Reader { phase, proc_dir } = &self.readers[index];
+        let dispatched = phase.load(Ordering::Acquire) | 1;
+        let mut checks = 0;
+        while phase.load(Ordering::Acquire) < dispatched {
+            let dir = proc_dir.get_or_init(|| procfs::own_thread(&format!("{READER_NAME}{index}")));
+            match dir.as_deref().and_then(procfs::awaits_input) {
+                Some(true) => return,
+                Some(false) if checks < QUICK_CHECKS => tokio::task::yield_now().await,
+                Some(false) => tokio::time::sleep(RECHECK).await,
+                None => return tokio::time::sleep(BLIND_WAIT).await,
+            }
+            checks += 1;
+        }
+    }
+}
+
+impl Ticket {
+    /// Waits until the earlier requests of the same call have finished.
+    pub(super) async fn turn(&self) {
+        for index in (0..THREADS).filter(|index| Some(*index) != self.reader) {
+            self.appends.drain_reader(index).await;
+        }
+        loop {
+            let finished = self.appends.finished.notified();
+            if self.appends.queue().range((self.key.0, 0)..self.key).next().is_none() {
+                return;
+            }
+            finished.await;
+        }
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.appends.queue().remove(&self.key);
+        self.appends.finished.notify_waiters();
+    }
+}

@@ -1,0 +1,452 @@
+//! Routes each of fuser's callbacks to its handler.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::Path;
+use std::time::SystemTime;
+
+use dfs_client::Caller;
+use fuser::{
+    BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags, KernelConfig,
+    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx,
+    ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
+};
+
+use super::attr::{self, new_mode};
+use super::entries::{self, AttrReply};
+use super::{Adapter, copy, dirs, files, flags, init, locks, space, xattrs};
+use crate::stats::Kind;
+
+/// Returns the request's credentials. The mount is never idmapped, so they are also a new inode's [`Owner`].
+fn caller(req: &Request) -> Caller {
+    const NOBODY: u32 = 65_534;
+    Caller { uid: req.uid().unwrap_or(NOBODY), gid: req.gid().unwrap_or(NOBODY), pid: req.pid() }
+}
+
+impl Filesystem for Adapter {
+    fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        self.acls = init::negotiate(config, self.shared.max_background, self.shared.locks);
+        Ok(())
+    }
+
+    fn interrupt(&self, _req: &Request, request: RequestId) -> Result<(), Errno> {
+        self.shared.tasks.interrupts.interrupt(request);
+        Ok(())
+    }
+
+    fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        self.guarded(req, Kind::Lookup, parent, || {
+            entries::lookup(&self.shared, caller(req), self.inode(parent), name, reply)
+        });
+    }
+
+    fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
+        // One request may bring thousands.
+        self.counted(Kind::Forget, ino, || self.shared.inodes.forget(self.inode(ino), nlookup));
+    }
+
+    fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
+        self.guarded(req, Kind::Getattr, ino, || {
+            entries::getattr(&self.shared, caller(req), self.inode(ino), fh, AttrReply::Stat(reply))
+        });
+    }
+
+    fn statx(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: Option<FileHandle>,
+        _flags: u32,
+        _mask: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        self.guarded(req, Kind::Getattr, ino, || {
+            entries::getattr(&self.shared, caller(req), self.inode(ino), None, AttrReply::Statx(reply))
+        });
+    }
+
+    fn setattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        fh: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<BsdFileFlags>,
+        kill_suid_gid: bool,
+        reply: ReplyAttr,
+    ) {
+        self.guarded(req, Kind::Setattr, ino, || {
+            let set = entries::wish(mode, uid, gid, size, atime, mtime);
+            entries::setattr(&self.shared, caller(req), self.inode(ino), fh, set, kill_suid_gid, reply);
+        });
+    }
+
+    fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
+        self.guarded(req, Kind::Readlink, ino, || {
+            entries::readlink(&self.shared, caller(req), self.inode(ino), reply)
+        });
+    }
+
+    fn mknod(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        _owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.guarded(req, Kind::Mknod, parent, || {
+            let kind = attr::kind_to_make(mode);
+            let what = kind.map(|kind| (kind, new_mode(mode, umask), rdev));
+            entries::mknod(&self.shared, caller(req), self.inode(parent), name, what, reply)
+        });
+    }
+
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        _owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.guarded(req, Kind::Mkdir, parent, || {
+            let mode = new_mode(mode, umask);
+            entries::mkdir(&self.shared, caller(req), self.inode(parent), name, mode, reply)
+        });
+    }
+
+    fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.guarded(req, Kind::Unlink, parent, || {
+            entries::unlink(&self.shared, caller(req), self.inode(parent), name, reply)
+        });
+    }
+
+    fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.guarded(req, Kind::Rmdir, parent, || {
+            entries::rmdir(&self.shared, caller(req), self.inode(parent), name, reply)
+        });
+    }
+
+    fn symlink(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.guarded(req, Kind::Symlink, parent, || {
+            entries::symlink(&self.shared, caller(req), self.inode(parent), name, target, reply)
+        });
+    }
+
+    fn rename(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        newparent: INodeNo,
+        newname: &OsStr,
+        flags: RenameFlags,
+        _owner: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        let (from, to) = ((self.inode(parent), name), (self.inode(newparent), newname));
+        self.guarded(req, Kind::Rename, parent, || {
+            entries::rename(&self.shared, caller(req), from, to, flags, reply)
+        });
+    }
+
+    fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        let to = (self.inode(newparent), newname);
+        self.guarded(req, Kind::Link, ino, || {
+            entries::link(&self.shared, caller(req), self.inode(ino), to, reply)
+        });
+    }
+
+    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
+        self.guarded(req, Kind::Open, ino, || {
+            files::open(&self.shared, caller(req), self.inode(ino), flags.0, reply)
+        });
+    }
+
+    fn create(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        _owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        self.guarded(req, Kind::Create, parent, || {
+            let mode = new_mode(mode, umask);
+            files::create(&self.shared, caller(req), self.inode(parent), name, (mode, flags), reply)
+        });
+    }
+
+    fn tmpfile(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        _owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        self.guarded(req, Kind::Create, parent, || {
+            let mode = new_mode(mode, umask);
+            files::create_unnamed(&self.shared, caller(req), self.inode(parent), (mode, flags), reply)
+        });
+    }
+
+    fn ioctl(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        _flags: IoctlFlags,
+        command: u32,
+        input: &[u8],
+        _out_size: u32,
+        reply: ReplyIoctl,
+    ) {
+        self.guarded(req, Kind::Ioctl, ino, || {
+            flags::ioctl(&self.shared, caller(req), self.inode(ino), command, input, reply)
+        });
+    }
+
+    fn read(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        size: u32,
+        _flags: OpenFlags,
+        lock_owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        // Only direct reads carry a lock owner.
+        let fills_pages = lock_owner.is_none();
+        self.guarded(req, Kind::Read, ino, || {
+            files::read(&self.shared, req.pid(), fh, offset, size, fills_pages, reply)
+        });
+    }
+
+    fn write(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        data: &[u8],
+        write_flags: WriteFlags,
+        flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        // Bytes that the kernel writes back from mapped pages have their place, whatever the descriptor.
+        let mapped = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let append = flags.0 & libc::O_APPEND != 0 && !mapped;
+        let drops_privileges = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        let how = files::Write { offset, append, drops_privileges, mapped, flags: flags.0 };
+        self.guarded(req, Kind::Write, ino, || files::write(&self.shared, caller(req), fh, how, data, reply));
+    }
+
+    fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        self.guarded(req, Kind::Flush, ino, || files::flush(&self.shared, req.pid(), fh, owner, reply));
+    }
+
+    fn getlk(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        reply: ReplyLock,
+    ) {
+        let lock = locks::Lock { owner: owner.0, start, end, typ, process: pid };
+        self.guarded(req, Kind::Getlk, ino, || locks::test(&self.shared, req.pid(), fh, lock, reply));
+    }
+
+    fn setlk(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let lock = locks::Lock { owner: owner.0, start, end, typ, process: pid };
+        self.guarded(req, Kind::Setlk, ino, || locks::set(&self.shared, req.pid(), fh, lock, sleep, reply));
+    }
+
+    fn release(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        _flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.guarded(req, Kind::Release, ino, || files::release(&self.shared, fh, reply));
+    }
+
+    fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+        self.guarded(req, Kind::Fsync, ino, || files::fsync(&self.shared, req.pid(), fh, datasync, reply));
+    }
+
+    fn fallocate(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        self.guarded(req, Kind::Fallocate, ino, || {
+            space::fallocate(&self.shared, caller(req), fh, (offset, length), mode, reply)
+        });
+    }
+
+    fn copy_file_range(
+        &self,
+        req: &Request,
+        ino_in: INodeNo,
+        fh_in: FileHandle,
+        offset_in: u64,
+        _ino_out: INodeNo,
+        fh_out: FileHandle,
+        offset_out: u64,
+        len: u64,
+        _flags: CopyFileRangeFlags,
+        reply: ReplyWrite,
+    ) {
+        let from = copy::Place { fh: fh_in, offset: offset_in };
+        let to = copy::Place { fh: fh_out, offset: offset_out };
+        self.guarded(req, Kind::Copy, ino_in, || {
+            copy::copy(&self.shared, caller(req), (from, to), len, reply)
+        });
+    }
+
+    fn lseek(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: i64,
+        whence: i32,
+        reply: ReplyLseek,
+    ) {
+        self.guarded(req, Kind::Lseek, ino, || {
+            space::seek(&self.shared, req.pid(), fh, (offset, whence), reply)
+        });
+    }
+
+    fn opendir(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        self.guarded(req, Kind::Opendir, ino, || {
+            dirs::opendir(&self.shared, self.inode(ino), flags.0, reply)
+        });
+    }
+
+    fn readdirplus(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        reply: ReplyDirectoryPlus,
+    ) {
+        self.guarded(req, Kind::Readdir, ino, || dirs::readdir(&self.shared, req.pid(), fh, offset, reply));
+    }
+
+    fn releasedir(&self, req: &Request, ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+        self.guarded(req, Kind::Releasedir, ino, || dirs::releasedir(&self.shared, fh, reply));
+    }
+
+    fn fsyncdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        self.guarded(req, Kind::Fsyncdir, ino, || dirs::fsyncdir(&self.shared, req.pid(), fh, reply));
+    }
+
+    fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        self.guarded(req, Kind::Statfs, ino, || entries::statfs(&self.shared, req.pid(), reply));
+    }
+
+    fn setxattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _position: u32,
+        reply: ReplyEmpty,
+    ) {
+        self.guarded(req, Kind::Setxattr, ino, || {
+            if !self.acls && xattrs::is_acl(name) {
+                return reply.error(Errno::EOPNOTSUPP);
+            }
+            xattrs::set(&self.shared, caller(req), self.inode(ino), name, (value, flags), reply)
+        });
+    }
+
+    fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        self.guarded(req, Kind::Getxattr, ino, || {
+            if !self.acls && xattrs::is_acl(name) {
+                return reply.error(Errno::EOPNOTSUPP);
+            }
+            xattrs::get(&self.shared, req.pid(), self.inode(ino), name, size, reply)
+        });
+    }
+
+    fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        self.guarded(req, Kind::Listxattr, ino, || {
+            xattrs::list(&self.shared, caller(req), self.inode(ino), size, reply)
+        });
+    }
+
+    fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.guarded(req, Kind::Removexattr, ino, || {
+            if !self.acls && xattrs::is_acl(name) {
+                return reply.error(Errno::EOPNOTSUPP);
+            }
+            xattrs::remove(&self.shared, caller(req), self.inode(ino), name, reply)
+        });
+    }
+}

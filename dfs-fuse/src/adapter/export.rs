@@ -1,0 +1,28 @@
+//! Resolves file handles, for NFS export and open_by_handle_at(2).
+//!
+//! A handle holds an inode number, which is never reused. For an evicted inode, the kernel looks up `.` in that
+//! inode, and then `..` to reconnect a directory to the tree.
+
+use std::sync::Arc;
+
+use dfs_client::{Error, ToldAttr};
+use dfs_proto::ids::Ino;
+use fuser::ReplyEntry;
+
+use super::Shared;
+
+/// Replies with the inode itself, or with its parent directory.
+pub(super) fn lookup(shared: &Arc<Shared>, pid: u32, ino: Ino, parent: bool, reply: ReplyEntry) {
+    let (client, root, then) = (shared.client.clone(), shared.numbers.root, Arc::clone(shared));
+    let operation = async move {
+        let ino = if parent && ino != root { client.parent(ino).await? } else { ino };
+        let attr = client.getattr(ino).await?;
+        let outside_mount = ino == Ino::ROOT && ino != root;
+        // The kernel reports ENOENT as a stale handle.
+        if attr.nlink == 0 || outside_mount { Err(Error::NotFound) } else { Ok(attr) }
+    };
+    shared.tasks.run(pid, operation, move |result: Result<ToldAttr, _>| match result {
+        Ok(attr) => then.answer_entry(ino, then.inodes.name(attr.ino).unwrap_or_default(), &attr, reply),
+        Err(code) => reply.error(code),
+    });
+}
