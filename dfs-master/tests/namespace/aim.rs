@@ -71,10 +71,11 @@ pub(crate) fn aim(model: &Model, mut command: NsCommand) -> NsCommand {
     let any = |ino: &mut Ino| aim_ino(model, ino, Wanted::Any);
     match &mut command {
         NsCommand::Create(op) => dir(&mut op.parent),
+        NsCommand::CreateUnnamed(op) => dir(&mut op.parent),
         NsCommand::Mkdir(op) => dir(&mut op.parent),
         NsCommand::Mknod(op) => dir(&mut op.parent),
         NsCommand::Symlink(op) => dir(&mut op.parent),
-        NsCommand::Link(op) => {
+        NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => {
             dir(&mut op.parent);
             file(&mut op.ino);
         }
@@ -86,7 +87,7 @@ pub(crate) fn aim(model: &Model, mut command: NsCommand) -> NsCommand {
             dir(&mut op.parent);
             aim_name(model, op.parent, &mut op.name);
         }
-        NsCommand::Rename(op) => {
+        NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
             dir(&mut op.parent);
             dir(&mut op.new_parent);
             aim_name(model, op.parent, &mut op.name);

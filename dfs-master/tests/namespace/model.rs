@@ -299,12 +299,12 @@ impl Model {
         Ok(NsOutcome::Removed(self.remove(op.parent, &op.name, op.now)))
     }
 
-    fn link(&mut self, op: &Link) -> Result<NsOutcome, Status> {
+    fn link(&mut self, op: &Link, unnamed: bool) -> Result<NsOutcome, Status> {
         valid(&[op.now])?;
         let node = self.node(op.ino)?.clone();
         self.check_new(op.parent, &op.name, &op.by)?;
         ensure(!node.is_dir(), Status::NotPermitted)?;
-        ensure(self.nlink(op.ino.0) > 0, Status::NotFound)?;
+        ensure(unnamed || self.nlink(op.ino.0) > 0, Status::NotFound)?;
         self.names.insert((op.parent.0, op.name.to_vec()), op.ino.0);
         self.node_mut(op.ino).ctime = op.now;
         self.touch(op.parent, op.now);
@@ -376,6 +376,29 @@ impl Model {
         self.touch(op.parent, op.now);
         self.touch(op.new_parent, op.now);
         Ok(NsOutcome::Renamed(renamed))
+    }
+
+    /// Creates a file, then erases every trace of its name.
+    fn create_unnamed(&mut self, op: &CreateUnnamed) -> Result<NsOutcome, Status> {
+        let CreateUnnamed { parent, mode, now, by } = op.clone();
+        valid(&[now])?;
+        let dir = self.dir(parent)?.clone();
+        self.may_add(parent, &by)?;
+        let name = b"temporary".to_vec();
+        self.apply(&NsCommand::Create(Create { parent, name: name.clone().into(), mode, now, by }))?;
+        let ino = self.remove(parent, &name, now).ino;
+        *self.node_mut(parent) = dir;
+        Ok(NsOutcome::Attr(self.attr(ino.0)))
+    }
+
+    fn rename_whiteout(&mut self, op: &Rename) -> Result<NsOutcome, Status> {
+        ensure(op.mode != RenameMode::Exchange, Status::Invalid)?;
+        let renamed = self.rename(op)?;
+        if self.named(op.parent, &op.name).is_none() {
+            self.make(op.parent, &op.name, Node::new(FileKind::CharDev, 0, &op.by, op.now), 0, &op.by)?;
+            self.node_mut(Ino(self.next - 1)).xattrs.clear();
+        }
+        Ok(renamed)
     }
 
     fn setattr(&mut self, op: &Setattr) -> Result<NsOutcome, Status> {
@@ -655,7 +678,10 @@ impl Model {
             }
             NsCommand::Mknod(op) => self.mknod(op),
             NsCommand::Symlink(op) => self.symlink(op),
-            NsCommand::Link(op) => self.link(op),
+            NsCommand::Link(op) => self.link(op, false),
+            NsCommand::LinkUnnamed(op) => self.link(op, true),
+            NsCommand::CreateUnnamed(op) => self.create_unnamed(op),
+            NsCommand::RenameWhiteout(op) => self.rename_whiteout(op),
             NsCommand::Unlink(op) => self.unlink(op),
             NsCommand::Rmdir(op) => self.rmdir(op),
             NsCommand::Rename(op) => self.rename(op),

@@ -190,20 +190,29 @@ fn any_data_command() -> BoxedStrategy<NsCommand> {
 }
 
 fn any_command() -> impl Strategy<Value = NsCommand> {
-    prop_oneof![4 => any_names_command(), 2 => any_inode_command(), 3 => any_data_command()]
+    let variants = any_names_command().prop_map(|command| match command {
+        NsCommand::Create(Create { parent, mode, now, by, .. }) => {
+            NsCommand::CreateUnnamed(CreateUnnamed { parent, mode, now, by })
+        }
+        NsCommand::Link(link) => NsCommand::LinkUnnamed(link),
+        NsCommand::Rename(rename) => NsCommand::RenameWhiteout(rename),
+        other => other,
+    });
+    prop_oneof![4 => any_names_command(), 2 => variants, 2 => any_inode_command(), 3 => any_data_command()]
 }
 
 /// The caller of a command, if it has one.
 fn caller_of(command: &mut NsCommand) -> Option<&mut Caller> {
     Some(match command {
         NsCommand::Create(op) => &mut op.by,
+        NsCommand::CreateUnnamed(op) => &mut op.by,
         NsCommand::Mkdir(op) => &mut op.by,
         NsCommand::Mknod(op) => &mut op.by,
         NsCommand::Symlink(op) => &mut op.by,
-        NsCommand::Link(op) => &mut op.by,
+        NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => &mut op.by,
         NsCommand::Unlink(op) => &mut op.by,
         NsCommand::Rmdir(op) => &mut op.by,
-        NsCommand::Rename(op) => &mut op.by,
+        NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => &mut op.by,
         NsCommand::Setattr(op) => &mut op.by,
         NsCommand::Truncate(op) => &mut op.by.caller,
         NsCommand::TruncateIntent(op) => &mut op.by.caller,

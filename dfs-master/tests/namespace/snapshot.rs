@@ -5,7 +5,8 @@ use std::fmt::Write;
 use dfs_master::core::namespace::{LoadError, Namespace, NamespaceReader};
 use dfs_master::core::ops::*;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
-use dfs_proto::meta::{FileKind, RenameMode, SetTime, SetxattrMode};
+use dfs_proto::meta::{Creds, FileKind, InodeFlags, RenameMode, SetTime, SetxattrMode};
+use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
 use crate::support::{at, by_path, create, fresh, mkdir, root, user};
@@ -256,4 +257,41 @@ fn damage_is_refused_and_never_panics() {
     let mut twice = written.clone();
     twice.push(written[1].clone());
     assert!(matches!(load(&twice), Err(LoadError::Damaged { .. })));
+}
+
+#[test]
+fn version_2_commands_match_their_fixture_and_survive_a_checkpoint() {
+    let name = |name: &[u8]| name.to_vec().into();
+    let (parent, ino, now) = (Ino::ROOT, Ino(2), at(3));
+    let by = || user(5, &[Creds::KERNEL_CHECKED]);
+    let commands = [
+        NsCommand::CreateUnnamed(CreateUnnamed { parent, mode: 0o640.into(), now, by: by() }),
+        NsCommand::LinkUnnamed(Link { ino, parent, name: name(b"a"), now, by: by() }),
+        NsCommand::RenameWhiteout(Rename {
+            parent,
+            name: name(b"a"),
+            new_parent: parent,
+            new_name: name(b"b"),
+            mode: RenameMode::Replace,
+            now,
+            by: by(),
+        }),
+        NsCommand::Setxattr(Setxattr {
+            ino,
+            name: name(InodeFlags::XATTR),
+            value: name(&InodeFlags::IMMUTABLE.to_value()),
+            mode: SetxattrMode::Any,
+            now,
+            by: by(),
+        }),
+    ];
+    let encoded = hex(&commands.each_ref().map(|command| postcard::to_stdvec(command).unwrap()));
+    assert_eq!(fixture("ns-command.v2", &encoded), encoded);
+    let mut ns = fresh();
+    for command in &commands {
+        ns.apply(command).unwrap();
+        ns = reloaded(&ns);
+    }
+    let unlink = |entry| ns.check(&NsCommand::Unlink(Unlink { parent, name: name(entry), now, by: by() }));
+    assert_eq!((unlink(b"a"), unlink(b"b")), (Ok(()), Err(Status::NotPermitted)));
 }

@@ -65,7 +65,10 @@ async fn one(program: &mut Program, home: Ino) {
         world.note([50, u64::from(first), 0], || format!("{actor:?} begins {op:?}"));
     });
     let session = program.client.session();
-    let result = perform(program, home, op).await;
+    let result = match op {
+        NameOp::Create(name) if program.below(3) == 0 => create_and_link(program, home, name).await,
+        _ => perform(program, home, op).await,
+    };
     if answer_of(result).is_none() {
         program.judge("call on a name", &result, Some(session));
     }
@@ -101,6 +104,20 @@ async fn sync(program: &mut Program, home: Ino) {
             directory.synced(began);
         }
     });
+}
+
+/// Creates a name as O_TMPFILE and linkat(2) do. The file must outlive any fault that its session survives.
+async fn create_and_link(program: &mut Program, home: Ino, name: Name) -> Result<Option<Ino>, Error> {
+    let (attr, handle) = program.client.create_unnamed(home, 0o644, BOTH, ROOT).await?;
+    program.rest().await;
+    let linked = program.client.link_unnamed(attr.ino, home, text(name).as_bytes(), ROOT).await;
+    program.release(handle);
+    match linked {
+        Ok(attr) => Ok(Some(attr.ino)),
+        // The file is gone, which says nothing about the name and needs a cause.
+        Err(Error::NotFound) => Err(Error::Stale),
+        Err(error) => Err(error),
+    }
 }
 
 async fn perform(program: &Program, home: Ino, op: NameOp) -> Result<Option<Ino>, Error> {
