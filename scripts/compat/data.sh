@@ -1,0 +1,164 @@
+#!/usr/bin/env bash
+# Opens a cluster directory that a release wrote, compares every inode with the recorded listing, and writes to it.
+# Usage: scripts/compat/data.sh check|record FIXTURE_DIR     Record with DFS_BIN set to the release's programs.
+# shellcheck source=scripts/lib.sh
+. "$(dirname "$0")/../lib.sh"
+set -o pipefail
+[[ $# = 2 && $1 =~ ^(check|record)$ ]] || die "usage: scripts/compat/data.sh check|record FIXTURE_DIR"
+fixture=$(realpath "$2")
+need_packages acl attr fuse3 jq libcap2-bin xz-utils
+export LC_ALL=C PATH=$bin:$PATH
+umask 022
+
+# write_at FILE OFFSET TEXT
+write_at() { printf %s "$3" | dd of="$1" seek="$2" oflag=seek_bytes conv=notrunc,fsync status=none; }
+# Prints enough for cp to share the chunk, in a form that compresses well.
+large_content() { printf '%4099s\n' {1..300}; }
+first_chunk() { dfs --json file info "$1" | jq -er '.chunks[0].chunk'; }
+assert_shared() {
+  local original clone
+  original=$(first_chunk "$1/original")
+  clone=$(first_chunk "$1/clone")
+  [ "$original" = "$clone" ] || die "$1: original and clone do not share their chunk"
+}
+
+populate() (
+  mkdir "$1"
+  cd "$1"
+  mkdir -p nested/deeper sticky inherited removed
+  touch empty $'not-utf8-\xff' "$(printf 'n%.0s' {1..255})"
+  seq 3000 | tee punched truncated deleted replaced three-replicas >nested/deeper/file
+  large_content >original
+  write_at sparse $(((64 << 20) - 5)) 'crosses a chunk boundary'
+  fallocate --punch-hole --offset 4000 --length 5000 punched
+  truncate -s 5000 truncated
+  truncate -s 9000 truncated
+  echo replacement >temporary
+  mv temporary replaced
+  rm -r deleted removed
+  ln nested/deeper/file hard-link
+  ln -s nested/deeper/file symlink
+  mkfifo fifo
+  mknod char-device c 1 3
+  mknod block-device b 240 70000
+  perl -MIO::Socket::UNIX -e 'IO::Socket::UNIX->new(Local => "socket") or die $!'
+  chown 1234:5678 empty
+  chmod 6751 empty
+  chmod 1777 sticky
+  touch -d @1000000000.123456789 empty
+  setfattr -n user.binary -v 0x00ff10 hard-link
+  setfattr -n user.removed -v x hard-link
+  setfattr -x user.removed hard-link
+  setfattr -n trusted.empty nested
+  setcap cap_net_raw+p replaced
+  setfacl -m u:1234:rw,g:5678:r punched
+  setfacl -d -m u:1234:rwx inherited
+  touch inherited/file
+  dfs goal set three-replicas 3
+  dfs goal set inherited 1 --max 2
+  # Only finalized chunks are shared.
+  wait_status "finalized chunks" 180 '.chunks_open == 0'
+  cp original clone
+  cp original modified-clone
+  assert_shared .
+  write_at modified-clone 100 modified
+  sync .
+)
+
+list_tree() (
+  cd "$mnt"
+  find checkpoint log | sort | while read -r path; do
+    printf '%q: ' "$path"
+    stat -c '%F ino=%i mode=%a links=%h owner=%u:%g rdev=%t:%T size=%s times=%.9X,%.9Y,%.9Z' "$path"
+    getfattr -h -d -m - -e hex "$path" | sed '/^#/d; /^$/d' | sort
+    if [ -L "$path" ]; then readlink "$path"; elif [ -f "$path" ]; then cksum <"$path"; fi
+  done
+  for path in {checkpoint,log}/{three-replicas,inherited}; do dfs --json goal show "$path" | jq -c '{path, goal, max_replicas}'; done
+  dfs --json --master "$master" policy show | jq -c '[.. | .max_replicas? // empty]'
+)
+
+# Writes the same tree twice: one ends up in a checkpoint, the other only in the log.
+record() {
+  start_cluster
+  populate "$mnt/checkpoint"
+  dev down
+  dev up -- master --snapshot-records 10
+  dfs --master "$master" policy set --max-replicas 5
+  wait_for_checkpoint ""
+  dev down
+  dev up -- master --snapshot-records 400000
+  populate "$mnt/log"
+  dev stop mount
+  dev start mount
+  list_tree >"$fixture/tree.txt"
+  dev stop mount
+  dev kill master
+  dev kill cs1
+  dev down
+  jq '.mount = null | .master_options = []' "$work/cluster/dev.json" >"$work/dev.json"
+  find "$work/cluster/master/log" -type f -exec fallocate --dig-holes {} \;
+  tar -cSJf "$fixture/cluster.tar.xz" --sort=name -C "$work" dev.json -C cluster master cs1 cs2 cs3
+}
+
+checkpoints() { find "$work/cluster/master/snapshot" -name '*.snap' | sort; }
+# wait_for_checkpoint EARLIER_CHECKPOINTS
+wait_for_checkpoint() {
+  for _ in {1..600}; do
+    [ "$(checkpoints)" = "$1" ] || return 0
+    touch "$mnt"
+    sleep 0.1
+  done
+  die "the master wrote no checkpoint within 60 s"
+}
+
+verify() {
+  list_tree | diff -u "$fixture/tree.txt" - || die "the tree differs from its recorded listing"
+  assert_shared "$mnt/checkpoint"
+  assert_shared "$mnt/log"
+  wait_status "full replication" 120 '.servers_up == 3 and .chunks_recovering == 0 and .chunks_below_goal == 0'
+  dfs --master "$master" fsck
+}
+
+check() {
+  local dir earlier
+  work=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs.XXXXXX")
+  mnt=$work/mnt
+  trap stop_cluster EXIT
+  mkdir "$work/cluster"
+  tar -xJf "$fixture/cluster.tar.xz" -C "$work/cluster"
+  dfs-master check --data "$work/cluster/master"
+  earlier=$(checkpoints)
+  dev up --mount "$mnt" >/dev/null
+  master=$(dev addr)
+  verify
+  dfs --master "$master" scrub now --wait
+  dfs --master "$master" damaged
+
+  say "new records after the old log, then a new checkpoint"
+  seq 5000 >"$mnt/new"
+  sync "$mnt/new"
+  dev stop mount
+  dev kill master
+  dev down
+  dev up -- master --snapshot-records 10 >/dev/null
+  wait_for_checkpoint "$earlier"
+  dev down
+  dev up -- master --snapshot-records 400000 >/dev/null
+  verify
+  seq 5000 | cmp - "$mnt/new"
+
+  say "writes to old chunks"
+  for dir in "$mnt"/{checkpoint,log}; do
+    write_at "$dir/clone" 100 modified
+    echo 3001 >>"$dir/hard-link"
+  done
+  dev stop mount
+  dev start mount
+  for dir in "$mnt"/{checkpoint,log}; do
+    cmp "$dir/clone" "$dir/modified-clone"
+    large_content | cmp - "$dir/original"
+    seq 3001 | cmp - "$dir/nested/deeper/file"
+  done
+}
+
+"$1"
