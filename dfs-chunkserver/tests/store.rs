@@ -23,3 +23,6 @@ mod threads;
 
 #[path = "store/mend.rs"]
 mod mend;
+
+#[path = "store/failed_filesystem.rs"]
+mod failed_filesystem;

@@ -13,6 +13,9 @@ pub mod sim;
 
 use std::io::{self, IoSlice};
 
+/// The file whose flock is the tree's exclusive lock. [`Disk::sync_all`] also writes its probe there.
+const LOCK_FILE: &str = ".lock";
+
 /// How [`Disk::open`] opens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Open {
@@ -63,9 +66,24 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn remove(&self, path: &str) -> io::Result<()>;
     fn exists(&self, path: &str) -> io::Result<bool>;
     fn sync_dir(&self, dir: &str) -> io::Result<()>;
-    /// Makes every byte and every name written so far durable, for a batch of files at the price of one
-    /// (syncfs). After an error any file's unsynced bytes may be lost, and it does not say whose.
-    fn sync_all(&self) -> io::Result<()>;
+    /// Calls syncfs, which can succeed on a failed filesystem without writing anything. Use [`Disk::sync_all`].
+    fn syncfs(&self) -> io::Result<()>;
+    /// Makes all data and names written so far durable. After an error, any file may have lost its unsynced data.
+    ///
+    /// A failed filesystem stays failed until it is remounted, so a synced write after the syncfs proves that the
+    /// syncfs took effect.
+    fn sync_all(&self) -> io::Result<()> {
+        self.syncfs()?;
+        let probe = self.open(LOCK_FILE, Open::OrNew).and_then(|file| {
+            file.write_at(&[IoSlice::new(b"\n")], 0)?;
+            file.sync_data()
+        });
+        match probe.as_ref().map_err(io::Error::raw_os_error) {
+            // Running out of space or descriptors is not a failure of the disk.
+            Err(Some(libc::ENOSPC | libc::EDQUOT | libc::EMFILE | libc::ENFILE)) => Ok(()),
+            _ => probe,
+        }
+    }
     fn space(&self) -> io::Result<Space>;
     /// Takes the tree's exclusive lock for this process, held until the disk's last clone is dropped.
     /// `WouldBlock` when another process has it.

@@ -49,6 +49,10 @@ impl<D: Disk> Disk for ReadOnly<D> {
         Ok(())
     }
 
+    fn syncfs(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     fn sync_all(&self) -> io::Result<()> {
         Ok(())
     }

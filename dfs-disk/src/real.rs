@@ -14,14 +14,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::fs::{AtFlags, FallocateFlags, FileType, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use crate::{Disk, DiskFile, Entry, Open, Space};
+use crate::{Disk, DiskFile, Entry, LOCK_FILE, Open, Space};
 
 /// Most buffers that one pwritev takes (Linux's UIO_MAXIOV).
 const IOV_MAX: usize = 1024;
 /// What O_DIRECT wants offsets, lengths and memory aligned to: the largest logical block of a drive.
 const PAGE: usize = 4096;
-/// The file whose flock is the tree's exclusive lock.
-const LOCK_FILE: &str = ".lock";
 
 /// A directory tree on a mounted filesystem.
 #[derive(Clone, Debug)]
@@ -90,6 +88,19 @@ fn with_inodes(space: Space, inodes: u64, free: u64) -> Space {
     }
     let share = u128::from(space.total) * u128::from(free) / u128::from(inodes);
     Space { free: space.free.min(u64::try_from(share).unwrap_or(u64::MAX)), ..space }
+}
+
+/// Fails if the filesystem is read-only, is shut down or has aborted its journal. Must follow every sync.
+///
+/// syncfs succeeds on any read-only superblock. On Linux 6.1, ext4 with an aborted journal also reports success for
+/// syncfs, for fsync of a directory, and for fdatasync of a file without dirty pages, although their metadata is lost.
+/// statvfs does not show that state. Removing an absent attribute does: it starts a transaction, but changes nothing.
+fn check_writable(fd: impl AsFd) -> io::Result<()> {
+    match rustix::fs::fremovexattr(fd, c"user.dfs.absent") {
+        Err(errno @ (Errno::ROFS | Errno::IO)) => Err(errno.into()),
+        // Normally ENODATA, or EOPNOTSUPP without extended attributes.
+        _ => Ok(()),
+    }
 }
 
 fn to_off(value: u64) -> io::Result<i64> {
@@ -186,11 +197,14 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
-        Ok(rustix::fs::fsync(self.open_dir(dir)?)?)
+        let dir = self.open_dir(dir)?;
+        rustix::fs::fsync(&dir)?;
+        check_writable(&dir)
     }
 
-    fn sync_all(&self) -> io::Result<()> {
-        Ok(rustix::fs::syncfs(&self.0.dir)?)
+    fn syncfs(&self) -> io::Result<()> {
+        rustix::fs::syncfs(&self.0.dir)?;
+        check_writable(&self.0.dir)
     }
 
     fn space(&self) -> io::Result<Space> {
@@ -309,7 +323,8 @@ impl DiskFile for RealFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        Ok(rustix::fs::fdatasync(&self.file)?)
+        rustix::fs::fdatasync(&self.file)?;
+        check_writable(&self.file)
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -15,7 +15,7 @@ mod image;
 mod names;
 mod rng;
 
-pub use faults::Call;
+pub use faults::{Call, FsFailure};
 pub use rng::Rng;
 
 use std::io::{self, IoSlice};
@@ -184,6 +184,11 @@ impl SimDisk {
         self.state().faults.fail(call, prefix, range);
     }
 
+    /// Fails the whole filesystem until [`SimDisk::heal`]: nothing becomes durable, yet [`Disk::syncfs`] succeeds.
+    pub fn fail_filesystem(&self, how: FsFailure) {
+        self.state().faults.failed = Some(how);
+    }
+
     /// Takes all asked-for failures back, but not their consequences.
     pub fn heal(&self) {
         self.state().faults.heal();
@@ -230,7 +235,8 @@ impl State {
 
     fn take_space(&mut self, bytes: u64) -> io::Result<()> {
         if bytes > 0 && self.used + bytes > self.capacity {
-            return Err(errno(libc::ENOSPC));
+            // A nearly full ext4 allocates in the write itself, which needs the journal.
+            return Err(errno(if self.faults.failed.is_some() { libc::EROFS } else { libc::ENOSPC }));
         }
         self.used += bytes;
         Ok(())
@@ -355,9 +361,12 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn sync_all(&self) -> io::Result<()> {
+    fn syncfs(&self) -> io::Result<()> {
         let mut state = self.state();
         let state = &mut *state;
+        if state.faults.failed.is_some() && !state.faults.stopped() {
+            return Ok(());
+        }
         state.faults.check(Call::Sync, "", 0..0)?;
         let mut result = Ok(());
         for (path, node) in state.names.files() {

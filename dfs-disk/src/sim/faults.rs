@@ -14,6 +14,15 @@ pub enum Call {
     Change,
 }
 
+/// The state of a filesystem after a fatal error. Reads still work.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FsFailure {
+    /// Writes still reach the page cache; syncs and metadata changes fail. This is ext4 on Linux 6.1.
+    AbortedJournal,
+    /// Writes fail too. This is btrfs.
+    ReadOnly,
+}
+
 /// The range of a fault that strikes calls without a range too.
 pub(super) const EVERYTHING: Range<u64> = 0..u64::MAX;
 
@@ -32,6 +41,7 @@ pub(super) struct Faults {
     fail_at: Option<u64>,
     stop_at: Option<u64>,
     pub(super) cold: bool,
+    pub(super) failed: Option<FsFailure>,
 }
 
 pub(super) fn eio() -> io::Error {
@@ -58,6 +68,10 @@ impl Faults {
                     return Err(eio());
                 }
             }
+        }
+        match (self.failed, call) {
+            (None, _) | (_, Call::Read) | (Some(FsFailure::AbortedJournal), Call::Write) => {}
+            (Some(_), _) => return Err(io::Error::from_raw_os_error(libc::EROFS)),
         }
         if self.hits(call, path, &range) { Err(eio()) } else { Ok(()) }
     }

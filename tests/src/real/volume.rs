@@ -6,6 +6,7 @@
 //! Losing writes of the device itself is [`crate::crash`]'s part.
 
 use std::fs::File;
+use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -71,7 +72,7 @@ impl Volume {
         std::fs::create_dir_all(at)?;
         let image = image.display().to_string();
         match kind {
-            FsKind::Ext4 => run("mkfs.ext4", &["-q", "-E", "nodiscard", &image])?,
+            FsKind::Ext4 => run("mkfs.ext4", &["-q", "-e", "remount-ro", "-E", "nodiscard", &image])?,
             FsKind::Xfs => run("mkfs.xfs", &["-q", "-K", &image])?,
         };
         let device = run("losetup", &["--find", "--show", &image])?.trim().to_owned();
@@ -120,6 +121,17 @@ impl Volume {
             bail!("FS_IOC_SHUTDOWN of {} on {}: {error}", self.kind, self.at.display());
         }
         Ok(())
+    }
+
+    /// Reports a fatal error to an ext4, which aborts its journal.
+    ///
+    /// # Errors
+    /// When the filesystem is not ext4.
+    pub fn abort_journal(&self) -> anyhow::Result<()> {
+        let device = self.device.trim_start_matches("/dev/");
+        let trigger = format!("/sys/fs/ext4/{device}/trigger_fs_error");
+        let file = File::options().write(true).open(&trigger);
+        file.and_then(|mut file| file.write_all(b"injected by a dfs test")).context(trigger)
     }
 
     /// Unmounts it. Nothing may have a file of it open.
