@@ -6,10 +6,12 @@ cd "$root"
 say "format"; cargo fmt --all --check
 say "scripts"
 for s in scripts/*.sh scripts/*/*.sh .ci/run; do bash -n "$s"; done
+say "linters"; scripts/lint.sh
 say "tables of docs/reliability.md"; scripts/reliability.sh --check
 # Every source file says what it is for.
 bad=$(git ls-files '*/src/*.rs' | while read -r f; do head -n 1 "$f" | grep -q '^//!' || echo "$f"; done)
 [ -z "$bad" ] || die "no //! header: $bad"
 [ "${1:-}" != quick ] || exit 0
+say "linters on bad files"; scripts/lint/self-test.sh
 say "clippy"; cargo clippy --workspace --all-targets --locked --quiet -- -D warnings
 say "docs"; RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet
