@@ -4,6 +4,8 @@
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 read -r version commit < <(grep -v '^#' packaging/previous)
+# Both builds share target/, where cargo tells them apart by version.
+! grep -qxF "version = \"$version\"" Cargo.toml || die "packaging/previous names this version, $version: raise the one in Cargo.toml"
 # scripts/package.sh empties the directory of packages.
 kept=$root/target/packages-previous
 give() {
@@ -37,7 +39,7 @@ unoptimised=(--config 'profile.dev.package.dfs-tests.opt-level=0')
 for package in "$tree"/dfs-*/; do
   unoptimised+=(--config "profile.dev.package.$(basename "$package").opt-level=0")
 done
-(cd "$tree" && cargo build "${unoptimised[@]}" --quiet --offline --target-dir "$root/target" \
+(cd "$tree" && cargo build "${unoptimised[@]}" --quiet --target-dir "$root/target" \
   -p dfs-master -p dfs-chunkserver -p dfs-fuse -p dfs-cli -p dfs-tests "${programs[@]/#/--bin=}")
 for program in "${programs[@]}"; do cp "target/debug/$program" "$tree/programs/"; done
 [ "$("$tree/programs/dfs" --version)" = "dfs $version" ] || die "packaging/previous: $commit is not version $version"
