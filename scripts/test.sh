@@ -90,8 +90,11 @@ done
 took "tests done"
 hear_of packages
 beside automount scripts/test-automount.sh
+beside compatibility scripts/test-compat.sh
 # The machines leave a processor free, and nothing else needs cargo's lock any more.
 beside lints idly scripts/check.sh
 scripts/test-systemd.sh five; took "machines done"
 for name in "${!beside[@]}"; do hear_of "$name"; done
+# Runs alone: emulation needs both processors.
+scripts/test-kernel.sh; took "oldest kernel done"
 say "all passed"
