@@ -20,8 +20,8 @@ const END_WITHIN: Duration = Duration::from_secs(10);
 pub(crate) enum Command {
     /// All sessions: which mounts, whether they are there, how many files they have open
     List,
-    /// End a mount's session and wait until it has ended: its open files and what it wrote and did not sync are lost to it,
-    /// and others get at what it kept from them
+    /// End a mount's session and wait until it has ended. The mount loses its locks, grants and unflushed writes, and reopens
+    /// its other files in a new session
     Evict {
         /// The session's number, or the mount's name if only one has it, as `dfs session list` shows them
         session: String,
@@ -43,8 +43,8 @@ fn evict(target: &Target, text: &str, yes: bool) -> anyhow::Result<()> {
     let SessionReport { session, name, open_files, .. } = find(&reports, text)?;
     let session = *session;
     println!(
-        "session {session}, {name}, with {open_files} open files: calls on them fail from now on, what was written there and not \
-         synced is lost, and its programs are told. The mount goes on with a new session."
+        "session {session}, {name}, with {open_files} open files: its locks and unflushed writes are lost, and their \
+         descriptors fail. Other descriptors reopen. The mount goes on with a new session."
     );
     if !yes {
         confirm("the session's number", &session.to_string())?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::acl::{self, Acl};
-use dfs_proto::ids::{Ino, LogIndex, SizeEpoch};
+use dfs_proto::ids::{Handle, Ino, LogIndex, SizeEpoch};
 use dfs_proto::meta::{
     AskSize, Attr, Commit, Creds, FileKind, Getattr, Getxattr, InodeFlags, Listxattr, Name, Removexattr,
     SetTime, Setattr, Setxattr, SetxattrMode, TellSize, changed_dirs,
@@ -17,7 +17,8 @@ use crate::call::{Answer, Refused, Scope};
 use crate::client::{CacheState, Client};
 use crate::config::Caller;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Gate, Inode, State};
+use crate::handle::FileHandle;
+use crate::inode::{Gate, Inode, State};
 use crate::net::Net;
 use crate::promises::{Marks, Told, ToldAttr};
 use crate::shared::{Shared, Until, lock};
@@ -161,9 +162,29 @@ impl<N: Net> Client<N> {
     ) -> Result<Attr> {
         let shared = &self.shared;
         let until = shared.patience();
-        match shared.inode(ino) {
-            Some(inode) => shared.setattr_open(&inode, handle, set, caller, until).await,
-            None => Ok(shared.setattr_plain(ino, handle, set, caller, Scope::Any, until).await?.body),
+        loop {
+            if set.size.is_some() {
+                // A truncation that only waits for a link is never in doubt.
+                shared.link(until).await?;
+            }
+            if let Some(file) = handle
+                && !Box::pin(shared.ensure_open(file, until)).await?
+            {
+                return Err(Error::Stale);
+            }
+            let open = handle.filter(|file| file.ino() == ino).map(FileHandle::open);
+            let Some(inode) = open.as_ref().map(|open| Arc::clone(&open.inode)).or_else(|| shared.inode(ino))
+            else {
+                return Ok(shared.setattr_plain(ino, None, set, caller, Scope::Any, until).await?.body);
+            };
+            let error = match shared.setattr_open(&inode, open.map(|open| open.id), set, caller, until).await
+            {
+                Err(error) if inode.ended_with(error) => error,
+                result => return result,
+            };
+            if set.size.is_some() && Box::pin(shared.may_have_truncated(&inode, until)).await? {
+                return Err(error);
+            }
         }
     }
 
@@ -276,7 +297,9 @@ impl<N: Net> Client<N> {
     /// What the kernel may remember of the inode now.
     #[must_use]
     pub fn cache_state(&self, ino: Ino) -> CacheState {
-        let Some(inode) = self.shared.inode(ino) else { return CacheState::Unopened };
+        let is_suspended = lock(&self.shared.suspended).contains(ino);
+        let no_handle = if is_suspended { CacheState::Shared } else { CacheState::Unopened };
+        let Some(inode) = self.shared.inode(ino) else { return no_handle };
         let state = inode.lock();
         if state.may_cache() && state.gate != Gate::Draining {
             if state.pending.is_some() {
@@ -286,7 +309,7 @@ impl<N: Net> Client<N> {
             let left = self.shared.session.lease_left(self.shared.now());
             CacheState::Granted(left.saturating_sub(LEASE_MARGIN))
         } else if state.handles.is_empty() {
-            CacheState::Unopened
+            no_handle
         } else {
             CacheState::Shared
         }
@@ -423,16 +446,23 @@ impl<N: Net> Shared<N> {
         });
     }
 
+    /// Returns whether an unanswered truncation of an ended session may have been applied. Repeating it could then delete data
+    /// that other clients have written since.
+    async fn may_have_truncated(&self, inode: &Inode, until: Until) -> Result<bool> {
+        let attr = self.ask_in(&Getattr { ino: inode.ino }, Scope::Any, until).await?.body;
+        let state = inode.lock();
+        Ok((attr.size_epoch, attr.size) != (state.size_epoch, state.committed))
+    }
+
     async fn setattr_plain(
         &self,
         ino: Ino,
-        handle: Option<&FileHandle>,
+        handle: Option<Handle>,
         set: SetAttrs,
         caller: Caller,
         scope: Scope,
         until: Until,
     ) -> Result<Answer<Attr>> {
-        let handle = handle.map(FileHandle::id);
         let SetAttrs { mode, uid, gid, size, atime, mtime } = set;
         let make = |creds| Setattr { ino, handle, mode, uid, gid, size, atime, mtime, creds };
         let bare = self.stays_bare(ino, self.told_bare(ino));
@@ -451,7 +481,7 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn setattr_open(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
-        handle: Option<&FileHandle>,
+        handle: Option<Handle>,
         set: SetAttrs,
         caller: Caller,
         until: Until,

@@ -114,7 +114,7 @@ impl<N: Net> Shared<N> {
             let error = match self.net.call(&Peer::Master(link), out, deadline).await {
                 Ok(frame) => {
                     unanswered.0 = None;
-                    self.session.heard(&frame.header, sent);
+                    self.session.heard(&frame.header, sent, self.now());
                     let body = frame.decode().map_err(|_| Error::Io)?;
                     let index = LogIndex(frame.header.words.word0);
                     let promised = frame.header.flags.contains(PROMISED);
@@ -156,7 +156,7 @@ impl<N: Net> Shared<N> {
         let deadline = until.cap(self.config.master_deadline);
         match self.net.call(&Peer::Master(link), out, deadline).await {
             Ok(frame) => {
-                self.session.heard(&frame.header, sent);
+                self.session.heard(&frame.header, sent, self.now());
                 Ok(Some(frame.decode().map_err(|_| Error::Io)?))
             }
             Err(error) => {
@@ -195,7 +195,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// The link, as soon as there is one.
-    async fn link(&self, until: Until) -> Result<(LinkId, u64)> {
+    pub(crate) async fn link(&self, until: Until) -> Result<(LinkId, u64)> {
         let found = self.session.view.wait(|view| match view.link {
             _ if view.closed => Some(Err(Error::Io)),
             Some(link) => Some(Ok((link, view.incarnation))),

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 pub use crate::attrs::SetAttrs;
 pub use crate::dirs::{DirHandle, DirPage, FRESH};
-pub use crate::inode::FileHandle;
+pub use crate::handle::FileHandle;
 
 use crate::attrs::AttrCache;
 use crate::config::{Config, Upcalls};
@@ -95,6 +95,7 @@ impl<N: Net> Client<N> {
             dir_changes: Mutex::default(),
             early_opens: Mutex::default(),
             kept: Mutex::default(),
+            suspended: Mutex::default(),
             listings: Mutex::default(),
             walks: Mutex::default(),
             timed: Mutex::default(),

@@ -180,6 +180,7 @@ impl<N: Net> Client<N> {
 
     async fn sync_dir(&self, dir: Ino) -> Result<()> {
         let shared = &self.shared;
+        let incarnation = shared.session.incarnation();
         let (seen, durable) = shared.session.log_seen();
         if seen <= durable {
             return Ok(());
@@ -188,13 +189,15 @@ impl<N: Net> Client<N> {
         let request = Commit { durable: true, ..Commit::nothing(dir, SizeEpoch(0)) };
         match shared.ask_in(&request, Scope::Any, until).await {
             Ok(_) => return Ok(()),
+            // Opening the new session made every earlier record durable, or marked it as lost.
+            Err(Refused::Final(Error::Io)) if shared.session.incarnation() != incarnation => return Ok(()),
             // A master that commits files only: its log reaches the disk by itself soon.
             Err(Refused::OldEpoch | Refused::Final(Error::IsDir | Error::Invalid | Error::NotSupported)) => {}
             // It was removed, which is to be on the disk as well.
             Err(Refused::Final(Error::Stale)) => {}
             Err(refused) => return Err(refused.into()),
         }
-        while shared.session.log_seen().1 < seen {
+        while shared.session.incarnation() == incarnation && shared.session.log_seen().1 < seen {
             until.check()?;
             tokio::time::sleep(DURABLE_PAUSE).await;
             shared.renew(until).await?;

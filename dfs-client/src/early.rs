@@ -20,8 +20,9 @@ use crate::client::Client;
 use crate::config::Caller;
 use crate::core::ahead::Plan;
 use crate::core::order::Reader;
-use crate::files::OpenTurn;
-use crate::inode::{FileHandle, Gate};
+use crate::files::{OpenMode, OpenTurn};
+use crate::handle::FileHandle;
+use crate::inode::Gate;
 use crate::net::Net;
 use crate::promises::Told;
 use crate::shared::{Shared, Until, lock};
@@ -90,8 +91,8 @@ impl<N: Net> Shared<N> {
         let (file, told) = opening.file.await.ok()?;
         if self.is_as_opened(&file, told) {
             // Its program opens it now, and has nothing to do with what was reported before.
-            let now = file.open.inode.lock().latch.now();
-            *lock(&file.open.seen) = now;
+            let now = file.open().inode.lock().latch.now();
+            *lock(&file.open().seen) = now;
             return Some(file);
         }
         self.client().release(file);
@@ -128,7 +129,8 @@ impl<N: Net> Shared<N> {
     /// Nobody has changed the file or who may read it, and nobody could.
     fn is_as_opened(&self, file: &FileHandle, told: Told) -> bool {
         let lease_stands = self.lease_stands();
-        let state = file.open.inode.lock();
+        let open = file.open();
+        let state = open.inode.lock();
         let as_opened = file.cached() && state.may_cache() && state.gate == Gate::Open;
         lease_stands && as_opened && !self.trust(file.ino(), told).is_zero()
     }
@@ -179,8 +181,10 @@ impl<N: Net> Shared<N> {
 
     async fn open_and_fetch(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<(FileHandle, Told)> {
         let _turn = OpenTurn::begin(self);
-        let (attr, file) = self.open_file(ino, READ, None, caller, Until::within(LIFE)).await.ok()?;
-        let inode = &file.open.inode;
+        let (attr, file) =
+            self.open_file(ino, READ, OpenMode::Plain, caller, Until::within(LIFE)).await.ok()?;
+        let open = file.open();
+        let inode = &open.inode;
         let fetches = {
             let mut state = inode.lock();
             let all = Plan { ahead_to: state.size, behind: 0 };
@@ -201,7 +205,7 @@ impl<N: Net> Shared<N> {
             // From here on whoever opens it closes it.
             opening.file.close();
             if let Ok((file, _)) = opening.file.try_recv() {
-                let inode = Arc::clone(&file.open.inode);
+                let inode = Arc::clone(&file.open().inode);
                 self.client().release(file);
                 // No program has read it, so none will again.
                 self.close_kept(&inode);
@@ -232,7 +236,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    fn client(self: &Arc<Self>) -> Client<N> {
+    pub(crate) fn client(self: &Arc<Self>) -> Client<N> {
         Client { shared: Arc::clone(self) }
     }
 }

@@ -18,7 +18,8 @@ use crate::call::{Answer, Scope};
 use crate::client::Client;
 use crate::config::Caller;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Gate, Inode, Mapped, Pages, State};
+use crate::handle::{FileHandle, Pages};
+use crate::inode::{Gate, Inode, Mapped, State};
 use crate::net::Net;
 use crate::promises::{Told, ToldAttr};
 use crate::recall::Back;
@@ -62,6 +63,15 @@ pub(crate) enum Truncate {
     Gated,
     /// The file was not known to be open here.
     Blind,
+}
+
+/// The purpose of an open at the master.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OpenMode {
+    Plain,
+    Truncate(Truncate),
+    /// Restores an open of an earlier session.
+    Reopen,
 }
 
 /// What became of an open that was answered.
@@ -134,7 +144,8 @@ impl<N: Net> Client<N> {
         let new = Opening { handle, access, truncate };
         let cut = match shared.install(new, Answer { body: opened, index, link, dirs_told, told }) {
             Installed::Open(attr, file) => {
-                let mut state = file.open.inode.lock();
+                let open = file.open();
+                let mut state = open.inode.lock();
                 state.making = made && access.write;
                 if made {
                     state.alone = Some(state.grant.id);
@@ -149,7 +160,7 @@ impl<N: Net> Client<N> {
         let again = async {
             match cut {
                 Some(file) => shared.cut_again(file, caller, until).await,
-                None => shared.open_file(ino, access, None, caller, until).await,
+                None => shared.open_file(ino, access, OpenMode::Plain, caller, until).await,
             }
         };
         Box::pin(again).await
@@ -162,14 +173,15 @@ impl<N: Net> Client<N> {
         if !access.write
             && !truncate
             && let Some(file) =
-                shared.opened_early(ino, caller).await.or_else(|| shared.reopen(ino, access, caller))
+                shared.opened_early(ino, caller).await.or_else(|| shared.open_kept(ino, access, caller))
         {
             return Ok(file);
         }
         let cut = if truncate { shared.cut_for_open(ino, until).await? } else { None };
         let _turn = OpenTurn::begin(shared);
         let how = if cut.is_some() { Truncate::Gated } else { Truncate::Blind };
-        let (_, file) = shared.open_file(ino, access, truncate.then_some(how), caller, until).await?;
+        let mode = if truncate { OpenMode::Truncate(how) } else { OpenMode::Plain };
+        let (_, file) = shared.open_file(ino, access, mode, caller, until).await?;
         drop(cut);
         Ok(file)
     }
@@ -177,21 +189,23 @@ impl<N: Net> Client<N> {
     /// The last user of the handle is gone. Does not wait.
     pub fn release(&self, handle: FileHandle) {
         let shared = Arc::clone(&self.shared);
-        let inode = &handle.open.inode;
+        let open = shared.unbind(&handle);
+        let inode = &open.inode;
         let (settled, lockers) = {
             let mut state = inode.lock();
-            state.latch.released(*lock(&handle.open.seen));
-            (state.is_settled(), state.close_handle(handle.id()))
+            state.descriptors.remove(&open.id);
+            state.latch.released(*lock(&open.seen));
+            (state.is_settled(), state.close_handle(open.id))
         };
         if settled && lockers.is_empty() {
-            if !shared.keep(&handle) {
-                shared.closed(inode, handle.id());
+            if !shared.keep(&open) {
+                shared.closed(inode, open.id);
             }
         } else {
             let inode = Arc::clone(inode);
-            let id = handle.id();
+            let id = open.id;
             self.shared.spawn(async move {
-                shared.unlock_closed(&handle, lockers).await;
+                shared.unlock_closed(&open, lockers).await;
                 if let Err(error) = shared.settle(&inode, shared.patience()).await {
                     log::warn!(ino:% = inode.ino; "not written back at its close: {error}");
                     // Its writes may still be under way.
@@ -216,12 +230,14 @@ impl<N: Net> Shared<N> {
         self: &Arc<Self>,
         ino: Ino,
         access: Access,
-        truncate: Option<Truncate>,
+        mode: OpenMode,
         caller: Caller,
         until: Until,
     ) -> Result<(ToldAttr, FileHandle)> {
+        let truncate = if let OpenMode::Truncate(how) = mode { Some(how) } else { None };
         loop {
             let handle = self.session.handle();
+            let handle = if mode == OpenMode::Reopen { handle.for_reopen() } else { handle };
             let incarnation = self.session.incarnation();
             let make = |creds| Open { ino, handle, access, truncate: truncate.is_some(), creds };
             let answer = match self.ask_as(caller, Scope::Any, until, make).await {
@@ -245,13 +261,13 @@ impl<N: Net> Shared<N> {
         caller: Caller,
         until: Until,
     ) -> Result<(ToldAttr, FileHandle)> {
-        let inode = &file.open.inode;
+        let open = file.open();
         let set = SetAttrs { size: Some(0), ..SetAttrs::default() };
-        match self.setattr_open(inode, Some(&file), set, caller, until).await {
+        match self.setattr_open(&open.inode, Some(open.id), set, caller, until).await {
             // What a change answers is shown, and not believed.
             Ok(attr) => Ok((ToldAttr { attr, told: Told::default() }, file)),
             Err(error) => {
-                self.closed(inode, file.id());
+                self.client().release(file);
                 Err(error)
             }
         }
@@ -321,7 +337,7 @@ impl<N: Net> Shared<N> {
             (true, false) => Pages::Fresh,
             (true, true) => Pages::Kept,
         };
-        let file = FileHandle::new(&inode, &state, handle, access, pages);
+        let file = FileHandle::new(&inode, &mut state, &attr, handle, access, pages);
         let shown = ToldAttr { attr: state.show(attr), told };
         drop(state);
         if cut_again { Installed::CutAgain(file) } else { Installed::Open(shown, file) }
@@ -428,6 +444,7 @@ impl<N: Net> Shared<N> {
             // Its handles, if any are still held by their owner, see a file that is not there any more.
             state.dead = true;
             inodes.remove(&inode.ino);
+            self.pass_errors_to_suspended(inode.ino, &state);
             lock(&self.owed).keep(inode.ino, &mut state, self.session.log_seen().1);
             self.session.raise_op_floor(state.forget_ops());
             let grant = state.last_grant;

@@ -1,11 +1,11 @@
-//! What is known of an inode that is open or whose grant is kept, and the handles on it.
+//! What is known of an inode that is open or whose grant is kept.
 //!
 //! An [`Inode`] belongs to one incarnation of the session; when that ends it is dead for good, and an
 //! open of the same number makes a new one. Invariant: `places`, `size` and `ahead` are used without
 //! asking the master only while `grant` is held, `dead` is false and the session's lease stands.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, GrantId, Handle, Ino, LogIndex, OpId, SizeEpoch};
 use dfs_proto::locks::RecordLocks;
@@ -16,11 +16,11 @@ use tokio::sync::Notify;
 use crate::ahead::Slot;
 use crate::call::Answer;
 use crate::core::acked::Acked;
-use crate::core::ahead::Stream;
 use crate::core::dirty::Dirty;
-use crate::core::latch::{Latch, Seen};
+use crate::core::latch::Latch;
 use crate::core::opids::OpIds;
 use crate::error::Error;
+use crate::handle::Descriptor;
 use crate::making::Pending;
 use crate::owed::Debt;
 use crate::promises::ToldAttr;
@@ -64,6 +64,8 @@ pub(crate) enum Mapped {
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) dead: bool,
+    /// Set when the session ends: the time by which all its capabilities have expired.
+    pub(crate) capabilities_expire: Micros,
     pub(crate) grant: Grant,
     /// The last grant that was held and has not been given back. An answer that none stands comes also while that is being
     /// recalled: the master has it still.
@@ -77,6 +79,8 @@ pub(crate) struct State {
     pub(crate) handles: BTreeMap<Handle, Access>,
     /// The one of them that no program has: see [`crate::kept`].
     pub(crate) kept: Option<Handle>,
+    /// The handles that an application holds. Empty once the session has ended.
+    pub(crate) descriptors: BTreeMap<Handle, Weak<Descriptor>>,
     /// The place among the idle, if no handle is open.
     pub(crate) idle: Option<u64>,
     pub(crate) attr: Option<ToldAttr>,
@@ -121,6 +125,8 @@ pub(crate) struct State {
     pub(crate) pending: Option<Pending>,
     /// Raised by every write: what was fetched or asked for before is old.
     pub(crate) writes: u64,
+    /// Writes up to this value of `writes` are on the replicas and committed.
+    pub(crate) flushed_writes: u64,
     /// The kernel has had an open since this exists, and with it dropped what it had read under a grant of before.
     pub(crate) in_kernel: bool,
     /// Raised by every truncation by this mount.
@@ -163,6 +169,7 @@ impl Inode {
     pub(crate) fn new(ino: Ino, incarnation: u64, chunk: ChunkSize) -> Inode {
         let state = State {
             dead: false,
+            capabilities_expire: Micros(0),
             grant: Grant { id: GrantId(0), kind: GrantKind::None },
             last_grant: GrantId(0),
             returning: None,
@@ -170,6 +177,7 @@ impl Inode {
             drains: 0,
             handles: BTreeMap::new(),
             kept: None,
+            descriptors: BTreeMap::new(),
             idle: None,
             attr: None,
             attr_as_of: LogIndex(0),
@@ -196,6 +204,7 @@ impl Inode {
             making: false,
             pending: None,
             writes: 0,
+            flushed_writes: 0,
             in_kernel: false,
             cuts: 0,
             unsynced: BTreeMap::new(),
@@ -394,99 +403,6 @@ impl State {
     pub(crate) fn forget_idle_ops(&mut self) {
         let idle = self.ops.extract_if(.., |_, ops| ops.are_answered());
         self.op_floor = idle.map(|(_, ops)| ops.used()).fold(self.op_floor, u64::max);
-    }
-}
-
-/// An open file. Clones are the same open file.
-#[derive(Clone, Debug)]
-pub struct FileHandle {
-    pub(crate) open: Arc<OpenFile>,
-}
-
-#[derive(Debug)]
-pub(crate) struct OpenFile {
-    pub(crate) inode: Arc<Inode>,
-    pub(crate) id: Handle,
-    pub(crate) access: Access,
-    pages: Pages,
-    /// Held for a moment, after the inode's lock where both are needed.
-    pub(crate) seen: Mutex<Seen>,
-    /// Held for a moment, after the inode's lock where both are needed.
-    pub(crate) stream: Mutex<Stream>,
-}
-
-/// What a kernel may do with pages of a file that is opened.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Pages {
-    /// There is no grant: it has none.
-    Uncached,
-    /// The grant is new: it drops what it has, and keeps what it reads.
-    Fresh,
-    /// The grant was held all along.
-    Kept,
-}
-
-impl FileHandle {
-    pub(crate) fn new(
-        inode: &Arc<Inode>,
-        state: &State,
-        id: Handle,
-        access: Access,
-        pages: Pages,
-    ) -> FileHandle {
-        let (seen, stream) = (Mutex::new(state.latch.now()), Mutex::default());
-        FileHandle { open: Arc::new(OpenFile { inode: Arc::clone(inode), id, access, pages, seen, stream }) }
-    }
-
-    #[must_use]
-    pub fn ino(&self) -> Ino {
-        self.open.inode.ino
-    }
-
-    /// Unique in the session.
-    #[must_use]
-    pub fn id(&self) -> Handle {
-        self.open.id
-    }
-
-    #[must_use]
-    pub fn access(&self) -> Access {
-        self.open.access
-    }
-
-    /// How long the file was when the master last said so, with what is buffered here.
-    #[must_use]
-    pub fn known_size(&self) -> u64 {
-        self.open.inode.lock().size
-    }
-
-    /// The session that it was opened in has ended: every call on it fails.
-    #[must_use]
-    pub fn is_stale(&self) -> bool {
-        self.open.inode.lock().dead
-    }
-
-    /// The cluster knows all that was written to the file and set of it here.
-    #[must_use]
-    pub fn is_settled(&self) -> bool {
-        self.open.inode.lock().is_settled()
-    }
-
-    /// It was opened under a grant: the kernel may cache pages. Without: direct I/O.
-    #[must_use]
-    pub fn cached(&self) -> bool {
-        self.open.pages != Pages::Uncached
-    }
-
-    /// Pages that the kernel has from before are still true: the grant was held since it last dropped them.
-    #[must_use]
-    pub fn keeps_pages(&self) -> bool {
-        self.open.pages == Pages::Kept && self.open.inode.lock().in_kernel
-    }
-
-    /// A kernel hears of this open, and drops its pages unless [`FileHandle::keeps_pages`]. Of others it hears nothing.
-    pub fn reaches_kernel(&self) {
-        self.open.inode.lock().in_kernel = true;
     }
 }
 

@@ -11,7 +11,8 @@ use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Access, Attr};
 
 use crate::config::Caller;
-use crate::inode::{FileHandle, Gate, Inode, Pages, State};
+use crate::handle::{FileHandle, OpenFile, Pages};
+use crate::inode::{Gate, Inode, State};
 use crate::net::Net;
 use crate::shared::{Shared, lock};
 
@@ -37,19 +38,19 @@ fn surely_reads(attr: &Attr, caller: Caller) -> bool {
 
 impl<N: Net> Shared<N> {
     /// Keeps a handle that its program has closed. False: it is to be closed.
-    pub(crate) fn keep(self: &Arc<Self>, file: &FileHandle) -> bool {
-        let inode = &file.open.inode;
+    pub(crate) fn keep(self: &Arc<Self>, open: &OpenFile) -> bool {
+        let inode = &open.inode;
         let mut state = inode.lock();
-        if file.access().write || state.kept.is_some() || self.unchanged(&state).is_none() {
+        if open.access.write || state.kept.is_some() || self.unchanged(&state).is_none() {
             return false;
         }
-        state.kept = Some(file.id());
+        state.kept = Some(open.id);
         if state.handles.len() == 1 {
             self.memory.free(state.drop_ahead());
         }
         let oldest = {
             let mut kept = lock(&self.kept);
-            kept.insert(file.id(), Arc::clone(inode));
+            kept.insert(open.id, Arc::clone(inode));
             kept.values().next().filter(|_| kept.len() > KEPT_MAX).cloned()
         };
         drop(state);
@@ -60,12 +61,12 @@ impl<N: Net> Shared<N> {
     }
 
     /// The file open for reading, if that takes no question.
-    pub(crate) fn reopen(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
+    pub(crate) fn open_kept(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
         let inode = self.inode(ino)?;
         let mut state = inode.lock();
-        self.unchanged(&state).filter(|attr| surely_reads(attr, caller))?;
+        let attr = self.unchanged(&state).filter(|attr| surely_reads(attr, caller))?;
         let id = self.take_kept(&mut state)?;
-        Some(FileHandle::new(&inode, &state, id, access, Pages::Kept))
+        Some(FileHandle::new(&inode, &mut state, &attr, id, access, Pages::Kept))
     }
 
     /// The attributes of a file that has a name, while nobody can have changed it or them.

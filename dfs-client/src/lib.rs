@@ -3,7 +3,7 @@
 //!
 //! Reading order: [`client`] (what a program calls), [`config`] and [`error`], [`net`] (the seam to the
 //! world); `shared`, `session`, `predecessor`, `call` and `recall` (talking to the master); `promises` (what it told may be
-//! believed); `names`, `absent`, `dirs`, `listings`, `changes`, `attrs`, `files`, `early`, `kept` and `locks` (the calls of a
+//! believed); `names`, `absent`, `dirs`, `listings`, `changes`, `attrs`, `files`, `handle`, `reopen`, `early`, `kept` and `locks` (the calls of a
 //! filesystem); `inode`, `making` and `maps` (what is known of a file); `write`, `zeros`, `put`, `share` and `sync`, `read`, `get`, `seek` and `ahead` (its
 //! bytes); `servers`, `silence`; `counts`; `core` (decisions without I/O).
 //!
@@ -31,6 +31,8 @@ mod listings;
 mod changes;
 mod attrs;
 mod files;
+mod handle;
+mod reopen;
 mod early;
 mod kept;
 mod locks;

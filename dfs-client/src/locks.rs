@@ -19,7 +19,8 @@ use tokio::sync::OwnedMutexGuard;
 use crate::call::{Refused, Scope};
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Inode, State};
+use crate::handle::{FileHandle, OpenFile};
+use crate::inode::{Inode, State};
 use crate::net::Net;
 use crate::shared::{Shared, Until};
 
@@ -43,51 +44,70 @@ impl<N: Net> Client<N> {
     /// F_SETLK, F_SETLKW: locks, in place of what the owner has of the range. With `interrupted` it waits for others' locks
     /// to go, until that is over; without, they are [`Error::Locked`].
     ///
-    /// A session that ends takes its locks along: every call on the handle fails then.
+    /// Locks end with the session. A handle that held one then fails permanently; a request that only waited is repeated.
     pub async fn lock(
         &self,
         file: &FileHandle,
         ask: LockAsk,
         interrupted: Option<impl Future<Output = ()>>,
     ) -> Result<()> {
-        self.shared.lock(file, ask, interrupted).await
+        let shared = &self.shared;
+        let mut interrupted = std::pin::pin!(interrupted);
+        loop {
+            let open = file.open();
+            let Err(error) = shared.lock(&open, ask, interrupted.as_mut().as_pin_mut()).await else {
+                return Ok(());
+            };
+            Box::pin(shared.recover(file, &open, error, shared.patience())).await?;
+        }
     }
 
     /// F_UNLCK; costs a message where the owner has locked some of it.
     pub async fn unlock(&self, file: &FileHandle, owner: u64, range: Range) -> Result<()> {
-        self.shared.unlock(file, owner, range, self.shared.patience()).await
+        let (shared, until) = (&self.shared, self.shared.patience());
+        shared
+            .across_sessions(
+                file,
+                until,
+                |open| async move { shared.unlock(&open, owner, range, until).await },
+            )
+            .await
     }
 
     /// F_GETLK: a lock that keeps the owner from locking like this.
     pub async fn test_lock(&self, file: &FileHandle, ask: LockAsk) -> Result<Option<LockHeld>> {
-        let inode = &file.open.inode;
+        let (shared, until) = (&self.shared, self.shared.patience());
         let LockAsk { owner, range, kind, .. } = ask;
-        let request = TestLock { ino: inode.ino, owner, range, kind };
-        let scope = Scope::Session(inode.incarnation);
-        Ok(self.shared.ask_in(&request, scope, self.shared.patience()).await?.body.held)
+        let request = TestLock { ino: file.ino(), owner, range, kind };
+        let test = |open: Arc<OpenFile>| async move {
+            Ok(shared.ask_in(&request, Scope::Session(open.inode.incarnation), until).await?.body.held)
+        };
+        shared.across_sessions(file, until, test).await
     }
 
     /// Whether the owner has locked any of the file through this mount.
     #[must_use]
     pub fn has_locked(&self, file: &FileHandle, owner: u64) -> bool {
-        file.open.inode.lock().locks.has_any(owner, Range::ALL)
+        file.open().inode.lock().locks.has_any(owner, Range::ALL)
     }
 
     /// A process closes a descriptor of the file: with that, all that it has locked of it is over. Whether there was any; then
     /// the master has to hear of it, by [`Client::unlock_ended`].
     pub fn end_locks(&self, file: &FileHandle, owner: u64) -> bool {
-        file.open.inode.lock().unlock(owner, Range::ALL)
+        file.open().inode.lock().unlock(owner, Range::ALL)
     }
 
     /// Others may have what the owner has not locked anew since: it, or another program to whom the kernel gives its number.
     pub async fn unlock_ended(&self, file: &FileHandle, owner: u64) -> Result<()> {
         let shared = &self.shared;
+        let file = &file.open();
         let request = all_unlocked(file, owner);
-        let told = shared.patience().bound(shared.tell_parts(&file.open.inode, request)).await;
+        let told = shared.patience().bound(shared.tell_parts(&file.inode, request)).await;
         if told == Err(Error::TimedOut) {
             shared.set_right(file, request);
         }
-        told?
+        // The end of the session has released the locks too.
+        told?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
     }
 }
 
@@ -95,11 +115,11 @@ impl<N: Net> Shared<N> {
     /// See [`Client::lock`].
     async fn lock(
         self: &Arc<Self>,
-        file: &FileHandle,
+        file: &Arc<OpenFile>,
         ask: LockAsk,
         interrupted: Option<impl Future<Output = ()>>,
     ) -> Result<()> {
-        let inode = &file.open.inode;
+        let inode = &file.inode;
         let LockAsk { owner, pid, range, kind } = ask;
         let wait = interrupted.is_some().then(|| self.number());
         let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
@@ -128,10 +148,10 @@ impl<N: Net> Shared<N> {
     /// Waits until no other program of any mount appends to the file.
     pub(crate) async fn begin_append(
         self: &Arc<Self>,
-        file: &FileHandle,
+        file: &Arc<OpenFile>,
         until: Until,
     ) -> Result<Appending<N>> {
-        let turn = until.bound(Arc::clone(&file.open.inode.append_turn).lock_owned()).await?;
+        let turn = until.bound(Arc::clone(&file.inode.append_turn).lock_owned()).await?;
         // Each has an owner of its own: it waits for nobody else, and an unlock that comes late ends no other's.
         let owner = self.number();
         let ask = LockAsk { owner, pid: 0, range: Range::APPEND, kind: LockKind::Write };
@@ -139,7 +159,7 @@ impl<N: Net> Shared<N> {
             // Its error is the answer.
             let _ = until.bound(std::future::pending::<()>()).await;
         };
-        let append = Appending { shared: Arc::clone(self), file: file.clone(), owner, turn: Some(turn) };
+        let append = Appending { shared: Arc::clone(self), file: Arc::clone(file), owner, turn: Some(turn) };
         match self.lock(file, ask, Some(over)).await {
             Ok(()) => Ok(append),
             Err(Error::Interrupted) => Err(Error::TimedOut),
@@ -148,8 +168,13 @@ impl<N: Net> Shared<N> {
     }
 
     /// Whether it is held now, or else waited for.
-    async fn set_lock(self: &Arc<Self>, file: &FileHandle, request: &SetLock, until: Until) -> Result<bool> {
-        let inode = &file.open.inode;
+    async fn set_lock(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        request: &SetLock,
+        until: Until,
+    ) -> Result<bool> {
+        let inode = &file.inode;
         let _turn = inode.lock_turn.lock().await;
         let SetLock { owner, pid, range, kind, .. } = *request;
         {
@@ -182,7 +207,7 @@ impl<N: Net> Shared<N> {
             let LockSet { held } = answer.body;
             if held && let Some(kind) = kind {
                 state.locks.lock(owner, pid, range, kind);
-                state.lock_handles.insert((file.id(), owner));
+                state.lock_handles.insert((file.id, owner));
             }
             return Ok(held);
         }
@@ -190,12 +215,12 @@ impl<N: Net> Shared<N> {
 
     async fn unlock(
         self: &Arc<Self>,
-        file: &FileHandle,
+        file: &Arc<OpenFile>,
         owner: u64,
         range: Range,
         until: Until,
     ) -> Result<()> {
-        let inode = &file.open.inode;
+        let inode = &file.inode;
         {
             let state = inode.lock();
             // What another thread of the owner is asking for just now is not what it unlocks.
@@ -208,11 +233,16 @@ impl<N: Net> Shared<N> {
     }
 
     /// The one who waits had a signal.
-    async fn leave_line(self: &Arc<Self>, file: &FileHandle, request: &SetLock, number: u64) -> Result<()> {
+    async fn leave_line(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        request: &SetLock,
+        number: u64,
+    ) -> Result<()> {
         let SetLock { ino, owner, range, kind, .. } = *request;
         let Some(kind) = kind else { return Err(Error::Invalid) };
         let cancel = CancelLock { ino, owner, range, kind, wait: number };
-        let inode = &file.open.inode;
+        let inode = &file.inode;
         let until = Until::within(CANCEL_WAIT);
         let asked = async {
             let _turn = until.bound(inode.lock_turn.lock()).await?;
@@ -228,9 +258,9 @@ impl<N: Net> Shared<N> {
             }
             Err(Refused::SessionLost) => {}
             Err(_) => {
-                let (shared, file, request) = (Arc::clone(self), file.clone(), *request);
+                let (shared, file, request) = (Arc::clone(self), Arc::clone(file), *request);
                 self.spawn(async move {
-                    let scope = Scope::Session(file.open.inode.incarnation);
+                    let scope = Scope::Session(file.inode.incarnation);
                     if shared.ask_in(&cancel, scope, Until::NEVER).await.is_ok_and(|answer| answer.body.held)
                     {
                         shared.set_right(&file, request);
@@ -242,11 +272,11 @@ impl<N: Net> Shared<N> {
     }
 
     /// Makes what the owner has of a range at the master be what it has here: a request for more was given up.
-    fn set_right(self: &Arc<Self>, file: &FileHandle, request: SetLock) {
-        let (shared, file) = (Arc::clone(self), file.clone());
+    fn set_right(self: &Arc<Self>, file: &Arc<OpenFile>, request: SetLock) {
+        let (shared, file) = (Arc::clone(self), Arc::clone(file));
         self.spawn(async move {
-            if let Err(error) = shared.tell_parts(&file.open.inode, request).await {
-                log::debug!("inode {}: locks are not set right: {error}", file.ino());
+            if let Err(error) = shared.tell_parts(&file.inode, request).await {
+                log::debug!("inode {}: locks are not set right: {error}", file.inode.ino);
             }
         });
     }
@@ -264,10 +294,10 @@ impl<N: Net> Shared<N> {
     }
 
     /// Tells the master of [`State::close_handle`].
-    pub(crate) async fn unlock_closed(&self, file: &FileHandle, owners: Vec<u64>) {
+    pub(crate) async fn unlock_closed(&self, file: &Arc<OpenFile>, owners: Vec<u64>) {
         for owner in owners {
-            if let Err(error) = self.tell_parts(&file.open.inode, all_unlocked(file, owner)).await {
-                log::debug!("inode {}: not unlocked at its close: {error}", file.ino());
+            if let Err(error) = self.tell_parts(&file.inode, all_unlocked(file, owner)).await {
+                log::debug!("inode {}: not unlocked at its close: {error}", file.inode.ino);
             }
         }
     }
@@ -287,7 +317,7 @@ impl<N: Net> Shared<N> {
 /// Nobody else appends to the file until this is dropped.
 pub(crate) struct Appending<N: Net> {
     shared: Arc<Shared<N>>,
-    file: FileHandle,
+    file: Arc<OpenFile>,
     owner: u64,
     /// The next append of this mount begins when the master knows that this one is over.
     turn: Option<OwnedMutexGuard<()>>,
@@ -296,11 +326,11 @@ pub(crate) struct Appending<N: Net> {
 impl<N: Net> Drop for Appending<N> {
     fn drop(&mut self) {
         let (shared, file, owner, turn) =
-            (Arc::clone(&self.shared), self.file.clone(), self.owner, self.turn.take());
+            (Arc::clone(&self.shared), Arc::clone(&self.file), self.owner, self.turn.take());
         self.shared.spawn(async move {
-            file.open.inode.lock().lock_handles.remove(&(file.id(), owner));
+            file.inode.lock().lock_handles.remove(&(file.id, owner));
             if let Err(error) = shared.unlock(&file, owner, Range::APPEND, Until::NEVER).await {
-                log::debug!("inode {}: the end of an append is not told: {error}", file.ino());
+                log::debug!("inode {}: the end of an append is not told: {error}", file.inode.ino);
             }
             drop(turn);
         });
@@ -328,8 +358,8 @@ impl Drop for Line<'_> {
     }
 }
 
-fn all_unlocked(file: &FileHandle, owner: u64) -> SetLock {
-    SetLock { ino: file.ino(), owner, pid: 0, range: Range::ALL, kind: None, wait: None }
+fn all_unlocked(file: &Arc<OpenFile>, owner: u64) -> SetLock {
+    SetLock { ino: file.inode.ino, owner, pid: 0, range: Range::ALL, kind: None, wait: None }
 }
 
 impl State {
@@ -352,6 +382,13 @@ impl State {
         let elsewhere = |owner: &u64| self.lock_handles.iter().any(|(_, other)| other == owner);
         let locks = &mut self.locks;
         owners.into_iter().filter(|owner| !elsewhere(owner) && locks.unlock(*owner, Range::ALL)).collect()
+    }
+
+    /// Returns whether an application holds a lock that it took through this handle.
+    pub(crate) fn holds_lock_through(&self, handle: Handle) -> bool {
+        self.lock_handles
+            .range((handle, 0)..=(handle, u64::MAX))
+            .any(|(_, owner)| self.locks.has_any(*owner, Range::ALL))
     }
 
     pub(crate) fn lock_claims(&self, inode: &Inode) -> impl Iterator<Item = LockClaim> {

@@ -13,7 +13,8 @@ use crate::core::dirty::Held;
 use crate::core::split::{Piece, pieces};
 use crate::error::{Error, Result};
 use crate::get::Source;
-use crate::inode::{FileHandle, Inode, State};
+use crate::handle::{FileHandle, OpenFile};
+use crate::inode::{Inode, State};
 use crate::maps::MapView;
 use crate::net::Net;
 use crate::shared::{Shared, Until, lock};
@@ -35,12 +36,24 @@ struct Start {
 impl<N: Net> Client<N> {
     /// At most `len` bytes from `offset`; fewer only at the end of the file.
     pub async fn read(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
+        let until = self.shared.patience();
+        self.shared
+            .across_sessions(handle, until, |open| self.read_in_session(open, offset, len, until))
+            .await
+    }
+
+    async fn read_in_session(
+        &self,
+        open: Arc<OpenFile>,
+        offset: u64,
+        len: u32,
+        until: Until,
+    ) -> Result<Bytes> {
         let shared = &self.shared;
-        if !handle.open.access.read {
+        if !open.access.read {
             return Err(Error::BadHandle);
         }
-        let until = shared.patience();
-        let inode = &handle.open.inode;
+        let inode = &open.inode;
         let mut renewed = false;
         loop {
             if inode.lock().dead {
@@ -54,7 +67,7 @@ impl<N: Net> Client<N> {
                 renewed = true;
                 continue;
             }
-            let Some(start) = shared.start_read(handle, offset, u64::from(len)) else { continue };
+            let Some(start) = shared.start_read(&open, offset, u64::from(len)) else { continue };
             match shared.finish_read(inode, offset, start, until).await {
                 Err(Refused::OldEpoch) => {
                     until.check()?;
@@ -69,10 +82,11 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn try_read(&self, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
         let shared = &self.shared;
-        if !handle.open.access.read || !shared.lease_stands() {
+        let open = handle.open();
+        if !open.access.read || !shared.lease_stands() {
             return None;
         }
-        let inode = &handle.open.inode;
+        let inode = &open.inode;
         let mut state = inode.lock();
         if !state.may_cache() {
             return None;
@@ -82,31 +96,31 @@ impl<N: Net> Client<N> {
             return Some(Ok(Bytes::new()));
         }
         let bytes = state.slot_over(shared.session.facts().chunk_size, offset, len)?.ready(offset, len)?;
-        shared.follow(handle, &mut state, offset, len);
+        shared.follow(&open, &mut state, offset, len);
         Some(Ok(bytes))
     }
 }
 
 impl<N: Net> Shared<N> {
     /// Tells the handle's stream of a read, and fetches ahead as it says.
-    fn follow(self: &Arc<Self>, handle: &FileHandle, state: &mut State, offset: u64, len: u64) {
-        let plan = lock(&handle.open.stream).read(offset, len, state.size);
+    fn follow(self: &Arc<Self>, open: &OpenFile, state: &mut State, offset: u64, len: u64) {
+        let plan = lock(&open.stream).read(offset, len, state.size);
         if let Some(plan) = plan {
-            self.run_ahead(&handle.open.inode, state, (offset, len), plan);
+            self.run_ahead(&open.inode, state, (offset, len), plan);
         }
     }
 
     /// None when the grant ended meanwhile.
-    fn start_read(self: &Arc<Self>, handle: &FileHandle, offset: u64, len: u64) -> Option<Start> {
+    fn start_read(self: &Arc<Self>, open: &OpenFile, offset: u64, len: u64) -> Option<Start> {
         let chunk = self.session.facts().chunk_size;
-        let mut state = handle.open.inode.lock();
+        let mut state = open.inode.lock();
         if !state.may_cache() {
             return None;
         }
         let len = len.min(state.size.saturating_sub(offset));
         // Now: whatever is acknowledged later than this need not be seen.
         let held = state.dirty.held(offset, len);
-        self.follow(handle, &mut state, offset, len);
+        self.follow(open, &mut state, offset, len);
         let pieces = pieces(chunk, offset, len).into_iter().map(|piece| {
             let slot = state.slot_over(chunk, piece.offset, u64::from(piece.range.len));
             (piece, slot.map(Arc::clone))

@@ -276,7 +276,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// The session ended without us: whatever it had open is dead. Whether its last changes stand, the next session hears.
+    /// Drops all inodes of a session that the master has ended. The next session learns whether their last changes survived.
     pub(crate) fn lose_everything(&self) {
         let inodes = std::mem::take(&mut *lock(&self.inodes));
         lock(&self.dirty).clear();
@@ -285,6 +285,10 @@ impl<N: Net> Shared<N> {
         lock(&self.returns).forget_all();
         for inode in inodes.values() {
             let mut state = inode.lock();
+            // After fdatasync, only the mtime is uncommitted. Its loss is not an error.
+            state.touched &= state.writes > state.flushed_writes;
+            self.suspend_handles(inode.ino, &mut state);
+            state.capabilities_expire = self.session.capabilities_expire();
             let freed = state.lose_dirty() + state.drop_ahead();
             state.dead = true;
             state.gate = Gate::Open;

@@ -19,10 +19,11 @@ use crate::call::Refused;
 use crate::core::split::{Piece, pieces};
 use crate::error::{Error, Result};
 use crate::get::Source;
+use crate::handle::OpenFile;
 use crate::inode::Inode;
 use crate::net::{Net, NetError};
 use crate::put::{Put, Taken, written_at};
-use crate::share::{PARTS, Place};
+use crate::share::{OpenPlace, PARTS};
 use crate::shared::{Shared, Until};
 use crate::sync::Extra;
 use crate::write::{FLIGHTS_MAX, note_ack};
@@ -51,6 +52,7 @@ struct Ends {
     size_epoch: SizeEpoch,
     source: Arc<ChunkPlace>,
     to: Arc<Inode>,
+    writer: Arc<OpenFile>,
     target: Arc<ChunkPlace>,
     until: Until,
 }
@@ -74,18 +76,18 @@ impl<N: Net> Shared<N> {
     /// Waits for all that a copy needs. Nothing is written, and it may be dropped.
     pub(crate) async fn prepare_relay(
         self: &Arc<Self>,
-        (from, from_at): Place<'_>,
-        (to, to_at): Place<'_>,
+        (from, from_at): OpenPlace<'_>,
+        (to, to_at): OpenPlace<'_>,
         len: u64,
     ) -> Result<Prepared<N>> {
         let (until, chunk_size) = (self.patience(), self.session.facts().chunk_size);
         let whole = u64::from(chunk_size.bytes());
         let ((_, from_off), (index, to_off)) = (chunk_size.locate(from_at), chunk_size.locate(to_at));
-        if !from.open.access.read || !self.lease_stands() || !to.open.inode.lock().may_buffer() {
+        if !from.access.read || !self.lease_stands() || !to.inode.lock().may_buffer() {
             return Ok(Prepared::No);
         }
         let (mut pieces, size_epoch) = {
-            let state = from.open.inode.lock();
+            let state = from.inode.lock();
             let len = len.min(state.size.saturating_sub(from_at));
             if !state.may_cache() || len < whole / u64::from(PARTS) {
                 return Ok(Prepared::No);
@@ -99,7 +101,8 @@ impl<N: Net> Shared<N> {
         pieces.truncate(FLIGHTS_MAX);
         let len = pieces.iter().map(|piece| u64::from(piece.range.len)).sum();
         self.check_writer(to, to_at, len, false)?;
-        let (from, to) = (Arc::clone(&from.open.inode), Arc::clone(&to.open.inode));
+        let writer = Arc::clone(to);
+        let (from, to) = (Arc::clone(&from.inode), Arc::clone(&to.inode));
         let source =
             match self.place_of(&from, (pieces[0], size_epoch), &Source::Grant(size_epoch), until).await {
                 Ok(Some(place)) => place,
@@ -119,7 +122,7 @@ impl<N: Net> Shared<N> {
         if !self.lease_stands() {
             return Ok(Prepared::No);
         }
-        let ends = Arc::new(Ends { from, size_epoch, source, to, target, until });
+        let ends = Arc::new(Ends { from, size_epoch, source, to, writer, target, until });
         Ok(Prepared::Ready(Relay { ends, pieces, to_at, _cut: cut }))
     }
 
@@ -136,7 +139,11 @@ impl<N: Net> Shared<N> {
             let task = async move {
                 let (landed, end) =
                     (shared.relay_piece(&ends, piece, to_at + at).await, at + u64::from(piece.range.len));
-                (end, landed.map(|landed| landed.map(|landed| shared.landed(&ends.to, &landed, to_at + end))))
+                (
+                    end,
+                    landed
+                        .map(|landed| landed.map(|landed| shared.landed(&ends.writer, &landed, to_at + end))),
+                )
             };
             tasks.spawn_on(trace::carry(task), &self.runtime);
         }
@@ -166,12 +173,14 @@ impl<N: Net> Shared<N> {
     }
 
     /// The file reaches to `end`, and owes a commit and a sync. Returns [`Landed::smoothly`].
-    fn landed(&self, inode: &Arc<Inode>, landed: &Landed, end: u64) -> bool {
+    fn landed(&self, writer: &OpenFile, landed: &Landed, end: u64) -> bool {
+        let inode = &writer.inode;
         let mut state = inode.lock();
         if !state.dead {
             note_ack(&mut state, &landed.place, end);
             state.size = state.size.max(state.acked_end);
             self.wrote(&mut state);
+            writer.note_write(&state);
             self.write_back_later(inode, &mut state);
         }
         landed.smoothly

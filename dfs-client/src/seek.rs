@@ -12,7 +12,8 @@ use crate::client::Client;
 use crate::core::split::Piece;
 use crate::error::{Error, Result};
 use crate::get::Source;
-use crate::inode::{FileHandle, Inode, Mapped};
+use crate::handle::{FileHandle, OpenFile};
+use crate::inode::{Inode, Mapped};
 use crate::maps::MapView;
 use crate::net::Net;
 use crate::shared::{Shared, Until};
@@ -28,12 +29,24 @@ pub enum Seek {
 impl<N: Net> Client<N> {
     /// The first offset from `offset` on that is what is looked for; none behind the last, or behind the file's end.
     pub async fn seek(&self, handle: &FileHandle, offset: u64, what: Seek) -> Result<Option<u64>> {
+        let until = self.shared.patience();
+        self.shared
+            .across_sessions(handle, until, |open| self.seek_in_session(open, offset, what, until))
+            .await
+    }
+
+    async fn seek_in_session(
+        &self,
+        open: Arc<OpenFile>,
+        offset: u64,
+        what: Seek,
+        until: Until,
+    ) -> Result<Option<u64>> {
         let shared = &self.shared;
-        let inode = &handle.open.inode;
+        let inode = &open.inode;
         if let Some(size) = shared.size_if_all_data(inode, offset) {
             return Ok(Some(if what == Seek::Data { offset } else { size }));
         }
-        let until = shared.patience();
         loop {
             if inode.lock().dead {
                 return Err(Error::Stale);

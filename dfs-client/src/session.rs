@@ -2,7 +2,7 @@
 //!
 //! One task owns the link; whoever needs it waits on [`View`]. A session that the master ended is an
 //! *incarnation* of the past: every inode that was open belongs to it and is dead, and what it had
-//! buffered is lost and reported.
+//! buffered is lost and reported. [`crate::reopen`] moves the handles to the next session.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -56,6 +56,7 @@ struct State {
     clock: MasterClock,
     lease_until: Micros,
     last_sent: Micros,
+    last_received: Micros,
     facts: Facts,
     term: Term,
     seen: LogIndex,
@@ -96,6 +97,7 @@ impl Session {
             clock: MasterClock::default(),
             lease_until: Micros(0),
             last_sent: Micros(0),
+            last_received: Micros(0),
             facts,
             term: Term(0),
             seen: LogIndex(0),
@@ -126,6 +128,14 @@ impl Session {
     /// What is left of the session's lease; zero when it may be over.
     pub(crate) fn lease_left(&self, now: Micros) -> Duration {
         Duration::from_micros(lock(&self.state).lease_until.0.saturating_sub(now.0))
+    }
+
+    /// Returns the time by which every capability received so far has expired: one lease after it was issued, plus a margin
+    /// for clock drift.
+    pub(crate) fn capabilities_expire(&self) -> Micros {
+        let state = lock(&self.state);
+        let lease_ms = state.facts.lease_ms;
+        state.last_received.plus_ms(lease_ms.saturating_add(lease_ms / 16))
     }
 
     /// Whether an answer came to a question asked within this time.
@@ -171,12 +181,13 @@ impl Session {
     }
 
     /// Learns from a reply to a request sent at `sent`.
-    pub(crate) fn heard(&self, header: &Header, sent: Micros) {
+    pub(crate) fn heard(&self, header: &Header, sent: Micros, received: Micros) {
         let words = header.words;
         let mut state = lock(&self.state);
         state.clock.observe(words.word2, MasterMs(words.word1), sent);
         state.lease_until = state.lease_until.max(lease_until(sent, state.facts.lease_ms));
         state.last_sent = state.last_sent.max(sent);
+        state.last_received = state.last_received.max(received);
         if matches!(header.op, Op::OpenSession | Op::ResumeSession) {
             // Its log may be another than the one that was seen: until that is taken in, nothing more counts as durable.
             return;
@@ -395,7 +406,7 @@ impl<N: Net> Shared<N> {
         let sent = self.now();
         let frame = self.net.call(&Peer::Master(link), out, deadline).await?;
         let reply = frame.decode().map_err(|_| NetError::Malformed)?;
-        self.session.heard(&frame.header, sent);
+        self.session.heard(&frame.header, sent, self.now());
         Ok((reply, sent))
     }
 
@@ -457,9 +468,12 @@ impl<N: Net> Shared<N> {
                 Ok(())
             }
             Err(NetError::Status(Status::NoSession, _)) => {
-                log::warn!("the master ended the session: open files are lost");
+                log::warn!(
+                    "the master ended the session: unflushed writes and locks are lost, open files are reopened"
+                );
                 self.session.ended();
                 self.lose_everything();
+                self.spawn(Arc::clone(self).reopen_suspended());
                 self.open_session(link).await
             }
             Err(error) => Err(error),

@@ -6,13 +6,15 @@
 //! What the other file had there is overwritten, so this goes as a truncation does: nothing of this mount is under way for the
 //! file meanwhile, and the new size epoch makes an end of all that was sent before.
 
+use std::sync::Arc;
+
 use dfs_proto::meta::ShareChunk;
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, IO_MAX};
 
 use crate::call::{Refused, Scope};
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inode::FileHandle;
+use crate::handle::{FileHandle, OpenFile};
 use crate::net::Net;
 use crate::relay::Prepared;
 use crate::shared::Shared;
@@ -23,6 +25,9 @@ pub(crate) const PARTS: u32 = 64;
 
 /// An open file, and a byte in it.
 pub type Place<'a> = (&'a FileHandle, u64);
+
+/// A [`Place`] within one session.
+pub(crate) type OpenPlace<'a> = (&'a Arc<OpenFile>, u64);
 
 /// What a copy moves of one chunk.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +47,14 @@ enum Mover {
     ServersAtLast,
     /// They failed, and are not asked again in this call.
     Mount,
+}
+
+/// The result of trying to copy without moving data through the client.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Copied(u64),
+    /// The client must copy at most this many bytes itself.
+    ReadAndWrite(u64),
 }
 
 impl<N: Net> Client<N> {
@@ -65,10 +78,24 @@ impl<N: Net> Client<N> {
                 () = std::future::ready(()) => {}
             }
             let (from, to, len) = ((from, from_at + copied), (to, to_at + copied), len - copied);
-            // This goes to its end, which whoever writes to the file next waits for.
-            let some = match self.share(from, to, len).await {
-                Ok(0) => self.move_bytes(from, to, len, &mut mover, stop).await,
-                shared => shared,
+            let (source, target) = (from.0.open(), to.0.open());
+            let ends = ((&source, from.1), (&target, to.1));
+            // Not cancelled by `stop`: the file's next writer waits for the outcome.
+            let step = match self.share(ends.0, ends.1, len).await {
+                Ok(0) => self.offload(ends.0, ends.1, len, &mut mover, stop).await,
+                shared => shared.map(Step::Copied),
+            };
+            // After a session's end, the read and the write reopen the files.
+            let ended = |error| source.inode.ended_with(error) || target.inode.ended_with(error);
+            let step = if step.is_err_and(ended) { Ok(Step::ReadAndWrite(len)) } else { step };
+            let some = match step {
+                Ok(Step::Copied(bytes)) => Ok(bytes),
+                Ok(Step::ReadAndWrite(len)) => tokio::select! {
+                    biased;
+                    _ = &mut *stop => Ok(0),
+                    some = self.copy_bytes(from, to, len) => some,
+                },
+                Err(error) => Err(error),
             };
             match some {
                 Ok(0) => break,
@@ -80,20 +107,20 @@ impl<N: Net> Client<N> {
         Ok(copied)
     }
 
-    /// Returns how many; 0 at the end of `from`, and once `stop` resolves.
-    async fn move_bytes(
+    /// Lets the chunk servers copy the next bytes if they can. Copies 0 bytes once `stop` resolves.
+    async fn offload(
         &self,
-        from: Place<'_>,
-        to: Place<'_>,
+        from: OpenPlace<'_>,
+        to: OpenPlace<'_>,
         mut len: u64,
         mover: &mut Mover,
         stop: &mut (impl Future + Unpin + Send),
-    ) -> Result<u64> {
+    ) -> Result<Step> {
         let before = *mover;
         if before != Mover::Mount {
             let prepared = tokio::select! {
                 biased;
-                _ = &mut *stop => return Ok(0),
+                _ = &mut *stop => return Ok(Step::Copied(0)),
                 prepared = Box::pin(self.shared.prepare_relay(from, to, len)) => prepared?,
             };
             *mover = Mover::Servers;
@@ -105,7 +132,7 @@ impl<N: Net> Client<N> {
                         *mover = Mover::Mount;
                     }
                     if relayed.bytes > 0 {
-                        return Ok(relayed.bytes);
+                        return Ok(Step::Copied(relayed.bytes));
                     }
                 }
                 Prepared::AfterAWrite if before == Mover::Servers => {
@@ -115,11 +142,7 @@ impl<N: Net> Client<N> {
                 Prepared::AfterAWrite | Prepared::No => {}
             }
         }
-        tokio::select! {
-            biased;
-            _ = stop => Ok(0),
-            some = self.copy_bytes(from, to, len) => some,
-        }
+        Ok(Step::ReadAndWrite(len))
     }
 
     async fn copy_bytes(&self, (from, from_at): Place<'_>, (to, to_at): Place<'_>, len: u64) -> Result<u64> {
@@ -137,23 +160,28 @@ impl<N: Net> Client<N> {
 
     /// Lets `to` have the chunk that `from` has, if that is what the copy begins with. Returns how many bytes that were: 0
     /// where they have to be read and written.
-    async fn share(&self, (from, from_at): Place<'_>, (to, to_at): Place<'_>, len: u64) -> Result<u64> {
+    async fn share(
+        &self,
+        (from, from_at): OpenPlace<'_>,
+        (to, to_at): OpenPlace<'_>,
+        len: u64,
+    ) -> Result<u64> {
         let shared = &self.shared;
         let until = shared.patience();
-        let inode = &to.open.inode;
+        let inode = &to.inode;
         let Some(piece) = shared.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
         shared.check_writer(to, to_at, piece.end - piece.start, false)?;
-        shared.settle_pending(to.ino(), until).await?;
+        shared.settle_pending(to.inode.ino, until).await?;
         let cut = shared.begin_cut(inode, until).await?;
         let _turn = inode.turn.lock().await;
         // Both may have been written to before the gate was closed.
         let Some(piece) = shared.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
         let request = ShareChunk {
-            ino: to.ino(),
+            ino: to.inode.ino,
             index: piece.index,
             size_epoch: inode.size_epoch(),
             size_at_least: piece.end,
-            from: from.ino(),
+            from: from.inode.ino,
             from_index: piece.from_index,
         };
         let answer = match shared.ask_in(&request, Scope::Session(inode.incarnation), until).await {
@@ -176,15 +204,20 @@ impl<N: Net> Client<N> {
 impl<N: Net> Shared<N> {
     /// The chunk that the copy begins with, if both files have it at a border, all that the first has of it is copied, and
     /// nothing that the second has behind it is lost.
-    fn shareable(&self, (from, from_at): Place<'_>, (to, to_at): Place<'_>, len: u64) -> Option<Piece> {
+    fn shareable(
+        &self,
+        (from, from_at): OpenPlace<'_>,
+        (to, to_at): OpenPlace<'_>,
+        len: u64,
+    ) -> Option<Piece> {
         let chunk_size = self.session.facts().chunk_size;
         let ((from_index, from_off), (index, off)) = (chunk_size.locate(from_at), chunk_size.locate(to_at));
-        if from.ino() == to.ino() || from_off != 0 || off != 0 || !from.open.access.read {
+        if from.inode.ino == to.inode.ino || from_off != 0 || off != 0 || !from.access.read {
             return None;
         }
         let whole = u64::from(chunk_size.bytes());
         let bytes = {
-            let state = from.open.inode.lock();
+            let state = from.inode.lock();
             let known = state.may_cache() && state.is_settled();
             if known { state.size.saturating_sub(from_at).min(whole) } else { 0 }
         };
@@ -192,7 +225,7 @@ impl<N: Net> Shared<N> {
         if bytes < whole / u64::from(PARTS) || bytes > len {
             return None;
         }
-        let state = to.open.inode.lock();
+        let state = to.inode.lock();
         let fits = bytes == whole || state.size <= end;
         (state.may_buffer() && fits).then_some(Piece { from_index, index, start: to_at, end })
     }

@@ -1,6 +1,6 @@
 //! What all parts of a client share: settings, network, session, the table of inodes, and memory.
 //!
-//! Lock order: the table, then an inode's state, then any of the others, which are leaves: held for a
+//! Lock order: the table, then an inode's state, then a handle's binding, then any of the others, which are leaves: held for a
 //! look-up and never together.
 
 use std::collections::BTreeMap;
@@ -30,6 +30,7 @@ use crate::listings::Listings;
 use crate::net::Net;
 use crate::owed::Owed;
 use crate::promises::Promises;
+use crate::reopen::Suspended;
 use crate::servers::Directory;
 use crate::session::Session;
 use crate::silence::Timed;
@@ -65,6 +66,7 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) promises: Mutex<Promises>,
     pub(crate) early_opens: Mutex<Early>,
     pub(crate) kept: Mutex<Kept>,
+    pub(crate) suspended: Mutex<Suspended>,
     pub(crate) listings: Mutex<Listings>,
     pub(crate) walks: Mutex<Walks>,
     pub(crate) timed: Mutex<Timed>,

@@ -17,7 +17,8 @@ use crate::call::{Refused, Scope};
 use crate::client::Client;
 use crate::core::retry::{Backoff, ChunkNext, after_chunk};
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Inode, Mapped, State, Unsynced};
+use crate::handle::{FileHandle, OpenFile};
+use crate::inode::{Inode, Mapped, State, Unsynced};
 use crate::making::Pending;
 use crate::net::{Net, NetError};
 use crate::shared::{Shared, Until, lock};
@@ -83,41 +84,56 @@ impl<N: Net> Client<N> {
     /// says what went wrong with earlier writes and no fsync of the handle has reported, which that still does.
     pub async fn flush(&self, handle: &FileHandle) -> Result<()> {
         let until = self.shared.patience();
-        let settled = self.shared.settle(&handle.open.inode, until).await;
-        handle.open.inode.lock().making = false;
-        handle.at_close()?;
+        let open = handle.open();
+        let settled = self.shared.settle(&open.inode, until).await;
+        open.inode.lock().making = false;
+        open.at_close()?;
         settled
     }
 
     /// [`Client::flush`] when there is nothing to do.
     #[must_use]
     pub fn try_flush(&self, handle: &FileHandle) -> Option<Result<()>> {
+        let open = handle.open();
         let settled = {
-            let mut state = handle.open.inode.lock();
+            let mut state = open.inode.lock();
             let settled = state.is_settled();
             // Its program has closed it: whatever is set from now on is the master's to know.
             state.making &= !settled;
+            if settled {
+                state.flushed_writes = state.writes;
+            }
             settled
         };
-        settled.then(|| handle.at_close())
+        settled.then(|| open.at_close())
     }
 
     /// [`Client::flush`], and then all of it on the disks of all replicas and of the masters.
     pub async fn fsync(&self, handle: &FileHandle, datasync: bool) -> Result<()> {
         let until = self.shared.patience();
-        let synced = self.shared.sync_inode(&handle.open.inode, datasync, until).await;
-        handle.report()?;
+        let sync =
+            |open: Arc<OpenFile>| async move { self.shared.sync_inode(&open.inode, datasync, until).await };
+        let synced = self.shared.across_sessions(handle, until, sync).await;
+        handle.open().report()?;
         synced
     }
 }
 
-impl FileHandle {
+impl Inode {
+    /// Advances [`State::flushed_writes`].
+    fn note_flushed(&self, writes: u64) {
+        let mut state = self.lock();
+        state.flushed_writes = state.flushed_writes.max(writes);
+    }
+}
+
+impl OpenFile {
     fn report(&self) -> Result<()> {
-        self.open.inode.lock().latch.check(&mut lock(&self.open.seen))
+        self.inode.lock().latch.check(&mut lock(&self.seen))
     }
 
     fn at_close(&self) -> Result<()> {
-        self.open.inode.lock().latch.at_close(&mut lock(&self.open.seen))
+        self.inode.lock().latch.at_close(&mut lock(&self.seen))
     }
 }
 
@@ -144,8 +160,11 @@ impl<N: Net> Shared<N> {
 
     /// Drains, and commits what the master does not know yet.
     pub(crate) async fn settle(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        let writes = inode.lock().writes;
         self.drain(inode, until).await?;
-        self.commit(inode, Extra::default(), until).await
+        self.commit(inode, Extra::default(), until).await?;
+        inode.note_flushed(writes);
+        Ok(())
     }
 
     /// Commits the size that is on the replicas, and the mtime of what was written.
@@ -187,6 +206,7 @@ impl<N: Net> Shared<N> {
         state.synced.extend(extra.synced);
         state.take_answer(&answer);
         if state.is_settled() {
+            state.flushed_writes = state.writes;
             state.dirty_since = None;
             lock(&self.dirty).remove(&inode.ino);
         }
@@ -223,7 +243,8 @@ impl<N: Net> Shared<N> {
         datasync: bool,
         until: Until,
     ) -> Result<()> {
-        let synced = self.sync_open(inode, datasync, until).await;
+        let writes = inode.lock().writes;
+        let synced = self.sync_open(inode, datasync, until).await.inspect(|()| inode.note_flushed(writes));
         // With the session its capabilities ended: whatever was owed was not synced through this handle.
         if inode.lock().dead { Err(Error::Io) } else { synced }
     }
@@ -505,6 +526,7 @@ impl<N: Net> Shared<N> {
             for inode in inodes {
                 let mut state = inode.lock();
                 if state.dead || state.is_settled() {
+                    state.flushed_writes = state.writes;
                     state.dirty_since = None;
                     lock(&self.dirty).remove(&inode.ino);
                     continue;

@@ -15,7 +15,8 @@ use crate::client::Client;
 use crate::core::dirty::Batch;
 use crate::core::split::pieces;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Gate, Inode, State};
+use crate::handle::{FileHandle, OpenFile};
+use crate::inode::{Gate, Inode, State};
 use crate::net::Net;
 use crate::put::Put;
 use crate::shared::{Shared, Until, lock};
@@ -83,10 +84,31 @@ impl<N: Net> Client<N> {
     /// Writes all of `data`, at the end of the file if `append`. Buffered under a write grant, else on
     /// all replicas and with its size committed when this returns.
     pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
+        let until = self.shared.patience();
+        loop {
+            let (open, mut done) = (handle.open(), Placed::default());
+            match self.write_in_session(&open, offset, &data, append, &mut done, until).await {
+                // An append that reached the replicas may have been committed. Repeating it could duplicate it.
+                Err(error) if !append || done.pieces.is_empty() => {
+                    Box::pin(self.shared.recover(handle, &open, error, until)).await?;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn write_in_session(
+        &self,
+        open: &Arc<OpenFile>,
+        offset: u64,
+        data: &Bytes,
+        append: bool,
+        done: &mut Placed,
+        until: Until,
+    ) -> Result<usize> {
         let shared = &self.shared;
-        let inode = &handle.open.inode;
-        let until = shared.patience();
-        shared.check_writer(handle, offset, len_of(data.len())?, append)?;
+        let inode = &open.inode;
+        shared.check_writer(open, offset, len_of(data.len())?, append)?;
         loop {
             let mut changed = std::pin::pin!(inode.changed.notified());
             changed.as_mut().enable();
@@ -94,13 +116,13 @@ impl<N: Net> Client<N> {
             freed.as_mut().enable();
             // A write grant can arrive during a write-through append. The cached size is behind until that append commits.
             let turn = if append { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
-            let buffered = shared.buffer(inode, offset, &data, append)?;
+            let buffered = shared.buffer(open, offset, data, append)?;
             drop(turn);
             match buffered {
                 Buffered::Done => return Ok(data.len()),
                 Buffered::Renew => shared.renew(until).await?,
                 Buffered::Through => {
-                    if shared.write_through(handle, offset, &data, append, until).await? {
+                    if shared.write_through(open, offset, data, append, done, until).await? {
                         return Ok(data.len());
                     }
                 }
@@ -130,28 +152,20 @@ impl<N: Net> Client<N> {
         append: bool,
     ) -> Option<Result<usize>> {
         let shared = &self.shared;
-        let checked = len_of(data.len()).and_then(|len| shared.check_writer(handle, offset, len, append));
-        if let Err(error) = checked {
-            return Some(Err(error));
-        }
-        let _turn = if append { Some(handle.open.inode.append_turn.try_lock().ok()?) } else { None };
-        match shared.buffer(&handle.open.inode, offset, data, append) {
+        let open = handle.open();
+        let _turn = if append { Some(open.inode.append_turn.try_lock().ok()?) } else { None };
+        let checked = len_of(data.len()).and_then(|len| shared.check_writer(&open, offset, len, append));
+        match checked.and_then(|()| shared.buffer(&open, offset, data, append)) {
             Ok(Buffered::Done) => Some(Ok(data.len())),
             Ok(Buffered::Wait | Buffered::Renew | Buffered::Through) => None,
+            Err(error) if open.inode.ended_with(error) && !handle.is_stale() => None,
             Err(error) => Some(Err(error)),
         }
     }
 }
 
 impl<N: Net> Shared<N> {
-    pub(crate) fn check_writer(
-        &self,
-        handle: &FileHandle,
-        offset: u64,
-        len: u64,
-        append: bool,
-    ) -> Result<()> {
-        let open = &handle.open;
+    pub(crate) fn check_writer(&self, open: &OpenFile, offset: u64, len: u64, append: bool) -> Result<()> {
         if !open.access.write {
             return Err(Error::BadHandle);
         }
@@ -167,13 +181,8 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    fn buffer(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        offset: u64,
-        data: &[u8],
-        append: bool,
-    ) -> Result<Buffered> {
+    fn buffer(self: &Arc<Self>, open: &OpenFile, offset: u64, data: &[u8], append: bool) -> Result<Buffered> {
+        let inode = &open.inode;
         let lease_stands = self.lease_stands();
         let len = len_of(data.len())?;
         let mut state = inode.lock();
@@ -204,6 +213,7 @@ impl<N: Net> Shared<N> {
         state.size = state.size.max(at + len);
         state.since_flush += len;
         self.wrote(&mut state);
+        open.note_write(&state);
         // A flush whose bytes a cut has dropped has no request at whose end these would be sent, and would wait for them for ever.
         let flush_idles = state.flushing > 0 && state.dirty.flights() == 0;
         if flush_idles || state.dirty.full_windows() > 0 || state.dirty.bytes() > SCATTERED_MAX {
@@ -303,15 +313,16 @@ impl<N: Net> Shared<N> {
     /// Writes on all replicas and commits. False when the grant came back meanwhile: buffer instead.
     async fn write_through(
         self: &Arc<Self>,
-        handle: &FileHandle,
+        open: &Arc<OpenFile>,
         offset: u64,
         data: &Bytes,
         append: bool,
+        done: &mut Placed,
         until: Until,
     ) -> Result<bool> {
-        let inode = &handle.open.inode;
-        let turn = if append { Some(self.begin_append(handle, until).await?) } else { None };
-        let mut done = Placed { at: offset, ..Placed::default() };
+        let inode = &open.inode;
+        let turn = if append { Some(self.begin_append(open, until).await?) } else { None };
+        *done = Placed { at: offset, ..Placed::default() };
         loop {
             let tails_lost = inode.lock().tails_lost;
             if append {
@@ -325,7 +336,7 @@ impl<N: Net> Shared<N> {
             if done.pieces.is_empty() && inode.lock().may_buffer() {
                 return Ok(false);
             }
-            let Some(epoch) = self.put_pieces(inode, &mut done, data, append, until).await? else {
+            let Some(epoch) = self.put_pieces(inode, done, data, append, until).await? else {
                 inode.lock().places.clear();
                 until.check()?;
                 continue;

@@ -18,7 +18,8 @@ use crate::core::opids::OpIds;
 use crate::core::retry::Backoff;
 use crate::core::split::within;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Inode};
+use crate::handle::{FileHandle, OpenFile};
+use crate::inode::Inode;
 use crate::net::Net;
 use crate::put::Put;
 use crate::shared::{Shared, Until};
@@ -28,10 +29,16 @@ impl<N: Net> Client<N> {
     /// What the file has of `len` bytes from `offset` is zeros on all replicas when this returns, and of whole blocks
     /// the space is given back. The file stays as long as it is.
     pub async fn punch(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
+        let until = self.shared.patience();
+        self.shared
+            .across_sessions(handle, until, |open| self.punch_in_session(open, offset, len, until))
+            .await
+    }
+
+    async fn punch_in_session(&self, open: Arc<OpenFile>, offset: u64, len: u64, until: Until) -> Result<()> {
         let shared = &self.shared;
-        let inode = &handle.open.inode;
-        let until = shared.patience();
-        shared.check_writer(handle, offset, len, false)?;
+        let inode = &open.inode;
+        shared.check_writer(&open, offset, len, false)?;
         let end = offset.saturating_add(len);
         let cut = shared.close_gate(inode, until).await?;
         let emptied = shared.put_zeros(inode, offset, end, until).await?;
@@ -46,6 +53,7 @@ impl<N: Net> Client<N> {
             let buffers = state.may_buffer();
             if buffers {
                 shared.wrote(&mut state);
+                open.note_write(&state);
                 shared.write_back_later(inode, &mut state);
             }
             buffers
@@ -61,10 +69,14 @@ impl<N: Net> Client<N> {
 
     /// The file is at least `size` bytes long when this returns; what it gains reads as zeros.
     pub async fn extend(&self, handle: &FileHandle, size: u64) -> Result<()> {
+        let until = self.shared.patience();
+        self.shared.across_sessions(handle, until, |open| self.extend_in_session(open, size, until)).await
+    }
+
+    async fn extend_in_session(&self, open: Arc<OpenFile>, size: u64, until: Until) -> Result<()> {
         let shared = &self.shared;
-        let inode = &handle.open.inode;
-        let until = shared.patience();
-        shared.check_writer(handle, 0, size, false)?;
+        let inode = &open.inode;
+        shared.check_writer(&open, 0, size, false)?;
         let cut = shared.close_gate(inode, until).await?;
         if let Some(pending) = &mut inode.lock().pending {
             pending.written();
@@ -79,7 +91,9 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// `NoSpace` when it has not. Room is not set aside: replicas are as sparse as the file.
     pub async fn check_room(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
-        self.shared.check_writer(handle, offset, len, false)?;
+        let check =
+            |open: Arc<OpenFile>| std::future::ready(self.shared.check_writer(&open, offset, len, false));
+        self.shared.across_sessions(handle, self.shared.patience(), check).await?;
         let size = self.getattr(handle.ino()).await?.size;
         let more = offset.saturating_add(len).saturating_sub(size.max(offset));
         if more > 0 && more > self.statfs().await?.free_bytes { Err(Error::NoSpace) } else { Ok(()) }

@@ -131,6 +131,22 @@ impl ChunkId {
     }
 }
 
+impl Handle {
+    const REOPEN: u64 = 1 << 63;
+
+    /// Marks the handle as restoring an open of an expired session. A master that does not know the mark sees an ordinary number.
+    #[must_use]
+    pub fn for_reopen(self) -> Handle {
+        Handle(self.0 | Self::REOPEN)
+    }
+
+    /// Returns whether the handle has the mark of [`Handle::for_reopen`].
+    #[must_use]
+    pub fn is_reopen(self) -> bool {
+        self.0 & Self::REOPEN != 0
+    }
+}
+
 impl ChunkVersion {
     /// How many low bits count the changes within a generation.
     const COUNTER_BITS: u32 = 20;

@@ -54,6 +54,8 @@ mod active {
         LockTooSoon,
         /// A mount does not tell a new leader what its programs have locked.
         LockNotClaimed,
+        /// A handle is reopened although it lost a lock with its session.
+        ReopenWithoutLock,
         /// A change is answered before the mounts that believe what was before have been called back.
         ChangeNotAwaited,
         /// A mount confirms a callback, and leaves its kernel what it believes.

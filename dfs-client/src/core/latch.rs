@@ -29,6 +29,15 @@ pub(crate) struct Seen {
     at_close: u64,
     /// As of its last write.
     at_write: u64,
+    /// An unreported error from an earlier session.
+    inherited: Option<Error>,
+}
+
+impl Seen {
+    /// Adds an error that is not in the latch of the handle's inode.
+    pub(crate) fn inherit(&mut self, error: Error) {
+        self.inherited = Some(error);
+    }
 }
 
 impl Latch {
@@ -46,19 +55,29 @@ impl Latch {
     /// What a handle opened now has to do with: nothing that was reported before.
     pub(crate) fn now(&self) -> Seen {
         let before = self.count - u64::from(self.is_unheard());
-        Seen { reported: before, at_close: before, at_write: before }
+        Seen { reported: before, at_close: before, at_write: before, inherited: None }
+    }
+
+    /// Returns the most recent error, whether or not it was reported.
+    pub(crate) fn last(&self) -> Option<Error> {
+        self.last
+    }
+
+    /// Returns the state of a reopened handle. It reports any error still due here, and every error of its new inode.
+    pub(crate) fn carry_over(&self, seen: Seen) -> Seen {
+        Seen { inherited: self.due(seen).err(), ..Seen::default() }
     }
 
     /// What the handle has not reported yet.
     fn due(&self, seen: Seen) -> Result<(), Error> {
-        self.last.filter(|_| seen.reported < self.count).map_or(Ok(()), Err)
+        self.last.filter(|_| seen.reported < self.count).or(seen.inherited).map_or(Ok(()), Err)
     }
 
     /// Reports an error that the handle has not reported yet.
     pub(crate) fn check(&mut self, seen: &mut Seen) -> Result<(), Error> {
         let due = self.due(*seen);
         self.heard |= due.is_err();
-        seen.reported = self.count;
+        (seen.reported, seen.inherited) = (self.count, None);
         due
     }
 

@@ -8,7 +8,7 @@ use crate::call::Scope;
 use crate::client::Client;
 use crate::config::Caller;
 use crate::error::{Error, Result};
-use crate::inode::FileHandle;
+use crate::handle::FileHandle;
 use crate::net::Net;
 use crate::promises::ToldAttr;
 use crate::shared::lock;

@@ -7,12 +7,13 @@ use dfs_client::{Client, Error, FileHandle, SetAttrs};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Access;
 use dfs_proto::request::Op;
+use dfs_proto::status::Status;
 
 use crate::fake::{CHUNK, FakeNet, Fault, WHO, pattern};
 use crate::{RW, get, make, put};
 
 #[tokio::test(start_paused = true)]
-async fn an_evicted_session_loses_its_files_and_says_so() {
+async fn only_the_handle_with_buffered_writes_fails_with_its_session() {
     let net = FakeNet::new();
     let (client, kernel) = net.client_with(|_| ()).await;
     let clean = make(&client, "clean").await;
@@ -27,7 +28,8 @@ async fn an_evicted_session_loses_its_files_and_says_so() {
     assert_eq!(client.fsync(&other, false).await, Err(Error::Io));
     assert_eq!(client.flush(&other).await, Ok(()));
     assert_eq!(client.flush(&clean).await, Ok(()));
-    assert_eq!(client.read(&clean, 0, 1).await, Err(Error::Stale));
+    assert_eq!(client.read(&clean, 0, 1).await, Ok(Bytes::new()));
+    assert_eq!([&dirty, &other, &clean].map(FileHandle::is_stale), [true, false, false]);
     assert_eq!(kernel.invalidated.lock().unwrap().len(), 2);
     let again = client.open(dirty.ino(), RW, false, WHO).await.unwrap();
     put(&client, &again, 0, &pattern(10, 1)).await;
@@ -184,4 +186,94 @@ async fn what_is_written_after_the_master_lost_a_truncation_counts() {
     client.getattr(file.ino()).await.unwrap();
     client.fsync(&file, false).await.unwrap();
     assert_eq!(net.world().master.files[&file.ino()].attr.size, 2 * u64::from(CHUNK));
+}
+
+async fn expire(net: &FakeNet) {
+    net.world().master.end_sessions();
+    net.cut_links();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn fsync_after_reopening_covers_writes_of_earlier_sessions() {
+    for (lost, reported) in [(false, Ok(())), (true, Err(Error::Io))] {
+        let net = FakeNet::new();
+        net.world().master.not_durable = 100;
+        let client = net.client().await;
+        let files = [make(&client, "a").await, make(&client, "a").await];
+        put(&client, &files[0], 0, &pattern(10, 1)).await;
+        client.flush(&files[0]).await.unwrap();
+        net.world().master.tail_lost = lost;
+        net.world().master.not_durable = 0;
+        // The first handle stays suspended for the whole second session.
+        net.fault(Op::Open, Fault::Answer(Status::ReadOnly));
+        expire(&net).await;
+        net.world().master.tail_lost = false;
+        expire(&net).await;
+        net.take_log();
+        for file in &files {
+            assert_eq!(client.fsync(file, false).await, reported);
+            assert_eq!(client.fsync(file, false).await, Ok(()));
+        }
+        assert!(net.take_log().contains(&Op::Sync));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handle_survives_after_fdatasync() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    for seed in [1, 2] {
+        put(&client, &file, 0, &pattern(10, seed)).await;
+        client.fsync(&file, true).await.unwrap();
+    }
+    assert!(!file.is_settled(), "the mtime is uncommitted");
+    expire(&net).await;
+    assert_eq!(client.fsync(&file, true).await, Ok(()));
+    assert_eq!(get(&client, &file, 0, 10).await, pattern(10, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_file_with_the_same_inode_number_is_not_reopened() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    net.world().master.files.get_mut(&file.ino()).unwrap().attr.btime.sec += 1;
+    expire(&net).await;
+    assert_eq!(client.read(&file, 0, 1).await, Err(Error::Stale));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handle_released_during_its_reopen_is_closed_at_the_master() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    net.fault(Op::Open, Fault::LateReply(Duration::from_millis(500)));
+    expire(&net).await;
+    client.release(file);
+    net.take_log();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(net.take_log(), [Op::Release]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unanswered_truncation_is_repeated_only_if_it_was_not_applied() {
+    let long = Duration::from_secs(60);
+    for (fault, expected) in [(Fault::Slow(long), Ok(4)), (Fault::LateReply(long), Err(Error::Io))] {
+        let net = FakeNet::new();
+        let client = net.client().await;
+        let file = make(&client, "a").await;
+        put(&client, &file, 0, &pattern(10, 1)).await;
+        client.flush(&file).await.unwrap();
+        net.fault(Op::Setattr, fault);
+        let set = SetAttrs { size: Some(4), ..SetAttrs::default() };
+        let outage = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            expire(&net).await;
+        };
+        let (result, ()) = tokio::join!(client.setattr(file.ino(), Some(&file), set, WHO), outage);
+        assert_eq!(result.map(|attr| attr.size), expected);
+        assert_eq!(get(&client, &file, 0, 10).await.len(), 4);
+    }
 }

@@ -159,7 +159,8 @@ impl Core {
                 return Err(Status::Invalid);
             }
         }
-        if flow.writes() {
+        // A descriptor that was open before the flag was set stays open.
+        if flow.writes() && !flow.handle.is_reopen() {
             self.state.ns.forbid(ino, InodeFlags::IMMUTABLE)?;
         }
         if flow.create.is_some() && flow.by.is_kernel_checked() {
