@@ -205,7 +205,9 @@ impl<N: Net> Client<N> {
             let inode = Arc::clone(inode);
             let id = open.id;
             self.shared.spawn(async move {
-                shared.unlock_closed(&open, lockers).await;
+                if !lockers.is_empty() {
+                    shared.unlock_released(&inode).await;
+                }
                 if let Err(error) = shared.settle(&inode, shared.patience()).await {
                     log::warn!(ino:% = inode.ino; "not written back at its close: {error}");
                     // Its writes may still be under way.

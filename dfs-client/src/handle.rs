@@ -57,6 +57,8 @@ pub(crate) enum Phase {
 pub(crate) struct OpenFile {
     pub(crate) inode: Arc<Inode>,
     pub(crate) id: Handle,
+    /// [`State::opens`] including this open.
+    pub(crate) serial: u64,
     pub(crate) access: Access,
     /// Locked after the inode's state.
     pub(crate) seen: Mutex<Seen>,
@@ -99,10 +101,12 @@ impl FileHandle {
         access: Access,
         pages: Pages,
     ) -> FileHandle {
+        state.opens += 1;
         let open = Arc::new(OpenFile {
             inode: Arc::clone(inode),
             id,
             access,
+            serial: state.opens,
             seen: Mutex::new(state.latch.now()),
             stream: Mutex::default(),
             last_write: AtomicU64::new(0),

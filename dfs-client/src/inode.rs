@@ -21,6 +21,7 @@ use crate::core::latch::Latch;
 use crate::core::opids::OpIds;
 use crate::error::Error;
 use crate::handle::Descriptor;
+use crate::locks::Closing;
 use crate::making::Pending;
 use crate::owed::Debt;
 use crate::promises::ToldAttr;
@@ -152,6 +153,9 @@ pub(crate) struct State {
     pub(crate) lock_line: BTreeSet<u64>,
     /// Of those, the ones that the master called.
     pub(crate) locks_given: BTreeSet<u64>,
+    pub(crate) closing: Closing,
+    /// Counts the opens of this inode.
+    pub(crate) opens: u64,
 }
 
 /// A chunk with writes that are acknowledged and may not be on the disks.
@@ -218,6 +222,8 @@ impl Inode {
             lock_handles: BTreeSet::new(),
             lock_line: BTreeSet::new(),
             locks_given: BTreeSet::new(),
+            closing: Closing::default(),
+            opens: 0,
         };
         Inode {
             ino,

@@ -6,16 +6,19 @@
 //! a request whose answer was lost then, it takes effect once it is asked again. One request about an inode's locks is
 //! under way at a time; those that wait for others' locks are not under way, the master calls them.
 
+mod closing;
+
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::Handle;
-use dfs_proto::locks::{LockKind, Range};
+use dfs_proto::locks::{LockClass, LockKind, Range};
 use dfs_proto::meta::{CancelLock, LockClaim, LockGiven, LockHeld, LockSet, SetLock, TestLock};
 
 use tokio::sync::OwnedMutexGuard;
 
+pub(crate) use self::closing::Closing;
 use crate::call::{Refused, Scope};
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -34,7 +37,7 @@ const CANCEL_WAIT: Duration = Duration::from_millis(50);
 pub struct LockAsk {
     /// Whoever the mount's kernel takes for one: a process's table of files, or an open file.
     pub owner: u64,
-    /// For those who ask who holds it.
+    /// Reported by F_GETLK. Tag it with [`LockClass::Fcntl`] to make the lock independent of [`Client::flock`].
     pub pid: u32,
     pub range: Range,
     pub kind: LockKind,
@@ -58,8 +61,42 @@ impl<N: Net> Client<N> {
             let Err(error) = shared.lock(&open, ask, interrupted.as_mut().as_pin_mut()).await else {
                 return Ok(());
             };
-            Box::pin(shared.recover(file, &open, error, shared.patience())).await?;
+            let recovered = Box::pin(shared.recover(file, &open, error, shared.patience()));
+            match interrupted.as_mut().as_pin_mut() {
+                Some(signal) => tokio::select! {
+                    biased;
+                    result = recovered => result?,
+                    () = signal => return Err(Error::Interrupted),
+                },
+                None => recovered.await?,
+            }
         }
+    }
+
+    /// Locks the whole file as flock(2) does. The lock belongs to the handle. `interrupted` is as in [`Client::lock`].
+    ///
+    /// As on Linux, an upgrade that meets a conflict releases the shared lock, even if it then fails.
+    pub async fn flock(
+        &self,
+        file: &FileHandle,
+        pid: u32,
+        kind: LockKind,
+        interrupted: Option<impl Future<Output = ()>>,
+    ) -> Result<()> {
+        let ask =
+            LockAsk { owner: flock_owner(file), pid: LockClass::Flock.tag(pid), range: Range::ALL, kind };
+        if self.has_locked(file, ask.owner) {
+            match self.lock(file, ask, None::<std::future::Pending<()>>).await {
+                Err(Error::Locked) => self.funlock(file).await?,
+                converted => return converted,
+            }
+        }
+        self.lock(file, ask, interrupted).await
+    }
+
+    /// Releases the lock of [`Client::flock`].
+    pub async fn funlock(&self, file: &FileHandle) -> Result<()> {
+        self.unlock(file, flock_owner(file), Range::ALL).await
     }
 
     /// F_UNLCK; costs a message where the owner has locked some of it.
@@ -80,7 +117,14 @@ impl<N: Net> Client<N> {
         let LockAsk { owner, range, kind, .. } = ask;
         let request = TestLock { ino: file.ino(), owner, range, kind };
         let test = |open: Arc<OpenFile>| async move {
-            Ok(shared.ask_in(&request, Scope::Session(open.inode.incarnation), until).await?.body.held)
+            let inode = &open.inode;
+            open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..ask }, false).await;
+            if inode.lock().closing.has_unlocks_due() {
+                let _turn = until.bound(inode.lock_turn.lock()).await?;
+                shared.send_due_unlocks(inode, until).await?;
+            }
+            let held = shared.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
+            Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
         };
         shared.across_sessions(file, until, test).await
     }
@@ -121,27 +165,32 @@ impl<N: Net> Shared<N> {
     ) -> Result<()> {
         let inode = &file.inode;
         let LockAsk { owner, pid, range, kind } = ask;
+        file.await_closes(ask, interrupted.is_some()).await;
         let wait = interrupted.is_some().then(|| self.number());
         let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
         // Before it is asked for: the call may come before the answer is taken in.
         let _line = wait.map(|number| Line::stand(inode, number));
-        if self.set_lock(file, &request, self.patience()).await? {
+        let (Some(number), Some(interrupted)) = (wait, interrupted) else {
+            return self.set_lock(file, &request, self.patience()).await?.then_some(()).ok_or(Error::Locked);
+        };
+        // A downgrade takes effect locally before it is sent, so it must not be reported as interrupted.
+        let downgrades = kind == LockKind::Read && inode.lock().locks.has_any(owner, range);
+        if downgrades && self.set_lock(file, &request, self.patience()).await? {
             return Ok(());
         }
-        let (Some(number), Some(interrupted)) = (wait, interrupted) else { return Err(Error::Locked) };
-        let mut interrupted = std::pin::pin!(interrupted);
-        loop {
-            let called = inode.until(|state| (state.dead || state.locks_given.remove(&number)).then_some(()));
-            tokio::select! {
-                biased;
-                () = called => {}
-                () = &mut interrupted => return self.leave_line(file, &request, number).await,
-                () = tokio::time::sleep(ASK_AGAIN) => {}
+        let acquire = async {
+            // Each attempt has its own timeout: on a soft mount, contention is not a server failure.
+            while !self.set_lock(file, &request, self.patience()).await? {
+                let granted =
+                    inode.until(|state| (state.dead || state.locks_given.remove(&number)).then_some(()));
+                let _ = tokio::time::timeout(ASK_AGAIN, granted).await;
             }
-            // As long as somebody else holds it there is nothing wrong with a soft mount's servers.
-            if self.set_lock(file, &request, self.patience()).await? {
-                return Ok(());
-            }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            result = acquire => result,
+            () = interrupted => self.leave_line(file, &request, number).await,
         }
     }
 
@@ -184,6 +233,9 @@ impl<N: Net> Shared<N> {
                 Some(kind) => state.locks.weaken(owner, range, kind),
                 None => state.unlock(owner, range),
             };
+        }
+        if kind.is_some() {
+            Box::pin(self.send_due_unlocks(inode, until)).await?;
         }
         loop {
             let answer = match self.ask_in(request, Scope::Session(inode.incarnation), until).await {
@@ -293,15 +345,6 @@ impl<N: Net> Shared<N> {
         Ok(())
     }
 
-    /// Tells the master of [`State::close_handle`].
-    pub(crate) async fn unlock_closed(&self, file: &Arc<OpenFile>, owners: Vec<u64>) {
-        for owner in owners {
-            if let Err(error) = self.tell_parts(&file.inode, all_unlocked(file, owner)).await {
-                log::debug!("inode {}: not unlocked at its close: {error}", file.inode.ino);
-            }
-        }
-    }
-
     /// The master gave a lock to one who waits.
     pub(crate) fn lock_given(&self, given: &LockGiven) {
         let Some(inode) = self.inode(given.ino) else { return };
@@ -358,6 +401,11 @@ impl Drop for Line<'_> {
     }
 }
 
+/// Returns the owner of a handle's flock. The kernel's number is not used, because it also owns the handle's OFD locks.
+fn flock_owner(file: &FileHandle) -> u64 {
+    0xf10c << 48 | file.0.first_id.0
+}
+
 fn all_unlocked(file: &Arc<OpenFile>, owner: u64) -> SetLock {
     SetLock { ino: file.inode.ino, owner, pid: 0, range: Range::ALL, kind: None, wait: None }
 }
@@ -376,19 +424,22 @@ impl State {
     /// The handle is closed. What its owners had locked ends, but for those that locked through another one as well: they
     /// are gone, or have closed the file. Returns whose locks the master has to hear of.
     pub(crate) fn close_handle(&mut self, handle: Handle) -> Vec<u64> {
-        let through = (handle, 0)..=(handle, u64::MAX);
-        let owners: Vec<u64> = self.lock_handles.range(through).map(|(_, owner)| *owner).collect();
+        let mut owners: Vec<u64> = self.owners_through(handle).collect();
         self.lock_handles.retain(|(other, _)| *other != handle);
         let elsewhere = |owner: &u64| self.lock_handles.iter().any(|(_, other)| other == owner);
         let locks = &mut self.locks;
-        owners.into_iter().filter(|owner| !elsewhere(owner) && locks.unlock(*owner, Range::ALL)).collect()
+        owners.retain(|owner| !elsewhere(owner) && locks.unlock(*owner, Range::ALL));
+        self.closing.released(handle, &owners);
+        owners
+    }
+
+    fn owners_through(&self, handle: Handle) -> impl Iterator<Item = u64> {
+        self.lock_handles.range((handle, 0)..=(handle, u64::MAX)).map(|(_, owner)| *owner)
     }
 
     /// Returns whether an application holds a lock that it took through this handle.
     pub(crate) fn holds_lock_through(&self, handle: Handle) -> bool {
-        self.lock_handles
-            .range((handle, 0)..=(handle, u64::MAX))
-            .any(|(_, owner)| self.locks.has_any(*owner, Range::ALL))
+        self.owners_through(handle).any(|owner| self.locks.has_any(owner, Range::ALL))
     }
 
     pub(crate) fn lock_claims(&self, inode: &Inode) -> impl Iterator<Item = LockClaim> {

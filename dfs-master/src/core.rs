@@ -225,6 +225,7 @@ impl Core {
         self.soft.grants.expire_waiters(self.now.mono);
         self.promises_tick();
         self.writers_tick();
+        self.closing_locks_tick();
         self.refresh_candidates();
         self.settle_lost_servers();
         self.maintenance_tick();

@@ -13,6 +13,55 @@ pub enum LockKind {
     Write,
 }
 
+/// The interface through which a lock was taken. flock(2) and fcntl(2) locks do not conflict with each other.
+///
+/// The class travels in the top byte of a lock's `pid`; Linux pids have 22 bits. A master that does not know classes treats
+/// the pid as opaque and lets all locks conflict, so mutual exclusion holds between any two versions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum LockClass {
+    /// From a client that does not distinguish the two. Conflicts with both.
+    Unspecified,
+    Fcntl,
+    Flock,
+}
+
+impl LockClass {
+    const TAG: u32 = 0xff << 24;
+    const FCNTL: u32 = 0xf1 << 24;
+    const FLOCK: u32 = 0xf2 << 24;
+
+    /// Returns the class of a lock with this `pid` field.
+    #[must_use]
+    pub fn of(pid: u32) -> LockClass {
+        match pid & Self::TAG {
+            Self::FCNTL => LockClass::Fcntl,
+            Self::FLOCK => LockClass::Flock,
+            _ => LockClass::Unspecified,
+        }
+    }
+
+    /// Returns the `pid` field for a lock of this class.
+    #[must_use]
+    pub fn tag(self, pid: u32) -> u32 {
+        match self {
+            LockClass::Unspecified => pid,
+            LockClass::Fcntl => (pid & !Self::TAG) | Self::FCNTL,
+            LockClass::Flock => (pid & !Self::TAG) | Self::FLOCK,
+        }
+    }
+
+    /// Returns the process id in a `pid` field.
+    #[must_use]
+    pub fn untag(pid: u32) -> u32 {
+        if LockClass::of(pid) == LockClass::Unspecified { pid } else { pid & !Self::TAG }
+    }
+
+    fn conflicts_with(self, other: LockClass) -> bool {
+        self == other || self == LockClass::Unspecified || other == LockClass::Unspecified
+    }
+}
+
 /// Bytes of a file, both ends included; `end` is [`Range::EVER`] for all that will ever be behind `start`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Range {
@@ -100,6 +149,13 @@ impl<O: Copy + Eq> RecordLocks<O> {
     pub fn conflicts(&self, owner: O, range: Range, kind: LockKind) -> impl Iterator<Item = &Locked<O>> {
         let strict = move |held: &Locked<O>| kind == LockKind::Write || held.kind == LockKind::Write;
         self.held.iter().filter(move |held| held.owner != owner && held.range.overlaps(range) && strict(held))
+    }
+
+    /// Returns the locks that block `wanted`: its [`RecordLocks::conflicts`], except those of an independent [`LockClass`].
+    pub fn blockers(&self, wanted: Locked<O>) -> impl Iterator<Item = &Locked<O>> {
+        let class = LockClass::of(wanted.pid);
+        self.conflicts(wanted.owner, wanted.range, wanted.kind)
+            .filter(move |held| class.conflicts_with(LockClass::of(held.pid)))
     }
 
     /// Whether `owner` has locked all of this, at least so strictly.

@@ -263,3 +263,15 @@ async fn locks_go_with_the_session_and_the_file_with_them() {
     assert_eq!(client.write(&file, 0, bytes::Bytes::from_static(b"late"), false).await, Err(Error::Stale));
     assert_eq!(net.world().master.lock_claims, []);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_signal_interrupts_a_blocking_request_during_an_outage() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    net.world().master_down = true;
+    net.cut_links();
+    let wait = client.flock(&file, 1, LockKind::Write, Some(tokio::time::sleep(Duration::from_secs(5))));
+    assert_eq!(tokio::time::timeout(Duration::from_secs(6), wait).await, Ok(Err(Error::Interrupted)));
+    assert!(!client.holds_locks(&file));
+}

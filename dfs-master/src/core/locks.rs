@@ -4,14 +4,17 @@
 //! What is unlocked goes to those who wait in the order in which they came, as far as others' locks let them. A new
 //! request that nothing keeps out does not queue behind them, as on a local filesystem.
 
+mod closing;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::locks::{LockKind, Locked, Range, RecordLocks};
+use dfs_proto::locks::{LockClass, LockKind, Locked, Range, RecordLocks};
 use dfs_proto::meta::{CancelLock, LockClaim, LockGiven, LockHeld, LockSet, LockTested, SetLock, TestLock};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
+use self::closing::{Closing, Query};
 use super::Core;
 use super::dispatch::Client;
 
@@ -32,6 +35,18 @@ struct Waiting {
     pid: u32,
     range: Range,
     kind: LockKind,
+}
+
+impl Waiting {
+    fn wanted(&self) -> Locked<Owner> {
+        Locked { owner: self.owner, pid: self.pid, range: self.range, kind: self.kind }
+    }
+}
+
+/// Returns the lock that F_GETLK asks about.
+fn tested_lock(session: SessionId, ask: &TestLock) -> Locked<Owner> {
+    let owner = Owner { session, owner: ask.owner };
+    Locked { owner, pid: LockClass::Fcntl.tag(0), range: ask.range, kind: ask.kind }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -56,6 +71,7 @@ pub(super) struct FileLocks {
     by_session: BTreeSet<(SessionId, Ino)>,
     /// How much of it a session has, of locks and of requests that wait.
     counts: BTreeMap<SessionId, usize>,
+    closing: Closing,
 }
 
 impl FileLocks {
@@ -67,17 +83,14 @@ impl FileLocks {
             self.change(ino, session, given, |inode| inode.held.unlock(owner, range));
             return Ok(LockSet { held: true });
         };
-        let free = self
-            .inodes
-            .get(&ino)
-            .is_none_or(|inode| inode.held.conflicts(owner, range, kind).next().is_none());
-        if !free {
+        if self.blockers(ino, Locked { owner, pid, range, kind }).next().is_some() {
             let Some(number) = wait else { return Err(Status::Locked) };
             let new = Waiting { number, owner, pid, range, kind };
             if self.inodes.get(&ino).is_some_and(|inode| inode.waiting.contains(&new)) {
                 return Ok(LockSet { held: false });
             }
-            if self.would_wait_for_ever(ino, &new) {
+            // As on Linux, flock has no deadlock detection.
+            if LockClass::of(pid) != LockClass::Flock && self.would_wait_for_ever(ino, &new) {
                 return Err(Status::Deadlock);
             }
             self.has_room(session)?;
@@ -111,11 +124,7 @@ impl FileLocks {
     }
 
     fn test(&self, session: SessionId, ask: &TestLock) -> LockTested {
-        let owner = Owner { session, owner: ask.owner };
-        let inode = self.inodes.get(&ask.ino);
-        let first = inode.and_then(|inode| {
-            inode.held.conflicts(owner, ask.range, ask.kind).min_by_key(|held| held.range.start)
-        });
+        let first = self.blockers(ask.ino, tested_lock(session, ask)).min_by_key(|held| held.range.start);
         let told = |held: &Locked<Owner>| LockHeld {
             range: held.range,
             kind: held.kind,
@@ -141,7 +150,8 @@ impl FileLocks {
             let owner = Owner { session, owner: claim.owner };
             let mut kept_out = false;
             self.change(claim.ino, session, &mut Vec::new(), |inode| {
-                kept_out = inode.held.conflicts(owner, claim.range, claim.kind).next().is_some();
+                let wanted = Locked { owner, pid: claim.pid, range: claim.range, kind: claim.kind };
+                kept_out = inode.held.blockers(wanted).next().is_some();
                 if !kept_out {
                     inode.held.lock(owner, claim.pid, claim.range, claim.kind);
                 }
@@ -226,8 +236,7 @@ impl FileLocks {
     fn pump(&mut self, ino: Ino, given: &mut Vec<Given>) {
         loop {
             let Some(inode) = self.inodes.get_mut(&ino) else { return };
-            let free =
-                |next: &Waiting| inode.held.conflicts(next.owner, next.range, next.kind).next().is_none();
+            let free = |next: &Waiting| inode.held.blockers(next.wanted()).next().is_none();
             let Some(at) = inode.waiting.iter().position(free) else { return };
             let next = inode.waiting[at];
             let session = next.owner.session;
@@ -265,8 +274,11 @@ impl FileLocks {
     }
 
     fn in_the_way(&self, ino: Ino, waiting: &Waiting) -> Vec<Owner> {
-        let Some(inode) = self.inodes.get(&ino) else { return Vec::new() };
-        inode.held.conflicts(waiting.owner, waiting.range, waiting.kind).map(|held| held.owner).collect()
+        self.blockers(ino, waiting.wanted()).map(|held| held.owner).collect()
+    }
+
+    fn blockers(&self, ino: Ino, wanted: Locked<Owner>) -> impl Iterator<Item = &Locked<Owner>> {
+        self.inodes.get(&ino).into_iter().flat_map(move |inode| inode.held.blockers(wanted))
     }
 }
 
@@ -280,6 +292,12 @@ impl Inode {
 impl Core {
     pub(super) fn set_lock(&mut self, client: &Client, request: &SetLock) -> Result<(), Status> {
         self.may_lock(client, request.ino, request.range, request.kind.is_some())?;
+        if let SetLock { ino, owner, pid, range, kind: Some(kind), wait: None } = *request {
+            let wanted = Locked { owner: Owner { session: client.session, owner }, pid, range, kind };
+            if self.defer_for_close(client.caller, ino, wanted, Query::Set) {
+                return Ok(());
+            }
+        }
         let mut given = Vec::new();
         let set = self.soft.locks.set(client.session, request, &mut given)?;
         self.locks_given(given);
@@ -289,6 +307,9 @@ impl Core {
 
     pub(super) fn cancel_lock(&mut self, client: &Client, request: &CancelLock) -> Result<(), Status> {
         self.may_lock(client, request.ino, request.range, false)?;
+        if request.wait == CancelLock::CLOSING {
+            self.note_closing(request.ino, Owner { session: client.session, owner: request.owner });
+        }
         let set = self.soft.locks.cancel(client.session, request);
         self.reply(client.caller, &set);
         Ok(())
@@ -296,6 +317,10 @@ impl Core {
 
     pub(super) fn test_lock(&mut self, client: &Client, request: &TestLock) -> Result<(), Status> {
         self.may_lock(client, request.ino, request.range, true)?;
+        let wanted = tested_lock(client.session, request);
+        if self.defer_for_close(client.caller, request.ino, wanted, Query::Test(*request)) {
+            return Ok(());
+        }
         let tested = self.soft.locks.test(client.session, request);
         self.reply(client.caller, &tested);
         Ok(())
@@ -345,8 +370,9 @@ impl Core {
         })
     }
 
-    /// Tells those who waited.
+    /// Notifies waiting and deferred requests after locks have changed.
     pub(super) fn locks_given(&mut self, given: Vec<Given>) {
+        self.answer_deferred_locks();
         for Given { session, notice } in given {
             if let Some(conn) = self.soft.sessions.get(session).and_then(|live| live.conn) {
                 self.notify(conn, &notice);

@@ -2,10 +2,10 @@
 
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{Handle, Ino};
-use dfs_proto::locks::{LockKind, Range};
+use dfs_proto::locks::{LockClass, LockKind, Range};
 use dfs_proto::meta::{
-    CloseSession, GrantBack, GrantKind, LockClaim, LockGiven, LockSet, OpenClaim, Release, ResumeSession,
-    SessionList, SetLock,
+    CancelLock, CloseSession, GrantBack, GrantKind, LockClaim, LockGiven, LockSet, OpenClaim, Release,
+    ResumeSession, SessionList, SetLock,
 };
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -127,4 +127,51 @@ fn what_was_under_way_on_a_broken_connection_does_not_count() {
     assert_eq!(cluster.ask(b.conn, &ask(ino, WRITE, None)), HELD);
     // One that says it holds what another does is not taken up.
     assert_eq!(resume(&mut cluster, again, ino, vec![claim(ino)]).unwrap_err(), Status::NoSession);
+}
+
+#[test]
+fn classes_are_independent_but_conflict_with_locks_of_older_clients() {
+    use LockClass::{Fcntl, Flock, Unspecified};
+    let pairs = [
+        (Flock, Fcntl, true),
+        (Fcntl, Flock, true),
+        (Flock, Flock, false),
+        (Flock, Unspecified, false),
+        (Unspecified, Flock, false),
+        (Unspecified, Fcntl, false),
+    ];
+    for (held, wanted, independent) in pairs {
+        let mut cluster = Cluster::new(3, 3);
+        let (a, b) = (cluster.client(), cluster.client());
+        let ino = shared(&mut cluster, a, b);
+        let lock = |class: LockClass| SetLock { pid: class.tag(50), ..ask(ino, WRITE, None) };
+        assert_eq!(cluster.ask(a.conn, &lock(held)), HELD);
+        let expected = if independent { HELD } else { Err(Status::Locked) };
+        assert_eq!(cluster.ask(b.conn, &lock(wanted)), expected, "{held:?}, then {wanted:?}");
+    }
+}
+
+#[test]
+fn a_request_waits_for_an_announced_close_but_not_for_later_ones() {
+    let mut cluster = Cluster::new(3, 3);
+    let (a, b) = (cluster.client(), cluster.client());
+    let ino = shared(&mut cluster, a, b);
+    let closing =
+        CancelLock { ino, owner: 5, range: Range::ALL, kind: LockKind::Read, wait: CancelLock::CLOSING };
+    assert_eq!(cluster.ask(a.conn, &ask(ino, WRITE, None)), HELD);
+    for (last_close, expected) in [(false, Status::Locked), (true, Status::Recalling)] {
+        cluster.ask(a.conn, &closing).unwrap();
+        let request = cluster.send(b.conn, &ask(ino, WRITE, None), 0, 0);
+        assert!(cluster.answer(b.conn, request).is_none());
+        if last_close {
+            assert_eq!(cluster.ask(a.conn, &ask(ino, None, None)), HELD);
+        } else {
+            for _ in 0..4 {
+                cluster.ask(a.conn, &closing).unwrap();
+                cluster.run(CancelLock::CLOSING_MS / 2);
+            }
+        }
+        assert_eq!(cluster.answer(b.conn, request).unwrap().status, expected);
+    }
+    assert_eq!(cluster.ask(b.conn, &ask(ino, WRITE, None)), HELD);
 }

@@ -1,4 +1,4 @@
-//! Locks of files, held for all mounts at the master: fcntl(2), and flock(2) as a lock of the whole file.
+//! Locks of files, held for all mounts at the master: fcntl(2) and flock(2).
 //!
 //! They are soft, like opens: a new leader learns them from the sessions that resume, and they end with their session. An
 //! owner is what the kernel of one mount calls one, and means nothing on another.
@@ -23,7 +23,7 @@ use crate::request::{Op, Request};
 pub struct SetLock {
     pub ino: Ino,
     pub owner: u64,
-    /// For those who ask who holds it.
+    /// The holder's process, tagged with the [`LockClass`](crate::locks::LockClass).
     pub pid: u32,
     pub range: Range,
     /// None unlocks.
@@ -50,6 +50,14 @@ pub struct CancelLock {
     pub wait: u64,
 }
 request!(CancelLock => LockSet);
+
+impl CancelLock {
+    /// A `wait` number that no request has. It announces a close that may release the owner's locks. A master that does not know
+    /// the number finds nothing to cancel.
+    pub const CLOSING: u64 = 0;
+    /// How long after that announcement conflicting non-blocking requests wait for the release.
+    pub const CLOSING_MS: u64 = 250;
+}
 
 /// Who would keep the owner from locking.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

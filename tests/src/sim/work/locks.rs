@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dfs_client::{Client, Error, FileHandle, LockAsk};
-use dfs_proto::locks::{LockKind, Range};
+use dfs_proto::locks::{LockClass, LockKind, Range};
 
 use super::super::client::SimNet;
 use super::super::fabric::Node;
@@ -20,6 +20,7 @@ pub(in crate::sim) struct Holder {
     file: FileNum,
     range: Range,
     kind: LockKind,
+    class: LockClass,
     node: Node,
     client: Client<SimNet>,
     handle: FileHandle,
@@ -28,7 +29,11 @@ pub(in crate::sim) struct Holder {
 impl Holder {
     fn keeps_out(&self, other: &Holder) -> bool {
         let strict = self.kind == LockKind::Write || other.kind == LockKind::Write;
-        self.actor != other.actor && self.file == other.file && self.range.overlaps(other.range) && strict
+        self.class == other.class
+            && self.actor != other.actor
+            && self.file == other.file
+            && self.range.overlaps(other.range)
+            && strict
     }
 
     /// Whether it can still act on what it was given.
@@ -47,7 +52,10 @@ pub(super) async fn run(mut program: Program, node: Node) {
                 program.rest().await;
             }
             // What is locked at a close is given up by it.
-            gives_up(&program, Range::ALL);
+            for class in [LockClass::Fcntl, LockClass::Flock] {
+                gives_up(&program, class, Range::ALL);
+            }
+            program.client.announce_close(&handle).await;
             program.release(handle);
         }
         program.rest().await;
@@ -64,33 +72,60 @@ async fn open(program: &mut Program) -> Option<(FileNum, FileHandle)> {
 /// Whether the handle is of use still.
 async fn one(program: &mut Program, node: Node, file: FileNum, handle: &FileHandle) -> bool {
     let start = program.below(BYTES);
-    let range = Range { start, end: start + program.below(BYTES - start) };
+    let is_flock = program.below(3) == 0;
+    let (class, range) = if is_flock {
+        (LockClass::Flock, Range::ALL)
+    } else {
+        (LockClass::Fcntl, Range { start, end: start + program.below(BYTES - start) })
+    };
     let kind = if program.below(2) == 0 { LockKind::Read } else { LockKind::Write };
     let actor = program.actor;
     let owner = u64::from(actor.stream);
     if program.below(3) == 0 {
-        gives_up(program, range);
-        let unlocked = program.client.unlock(handle, owner, range).await;
+        gives_up(program, class, range);
+        let unlocked = if is_flock {
+            program.client.funlock(handle).await
+        } else {
+            program.client.unlock(handle, owner, range).await
+        };
         note(program, || format!("{actor:?} unlocks {range:?} of {file:?}: {unlocked:?}"));
         return unlocked.is_ok();
     }
-    // What it had of the range is replaced: from here on it counts on no more than it asks for.
-    if kind == LockKind::Read {
-        gives_up(program, range);
+    // A downgrade, and any flock conversion, can release the old lock before the call returns.
+    if kind == LockKind::Read || is_flock {
+        gives_up(program, class, range);
     }
-    let ask = LockAsk { owner, pid: 1, range, kind };
+    let ask = LockAsk { owner, pid: class.tag(1), range, kind };
     let patience = Duration::from_micros(20_000 + program.below(3_000_000));
     let interrupted = if program.below(2) == 0 { Some(tokio::time::sleep(patience)) } else { None };
-    let locked = program.client.lock(handle, ask, interrupted).await;
+    let locked = if is_flock {
+        program.client.flock(handle, 1, kind, interrupted).await
+    } else {
+        program.client.lock(handle, ask, interrupted).await
+    };
     note(program, || format!("{actor:?} locks {range:?} of {file:?} {kind:?}: {locked:?}"));
     match locked {
         Ok(()) => {
             let client = program.client.clone();
-            let handle = handle.clone();
-            has(program, Holder { actor, file, range, kind, node, client, handle });
+            has(program, Holder { actor, file, range, kind, class, node, client, handle: handle.clone() });
+            if is_flock {
+                check_independence(program, handle, ask).await;
+            }
             true
         }
         Err(error) => matches!(error, Error::Locked | Error::Deadlock | Error::Interrupted),
+    }
+}
+
+/// Takes an fcntl lock on a byte that only this program uses, while it holds a flock.
+async fn check_independence(program: &Program, handle: &FileHandle, ask: LockAsk) {
+    let actor = program.actor;
+    let byte = 2 * BYTES + (u64::from(actor.client) << 8) + u64::from(actor.stream);
+    let range = Range { start: byte, end: byte };
+    // A read lock, because an evicted session of this client may still hold the byte.
+    let ask = LockAsk { pid: LockClass::Fcntl.tag(1), range, kind: LockKind::Read, ..ask };
+    if program.client.lock(handle, ask, None::<std::future::Pending<()>>).await == Err(Error::Locked) {
+        program.shared.act(|world| world.violate("lock", format!("a flock blocks {actor:?}'s fcntl lock")));
     }
 }
 
@@ -102,10 +137,12 @@ fn note(program: &Program, what: impl FnOnce() -> String) {
 }
 
 /// The program holds nothing of the range from here on.
-fn gives_up(program: &Program, range: Range) {
+fn gives_up(program: &Program, class: LockClass, range: Range) {
     let actor = program.actor;
     program.shared.act(|world| {
-        world.locks.retain(|holder| holder.actor != actor || !holder.range.overlaps(range));
+        world
+            .locks
+            .retain(|holder| holder.actor != actor || holder.class != class || !holder.range.overlaps(range));
     });
 }
 
