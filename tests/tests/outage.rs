@@ -47,7 +47,10 @@ impl Rig {
         });
         let far = cluster.local("far");
         fs::create_dir(&far).unwrap();
-        let mount = Command::new(binaries().join("dfs-fuse")).args(["--master", &proxy]).arg(&far).status();
+        let mount = Command::new(binaries().join("dfs-fuse"))
+            .args(["--master", &proxy, "-o", "tcp"])
+            .arg(&far)
+            .status();
         assert!(mount.unwrap().success());
         Rig { far: SecondMount(far), cluster, down, _turn: turn }
     }

@@ -46,6 +46,8 @@ pub struct Write {
     pub returned: Option<Returned>,
     /// It was on the servers when it returned, so its actor's death does not touch it.
     pub through: bool,
+    /// Its client's session ended during the call, so it may have been applied once in each session.
+    pub spans_sessions: bool,
 }
 
 /// What a flush promises.
@@ -168,7 +170,18 @@ impl History {
     ) -> WriteRef {
         let invoke = self.tick();
         let (returned, through) = (None, false);
-        self.writes.push(Write { kind, actor, file, stamp, first, end, invoke, returned, through });
+        self.writes.push(Write {
+            kind,
+            actor,
+            file,
+            stamp,
+            first,
+            end,
+            invoke,
+            returned,
+            through,
+            spans_sessions: false,
+        });
         WriteRef(self.writes.len() - 1)
     }
 
@@ -177,6 +190,10 @@ impl History {
         let write = &mut self.writes[which.0];
         write.returned = Some(Returned { at, outcome });
         write.through = through;
+    }
+
+    pub fn write_spans_sessions(&mut self, which: WriteRef) {
+        self.writes[which.0].spans_sessions = true;
     }
 
     pub fn opened(&mut self, actor: Actor, file: FileNum) {

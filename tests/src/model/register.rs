@@ -195,7 +195,7 @@ fn again(history: &History, write: &Write, min_write: usize) -> Option<Tick> {
     });
     let ended: BTreeSet<u16> = ended.collect();
     let was_alone = |server: &u16| history.alone.iter().any(|(alone, at)| alone == server && under(at));
-    (ended.len() >= min_write || ended.iter().any(was_alone)).then_some(end)
+    (write.spans_sessions || ended.len() >= min_write || ended.iter().any(was_alone)).then_some(end)
 }
 
 /// Whether `cut` truncated while `write` was under way, and `at` is before that had returned.

@@ -112,6 +112,9 @@ const KINDS: [Kind; 20] = [
 pub(super) const FAILED_SYNCS: &str = "failed syncs";
 pub(super) const FULL_DISK: &str = "full disk";
 
+/// Longer than the simulated session lease.
+pub(super) const OUTAGE_US: u64 = 11_500_000;
+
 /// When the first fault may strike: after the programs made their files.
 const FIRST_US: u64 = 300_000;
 
@@ -139,6 +142,10 @@ impl Plan {
             let kind = kinds[pick(fabric, kinds.len())];
             steps.push((at, Some(draw(fabric, shape, kind))));
             at += 1 + fabric.rng.below(2 * rate_us);
+        }
+        if shape.outage {
+            let fault = Fault::CutClient(fabric.rng.bits(), Node::Master, way(fabric), OUTAGE_US);
+            steps.push((FIRST_US + fabric.rng.below((shape.chaos_us - OUTAGE_US) / 2 + 1), Some(fault)));
         }
         if shape.bad_disk {
             for _ in 0..=fabric.rng.below(2) {

@@ -14,7 +14,7 @@ use super::client::ClientNode;
 use super::copies::Copies;
 use super::describe;
 use super::fabric::{Event, Fabric, Happening, Node};
-use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, Plan, Strike};
+use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, OUTAGE_US, Plan, Strike};
 use super::geometry::Geometry;
 use super::master::Master;
 use super::server::{Server, Setup};
@@ -58,6 +58,8 @@ pub struct Shape {
     pub goals: bool,
     /// The operator evicts mounts that are well.
     pub evicts: bool,
+    /// A client loses its link to the master for longer than the session lease.
+    pub outage: bool,
     /// All clients append to one log and truncate it.
     pub appends: bool,
 }
@@ -113,6 +115,8 @@ pub struct World {
     power_cuts: u64,
     /// How often the master lost records with its power.
     pub tails_lost: u64,
+    /// Calls that succeeded on a handle from an earlier session.
+    pub calls_after_reopen: u64,
     over: bool,
     /// Copies for the load's sake.
     pub copies: Copies,
@@ -133,13 +137,15 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         if heat { (servers.max(goal.into()) + 1, chaos_ms * 2) } else { (servers, chaos_ms) };
     let clients = u16::try_from(1 + fabric.rng.below(3)).unwrap_or(1);
     let files = u32::try_from(1 + fabric.rng.below(3)).unwrap_or(1);
+    let outage = seed % 11 == 6;
+    let outage_us = if outage { OUTAGE_US } else { 0 };
     Shape {
         geometry: Geometry::draw(seed),
         servers,
         goal,
         clients,
         files: if crowded { 1 } else { files },
-        chaos_us: if crowded { chaos_ms * 500 } else { chaos_ms * 1000 },
+        chaos_us: outage_us + if crowded { chaos_ms * 500 } else { chaos_ms * 1000 },
         metadata_sync: if fabric.rng.coin() { MetadataSync::Always } else { MetadataSync::Interval },
         crowded,
         // With fewer a chunk may go on with this disk's replica alone.
@@ -150,6 +156,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         maintains: seed % 5 == 3,
         goals: seed % 5 == 2,
         evicts: seed % 7 == 4,
+        outage,
         appends: seed % 9 == 2,
     }
 }
@@ -224,6 +231,7 @@ impl World {
             faults: BTreeMap::new(),
             power_cuts: 0,
             tails_lost: 0,
+            calls_after_reopen: 0,
             copies: Copies::default(),
             faults_strike: options.faults,
             over: false,
@@ -561,6 +569,7 @@ impl World {
             power_cuts: self.power_cuts,
             copies: self.copies.begun,
             copies_met: self.copies.met,
+            calls_after_reopen: self.calls_after_reopen,
             simulated_us: self.fabric.now_us(),
             tail: self.fabric.trace.tail(usize::MAX),
         }

@@ -1,11 +1,13 @@
 //! A program that writes, reads, truncates, punches and syncs the shared files.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use dfs_client::{CacheState, Error, FileHandle, SetAttrs};
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::units::ChunkIndex;
 
 use super::{BOTH, Program, READ, ROOT};
-use crate::model::history::{FlushKind, Outcome};
+use crate::model::history::{FlushKind, Outcome, WriteRef};
 use crate::model::stamp::{Found, SECTOR, Stamp, fill, look};
 use crate::model::{FileNum, Tick};
 use crate::sim::geometry::BLOCK_SECTORS;
@@ -18,13 +20,34 @@ struct Open {
     ino: Ino,
     handle: FileHandle,
     writable: bool,
-    /// The file is open as long as this goes on.
+    /// The session in which the file was opened.
     session: SessionId,
+    /// It has written since its last successful flush.
+    unflushed: AtomicBool,
 }
 
 impl Open {
+    /// Judges a call that the client repeats after a reopen: the session's end excuses an error only if the handle has failed.
     fn outcome_of<T>(&self, program: &Program, call: &str, result: &Result<T, Error>) -> Outcome {
-        program.judge(call, result, Some(self.session));
+        self.judge(program, call, result, self.handle.is_stale().then_some(self.session))
+    }
+
+    fn judge<T>(
+        &self,
+        program: &Program,
+        call: &str,
+        result: &Result<T, Error>,
+        session: Option<SessionId>,
+    ) -> Outcome {
+        program.judge(call, result, session);
+        let (failed, ended) = (self.handle.is_stale(), program.client.session() != self.session);
+        program.shared.act(|world| {
+            world.calls_after_reopen += u64::from(ended && !failed && result.is_ok() && call != "flush");
+            // These handles take no locks, and their files are never deleted.
+            if failed && !self.unflushed.load(Ordering::Relaxed) {
+                world.violate("reopen", format!("{:?}'s handle failed without losing data", program.actor));
+            }
+        });
         outcome_of(result)
     }
 }
@@ -116,7 +139,14 @@ async fn open_as(
             )
         });
     });
-    Some(Open { file, ino, handle: opened.ok()?, writable, session: program.client.session() })
+    Some(Open {
+        file,
+        ino,
+        handle: opened.ok()?,
+        writable,
+        session: program.client.session(),
+        unflushed: AtomicBool::new(false),
+    })
 }
 
 fn outcome_of<T, E>(result: &Result<T, E>) -> Outcome {
@@ -151,9 +181,12 @@ async fn write(program: &mut Program, open: &Open) -> Next {
     });
     let bytes = fill(stamp, file, first, len);
     let count = bytes.len();
+    open.unflushed.store(true, Ordering::Relaxed);
+    let session = program.client.session();
     let wrote = program.client.write(&open.handle, first * SECTOR_U64, bytes.into(), false).await;
     let through = before == CacheState::Shared && program.client.cache_state(open.ino) == CacheState::Shared;
     let outcome = open.outcome_of(program, "write", &wrote);
+    note_repeat(program, record, session);
     program.shared.act(|world| {
         world.operations += 1;
         world.history.write_returned(record, outcome, through);
@@ -165,6 +198,13 @@ async fn write(program: &mut Program, open: &Open) -> Next {
         }
     });
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
+}
+
+/// Records that the client may have repeated a write, because the session in which it began has ended.
+fn note_repeat(program: &Program, write: WriteRef, began_in: SessionId) {
+    if program.client.session() != began_in {
+        program.shared.act(|world| world.history.write_spans_sessions(write));
+    }
 }
 
 async fn truncate(program: &mut Program, open: &Open) -> Next {
@@ -181,7 +221,8 @@ async fn truncate(program: &mut Program, open: &Open) -> Next {
     });
     let set = SetAttrs { size: Some(sectors * SECTOR_U64), ..SetAttrs::default() };
     let cut = program.client.setattr(open.ino, Some(&open.handle), set, ROOT).await;
-    let outcome = open.outcome_of(program, "truncation", &cut);
+    // A truncation whose outcome is unknown fails.
+    let outcome = open.judge(program, "truncation", &cut, Some(open.session));
     program.shared.act(|world| {
         world.operations += 1;
         world.history.write_returned(record, outcome, true);
@@ -208,11 +249,14 @@ async fn punch(program: &mut Program, open: &Open) -> Next {
         world.history.hole(actor, file, first, first + len, grows)
     });
     let (offset, bytes) = (first * SECTOR_U64, len * SECTOR_U64);
+    open.unflushed.store(true, Ordering::Relaxed);
+    let session = program.client.session();
     let mut done = program.client.punch(&open.handle, offset, bytes).await;
     if grows && done.is_ok() {
         done = program.client.extend(&open.handle, offset + bytes).await;
     }
     let outcome = open.outcome_of(program, "punch", &done);
+    note_repeat(program, record, session);
     program.shared.act(|world| {
         world.operations += 1;
         // Zeros are not buffered.
@@ -246,7 +290,11 @@ async fn flush(program: &mut Program, open: &Open, kind: FlushKind) -> Next {
             program.client.fsync(&open.handle, datasync).await
         }
     };
-    let outcome = open.outcome_of(program, "flush", &done);
+    // A flush also reports writes that other handles lost.
+    let outcome = open.judge(program, "flush", &done, Some(open.session));
+    if outcome == Outcome::Done && !open.handle.is_stale() {
+        open.unflushed.store(false, Ordering::Relaxed);
+    }
     program.shared.act(|world| {
         world.operations += 1;
         world.history.flush_returned(record, outcome);
@@ -288,7 +336,7 @@ async fn read(program: &mut Program, open: &Open) -> Next {
     let len = u32::try_from(count * SECTOR_U64).unwrap_or(u32::MAX);
     let before = program.client.cache_state(open.ino);
     let read = program.client.read(&open.handle, first * SECTOR_U64, len).await;
-    program.judge("read", &read, Some(open.session));
+    open.outcome_of(program, "read", &read);
     let cached = before != CacheState::Shared || program.client.cache_state(open.ino) != CacheState::Shared;
     program.shared.act(|world| {
         world.operations += 1;
