@@ -246,3 +246,19 @@ fn a_dead_mount_is_replaced_only_when_asked() {
     // A mount that works is not replaced.
     assert!(refusal(&again(&["--replace-dead"])).contains("mounted"), "refused");
 }
+
+#[test]
+fn forced_unmount_replaces_a_busy_mount_and_ends_an_idle_one() {
+    let cluster = Cluster::up(&[]);
+    let (_, mount) = mounted(&cluster, "defaults");
+    let force = || Command::new("umount").arg("-f").arg(&mount.0).output().unwrap().status.success();
+    let mut busy = File::create(mount.0.join("f")).unwrap();
+    busy.write_all(b"buffered").unwrap();
+    assert!(!force());
+    until("new mount", PATIENCE, || fs::read(mount.0.join("f")).is_ok_and(|data| data == b"buffered"));
+    assert!(daemon(&mount.0).is_some(), "the supervisor is gone");
+    drop(busy);
+    until("unmount", PATIENCE, force);
+    until("exit of both processes", PATIENCE, || processes(&mount.0).is_empty());
+    assert_eq!(fs::read_dir(&mount.0).unwrap().count(), 0);
+}
