@@ -127,6 +127,8 @@ pub struct Core {
     departed: Departed,
     /// Replicas whose files are being removed: until that is done no new one may take their place.
     trashing: BTreeSet<ChunkId>,
+    /// Bytes of the writes that wait for a free-space check. Later checks leave space for them.
+    checking_bytes: u64,
     /// When the master was told last that a replica's disk is read-only, of those that somebody wanted to write to.
     told_read_only: BTreeMap<ChunkId, Micros>,
     /// Up to where the master was told what is on such disks.
@@ -201,6 +203,7 @@ impl Core {
             lost: BTreeMap::new(),
             departed: Departed::default(),
             trashing: BTreeSet::new(),
+            checking_bytes: 0,
             told_read_only: BTreeMap::new(),
             told_stranded: ChunkId(0),
             owed_commits: BTreeSet::new(),
@@ -497,6 +500,11 @@ impl Core {
 }
 
 impl Disk {
+    /// Returns the free space below which a primary refuses writes that add blocks.
+    fn write_limit(&self) -> u64 {
+        self.total_bytes / RESERVE_PARTS + self.total_bytes / EARLY_PARTS
+    }
+
     /// Free bytes if all that was written since they were measured was new.
     fn left(&self) -> u64 {
         self.setup.free_bytes.saturating_sub(self.added_bytes)
@@ -531,10 +539,10 @@ fn newest(
     (newest.into_iter().map(|(chunk, found)| (chunk, Replica::found(found))).collect(), older)
 }
 
-/// Whether a disk takes another write. Near its end it is measured first, within a few seconds.
+/// Checks that a disk has space for another write. `Overloaded` means that only a new measurement can tell.
 fn check_space(disks: &[Disk], disk: DiskIx) -> Result<(), Status> {
     let disk = disks.get(usize::from(disk.0)).ok_or(Status::DiskFailed)?;
-    let limit = disk.total_bytes / RESERVE_PARTS + disk.total_bytes / EARLY_PARTS;
+    let limit = disk.write_limit();
     if disk.setup.free_bytes < limit {
         Err(Status::NoSpace)
     } else if disk.left() < limit {

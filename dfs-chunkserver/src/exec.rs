@@ -94,7 +94,10 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
             DiskDone::Looked(chunks.iter().map(|chunk| store.is_on_disk(*chunk)).collect())
         }
         DiskOp::Examine { chunk } => examine(store, *chunk),
-        DiskOp::Overwrites { chunk, ranges } => done(store.overwrites(*chunk, ranges)),
+        DiskOp::Fits { min_free: Some(min), .. } if store.space().is_ok_and(|space| space.free >= *min) => {
+            DiskDone::Done
+        }
+        DiskOp::Fits { chunk, ranges, .. } => done(store.overwrites(*chunk, ranges)),
         DiskOp::Trash { chunk, at_once: false } => done(store.trash(*chunk, context.now_s)),
         DiskOp::Trash { chunk, at_once: true } => done(store.discard(*chunk)),
         DiskOp::HighWater { generation, term, index } => {

@@ -36,6 +36,8 @@ const GOODBYE_LIMIT: Duration = Duration::from_secs(2);
 /// How often disks are asked for their space, and how often their trash is looked at.
 const SPACE_EVERY: Duration = Duration::from_secs(2);
 const TRASH_EVERY: Duration = Duration::from_secs(60);
+/// Minimum time between the extra measurements that follow deletions and refused writes.
+const REMEASURE_PAUSE: Duration = Duration::from_millis(200);
 /// How often a start that waits for the master says that it does.
 const WAITING_EVERY: Duration = Duration::from_secs(5);
 /// Looks at the trash that a replica there outlives: an hour (D3).
@@ -236,6 +238,12 @@ async fn housekeeping(server: Arc<Server>) {
     loop {
         tokio::select! {
             _ = space.tick() => (0..server.disks.len()).for_each(|at| measure_on_thread(&server, at)),
+            () = server.remeasure.notified() => {
+                // Extra jobs must not pile up on a disk that hangs.
+                let responds = |at: &usize| server.disks[*at].silent_s(clock::now()).is_none();
+                (0..server.disks.len()).filter(responds).for_each(|at| measure_on_thread(&server, at));
+                tokio::time::sleep(REMEASURE_PAUSE).await;
+            }
             _ = trash.tick() => {
                 looks.push_back(server.disks.iter().map(|disk| disk.store.trash_mark()).collect());
                 if looks.len() > TRASH_LOOKS && let Some(marks) = looks.pop_front() {

@@ -15,6 +15,7 @@ use dfs_proto::chunk::Committed;
 use dfs_proto::conn::Responder;
 use dfs_proto::control::{LearnerReady, ReportTrouble};
 use dfs_proto::header::Header;
+use dfs_proto::status::Status;
 use dfs_proto::trace;
 use dfs_proto::units::Micros;
 use tokio::sync::{Notify, mpsc};
@@ -41,6 +42,8 @@ pub(crate) struct Server {
     reports: mpsc::Sender<Report>,
     /// The master has to be registered with again.
     pub(crate) reregister: AtomicBool,
+    /// Asks for an early measurement of the disks' free space.
+    pub(crate) remeasure: Notify,
     pub(crate) runtime: tokio::runtime::Handle,
     /// When the timer task wakes by itself.
     armed: AtomicU64,
@@ -91,6 +94,7 @@ impl Server {
             runtime,
             armed: AtomicU64::new(u64::MAX),
             rearm: Notify::new(),
+            remeasure: Notify::new(),
         }
     }
 
@@ -280,6 +284,9 @@ impl Server {
         self.load.end(call.header.op, took, !matches!(reply, Reply::Failed(_)));
         if let Reply::Stock { data, presses, .. } = reply {
             self.load.copy_leaves(clock::now(), data.len(), *presses);
+        }
+        if matches!(reply, Reply::Deleted(_) | Reply::Failed(Status::NoSpace | Status::Overloaded)) {
+            self.remeasure.notify_one();
         }
         crate::dispatch::send_reply(call, reply, self.load.header());
     }

@@ -309,8 +309,9 @@ pub enum DiskOp {
     Look { chunks: Vec<ChunkId> },
     /// Compares every block with its checksum. Answer: `Examined`.
     Examine { chunk: ChunkId },
-    /// Whether every block of the ranges has bytes, so that a write to them takes no room. Answer: `Done`, or `NoSpace`.
-    Overwrites { chunk: ChunkId, ranges: Vec<Range> },
+    /// Checks that a write only overwrites blocks, or else that the disk has `min_free` bytes free now, if that is given.
+    /// Answer: `Done`, or `NoSpace`.
+    Fits { chunk: ChunkId, ranges: Vec<Range>, min_free: Option<u64> },
     /// Makes a replica to be filled: from the one that is here if it is to be kept, durably marked as no
     /// member's copy; else an empty one, and an old one goes to the trash. Answer: `Done`.
     BeginLearner { header: ReplicaHeader, keep: bool },

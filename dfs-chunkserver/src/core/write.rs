@@ -78,8 +78,12 @@ impl Core {
             if !has_reserve(&self.disks, replica.disk) {
                 return refuse(call, status, out);
             }
-            // It still takes what it need not find room for.
-            let op = DiskOp::Overwrites { chunk, ranges: meta.ranges.clone() };
+            // `Overloaded` rests on an estimate that also counts overwrites and preallocated blocks. Without a fresh
+            // measurement, a disk just above its limit would admit only one write per periodic measurement.
+            let disk = self.disks.get(usize::from(replica.disk.0)).filter(|_| status == Status::Overloaded);
+            let min_free = disk.map(|disk| disk.write_limit() + self.checking_bytes);
+            self.checking_bytes += payload.len() as u64;
+            let op = DiskOp::Fits { chunk, ranges: meta.ranges.clone(), min_free };
             let work = DiskWork::Room { call, meta: Box::new(meta), payload, status };
             return self.work.disk(replica.disk, work, op, out);
         }
@@ -97,7 +101,7 @@ impl Core {
         }
     }
 
-    /// A disk that is nearly full has said whether the write adds to it; `status` is for one that does.
+    /// Continues a write after a nearly full disk has checked it. `status` is the refusal if it does not fit.
     pub(crate) fn room_on_disk(
         &mut self,
         now: Micros,
@@ -106,6 +110,7 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
+        self.checking_bytes -= payload.len() as u64;
         match done {
             DiskDone::Done => self.take_write(now, call, meta, payload, true, out),
             _ => refuse(call, status, out),

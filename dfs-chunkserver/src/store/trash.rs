@@ -1,8 +1,8 @@
 //! Taking replicas away: into the trash, from which they are unlinked later, or into quarantine, from
 //! which only a person takes them. That they may go is the caller's knowledge (I17); nothing here infers.
 
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError, TryLockError};
 
 use dfs_disk::{Disk, Space};
 use dfs_proto::ids::ChunkId;
@@ -31,6 +31,8 @@ pub(super) struct Trash {
     pub(super) bytes: AtomicU64,
     /// Files put there by this process: keeps its names apart, and the disk's boot counter keeps processes apart.
     next: AtomicU64,
+    /// Held while the trash is emptied, so that this occupies only one disk thread.
+    emptying: Mutex<()>,
 }
 
 impl<D: Disk> Store<D> {
@@ -105,11 +107,15 @@ impl<D: Disk> Store<D> {
 
     /// Unlinks what was put into the trash before [`Store::trash_mark`] said `mark`. No clock says how old that is: one
     /// that is set ahead would empty the trash at once. Names that are not ours are left alone. Says how many files
-    /// went.
+    /// went. Does nothing while another thread empties the trash.
     ///
     /// # Errors
     /// The first failure; the rest is left for the next time.
     pub fn empty_trash(&self, mark: u64) -> Result<u64, StoreError> {
+        let emptying = self.trash.emptying.try_lock();
+        if matches!(emptying, Err(TryLockError::WouldBlock)) {
+            return Ok(0);
+        }
         // The moves first: a name unlinked here must not come back elsewhere after a power cut.
         self.disk.sync_dir(TRASH).map_err(StoreError::io("sync the trash"))?;
         let mut gone = 0;
