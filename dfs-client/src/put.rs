@@ -26,6 +26,9 @@ const ROTTEN_TRIES: u32 = 8;
 /// three as a rule.
 const FULL_TRIES: u32 = 4;
 
+/// How often a write returns to the same full primary. The master sends it back while deletions free space there.
+const RECLAIM_TRIES: u32 = 40;
+
 /// Bytes, or zeros, for one chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct Put {
@@ -53,22 +56,29 @@ impl Put {
 struct Full {
     told: Option<FailedPlace>,
     tries: u32,
+    reclaim_tries: u32,
 }
 
 impl Full {
     /// Zeros take no room.
     fn of(put: &Put) -> Full {
-        Full { told: None, tries: if put.zeros_in.is_some() { 0 } else { FULL_TRIES } }
+        Full {
+            told: None,
+            tries: if put.zeros_in.is_some() { 0 } else { FULL_TRIES },
+            reclaim_tries: RECLAIM_TRIES,
+        }
     }
 
-    /// Others may have room where a primary has none. The master knows, and is asked once for each version.
+    /// Refers a refusal for lack of space to the master, which can expedite deletions or choose other servers.
     fn look(&mut self, next: ChunkNext, place: &ChunkPlace, server: ServerNum) -> (ChunkNext, FailedPlace) {
         let (chunk, version) = (place.chunk(), place.capability.version);
         let this = FailedPlace { chunk, version, server, full: false };
-        if next != ChunkNext::Fail(Error::NoSpace) || self.tries == 0 || self.told == Some(this) {
+        let tries = if self.told == Some(this) { &mut self.reclaim_tries } else { &mut self.tries };
+        if next != ChunkNext::Fail(Error::NoSpace) || *tries == 0 {
             return (next, this);
         }
-        (self.told, self.tries) = (Some(this), self.tries - 1);
+        *tries -= 1;
+        self.told = Some(this);
         (ChunkNext::NewPlace, FailedPlace { full: true, ..this })
     }
 }

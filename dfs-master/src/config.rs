@@ -165,7 +165,7 @@ pub(crate) struct Run {
     /// of them logged
     #[arg(long, default_value_t = 30)]
     pub(crate) close_after: u64,
-    /// Seconds until the chunks of a deleted file are deleted; a start of the master begins them anew
+    /// Seconds until the chunks of a deleted file are deleted, unless space is short. A master restart restarts the delay
     #[arg(long, default_value_t = 3600)]
     pub(crate) gc_delay: u64,
     /// Take a snapshot after so many log records; where there are many million files, after one for 16 files and chunks

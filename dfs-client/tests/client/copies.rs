@@ -61,7 +61,7 @@ async fn a_copy_onto_full_disks_says_so_itself() {
         client.flush(file).await.unwrap();
     }
     net.fault(Op::CopyRange, Fault::Answer(Status::NoSpace));
-    (0..2).for_each(|_| net.fault(Op::Write, Fault::Answer(Status::NoSpace)));
+    (0..100).for_each(|_| net.fault(Op::Write, Fault::Answer(Status::NoSpace)));
     let copied = client.copy((&from, 0), (&to, 20_000), 20_000, &mut pending::<()>()).await;
     assert_eq!(copied, Err(Error::NoSpace));
     assert_eq!(client.getattr(to.ino()).await.unwrap().size, 20_000);

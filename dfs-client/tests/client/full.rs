@@ -24,18 +24,16 @@ async fn the_master_is_asked_for_others_before_the_program_is_told() {
     assert_eq!(get(&client, &file, 0, 500).await, pattern(500, 1));
 }
 
-/// A master that knows nothing of the question, too.
 #[tokio::test(start_paused = true)]
-async fn where_it_names_the_same_again_it_is_not_asked_twice() {
-    let net = FakeNet::new();
-    let client = net.client().await;
-    let file = make(&client, "a").await;
-    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
-    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
-    net.take_log();
-    put(&client, &file, 0, &pattern(500, 1)).await;
-    assert_eq!(client.flush(&file).await, Err(Error::NoSpace));
-    assert_eq!(net.take_log()[..3], [Op::Write, Op::MapWrite, Op::Write]);
+async fn retries_at_the_same_full_primary_are_bounded() {
+    for (refusals, result) in [(10, Ok(())), (100, Err(Error::NoSpace))] {
+        let net = FakeNet::new();
+        let client = net.client().await;
+        let file = make(&client, "a").await;
+        (0..refusals).for_each(|_| net.fault(Op::Write, Fault::Answer(Status::NoSpace)));
+        put(&client, &file, 0, &pattern(500, 1)).await;
+        assert_eq!(client.flush(&file).await, result);
+    }
 }
 
 /// A file whose buffered bytes found no room, of which its program has heard nothing yet.

@@ -2,10 +2,13 @@
 //! tombstone, replicas that a configuration left behind.
 //!
 //! Keeps the master's part of I17: a replica is deleted only for a logged decision that a snapshot on the
-//! disk contains, and after its delay. What an inventory lacks or has too much decides nothing.
+//! disk contains, and after its delay unless a writer needs the space ([`reclaim`]).
+//! What an inventory lacks or has too much decides nothing.
 
 mod aged;
+mod backlog;
 mod brake;
+mod reclaim;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +20,7 @@ use dfs_proto::units::Micros;
 
 use self::aged::Aged;
 use self::brake::Brake;
+use self::reclaim::Reclaim;
 use super::Core;
 use super::chunks::ChunkMeta;
 use super::command::Command;
@@ -26,6 +30,7 @@ use super::reply::{Asked, COMMAND_DEADLINE_MS};
 use super::tombstones::Tombstones;
 
 pub(super) use self::brake::Amount;
+pub(super) use self::reclaim::{ChunkSizes, Need};
 
 /// Orphans looked at in a tick.
 const ORPHANS: usize = 4096;
@@ -37,6 +42,8 @@ const TOMBSTONES: usize = 8192;
 const OLD: usize = 4096;
 /// Rounds come once a second.
 const ROUND_MS: u64 = 1_000;
+/// The interval between rounds while a writer needs the space.
+const URGENT_ROUND_MS: u64 = 250;
 /// A tombstone outlives its replicas by a week: a server that was away for longer is looked at by a
 /// person before what it brings back is believed.
 const HORIZON_S: i64 = 7 * 24 * 3600;
@@ -72,7 +79,7 @@ pub(super) struct Gc {
     freeing: bool,
     finishing: bool,
     orphan_cursor: Ino,
-    next_round: Micros,
+    last_round: Micros,
     /// Tombstones whose replicas are not all known to be gone, by the records that made them.
     unfinished: BTreeSet<(LogIndex, ChunkId)>,
     cursor: (LogIndex, ChunkId),
@@ -88,6 +95,7 @@ pub(super) struct Gc {
     stale: BTreeMap<(ServerNum, ChunkId), Stale>,
     stale_cursor: (ServerNum, ChunkId),
     brake: Brake,
+    reclaim: Reclaim,
     /// The highest chunk whose tombstone this leader has given up.
     forgotten: ChunkId,
 }
@@ -95,9 +103,17 @@ pub(super) struct Gc {
 impl Gc {
     /// What a new leader begins with. Every delay begins anew.
     pub(super) fn new(tombstones: &Tombstones) -> Gc {
-        let unfinished = tombstones.iter_from(ChunkId(0)).filter(|(_, tombstone)| !tombstone.done);
-        let unfinished = unfinished.map(|(chunk, tombstone)| (tombstone.index, chunk)).collect();
-        Gc { unfinished, ..Gc::default() }
+        let mut gc = Gc::default();
+        for (chunk, tombstone) in tombstones.iter_from(ChunkId(0)).filter(|(_, tombstone)| !tombstone.done) {
+            gc.unfinished.insert((tombstone.index, chunk));
+            tombstone.servers.iter().for_each(|server| gc.reclaim.add(*server, chunk, None));
+        }
+        gc
+    }
+
+    /// Returns whether a writer needs space that awaits deletion.
+    pub(super) fn is_urgent(&self, now: Micros) -> bool {
+        self.reclaim.is_urgent(now)
     }
 
     /// Unfinished tombstones of records up to `limit`: each call gives the next ones, and begins again after the last.
@@ -196,8 +212,15 @@ impl Core {
             return;
         }
         self.free_orphans();
-        if self.now.mono >= self.soft.gc.next_round {
-            self.soft.gc.next_round = self.now.mono.plus_ms(ROUND_MS);
+        let now = self.now.mono;
+        let interval_ms = if self.soft.gc.is_urgent(now) { URGENT_ROUND_MS } else { ROUND_MS };
+        if now.ms_since(self.soft.gc.last_round) >= interval_ms {
+            self.soft.gc.last_round = now;
+            self.soft
+                .gc
+                .reclaim
+                .open_orphans
+                .retain(|ino, _| self.state.ns.inode(*ino).is_ok_and(|inode| inode.nlink == 0));
             self.delete_round();
         }
     }
@@ -213,6 +236,7 @@ impl Core {
         for ino in self.state.ns.orphans().skip_while(|ino| *ino < from).take(ORPHANS) {
             next = Ino(ino.0 + 1);
             if self.soft.grants.is_in_use(ino) || self.state.ns.intent(ino).is_some() {
+                self.soft.gc.reclaim.open_orphans.entry(ino).or_insert(self.now.mono);
                 continue;
             }
             inos.push(ino);
@@ -234,13 +258,17 @@ impl Core {
         let old = self.soft.gc.old.look(now, applied, delay_ms);
         let soon = self.soft.gc.soon.look(now, applied, delay_ms.min(SHORT_DELAY_MS));
         let (short, checkpoint) = (self.short_of_space(), self.log.snapshot);
+        let expedited = self.soft.gc.reclaim.expedited(now);
         let limit = if short.is_empty() { old } else { soon };
+        let limit = if expedited.is_empty() { limit } else { applied };
         for (index, chunk) in self.soft.gc.next_unfinished(limit) {
             let Some(tombstone) = self.state.tombstones.get(chunk).filter(|tombstone| !tombstone.done) else {
                 self.soft.gc.unfinished.remove(&(index, chunk));
                 continue;
             };
-            let is_due = |server: &ServerNum| index <= old || short.contains(server);
+            let is_due = |server: &ServerNum| {
+                index <= old || (index <= soon && short.contains(server)) || expedited.contains(server)
+            };
             if index > old && !tombstone.servers.iter().any(is_due) {
                 continue;
             }
@@ -264,7 +292,7 @@ impl Core {
                 done.push(chunk);
             }
         }
-        wants_snapshot |= self.order_stale(&short, &mut orders);
+        wants_snapshot |= self.order_stale(&short, &expedited, &mut orders);
         self.log.snapshot_wanted |= wants_snapshot;
         self.send_orders(orders);
         let forget = self.past_horizon();
@@ -300,6 +328,7 @@ impl Core {
     fn order_stale(
         &mut self,
         short: &BTreeSet<ServerNum>,
+        expedited: &BTreeSet<ServerNum>,
         orders: &mut BTreeMap<ServerNum, Vec<DeleteChunk>>,
     ) -> bool {
         let mut wants_snapshot = false;
@@ -313,7 +342,9 @@ impl Core {
             let kept = self.state.given_up.contains_key(chunk);
             let meta = self.state.chunks.get(*chunk);
             let surplus = stale.why == Why::Surplus && meta.is_some();
-            if kept || (!surplus && now.ms_since(stale.since) < self.config.gc_delay_ms) {
+            // A replica that a recovery left behind keeps its delay for as long as its chunk lives.
+            let is_expedited = expedited.contains(server) && (meta.is_none() || stale.why == Why::Left);
+            if kept || (!surplus && !is_expedited && now.ms_since(stale.since) < self.config.gc_delay_ms) {
                 continue;
             }
             // Who can't be told must not use up what may go.
@@ -388,11 +419,13 @@ impl Core {
     pub(super) fn deleted(&mut self, server: ServerNum, chunks: &[ChunkId], result: Result<Deleted, Status>) {
         self.soft.gc.busy.remove(&server);
         let results = result.map(|deleted| deleted.results).unwrap_or_default();
+        let mut removed = Vec::new();
         for (chunk, status) in chunks.iter().zip(results) {
             if status != Status::Ok {
                 log::warn!(chunk:%, server:%; "a replica is not deleted: {status}; it is tried again");
                 continue;
             }
+            removed.push(*chunk);
             let stale = self.soft.gc.stale.remove(&(server, *chunk));
             if let Some(meta) = self.state.chunks.get(*chunk)
                 && stale.is_some_and(|stale| stale.why == Why::LeftBehind)
@@ -404,12 +437,15 @@ impl Core {
                 self.soft.gc.deleted.entry(*chunk).or_default().insert(server);
             }
         }
+        let free = self.soft.servers.get(server).map_or(0, |live| live.space().1);
+        self.soft.gc.reclaim.deleted(server, &removed, self.now.mono, free);
     }
 
     fn finish_tombstones(&mut self, done: Vec<ChunkId>, forget: Vec<ChunkId>) {
         if self.soft.gc.finishing || (done.is_empty() && forget.is_empty()) {
             return;
         }
+        forget.iter().for_each(|chunk| self.soft.gc.reclaim.expire(*chunk));
         let forgotten = forget.iter().max().copied().unwrap_or_default();
         if self.propose_own(Command::Tombstones { done: done.clone(), forget }) {
             self.soft.gc.finishing = true;
@@ -421,8 +457,11 @@ impl Core {
     }
 
     /// Chunks have their tombstones: whatever was under way for them is void.
-    pub(super) fn forget_chunks(&mut self, chunks: &[ChunkId]) {
+    pub(super) fn forget_chunks(&mut self, chunks: &[ChunkId], sizes: &ChunkSizes) {
         for chunk in chunks {
+            if let Some(bytes) = sizes.get(chunk) {
+                self.add_to_backlogs(*chunk, *bytes);
+            }
             self.soft.forget_chunk(*chunk);
             let made = self.state.tombstones.get(*chunk).map(|tombstone| (tombstone.index, *chunk));
             self.soft.gc.unfinished.extend(made);

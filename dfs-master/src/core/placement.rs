@@ -25,11 +25,11 @@ pub struct Candidate {
 
 /// A server gets nothing new when less than this share of it is free. It has left its reserve of 5 % out of what it
 /// calls free, and refuses writes from here on.
-const FULL_PARTS: u64 = 100;
+pub(super) const FULL_PARTS: u64 = 100;
 
 /// A server that takes over from a full one has more than this share of it left: where all fill alike, one after the
 /// other would do so, and each time a chunk is copied or has a replica less.
-const SPARE_PARTS: u64 = 20;
+pub(super) const SPARE_PARTS: u64 = 20;
 
 /// Two servers whose scores are no further apart are equals: else what a second's load makes of them would have all new
 /// chunks go to one, until it is the busy one.

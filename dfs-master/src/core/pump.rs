@@ -13,6 +13,7 @@ use super::command::{Command, Origin, Record};
 use super::config::{CoreConfig, MetadataSync};
 use super::contract::Effect;
 use super::dispatch::Then;
+use super::gc::ChunkSizes;
 use super::image::StateImage;
 use super::raft::ReadyOut;
 use super::state::Outcome;
@@ -21,6 +22,8 @@ use crate::log::entry::{EntryId, EntryKind, HardState, LogEntry};
 /// A snapshot that is wanted early, to free space, waits for a millisecond for so many inodes since the last: each server
 /// copies every one.
 const INODES_A_MS: u64 = 100;
+/// That pause is this many times shorter while a writer needs the space.
+const URGENT_SPEEDUP: u64 = 10;
 
 /// A snapshot keeps where so many terms began. Who was away for more starts of the master is taken to have seen lost records.
 const TERMS_KEPT: usize = 4096;
@@ -214,6 +217,7 @@ impl Core {
             self.goals_change(set);
         }
         let outgrown = if self.leading { self.state.outgrown_by(&record.command) } else { None };
+        let sizes = if self.leading { self.sizes_before(&record.command) } else { ChunkSizes::new() };
         let outcome = self.state.apply(entry.index, &record);
         if matches!(record.command, Command::StateHash(_)) {
             self.hold_if_it_differs();
@@ -222,6 +226,7 @@ impl Core {
             self.inflight.remove(&(origin.session, origin.rid));
         }
         if self.leading {
+            self.forget_chunks(&outcome.dropped, &sizes);
             self.applied(entry.index, &record, &outcome);
             self.log_counts(outgrown);
         }
@@ -243,7 +248,6 @@ impl Core {
 
     /// What a record means to the soft state, whoever proposed it.
     fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
-        self.forget_chunks(&outcome.dropped);
         self.learn_name(&record.command, &outcome.answer);
         match &record.command {
             Command::EndSession { session } => self.session_ended(index, *session),
@@ -299,11 +303,17 @@ impl Core {
         }
     }
 
+    /// Returns the minimum time between a snapshot and an early one that deletions need.
+    pub(super) fn snapshot_pause_ms(&self) -> u64 {
+        self.state.ns.counts().inodes / INODES_A_MS
+    }
+
     /// Takes a snapshot if enough was logged since the last, or if one is wanted.
     pub(super) fn snapshot_tick(&mut self) {
         let CoreConfig { snapshot_bytes, snapshot_records, .. } = self.config;
         let (bytes, records) = self.state.log_between_snapshots(snapshot_bytes, snapshot_records);
-        let pause_ms = self.state.ns.counts().inodes / INODES_A_MS;
+        let speedup = if self.soft.gc.is_urgent(self.now.mono) { URGENT_SPEEDUP } else { 1 };
+        let pause_ms = self.snapshot_pause_ms() / speedup;
         let rested = self.now.mono.ms_since(self.log.snapshot_at) >= pause_ms;
         let due =
             self.log.bytes >= bytes || self.log.records >= records || (self.log.snapshot_wanted && rested);

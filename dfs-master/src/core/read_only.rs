@@ -162,30 +162,37 @@ impl Core {
         candidate.is_some_and(|candidate| candidate.total_bytes > 0 && candidate.room() == 0)
     }
 
-    /// A chunk's primary has no room for a write. The chunk goes on without it, if there is room to spare: with the others, or
-    /// for another in its place, which may be on another disk of the same server. Where fewer than two replicas would stay, it
-    /// is copied to another server first.
+    /// Handles a write that a chunk's primary refused for lack of space. Pending deletions come first, then other servers.
     ///
     /// # Errors
-    /// `Recovering` while that is done or waited for, `NoSpace` when the program is to be told.
+    /// `Recovering` while the writer should wait, `NoSpace` if nothing can help.
     pub(super) fn leave_full(&mut self, failed: &FailedPlace) -> Result<(), Status> {
         let FailedPlace { chunk, version, server, .. } = *failed;
         let meta = self.state.chunks.get(chunk).filter(|meta| meta.is_active() && meta.version == version);
         // Else it has other members by now, or soon.
         let Some(meta) = meta.filter(|meta| meta.members.primary() == Some(server)) else { return Ok(()) };
-        if !self.all_serve(chunk, &meta, Some(server)) {
+        if !self.all_serve(chunk, &meta, Some(server)) || self.reclaim_for_write(server)? {
             return Ok(());
         }
+        match self.replace_full_primary(chunk, &meta, server) {
+            Status::NoSpace if self.awaits_space_for_takeover(server) => Err(Status::Recovering),
+            status => Err(status),
+        }
+    }
+
+    /// Excludes a full primary if other servers or disks have spare space, and returns the writer's status.
+    /// If fewer than two replicas would remain, the replica is copied first.
+    fn replace_full_primary(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> Status {
         let others: Vec<ServerNum> = meta.members.iter().filter(|member| *member != server).collect();
         let roomy = placement::roomy(&self.soft.candidates);
         let is_replaced = roomy.iter().any(|server| !others.contains(server));
         if !is_replaced && !others.iter().all(|other| roomy.contains(other)) {
-            return Err(Status::NoSpace);
+            return Status::NoSpace;
         }
-        if others.len() >= REPLICAS_KEPT.min(self.state.goal_of(&meta)) {
+        if others.len() >= REPLICAS_KEPT.min(self.state.goal_of(meta)) {
             log::info!(chunk:%, server:%; "the disk of the chunk's primary is full: it goes on without it");
             self.exclude_full(chunk, server);
-            return Err(Status::Recovering);
+            return Status::Recovering;
         }
         if roomy.iter().any(|server| !meta.members.contains(*server))
             && !self.is_read_only(chunk, server)
@@ -197,11 +204,11 @@ impl Core {
             self.note(chunk, server, (incarnation, Refuses::Growth(self.now.mono)));
         }
         // One that a server in maintenance will have again is not made anew, and would be waited for in vain.
-        let lacks_one = self.counting(chunk, &meta) < self.state.goal_of(&meta);
-        if lacks_one && self.repair_on_demand(chunk, &meta) == Status::Recovering {
-            return Err(Status::Recovering);
+        let lacks_one = self.counting(chunk, meta) < self.state.goal_of(meta);
+        if lacks_one && self.repair_on_demand(chunk, meta) == Status::Recovering {
+            return Status::Recovering;
         }
-        Err(Status::NoSpace)
+        Status::NoSpace
     }
 
     /// Before a place to write to is given out, or a record logged that a write must follow.

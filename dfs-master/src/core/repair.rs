@@ -16,6 +16,7 @@ use super::Core;
 use super::chunks::ChunkMeta;
 use super::chunks::confirm::Incarnation;
 use super::command::{Command, LearnerChange};
+use super::gc::Need;
 use super::placement;
 use super::recovery::MemberStanding;
 use super::reply::{Asked, CALL_DEADLINE_MS};
@@ -159,6 +160,9 @@ impl Core {
         let holders: Vec<ServerNum> = meta.members.iter().collect();
         match self.soft.choose(&holders, 1, 1) {
             Ok(_) => Status::Recovering,
+            Err(Status::NoSpace) if self.awaits_space(Need::Write, |server| !holders.contains(&server)) => {
+                Status::Recovering
+            }
             Err(status) => status,
         }
     }

@@ -186,7 +186,8 @@ impl Core {
         }
         if let Err(status) = result {
             log::warn!(chunk:%, server:%, ino:% = place.ino; "no copy is made for a write: {status}");
-            let told = if status == Status::NoSpace { status } else { Status::Recovering };
+            let is_final = status == Status::NoSpace && !self.awaits_space_for_clone(server);
+            let told = if is_final { status } else { Status::Recovering };
             return self.not_unshared(place, chunk, told);
         }
         waits.remove(&server);

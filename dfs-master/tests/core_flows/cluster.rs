@@ -76,6 +76,8 @@ pub(crate) struct Cluster {
     pub(crate) ticking: bool,
     /// Records wait for [`Cluster::write_log`].
     pub(crate) log_held: bool,
+    /// Snapshots never finish.
+    pub(crate) snapshots_hang: bool,
     unwritten: VecDeque<Input>,
 }
 
@@ -168,6 +170,7 @@ impl Cluster {
             power_held: false,
             ticking: false,
             log_held: false,
+            snapshots_hang: false,
             unwritten: VecDeque::new(),
         };
         cluster.input(Input::Tick);
@@ -234,6 +237,7 @@ impl Cluster {
                 }
                 self.notified.push((conn, op, body));
             }
+            Effect::Snapshot { .. } if self.snapshots_hang => {}
             Effect::Snapshot { index, term, image } => {
                 let mut blocks = Vec::new();
                 let written: Result<(), ()> = image.write(&mut |section, block| {

@@ -30,6 +30,7 @@ mod locks;
 mod old_images;
 mod promises;
 mod readers;
+mod reclaim;
 mod recovery;
 mod repair;
 mod restart;

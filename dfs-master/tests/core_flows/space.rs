@@ -13,7 +13,7 @@ fn members(cluster: &Cluster, place: &ChunkPlace) -> Vec<ServerNum> {
 }
 
 /// So much is left of what they take.
-fn leave(cluster: &mut Cluster, servers: &[ServerNum], percent: u64) {
+pub(crate) fn leave(cluster: &mut Cluster, servers: &[ServerNum], percent: u64) {
     for server in servers {
         let server = cluster.server_mut(*server);
         server.free_bytes = Some(server.total_bytes / 100 * percent);
@@ -22,7 +22,11 @@ fn leave(cluster: &mut Cluster, servers: &[ServerNum], percent: u64) {
 }
 
 /// The place's primary had no room for a write.
-fn is_refused(cluster: &mut Cluster, client: Client, place: &ChunkPlace) -> Result<ChunkPlace, Status> {
+pub(crate) fn is_refused(
+    cluster: &mut Cluster,
+    client: Client,
+    place: &ChunkPlace,
+) -> Result<ChunkPlace, Status> {
     let (chunk, version, server) = (place.chunk(), place.capability.version, place.members[0].server);
     let failed = Some(FailedPlace { chunk, version, server, full: true });
     let (ino, index) = (place.capability.ino, place.index);

@@ -159,7 +159,7 @@ impl Core {
     }
 
     fn statfs(&self) -> FsStats {
-        let (total, free) = self.space();
+        let (total, free) = (self.space().0, self.available_bytes());
         let goal = u64::try_from(self.state.goal()).unwrap_or(1).max(1);
         FsStats {
             total_bytes: total / goal,

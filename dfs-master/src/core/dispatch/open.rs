@@ -335,8 +335,9 @@ impl Core {
     /// A chunk that can be put on so many servers, or on enough for writing: its id and its place.
     ///
     /// # Errors
-    /// `NoServers`, `NoSpace`; `Overloaded` while no id is free.
+    /// `NoServers`, `NoSpace`; `Overloaded` while no id is free; `Recovering` while deletions are freeing space.
     pub(super) fn new_chunk(&mut self, goal: usize) -> Result<NewChunk, Status> {
+        self.reclaim_for_new_chunk(goal)?;
         let members = self.soft.choose(&[], goal, min_write_for(goal))?;
         Ok(NewChunk { id: self.new_id()?, members })
     }

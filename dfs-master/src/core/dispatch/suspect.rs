@@ -9,6 +9,7 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::contract::Effect;
+use crate::core::gc::Need;
 use crate::core::soft::forget_members;
 
 /// How long a member that lives must have been silent to its chunk's primary, or the primary to a
@@ -171,6 +172,11 @@ impl Core {
         if !all_up {
             // A member's lease is running out, and recovery follows by itself.
             self.recover_on_demand(chunk, &meta);
+            return false;
+        }
+        // A primary reports a full secondary as unresponsive. Excluding it would cost a replica for no reason.
+        if self.is_full(server) && self.awaits_space(Need::Write, |other| other == server) {
+            self.soft.doubts.forget(chunk);
             return false;
         }
         let doubted_ms = self.soft.doubts.add(chunk, server, now);

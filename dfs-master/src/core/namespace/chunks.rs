@@ -33,7 +33,7 @@ impl Namespace {
         ino: Ino,
         inode: &Inode,
         first: ChunkIndex,
-    ) -> impl Iterator<Item = (ChunkIndex, ChunkId)> {
+    ) -> impl Iterator<Item = (ChunkIndex, ChunkId)> + use<'_> {
         let inline = match inode.payload {
             Payload::First(chunk) if first.0 == 0 => Some((ChunkIndex(0), chunk)),
             Payload::First(_) | Payload::Nothing | Payload::List | Payload::Device(_) => None,

@@ -1,0 +1,90 @@
+//! Clusters with default settings on small ext4 disks: ENOSPC, reuse of freed space, and writes close to the limit.
+
+use std::time::Duration;
+
+use dfs_tests::real::clock;
+use dfs_tests::sandbox::Sandbox;
+
+/// Starts a cluster with one replica on each of these disks, whose sizes are in MiB.
+fn cluster(disks: &[u64]) -> Sandbox {
+    let mut sandbox = Sandbox::enter("127.0.0.1 localhost");
+    sandbox.master(disks.len().try_into().expect("few disks"), "");
+    for (n, mib) in (1..).zip(disks) {
+        sandbox.disk(&format!("cs{n}"), *mib);
+        sandbox.server(&format!("cs{n}"), "--master localhost:9400 --listen 127.0.0.1:0 --admin off");
+    }
+    sandbox.mount("mnt", "--master localhost:9400");
+    sandbox
+}
+
+fn available_mib(sandbox: &Sandbox) -> u64 {
+    sandbox.sh("df -m --output=avail mnt | tail -1").trim().parse().expect("a number")
+}
+
+fn write(name: &str, mib: u64) -> String {
+    format!("dd if=/dev/zero of=mnt/{name} bs=1M count={mib} conv=fsync status=none")
+}
+
+fn assert_enospc(sandbox: &Sandbox, script: &str) {
+    let output = sandbox.try_sh(script);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("No space left"), "{output:?}");
+}
+
+fn assert_within<T>(seconds: u64, work: impl FnOnce() -> T) {
+    let began = clock::now();
+    work();
+    let took = clock::now() - began;
+    assert!(took < Duration::from_secs(seconds), "took {took:?}");
+}
+
+#[test]
+fn space_freed_by_rm_or_truncation_is_usable_at_once() {
+    let sandbox = cluster(&[320, 320]);
+    let empty = available_mib(&sandbox);
+    sandbox.sh("echo keep > mnt/keep");
+    assert_enospc(&sandbox, &write("big", 400));
+    let stored: u64 = sandbox.sh("cat mnt/big | wc -c").trim().parse().unwrap();
+    assert!(stored >> 20 >= empty * 7 / 10, "{stored} bytes of {empty} MiB");
+    assert_within(20, || assert_enospc(&sandbox, &write("more", 40)));
+
+    sandbox.sh("rm mnt/big mnt/more");
+    let freed = available_mib(&sandbox);
+    assert!(freed.abs_diff(empty) < empty / 5, "{freed} MiB of {empty}");
+    // Without a writer's demand, the deletion would start after 60 s.
+    assert_within(45, || sandbox.sh(&format!("fallocate -l 150M mnt/next; {}", write("next", 20))));
+    for _ in 0..4 {
+        sandbox.sh(&write("next", 150));
+    }
+    sandbox.sh("cmp -n 150M mnt/next /dev/zero; grep keep mnt/keep");
+    sandbox.wait_for("dfs --master localhost fsck");
+}
+
+#[test]
+fn space_freed_before_a_master_restart_is_counted_and_usable() {
+    let mut sandbox = cluster(&[320]);
+    let empty = available_mib(&sandbox);
+    sandbox.sh(&format!("{}; rm mnt/old; sleep 4", write("old", 200)));
+    sandbox.stop("master");
+    sandbox.master(1, "");
+    sandbox.wait_for(&format!("[ $(df -m --output=avail mnt | tail -1) -ge {} ]", empty * 9 / 10));
+    sandbox.sh("[ $(du -sm cs1 | cut -f1) -ge 200 ]");
+    sandbox.sh(&write("new", 200));
+}
+
+/// Writes into preallocated blocks use no free space, so they must not be throttled as if they filled the disk.
+#[test]
+fn close_does_not_stall_just_above_the_space_limit() {
+    let sandbox = cluster(&[400]);
+    // After ten sequential 1 MiB writes, the server has preallocated the next 8 MiB of a chunk.
+    // The filler then leaves 512 KiB above the 6 % at which a primary refuses writes.
+    sandbox.sh("for chunk in 0 1 2 3; do
+            dd if=/dev/zero of=mnt/f bs=1M seek=$((chunk * 64)) count=10 oflag=dsync conv=notrunc status=none
+        done
+        fallocate -l $(( $(stat -f -c '(%a - %b * 6 / 100) * %S' cs1) - 512 * 1024 )) cs1/filler
+        sleep 3");
+    assert_within(20, || {
+        sandbox.sh("for chunk in 0 1 2 3; do
+                dd if=/dev/zero of=mnt/f bs=1M seek=$((chunk * 64 + 10)) count=6 conv=notrunc status=none
+            done")
+    });
+}
