@@ -313,14 +313,16 @@ fn hold_space<F: DiskFile>(body: &Body<F>, pieces: &[Piece<'_>], overwrites: boo
         return Ok(());
     }
     let blocks = pieces.iter().flat_map(|piece| piece.block()..piece.block() + piece.blocks());
-    let mut holes = blocks.filter(|block| body.table.get(*block) == HOLE);
-    let Some(first) = holes.next() else { return Ok(()) };
-    let after = holes.max().unwrap_or(first) + 1;
+    let holes: Vec<u32> = blocks.filter(|block| body.table.get(*block) == HOLE).collect();
     let Stream { next, allocated, .. } = body.stream;
-    if first * BLOCK_SIZE >= next && after * BLOCK_SIZE <= allocated {
-        return Ok(());
+    // Each run separately: the gaps in a scattered write can span the whole chunk, and must stay sparse.
+    for run in holes.chunk_by(|left, right| *right <= left + 1) {
+        let (first, after) = (run[0], run[run.len() - 1] + 1);
+        if first * BLOCK_SIZE < next || after * BLOCK_SIZE > allocated {
+            set_aside(&*body.file, data_at(first), u64::from(after - first) * page)?;
+        }
     }
-    set_aside(&*body.file, data_at(first), u64::from(after - first) * page)
+    Ok(())
 }
 
 /// What else goes wrong than that the disk is full, the write itself will meet.
