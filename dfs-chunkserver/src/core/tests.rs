@@ -6,6 +6,7 @@ mod clones;
 mod closes;
 mod learners;
 mod leaves;
+mod limits;
 mod mend;
 mod look;
 mod read_only;

@@ -18,6 +18,7 @@ mod kept;
 mod locks;
 mod model;
 mod promises;
+mod rare_paths;
 mod sessions;
 mod zeros;
 

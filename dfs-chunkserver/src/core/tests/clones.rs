@@ -1,5 +1,6 @@
 //! Chunks made out of others: what they hold, who refuses, and what a restart finds.
 
+use dfs_disk::sim::Call;
 use dfs_proto::chunk::Range;
 use dfs_proto::control::{ActiveConfig, CloneChunk, Close, CloseAnswer, CloseChunk};
 use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, OpenNum, Seq};
@@ -103,4 +104,17 @@ fn rotten_bytes_are_not_taken_for_good_ones() {
     bench.nodes[&num(1)].disk.heal();
     // What is left of it serves nothing.
     assert_eq!(bench.nodes[&num(1)].core.serves(OWN), None);
+}
+
+#[test]
+fn clone_on_a_full_or_failing_disk_is_refused_and_keeps_the_source() {
+    let mut bench = Bench::new(2);
+    bench.create(&[1, 2]);
+    let digest = closed(&mut bench);
+    bench.nodes[&num(1)].disk.leave_free(0);
+    bench.nodes[&num(2)].disk.fail(Call::Write, "chunks");
+    let body = clone_of(&bench, digest);
+    assert_eq!(ask(&mut bench, 1, body.clone()), Reply::Failed(Status::NoSpace));
+    assert!(matches!(ask(&mut bench, 2, body), Reply::Failed(_)));
+    assert_eq!([1, 2].map(|at| first_byte(&bench, at, CHUNK)), [1, 1]);
 }
