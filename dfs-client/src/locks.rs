@@ -48,6 +48,8 @@ impl<N: Net> Client<N> {
     /// to go, until that is over; without, they are [`Error::Locked`].
     ///
     /// Locks end with the session. A handle that held one then fails permanently; a request that only waited is repeated.
+    ///
+    /// Dropping the future withdraws the request. Locks that the owner already held stay, but a downgrade may have taken effect.
     pub async fn lock(
         &self,
         file: &FileHandle,
@@ -148,7 +150,7 @@ impl<N: Net> Client<N> {
         let request = all_unlocked(file, owner);
         let told = shared.patience().bound(shared.tell_parts(&file.inode, request)).await;
         if told == Err(Error::TimedOut) {
-            shared.set_right(file, request);
+            shared.withdraw(file, request);
         }
         // The end of the session has released the locks too.
         told?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
@@ -170,11 +172,27 @@ impl<N: Net> Shared<N> {
         let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
         // Before it is asked for: the call may come before the answer is taken in.
         let _line = wait.map(|number| Line::stand(inode, number));
+        let mut unanswered = Unanswered { shared: self, file, request: Some(request) };
+        let result = self.acquire(file, request, interrupted).await;
+        if result != Err(Error::TimedOut) {
+            unanswered.request = None;
+        }
+        result
+    }
+
+    async fn acquire(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        request: SetLock,
+        interrupted: Option<impl Future<Output = ()>>,
+    ) -> Result<()> {
+        let inode = &file.inode;
+        let SetLock { owner, range, kind, wait, .. } = request;
         let (Some(number), Some(interrupted)) = (wait, interrupted) else {
             return self.set_lock(file, &request, self.patience()).await?.then_some(()).ok_or(Error::Locked);
         };
         // A downgrade takes effect locally before it is sent, so it must not be reported as interrupted.
-        let downgrades = kind == LockKind::Read && inode.lock().locks.has_any(owner, range);
+        let downgrades = kind == Some(LockKind::Read) && inode.lock().locks.has_any(owner, range);
         if downgrades && self.set_lock(file, &request, self.patience()).await? {
             return Ok(());
         }
@@ -241,9 +259,9 @@ impl<N: Net> Shared<N> {
             let answer = match self.ask_in(request, Scope::Session(inode.incarnation), until).await {
                 Ok(answer) => answer,
                 Err(refused) => {
-                    if matches!(refused, Refused::Final(Error::TimedOut)) {
-                        // It may be held all the same, by a program that has heard that it is not.
-                        self.set_right(file, *request);
+                    if kind.is_none() && refused == Refused::Final(Error::TimedOut) {
+                        // The unlock has taken effect locally and must still reach the master.
+                        self.withdraw(file, *request);
                     }
                     return Err(if refused == Refused::SessionLost { Error::Stale } else { refused.into() });
                 }
@@ -304,31 +322,32 @@ impl<N: Net> Shared<N> {
             Ok(answer) if !answer.body.held => {}
             // It came with the signal. To ask once more makes it ours here too.
             Ok(_) => {
-                if self.set_lock(file, &SetLock { wait: None, ..*request }, until).await == Ok(true) {
+                let confirm = SetLock { wait: None, ..*request };
+                if until.bound(self.set_lock(file, &confirm, until)).await == Ok(Ok(true)) {
                     return Ok(());
                 }
+                self.withdraw(file, confirm);
             }
             Err(Refused::SessionLost) => {}
-            Err(_) => {
-                let (shared, file, request) = (Arc::clone(self), Arc::clone(file), *request);
-                self.spawn(async move {
-                    let scope = Scope::Session(file.inode.incarnation);
-                    if shared.ask_in(&cancel, scope, Until::NEVER).await.is_ok_and(|answer| answer.body.held)
-                    {
-                        shared.set_right(&file, request);
-                    }
-                });
-            }
+            Err(_) => self.withdraw(file, *request),
         }
         Err(Error::Interrupted)
     }
 
-    /// Makes what the owner has of a range at the master be what it has here: a request for more was given up.
-    fn set_right(self: &Arc<Self>, file: &Arc<OpenFile>, request: SetLock) {
-        let (shared, file) = (Arc::clone(self), Arc::clone(file));
+    /// Withdraws an abandoned request in the background: removes it from the master's queue, and resets the owner's locks in its
+    /// range to those recorded here.
+    fn withdraw(self: &Arc<Self>, file: &Arc<OpenFile>, request: SetLock) {
+        let (shared, inode) = (Arc::clone(self), Arc::clone(&file.inode));
+        let withdraw = async move {
+            if let SetLock { ino, owner, range, kind: Some(kind), wait: Some(wait), .. } = request {
+                let cancel = CancelLock { ino, owner, range, kind, wait };
+                shared.ask_in(&cancel, Scope::Session(inode.incarnation), Until::NEVER).await?;
+            }
+            shared.tell_parts(&inode, request).await
+        };
         self.spawn(async move {
-            if let Err(error) = shared.tell_parts(&file.inode, request).await {
-                log::debug!("inode {}: locks are not set right: {error}", file.inode.ino);
+            if let Err(error) = withdraw.await {
+                log::debug!(ino:% = request.ino; "cannot withdraw a lock request: {error}");
             }
         });
     }
@@ -377,6 +396,21 @@ impl<N: Net> Drop for Appending<N> {
             }
             drop(turn);
         });
+    }
+}
+
+/// Withdraws a request that is dropped or times out. The master may have granted or queued it.
+struct Unanswered<'a, N: Net> {
+    shared: &'a Arc<Shared<N>>,
+    file: &'a Arc<OpenFile>,
+    request: Option<SetLock>,
+}
+
+impl<N: Net> Drop for Unanswered<'_, N> {
+    fn drop(&mut self) {
+        if let Some(request) = self.request {
+            self.shared.withdraw(self.file, request);
+        }
     }
 }
 

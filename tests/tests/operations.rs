@@ -177,7 +177,7 @@ fn the_doctor_says_what_is_wrong() {
     cluster.dev("start", &["mount"]);
 }
 
-/// A mount that keeps others from a file: it loses what it has open, is told, and goes on.
+/// Eviction fails the descriptor that had buffered writes. The other one reopens.
 #[test]
 fn a_mount_is_evicted() {
     let cluster = Cluster::up(&["--", "master", "--session-lease-ms", "4000"]);
@@ -190,6 +190,7 @@ fn a_mount_is_evicted() {
     assert_eq!(before.len(), 2);
     let evicted = before.iter().find(|session| session["open_files"] == 1).unwrap();
     let number = evicted["session"].to_string();
+    let mut reader = fs::File::open(cluster.path("kept")).unwrap();
     let mut evict = Command::new(binaries().join("dfs"));
     evict.args(["--master", cluster.dev("addr", &[]).trim(), "session", "evict", &number]);
     let mut evict = evict.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -215,6 +216,7 @@ fn a_mount_is_evicted() {
     fs::File::create(second.0.join("kept")).unwrap().write_all(b"theirs").unwrap();
     cluster.wait_for("the mount's new session", |status| status["sessions"] == 2);
     assert_eq!(fs::read(cluster.path("kept")).unwrap(), b"theirs");
+    assert_eq!(std::io::read_to_string(&mut reader).unwrap(), "theirs");
     let unknown = refusal(&cluster.try_dfs(&["session", "evict", &number, "--yes"]));
     assert!(unknown.contains("dfs session list"), "{unknown}");
 }

@@ -32,6 +32,18 @@ async fn reconnect(net: &FakeNet) {
     tokio::time::sleep(Duration::from_millis(100)).await;
 }
 
+/// Replays the requests that the master received.
+fn ranges_at_master(net: &FakeNet) -> Vec<(u64, u64)> {
+    let mut locks = RecordLocks::default();
+    for SetLock { owner, pid, range, kind, .. } in &net.world().master.lock_asks {
+        match kind {
+            Some(kind) => locks.lock(*owner, *pid, *range, *kind),
+            None => drop(locks.unlock(*owner, *range)),
+        }
+    }
+    locks.iter().map(|held| (held.range.start, held.range.end)).collect()
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_close_without_locks_asks_nobody() {
     let net = FakeNet::new();
@@ -200,14 +212,7 @@ async fn a_close_leaves_what_its_owner_has_locked_since() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert!(client.has_locked(&file, OWNER));
         // At the master too.
-        let mut locks = RecordLocks::default();
-        for SetLock { owner, pid, range, kind, .. } in &net.world().master.lock_asks {
-            match kind {
-                Some(kind) => locks.lock(*owner, *pid, *range, *kind),
-                None => drop(locks.unlock(*owner, *range)),
-            }
-        }
-        let held: Vec<_> = locks.iter().map(|held| (held.range.start, held.range.end)).collect();
+        let held = ranges_at_master(&net);
         assert_eq!(held, [(5, 14)], "unlocked before its close: {unlocks}");
     }
 }
@@ -274,4 +279,23 @@ async fn a_signal_interrupts_a_blocking_request_during_an_outage() {
     let wait = client.flock(&file, 1, LockKind::Write, Some(tokio::time::sleep(Duration::from_secs(5))));
     assert_eq!(tokio::time::timeout(Duration::from_secs(6), wait).await, Ok(Err(Error::Interrupted)));
     assert!(!client.holds_locks(&file));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_request_is_withdrawn_and_spares_other_locks_of_its_owner() {
+    for (restarted, end) in [(false, 3), (true, 9)] {
+        let net = FakeNet::new();
+        let client = net.client().await;
+        let file = make(&client, "a").await;
+        lock(&client, &file, ask(0, 3, LockKind::Write)).await.unwrap();
+        net.fault(Op::SetLock, Fault::LateReply(Duration::from_secs(1)));
+        let request = || client.lock(&file, ask(0, 9, LockKind::Write), Some(pending()));
+        tokio::time::timeout(Duration::from_millis(100), request()).await.unwrap_err();
+        if restarted {
+            request().await.unwrap();
+        }
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(ranges_at_master(&net), [(0, end)]);
+        assert_eq!(net.world().master.cancels.len(), 1);
+    }
 }

@@ -313,6 +313,20 @@ impl Filesystem for Adapter {
         self.guarded(req, Kind::Setlk, ino, || locks::set(&self.shared, req.pid(), fh, lock, sleep, reply));
     }
 
+    fn flock(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        _owner: LockOwner,
+        typ: i32,
+        _pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.guarded(req, Kind::Setlk, ino, || locks::flock(&self.shared, req.pid(), fh, typ, sleep, reply));
+    }
+
     fn release(
         &self,
         req: &Request,

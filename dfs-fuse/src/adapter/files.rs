@@ -108,6 +108,8 @@ impl Shared {
     fn note_open(&self, file: OpenFile, flags: i32, append_only: bool) -> (FileHandle, FopenFlags) {
         let unread = self.notes_access(flags).then(|| Arc::new(AtomicBool::new(true)));
         let mut flags = open_flags(&file, flags);
+        // Closing any descriptor ends its process's fcntl locks, and only FLUSH reports that.
+        flags.set(FopenFlags::FOPEN_NOFLUSH, !file.access().write && !self.locks);
         if unread.is_some() && self.atime_may_be_due(file.ino()) {
             flags.remove(FopenFlags::FOPEN_KEEP_CACHE);
         }
@@ -132,10 +134,6 @@ fn open_flags(file: &OpenFile, flags: i32) -> FopenFlags {
         answer |= FopenFlags::FOPEN_DIRECT_IO;
     } else if file.keeps_pages() {
         answer |= FopenFlags::FOPEN_KEEP_CACHE;
-    }
-    if !file.access().write {
-        // There is nothing to write back at a close, so the kernel need not ask.
-        answer |= FopenFlags::FOPEN_NOFLUSH;
     }
     answer
 }
@@ -352,22 +350,31 @@ impl Shared {
     }
 }
 
-/// A process closes a descriptor, after which it has no lock on the file.
+/// Serves close(2) of one descriptor: writes back, ends the process's fcntl locks, and announces that the open file's own
+/// locks may end next.
 pub(crate) fn flush(shared: &Arc<Shared>, pid: u32, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    // What it locks anew, or another to whom the kernel gives its number, is not this process's as it was.
+    // Before any wait: the owner may lock again, or the kernel may reuse its number.
     let locked = shared.client.end_locks(&file, owner.0);
-    if !locked && let Some(result) = shared.client.try_flush(&file) {
-        if file.access().write {
-            shared.note_sync(&file);
+    let writes = file.access().write;
+    if !locked && !shared.client.holds_locks(&file) {
+        if !writes {
+            return reply.ok();
         }
-        return empty(reply)(result.map_err(code));
+        if let Some(result) = shared.client.try_flush(&file) {
+            shared.note_sync(&file);
+            return empty(reply)(result.map_err(code));
+        }
     }
     let then = Arc::clone(shared);
     let operation = async move {
-        let result = then.client.flush(&file).await;
-        then.note_sync(&file);
+        let mut result = Ok(());
+        if writes {
+            result = then.client.flush(&file).await;
+            then.note_sync(&file);
+        }
         let unlocked = if locked { then.client.unlock_ended(&file, owner.0).await } else { Ok(()) };
+        then.client.announce_close(&file).await;
         result.and(unlocked)
     };
     shared.tasks.run(pid, operation, empty(reply));

@@ -1,12 +1,11 @@
-//! Locks of files for programs of all mounts. fuser does not say whether flock(2) or fcntl(2) asks: the former is a lock
-//! of the whole file here, as on NFS, and meets the latter.
+//! Cluster-wide fcntl(2) and flock(2) locks. The two kinds are independent, as on a local filesystem.
 //!
 //! Any signal interrupts a lock wait. The kernel turns the EINTR into a restart if the handler has SA_RESTART.
 
 use std::sync::Arc;
 
-use dfs_client::LockAsk;
-use dfs_proto::locks::{LockKind, Range};
+use dfs_client::{Error, LockAsk};
+use dfs_proto::locks::{LockClass, LockKind, Range};
 use dfs_proto::meta::LockHeld;
 use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLock};
 
@@ -29,12 +28,16 @@ impl Lock {
     }
 
     fn ask(&self) -> Option<LockAsk> {
-        let kind = match self.typ {
-            libc::F_RDLCK => LockKind::Read,
-            libc::F_WRLCK => LockKind::Write,
-            _ => return None,
-        };
-        Some(LockAsk { owner: self.owner, pid: self.process, range: self.range()?, kind })
+        let pid = LockClass::Fcntl.tag(self.process);
+        Some(LockAsk { owner: self.owner, pid, range: self.range()?, kind: kind_of(self.typ)? })
+    }
+}
+
+fn kind_of(typ: i32) -> Option<LockKind> {
+    match typ {
+        libc::F_RDLCK => Some(LockKind::Read),
+        libc::F_WRLCK => Some(LockKind::Write),
+        _ => None,
     }
 }
 
@@ -55,21 +58,42 @@ pub(crate) fn set(
         return;
     }
     let Some(ask) = lock.ask() else { return reply.error(Errno::EINVAL) };
-    let (undo, at) = (client.clone(), file.clone());
     let signal = waits.then(|| shared.tasks.interrupts.any_signal());
     let operation = async move { client.lock(&file, ask, signal).await };
-    let too_late = move |()| {
-        tokio::spawn(async move {
-            if let Err(error) = undo.unlock(&at, ask.owner, ask.range).await {
-                log::debug!("a lock that nobody waited for any more: {error}");
-            }
-        });
-    };
+    acquire(shared, thread, waits, operation, reply);
+}
+
+/// Serves flock(2). The lock belongs to the open file and ends with its release.
+pub(crate) fn flock(
+    shared: &Arc<Shared>,
+    thread: u32,
+    fh: FileHandle,
+    typ: i32,
+    waits: bool,
+    reply: ReplyEmpty,
+) {
+    let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
+    let client = shared.client.clone();
+    if typ == libc::F_UNLCK {
+        return shared.tasks.run(thread, async move { client.funlock(&file).await }, empty(reply));
+    }
+    let Some(kind) = kind_of(typ) else { return reply.error(Errno::EINVAL) };
+    let signal = waits.then(|| shared.tasks.interrupts.any_signal());
+    acquire(shared, thread, waits, async move { client.flock(&file, thread, kind, signal).await }, reply);
+}
+
+/// Runs a lock request, and cancels it if its caller is released early.
+fn acquire(
+    shared: &Shared,
+    thread: u32,
+    waits: bool,
+    operation: impl Future<Output = Result<(), Error>> + Send + 'static,
+    reply: ReplyEmpty,
+) {
     if waits {
-        // Others may hold it for as long as they like; that says nothing about servers.
-        shared.tasks.run_patiently(thread, operation, empty(reply), too_late);
+        shared.tasks.run_patiently(thread, operation, empty(reply));
     } else {
-        shared.tasks.run_or_undo(thread, operation, empty(reply), too_late);
+        shared.tasks.run_or_stop(thread, operation, empty(reply));
     }
 }
 
@@ -101,7 +125,10 @@ mod tests {
         let lock = |typ, end| Lock { owner: 3, start: 5, end, typ, process: 9 };
         let ever = u64::try_from(i64::MAX).unwrap();
         let ask = lock(libc::F_WRLCK, ever).ask().unwrap();
-        assert_eq!((ask.kind, ask.range.end, ask.owner, ask.pid), (LockKind::Write, Range::EVER, 3, 9));
+        assert_eq!(
+            (ask.kind, ask.range.end, ask.owner, ask.pid),
+            (LockKind::Write, Range::EVER, 3, 0xf100_0009)
+        );
         assert_eq!(lock(libc::F_RDLCK, 5).ask().unwrap().kind, LockKind::Read);
         assert_eq!(lock(libc::F_UNLCK, 5).ask(), None);
         assert_eq!(lock(libc::F_RDLCK, 4).ask(), None);

@@ -118,15 +118,14 @@ impl Tasks {
         self.run_for(self.patience, pid.into(), operation, answer, None::<fn(T)>);
     }
 
-    /// [`Tasks::run_or_undo`] for what waits for other programs, and not for servers: a `soft` mount waits as well.
+    /// [`Tasks::run_or_stop`] without the `soft` timeout, for an operation that waits for other applications.
     pub(crate) fn run_patiently<T: Send + 'static>(
         &self,
         pid: u32,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
         answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
-        undo: impl FnOnce(T) + Send + 'static,
     ) {
-        self.run_for(Patience::Hard, pid.into(), operation, answer, Some(undo));
+        self.run_for(Patience::Hard, pid.into(), operation, answer, None::<fn(T)>);
     }
 
     /// [`Tasks::run`] for a read. One that fills the page cache also ends when its reader has exited.
