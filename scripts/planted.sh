@@ -29,6 +29,13 @@ declare -A tests=(
   [SessionCutShort]="dfs-master --test core_flows a_silent_session_ends_with_its_lease"
   [ObeyOlderMaster]="dfs-chunkserver --lib an_older_master_is_not_obeyed"
 )
+# Mutations that the simulator, the client's model test and the differential tests must each detect.
+everywhere=(PiecesByChunk)
+layers=(
+  "dfs-client --test client like_an_array"
+  "dfs-tests --test differential bytes_of_files_on_two_mounts"
+  "dfs-tests --test differential data_matches_ext4_at_defaults_on_two_mounts"
+)
 mapfile -t all < <(sed -n '/mistakes! {$/,/^    }$/s/^        \([A-Z][A-Za-z]*\),$/\1/p' $source)
 what() { grep -B1 "^        $1,$" $source | sed -n 's|^ */// ||p'; }
 where() { grep -rl "planted!($1)" dfs-*/src | paste -sd' '; }
@@ -78,11 +85,26 @@ by_test() {
   if DFS_PLANTED=$1 build test -p dfs-tests -p "${@:2}" >"$log" 2>&1; then echo "MISSED: the test passes"; else echo "\`${*: -1}\`|-"; fi
 }
 
+# by_every_layer MISTAKE: the simulator's result, extended by each test in $layers. Needs root, for the mounts.
+by_every_layer() {
+  local by took layer words result
+  IFS='|' read -r by took < <(by_simulation "$1")
+  build build --workspace --bins
+  for layer in "${layers[@]}"; do
+    read -ra words <<<"$layer"
+    result=$(DFS_BIN=$target/release TMPDIR=$out by_test "$1" "${words[@]}")
+    if [[ $result == MISSED* ]]; then echo "$result (${words[-1]})"; return; fi
+    by+="; ${result%|*}"
+  done
+  echo "$by|$took"
+}
+
 hunt() {
   local begin
   begin=$(now_ms)
   # Tests go one at a time: each begins with a build.
-  if [ -n "${tests[$1]:-}" ]; then exec 9>"$out/lock"; flock 9; by_test "$1" ${tests[$1]} >"$out/$1"; else by_simulation "$1" >"$out/$1"; fi
+  if [[ " ${everywhere[*]} " == *" $1 "* ]]; then exec 9>"$out/lock"; flock 9; by_every_layer "$1" >"$out/$1"
+  elif [ -n "${tests[$1]:-}" ]; then exec 9>"$out/lock"; flock 9; by_test "$1" ${tests[$1]} >"$out/$1"; else by_simulation "$1" >"$out/$1"; fi
   echo "$((($(now_ms) - begin + 500) / 1000))" >"$out/$1.s"
 }
 
