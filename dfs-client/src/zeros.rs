@@ -167,17 +167,26 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// The place at which the zeros were acknowledged, unless their chunk is no more.
+    /// Zeroes a range of one chunk. Returns the location that acknowledged it, or `None` if the chunk was truncated away.
     async fn put_hole(
         self: &Arc<Self>,
         inode: &Inode,
-        put: Put,
+        mut put: Put,
         until: Until,
     ) -> Result<Option<Arc<ChunkPlace>>, Refused> {
-        let place = match self.put(inode, &put, until).await {
-            // Truncated away: that left zeros, and what was written since is not ours to touch.
-            Err(Refused::Final(Error::Stale)) if !inode.lock().dead => None,
-            place => Some(place?),
+        let mut backoff = Backoff::default();
+        let place = loop {
+            match self.put(inode, &put, until).await {
+                Err(Refused::Final(Error::Stale)) if !inode.lock().dead => {}
+                place => break Some(place?),
+            }
+            // The chunk has left the file. If it was shared with a copy, a private clone now holds the same data.
+            let map = self.ask_map(inode, put.index, 1, until).await?;
+            let Some(successor) = map.places.iter().find(|place| place.index == put.index) else {
+                break None;
+            };
+            put.zeros_in = Some(successor.chunk());
+            self.pause(&mut backoff, until).await?;
         };
         let mut state = inode.lock();
         if let Some(place) = &place {

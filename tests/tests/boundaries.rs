@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::thread;
+use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, sh};
 use dfs_tests::real::clock;
@@ -88,4 +89,32 @@ fn read_within_one_request_never_mixes_two_writes() {
         }
         assert_eq!(found[0], 200);
     });
+}
+
+#[test]
+fn zeroing_a_chunk_shared_with_a_copy_changes_only_that_file() {
+    let cluster = Cluster::up(&[]);
+    let second = cluster.mount_again();
+    sh(
+        &cluster.local(""),
+        "head -c 3M /dev/urandom >before; cp before after; fallocate -p -o 5000 -l 1M after",
+    );
+    sh(&cluster.mount(), "cp ../before source; sync source");
+    let chunk = |name: &str| {
+        let info = cluster.json(&["file", "info", &cluster.path(name).display().to_string()]);
+        info["chunks"][0].get("chunk").unwrap().clone()
+    };
+    // A chunk can be shared once it is finalized, half a minute after its last write.
+    let shared = clock::poll(Duration::from_secs(120), || {
+        thread::sleep(Duration::from_secs(2));
+        sh(&cluster.mount(), "cp source untouched");
+        Ok((chunk("untouched") == chunk("source")).then_some(()))
+    });
+    assert!(shared.unwrap().is_some(), "cp never shared the chunk");
+    sh(&cluster.mount(), "cp source punched; cp source zeroed");
+    for (name, mode) in [("punched", "-p"), ("zeroed", "-z"), ("source", "-p")] {
+        assert_eq!(chunk(name), chunk("untouched"));
+        sh(&cluster.mount(), &format!("fallocate {mode} -o 5000 -l 1M {name}; cmp {name} ../after"));
+        sh(&second.0, &format!("cmp {name} ../after; cmp untouched ../before"));
+    }
 }

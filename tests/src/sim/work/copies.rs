@@ -28,6 +28,7 @@ struct Known {
 enum Change {
     Write,
     Cut,
+    Punch,
     /// From another one, all that it has from a byte on, to another byte.
     Copy {
         from: u64,
@@ -73,10 +74,11 @@ async fn make(program: &Program, number: u64) -> Option<Known> {
 
 async fn change(program: &mut Program, files: &mut [Option<Known>; FILES], at: usize) {
     let from = (at + 1 + usize::try_from(program.below(2)).unwrap_or(0)) % FILES;
-    let what = match program.below(10) {
+    let what = match program.below(12) {
         0..3 => Change::Write,
         3 => Change::Cut,
         4 => Change::Remove,
+        10.. => Change::Punch,
         // Nothing of this can be shared.
         5..7 => Change::Copy {
             from: program.below(program.geometry.request_bytes()),
@@ -118,6 +120,7 @@ async fn perform(
     let handle = client.open(file.ino, BOTH, false, ROOT).await?;
     let changed = match what {
         Change::Write => write(program, file, &handle).await,
+        Change::Punch => punch(program, file, &handle).await,
         Change::Cut => cut(program, file, &handle).await,
         Change::Copy { from, to } => match source {
             Some(source) => copy(program, file, &handle, source, (from, to)).await,
@@ -148,6 +151,15 @@ async fn cut(program: &mut Program, file: &mut Known, handle: &FileHandle) -> Re
     let set = SetAttrs { size: Some(size), ..SetAttrs::default() };
     program.client.setattr(file.ino, Some(handle), set, ROOT).await?;
     file.bytes.resize(usize::try_from(size).map_err(|_| Error::TooBig)?, 0);
+    Ok(())
+}
+
+async fn punch(program: &mut Program, file: &mut Known, handle: &FileHandle) -> Result<()> {
+    let size = file.bytes.len() as u64;
+    let (offset, len) = (program.below(size), 1 + program.below(size));
+    program.client.punch(handle, offset, len).await?;
+    let within = usize::try_from(len.min(size - offset)).map_err(|_| Error::TooBig)?;
+    lay(&mut file.bytes, offset, &vec![0; within]);
     Ok(())
 }
 
