@@ -30,7 +30,7 @@ ip link set lo up
 stty -F dev/ttyS1 raw
 cp /command /bin/busybox run/
 
-export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root TMPDIR=/run/scratch
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin TERM=dumb HOME=/root TMPDIR=/run/scratch
 # A process in a chroot cannot create user namespaces, so switch the root. stty waits until the output has been sent.
 exec switch_root /guest /bin/sh -c '
   bash /run/command </dev/null >/dev/ttyS1 2>&1

@@ -8,10 +8,14 @@
 set -o pipefail
 [ $# -gt 0 ] || die "usage: scripts/kernel/vm.sh COMMAND [ARGUMENT...]"
 [ "$(uname -m)" = x86_64 ] || die "needs an x86-64 machine: the guest runs this machine's programs"
+# Guests may start together; only one may install and download.
+mkdir -p "$root/target"
+exec {lock}>"$root/target/kernel.lock"
+flock "$lock"
 need_packages qemu-system-x86 busybox-static cpio kmod e2fsprogs
 
 series=6.1
-modules=(virtio_pci virtio_blk 9pnet_virtio 9p overlay fuse loop ext4 xfs btrfs)
+modules=(virtio_pci virtio_blk 9pnet_virtio 9p overlay fuse loop ext4 xfs)
 kernel=$root/target/kernel-$series-$(cksum <<<"${modules[*]}" | cut -d ' ' -f 1)
 limit=${VM_LIMIT:-1500}
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-vm.XXXXXX")
@@ -29,7 +33,7 @@ fetch_kernel() {
   (cd "$work" && apt-get download -qq "$package")
   dpkg-deb -x "$work"/*.deb "$work/package"
   depmod -b "$work/package" "$release"
-  mkdir -p "$work/kernel/modules" "$root/target"
+  mkdir -p "$work/kernel/modules"
   cp "$work/package/boot/vmlinuz-$release" "$work/kernel/vmlinuz"
   modprobe -d "$work/package" -S "$release" --show-depends -a "${modules[@]}" | awk '$1 == "insmod" && !seen[$2]++ { print $2 }' |
     while read -r module; do
@@ -40,6 +44,7 @@ fetch_kernel() {
 }
 
 [ -d "$kernel" ] || fetch_kernel
+flock --unlock "$lock"
 mkdir -p "$work/initramfs/bin"
 cp /bin/busybox "$work/initramfs/bin/"
 cp -r "$kernel/modules" "$work/initramfs/"
@@ -49,11 +54,14 @@ echo "cd ${PWD@Q} && ${*@Q}" >"$work/initramfs/command"
 truncate -s 64G "$work/scratch"
 mkfs.ext4 -q -m 0 -E lazy_journal_init=1 "$work/scratch"
 
+# Turns off kernel features that are slow to emulate.
+faster='mitigations=off tsc=reliable cryptomgr.notests init_on_alloc=0 clearcpuid=rep_good norandmaps nokaslr'
+# With -icount, the clock of a busy guest follows its instruction count, so slow emulation does not expire leases.
 # The serial ports carry the kernel log, the command's output and its exit status.
-timeout --foreground --kill-after=10 "$limit" qemu-system-x86_64 -accel tcg -cpu Westmere -smp 1 -m 4G \
+timeout --foreground --kill-after=10 "$limit" qemu-system-x86_64 -accel tcg -icount shift=1 -cpu Westmere -smp 1 -m 4G \
   -nodefaults -nic none -display none -no-reboot \
   -kernel "$kernel/vmlinuz" -initrd "$work/initrd" \
-  -append 'console=ttyS0 quiet panic=-1 oops=panic mitigations=off no_timer_check tsc=reliable cryptomgr.notests' \
+  -append "console=ttyS0 quiet panic=-1 oops=panic no_timer_check $faster" \
   -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
   -drive "file=$work/scratch,format=raw,if=virtio,cache=unsafe" \
   -serial "file:$work/console" -serial stdio -serial "file:$work/status" </dev/null || echo "qemu exited with status $?" >&2
