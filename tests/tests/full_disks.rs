@@ -88,3 +88,15 @@ fn close_does_not_stall_just_above_the_space_limit() {
             done")
     });
 }
+
+#[test]
+fn first_chunk_of_a_new_file_waits_for_space_freed_on_another_mount() {
+    let mut sandbox = cluster(&[320]);
+    sandbox.mount("other", "--master localhost:9400");
+    sandbox.sh("fallocate -l $(( $(stat -f -c '%a * %S' cs1) - (70 << 20) )) cs1/filler; sleep 3");
+    for _ in 0..3 {
+        sandbox.sh(&write("old", 33));
+        assert_enospc(&sandbox, &write("rest", 60));
+        sandbox.sh(&format!("rm other/old; {}; rm mnt/*", write("new", 18)));
+    }
+}

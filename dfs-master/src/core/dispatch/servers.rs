@@ -241,6 +241,10 @@ impl Core {
             (live.heard, live.spoke) = (now, true);
             (live.load, live.disks, live.scrub) = (request.load, request.disks, request.scrub);
             live.copy = request.copy;
+            // Placement must see freed space as soon as writers stop waiting for it, not only at the next tick.
+            if let Some(candidate) = self.soft.candidates.iter_mut().find(|known| known.server == server) {
+                (candidate.total_bytes, candidate.free_bytes) = live.space();
+            }
             if request.key == key.id {
                 live.key = Some(key);
             } else {
