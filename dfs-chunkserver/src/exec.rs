@@ -31,6 +31,17 @@ fn or_fault(done: Result<DiskDone, StoreError>) -> DiskDone {
     done.unwrap_or_else(|error| DiskDone::Failed(fault_of(&error)))
 }
 
+/// Checks that the disk has `min_free` bytes free, or else that the write adds no block.
+fn fits<D: Disk>(
+    store: &Store<D>,
+    chunk: ChunkId,
+    ranges: &[Range],
+    min_free: Option<u64>,
+) -> Result<(), StoreError> {
+    let has_space = min_free.is_some_and(|min| store.space().is_ok_and(|space| space.free >= min));
+    if has_space { Ok(()) } else { store.overwrites(chunk, ranges) }
+}
+
 /// Does one operation.
 pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> DiskDone {
     let done = |result: Result<(), StoreError>| match result {
@@ -94,10 +105,7 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
             DiskDone::Looked(chunks.iter().map(|chunk| store.is_on_disk(*chunk)).collect())
         }
         DiskOp::Examine { chunk } => examine(store, *chunk),
-        DiskOp::Fits { min_free: Some(min), .. } if store.space().is_ok_and(|space| space.free >= *min) => {
-            DiskDone::Done
-        }
-        DiskOp::Fits { chunk, ranges, .. } => done(store.overwrites(*chunk, ranges)),
+        DiskOp::Fits { chunk, ranges, min_free } => done(fits(store, *chunk, ranges, *min_free)),
         DiskOp::Trash { chunk, at_once: false } => done(store.trash(*chunk, context.now_s)),
         DiskOp::Trash { chunk, at_once: true } => done(store.discard(*chunk)),
         DiskOp::HighWater { generation, term, index } => {

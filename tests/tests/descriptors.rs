@@ -222,7 +222,7 @@ fn write_across_request_boundary_is_complete_while_another_mount_reads() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let mut expected = vec![b'.'; 3 * MIB];
-    fs::write(cluster.path("f"), &expected).unwrap();
+    drop(make(&cluster.path("f"), &expected));
     let reader = File::open(second.0.join("f")).unwrap();
     let writer = OpenOptions::new().write(true).open(cluster.path("f")).unwrap();
     let writes = [(MIB - 4, 8), (MIB - 1, 1), (MIB, 1), (2 * MIB - 1, 2), (17, 4 * MIB - 20)];
