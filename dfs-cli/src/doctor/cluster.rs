@@ -44,7 +44,7 @@ fn judge(status: &ClusterReport, servers: &ServerReports, ours: &str, findings: 
     let mut versions = vec![("this dfs", ours), ("the master", status.version.as_str())];
     versions.extend(servers.servers.iter().filter(|s| s.up).map(|s| (s.name.as_str(), s.version.as_str())));
     if versions.iter().all(|(_, version)| *version == ours) {
-        findings.good("versions", format!("all {ours}"));
+        findings.good("versions", format!("all {ours} (master and chunk servers; clients are not checked)"));
     } else {
         let found: Vec<String> = versions.iter().map(|(who, version)| format!("{who} {version}")).collect();
         findings.advice("versions", found.join(", "), "bring them to one: docs/operations.md, Upgrade");
