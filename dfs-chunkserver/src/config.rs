@@ -17,7 +17,7 @@ const IO_THREADS_MAX: usize = 64;
     after_help = "`dfs-chunkserver headers --disk DIR` prints what the headers on a stopped server's disk say."
 )]
 pub struct Args {
-    /// The master's HOST[:PORT] (default port 9400), or unix:/PATH
+    /// The master's HOST or HOST:PORT (default port 9400), or unix:/PATH
     #[arg(long, value_name = "ADDR")]
     pub master: String,
     /// Address to listen on. A name stands for all its local addresses; port 0 takes a free port

@@ -39,7 +39,7 @@ use dfs_proto::words::wrong_usage;
 #[derive(Debug, Parser)]
 #[command(name = "dfs", version, max_term_width = 100)]
 struct Args {
-    /// The master's address, HOST[:PORT] (default port 9400) or unix:/PATH. Commands on a path find it from the path's own mount.
+    /// The master's address, HOST or HOST:PORT (default port 9400) or unix:/PATH. Commands on a path find it from the path's own mount.
     #[arg(long, global = true, env = "DFS_MASTER")]
     master: Option<String>,
     /// Print JSON instead of tables.

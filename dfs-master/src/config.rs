@@ -65,7 +65,7 @@ pub(crate) struct ReplayArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
-    /// The master's HOST[:PORT] (default port 9400), or unix:/PATH
+    /// The master's HOST or HOST:PORT (default port 9400), or unix:/PATH
     #[arg(long, value_parser = |text: &str| Endpoint::parse(text, port::MASTER))]
     pub(crate) from: Endpoint,
     /// The directory to make
