@@ -7,25 +7,29 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use dfs_proto::ids::SizeEpoch;
+use dfs_proto::ids::{Handle, SizeEpoch};
 use dfs_proto::units::ChunkSize;
 use tokio::sync::Notify;
 
-use crate::core::ahead::Plan;
+use crate::core::ahead::{FARTHEST, Plan};
 use crate::core::split::{pieces, window};
 use crate::get::Source;
 use crate::inode::{Gate, Inode, State};
 use crate::net::Net;
-use crate::shared::{Shared, lock};
+use crate::shared::{FarBytes, Shared, lock};
 
-/// Most windows of one file that are held: what two streams need.
-const SLOTS_MAX: usize = 24;
+/// Most windows that one stream holds ahead of its position. This only limits chunk sizes below 1 MiB.
+const SLOTS_MAX: u64 = 24;
 
 /// A window that is being fetched, or was.
 #[derive(Debug)]
 pub(crate) struct Slot {
     start: u64,
     len: u64,
+    /// The handle whose stream requested it. Other streams use it but do not evict it.
+    pub(crate) owner: Handle,
+    /// Set if it was prefetched from a later chunk.
+    pub(crate) far: Option<FarBytes>,
     state: Mutex<Fetched>,
     done: Notify,
 }
@@ -38,8 +42,12 @@ enum Fetched {
 }
 
 impl Slot {
-    fn new(start: u64, len: u64) -> Slot {
-        Slot { start, len, state: Mutex::new(Fetched::Pending), done: Notify::new() }
+    pub(crate) fn new(start: u64, len: u64, owner: Handle, far: Option<FarBytes>) -> Slot {
+        Slot { start, len, owner, far, state: Mutex::new(Fetched::Pending), done: Notify::new() }
+    }
+
+    pub(crate) fn is_pending(&self) -> bool {
+        matches!(*lock(&self.state), Fetched::Pending)
     }
 
     /// What it counts against the budget.
@@ -82,6 +90,11 @@ impl Slot {
 }
 
 impl State {
+    /// Evicts the windows that `is_unwanted` selects by number. Returns the bytes freed.
+    pub(crate) fn evict_ahead(&mut self, is_unwanted: impl Fn(u64, &Slot) -> bool) -> u64 {
+        self.ahead.extract_if(.., |at, slot| is_unwanted(*at, slot)).map(|(_, slot)| slot.charged()).sum()
+    }
+
     /// The window in which all of a stretch lies, as it is being fetched or was.
     pub(crate) fn slot_over(&self, chunk: ChunkSize, offset: u64, len: u64) -> Option<&Arc<Slot>> {
         let slot = self.ahead.get(&(offset / window(chunk)))?;
@@ -94,8 +107,7 @@ struct Fetching(Arc<Slot>);
 
 impl Drop for Fetching {
     fn drop(&mut self) {
-        let pending = matches!(*lock(&self.0.state), Fetched::Pending);
-        if pending {
+        if self.0.is_pending() {
             self.0.set(Fetched::Failed);
         }
     }
@@ -110,9 +122,12 @@ impl<N: Net> Shared<N> {
         inode: &Arc<Inode>,
         state: &mut State,
         (offset, len): (u64, u64),
-        plan: Plan,
+        (owner, plan): (Handle, Plan),
     ) {
-        self.plan_ahead(inode, state, (offset, len), plan).into_iter().for_each(|fetch| self.spawn(fetch));
+        self.plan_ahead(inode, state, (offset, len), (owner, plan))
+            .into_iter()
+            .for_each(|fetch| self.spawn(fetch));
+        self.follow_crowd(inode, state, owner, offset, plan);
     }
 
     /// The fetches of [`Shared::run_ahead`], not begun. Readers wait for each until it is over or dropped.
@@ -121,20 +136,21 @@ impl<N: Net> Shared<N> {
         inode: &Arc<Inode>,
         state: &mut State,
         (offset, len): (u64, u64),
-        plan: Plan,
+        (owner, plan): (Handle, Plan),
     ) -> Vec<impl Future<Output = ()> + Send + use<N>> {
         let mut fetches = Vec::new();
         let read_end = offset.saturating_add(len);
         let step = window(self.session.facts().chunk_size);
         let behind = plan.behind / step;
-        let kept = state.ahead.split_off(&behind);
-        let left = std::mem::replace(&mut state.ahead, kept);
-        self.memory.free(left.values().map(|slot| slot.charged()).sum());
+        // Windows out of reach are left over from before a backward seek.
+        let reach = behind..=offset.saturating_add(FARTHEST + FARTHEST / 2) / step;
+        let is_left = |at, slot: &Slot| at < behind || (slot.far.is_none() && !reach.contains(&at));
+        self.memory.free(state.evict_ahead(|at, slot| slot.owner == owner && is_left(at, slot)));
         if state.gate == Gate::Cutting {
             return fetches;
         }
         let mut at = offset / step;
-        while at * step < plan.ahead_to && state.ahead.len() < SLOTS_MAX {
+        while at * step < plan.ahead_to && at - offset / step < SLOTS_MAX {
             let start = at * step;
             let len = step.min(state.size.saturating_sub(start));
             let read_now = start >= offset && start + len <= read_end;
@@ -144,16 +160,27 @@ impl<N: Net> Shared<N> {
                 if !self.memory.has_spare(len) {
                     break;
                 }
-                self.memory.add(len);
-                let slot = Arc::new(Slot::new(start, len));
-                state.ahead.insert(at, Arc::clone(&slot));
-                let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
-                let (slot, size_epoch) = (Fetching(slot), state.size_epoch);
-                fetches.push(async move { shared.fetch_slot(&inode, slot, size_epoch).await });
+                fetches.push(self.add_slot(inode, state, at, Slot::new(start, len, owner, None)));
             }
             at += 1;
         }
         fetches
+    }
+
+    /// Adds window number `at`, which must be absent, and returns its fetch.
+    pub(crate) fn add_slot(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        state: &mut State,
+        at: u64,
+        slot: Slot,
+    ) -> impl Future<Output = ()> + Send + use<N> {
+        self.memory.add(slot.charged());
+        let slot = Arc::new(slot);
+        state.ahead.insert(at, Arc::clone(&slot));
+        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+        let (slot, size_epoch) = (Fetching(slot), state.size_epoch);
+        async move { shared.fetch_slot(&inode, slot, size_epoch).await }
     }
 
     async fn fetch_slot(self: Arc<Self>, inode: &Inode, fetching: Fetching, size_epoch: SizeEpoch) {

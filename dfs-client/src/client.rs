@@ -98,6 +98,7 @@ impl<N: Net> Client<N> {
             suspended: Mutex::default(),
             listings: Mutex::default(),
             walks: Mutex::default(),
+            window_changed: tokio::sync::Notify::new(),
             timed: Mutex::default(),
         });
         let mut backoff = Backoff::default();

@@ -15,3 +15,4 @@ pub(crate) mod rng;
 pub(crate) mod route;
 pub(crate) mod split;
 pub(crate) mod walk;
+pub(crate) mod window;

@@ -189,7 +189,7 @@ impl<N: Net> Shared<N> {
             let mut state = inode.lock();
             let all = Plan { ahead_to: state.size, behind: 0 };
             let is_wanted = state.may_cache() && (1..=SMALL).contains(&state.size);
-            is_wanted.then(|| self.plan_ahead(inode, &mut state, (0, 0), all))
+            is_wanted.then(|| self.plan_ahead(inode, &mut state, (0, 0), (open.id, all)))
         };
         for mut fetch in fetches.into_iter().flatten().map(Box::pin) {
             // Its first step here, so that its request leaves with the other files'.

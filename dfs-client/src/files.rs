@@ -373,6 +373,8 @@ impl<N: Net> Shared<N> {
             let number = self.number();
             state.idle = Some(number);
             lock(&self.idle).insert(number, Arc::clone(inode));
+        } else {
+            self.memory.free(state.evict_ahead(|_, slot| slot.owner == handle));
         }
         drop(state);
         let many = {

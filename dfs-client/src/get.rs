@@ -11,6 +11,7 @@ use dfs_proto::planted;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
+use crate::admission::{Admission, Assignment};
 use crate::call::Refused;
 use crate::core::clock::Stamp;
 use crate::core::opids::OpIds;
@@ -127,6 +128,7 @@ impl<N: Net> Shared<N> {
         let size_epoch = source.size_epoch();
         let mut backoff = Backoff::default();
         let (mut rotten, mut rotten_rounds) = (0, 0);
+        let mut admission = Admission::new(self, if wanted.op == Op::Read { piece.range.len } else { 0 });
         loop {
             let Some(place) = self.place_of(inode, (piece, size_epoch), &source, until).await? else {
                 return Ok(wanted.nothing());
@@ -134,10 +136,20 @@ impl<N: Net> Shared<N> {
             let first = if std::mem::take(&mut primary) {
                 place.members.first().copied()
             } else {
-                self.choose(&place.members, &tried)
+                match admission.assign(&place.members, &tried).await {
+                    Assignment::Member(member) => Some(member),
+                    Assignment::Exhausted => None,
+                    Assignment::Retry => {
+                        until.check()?;
+                        continue;
+                    }
+                }
             };
             let (member, next) = match first {
-                Some(first) => match self.ask_member(inode, &place, (first, &tried), wanted, until).await? {
+                Some(first) => match self
+                    .ask_member(inode, &place, (first, &tried, &mut admission), wanted, until)
+                    .await?
+                {
                     Ok(bytes) => return Ok(bytes),
                     Err((member, next)) => (Some(member), next),
                 },
@@ -157,13 +169,7 @@ impl<N: Net> Shared<N> {
                 ChunkNext::Again => self.pause(&mut backoff, until).await?,
                 ChunkNext::NewPlace | ChunkNext::OldEpoch => {
                     rotten_rounds += u32::from(rotten >= place.members.len());
-                    if rotten_rounds >= ROTTEN_ROUNDS {
-                        log::error!(
-                            chunk:% = place.chunk(), range:? = piece.range;
-                            "no member has a good copy; see `dfs damaged`"
-                        );
-                        return Err(Error::Io.into());
-                    }
+                    check_recoverable(rotten_rounds, &place, piece)?;
                     if let Some(member) = pending.take() {
                         self.tell(member, place.chunk(), Suspicion::Pending);
                     }
@@ -188,7 +194,7 @@ impl<N: Net> Shared<N> {
         self: &Arc<Self>,
         inode: &Inode,
         place: &ChunkPlace,
-        (first, tried): (Member, &[ServerNum]),
+        (first, tried, admission): (Member, &[ServerNum], &mut Admission<'_, N>),
         wanted: Wanted,
         until: Until,
     ) -> Result<Result<Bytes, (Member, ChunkNext)>, Refused> {
@@ -199,6 +205,10 @@ impl<N: Net> Shared<N> {
         };
         let deadline = until.cap(self.config.chunk_deadline);
         let (from, answer) = self.call_either((place, tried), first, range.len, ask, deadline).await;
+        admission.release(answer.is_ok().then_some(from.server));
+        if let Ok(frame) = &answer {
+            self.note_crowd(inode, frame.header.load.queue, place.members.len());
+        }
         let on_our_word = |frame: &Frame| chunk::Stamp::from_words(&frame.header.words).pending;
         Ok(match answer {
             Ok(frame) if on_our_word(&frame) && self.at_rest(inode, place.chunk()) != grant => {
@@ -207,6 +217,9 @@ impl<N: Net> Shared<N> {
             Ok(frame) => self.accept(&frame, wanted, until).await?.ok_or((from, ChunkNext::Elsewhere)),
             // Never written as far as the master knows, and as far as a member knows.
             Err(NetError::Status(Status::NoChunk, _)) if place.new => Ok(wanted.nothing()),
+            Err(NetError::Status(Status::Overloaded, _)) if tried.len() + 1 < place.members.len() => {
+                Err((from, ChunkNext::Elsewhere))
+            }
             Err(error) => Err((from, self.after_read(place, from, &error))),
         })
     }
@@ -270,6 +283,15 @@ impl<N: Net> Shared<N> {
         }
         Ok(bytes)
     }
+}
+
+/// Fails a read once every replica has reported corruption in too many rounds.
+fn check_recoverable(corrupt_rounds: u32, place: &ChunkPlace, piece: Piece) -> Result<(), Error> {
+    if corrupt_rounds < ROTTEN_ROUNDS {
+        return Ok(());
+    }
+    log::error!(chunk:% = place.chunk(), range:? = piece.range; "no member has a good copy; see `dfs damaged`");
+    Err(Error::Io)
 }
 
 /// Whether the primary is yet to be asked, now that `answered` has.

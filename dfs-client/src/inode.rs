@@ -19,6 +19,7 @@ use crate::core::acked::Acked;
 use crate::core::dirty::Dirty;
 use crate::core::latch::Latch;
 use crate::core::opids::OpIds;
+use crate::crowd::Crowd;
 use crate::error::Error;
 use crate::handle::Descriptor;
 use crate::locks::Closing;
@@ -145,6 +146,7 @@ pub(crate) struct State {
     pub(crate) latch: Latch,
     /// What is fetched ahead, by window.
     pub(crate) ahead: BTreeMap<u64, Arc<Slot>>,
+    pub(crate) crowd: Crowd,
     /// What this mount's programs have locked: never more than the master gave.
     pub(crate) locks: RecordLocks<u64>,
     /// Through which handles which owners locked.
@@ -218,6 +220,7 @@ impl Inode {
             last_change: LogIndex(0),
             latch: Latch::default(),
             ahead: BTreeMap::new(),
+            crowd: Crowd::default(),
             locks: RecordLocks::default(),
             lock_handles: BTreeSet::new(),
             lock_line: BTreeSet::new(),
@@ -396,6 +399,7 @@ impl State {
 
     /// Drops what was fetched ahead. Returns how many bytes that frees.
     pub(crate) fn drop_ahead(&mut self) -> u64 {
+        self.crowd.stop();
         std::mem::take(&mut self.ahead).values().map(|slot| slot.charged()).sum()
     }
 

@@ -106,7 +106,7 @@ impl<N: Net> Shared<N> {
     fn follow(self: &Arc<Self>, open: &OpenFile, state: &mut State, offset: u64, len: u64) {
         let plan = lock(&open.stream).read(offset, len, state.size);
         if let Some(plan) = plan {
-            self.run_ahead(&open.inode, state, (offset, len), plan);
+            self.run_ahead(&open.inode, state, (offset, len), (open.id, plan));
         }
     }
 

@@ -15,6 +15,7 @@ use crate::config::Hedging;
 use crate::core::hedge::Hedges;
 use crate::core::rng::Rng;
 use crate::core::route::Routes;
+use crate::core::window::ReadWindows;
 use crate::net::{Net, NetError, Peer};
 use crate::shared::{Shared, lock};
 
@@ -31,6 +32,7 @@ pub(crate) struct Directory {
     list: BTreeMap<ServerNum, Arc<ServerAddr>>,
     pub(crate) routes: Routes,
     pub(crate) hedges: Hedges,
+    pub(crate) windows: ReadWindows,
     os_boot: OsBootId,
     /// What was last told to the master of each server, and when.
     reported: BTreeMap<ServerNum, (BootId, Suspicion, Micros)>,
@@ -47,6 +49,7 @@ impl Directory {
             list: BTreeMap::new(),
             routes: Routes::default(),
             hedges: Hedges::new(hedging),
+            windows: ReadWindows::default(),
             os_boot,
             reported: BTreeMap::new(),
             moved: None,
@@ -165,6 +168,7 @@ impl<N: Net> Shared<N> {
                 let bytes = u64::try_from(sent_bytes + frame.payload.len()).unwrap_or(u64::MAX);
                 routes.answered(num, took, bytes, frame.header.load, now);
             }
+            Err(NetError::Status(Status::Overloaded, _)) => routes.overloaded(num, now),
             // It answered, so it is neither slow nor gone; but whoever serves nothing is not to be asked first.
             Err(NetError::Status(status, _)) if *status != Status::NotServing => routes.dropped(num),
             Err(_) => routes.failed(num, now),

@@ -50,6 +50,8 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) attrs: Mutex<AttrCache>,
     pub(crate) memory: Memory,
     pub(crate) servers: Mutex<Directory>,
+    /// Wakes the reads that wait for a server's window.
+    pub(crate) window_changed: Notify,
     pub(crate) rng: Mutex<Rng>,
     pub(crate) counts: Counters,
     pub(crate) releases: Releases,
@@ -160,6 +162,8 @@ impl Until {
 pub(crate) struct Memory {
     limit: u64,
     used: AtomicU64,
+    /// The part of `used` that was prefetched from later chunks.
+    far: Arc<AtomicU64>,
     pub(crate) freed: Notify,
 }
 
@@ -167,7 +171,7 @@ impl Memory {
     pub(crate) fn new(limit: usize) -> Memory {
         // Below a few requests' worth nothing could move at all.
         let limit = u64::try_from(limit).unwrap_or(u64::MAX).max(4 << 20);
-        Memory { limit, used: AtomicU64::new(0), freed: Notify::new() }
+        Memory { limit, used: AtomicU64::new(0), far: Arc::default(), freed: Notify::new() }
     }
 
     /// Whether a writer may buffer so much more.
@@ -175,9 +179,19 @@ impl Memory {
         self.used.load(Ordering::Relaxed).saturating_add(bytes) <= self.limit
     }
 
-    /// Whether there is room for what is only a guess: read-ahead leaves half to writers.
+    /// Returns whether `bytes` can be used without pressure on writers: up to half of the budget, not counting data
+    /// prefetched from later chunks, and up to seven eighths in total.
     pub(crate) fn has_spare(&self, bytes: u64) -> bool {
-        self.used.load(Ordering::Relaxed).saturating_add(bytes) <= self.limit / 2
+        let used = self.used().saturating_add(bytes);
+        used.saturating_sub(self.far.load(Ordering::Relaxed)) <= self.limit / 2 && used <= self.limit / 8 * 7
+    }
+
+    /// Marks `bytes` as prefetched from a later chunk, if usage stays within three quarters of the budget.
+    pub(crate) fn reserve_far(&self, bytes: u64) -> Option<FarBytes> {
+        (self.used().saturating_add(bytes) <= self.limit / 4 * 3).then(|| {
+            self.far.fetch_add(bytes, Ordering::Relaxed);
+            FarBytes { total: Arc::clone(&self.far), bytes }
+        })
     }
 
     pub(crate) fn add(&self, bytes: u64) {
@@ -193,6 +207,19 @@ impl Memory {
 
     pub(crate) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
+    }
+}
+
+/// A reservation by [`Memory::reserve_far`], which ends when it is dropped.
+#[derive(Debug)]
+pub(crate) struct FarBytes {
+    total: Arc<AtomicU64>,
+    bytes: u64,
+}
+
+impl Drop for FarBytes {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 

@@ -17,6 +17,7 @@ use dfs_proto::chunk::Member;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::meta::{ChunkPlace, MapWrite, Suspicion};
+use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -32,6 +33,10 @@ use crate::shared::{Shared, Until, lock};
 const READ_SILENT: Duration = Duration::from_millis(400);
 /// The same where reads take so long that twice what is slow for them is more.
 const SILENT_MOST: Duration = Duration::from_secs(2);
+/// Latency from which large reads are queueing for a link.
+const QUEUEING_US: u64 = 100_000;
+/// Where reads queue, a server is unresponsive after this multiple of the expected latency.
+const OVERDUE_FACTOR: u64 = 4;
 /// A write or a sync that is older asks the master: most are done in a hundredth of it.
 const WRITE_SILENT: Duration = Duration::from_secs(1);
 /// The same while a server is being left out: its other chunks are about to go on too.
@@ -94,9 +99,14 @@ impl<N: Net> Shared<N> {
             return (first, answer);
         }
         let silent_at = Instant::now() + (silent - wait);
+        let others = members.iter().filter(|member| is_open(member)).map(|member| member.server);
+        let others: Vec<ServerNum> = others.collect();
+        let unresponsive = || Box::pin(self.until_unresponsive(first.server, &others, sent, silent_at));
         let slow = async {
-            if let Ok(answer) = tokio::time::timeout_at(silent_at, &mut slow).await {
-                return answer;
+            tokio::select! {
+                biased;
+                answer = &mut slow => return answer,
+                () = unresponsive() => {}
             }
             lock(&self.servers).routes.silent(first.server, self.now());
             slow.await
@@ -104,7 +114,7 @@ impl<N: Net> Shared<N> {
         let tried = [tried, &[first.server]].concat();
         let other = Box::pin(async {
             if patience.is_some()
-                && let Some(second) = self.hedge(members, &tried)
+                && let Some(second) = self.hedge(first.server, members, &tried)
             {
                 self.counts.hedged.one_more();
                 log::debug!("{} is slow; asking {}", first.server, second.server);
@@ -117,7 +127,7 @@ impl<N: Net> Shared<N> {
                     Err(error) => log::debug!("{}: {error}", second.server),
                 }
             }
-            tokio::time::sleep_until(silent_at).await;
+            unresponsive().await;
             let Some(second) = self.choose(members, &tried) else { return std::future::pending().await };
             self.counts.silent.one_more();
             log::debug!("{} is silent; asking {}", first.server, second.server);
@@ -176,10 +186,32 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Who is asked what another member is slow to answer, if that may be.
-    fn hedge(&self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
-        let second = self.choose(members, tried)?;
-        lock(&self.servers).hedges.take().then_some(second)
+    /// Returns the member for a hedged read. Where reads queue, a duplicate would only lengthen the queue.
+    fn hedge(&self, slow: ServerNum, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
+        let (second, now) = (self.choose(members, tried)?, self.now());
+        let mut servers = lock(&self.servers);
+        let is_queueing = servers.routes.is_saturated(second.server, now)
+            || servers.windows.expected_us(slow, std::iter::once(second.server), now) >= QUEUEING_US;
+        (!is_queueing && servers.hedges.take()).then_some(second)
+    }
+
+    /// Returns at `earliest`, or later if queueing explains the delay of a read sent to `server`.
+    async fn until_unresponsive(
+        &self,
+        server: ServerNum,
+        others: &[ServerNum],
+        sent: Micros,
+        earliest: Instant,
+    ) {
+        tokio::time::sleep_until(earliest).await;
+        loop {
+            let now = self.now();
+            let expected_us = lock(&self.servers).windows.expected_us(server, others.iter().copied(), now);
+            if now.0.saturating_sub(sent.0) >= expected_us.saturating_mul(OVERDUE_FACTOR) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_micros(QUEUEING_US)).await;
+        }
     }
 
     /// Asks until there is an answer, or a word that the chunk has gone on.

@@ -23,6 +23,13 @@ const FAILURE_US: u64 = 1_000_000;
 /// A server of this host wins unless it costs more than this many quarters of the other.
 const LOCAL_QUARTERS: u64 = 5;
 
+/// A server that reports overload is avoided for this long.
+const AVOID_MS: u64 = 1_000;
+/// A read waits for the best server in preference to one that costs this many times as much.
+const ACCEPTABLE_FACTOR: u64 = 4;
+/// Utilisation at which a server has no capacity for hedged reads.
+const SATURATED_PERMILLE: u16 = 950;
+
 /// What this client saw of each server.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Routes {
@@ -36,6 +43,8 @@ struct Seen {
     at: Micros,
     in_flight: u64,
     load: Load,
+    /// It refused a request as overloaded, and is avoided until then.
+    avoid_until: Micros,
 }
 
 impl Seen {
@@ -46,6 +55,9 @@ impl Seen {
 
     /// `guess` is the service time of one that has shown none.
     fn cost(&self, guess: u64, now: Micros) -> u64 {
+        if now < self.avoid_until {
+            return FAILURE_US;
+        }
         let busy = 1000 + u64::from(self.load.utilisation.min(4000));
         let us = match (self.peak(now), self.in_flight) {
             (0, 0) => return 0,
@@ -78,6 +90,10 @@ impl Routes {
         let seen = self.servers.entry(server).or_default();
         seen.in_flight = seen.in_flight.saturating_sub(1);
         seen.load = load;
+        if now.0.saturating_sub(us) >= seen.avoid_until.0.saturating_sub(AVOID_MS * 1000) {
+            // It has served a request that was sent after its refusal.
+            seen.avoid_until = Micros(0);
+        }
         seen.news(us / units(bytes), now);
     }
 
@@ -106,6 +122,25 @@ impl Routes {
     pub(crate) fn dropped(&mut self, server: ServerNum) {
         let seen = self.servers.entry(server).or_default();
         seen.in_flight = seen.in_flight.saturating_sub(1);
+    }
+
+    /// Ends a request that the server refused as overloaded.
+    pub(crate) fn overloaded(&mut self, server: ServerNum, now: Micros) {
+        self.dropped(server);
+        self.servers.entry(server).or_default().avoid_until = now.plus_ms(AVOID_MS);
+    }
+
+    pub(crate) fn is_saturated(&self, server: ServerNum, now: Micros) -> bool {
+        let recent = self.servers.get(&server).filter(|seen| now.0.saturating_sub(seen.at.0) < HALF_LIFE_US);
+        recent.is_some_and(|seen| seen.load.utilisation >= SATURATED_PERMILLE)
+    }
+
+    /// Returns the members outside `tried` that are not much worse than the best measured one.
+    pub(crate) fn acceptable(&self, members: &[Member], tried: &[ServerNum], now: Micros) -> Vec<Member> {
+        let cost = |member: &Member| self.servers.get(&member.server).map_or(0, |seen| seen.cost(0, now));
+        let open = members.iter().copied().filter(|member| !tried.contains(&member.server));
+        let best = open.clone().map(|member| cost(&member)).filter(|cost| *cost > 0).min().unwrap_or(0);
+        open.filter(|member| cost(member) <= best.saturating_mul(ACCEPTABLE_FACTOR)).collect()
     }
 
     /// The member to ask, not one of `tried`. `local` says whether a server is on this host.

@@ -224,7 +224,8 @@ pub(crate) fn read(
         Some(Err(error)) => return reply.error(code(error)),
         None => {}
     }
-    let token = file.cached().then(|| shared.inodes.read_begins(file.ino()));
+    // An invalidation waits for reads into the page cache. A direct read leaves nothing to invalidate.
+    let token = (fills_pages && file.cached()).then(|| shared.inodes.read_begins(file.ino()));
     let reader = Arc::clone(shared);
     let operation = async move {
         if accesses {
