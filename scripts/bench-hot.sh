@@ -1,36 +1,45 @@
 #!/usr/bin/env bash
-# Replicas follow the load: one hot file of one chunk, read by all clients over and over through limited links.
-# Every chunk server and every client is a host of its own: a network namespace whose link is limited in both
-# directions. Another client writes and syncs a file of its own all the time. When the readers stop, the replicas
-# have to go again, and the space with them.
-#   scripts/bench-hot.sh [options]
-#     --servers N     chunk servers (6)
-#     --clients M     readers (4)
-#     --rate MBIT     of each link, each direction (400)
-#     --size MIB      of the hot file, at most a chunk (64)
-#     --seconds S     of reading (40)
-#     --systems LIST  what is shown, in this order (dfs,dfs-off,moosefs); dfs-off is dfs without the policy
-#     --out DIR       for hot.csv and hot.svg; without any option docs/bench, else nowhere if not said
-# Judged, for dfs alone: readers are sent 90 % of min(servers, clients) links in the seconds 15 to 20, 95 % after, and
-# 90 % of that are bytes that they asked for and got once; the writer keeps 80 % of its calm rate while copies are
-# made; goal and space are back 10 s after lower-after. Exits 1 if not. Of all systems: no cache answers for them.
+# Measures hot-data workloads. Every chunk server and client is a network namespace with a rate-limited link.
+#   scripts/bench-hot.sh [options]        without options: the published run, written to docs/bench
+#     --workloads LIST  any of herd,loop,random,open,zipf (see docs/bench/hot.md), or cycle (the default)
+#     --systems LIST    any of dfs,dfs-off,moosefs (all); dfs-off has --max-replicas 1
+#     --servers N       chunk servers (8; cycle: 6)
+#     --clients N       readers (8; cycle: 4)
+#     --rate MBIT       of each link, in each direction (100; random: 40; cycle: 400)
+#     --size MIB        of the hot data (16; herd and zipf: 256; cycle: 64)
+#     --seconds S       of reading (40)
+#     --kill-at S       kill a holder of the hot data after S seconds (not for cycle)
+#     --writer          add a client that writes an unrelated file (cycle always has one)
+#     --out DIR         for hot.csv and hot.svg
+# cycle follows one chunk through its raise and its return to the goal. It exits 1 unless, for dfs: readers are sent
+# 90 % of min(servers, clients) links in seconds 15 to 20 and 95 % afterwards; 90 % of those bytes are wanted; the
+# writer keeps 80 % of its rate during the copies; and the goal and the space are back 10 s after lower-after.
 . "$(dirname "$0")/lib.sh"
-servers=6 clients=4 rate=400 size=64 seconds=40 systems=dfs,dfs-off,moosefs out=
-[ $# -gt 0 ] || out=$root/docs/bench
+workloads=cycle kill_at= with_writer= servers= clients= rate= size= seconds=40 systems=dfs,dfs-off,moosefs out=
+[ $# -gt 0 ] || out=$root/docs/bench workloads=herd,loop,random,open,zipf
 while [ $# -gt 0 ]; do
   case $1 in
-    --servers | --clients | --rate | --size | --seconds)
+    --servers | --clients | --rate | --size | --seconds | --kill-at)
       [[ ${2:-} =~ ^[1-9][0-9]*$ ]] || die "$1 wants a number"
-      declare "${1#--}=$2" ;;
-    --systems | --out)
+      name=${1#--}
+      declare "${name//-/_}=$2" ;;
+    --writer) with_writer=yes; shift; continue ;;
+    --workloads | --systems | --out)
       [ -n "${2:-}" ] || die "$1 wants a value"
       declare "${1#--}=$2" ;;
-    *) sed -n '2,17s/^# \{0,1\}//p' "$0"; exit 2 ;;
+    *) sed -n '2,16s/^# \{0,1\}//p' "$0"; exit 2 ;;
   esac
   shift 2
 done
+if [ "$workloads" = cycle ]; then
+  : "${servers:=6}" "${clients:=4}" "${rate:=400}" "${size:=64}"
+  [ "$size" -le 64 ] || die "--size: a chunk has 64 MiB"
+  [ -z "$kill_at" ] || die "--kill-at does not apply to cycle"
+else
+  [[ ,$workloads =~ ^(,(herd|loop|random|open|zipf))+$ ]] || die "--workloads: any of herd,loop,random,open,zipf, or cycle alone"
+  : "${servers:=8}" "${clients:=8}"
+fi
 [ "$seconds" -ge 25 ] || die "--seconds: 25 at least, as the seconds 20 and later are judged"
-[ "$size" -le 64 ] || die "--size: a chunk has 64 MiB"
 [ $((servers > clients ? servers : clients)) -le 200 ] || die "addresses are for 200 hosts of a kind"
 IFS=, read -ra systems <<<"$systems"
 for system in "${systems[@]}"; do
@@ -119,7 +128,7 @@ moosefs_has_servers() { [ "$(on master ss -Htn state established 'sport = :9420'
 
 mount_moosefs() {
   # As dfs with O_DIRECT: no page of the file stays with the reader.
-  start "$1" "mount-$1" mfsmount -f -H $master_ip -o mfscachemode=DIRECT "$work/mnt/$1"
+  start "$1" "mount-$1" mfsmount -f -H $master_ip -o "mfscachemode=${moosefs_cache:-DIRECT}" "$work/mnt/$1"
   poll "mount on $1" 30 mountpoint -q "$work/mnt/$1"
   [ "$1" != master ] || on master mfssetgoal $goal "$work/mnt/master" >/dev/null
 }
@@ -235,6 +244,12 @@ run() {
   stop_system
   python3 "$root/scripts/bench/hot.py" table "$work/$system.facts"
 }
+
+if [ "$workloads" != cycle ]; then
+  . "$root/scripts/bench/workloads.sh"
+  run_workloads
+  exit
+fi
 
 make_network
 measure_link

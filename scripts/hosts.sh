@@ -37,7 +37,11 @@ make_host() {
   ip -n "$net-switch" link set dev "$1" master br0 up
   ip -n "$net-$1" addr add "$2/16" dev eth0
   ip -n "$net-$1" link set eth0 up
-  [ -n "${3:-}" ] || return 0
+  [ -z "${3:-}" ] || limit_link "$1"
+}
+
+# limit_link HOST: to $rate.
+limit_link() {
   # What a host sends is limited where it leaves the host, what it gets where it leaves the bridge.
   tc -n "$net-$1" qdisc replace dev eth0 root tbf rate "${rate}mbit" burst $burst latency $queue
   tc -n "$net-switch" qdisc replace dev "$1" root tbf rate "${rate}mbit" burst $burst latency $queue
@@ -112,6 +116,7 @@ clean_up() {
   # What the daemons said last is of use if it went wrong, and noise if a number was missed.
   if [ $code -ne 0 ] && [ -z "${judged:-}" ] && [ -d "$work/log" ]; then tail -n 5 "$work"/log/* >&2 || true; fi
   stop_system
+  [ -z "${cgroup:-}" ] || rmdir "$cgroup" || true
   for host in "${hosts[@]}"; do ip netns del "$net-$host" || true; done
   rm -rf "$work"
   exit $code
@@ -126,7 +131,7 @@ up_dfs() {
   local i
   "$bin/dfs-master" init --data "$work/disks/master" --replicas $goal --chunk-size $((64 << 20)) >/dev/null
   start master master "$bin/dfs-master" run --data "$work/disks/master" --listen $master_ip:9400 \
-    --port-file "$work/disks/port" --close-after 1
+    --port-file "$work/disks/port" ${master_options---close-after 1}
   poll "master" 30 test -s "$work/disks/port"
   for i in $(seq "$servers"); do
     mkdir "$work/disks/s$i"
