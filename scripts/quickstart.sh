@@ -32,6 +32,7 @@ The cluster is mounted at $mnt. Try:
   export PATH=$bin:\$PATH
   cp -a /usr/include $mnt/ && diff -r /usr/include $mnt/include
   dfs server list
+  dfs dev demo  --dir $dir/cluster          # watch a hot file gain and lose replicas
   dfs dev kill  --dir $dir/cluster cs1      # reads go on from the other replicas
   dfs dev start --dir $dir/cluster cs1
   dfs dev down  --dir $dir/cluster          # stops it, keeps the data; --wipe deletes it

@@ -95,6 +95,8 @@ beside compatibility scripts/test-compat.sh
 beside lints idly scripts/check.sh
 scripts/test-systemd.sh five; took "machines done"
 for name in "${!beside[@]}"; do hear_of "$name"; done
+# Runs alone: other load would move the bottlenecks that it sets up.
+scripts/test-load.sh; took "load-adaptive replication done"
 # Runs alone: emulation needs both processors.
 scripts/test-kernel.sh; took "oldest kernel done"
 say "all passed"

@@ -15,6 +15,30 @@ pub(crate) fn cpu() -> Micros {
     micros(clock_gettime(ClockId::ProcessCPUTime))
 }
 
+/// Name of the runtime's threads.
+pub const WORKER_NAME: &str = "network";
+
+/// Returns the mean time for which the runtime's workers have been active, plus the time they have waited for a processor.
+///
+/// The wait is summed because the workers take turns polling the sockets: while that one waits, all requests do.
+#[must_use]
+pub(crate) fn worker_busy() -> Micros {
+    let metrics = tokio::runtime::Handle::current().metrics();
+    let workers = metrics.num_workers();
+    let total: u128 = (0..workers).map(|worker| metrics.worker_total_busy_duration(worker).as_micros()).sum();
+    Micros(u64::try_from(total / workers as u128).unwrap_or(u64::MAX).saturating_add(run_queue_us()))
+}
+
+/// Returns 0 on a kernel without scheduler statistics.
+fn run_queue_us() -> u64 {
+    let waited_us = |task: std::fs::DirEntry| {
+        let read = |name| std::fs::read_to_string(task.path().join(name)).ok();
+        read("comm").filter(|name| name.trim_end() == WORKER_NAME)?;
+        Some(read("schedstat")?.split(' ').nth(1)?.parse::<u64>().ok()? / 1000)
+    };
+    std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(waited_us).sum()
+}
+
 /// Wall-clock seconds since 1970, for people, and for the next process; nothing here is timed by it.
 #[must_use]
 pub(crate) fn wall_s() -> u64 {

@@ -32,6 +32,7 @@ mod events;
 mod fence;
 mod clone;
 mod close;
+mod crowd;
 mod fill;
 mod learner;
 mod remove;
@@ -55,7 +56,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_proto::chunk::Member;
-use dfs_proto::control::{ChunkHeat, ReplicaInfo};
+use dfs_proto::control::{ChunkHeat, HeatDetail, ReplicaInfo};
 use dfs_proto::ids::{ChunkId, ChunkVersion, Generation, KeyId, LogIndex, ServerNum, SessionId, Term};
 use dfs_proto::key::IssuedKey;
 use dfs_proto::planted;
@@ -143,6 +144,7 @@ pub struct Core {
     jobs: Jobs,
     timers: Timers,
     heat: Heat,
+    crowds: crowd::Crowds,
 }
 
 #[derive(Debug)]
@@ -214,6 +216,7 @@ impl Core {
             jobs: Jobs::default(),
             timers: Timers::default(),
             heat: Heat::default(),
+            crowds: crowd::Crowds::default(),
         }
     }
 
@@ -328,9 +331,15 @@ impl Core {
         (replica.standing == Standing::Active).then_some(replica.version)
     }
 
-    /// The busiest chunks.
-    pub fn hottest(&mut self, now: Micros, most: usize) -> Vec<ChunkHeat> {
-        self.heat.hottest(now, most)
+    /// Returns the busiest chunks and their details, for a heartbeat.
+    pub fn hottest(&mut self, now: Micros, most: usize) -> (Vec<ChunkHeat>, Vec<HeatDetail>) {
+        self.crowds.expire(now);
+        let hot = self.heat.hottest(now, most);
+        let mut details = self.heat.take_details(now, &hot);
+        for (heat, detail) in hot.iter().zip(&mut details) {
+            detail.readers = self.crowds.count(heat.chunk);
+        }
+        (hot, details)
     }
 
     /// Replicas that the heartbeat sent at `t_send` has to name as lost.

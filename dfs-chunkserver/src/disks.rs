@@ -19,7 +19,7 @@ use dfs_proto::units::Micros;
 use crate::clock;
 use crate::core::io::{DiskDone, DiskFault, DiskOp};
 use crate::exec::{Context, execute};
-use crate::load::Waits;
+use crate::load::{SlowReads, Waits};
 use crate::store::{ReadBlocks, ReadMode, Store, StoreError, StoreSpace};
 
 /// Most operations that wait for one disk: as many requests as one connection may have in flight.
@@ -64,6 +64,7 @@ pub(crate) struct DiskHandle {
     write_us: AtomicU64,
     beside_us: AtomicU64,
     pub(crate) times: Times,
+    slow_reads: SlowReads,
     /// As last measured, or why it could not be.
     space: Mutex<Result<StoreSpace, String>>,
     /// When that was.
@@ -140,6 +141,7 @@ impl DiskHandle {
             // Nothing is known: the first ones are measured on the disk's threads.
             beside_us: AtomicU64::new(QUICK_US),
             times: Times::default(),
+            slow_reads: SlowReads::default(),
             space: Mutex::new(Ok(StoreSpace::default())),
             measured: AtomicU64::new(clock::now().0),
             hangs_s: AtomicU64::new(0),
@@ -258,7 +260,9 @@ impl DiskHandle {
     pub(crate) fn read(&self, chunk: ChunkId, offset: u32, len: u32) -> Result<ReadBlocks, StoreError> {
         let began = clock::now();
         let blocks = self.store.read(chunk, offset, len, ReadMode::MayBlock);
-        self.times.reads.took_us(clock::now().0.saturating_sub(began.0));
+        let ended = clock::now();
+        self.times.reads.took_us(ended.0.saturating_sub(began.0));
+        self.slow_reads.record(began, ended);
         if matches!(blocks, Err(StoreError::Io { .. })) {
             self.times.errors.add(1);
         }
@@ -355,9 +359,9 @@ impl DiskHandle {
         jobs.running == 0 && jobs.waiting.is_empty() && !self.inline_busy.load(Ordering::Relaxed)
     }
 
-    /// Microseconds since this was last asked in which something waited because all threads were busy.
+    /// Returns the microseconds since the previous call in which requests waited for a thread or for the device.
     pub(crate) fn take_waited(&self, now: Micros) -> u64 {
-        self.queue.jobs().crowd.take(now)
+        self.queue.jobs().crowd.take(now).max(self.slow_reads.take())
     }
 
     /// Does `last` on one of the disk's threads, and nothing after it, here or on a caller's thread. False, and nothing done,

@@ -9,7 +9,7 @@ use dfs_proto::chunk::{
     AskMend, Committed, CopyRange, ForwardMeta, ForwardSync, Sync, Synced, WriteMeta, entries_to_bytes,
     written_words,
 };
-use dfs_proto::conn::{Conn, Handler, PeerAddr, PeerSaid, Responder, Role};
+use dfs_proto::conn::{Conn, Handler, PeerSaid, Responder, Role};
 use dfs_proto::control::{
     AddLearner, Applied, Apply, CloneChunk, Close, Delete, Deleted, Examine, Fence, Look, PROBES_MAX,
     PeerProbes, ProbePeers, Reconcile, StartScrub, Withdraw, Zero,
@@ -21,7 +21,6 @@ use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use dfs_proto::trace;
 
-use crate::clock;
 use crate::core::io::{CallToken, Input, Reply};
 use crate::core::relay;
 use crate::headers::network;
@@ -45,7 +44,7 @@ impl Handler for Public {
         match frame.header.op {
             Op::ListHeaders | Op::ListCopies | Op::ReadCopy => network::answer(&self.0, conn, &frame, reply),
             ProbePeers::OP => self.probe_peers(conn, &frame, reply),
-            Op::Read => self.0.read(&frame, reply),
+            Op::Read => self.0.read(conn.id(), &frame, reply),
             Op::DataMap => self.0.data_map(&frame, reply),
             Op::Write => self.write(frame, reply),
             Op::CopyRange => self.copy_range(&frame, reply),
@@ -86,24 +85,13 @@ impl Handler for Public {
         Some(self.0.load.sent())
     }
 
-    fn blocked(&self, conn: &Conn) {
-        if is_read_over_network(conn) {
-            self.0.load.socket_waits(true, clock::now);
-        }
+    fn opened(&self, conn: &Conn) {
+        self.0.load.link.opened(conn);
     }
 
-    fn unblocked(&self, conn: &Conn) {
-        if is_read_over_network(conn) {
-            self.0.load.socket_waits(false, clock::now);
-        }
+    fn closed(&self, conn: &Conn) {
+        self.0.load.link.closed(conn);
     }
-}
-
-/// Whether what waits for this connection's socket are replies that wait for a network: not forwards, and not what a
-/// mount on this host is slow to take.
-fn is_read_over_network(conn: &Conn) -> bool {
-    let peer = conn.peer();
-    matches!(peer.said, PeerSaid::Hello(_)) && matches!(peer.addr, PeerAddr::Tcp(_))
 }
 
 impl Public {

@@ -214,13 +214,15 @@ impl Link {
         let t_send = clock::now();
         let load = self.load(t_send);
         let disks = self.disk_reports();
+        let (hot, hot_detail) = self.server.with_core(|core| core.hottest(t_send, HOT_MAX));
         let heartbeat = self.server.with_core(|core| Heartbeat {
             boot: self.ids.boot,
             t_send,
             applied: core.applied_events(),
             load,
             disks,
-            hot: core.hottest(t_send, HOT_MAX),
+            hot,
+            hot_detail,
             lost: core.lost(t_send),
             key: core.newest_key(),
             scrub: core.scrub_report(t_send),
@@ -240,15 +242,11 @@ impl Link {
         }
     }
 
-    /// How busy the server was since this was last asked.
+    /// Returns the load since the previous heartbeat.
     fn load(&self, now: Micros) -> ServerLoad {
-        let waited: Vec<u64> = self.server.disks.iter().map(|disk| disk.take_waited(now)).collect();
-        let around = Around {
-            cores: self.cores,
-            worst_disk_us: waited.iter().copied().max().unwrap_or(0),
-            best_disk_us: waited.iter().copied().min().unwrap_or(0),
-        };
-        self.server.load.sample(At { now, cpu: clock::cpu() }, around)
+        let worst_disk_us = self.server.disks.iter().map(|disk| disk.take_waited(now)).max().unwrap_or(0);
+        let at = At { now, cpu: clock::cpu(), worker_busy: clock::worker_busy() };
+        self.server.load.sample(at, Around { cores: self.cores, worst_disk_us })
     }
 
     fn disk_reports(&self) -> Vec<DiskReport> {

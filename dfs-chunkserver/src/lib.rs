@@ -22,3 +22,4 @@ mod copy;
 mod load;
 mod admin;
 mod clock;
+pub use clock::WORKER_NAME;

@@ -1,12 +1,15 @@
-//! How busy this server is, for heartbeats and for the header of every reply.
+//! Measures the utilisation of the link, the disks and the processor, for heartbeats and reply headers.
 
 mod capacity;
 #[cfg(test)]
 mod cost;
+mod link;
+pub(crate) mod probe;
 mod share;
+mod sockets;
 mod waits;
 
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -16,18 +19,26 @@ use dfs_proto::header::Load;
 use dfs_proto::request::Op;
 use dfs_proto::units::Micros;
 
-pub(crate) use waits::Waits;
+pub(crate) use share::ReadId;
+pub(crate) use waits::{SlowReads, Waits};
 
-use self::capacity::{Capacity, Period};
-use self::share::CopyShare;
+use self::capacity::{LinkCapacity, Queueing, ReadCapacity, UNTIL_LEARNED};
+use self::link::NetworkLink;
+use self::sockets::Activity;
 
 /// Requests in flight that make a server look full: more only wait for one another.
 const QUEUE_FULL: u64 = 64;
 /// Service times are counted by powers of two of microseconds.
 const BUCKETS: usize = 32;
 
-/// So many connections whose replies wait at once are a sign that the server can no more; one is a slow reader.
-const CROWD: usize = 2;
+/// Less traffic cannot load any link noticeably.
+const IDLE_BYTES_PER_S: u64 = 100_000;
+/// A lower bound this high is reported as the utilisation.
+const FULL_PERMILLE: u16 = 900;
+/// Below this utilisation, a link has room for both forwarded writes and reads.
+const CONTENDED_PERMILLE: u16 = 600;
+/// Probes kept per period, in case heartbeats stop.
+const PROBES_MAX: usize = 64;
 /// Rates over less than this say little: nothing is learned from them.
 const PERIOD_MIN_US: u64 = 200_000;
 
@@ -43,13 +54,16 @@ pub(crate) struct LoadMeter {
     /// Since the process began.
     ops: OpTimes,
     totals: Totals,
-    /// Connections whose replies wait for their sockets. Taken when that begins or ends.
-    sockets: Mutex<Waits>,
+    pub(crate) link: NetworkLink,
+    /// Reads since the last sample, and their bytes.
+    reads: AtomicU64,
+    read_bytes: AtomicU64,
+    /// In the last period, the link was busy or its utilisation was unknown.
+    contended: AtomicBool,
     /// Of the last sample.
     utilisation: AtomicU16,
     /// Bytes a second; 0 while it is not known.
     capacity: AtomicU64,
-    share: CopyShare,
     samples: Mutex<Samples>,
 }
 
@@ -73,24 +87,28 @@ pub(crate) struct Moved {
 #[derive(Debug)]
 struct Samples {
     last: At,
-    capacity: Capacity,
+    link: LinkCapacity,
+    reads: ReadCapacity,
+    /// Queueing delays towards the master in this period.
+    probes_us: Vec<u64>,
 }
 
 /// A sample's moment, and what had gone by then.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct At {
     pub(crate) now: Micros,
     /// Processor time of this process.
     pub(crate) cpu: Micros,
+    /// Mean time for which a network thread has had work, including time spent waiting for a processor.
+    pub(crate) worker_busy: Micros,
 }
 
 /// What is known elsewhere of the time since the last sample.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Around {
     pub(crate) cores: u64,
-    /// Microseconds in which requests waited for a disk: for that of which it was longest, and shortest.
+    /// Microseconds in which requests waited for the busiest disk.
     pub(crate) worst_disk_us: u64,
-    pub(crate) best_disk_us: u64,
 }
 
 impl LoadMeter {
@@ -105,18 +123,35 @@ impl LoadMeter {
             times: [const { AtomicU64::new(0) }; BUCKETS],
             ops: OpTimes::default(),
             totals: Totals::default(),
-            sockets: Mutex::new(Waits::of(CROWD)),
+            link: NetworkLink::default(),
+            reads: AtomicU64::new(0),
+            read_bytes: AtomicU64::new(0),
+            contended: AtomicBool::new(false),
             utilisation: AtomicU16::new(0),
             capacity: AtomicU64::new(capacity_bytes_per_s.unwrap_or(0)),
-            share: CopyShare::default(),
-            samples: Mutex::new(Samples { last: at, capacity: Capacity::new(capacity_bytes_per_s) }),
+            samples: Mutex::new(Samples {
+                last: at,
+                link: LinkCapacity::new(capacity_bytes_per_s),
+                reads: ReadCapacity::default(),
+                probes_us: Vec::new(),
+            }),
         }
     }
 
-    /// A connection's replies begin to wait for its socket, or do so no more.
-    pub(crate) fn socket_waits(&self, waits: bool, now: impl FnOnce() -> Micros) {
-        let mut sockets = lock(&self.sockets);
-        if waits { sockets.begin(now) } else { sockets.end(now) }
+    /// Sets the interface's speed as the first estimate of the link's capacity.
+    pub(crate) fn set_nominal_rate(&self, bytes_per_s: Option<u64>) {
+        lock(&self.samples).link.nominal = bytes_per_s;
+    }
+
+    fn wants_probe(&self) -> bool {
+        self.sent.load(Ordering::Relaxed) >= IDLE_BYTES_PER_S
+    }
+
+    fn probed(&self, delay_us: u64) {
+        let probes = &mut lock(&self.samples).probes_us;
+        if probes.len() < PROBES_MAX {
+            probes.push(delay_us);
+        }
     }
 
     /// Where the bytes are counted that leave this server.
@@ -142,12 +177,19 @@ impl LoadMeter {
         self.ops.answered(op, took.0, ok);
     }
 
-    /// A part of a copy leaves this server. `presses`: readers make way for it.
-    pub(crate) fn copy_leaves(&self, now: Micros, bytes: usize, presses: bool) {
-        if presses {
-            self.share.copies(now);
+    /// Records backfill data that is about to be sent. `priority_sources` is set if reads yield to it.
+    pub(crate) fn backfill_queued(&self, now: Micros, bytes: usize, priority_sources: Option<usize>) {
+        if let Some(sources) = priority_sources {
+            self.link.backfill_queued(now, sources);
         }
         self.totals.copied.add(bytes as u64);
+    }
+
+    /// Records a write that is about to be forwarded.
+    pub(crate) fn write_queued(&self, now: impl FnOnce() -> Micros) {
+        if self.contended.load(Ordering::Relaxed) {
+            self.link.write_queued(now());
+        }
     }
 
     /// How long requests took since the process began.
@@ -175,10 +217,12 @@ impl LoadMeter {
         (self.utilisation.load(Ordering::Relaxed), self.capacity.load(Ordering::Relaxed))
     }
 
-    /// How long a reply of so many bytes waits, so that copies get on.
+    /// Records a read reply and returns how long to hold it for backfills.
     #[must_use]
-    pub(crate) fn reader_waits(&self, now: Micros, bytes: usize) -> Option<Duration> {
-        self.share.waits(now, bytes, self.capacity.load(Ordering::Relaxed))
+    pub(crate) fn read_queued(&self, now: Micros, conn_id: u64, bytes: usize) -> Option<Duration> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.link.read_delay(now, conn_id, bytes, self.capacity.load(Ordering::Relaxed))
     }
 
     /// What a reply's header says.
@@ -192,45 +236,79 @@ impl LoadMeter {
         }
     }
 
-    /// What happened since the last sample.
+    /// Returns the load since the previous sample.
     pub(crate) fn sample(&self, at: At, around: Around) -> ServerLoad {
-        let mut samples = lock(&self.samples);
+        self.summarize(at, around, &self.link.sample())
+    }
+
+    fn summarize(&self, at: At, around: Around, network: &Activity) -> ServerLoad {
+        let samples = &mut *lock(&self.samples);
         let last = std::mem::replace(&mut samples.last, at);
         let us = at.now.0.saturating_sub(last.now.0).max(1);
         let per_s = |count: u64| count.saturating_mul(1_000_000) / us;
         let take = |count: &AtomicU64| count.swap(0, Ordering::Relaxed);
-        let (bytes_in, bytes_out) = (take(&self.bytes_in), take(&self.sent));
+        let (bytes_in, bytes_out, requests) = (take(&self.bytes_in), take(&self.sent), take(&self.requests));
         self.totals.bytes_in.add(bytes_in);
         self.totals.bytes_out.add(bytes_out);
-        let period = Period {
-            bytes_in_per_s: per_s(bytes_in),
-            bytes_out_per_s: per_s(bytes_out),
-            requests_per_s: per_s(take(&self.requests)),
-            sockets_permille: permille(lock(&self.sockets).take(at.now), us),
-            disks_permille: permille(around.best_disk_us, us),
+
+        // A configured capacity also applies to local clients.
+        let moved = if samples.link.is_configured() {
+            bytes_in.max(bytes_out)
+        } else {
+            network.bytes_in.max(network.bytes_out)
         };
-        let network = if us < PERIOD_MIN_US { 0 } else { samples.capacity.see(&period) };
-        let busy = permille(at.cpu.0.saturating_sub(last.cpu.0), us.saturating_mul(around.cores.max(1)));
+        let (link, congested) = samples.observe_link(network, per_s(moved), us);
+        let process = permille(at.cpu.0.saturating_sub(last.cpu.0), us.saturating_mul(around.cores.max(1)));
+        let workers = permille(at.worker_busy.0.saturating_sub(last.worker_busy.0), us);
+        let machine = process.max(workers).max(permille(around.worst_disk_us, us));
         let queue = self.in_flight.load(Ordering::Relaxed);
-        let disk = permille(around.worst_disk_us, us);
-        let utilisation = busy.max(network).max(disk).max(permille(queue, QUEUE_FULL));
+        let utilisation = machine.max(link.unwrap_or(0)).max(permille(queue, QUEUE_FULL));
+        let capacity = samples.link.bytes_per_s();
         self.utilisation.store(utilisation, Ordering::Relaxed);
-        if !samples.capacity.is_assumed() {
-            self.capacity.store(samples.capacity.bytes_per_s(), Ordering::Relaxed);
-        }
-        let counts: Vec<u64> = self.times.iter().map(|times| times.swap(0, Ordering::Relaxed)).collect();
+        self.capacity.store(capacity.unwrap_or(0), Ordering::Relaxed);
+        self.contended.store(link.is_none_or(|link| link >= CONTENDED_PERMILLE), Ordering::Relaxed);
+
+        let cost = |requests: u64, bytes: u64| per_s(requests * 1000 + bytes * 1000 / (64 << 10));
+        let read_cost = cost(take(&self.reads), take(&self.read_bytes));
+        let other_cost = cost(requests, bytes_in + bytes_out).saturating_sub(read_cost);
+        let counts: Vec<u64> = self.times.iter().map(take).collect();
         ServerLoad {
             utilisation_permille: utilisation,
             queue: u16::try_from(queue).unwrap_or(u16::MAX),
-            bytes_in_per_s: period.bytes_in_per_s,
-            bytes_out_per_s: period.bytes_out_per_s,
-            requests_per_s: period.requests_per_s,
+            bytes_in_per_s: per_s(bytes_in),
+            bytes_out_per_s: per_s(bytes_out),
+            requests_per_s: per_s(requests),
             service_p50_us: percentile(&counts, 50),
             service_p99_us: percentile(&counts, 99),
-            capacity_bytes_per_s: samples.capacity.bytes_per_s(),
-            capacity_learned: samples.capacity.is_learned(),
-            capacity_assumed: samples.capacity.is_assumed(),
+            capacity_bytes_per_s: capacity.unwrap_or(UNTIL_LEARNED),
+            capacity_learned: samples.link.is_learned(),
+            capacity_assumed: capacity.is_none(),
+            utilisation_unknown: (link.is_none() || congested) && utilisation < FULL_PERMILLE,
+            congested,
+            read_capacity_milli: samples.reads.observe(
+                read_cost,
+                other_cost,
+                if congested { 1000 } else { machine },
+            ),
         }
+    }
+}
+
+impl Samples {
+    /// Returns the link's utilisation in a period of `us`, if it is known, and whether the link may be congested.
+    fn observe_link(&mut self, network: &Activity, bytes_per_s: u64, us: u64) -> (Option<u16>, bool) {
+        let mut probes = std::mem::take(&mut self.probes_us);
+        if us < PERIOD_MIN_US {
+            return (Some(0), false);
+        }
+        // The lower quartile shows a standing queue and ignores bursts.
+        probes.sort_unstable();
+        let queueing = Queueing::of(network, probes.get(probes.len() / 4).copied().unwrap_or(0), us);
+        log::trace!("link: {queueing:?}, {network:?}, probe delays {probes:?}");
+        let utilisation =
+            self.link.observe(bytes_per_s, queueing).or((bytes_per_s < IDLE_BYTES_PER_S).then_some(0));
+        let is_trusted = self.link.is_configured() || self.link.is_learned();
+        (utilisation, queueing == Queueing::Unlocated && !is_trusted)
     }
 }
 
@@ -264,10 +342,10 @@ mod tests {
     use super::*;
 
     const SECOND: u64 = 1_000_000;
-    const QUIET: Around = Around { cores: 2, worst_disk_us: 0, best_disk_us: 0 };
+    const QUIET: Around = Around { cores: 2, worst_disk_us: 0 };
 
     fn at(now: u64, cpu: u64) -> At {
-        At { now: Micros(now), cpu: Micros(cpu) }
+        At { now: Micros(now), cpu: Micros(cpu), worker_busy: Micros(0) }
     }
 
     #[test]
@@ -285,38 +363,47 @@ mod tests {
         assert_eq!((idle.bytes_in_per_s, idle.requests_per_s, idle.service_p99_us), (0, 0, 0));
     }
 
-    /// Replies of 50 MB a second, of connections that wait from a quarter of a second on.
-    fn saturated(meter: &LoadMeter, from: u64, connections: usize) -> ServerLoad {
-        for _ in 0..400 {
-            meter.begin(0);
-            meter.sent().fetch_add(125_000, Ordering::Relaxed);
-            meter.end(Op::Read, Micros(100), true);
+    /// Returns a second in which eight connections queued while sending 5 MB.
+    fn queued(meter: &LoadMeter, second: u64, probe_us: u64) -> ServerLoad {
+        let network = Activity {
+            bytes_in: 0,
+            bytes_out: 5_000_000,
+            active: 8,
+            queued: 8,
+            queued_us: 8 * SECOND,
+            delay_us: 50_000,
+        };
+        meter.probed(probe_us);
+        meter.summarize(at(second * SECOND, 0), QUIET, &network)
+    }
+
+    #[test]
+    fn saturated_link_is_reported_and_learned() {
+        let meter = LoadMeter::new(None, at(0, 0));
+        assert_eq!(queued(&meter, 1, 45_000).utilisation_permille, 1000);
+        let load = queued(&meter, 2, 45_000);
+        assert_eq!((load.capacity_bytes_per_s, load.capacity_learned), (5_000_000, true));
+        assert!(!load.utilisation_unknown && !load.congested);
+    }
+
+    #[test]
+    fn unlocated_queueing_is_reported_as_unknown() {
+        let meter = LoadMeter::new(None, at(0, 0));
+        for second in 1..5 {
+            let load = queued(&meter, second, 0);
+            assert!(load.utilisation_unknown && load.congested && load.capacity_assumed, "{load:?}");
         }
-        (0..connections).for_each(|_| meter.socket_waits(true, || Micros(from + SECOND / 4)));
-        let load = meter.sample(at(from + SECOND, 0), QUIET);
-        (0..connections).for_each(|_| meter.socket_waits(false, || Micros(from + SECOND)));
-        load
+        assert!(
+            !meter.sample(at(5 * SECOND, 0), QUIET).utilisation_unknown,
+            "an idle link is known to be idle"
+        );
     }
 
     #[test]
-    fn connections_that_wait_for_their_sockets_teach_what_the_server_can() {
+    fn threads_that_wait_for_a_processor_are_busy() {
         let meter = LoadMeter::new(None, at(0, 0));
-        let loads: Vec<ServerLoad> = (0..3).map(|s| saturated(&meter, s * SECOND, 2)).collect();
-        assert_eq!(loads[0].utilisation_permille, 40);
-        assert_eq!((loads[1].utilisation_permille, loads[2].utilisation_permille), (1000, 1000));
-        assert_eq!((loads[2].capacity_bytes_per_s, loads[2].capacity_learned), (50_000_000, true));
-        let alone = LoadMeter::new(None, at(0, 0));
-        let loads: Vec<ServerLoad> = (0..9).map(|s| saturated(&alone, s * SECOND, 1)).collect();
-        assert_eq!((loads[8].utilisation_permille, loads[8].capacity_learned), (40, false));
-    }
-
-    #[test]
-    fn a_moment_teaches_nothing() {
-        let meter = LoadMeter::new(None, at(0, 0));
-        saturated(&meter, 0, 2);
-        meter.sent().fetch_add(1_000_000, Ordering::Relaxed);
-        let load = meter.sample(at(SECOND + 1000, 0), QUIET);
-        assert_eq!((load.bytes_out_per_s, load.utilisation_permille), (1_000_000_000, 0));
+        let starved = At { worker_busy: Micros(950_000), ..at(SECOND, 100_000) };
+        assert_eq!(meter.sample(starved, QUIET).utilisation_permille, 950);
     }
 
     #[test]

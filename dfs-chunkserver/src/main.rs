@@ -75,7 +75,11 @@ fn start(args: Args, settings: Settings<Args>) -> anyhow::Result<()> {
     memory::promise_io_flusher();
     let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, NonZero::get);
     let workers = (cores / 2).clamp(WORKERS_MIN, WORKERS_MAX);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(workers)
+        .thread_name(dfs_chunkserver::WORKER_NAME)
+        .enable_all()
+        .build()?;
     reload::on_hangup(runtime.handle(), settings, str::to_owned);
     let result = runtime.block_on(run(config));
     runtime.shutdown_background();

@@ -28,8 +28,9 @@ use crate::core::relay::SOURCE_LIMIT_MS;
 
 /// How long a member may take for a FORWARD or a sync (the I/O deadline of one try).
 const CALL_LIMIT: Duration = Duration::from_secs(5);
-/// How long a learner may take to fetch a part from other members, while nobody waits for it.
-const PULL_LIMIT: Duration = Duration::from_secs(30);
+/// Time limit for a learner to fetch a part. It is only a backstop: the learner replies once its sources stop making
+/// progress, and no write waits for it.
+const PULL_LIMIT: Duration = Duration::from_secs(120);
 const DIAL_LIMIT: Duration = Duration::from_secs(2);
 /// How long the master may take to tell of a server that has joined since the table was fetched.
 const TABLE_LIMIT: Duration = Duration::from_secs(1);

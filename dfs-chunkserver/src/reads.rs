@@ -7,7 +7,7 @@ use bytes::Bytes;
 use dfs_proto::chunk::{Capability, Range, ReadRequest, Stamp};
 use dfs_proto::conn::Responder;
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::header::Header;
+use dfs_proto::header::{Header, Load};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -16,6 +16,7 @@ use crate::clock;
 use crate::core::io::Reply;
 use crate::core::{ReadEnd, ReadStart, ReadTicket};
 use crate::exec::{fault_of, wire_crcs};
+use crate::load::ReadId;
 use crate::server::Server;
 use crate::store::{ReadBlocks, ReadMode, StoreError};
 
@@ -30,19 +31,35 @@ pub(crate) struct ReadCall {
     pub(crate) request: ReadRequest,
     pub(crate) began: Micros,
     pub(crate) tries: u32,
+    conn_id: u64,
+    /// Clients that are streaming the chunk.
+    readers: u16,
 }
 
 impl Server {
     /// Takes a READ's frame.
-    pub(crate) fn read(self: &Arc<Self>, frame: &Frame, reply: Responder) {
+    pub(crate) fn read(self: &Arc<Self>, conn_id: u64, frame: &Frame, reply: Responder) {
         let Some(request) = ReadRequest::from_frame(frame) else {
             return reply.fail(Status::Malformed, "READ without a capability");
         };
         if frame.header.words.word0 != request.capability.chunk.0 {
             return reply.fail(Status::BadCapability, "");
         }
+        let began = clock::now();
+        let id = ReadId { conn_id, chunk: request.capability.chunk, offset: request.range.offset };
+        if self.load.link.deflects(began, id, || self.with_core(|core| core.is_raised(id.chunk))) {
+            return reply.fail(Status::Overloaded, "the link is busy with writes; try another replica");
+        }
         self.load.begin(0);
-        self.serve_read(ReadCall { reply, header: frame.header, request, began: clock::now(), tries: 0 });
+        self.serve_read(ReadCall {
+            reply,
+            header: frame.header,
+            request,
+            began,
+            tries: 0,
+            conn_id,
+            readers: 0,
+        });
     }
 
     /// Answers which blocks of a chunk hold data: bits in the meta bytes, which the header's checksum covers.
@@ -87,7 +104,7 @@ impl Server {
                     self.end_read_with(read, Status::Overloaded);
                 }
             }
-            ReadStart::Go(ticket) => self.read_disk(read, ticket),
+            ReadStart::Go(ticket) => self.read_disk(ReadCall { readers: ticket.readers, ..read }, ticket),
         }
     }
 
@@ -138,7 +155,7 @@ impl Server {
 
     fn send_read(self: &Arc<Self>, read: ReadCall, stamp: Stamp, blocks: Option<ReadBlocks>) {
         let bytes = blocks.as_ref().map_or(0, |blocks| blocks.data.len());
-        match self.load.reader_waits(clock::now(), bytes) {
+        match self.load.read_queued(clock::now(), read.conn_id, bytes) {
             None => self.send_now(read, stamp, blocks),
             Some(wait) => {
                 let server = Arc::clone(self);
@@ -156,7 +173,8 @@ impl Server {
         let meta: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect();
         self.load.end(Op::Read, Micros(clock::now().0.saturating_sub(read.began.0)), true);
         let words = stamp.to_words(read.request.capability.chunk);
-        let out = Outgoing::reply_to(&read.header).with_words(words).with_load(self.load.header());
+        let load = Load { queue: read.readers, ..self.load.header() };
+        let out = Outgoing::reply_to(&read.header).with_words(words).with_load(load);
         read.reply.send(out.with_meta(Bytes::from(meta)).with_payload(data));
     }
 

@@ -24,10 +24,10 @@ use crate::disks::DiskHandle;
 use crate::dispatch::Public;
 use crate::exec;
 use crate::heartbeat::{Link, say_goodbye, since};
-use crate::load::{At, LoadMeter};
+use crate::load::{At, LoadMeter, probe};
 use crate::peers::Peers;
 use crate::server::{REPORTS_MAX, Server};
-use crate::startup::{Ids, Ready, Taken, disk_ix, open_disks};
+use crate::startup::{Ids, Ready, Taken, disk_ix, open_disks, public_addr};
 use crate::store::Mhwm;
 
 /// How long a graceful stop may take in all (an init system kills after 10 s at the earliest).
@@ -79,6 +79,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(watch(Arc::clone(&server)));
     let (is_ready, mut wait_ready) = watch::channel(false);
     let (conn, master) = watch::channel(None);
+    tokio::spawn(probe::run(Arc::clone(&server), public_addr(&config, &addr), master.clone()));
     let link = Link {
         server: Arc::clone(&server),
         config: config.clone(),
@@ -188,7 +189,10 @@ fn make_server(
     if incomplete {
         core.lacks_a_disk();
     }
-    let load = LoadMeter::new(config.capacity_bytes_per_s, At { now: clock::now(), cpu: clock::cpu() });
+    let load = LoadMeter::new(
+        config.capacity_bytes_per_s,
+        At { now: clock::now(), cpu: clock::cpu(), worker_busy: clock::worker_busy() },
+    );
     Ok(Arc::new(Server::new(core, disks, load, reports, runtime)))
 }
 

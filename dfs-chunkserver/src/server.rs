@@ -163,6 +163,9 @@ impl Server {
             match effect {
                 Effect::Disk(task) => inputs.extend(self.disk(task)),
                 Effect::Forward { to, token, meta, payload } => {
+                    if !payload.is_empty() {
+                        self.load.write_queued(clock::now);
+                    }
                     let server = Arc::clone(self);
                     let call = async move {
                         match server.peers() {
@@ -282,8 +285,8 @@ impl Server {
     fn reply(&self, call: OwedCall, reply: &Reply) {
         let took = Micros(clock::now().0.saturating_sub(call.began.0));
         self.load.end(call.header.op, took, !matches!(reply, Reply::Failed(_)));
-        if let Reply::Stock { data, presses, .. } = reply {
-            self.load.copy_leaves(clock::now(), data.len(), *presses);
+        if let Reply::Stock { data, priority_sources, .. } = reply {
+            self.load.backfill_queued(clock::now(), data.len(), *priority_sources);
         }
         if matches!(reply, Reply::Deleted(_) | Reply::Failed(Status::NoSpace | Status::Overloaded)) {
             self.remeasure.notify_one();

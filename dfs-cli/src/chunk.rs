@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Context;
 use clap::Subcommand;
 use dfs_proto::ids::ChunkId;
-use dfs_proto::meta::{ChunkExplained, ExplainChunk};
+use dfs_proto::meta::{ChunkExplained, ExplainChunk, ExplainedRates};
 use dfs_proto::units::ChunkIndex;
 
 use crate::connect::Target;
@@ -13,7 +13,7 @@ use crate::output::{Tone, cost, from_root, pairs, span};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// The load, what the policy says of it, and what was decided and done when
+    /// Show a chunk's load, why it has its number of replicas, and its recent changes
     Explain {
         /// A chunk's id in 16 hex digits, or a path on a dfs mount, with :INDEX for another chunk than the first
         #[arg(value_name = "ID|PATH[:INDEX]")]
@@ -29,35 +29,37 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         return Ok(());
     }
     let heat = &report.heat;
-    let busy = |(name, permille): (&String, &u16)| format!("{name} ({} % busy)", permille / 10);
-    let replicas: Vec<String> = heat.replicas.iter().zip(&report.utilisation).map(busy).collect();
-    let now = if report.now.is_empty() { "nothing is to be done about it" } else { &report.now };
-    pairs(&[
-        ("chunk", heat.chunk.to_string(), Tone::Plain),
-        ("file", format!("{}, chunk {}", from_root(&heat.path), heat.index.0), Tone::Plain),
-        (
-            "replicas",
-            format!("{} of a goal of {}, at most {}", heat.replicas.len(), heat.goal, report.max_replicas),
-            Tone::Plain,
-        ),
-        ("  on", replicas.join("  "), Tone::Plain),
-        ("  to come", heat.to_come.to_string(), Tone::Plain),
-        (
-            "read",
-            format!("{}, in the last 3 s {}", cost(heat.read_milli), cost(heat.recent_milli)),
-            Tone::Plain,
-        ),
-        ("written", cost(heat.write_milli), Tone::Plain),
-        ("hot above", format!("{} a replica", cost(report.max_milli)), Tone::Plain),
-        ("cold under", format!("{} with one replica fewer", cost(report.min_milli)), Tone::Plain),
-        ("now", now.to_owned(), Tone::Plain),
-    ]);
+    let holder =
+        |(at, name): (usize, &String)| match (report.utilisation.get(at), report.utilisation_unknown.get(at))
+        {
+            (Some(permille), None | Some(false)) => format!("{name} ({} % busy)", permille / 10),
+            _ => format!("{name} (utilisation unknown)"),
+        };
+    let holders: Vec<String> = heat.replicas.iter().enumerate().map(holder).collect();
+    let rates = report.rates.clone().unwrap_or_else(|| ExplainedRates {
+        total: cost(heat.recent_milli),
+        per_replica: cost(heat.recent_milli / holders.len().max(1) as u64),
+        max: cost(report.max_milli),
+        min: cost(report.min_milli),
+    });
+    let lines = [
+        ("chunk", heat.chunk.to_string()),
+        ("file", format!("{}, chunk {}", from_root(&heat.path), heat.index.0)),
+        ("replicas", format!("{} (goal {}, at most {})", holders.len(), heat.goal, report.max_replicas)),
+        ("servers", holders.join("  ")),
+        ("read load", format!("{} per replica, {} in total", rates.per_replica, rates.total)),
+        ("max threshold", format!("{} per replica", rates.max)),
+        ("min threshold", format!("{} per replica", rates.min)),
+        ("reason", report.now.clone()),
+    ];
+    pairs(&lines.map(|(label, value)| (label, value, Tone::Plain)));
+    println!();
     if report.past.is_empty() {
-        println!("nothing was decided since this master leads");
+        println!("No changes since the master started.");
     }
     for (wall, what) in &report.past {
         let ago = u64::try_from(report.wall.sec.saturating_sub(wall.sec)).unwrap_or(0);
-        println!("{} ago: {what}", span(ago.saturating_mul(1000)));
+        println!("{} ago: {what}", span(ago.max(1).saturating_mul(1000)));
     }
     Ok(())
 }
@@ -96,6 +98,10 @@ fn json(report: &ChunkExplained) -> serde_json::Value {
         "write_milli": heat.write_milli,
         "max_milli": report.max_milli,
         "min_milli": report.min_milli,
+        "read_bytes_per_s": heat.read_bytes_per_s,
+        "read_requests_per_s": heat.read_requests_per_s,
+        "utilisation_unknown": report.utilisation_unknown,
+        "lower_in_ms": report.lower_in_ms,
         "now": report.now,
         "past": report.past.iter().map(past).collect::<Vec<_>>(),
     })

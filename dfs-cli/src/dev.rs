@@ -2,6 +2,7 @@
 //! trying dfs and for tests; production runs the same daemons under systemd.
 
 mod cluster;
+mod demo;
 mod process;
 
 use std::path::PathBuf;
@@ -35,6 +36,11 @@ pub(crate) enum Command {
         /// Delete everything it stored
         #[arg(long)]
         wipe: bool,
+    },
+    /// Show load-adaptive replication: read a file, and print its load and replicas as they rise and fall
+    Demo {
+        #[command(flatten)]
+        dir: Dir,
     },
     /// SIGKILL one process
     Kill(Who),
@@ -107,6 +113,7 @@ pub(crate) fn run(command: &Command) -> anyhow::Result<()> {
     match command {
         Command::Up(args) => up(args),
         Command::Down { dir, wipe } => Cluster::load(&dir.dir)?.down(*wipe),
+        Command::Demo { dir } => demo::run(&Cluster::load(&dir.dir)?, &dir.dir),
         Command::Kill(who) => Cluster::load(&who.dir.dir)?.kill(who.member),
         Command::Stop(who) => Cluster::load(&who.dir.dir)?.stop(who.member),
         Command::Pause(who) => Cluster::load(&who.dir.dir)?.pause(who.member),

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use dfs_proto::meta::{Heat, HeatReport};
 
 use crate::connect::Target;
-use crate::output::{Table, Tone, cost, from_root, on_terminal};
+use crate::output::{Table, Tone, cost, from_root, on_terminal, throughput};
 
 /// How often `--watch` looks: the master hears from its servers once a second.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -65,13 +65,23 @@ pub(crate) fn print(report: &HeatReport) {
         println!("nothing is read or written");
         return;
     }
-    let mut table = Table::new(&["READ", "LAST 3 S", "WRITTEN", "REPLICAS", "GOAL", "ON", "CHUNK", "FILE"]);
+    let mut table = Table::new(&[
+        "READ",
+        "REQUESTS",
+        "READ COST",
+        "WRITE COST",
+        "REPLICAS",
+        "GOAL",
+        "ON",
+        "CHUNK",
+        "FILE",
+    ]);
     for chunk in &report.chunks {
         let replicas = chunk.replicas.len();
-        let hot = chunk.read_milli > report.max_milli.saturating_mul(replicas as u64);
         let coming = if chunk.to_come > 0 { format!(" +{}", chunk.to_come) } else { String::new() };
         table.row(vec![
-            (cost(chunk.read_milli), if hot { Tone::Bad } else { Tone::Plain }),
+            (throughput(chunk.read_bytes_per_s), if chunk.hot { Tone::Bad } else { Tone::Plain }),
+            (format!("{}/s", chunk.read_requests_per_s), Tone::Plain),
             (cost(chunk.recent_milli), Tone::Plain),
             (cost(chunk.write_milli), Tone::Plain),
             (format!("{replicas}{coming}"), Tone::Plain),
@@ -82,8 +92,5 @@ pub(crate) fn print(report: &HeatReport) {
         ]);
     }
     table.print();
-    println!(
-        "cost a second: 1 a request, and 1 for each 64 KiB; a replica that is read more than {} is hot",
-        cost(report.max_milli)
-    );
+    println!("Totals over all replicas. Cost is 1 unit per request plus 1 per 64 KiB.");
 }

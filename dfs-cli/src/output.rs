@@ -116,6 +116,15 @@ pub(crate) fn cost(milli: u64) -> String {
     }
 }
 
+/// Formats a throughput in MB/s, the unit of load thresholds.
+pub(crate) fn throughput(bytes_per_s: u64) -> String {
+    format!("{:.1} MB/s", bytes_per_s as f64 / 1e6)
+}
+
+pub(crate) fn utilisation(permille: u16, is_unknown: bool) -> String {
+    if is_unknown { "unknown".to_owned() } else { format!("{} %", permille / 10) }
+}
+
 /// Bytes in binary units, three digits.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];

@@ -8,7 +8,7 @@ use clap::Subcommand;
 use dfs_proto::meta::{Policy, PolicyReport};
 
 use crate::connect::Target;
-use crate::output::{Tone, bytes, cost, pairs};
+use crate::output::{Tone, cost, pairs, throughput};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -49,29 +49,29 @@ const NAMES: [&str; 8] = [
 
 #[derive(Debug, clap::Args)]
 struct Settings {
-    /// A replica that is read more is hot: cost a second, or auto, a quarter of what the median server can
-    #[arg(long, value_name = "COST")]
+    /// Add replicas above this read load per replica: 50MB/s, 2000req/s, cost units per second, or auto (a quarter of a
+    /// server's capacity, while a holder is busy)
+    #[arg(long, value_name = "LOAD")]
     max_threshold: Option<String>,
-    /// Replicas are too many when the others would be read less with one fewer: cost a second, or auto, a third of the
-    /// max threshold
-    #[arg(long, value_name = "COST")]
+    /// Remove a replica if the others would stay below this load each: same units, or auto (a third of the max threshold)
+    #[arg(long, value_name = "LOAD")]
     min_threshold: Option<String>,
-    /// Most replicas of a chunk; 1 keeps all chunks at their goal
+    /// Most replicas per chunk; 1 keeps all chunks at their goal
     #[arg(long, value_name = "N")]
     max_replicas: Option<u64>,
-    /// What copies for the load may move: bytes a second, or auto, a fifth of what all servers can
-    #[arg(long, value_name = "BYTES")]
+    /// Limit on copy traffic: 200MB/s, bytes per second, or auto (a fifth of the cluster's capacity)
+    #[arg(long, value_name = "RATE")]
     replication_budget: Option<String>,
-    /// A chunk is hot for so many seconds before it gets replicas
+    /// Time above the max threshold before replicas are added
     #[arg(long, value_name = "SECONDS")]
     raise_after: Option<u64>,
-    /// A replica is too many for so many seconds before it goes
+    /// Time below the min threshold before a replica is removed
     #[arg(long, value_name = "SECONDS")]
     lower_after: Option<u64>,
-    /// A chunk whose direction was turned is not turned again for so many seconds
+    /// Minimum time between two reversals of a chunk's direction
     #[arg(long, value_name = "SECONDS")]
     cooldown: Option<u64>,
-    /// Percent of the free space that replicas above goals may take
+    /// Share of the free space that surplus replicas may use
     #[arg(long, value_name = "PERCENT")]
     surplus: Option<u64>,
 }
@@ -140,32 +140,36 @@ fn show(target: &Target, report: &PolicyReport) -> anyhow::Result<()> {
         return Ok(());
     }
     let PolicyReport { set, .. } = report;
-    let text = |setting: &Option<String>| setting.clone().unwrap_or_default();
+    let setting = |set: &Option<String>, value: String| {
+        if set.as_deref() == Some("auto") { format!("auto ({value})") } else { value }
+    };
     let seconds = |ms: Option<u64>| format!("{} s", ms.unwrap_or_default() / 1000);
-    pairs(&[
-        ("max threshold", format!("{} ({})", text(&set.max_threshold), cost(report.max_milli)), Tone::Plain),
-        ("min threshold", format!("{} ({})", text(&set.min_threshold), cost(report.min_milli)), Tone::Plain),
-        ("max replicas", set.max_replicas.unwrap_or_default().to_string(), Tone::Plain),
-        ("raise after", seconds(set.raise_after_ms), Tone::Plain),
-        ("lower after", seconds(set.lower_after_ms), Tone::Plain),
-        ("cooldown", seconds(set.cooldown_ms), Tone::Plain),
-        (
-            "replication budget",
-            format!("{} ({}/s)", text(&set.replication_budget), bytes(report.budget_bytes_per_s)),
-            Tone::Plain,
-        ),
-        (
-            "  used of it",
-            format!("{} %", report.pace_permille / 10),
-            if report.pace_permille < 1000 { Tone::Bad } else { Tone::Plain },
-        ),
-        (
-            "surplus",
-            format!("{} % of the free space", set.surplus_permille.unwrap_or_default() / 10),
-            Tone::Plain,
-        ),
-        ("copies to come", report.raising.to_string(), Tone::Plain),
-        ("replicas to go", report.lowering.to_string(), Tone::Plain),
-    ]);
+    let (max, min) =
+        report.effective.clone().unwrap_or_else(|| (cost(report.max_milli), cost(report.min_milli)));
+    let throttle = match report.pace_permille {
+        1000.. => "no".to_owned(),
+        pace => format!("to {} % of the budget, because copies are slowing down other requests", pace / 10),
+    };
+    let threshold = |set, value| {
+        if report.max_milli == u64::MAX {
+            setting(set, "no server is up".to_owned())
+        } else {
+            setting(set, format!("{value} per replica"))
+        }
+    };
+    let lines = [
+        ("max threshold", threshold(&set.max_threshold, max)),
+        ("min threshold", threshold(&set.min_threshold, min)),
+        ("max replicas", set.max_replicas.unwrap_or_default().to_string()),
+        ("raise after", seconds(set.raise_after_ms)),
+        ("lower after", seconds(set.lower_after_ms)),
+        ("cooldown", seconds(set.cooldown_ms)),
+        ("replication budget", setting(&set.replication_budget, throughput(report.budget_bytes_per_s))),
+        ("copies throttled", throttle),
+        ("surplus", format!("{} % of the free space", set.surplus_permille.unwrap_or_default() / 10)),
+        ("pending copies", report.raising.to_string()),
+        ("pending removals", report.lowering.to_string()),
+    ];
+    pairs(&lines.map(|(label, value)| (label, value, Tone::Plain)));
     Ok(())
 }

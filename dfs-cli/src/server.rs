@@ -11,7 +11,7 @@ use dfs_proto::control::DiskReport;
 use dfs_proto::meta::{ServerList, ServerReport, ServerReports};
 
 use crate::connect::Target;
-use crate::output::{Table, Tone, bytes, span};
+use crate::output::{Table, Tone, bytes, span, utilisation};
 
 /// How often a drain's progress is looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -122,6 +122,9 @@ fn state(server: &ServerReport) -> (String, Tone) {
 
 /// In the unit of the server's `--capacity`.
 fn capacity(server: &ServerReport) -> String {
+    if server.capacity_assumed {
+        return "unknown".to_owned();
+    }
     let learned = if server.capacity_learned { ", learned" } else { "" };
     match server.capacity_bytes_per_s {
         0 => "-".to_owned(),
@@ -162,7 +165,7 @@ fn list(target: &Target) -> anyhow::Result<()> {
             (server.replicas.to_string(), Tone::Plain),
             (bytes(free), Tone::Plain),
             (bytes(total), Tone::Plain),
-            (format!("{} %", server.utilisation_permille / 10), Tone::Plain),
+            (utilisation(server.utilisation_permille, server.utilisation_unknown), Tone::Plain),
             (capacity(server), Tone::Plain),
             disks,
             (labels.join(","), Tone::Faint),
@@ -228,6 +231,8 @@ mod tests {
                 disks: Vec::new(),
                 replicas: 0,
                 utilisation_permille: 0,
+                utilisation_unknown: false,
+                capacity_assumed: false,
                 queue: 0,
                 capacity_bytes_per_s,
                 capacity_learned,

@@ -6,7 +6,7 @@ use dfs_proto::meta::{ClusterReport, ClusterStatus, Heat, HeatReport, ServerList
 
 use crate::connect::{Line, Target};
 use crate::heat;
-use crate::output::{Table, Tone, bytes, micros, on_terminal};
+use crate::output::{Table, Tone, bytes, micros, on_terminal, utilisation};
 
 /// A server that is busier than this is worth a look.
 const BUSY_PERMILLE: u16 = 800;
@@ -86,7 +86,7 @@ fn row(server: &ServerReport) -> Vec<(String, Tone)> {
     let busy = if server.utilisation_permille > BUSY_PERMILLE { Tone::Bad } else { Tone::Plain };
     vec![
         (server.name.clone(), Tone::Plain),
-        (format!("{} %", server.utilisation_permille / 10), busy),
+        (utilisation(server.utilisation_permille, server.utilisation_unknown), busy),
         (rate(bytes_in_per_s), Tone::Plain),
         (rate(bytes_out_per_s), Tone::Plain),
         (format!("{requests_per_s}/s"), Tone::Plain),

@@ -1,4 +1,4 @@
-//! The log of loads: what the policy saw, second by second, as lines of JSON. `docs/load.md` describes the lines for other
+//! The log of loads: what the policy saw, second by second, as lines of JSON. `docs/reference/load-log.md` describes the lines for other
 //! tools; [`Encoder`] writes them, [`Decoder`] reads them back into what the core gave out.
 //!
 //! Owns the format alone: which files there are is the affair of the master's driver, what other thresholds would have done

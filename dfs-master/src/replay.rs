@@ -4,7 +4,7 @@
 //! record for as long as what is decided here is what was decided there; from the first difference on it has replicas of its
 //! own (`apart`), until it has as many as the record again. So that with the thresholds of the record nothing differs.
 //!
-//! Does not read files, and does not know what the record can't tell: `docs/load.md` says what that is.
+//! Does not read files, and does not know what the record can't tell: `docs/reference/load-log.md` says what that is.
 
 mod apart;
 mod report;
@@ -85,7 +85,8 @@ impl Replay {
         let limits = thresholds.limits(&servers);
         self.chunks.retain(|_, tracked| {
             let (read, replicas) = (tracked.view.read, tracked.replicas().len());
-            tracked.view.memory = look(tracked.view.memory, read, replicas, &limits, now);
+            tracked.view.memory =
+                look(tracked.view.memory, read, replicas, &limits.for_chunk(tracked.view.profile), now);
             // As the master forgets them.
             let idle = read.0 == 0 && tracked.view.write.0 == 0 && tracked.is_settled();
             !(idle && tracked.view.memory.is_forgettable(limits.cooldown_ms, now))

@@ -25,6 +25,7 @@ mod stream;
 mod together;
 
 use std::fmt;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -299,6 +300,12 @@ impl Conn {
     #[must_use]
     pub fn peer(&self) -> &PeerInfo {
         &self.inner.peer
+    }
+
+    /// Returns the socket, for reading its statistics. I/O on it would corrupt the framing.
+    #[must_use]
+    pub fn socket(&self) -> BorrowedFd<'_> {
+        self.inner.outbox.socket()
     }
 
     /// A number that no other connection of this process has had.

@@ -133,6 +133,9 @@ pub struct Heartbeat {
     pub disks: Vec<DiskReport>,
     /// Busiest chunks with their decayed cost rates.
     pub hot: Vec<ChunkHeat>,
+    /// One entry per entry of `hot`, in the same order. Release 0.2.0 sends none.
+    #[serde(default)]
+    pub hot_detail: Vec<HeatDetail>,
     /// Replicas lost since the last heartbeat (failed disk, file gone).
     pub lost: Vec<ChunkId>,
     /// The newest key that it has.
@@ -163,6 +166,15 @@ pub struct ServerLoad {
     /// Neither given nor seen yet.
     #[serde(default)]
     pub capacity_assumed: bool,
+    /// The link carries traffic and its capacity is unknown, so `utilisation_permille` is only a lower bound.
+    #[serde(default)]
+    pub utilisation_unknown: bool,
+    /// Replies to most clients queue in the network, and the server cannot tell whether its own link is the cause.
+    #[serde(default)]
+    pub congested: bool,
+    /// Read cost per second, in thousandths, that saturates the server. 0 if reads have never made it busy.
+    #[serde(default)]
+    pub read_capacity_milli: u64,
 }
 
 /// Cost per second, decayed with a half-life of 10 s: one unit a request plus one for each 64 KiB.
@@ -177,6 +189,25 @@ pub struct ChunkHeat {
 impl Serialize for ChunkHeat {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (self.chunk, self.read_milli, self.write_milli).serialize(serializer)
+    }
+}
+
+/// Extends a [`ChunkHeat`], whose encoding cannot grow. It is also encoded without field names.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+pub struct HeatDetail {
+    /// Read requests per second, in thousandths, decayed like the cost.
+    pub requests_milli: u64,
+    /// The chunk was written since the previous heartbeat.
+    pub written: bool,
+    /// Clients that are streaming the chunk.
+    pub readers: u16,
+    /// Read cost per second since the previous heartbeat, in thousandths, without decay.
+    pub recent_milli: u64,
+}
+
+impl Serialize for HeatDetail {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.requests_milli, self.written, self.readers, self.recent_milli).serialize(serializer)
     }
 }
 
@@ -243,6 +274,9 @@ pub struct ActiveConfig {
     /// under an older one and not synced may be lost, and a sync that is owed for it says so.
     #[serde(default)]
     pub lossy: ChunkVersion,
+    /// The chunk's goal, or 0 if unknown. It only affects the priority of traffic.
+    #[serde(default)]
+    pub goal: u8,
 }
 
 /// An applied write, so that its retry is answered and not done twice.
@@ -351,6 +385,9 @@ pub struct AddLearner {
     pub version: ChunkVersion,
     pub config: ConfigNum,
     pub learner: Member,
+    /// The learner that this one fetches from instead of the members, for as long as that one makes progress.
+    #[serde(default)]
+    pub upstream: Option<ServerNum>,
 }
 request!(AddLearner => Done);
 

@@ -118,7 +118,7 @@ pub struct Words {
 pub struct Load {
     /// The worst of network, disk, processor and queue, in thousandths of its capacity.
     pub utilisation: u16,
-    /// Requests in flight there.
+    /// Requests in flight on the server. In a successful READ reply: clients that are streaming the chunk.
     pub queue: u16,
 }
 

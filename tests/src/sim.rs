@@ -65,6 +65,8 @@ pub struct Outcome {
     /// Copies that were begun for a chunk's load, and reads that met one.
     pub copies: u64,
     pub copies_met: u64,
+    /// Copies that ran in a pipeline with others.
+    pub parallel_copies: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
     pub simulated_us: u64,

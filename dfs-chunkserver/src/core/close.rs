@@ -70,7 +70,7 @@ impl Core {
             return Err(Status::Stale);
         }
         let led = |lead: &crate::core::lead::Lead| {
-            !lead.flights.is_empty() || !lead.queue.is_empty() || lead.fill.is_some()
+            !lead.flights.is_empty() || !lead.queue.is_empty() || !lead.fills.is_empty()
         };
         let busy = hurt || replica.disk_ops > 0 || !replica.applying.is_empty();
         if busy || replica.lead.as_deref().is_some_and(led) {

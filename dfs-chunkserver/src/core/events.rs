@@ -127,6 +127,7 @@ impl Core {
         let before = replica.header();
         let follows = config.config > replica.config;
         replica.adopt(config, term);
+        replica.goal = config.goal;
         let header = replica.header();
         // How many members a config had is not known of one that was found on the disk.
         let before = ReplicaHeader {
@@ -145,10 +146,8 @@ impl Core {
         // taken in and has left again.
         let is_member = |server| config.members.iter().any(|member| member.server == server);
         let is_over = |fill: &Fill| is_member(fill.learner.server) || (follows && fill.is_reported());
-        if let Some(lead) = replica.lead.as_mut()
-            && lead.fill.as_ref().is_some_and(is_over)
-        {
-            lead.fill = None;
+        if let Some(lead) = replica.lead.as_mut() {
+            lead.fills.retain(|fill| !is_over(fill));
         }
         self.fences.remove(&chunk);
         // Should this disk be missing one day, nobody may take the old file for what this member has. The next process
@@ -156,6 +155,7 @@ impl Core {
         self.trash_older(chunk, false, out);
         self.members_changed(now, chunk, out);
         self.advance(now, chunk, out);
+        self.advance_fills(now, chunk, out);
     }
 
     fn become_removed(

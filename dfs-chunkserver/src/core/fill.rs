@@ -1,18 +1,26 @@
-//! Filling a learner at the primary while writes go on. It gets every new write from the start;
-//! what was there before is compared part by part with what the learner started from (`part`), and what differs is
-//! copied: by the learner, from all members at once, and what it did not get by the primary. Then it syncs, and with
-//! all blocks locked for a moment it gets the op table and its digest is compared. From then on the primary
-//! acknowledges nothing without it until the master has answered.
+//! Backfills learners at the primary while writes continue. Each learner goes through these steps:
+//!
+//! 1. It receives every new write from the start.
+//! 2. Existing data is compared part by part (`part`). The learner fetches the differences from all members, and the
+//!    primary sends any that remain.
+//! 3. It syncs.
+//! 4. With all blocks locked, it receives the op table and its digest is compared.
+//! 5. It is reported as ready. The primary acknowledges nothing without it until the master has replied.
+//!
+//! Steps 1 to 3 run in parallel for several learners (`pipeline`).
+//! Steps 4 and 5 run for one at a time, because a report is valid
+//! for one configuration and each promotion creates the next.
 //!
 //! It opens and closes with FORWARDs of kind Zero whose `create` names the learner alone: no client's write
 //! looks like that.
 
 mod part;
+mod pipeline;
 
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardKind, ForwardMeta, ForwardSyncChunk, Given, Member, Range};
 use dfs_proto::control::{AddLearner, LearnerReady, OpRecord};
-use dfs_proto::ids::{BootId, ChunkId, OpId, Seq, SessionId};
+use dfs_proto::ids::{BootId, ChunkId, OpId, Seq, ServerNum, SessionId};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, Micros};
@@ -28,11 +36,17 @@ use crate::core::{Core, answer, refuse};
 /// How often a learner that has everything is asked to sync it, five seconds each: a disk that is busy takes long for a
 /// chunk, and what was copied would have to be copied again.
 const SYNC_TRIES: u32 = 12;
+/// Most concurrent backfills of one chunk, including those that the master has already abandoned.
+const LEARNERS_MAX: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Fill {
     pub(crate) learner: Member,
     attempt: u64,
+    /// The learner that it fetches from, if not from the members.
+    upstream: Option<ServerNum>,
+    /// When a part last began or finished.
+    progressed: Micros,
     stage: Stage,
     /// Where the next part begins.
     next: u32,
@@ -54,6 +68,8 @@ enum Stage {
     Copying,
     /// The learner syncs what it has.
     Syncing,
+    /// Waits until no other learner is being promoted.
+    Synced,
     /// Waits for all blocks.
     Closing,
     /// Everything is locked; the op table is sent and digests are fetched.
@@ -65,6 +81,10 @@ enum Stage {
 }
 
 impl Fill {
+    fn id(&self, chunk: ChunkId) -> FillId {
+        FillId { chunk, attempt: self.attempt, part: None }
+    }
+
     /// Whether new writes go to the learner.
     pub(crate) fn takes_writes(&self) -> bool {
         self.stage != Stage::Beginning
@@ -84,9 +104,19 @@ impl Fill {
     pub(crate) fn mandatory(&self) -> Option<Member> {
         match self.stage {
             // What it lacks it syncs before it is compared, and a client need not wait for a disk that may take long.
-            Stage::Beginning | Stage::Copying | Stage::Syncing => None,
+            Stage::Beginning | Stage::Copying | Stage::Syncing | Stage::Synced => None,
             Stage::Closing | Stage::Comparing { .. } | Stage::Ready | Stage::Taken => Some(self.learner),
         }
+    }
+}
+
+impl Replica {
+    fn fill(&self, id: FillId) -> Option<&Fill> {
+        self.lead.as_ref()?.fills.iter().find(|fill| fill.attempt == id.attempt)
+    }
+
+    fn reported_learner(&self) -> Option<Member> {
+        self.lead.as_ref()?.fills.iter().find(|fill| fill.is_reported()).map(|fill| fill.learner)
     }
 }
 
@@ -106,21 +136,28 @@ impl Core {
         };
         let seq = replica.applied.highest();
         let lead = replica.lead.get_or_insert_with(|| Box::new(Lead::starting_at(seq)));
-        match &mut lead.fill {
+        let is_full = lead.fills.len() >= LEARNERS_MAX;
+        match lead.fills.iter_mut().find(|fill| fill.learner.server == body.learner.server) {
             Some(fill) if fill.learner == body.learner => {
                 // What it was told of an answer before is not so any more.
                 if fill.is_reported() {
                     fill.stage = Stage::Ready;
                     self.report_learner(now, body.chunk, out);
+                } else {
+                    let id = fill.id(body.chunk);
+                    self.bypass_stalled_upstream(now, id, out);
                 }
                 return answer(call, Reply::Done, out);
             }
             Some(_) => return refuse(call, Status::Busy, out),
+            None if is_full => return refuse(call, Status::Busy, out),
             None => {}
         }
         let attempt = self.work.number();
-        lead.fill = Some(Fill {
+        lead.fills.push(Fill {
             learner: body.learner,
+            upstream: body.upstream,
+            progressed: now,
             attempt,
             stage: Stage::Beginning,
             next: 0,
@@ -166,7 +203,7 @@ impl Core {
         }
         let Some(fill) = self.fill_of(id) else { return };
         if fill.stage == Stage::Syncing && *reply == PeerAnswer::Silent && fill.syncs < SYNC_TRIES {
-            return self.sync_copied(id.chunk, out);
+            return self.sync_copied(id, out);
         }
         let (good, digest) = match reply {
             PeerAnswer::Ok => (true, None),
@@ -180,7 +217,7 @@ impl Core {
             | PeerAnswer::Dead => (false, None),
         };
         if !good {
-            return self.end_fill(now, id.chunk, out);
+            return self.end_fill(now, id, out);
         }
         fill.waits = fill.waits.saturating_sub(1);
         if let Stage::Comparing { theirs, .. } = &mut fill.stage {
@@ -190,93 +227,87 @@ impl Core {
             return;
         }
         match fill.stage {
-            Stage::Beginning => self.start_copying(now, id.chunk, out),
-            Stage::Syncing => self.close_fill(now, id.chunk, out),
-            Stage::Comparing { .. } => self.compare(now, id.chunk, out),
-            Stage::Copying | Stage::Closing | Stage::Ready | Stage::Taken => {}
+            Stage::Beginning => self.start_copying(now, id, out),
+            Stage::Syncing => {
+                fill.stage = Stage::Synced;
+                self.promote_next(now, id.chunk, out);
+            }
+            Stage::Comparing { .. } => self.compare(now, id, out),
+            Stage::Copying | Stage::Synced | Stage::Closing | Stage::Ready | Stage::Taken => {}
         }
     }
 
-    /// The fill that `id` names, if it is still under way.
+    /// Returns the backfill that `id` names, if it is still in progress.
     fn fill_of(&mut self, id: FillId) -> Option<&mut Fill> {
-        self.any_fill(id.chunk).filter(|fill| fill.attempt == id.attempt)
+        self.find_fill(id.chunk, |fill| fill.attempt == id.attempt)
     }
 
-    fn any_fill(&mut self, chunk: ChunkId) -> Option<&mut Fill> {
-        self.replicas.get_mut(&chunk)?.lead.as_mut()?.fill.as_mut()
+    fn find_fill(&mut self, chunk: ChunkId, matches: impl Fn(&Fill) -> bool) -> Option<&mut Fill> {
+        self.replicas.get_mut(&chunk)?.lead.as_mut()?.fills.iter_mut().find(|fill| matches(fill))
     }
 
-    fn start_copying(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn start_copying(&mut self, now: Micros, id: FillId, out: &mut Vec<Effect>) {
         let chunk_size = self.chunk_size;
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        let made = replica.made;
-        let Some(fill) = replica.lead.as_mut().and_then(|lead| lead.fill.as_mut()) else { return };
+        let made = self.replicas.get(&id.chunk).is_some_and(|replica| replica.made);
+        let Some(fill) = self.fill_of(id) else { return };
         fill.stage = Stage::Copying;
         if !made || planted!(LearnerUnfilled) {
             fill.next = chunk_size;
         }
-        self.next_parts(now, chunk, out);
+        self.advance_fills(now, id.chunk, out);
     }
 
-    /// Every part is copied.
-    fn all_copied(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(fill) = self.any_fill(chunk) else { return };
+    /// Starts the sync that follows the last part.
+    fn all_copied(&mut self, id: FillId, out: &mut Vec<Effect>) {
+        let Some(fill) = self.fill_of(id) else { return };
         fill.stage = Stage::Syncing;
         fill.waits = 1;
-        self.sync_copied(chunk, out);
+        self.sync_copied(id, out);
     }
 
-    fn sync_copied(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(fill) = self.any_fill(chunk) else { return };
+    fn sync_copied(&mut self, id: FillId, out: &mut Vec<Effect>) {
+        let Some(fill) = self.fill_of(id) else { return };
         fill.syncs += 1;
-        self.sync_learner(chunk, false, out);
+        self.sync_learner(id, false, out);
     }
 
-    fn close_fill(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(fill) = self.any_fill(chunk) else { return };
+    /// Starts the final comparison of a synced learner, unless another one is being promoted.
+    fn promote_next(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+        if self.find_fill(chunk, |fill| fill.mandatory().is_some()).is_some() {
+            return;
+        }
+        let Some(fill) = self.find_fill(chunk, |fill| fill.stage == Stage::Synced) else { return };
         fill.stage = Stage::Closing;
-        self.lock_for_fill(now, chunk, None, Blocks::all(), out);
+        let id = fill.id(chunk);
+        self.lock_for_fill(now, id, Blocks::all(), out);
     }
 
-    fn lock_for_fill(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        part: Option<u32>,
-        blocks: Blocks,
-        out: &mut Vec<Effect>,
-    ) {
-        let Some(lead) = self.replicas.get_mut(&chunk).and_then(|replica| replica.lead.as_mut()) else {
+    fn lock_for_fill(&mut self, now: Micros, id: FillId, blocks: Blocks, out: &mut Vec<Effect>) {
+        let Some(lead) = self.replicas.get_mut(&id.chunk).and_then(|replica| replica.lead.as_mut()) else {
             return;
         };
         if lead.must_wait(&blocks) {
-            lead.queue.push_back(Waiting::Fill { blocks, part });
+            lead.queue.push_back(Waiting::Fill { blocks, id });
         } else {
-            self.fill_locked(now, chunk, part, blocks, out);
+            self.fill_locked(now, id, blocks, out);
         }
     }
 
-    /// The fill has the blocks that it asked for.
-    pub(crate) fn fill_locked(
-        &mut self,
-        _now: Micros,
-        chunk: ChunkId,
-        part: Option<u32>,
-        blocks: Blocks,
-        out: &mut Vec<Effect>,
-    ) {
-        if let Some(part) = part {
-            return self.part_locked(chunk, part, blocks, out);
+    /// Continues a backfill that has acquired its block lock.
+    pub(crate) fn fill_locked(&mut self, _now: Micros, id: FillId, blocks: Blocks, out: &mut Vec<Effect>) {
+        if id.part.is_some() {
+            return self.part_locked(id, blocks, out);
         }
-        let Some(fill) = self.any_fill(chunk).filter(|fill| fill.stage == Stage::Closing) else { return };
+        let Some(fill) = self.fill_of(id).filter(|fill| fill.stage == Stage::Closing) else { return };
         fill.locked = true;
         fill.stage = Stage::Comparing { ours: None, theirs: None };
-        self.start_comparing(chunk, out);
+        self.start_comparing(id, out);
     }
 
-    fn sync_learner(&mut self, chunk: ChunkId, digest: bool, out: &mut Vec<Effect>) {
+    fn sync_learner(&mut self, id: FillId, digest: bool, out: &mut Vec<Effect>) {
+        let chunk = id.chunk;
         let Some(replica) = self.replicas.get(&chunk) else { return };
-        let Some(fill) = replica.lead.as_ref().and_then(|lead| lead.fill.as_ref()) else { return };
+        let Some(fill) = replica.fill(id) else { return };
         let ask = ForwardSyncChunk {
             chunk,
             version: replica.version,
@@ -285,16 +316,17 @@ impl Core {
             committed: replica.committed,
             to: fill.learner.boot,
         };
-        let work = PeerWork::Fill(FillId { chunk, attempt: fill.attempt, part: None });
+        let work = PeerWork::Fill(fill.id(chunk));
         self.work.sync(fill.learner, work, vec![ask], digest, out);
     }
 
-    /// No write is under way: the op table travels, and both digests are asked for.
-    fn start_comparing(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
+    /// Sends the op table and requests both digests. No write is in flight.
+    fn start_comparing(&mut self, id: FillId, out: &mut Vec<Effect>) {
+        let chunk = id.chunk;
+        let Some(replica) = self.replicas.get(&chunk) else { return };
         let records = replica.ops.records();
-        let Some(fill) = replica.lead.as_mut().and_then(|lead| lead.fill.as_mut()) else { return };
-        let (learner, id) = (fill.learner, FillId { chunk, attempt: fill.attempt, part: None });
+        let Some(fill) = self.fill_of(id) else { return };
+        let learner = fill.learner;
         fill.waits = u32::try_from(records.len()).unwrap_or(u32::MAX).saturating_add(1);
         let Some(replica) = self.replicas.get(&chunk) else { return };
         for record in records {
@@ -302,7 +334,7 @@ impl Core {
             self.work.forward(learner, PeerWork::Fill(id), meta, Bytes::new(), out);
         }
         self.work.disk(replica.disk, DiskWork::FillDigest(id), DiskOp::Digest { chunk }, out);
-        self.sync_learner(chunk, true, out);
+        self.sync_learner(id, true, out);
     }
 
     /// The own digest is here.
@@ -311,20 +343,21 @@ impl Core {
         match (done, &mut fill.stage) {
             (DiskDone::Digest(digest), Stage::Comparing { ours, .. }) => {
                 *ours = Some(*digest);
-                self.compare(now, id.chunk, out);
+                self.compare(now, id, out);
             }
-            _ => self.end_fill(now, id.chunk, out),
+            _ => self.end_fill(now, id, out),
         }
     }
 
-    fn compare(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(fill) = self.any_fill(chunk) else { return };
+    fn compare(&mut self, now: Micros, id: FillId, out: &mut Vec<Effect>) {
+        let chunk = id.chunk;
+        let Some(fill) = self.fill_of(id) else { return };
         let Stage::Comparing { ours: Some(ours), theirs } = fill.stage else { return };
         if fill.waits > 0 {
             return;
         }
         if theirs != Some(ours) && !planted!(LearnerUnfilled) {
-            return self.end_fill(now, chunk, out);
+            return self.end_fill(now, id, out);
         }
         fill.stage = Stage::Ready;
         fill.locked = false;
@@ -334,8 +367,8 @@ impl Core {
 
     fn report_learner(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
-        let Some(fill) = replica.lead.as_ref().and_then(|lead| lead.fill.as_ref()) else { return };
-        out.push(Effect::LearnerReady(ready(replica, fill.learner, true)));
+        let Some(learner) = replica.reported_learner() else { return };
+        out.push(Effect::LearnerReady(ready(replica, learner, true)));
         self.remind_later(now, chunk);
     }
 
@@ -343,14 +376,13 @@ impl Core {
     #[must_use]
     pub fn stands_by(&self, report: &LearnerReady) -> bool {
         let Some(replica) = self.replicas.get(&report.chunk) else { return false };
-        let fill = replica.lead.as_ref().and_then(|lead| lead.fill.as_ref());
         (replica.version, replica.config) == (report.version, report.config)
-            && fill.is_some_and(|fill| fill.is_reported() && fill.learner == report.learner)
+            && replica.reported_learner() == Some(report.learner)
     }
 
     /// Reports a learner again that the master has not answered for.
     pub(crate) fn remind_learner(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        if self.any_fill(chunk).is_some_and(|fill| fill.stage == Stage::Ready) {
+        if self.find_fill(chunk, |fill| fill.stage == Stage::Ready).is_some() {
             self.report_learner(now, chunk, out);
         }
     }
@@ -365,10 +397,11 @@ impl Core {
     ) {
         let chunk = report.chunk;
         let config = self.replicas.get(&chunk).map(|replica| replica.config);
-        let fill = self
-            .any_fill(chunk)
-            .filter(|fill| report.ready && fill.learner == report.learner && config == Some(report.config));
+        let fill = self.find_fill(chunk, |fill| {
+            report.ready && fill.learner == report.learner && config == Some(report.config)
+        });
         let Some(fill) = fill.filter(|fill| fill.stage == Stage::Ready) else { return };
+        let id = fill.id(chunk);
         match status {
             // A report that was sent again is of no more use, whatever its answer.
             Status::Ok => fill.stage = Stage::Taken,
@@ -376,7 +409,7 @@ impl Core {
             | Status::WrongChunkVersion
             | Status::Invalid
             | Status::Exists
-            | Status::NotFound => self.drop_fill(now, chunk, out),
+            | Status::NotFound => self.drop_fill(now, id, out),
             // It is asked again.
             _ => {}
         }
@@ -390,28 +423,30 @@ impl Core {
         member: Member,
         out: &mut Vec<Effect>,
     ) -> bool {
-        let ours = self.any_fill(chunk).is_some_and(|fill| fill.learner == member && !fill.is_reported());
-        if ours {
-            self.end_fill(now, chunk, out);
-        }
-        ours
+        let unreported = |fill: &Fill| fill.learner == member && !fill.is_reported();
+        let Some(id) = self.find_fill(chunk, unreported).map(|fill| fill.id(chunk)) else { return false };
+        self.end_fill(now, id, out);
+        true
     }
 
-    /// The fill failed; the master may begin another.
-    fn end_fill(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(replica) = self.replicas.get(&chunk) else { return };
-        let Some(fill) = replica.lead.as_ref().and_then(|lead| lead.fill.as_ref()) else { return };
+    /// Reports a failed backfill. The learner keeps its blocks, so the master's next attempt resumes from them.
+    fn end_fill(&mut self, now: Micros, id: FillId, out: &mut Vec<Effect>) {
+        let Some(replica) = self.replicas.get(&id.chunk) else { return };
+        let Some(fill) = replica.fill(id) else { return };
         out.push(Effect::LearnerReady(ready(replica, fill.learner, false)));
-        self.drop_fill(now, chunk, out);
+        self.drop_fill(now, id, out);
     }
 
-    fn drop_fill(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn drop_fill(&mut self, now: Micros, id: FillId, out: &mut Vec<Effect>) {
+        let FillId { chunk, attempt, .. } = id;
         if let Some(lead) = self.replicas.get_mut(&chunk).and_then(|replica| replica.lead.as_mut()) {
-            lead.fill = None;
-            lead.queue.retain(|waiting| !matches!(waiting, Waiting::Fill { .. }));
+            lead.fills.retain(|fill| fill.attempt != attempt);
+            lead.queue
+                .retain(|waiting| !matches!(waiting, Waiting::Fill { id, .. } if id.attempt == attempt));
         }
         self.members_changed(now, chunk, out);
         self.advance(now, chunk, out);
+        self.advance_fills(now, chunk, out);
     }
 }
 

@@ -3,16 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::control::ChunkHeat;
+use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Micros;
 
-/// Chunks watched at once (3-load.md).
+/// Chunks watched at once.
 const WATCHED: usize = 512;
 /// A rate halves in this time without requests.
 const HALF_LIFE_US: f64 = 10_000_000.0;
 /// Bytes that cost as much as a request.
 const BYTES_PER_UNIT: f64 = 65_536.0;
+
+/// A chunk whose reads cost at least one unit per second is always reported.
+const REPORTED_READ_MILLI: u64 = 1_000;
+
+/// A rate over a shorter period would exaggerate a burst.
+const PERIOD_MIN_MS: u64 = 500;
 
 /// A chunk that has this part of all reads here is why the server is busy.
 const MUCH_READ: f64 = 16.0;
@@ -25,6 +31,7 @@ const RESCALE: f64 = 64.0;
 #[derive(Debug, Default)]
 pub(crate) struct Heat {
     base: Micros,
+    reported: Micros,
     chunks: BTreeMap<ChunkId, Cost>,
     /// The same chunks by their cost, so that the coldest is found without looking at all: every first write
     /// of a small file replaces it.
@@ -36,6 +43,11 @@ pub(crate) struct Heat {
 struct Cost {
     read: f64,
     write: f64,
+    read_requests: f64,
+    /// Unscaled read cost since the last report, in thousandths.
+    recent_milli: u64,
+    /// Written since the last report.
+    written: bool,
 }
 
 /// Which of the two costs a request adds to.
@@ -67,8 +79,15 @@ impl Heat {
         self.coldest.remove(&(cost.order(), chunk));
         let units = scale * (1.0 + f64::from(bytes) / BYTES_PER_UNIT);
         match access {
-            Access::Read => cost.read += units,
-            Access::Write => cost.write += units,
+            Access::Read => {
+                cost.read += units;
+                cost.read_requests += scale;
+                cost.recent_milli += 1000 + u64::from(bytes) * 1000 / (64 << 10);
+            }
+            Access::Write => {
+                cost.write += units;
+                cost.written = true;
+            }
         }
         self.coldest.insert((cost.order(), chunk));
     }
@@ -81,7 +100,9 @@ impl Heat {
         }
         let shrink = (-half_lives).exp2();
         for cost in self.chunks.values_mut() {
-            *cost = Cost { read: cost.read * shrink, write: cost.write * shrink };
+            cost.read *= shrink;
+            cost.write *= shrink;
+            cost.read_requests *= shrink;
         }
         self.base = now;
         self.sort();
@@ -96,7 +117,7 @@ impl Heat {
     fn replace_coldest(&mut self, chunk: ChunkId) {
         let Some((order, coldest)) = self.coldest.pop_first() else { return };
         if let Some(cost) = self.chunks.remove(&coldest) {
-            self.chunks.insert(chunk, cost);
+            self.chunks.insert(chunk, Cost { written: false, recent_milli: 0, ..cost });
             self.coldest.insert((order, chunk));
         }
     }
@@ -113,7 +134,7 @@ impl Heat {
         }
     }
 
-    /// The `most` busiest chunks, busiest first; those that cost next to nothing are left out.
+    /// Returns the `most` busiest chunks, busiest first, followed by all others that a threshold could apply to.
     pub(crate) fn hottest(&mut self, now: Micros, most: usize) -> Vec<ChunkHeat> {
         let scale = self.scale(now);
         // Below a thousandth of a request a second nothing is learned from it.
@@ -129,8 +150,27 @@ impl Heat {
             })
             .collect();
         hot.sort_by_key(|heat| std::cmp::Reverse((heat.read_milli + heat.write_milli, heat.chunk)));
-        hot.truncate(most);
+        let rest = hot.split_off(most.min(hot.len()));
+        hot.extend(rest.into_iter().filter(|heat| heat.read_milli >= REPORTED_READ_MILLI));
         hot
+    }
+
+    /// Returns the details of `hot` and starts the next reporting period.
+    pub(crate) fn take_details(&mut self, now: Micros, hot: &[ChunkHeat]) -> Vec<HeatDetail> {
+        let scale = self.scale(now);
+        let period_ms = now.ms_since(std::mem::replace(&mut self.reported, now)).max(PERIOD_MIN_MS);
+        let detail = |heat: &ChunkHeat| {
+            let cost = self.chunks.get(&heat.chunk).copied().unwrap_or_default();
+            HeatDetail {
+                requests_milli: milli_rate(cost.read_requests / scale),
+                written: cost.written,
+                readers: 0,
+                recent_milli: cost.recent_milli.saturating_mul(1000) / period_ms,
+            }
+        };
+        let details = hot.iter().map(detail).collect();
+        self.chunks.values_mut().for_each(|cost| (cost.written, cost.recent_milli) = (false, 0));
+        details
     }
 }
 
@@ -169,6 +209,20 @@ mod tests {
         assert!((190_000..210_000).contains(&hot[0].read_milli), "{hot:?}");
         let later = heat.hottest(Micros(70_000_000), 10);
         assert!((95_000..105_000).contains(&later[0].read_milli), "{later:?}");
+    }
+
+    #[test]
+    fn details_count_requests_and_report_a_write_once() {
+        let mut heat = Heat::default();
+        heat.note(Micros(0), ChunkId(1), Access::Read, 1 << 20);
+        heat.note(Micros(0), ChunkId(1), Access::Write, 1);
+        let hot = heat.hottest(Micros(0), 0);
+        assert_eq!(hot[0].read_milli, 1178);
+        assert_eq!(
+            heat.take_details(Micros(0), &hot),
+            [HeatDetail { requests_milli: 69, written: true, readers: 0, recent_milli: 34_000 }]
+        );
+        assert!(!heat.take_details(Micros(0), &hot)[0].written);
     }
 
     #[test]

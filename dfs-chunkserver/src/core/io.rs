@@ -505,8 +505,8 @@ pub enum Reply {
     Stock {
         entries: Vec<u32>,
         data: Bytes,
-        /// Readers make way for it.
-        presses: bool,
+        /// Set if the backfill has priority over reads: the number of members that share its fetches.
+        priority_sources: Option<usize>,
     },
     Synced {
         results: Vec<Status>,

@@ -16,6 +16,7 @@ use crate::core::fill::Fill;
 use crate::core::io::{CallToken, DiskFault};
 use crate::core::mend::Mend;
 use crate::core::replica::Blocks;
+use crate::core::work::FillId;
 
 /// Writes of one chunk in flight, and as many again waiting for blocks: four full op windows.
 pub(crate) const FLIGHTS_MAX: usize = 256;
@@ -35,7 +36,7 @@ pub(crate) struct Lead {
     pub(crate) parked: Vec<(CallToken, Blocks)>,
     /// Members of a new chunk that have not acknowledged a write yet: FORWARDs to them say how to make it.
     pub(crate) unmade: BTreeSet<ServerNum>,
-    pub(crate) fill: Option<Fill>,
+    pub(crate) fills: Vec<Fill>,
     /// Members with damaged blocks that wait for them.
     pub(crate) asks: Vec<(Member, Range)>,
     pub(crate) mend: Option<Mend>,
@@ -105,10 +106,10 @@ pub(crate) enum Waiting {
         size_epoch: SizeEpoch,
         blocks: Blocks,
     },
-    /// A part of the fill, by its offset, or all of it.
+    /// One part of a backfill, or its final comparison.
     Fill {
         blocks: Blocks,
-        part: Option<u32>,
+        id: FillId,
     },
 }
 
@@ -131,16 +132,21 @@ impl Lead {
             queue: VecDeque::new(),
             parked: Vec::new(),
             unmade: BTreeSet::new(),
-            fill: None,
+            fills: Vec::new(),
             asks: Vec::new(),
             mend: None,
             agreeing: None,
         }
     }
 
+    /// Returns the learners that receive new writes.
+    pub(crate) fn learners(&self) -> Vec<Member> {
+        self.fills.iter().filter(|fill| fill.takes_writes()).map(|fill| fill.learner).collect()
+    }
+
     /// Whether nothing is under way that changes a replica's bytes.
     pub(crate) fn is_at_rest(&self) -> bool {
-        self.flights.is_empty() && self.queue.is_empty() && self.fill.is_none() && self.mend.is_none()
+        self.flights.is_empty() && self.queue.is_empty() && self.fills.is_empty() && self.mend.is_none()
     }
 
     /// Whether one that begins at `seq` is no different.
@@ -157,7 +163,7 @@ impl Lead {
     /// Whether something that changes or copies `blocks` holds them.
     pub(crate) fn is_locked(&self, blocks: &Blocks) -> bool {
         self.is_written(blocks)
-            || self.fill.as_ref().is_some_and(|fill| fill.locks(blocks))
+            || self.fills.iter().any(|fill| fill.locks(blocks))
             || self.mend.as_ref().is_some_and(|mend| mend.blocks.overlaps(blocks))
     }
 

@@ -9,7 +9,7 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 
 use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply};
-use crate::core::replica::{Origin, Replica, Standing};
+use crate::core::replica::{Replica, Standing};
 use crate::core::window::SeqWindow;
 use crate::core::work::{AppliedOp, DiskWork};
 use crate::core::{Core, answer, charge, check_space, refuse};
@@ -179,6 +179,9 @@ impl Core {
                 answer(call, Reply::Compared(bits_of(differ)), out);
             }
             DiskDone::Failed(fault) => {
+                if let Some(replica) = self.replicas.get_mut(&chunk) {
+                    replica.suspect_base = true;
+                }
                 if *fault == DiskFault::Io {
                     self.fail_replica(chunk, *fault, out);
                 }
@@ -219,11 +222,10 @@ impl Core {
     }
 }
 
-/// Whether a fill may start from what is here: not from a replica that its disk failed, and not from what an
-/// earlier fill of this process left unfinished, which may have failed for what it started from.
+/// Returns whether a backfill may keep the blocks of `old` that match the primary's. This is how an interrupted backfill
+/// resumes. A file that may have caused the previous failure is discarded, or every attempt would fail.
 fn may_start_from(old: &Replica) -> bool {
-    let left = old.learner && old.origin == Origin::Held;
-    old.made && !left && old.standing != Standing::Failed
+    old.made && !(old.learner && old.suspect_base) && old.standing != Standing::Failed
 }
 
 /// A bit a block, the lowest first.

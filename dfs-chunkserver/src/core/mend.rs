@@ -434,7 +434,7 @@ impl Lead {
     }
 
     fn may_mend(&self, blocks: &Blocks, of: Option<ServerNum>) -> bool {
-        let copied = self.fill.as_ref().is_some_and(|fill| fill.locks(blocks));
+        let copied = self.fills.iter().any(|fill| fill.locks(blocks));
         let mut met = self.flights.values().filter(|flight| flight.blocks.overlaps(blocks));
         !copied
             && met.all(|flight| match of {

@@ -35,11 +35,15 @@ impl Core {
             DiskDone::Stock { entries, data } => {
                 let seq = self.replicas.get(&chunk).map_or(Seq(0), |replica| replica.applied.highest());
                 self.damage_found(now, chunk, &damaged_of(range, &entries), seq, out);
-                // Readers make way for what is read most, since they gain from the copy, and for what nobody else has. Else it
-                // can wait: a server that is drained, a mend.
-                let alone = self.replicas.get(&chunk).is_some_and(|replica| replica.members.len() < 2);
-                let presses = alone || self.heat.is_much_read(chunk);
-                answer(call, Reply::Stock { entries, data, presses }, out);
+                // Repairs and copies of hot chunks have priority. Drains and rebalancing do not.
+                let replica = self.replicas.get(&chunk);
+                let (members, goal) = replica.map_or((0, 0), |replica| (replica.members.len(), replica.goal));
+                let is_urgent = members < usize::from(goal).max(2) || self.heat.is_much_read(chunk);
+                answer(
+                    call,
+                    Reply::Stock { entries, data, priority_sources: is_urgent.then_some(members) },
+                    out,
+                );
             }
             DiskDone::Failed(fault) => refuse(call, fault.status(), out),
             _ => refuse(call, Status::Invalid, out),

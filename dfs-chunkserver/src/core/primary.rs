@@ -57,8 +57,8 @@ impl Core {
         let disk = replica.disk;
         let members = std::mem::take(&mut replica.members);
         let Some(lead) = replica.lead.as_mut() else { return };
-        let learner = lead.fill.as_ref().filter(|fill| fill.takes_writes()).map(|fill| fill.learner);
-        let others = members.iter().copied().filter(|member| *member != me).chain(learner);
+        let learners = lead.learners();
+        let others = members.iter().copied().filter(|member| *member != me).chain(learners);
         let mut acks = Vec::with_capacity(members.len());
         // The write itself has its number already but is on no member.
         let committed = lead.committed().min(Seq(meta.seq.0.saturating_sub(1)));
@@ -221,9 +221,8 @@ impl Core {
                 return self.fail_replica(chunk, fault, out);
             }
             // A learner can't, and this replica may be the only one. It is given up, or the master takes it in or drops it.
-            if let Some(learner) =
-                flight.acks.iter().find(|ack| ack.state == AckState::Acked).map(|ack| ack.member)
-            {
+            let acked = flight.acks.iter().filter(|ack| ack.state == AckState::Acked);
+            for learner in acked.map(|ack| ack.member).collect::<Vec<_>>() {
                 self.learner_failed(now, chunk, learner, out);
             }
             return;
@@ -289,7 +288,7 @@ impl Core {
                 Waiting::Zero { call, offset, size_epoch, blocks } => {
                     self.begin_zero(chunk, call, offset, size_epoch, blocks, out);
                 }
-                Waiting::Fill { blocks, part } => self.fill_locked(now, chunk, part, blocks, out),
+                Waiting::Fill { blocks, id } => self.fill_locked(now, id, blocks, out),
             }
         }
         if let Some(replica) = self.replicas.get_mut(&chunk) {
@@ -397,7 +396,7 @@ impl Core {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let members = replica.members.clone();
         let Some(lead) = replica.lead.as_mut() else { return };
-        let learner = lead.fill.as_ref().filter(|fill| fill.takes_writes()).map(|fill| fill.learner);
+        let learners = lead.learners();
         // Who is new has not heard what is committed.
         lead.told = Seq(0);
         for flight in lead.flights.values_mut() {
@@ -406,7 +405,7 @@ impl Core {
                 if let Some(member) = member {
                     ack.member = *member;
                 }
-                member.is_some() || learner == Some(ack.member)
+                member.is_some() || learners.contains(&ack.member)
             });
         }
         let seqs: Vec<Seq> = lead.flights.keys().copied().collect();

@@ -56,7 +56,11 @@ struct Pull {
 struct Source {
     member: Member,
     asked: usize,
-    /// It did not answer, or had nothing.
+    /// Most fetches in flight: [`FETCHES`], or one after a timeout.
+    window: usize,
+    /// Timeouts since its last reply.
+    timeouts: usize,
+    /// It refused a fetch, or a whole window timed out.
     failed: bool,
 }
 
@@ -90,7 +94,7 @@ impl Filling {
             self.sources.iter().enumerate().filter(open)
         };
         left().next()?;
-        let free = left().filter(|(_, source)| source.asked < FETCHES);
+        let free = left().filter(|(_, source)| source.asked < source.window);
         Some(free.min_by_key(|(_, source)| source.asked).map(|(at, _)| at))
     }
 
@@ -163,16 +167,26 @@ impl Core {
         }
         for member in meta.create.iter().filter(|member| Some(**member) != me) {
             if !filling.sources.iter().any(|source| source.member == *member) {
-                filling.sources.push(Source { member: *member, asked: 0, failed: false });
+                filling.sources.push(Source {
+                    member: *member,
+                    asked: 0,
+                    window: FETCHES,
+                    timeouts: 0,
+                    failed: false,
+                });
             }
         }
         let blocks = meta.ranges.iter().flat_map(|r| r.offset / BLOCK_SIZE..r.end() / BLOCK_SIZE);
         let entries: BTreeMap<u32, u32> = blocks.zip(meta.crcs.iter().copied()).collect();
+        // Sources of earlier parts count as tried unless the primary names them again.
+        let unnamed =
+            filling.sources.iter().enumerate().filter(|(_, source)| !meta.create.contains(&source.member));
+        let tried = unnamed.fold(0, |tried, (at, _)| tried | bit(at));
         let mut left = 0;
         for range in &meta.ranges {
             for offset in (range.offset..range.end()).step_by(piece as usize) {
                 let range = Range { offset, len: piece.min(range.end() - offset) };
-                filling.todo.push_back(Pulled { chunk, pull: id, range, from: 0, tried: 0 });
+                filling.todo.push_back(Pulled { chunk, pull: id, range, from: 0, tried });
                 left += 1;
             }
         }
@@ -209,7 +223,7 @@ impl Core {
     }
 
     /// A member answered a fetch, or did not.
-    pub(crate) fn pull_answered(&mut self, pulled: Pulled, reply: PeerAnswer, out: &mut Vec<Effect>) {
+    pub(crate) fn pull_answered(&mut self, mut pulled: Pulled, reply: PeerAnswer, out: &mut Vec<Effect>) {
         let Pulled { chunk, range, .. } = pulled;
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let (disk, create) = (replica.disk, (!replica.made).then(|| replica.header()));
@@ -219,7 +233,15 @@ impl Core {
         source.asked = source.asked.saturating_sub(1);
         let usable = match reply {
             PeerAnswer::Stock { entries, data } if entries.len() == (range.len / BLOCK_SIZE) as usize => {
+                source.timeouts = 0;
                 filling.wanted(pulled, &entries, &data).filter(|(ranges, ..)| !ranges.is_empty())
+            }
+            // A saturated source delivers only the head of a window in time. It stays in use while it makes progress.
+            PeerAnswer::Silent if source.timeouts + 1 < FETCHES => {
+                source.timeouts += 1;
+                source.window = 1;
+                pulled.tried &= !bit(pulled.from);
+                None
             }
             _ => {
                 source.failed = true;

@@ -32,6 +32,8 @@ pub struct ReadTicket {
     pub disk: DiskIx,
     pub chunk: ChunkId,
     pub range: Range,
+    /// Clients that are streaming the chunk from this server.
+    pub readers: u16,
     version: ChunkVersion,
     blocks: Blocks,
     begun: u64,
@@ -55,6 +57,13 @@ impl Core {
             Ok(start) => start,
             Err(status) => ReadStart::Refused(status),
         }
+    }
+
+    /// Returns whether the chunk has more replicas than its goal.
+    pub(crate) fn is_raised(&self, chunk: ChunkId) -> bool {
+        self.replicas
+            .get(&chunk)
+            .is_some_and(|replica| replica.goal > 0 && replica.members.len() > replica.goal.into())
     }
 
     fn check_read(&mut self, now: Micros, request: &ReadRequest) -> Result<ReadStart, Status> {
@@ -87,6 +96,7 @@ impl Core {
                 version: replica.version,
                 blocks,
                 begun: replica.begun.count(),
+                readers: self.crowds.note(now, cap.chunk, cap.session, request.range.len),
                 pending,
             })
         } else {

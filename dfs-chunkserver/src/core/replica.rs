@@ -56,6 +56,10 @@ pub(crate) struct Replica {
     pub(crate) withdrawn: ConfigNum,
     /// Not filled to the end: no member's copy, whatever it holds.
     pub(crate) learner: bool,
+    /// A backfill reached the digest comparison or failed to compare. If it ended unpromoted, this file may be the cause.
+    pub(crate) suspect_base: bool,
+    /// The goal as of the last configuration; 0 if unknown.
+    pub(crate) goal: u8,
     pub(crate) applied: SeqWindow,
     /// Every write up to here is on all members.
     pub(crate) committed: Seq,
@@ -225,6 +229,8 @@ impl Replica {
             standing: Standing::Unconfirmed,
             withdrawn: ConfigNum(0),
             learner: false,
+            suspect_base: false,
+            goal: 0,
             applied: SeqWindow::default(),
             committed: Seq(0),
             ops: OpTable::default(),
@@ -330,7 +336,7 @@ impl Replica {
 
     /// Who has to have what is acknowledged or synced, besides the members.
     pub(crate) fn mandatory_learner(&self) -> Option<Member> {
-        self.lead.as_ref()?.fill.as_ref()?.mandatory()
+        self.lead.as_ref()?.fills.iter().find_map(|fill| fill.mandatory())
     }
 
     /// Every write up to `committed` is on all members: its blocks are pending no longer.

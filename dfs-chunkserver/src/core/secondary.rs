@@ -86,9 +86,7 @@ impl Core {
             _ if !replica.takes_part() => Err(Status::NotServing),
             // What is here can be fetched, and nothing else be done.
             _ if meta.kind != ForwardKind::Fetch && self.is_read_only(meta.chunk) => Err(Status::DiskFailed),
-            Standing::Learner if matches!(meta.kind, ForwardKind::Fetch | ForwardKind::Mend) => {
-                Err(Status::WrongRole)
-            }
+            Standing::Learner if meta.kind == ForwardKind::Mend => Err(Status::WrongRole),
             Standing::Learner => Ok(()),
             // From any member, the primary too: its learner pulls.
             _ if meta.kind == ForwardKind::Fetch => Ok(()),

@@ -263,8 +263,9 @@ impl Core {
             self.work.disk(disk, DiskWork::ForwardSync { job, chunks: ids }, DiskOp::Sync { chunks }, out);
         }
         if let Some(chunk) = wants_digest
-            && let Some(replica) = self.replicas.get(&chunk)
+            && let Some(replica) = self.replicas.get_mut(&chunk)
         {
+            replica.suspect_base = true;
             let work = DiskWork::ForwardDigest { job };
             self.work.disk(replica.disk, work, DiskOp::Digest { chunk }, out);
         }

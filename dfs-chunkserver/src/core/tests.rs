@@ -8,6 +8,7 @@ mod learners;
 mod leaves;
 mod limits;
 mod mend;
+mod pipeline;
 mod look;
 mod read_only;
 mod reads;

@@ -79,7 +79,7 @@ impl Core {
             return answer(call, Reply::Done, out);
         }
         let Some(lead) = replica.lead.as_mut() else { return refuse(call, Status::NotServing, out) };
-        if lead.fill.as_ref().is_some_and(|fill| !fill.takes_writes()) {
+        if lead.fills.iter().any(|fill| !fill.takes_writes()) {
             // The learner was told the epoch of before, and would not hear of this one.
             return refuse(call, Status::Recovering, out);
         }

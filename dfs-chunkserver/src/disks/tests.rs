@@ -73,7 +73,7 @@ async fn a_disk_that_hangs_is_left_out_while_another_works_and_until_it_answers(
     let identity =
         Identity { boot: BootId(1), generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
     let setup = |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, scrub: ScrubMark::default() };
-    let load = LoadMeter::new(None, At { now: clock::now(), cpu: clock::cpu() });
+    let load = LoadMeter::new(None, At { now: clock::now(), cpu: clock::cpu(), ..At::default() });
     let (reports, _reports) = tokio::sync::mpsc::channel(1);
     let core = Core::new(identity, vec![setup(1), setup(2)], &[]);
     let server = Arc::new(Server::new(core, disks.clone(), load, reports, Handle::current()));

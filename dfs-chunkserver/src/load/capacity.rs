@@ -1,133 +1,121 @@
-//! What a server can, in bytes a second: what an operator says, or what it was seen to do while it could do no more.
+//! Estimates a server's capacity from the periods in which it was saturated.
 //!
-//! A period is *saturated* when for most of it at least two connections' replies waited for their sockets, or requests
-//! waited for every disk. One reader that is slow says nothing of the server. Two whose own links are slow look like a
-//! server that is full; what they get counts for as long as nobody gets more.
+//! The link's capacity is in bytes per second. Disks and processors are often limited by requests instead, so their
+//! capacity is in read cost per second.
 
 use std::collections::VecDeque;
 
-/// What counts as the capacity of a server that was never full: 10 Gbit/s. So a young cluster that nobody uses looks
-/// idle, and not full.
+use super::sockets::Activity;
+
+/// Reported capacity while the link's is unknown: 10 Gbit/s.
 pub(crate) const UNTIL_LEARNED: u64 = 1_250_000_000;
-/// Saturated periods that count: long enough for what readers do in between, and a link that got slower is believed
-/// after as many seconds.
+/// Saturated periods that are remembered. A link that has become slower is recognized after this many.
 const RECENT: usize = 10;
-/// Most of a period.
-const MOST_PERMILLE: u16 = 500;
-/// A period in which less moved teaches nothing: no server's link is that slow, so its readers were.
-const LEAST: u64 = 1_000_000;
-/// What a disk does in requests smaller than this says nothing of bytes.
-const LARGE_REQUEST: u64 = 64 << 10;
+/// Lower throughput indicates a stalled peer, not a slow link.
+const LEAST_BYTES_PER_S: u64 = 250_000;
+/// A shorter delay of a probe is scheduling noise.
+const PROBE_DELAY_US: u64 = 1_000;
+/// Fewer connections with queued data are more likely limited by their own links.
+const CROWD: usize = 3;
+/// Utilisation from which the read rate is extrapolated to a capacity.
+const BUSY_PERMILLE: u16 = 600;
+/// Fewer reads are not the cause of a busy server: 10 cost units per second.
+const LEAST_READ_MILLI: u64 = 10_000;
 
-/// What was seen in a period of about a second.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Period {
-    pub(crate) bytes_in_per_s: u64,
-    pub(crate) bytes_out_per_s: u64,
-    pub(crate) requests_per_s: u64,
-    /// The part of it in which two connections or more waited for their sockets.
-    pub(crate) sockets_permille: u16,
-    /// The part of it in which requests waited for each of the disks.
-    pub(crate) disks_permille: u16,
+/// Where outgoing data queued during a period.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Queueing {
+    None,
+    /// On the paths to several peers, at an unknown end.
+    Unlocated,
+    OwnLink,
 }
 
-impl Period {
-    fn bytes_per_s(&self) -> u64 {
-        self.bytes_in_per_s.max(self.bytes_out_per_s)
+impl Queueing {
+    /// Classifies a period of `us`. `probe_delay_us` is the queueing delay that most probes to the master exceeded.
+    pub(crate) fn of(activity: &Activity, probe_delay_us: u64, us: u64) -> Queueing {
+        let is_queued = activity.queued * 4 >= activity.active * 3 && activity.queued_us * 10 >= us * 9;
+        if is_queued && probe_delay_us >= PROBE_DELAY_US.max(u64::from(activity.delay_us) / 4) {
+            Queueing::OwnLink
+        } else if is_queued && activity.queued >= CROWD && activity.queued_us >= 2 * us {
+            Queueing::Unlocated
+        } else {
+            Queueing::None
+        }
     }
-
-    fn is_saturated(&self) -> bool {
-        let large = self.bytes_out_per_s >= self.requests_per_s.saturating_mul(LARGE_REQUEST);
-        let full = self.sockets_permille > MOST_PERMILLE || (self.disks_permille > MOST_PERMILLE && large);
-        full && self.bytes_per_s() >= LEAST
-    }
 }
 
-/// See the module.
-#[derive(Debug)]
-pub(crate) enum Capacity {
-    Given(u64),
-    Learned(Learner),
-}
-
-/// What saturated periods came to.
+/// The link's capacity: configured, else learned, else the interface's speed.
 #[derive(Debug, Default)]
-pub(crate) struct Learner {
-    /// What the last ones sustained.
+pub(crate) struct LinkCapacity {
+    configured: Option<u64>,
+    pub(crate) nominal: Option<u64>,
+    /// Throughput of the last saturated periods.
     recent: VecDeque<u64>,
-    /// What the last period moved, if it was saturated.
-    before: Option<u64>,
-    /// The last two were saturated, and moved about what was learned.
-    full: bool,
+    was_saturated: bool,
 }
 
-impl Capacity {
-    /// What was given, or else what will be learned.
-    #[must_use]
-    pub(crate) fn new(given: Option<u64>) -> Capacity {
-        given.map_or_else(|| Capacity::Learned(Learner::default()), |bytes| Capacity::Given(bytes.max(1)))
+impl LinkCapacity {
+    pub(crate) fn new(configured: Option<u64>) -> LinkCapacity {
+        LinkCapacity { configured: configured.map(|bytes| bytes.max(1)), ..LinkCapacity::default() }
     }
 
-    /// Takes a period in. Its use of the capacity, in permille.
-    pub(crate) fn see(&mut self, period: &Period) -> u16 {
-        let full = match self {
-            Capacity::Given(_) => false,
-            Capacity::Learned(learner) => {
-                learner.see(period);
-                learner.full
-            }
-        };
-        if full { 1000 } else { super::permille(period.bytes_per_s(), self.bytes_per_s()) }
-    }
-
-    /// Bytes a second.
-    #[must_use]
-    pub(crate) fn bytes_per_s(&self) -> u64 {
-        match self {
-            Capacity::Given(bytes) => *bytes,
-            Capacity::Learned(learner) => learner.learned().unwrap_or(UNTIL_LEARNED),
-        }
-    }
-
-    /// Whether nobody said it and nothing was seen yet.
-    #[must_use]
-    pub(crate) fn is_assumed(&self) -> bool {
-        matches!(self, Capacity::Learned(learner) if learner.learned().is_none())
-    }
-
-    /// Whether it was seen, not given or assumed.
-    #[must_use]
-    pub(crate) fn is_learned(&self) -> bool {
-        matches!(self, Capacity::Learned(learner) if learner.learned().is_some())
-    }
-}
-
-impl Learner {
-    fn learned(&self) -> Option<u64> {
-        self.recent.iter().copied().max()
-    }
-
-    fn see(&mut self, period: &Period) {
-        let bytes = period.bytes_per_s();
-        self.full = false;
-        if !period.is_saturated() {
-            self.before = None;
-            // What moves with nobody waiting shows that the server can more than it was seen to do. A little more is
-            // within what periods differ by.
-            if self.learned().is_some_and(|learned| bytes > learned + learned / 4) {
-                self.recent.clear();
-            }
-            return;
-        }
-        // A first period also fills buffers, and looks faster than the link is: what two in a row sustained counts.
-        if let Some(before) = self.before.replace(bytes) {
+    /// Records a period and returns the link's utilisation in permille, if it is known.
+    pub(crate) fn observe(&mut self, bytes_per_s: u64, queueing: Queueing) -> Option<u16> {
+        let is_saturated = queueing == Queueing::OwnLink && bytes_per_s >= LEAST_BYTES_PER_S;
+        // Saturation begins partway through the first period, whose throughput is therefore too low.
+        if std::mem::replace(&mut self.was_saturated, is_saturated) && is_saturated {
             if self.recent.len() == RECENT {
                 self.recent.pop_front();
             }
-            self.recent.push_back(bytes.min(before));
-            // Far less than what was learned is no proof of a full server yet: its readers may be slow.
-            self.full = self.learned().is_some_and(|learned| bytes >= learned / 2);
+            self.recent.push_back(bytes_per_s);
+        } else if self.learned().is_some_and(|learned| bytes_per_s > learned + learned / 4) {
+            self.recent.clear();
         }
+        if is_saturated {
+            Some(1000)
+        } else {
+            self.bytes_per_s().map(|all| super::permille(bytes_per_s, all))
+        }
+    }
+
+    pub(crate) fn bytes_per_s(&self) -> Option<u64> {
+        self.configured.or_else(|| self.learned()).or(self.nominal)
+    }
+
+    pub(crate) fn is_configured(&self) -> bool {
+        self.configured.is_some()
+    }
+
+    pub(crate) fn is_learned(&self) -> bool {
+        !self.is_configured() && !self.recent.is_empty()
+    }
+
+    fn learned(&self) -> Option<u64> {
+        self.recent.iter().copied().max()
+    }
+}
+
+/// The read cost per second, in thousandths, that saturates the server.
+#[derive(Debug, Default)]
+pub(crate) struct ReadCapacity {
+    milli: u64,
+    /// The previous period's estimate. One busy period can be a stall with another cause.
+    previous: Option<u64>,
+}
+
+impl ReadCapacity {
+    /// Records a period with its read and other costs. Returns the capacity, or 0 if it is unknown.
+    pub(crate) fn observe(&mut self, read_milli: u64, other_milli: u64, utilisation: u16) -> u64 {
+        let is_read_bound = utilisation > BUSY_PERMILLE && read_milli >= LEAST_READ_MILLI.max(other_milli);
+        let estimate =
+            is_read_bound.then(|| (read_milli + other_milli).saturating_mul(1000) / u64::from(utilisation));
+        match (std::mem::replace(&mut self.previous, estimate), estimate) {
+            (Some(previous), Some(estimate)) => self.milli = previous.max(estimate),
+            _ if read_milli > self.milli + self.milli / 4 => self.milli = 0,
+            _ => {}
+        }
+        self.milli
     }
 }
 
@@ -136,129 +124,66 @@ mod tests {
     use super::*;
 
     const MB: u64 = 1_000_000;
+    const SECOND: u64 = 1_000_000;
 
-    fn out(mb: u64, sockets_permille: u16) -> Period {
-        Period { bytes_out_per_s: mb * MB, requests_per_s: mb * 8, sockets_permille, ..Period::default() }
-    }
-
-    fn full(mb: u64) -> Period {
-        out(mb, 950)
-    }
-
-    /// So many periods of a kind.
-    fn see(capacity: &mut Capacity, periods: usize, period: &Period) {
+    fn saturate(link: &mut LinkCapacity, periods: usize, mb: u64) {
         for _ in 0..periods {
-            capacity.see(period);
+            assert_eq!(link.observe(mb * MB, Queueing::OwnLink), Some(1000));
         }
     }
 
-    fn learning() -> Capacity {
-        Capacity::new(None)
-    }
-
     #[test]
-    fn young_and_quiet_it_looks_idle() {
-        let mut capacity = learning();
-        for _ in 0..100 {
-            assert_eq!(capacity.see(&out(25, 0)), 20);
-        }
-        assert_eq!((capacity.bytes_per_s(), capacity.is_learned()), (UNTIL_LEARNED, false));
-    }
-
-    #[test]
-    fn saturated_at_50_mb_a_second_it_is_full_in_the_second_period_and_knows_it_when_it_is_over() {
-        let mut capacity = learning();
-        capacity.see(&out(10, 0));
-        // The first moves what buffers hold as well.
-        let seen: Vec<u16> = [90, 50, 49, 51, 48].map(|mb| capacity.see(&full(mb))).to_vec();
-        assert_eq!(seen, [72, 1000, 1000, 1000, 1000]);
-        assert_eq!((capacity.bytes_per_s(), capacity.is_learned()), (50 * MB, true));
-        for _ in 0..100 {
-            assert_eq!(capacity.see(&out(5, 0)), 100);
-        }
-        assert_eq!(capacity.bytes_per_s(), 50 * MB);
-    }
-
-    #[test]
-    fn readers_that_come_one_after_the_other_fill_buffers_and_it_is_full_all_the_same() {
-        let mut capacity = learning();
-        capacity.see(&full(58));
-        assert_eq!([58, 50, 50].map(|mb| capacity.see(&full(mb))), [1000; 3]);
-    }
-
-    #[test]
-    fn one_slow_reader_alone_teaches_nothing() {
-        let mut capacity = learning();
-        for _ in 0..100 {
-            // It waits all the time; another one does now and then.
-            capacity.see(&out(12, 400));
-        }
-        assert!(!capacity.is_learned());
-    }
-
-    #[test]
-    fn two_readers_that_take_nothing_teach_nothing() {
-        let mut capacity = learning();
-        for _ in 0..30 {
-            capacity.see(&Period { sockets_permille: 1000, ..Period::default() });
-        }
-        assert!(!capacity.is_learned());
-    }
-
-    #[test]
-    fn faster_later_counts_at_once() {
-        let mut capacity = learning();
-        see(&mut capacity, 20, &full(50));
-        assert_eq!([110, 112, 111].map(|mb| capacity.see(&full(mb))), [1000; 3]);
-        assert_eq!(capacity.bytes_per_s(), 111 * MB);
-    }
-
-    #[test]
-    fn more_than_was_learned_with_nobody_waiting_is_forgotten() {
-        let mut capacity = learning();
-        see(&mut capacity, 20, &full(50));
-        assert_eq!(capacity.see(&out(60, 0)), 1000);
-        assert!(capacity.is_learned());
-        assert_eq!(capacity.see(&out(125, 0)), 100);
-        assert_eq!((capacity.bytes_per_s(), capacity.is_learned()), (UNTIL_LEARNED, false));
-    }
-
-    #[test]
-    fn slower_later_is_believed_after_ten_periods() {
-        let mut capacity = learning();
-        see(&mut capacity, 20, &full(100));
-        let seen: Vec<u16> = (0..11).map(|_| capacity.see(&full(20))).collect();
-        assert_eq!((seen[0], seen[8], seen[10]), (200, 200, 1000));
-        assert_eq!(capacity.bytes_per_s(), 20 * MB);
-    }
-
-    #[test]
-    fn a_link_that_is_a_third_slower_is_full_all_the_while() {
-        let mut capacity = learning();
-        see(&mut capacity, 20, &full(100));
-        assert!((0..11).all(|_| capacity.see(&full(66)) == 1000));
-        assert_eq!(capacity.bytes_per_s(), 66 * MB);
-    }
-
-    #[test]
-    fn disks_teach_by_large_requests_only() {
-        let disk = |mb, requests| Period {
-            bytes_out_per_s: mb * MB,
-            requests_per_s: requests,
-            disks_permille: 900,
-            ..Period::default()
+    fn probes_distinguish_a_full_link_from_slow_clients() {
+        let classify = |active, queued: usize, probe_us| {
+            let queued_us = queued as u64 * SECOND;
+            Queueing::of(
+                &Activity { active, queued, queued_us, delay_us: 40_000, ..Activity::default() },
+                probe_us,
+                SECOND,
+            )
         };
-        let mut capacity = learning();
-        see(&mut capacity, 5, &disk(2, 500));
-        assert!(!capacity.is_learned());
-        see(&mut capacity, 5, &disk(150, 1200));
-        assert_eq!((capacity.bytes_per_s(), capacity.is_learned()), (150 * MB, true));
+        assert_eq!(classify(8, 8, 35_000), Queueing::OwnLink);
+        assert_eq!(classify(1, 1, 35_000), Queueing::OwnLink);
+        assert_eq!(classify(8, 8, 2_000), Queueing::Unlocated);
+        assert_eq!(classify(2, 2, 100), Queueing::None);
+        assert_eq!(classify(8, 3, 100), Queueing::None);
+        assert_eq!(classify(8, 0, 35_000), Queueing::None, "only the master is slow");
     }
 
     #[test]
-    fn what_is_given_stays() {
-        let mut capacity = Capacity::new(Some(100 * MB));
-        assert_eq!([50, 50, 50].map(|mb| capacity.see(&full(mb))), [500; 3]);
-        assert_eq!((capacity.bytes_per_s(), capacity.is_learned()), (100 * MB, false));
+    fn utilisation_is_unknown_until_the_link_has_been_saturated() {
+        let mut link = LinkCapacity::new(None);
+        assert_eq!(link.observe(25 * MB, Queueing::Unlocated), None);
+        saturate(&mut link, 1, 20);
+        assert_eq!(link.bytes_per_s(), None);
+        saturate(&mut link, 1, 50);
+        assert_eq!(link.observe(5 * MB, Queueing::None), Some(100));
+    }
+
+    #[test]
+    fn capacity_follows_a_link_that_changes_speed() {
+        let mut link = LinkCapacity { nominal: Some(1000 * MB), ..LinkCapacity::default() };
+        saturate(&mut link, 20, 100);
+        saturate(&mut link, RECENT - 1, 20);
+        assert_eq!(link.bytes_per_s(), Some(100 * MB));
+        saturate(&mut link, 1, 20);
+        assert_eq!(link.bytes_per_s(), Some(20 * MB));
+        assert_eq!(link.observe(30 * MB, Queueing::None), Some(30), "back to the interface's speed");
+    }
+
+    #[test]
+    fn configured_capacity_is_kept() {
+        let mut link = LinkCapacity::new(Some(100 * MB));
+        saturate(&mut link, 3, 50);
+        assert_eq!((link.observe(50 * MB, Queueing::None), link.is_learned()), (Some(500), false));
+    }
+
+    #[test]
+    fn read_capacity_is_learned_only_from_sustained_reads() {
+        let mut reads = ReadCapacity::default();
+        assert_eq!([(); 3].map(|()| reads.observe(50_000, 900_000, 1000)), [0; 3], "busy with writes");
+        assert_eq!([(); 2].map(|()| reads.observe(160_000, 0, 800)), [0, 200_000]);
+        assert_eq!(reads.observe(0, 0, 0), 200_000);
+        assert_eq!(reads.observe(900_000, 0, 100), 0, "the data is cached now");
     }
 }

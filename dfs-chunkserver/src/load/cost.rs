@@ -54,7 +54,7 @@ fn store(dir: &tempfile::TempDir) -> Store<RealDisk> {
 fn a_reply_that_says_how_busy_the_server_is_costs_a_small_read_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(&dir);
-    let meter = LoadMeter::new(None, At { now: Micros(0), cpu: Micros(0) });
+    let meter = LoadMeter::new(None, At::default());
     let read = each(|| drop(black_box(store.read(ChunkId(1), 0, 4096, ReadMode::MayBlock).unwrap())));
     let without = each(|| drop(black_box(Outgoing::new(Op::Read))));
     let with = each(|| {

@@ -1,5 +1,6 @@
-//! For how long at least so many of a kind wait at once: connections whose replies wait for their sockets, requests
-//! that wait for a disk. Time is only asked for when that begins or ends, so that what never waits costs nothing.
+//! Measures how long requests wait for a disk. The clock is read only when waiting begins or ends.
+
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use dfs_proto::units::Micros;
 
@@ -7,7 +8,6 @@ use dfs_proto::units::Micros;
 #[derive(Debug)]
 pub(crate) struct Waits {
     enough: usize,
-    waiting: usize,
     /// Since when enough wait, or since that was last taken.
     since: Option<Micros>,
     /// What was counted before that.
@@ -18,22 +18,11 @@ impl Waits {
     /// Counts the time in which at least `enough` wait.
     #[must_use]
     pub(crate) fn of(enough: usize) -> Waits {
-        Waits { enough, waiting: 0, since: None, us: 0 }
-    }
-
-    /// One more waits.
-    pub(crate) fn begin(&mut self, now: impl FnOnce() -> Micros) {
-        self.set(self.waiting + 1, now);
-    }
-
-    /// One waits no more.
-    pub(crate) fn end(&mut self, now: impl FnOnce() -> Micros) {
-        self.set(self.waiting.saturating_sub(1), now);
+        Waits { enough, since: None, us: 0 }
     }
 
     /// So many wait.
     pub(crate) fn set(&mut self, waiting: usize, now: impl FnOnce() -> Micros) {
-        self.waiting = waiting;
         match self.since {
             None if waiting >= self.enough => self.since = Some(now()),
             Some(since) if waiting < self.enough => {
@@ -55,32 +44,53 @@ impl Waits {
     }
 }
 
+/// A read that takes longer has waited for a seek or in the device's queue. Flash that keeps up is faster.
+const SLOW_READ_US: u64 = 2_000;
+
+/// Counts the time during which a slow read was in progress. A disk can be saturated while I/O threads are still free.
+#[derive(Debug, Default)]
+pub(crate) struct SlowReads {
+    counted_until: AtomicU64,
+    us: AtomicU64,
+}
+
+impl SlowReads {
+    pub(crate) fn record(&self, began: Micros, ended: Micros) {
+        if ended.0.saturating_sub(began.0) >= SLOW_READ_US {
+            let from = self.counted_until.fetch_max(ended.0, Ordering::Relaxed).max(began.0);
+            self.us.fetch_add(ended.0.saturating_sub(from), Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the microseconds counted since the previous call.
+    pub(crate) fn take(&self) -> u64 {
+        self.us.swap(0, Ordering::Relaxed)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_the_time_in_which_enough_wait_at_once_counts() {
+    fn counts_only_the_time_with_enough_waiters() {
         let mut waits = Waits::of(2);
-        waits.begin(|| Micros(100));
-        waits.begin(|| Micros(200));
-        waits.begin(|| Micros(250));
-        waits.end(|| Micros(300));
+        let never = || -> Micros { panic!("read the clock") };
+        waits.set(1, never);
+        waits.set(2, || Micros(200));
+        waits.set(7, never);
         assert_eq!(waits.take(Micros(450)), 250);
-        waits.end(|| Micros(500));
-        waits.end(|| Micros(800));
+        waits.set(1, || Micros(500));
         assert_eq!(waits.take(Micros(1000)), 50);
         assert_eq!(waits.take(Micros(2000)), 0);
     }
 
     #[test]
-    fn the_clock_is_left_alone_while_nothing_begins_or_ends() {
-        let mut waits = Waits::of(2);
-        let never = || -> Micros { panic!("asked for the time") };
-        waits.begin(never);
-        waits.end(never);
-        waits.set(2, || Micros(5));
-        waits.set(7, never);
-        assert_eq!(waits.take(Micros(6)), 1);
+    fn overlapping_slow_reads_count_once() {
+        let reads = SlowReads::default();
+        for (began, ended) in [(0, 8_000), (4_000, 12_000), (20_000, 20_100)] {
+            reads.record(Micros(began), Micros(ended));
+        }
+        assert_eq!((reads.take(), reads.take()), (12_000, 0));
     }
 }

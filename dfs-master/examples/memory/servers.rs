@@ -97,6 +97,7 @@ impl Servers {
             load: ServerLoad::default(),
             disks: disks(server.id),
             hot: Vec::new(),
+            hot_detail: Vec::new(),
             lost: Vec::new(),
             key: dfs_proto::ids::KeyId(0),
             scrub: ScrubReport::default(),

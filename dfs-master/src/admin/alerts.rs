@@ -227,6 +227,8 @@ mod tests {
             disks: vec![disk],
             replicas: 3,
             utilisation_permille: 0,
+            utilisation_unknown: false,
+            capacity_assumed: false,
             queue: 0,
             capacity_bytes_per_s: 0,
             capacity_learned: false,

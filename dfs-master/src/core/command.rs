@@ -17,9 +17,9 @@ use super::policy::Thresholds;
 use super::servers::ServerInfo;
 use super::state::Mark;
 
-/// The first byte of every new record. Version 2 has the layout of version 1, but a version 1 master would replay
-/// kernel-checked callers and inode flags with a different result, so it must refuse these records.
-const VERSION: u8 = 2;
+/// The first byte of every new record. All versions share one layout. Each adds commands or meanings that an older master
+/// would replay wrongly; `docs/on-disk-master.md` lists them.
+const VERSION: u8 = 3;
 
 /// One record of the log.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -157,7 +157,8 @@ pub enum Command {
     },
     /// Files and directories that have other goals from here on.
     SetGoal(ops::SetGoal),
-    /// [`Command::AddLearners`] of chunks that are read much: see [`State::for_load`](super::state::State::for_load).
+    /// [`Command::AddLearners`] for hot chunks: see [`State::for_load`](super::state::State::for_load). Only in logs
+    /// before version 3.
     Raise {
         learners: Vec<LearnerChange>,
     },
@@ -172,6 +173,10 @@ pub enum Command {
     },
     /// A member of a chunk that is being recovered under this version is none any more: it may lack what was synced.
     Dismiss(Departure),
+    /// Like [`Command::Raise`], but a chunk can have several learners.
+    RaiseParallel {
+        learners: Vec<LearnerChange>,
+    },
 }
 
 /// How many blocks of a chunk were no holes at the end of an opening.

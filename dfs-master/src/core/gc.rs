@@ -389,6 +389,8 @@ impl Core {
         let holds = meta.members.contains(server) || meta.learners.contains(&server);
         // A learner whose record is on its way to the log may be this server.
         let holds = holds || self.soft.repair.is_running(chunk);
+        // An interrupted backfill resumes from the blocks that it has.
+        let holds = holds || self.soft.load.is_raising(chunk);
         let serves = |(at, member): (usize, ServerNum)| {
             matches!(self.member_standing(chunk, meta, at, member), MemberStanding::Serving(_))
         };

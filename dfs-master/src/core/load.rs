@@ -9,12 +9,14 @@ mod act;
 mod heat;
 mod history;
 mod record;
+mod raises;
+mod usage;
 mod report;
 mod view;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::control::ChunkHeat;
+use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::{Micros, Timespec};
 
@@ -22,15 +24,17 @@ use super::Core;
 use super::chunks::ChunkMeta;
 use super::placement;
 use super::policy::{
-    CopyStep, CostRate, Held, Kind, Limits, Memory, Pace, Purse, Seconds, ServerView, Usual, decide,
-    is_disturbed, look,
+    CostRate, Decision, Held, Kind, Limits, Memory, Pace, Profile, Purse, RequestSize, Seconds, ServerView,
+    Usual, decide, is_disturbed, look,
 };
 
 pub use record::{ChunkSeen, LoadSecond, Rest};
 
-use heat::Heat;
+use heat::{Heat, Reported};
 use history::History;
+use raises::Raise;
 use record::Seen;
+use usage::{Pass, Writes};
 
 /// What a server was busy at most is forgotten by this part in a second: from full to five sixths in five.
 const LATELY_PART: u16 = 32;
@@ -40,6 +44,8 @@ const STEP_MS: u64 = 1_000;
 const FELT_US: u32 = 10_000;
 /// A replica that was to leave and did not: the policy looks again.
 const LOWER_MS: u64 = 30_000;
+/// Below this request rate, the reported rates are too coarse to derive a request size.
+const SIZED_REQUESTS_MILLI: u64 = 250;
 
 /// What is known of load, and what is being done about it.
 #[derive(Debug, Default)]
@@ -54,8 +60,7 @@ pub(super) struct LoadPolicy {
     lately: BTreeMap<ServerNum, u16>,
     purse: Option<Purse>,
     pace: Pace,
-    /// Copies to come, the first one under way.
-    raises: BTreeMap<ChunkId, VecDeque<CopyStep>>,
+    raises: BTreeMap<ChunkId, Raise>,
     lowers: BTreeMap<ChunkId, Going>,
     /// Written, or their goal lowered, while they have more members than it says.
     shed: BTreeSet<ChunkId>,
@@ -74,6 +79,16 @@ struct Watched {
     write: CostRate,
     memory: Memory,
     held: Option<Held>,
+    profile: Profile,
+    writes: Writes,
+    pass: Pass,
+}
+
+/// The number of a chunk's holders and their lowest known read capacity.
+#[derive(Clone, Copy, Debug)]
+struct Holders {
+    count: usize,
+    capacity: Option<CostRate>,
 }
 
 /// A replica that leaves because the load does not need it.
@@ -84,18 +99,40 @@ struct Going {
 }
 
 impl Watched {
-    fn note(&mut self, said: Option<&ChunkHeat>, replicas: usize, limits: &Limits, now: Micros) {
-        self.read = CostRate(said.map_or(0, |heat| heat.read_milli));
-        self.write = CostRate(said.map_or(0, |heat| heat.write_milli));
-        self.memory = look(self.memory, self.read, replicas, limits, now);
+    fn note(&mut self, report: Option<&Reported>, holders: Holders, limits: &Limits, now: Micros) {
+        self.read = CostRate(report.map_or(0, |heat| heat.read_milli));
+        self.write = CostRate(report.map_or(0, |heat| heat.write_milli));
+        let detail = report.map(|heat| heat.detail).unwrap_or_default();
+        let (size, known) = (RequestSize::of(self.read, detail.requests_milli), self.profile.request_size);
+        // Changes below 1 % are rounding noise, which would bloat the load log.
+        if detail.requests_milli >= SIZED_REQUESTS_MILLI && size.0.abs_diff(known.0) > known.0 / 100 {
+            self.profile.request_size = size;
+        }
+        self.profile.holder_capacity = holders.capacity;
+        if detail.written {
+            self.writes.note_write(now);
+        }
+        self.pass.observe(self.profile.request_size.bytes_per_s(self.read), detail.readers, now);
+        self.memory = look(self.memory, self.read, holders.count, &limits.for_chunk(self.profile), now);
         self.held = None;
+    }
+
+    /// Returns the read load of the last three seconds.
+    fn load(&self) -> CostRate {
+        self.memory.now(self.read)
     }
 }
 
 impl LoadPolicy {
     /// A server's heartbeat.
-    pub(super) fn heard(&mut self, server: ServerNum, hot: Vec<ChunkHeat>, now: Micros) {
-        self.heat.heard(server, hot, now);
+    pub(super) fn heard(
+        &mut self,
+        server: ServerNum,
+        hot: &[ChunkHeat],
+        details: &[HeatDetail],
+        now: Micros,
+    ) {
+        self.heat.heard(server, hot, details, now);
     }
 
     /// The chunk has more members than its goal, for its load.
@@ -177,6 +214,7 @@ impl Core {
         }
         let limits = thresholds.limits(&servers);
         self.note_loads(&limits);
+        self.shed_written();
         let mut view = self.load_view(servers, &limits);
         let load = &mut self.soft.load;
         if second {
@@ -195,35 +233,42 @@ impl Core {
         for (chunk, held) in outcome.held {
             self.soft.load.chunks.entry(chunk).or_default().held = Some(held);
         }
-        for decision in outcome.decisions {
-            let (chunk, direction) = (decision.chunk, decision.direction());
-            let watched = self.soft.load.chunks.entry(chunk).or_default();
-            watched.memory = watched.memory.changed(direction, now);
-            let what = match &decision.kind {
-                Kind::Raise { copies } => {
-                    let targets: Vec<String> =
-                        copies.iter().map(|copy| self.server_name(copy.target)).collect();
-                    format!("raise, to {}: {}", targets.join(" "), decision.reason)
-                }
-                Kind::Lower { server } => {
-                    format!("lower, on {}: {}", self.server_name(*server), decision.reason)
-                }
-            };
-            log::info!("chunk {chunk}: {what}");
-            self.soft.load.past.add(chunk, self.now.wall, what);
-            match decision.kind {
-                Kind::Raise { copies } => drop(self.soft.load.raises.insert(chunk, copies.into())),
-                Kind::Lower { server } => {
-                    self.soft.load.lowers.insert(chunk, Going { server, since: now });
-                    self.soft.leaving.want(chunk, server);
-                }
+        outcome.blocked.into_iter().for_each(|chunk| self.exclude_dead_holders(chunk));
+        outcome.decisions.into_iter().for_each(|decision| self.carry_out(decision, &limits));
+    }
+
+    fn carry_out(&mut self, decision: Decision, limits: &Limits) {
+        let (chunk, now) = (decision.chunk, self.now.mono);
+        let watched = self.soft.load.chunks.entry(chunk).or_default();
+        watched.memory = watched.memory.changed(decision.direction(), now);
+        let why = self.wording(chunk, limits).reason(&decision.reason);
+        let what = match decision.kind {
+            Kind::Raise { copies } => {
+                let targets: Vec<String> = copies.iter().map(|copy| self.server_name(copy.target)).collect();
+                self.soft.load.raises.insert(chunk, Raise::new(copies, now));
+                format!("raise, to {}: {why}", targets.join(" "))
             }
-        }
+            Kind::Lower { server } => {
+                self.soft.load.lowers.insert(chunk, Going { server, since: now });
+                self.soft.leaving.want(chunk, server);
+                format!("lower, on {}: {why}", self.server_name(server))
+            }
+        };
+        log::info!("chunk {chunk}: {what}");
+        self.soft.load.past.add(chunk, self.now.wall, what);
     }
 
     /// Takes in what every chunk's load is now. Those of which nothing is said, and nothing has to be remembered, are forgotten.
     fn note_loads(&mut self, limits: &Limits) {
         let now = self.now.mono;
+        let capacities =
+            self.soft.servers.iter().map(|(server, live)| (server, CostRate(live.load.read_capacity_milli)));
+        let capacities: BTreeMap<ServerNum, CostRate> =
+            capacities.filter(|(_, capacity)| capacity.0 > 0).collect();
+        let holders = |meta: &ChunkMeta| Holders {
+            count: meta.members.len(),
+            capacity: meta.members.iter().filter_map(|server| capacities.get(&server).copied()).min(),
+        };
         let load = &mut self.soft.load;
         for chunk in &load.above {
             load.chunks.entry(*chunk).or_default();
@@ -237,14 +282,14 @@ impl Core {
             }
             let said = sums.next_if(|sum| sum.chunk == *chunk);
             let Some(meta) = chunks.get(*chunk) else { return false };
-            watched.note(said.as_ref(), meta.members.len(), limits, now);
+            watched.note(said.as_ref(), holders(&meta), limits, now);
             let idle = said.is_none() && watched.memory.is_forgettable(limits.cooldown_ms, now);
             !idle || above.contains(chunk) || raises.contains_key(chunk)
         });
         for sum in new.into_iter().chain(sums) {
             if let Some(meta) = chunks.get(sum.chunk) {
                 let mut watched = Watched::default();
-                watched.note(Some(&sum), meta.members.len(), limits, now);
+                watched.note(Some(&sum), holders(&meta), limits, now);
                 load.chunks.insert(sum.chunk, watched);
             }
         }

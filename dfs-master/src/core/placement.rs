@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 
 use dfs_proto::ids::ServerNum;
 
+use super::policy::median;
+
 /// A server that can take replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Candidate {
@@ -35,6 +37,10 @@ pub(super) const SPARE_PARTS: u64 = 20;
 /// chunks go to one, until it is the busy one.
 const NOISE: u64 = 20;
 
+/// How much fuller, and how much busier, than the median a server can be and keep its turn among a file's chunks.
+const FULLER_PERMILLE: u64 = 50;
+const BUSIER_PERMILLE: u64 = 600;
+
 /// Why there is no place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NoPlace {
@@ -57,11 +63,13 @@ impl Candidate {
         self.free_bytes.saturating_sub(self.total_bytes / FULL_PARTS)
     }
 
-    /// More is better: free permille, less what is in use of its speed.
+    /// Returns the free share plus the idle share, in permille.
     fn score(&self) -> u64 {
-        let free = u128::from(self.free_bytes) * 1000 / u128::from(self.total_bytes.max(1));
-        let idle = 1000_u64.saturating_sub(u64::from(self.utilisation_permille));
-        u64::try_from(free).unwrap_or(0) + idle
+        self.free_permille() + 1000_u64.saturating_sub(u64::from(self.utilisation_permille))
+    }
+
+    fn free_permille(&self) -> u64 {
+        u64::try_from(u128::from(self.free_bytes) * 1000 / u128::from(self.total_bytes.max(1))).unwrap_or(0)
     }
 
     fn site(&self) -> Site<'_> {
@@ -137,6 +145,22 @@ pub fn choose(
     least: usize,
     rng: &mut Rng,
 ) -> Result<Vec<ServerNum>, NoPlace> {
+    choose_after(cluster, holders, &[], want, least, rng)
+}
+
+/// Like [`choose`], for a chunk whose predecessors in the file are on the servers `before`, nearest first. It prefers the
+/// least recently used servers, so that readers of a large file can use all servers at once.
+///
+/// # Errors
+/// If fewer than `least` servers are available.
+pub fn choose_after(
+    cluster: &[Candidate],
+    holders: &[ServerNum],
+    before: &[ServerNum],
+    want: usize,
+    least: usize,
+    rng: &mut Rng,
+) -> Result<Vec<ServerNum>, NoPlace> {
     let up = cluster.iter().filter(|candidate| !holders.contains(&candidate.server));
     let mut taken: Vec<&Candidate> =
         cluster.iter().filter(|candidate| holders.contains(&candidate.server)).collect();
@@ -148,8 +172,11 @@ pub fn choose(
     let mut chosen = Vec::with_capacity(want);
     while chosen.len() < want {
         let Some(best) = left.iter().map(|candidate| candidate.shares(&taken)).min() else { break };
-        let equals: Vec<usize> =
+        let mut equals: Vec<usize> =
             left.iter().enumerate().filter(|(_, c)| c.shares(&taken) == best).map(|(at, _)| at).collect();
+        if !before.is_empty() {
+            keep_least_recent(&mut equals, &left, before);
+        }
         let (a, b) = (equals[rng.below(equals.len())], equals[rng.below(equals.len())]);
         let at = if left[b].score() > left[a].score() + NOISE { b } else { a };
         let pick = left.swap_remove(at);
@@ -157,6 +184,21 @@ pub fn choose(
         chosen.push(pick.server);
     }
     if chosen.len() >= least && !chosen.is_empty() { Ok(chosen) } else { Err(why_none(up, least)) }
+}
+
+/// Narrows `choices`, which index `servers`, to the least recently used. A server that is much fuller or busier than the
+/// median loses its turn.
+fn keep_least_recent(choices: &mut Vec<usize>, servers: &[&Candidate], before: &[ServerNum]) {
+    let free = median(choices.iter().map(|at| servers[*at].free_permille())).unwrap_or(0);
+    let busy = median(choices.iter().map(|at| servers[*at].utilisation_permille.into())).unwrap_or(0);
+    let rank = |at: &usize| {
+        let server = servers[*at];
+        let is_fit = server.free_permille() + FULLER_PERMILLE >= free
+            && u64::from(server.utilisation_permille) <= busy + BUSIER_PERMILLE;
+        (is_fit, before.iter().position(|used| *used == server.server).unwrap_or(usize::MAX))
+    };
+    let best = choices.iter().map(rank).max();
+    choices.retain(|at| Some(rank(at)) == best);
 }
 
 fn why_none<'a>(up: impl Iterator<Item = &'a Candidate> + Clone, least: usize) -> NoPlace {
@@ -315,6 +357,23 @@ mod tests {
         cluster[0].utilisation_permille = cluster[1].utilisation_permille + 10;
         let first = (0..3000).filter(|seed| chosen(&cluster, &[], 1, *seed)[0] == 2).count();
         assert!((900..1100).contains(&first), "{first}");
+    }
+
+    #[test]
+    fn consecutive_chunks_rotate_over_all_servers_but_a_fuller_one() {
+        let mut cluster: Vec<Candidate> = (1..=9).map(|n| server(n, "", &format!("h{n}"))).collect();
+        cluster[8].free_bytes = 300;
+        for seed in 0..50 {
+            let mut before = vec![ServerNum(1), ServerNum(2)];
+            for _ in 0..12 {
+                before =
+                    [choose_after(&cluster, &[], &before, 2, 2, &mut Rng(seed)).unwrap(), before].concat();
+            }
+            for four_chunks in before.windows(8).step_by(2) {
+                let used: BTreeSet<u16> = four_chunks.iter().map(|server| server.0).collect();
+                assert_eq!(used, (1..=8).collect(), "seed {seed}");
+            }
+        }
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Replicas follow the load: which chunks get more replicas, and which lose some. A pure function, [`decide`], of
-//! the cluster as it was last seen; `docs/load.md` has its table, and a test walks every row of it.
+//! the cluster as it was last seen; `docs/design/load-policy.md` has its table, and a test walks every row of it.
 //!
 //! Owns the rules and what they have to remember of a chunk ([`Memory`]), of the copies that were paid for
 //! ([`Purse`]) and of how much they disturb ([`Pace`]). Does not look at the cluster, copy or remove: whoever calls
@@ -19,6 +19,8 @@ mod raise;
 mod reason;
 mod settings;
 mod thresholds;
+mod units;
+mod wording;
 #[cfg(test)]
 mod tests;
 
@@ -32,18 +34,21 @@ use serde::{Deserialize, Serialize};
 use super::placement::Site;
 
 pub use budget::{Pace, Purse, Usual, is_disturbed};
+pub(super) use memory::left_permille;
 pub use memory::{Memory, Seconds, look, observe};
 pub use reason::{Held, Lack, Reason};
 pub(super) use thresholds::median;
-pub use thresholds::{BadThreshold, BadThresholds, CopyBudget, Limits, Threshold, Thresholds};
+pub use thresholds::{BadThresholds, Limits, Thresholds};
+pub use units::{BadThreshold, CopyBudget, RequestSize, Scale, Threshold, Unit};
+pub use wording::Wording;
 
 use planner::Planner;
 
-/// Copies that a server takes in at once for the sake of load (3-load.md): repairs come beside them.
+/// Copies that a server takes in at once for the sake of load: repairs come beside them.
 pub const COPIES_IN: usize = 2;
 /// And that it gives out.
 pub const COPIES_OUT: usize = 2;
-/// Heat without saturation gains nothing from copies: one holder is busier than this.
+/// With an `auto` threshold, a chunk is raised only if a holder is busier than this.
 pub const BUSY_PERMILLE: u16 = 600;
 /// Share of a disk that is left free by what serves load only: at less, surplus replicas go. Free is what is left beside
 /// the reserve for repairs, where writes are refused.
@@ -126,12 +131,31 @@ pub struct ChunkView {
     pub goal: usize,
     /// Of its directory, if that has one; the cluster's bound holds besides.
     pub max_replicas: Option<usize>,
-    /// A write capability lives.
+    /// It was written in the last few seconds.
     pub written: bool,
-    /// Closed: it can be copied from any replica, else from the primary alone.
+    /// It is finalized. Only the load log uses this.
     pub closed: bool,
     pub under_way: Option<UnderWay>,
     pub memory: Memory,
+    pub profile: Profile,
+    /// If its readers appear to be reading it once: the bytes that they have left, in total.
+    pub remaining_bytes: Option<u64>,
+}
+
+impl ChunkView {
+    /// Returns the read load of the last three seconds.
+    #[must_use]
+    pub fn load(&self) -> CostRate {
+        self.memory.now(self.read)
+    }
+}
+
+/// The properties of a chunk that its thresholds depend on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Profile {
+    pub request_size: RequestSize,
+    /// The lowest read capacity among its holders, if reads have saturated one below its link's capacity.
+    pub holder_capacity: Option<CostRate>,
 }
 
 /// A change of a chunk's members that is not done.
@@ -219,10 +243,10 @@ pub enum Direction {
 /// One copy of a raise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyStep {
-    /// A member or, from wave 1 on, the target of an earlier wave: it serves when that copy is done.
+    /// The server that the copy is charged to: a member or, from wave 1 on, the target of an earlier wave.
     pub source: ServerNum,
     pub target: ServerNum,
-    /// Wave 0 begins now; the others as soon as their source has the chunk and a copy to spare.
+    /// Each server is charged for at most [`COPIES_OUT`] copies per wave.
     pub wave: usize,
 }
 
@@ -256,6 +280,8 @@ pub struct Outcome {
     pub decisions: Vec<Decision>,
     /// Chunks that were looked at, being hot or above their goal, and left alone.
     pub held: Vec<(ChunkId, Held)>,
+    /// Hot chunks whose raise waits only for an unavailable holder to be excluded.
+    pub blocked: Vec<ChunkId>,
     /// What the copies decided on move.
     pub copied_bytes: u64,
 }

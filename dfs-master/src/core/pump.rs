@@ -254,11 +254,13 @@ impl Core {
             Command::ReserveIds { below } => self.soft.ids.reserved(index, *below),
             Command::Recovering { chunks } => self.recovering_applied(index, chunks),
             Command::Activate { chunks } => self.activate_applied(index, chunks),
-            Command::AddLearners { learners } | Command::Raise { learners } => {
+            Command::AddLearners { learners }
+            | Command::Raise { learners }
+            | Command::RaiseParallel { learners } => {
                 self.learners_applied(index, learners);
             }
             Command::DropLearners { learners } => self.learners_dropped(learners),
-            Command::CommitLearner { chunk, .. } => self.learner_committed(index, *chunk),
+            Command::CommitLearner { chunk, server, .. } => self.learner_committed(index, *chunk, *server),
             Command::Leave { leaving } => self.leave_applied(leaving),
             Command::Left { left } => self.left_applied(index, left),
             Command::DrainServer { .. } => {

@@ -264,7 +264,7 @@ impl Core {
         let since = self.now.mono;
         let mut to_ask = Vec::new();
         for (chunk, version) in chunks {
-            self.learner_lost(*chunk);
+            self.learners_lost(*chunk);
             self.soft.leaving.forget(*chunk);
             self.soft.closing.opened(*chunk, index);
             let (asked, answers, mute) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());

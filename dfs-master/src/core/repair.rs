@@ -1,9 +1,10 @@
-//! Chunks below their goal get a learner, which the primary fills while writes go on, and which becomes
-//! a member when it holds all.
+//! Tracks backfills, and starts them for chunks below their goal. The primary backfills a learner while writes
+//! continue, and the learner becomes a member once it is up to date.
 //!
-//! Keeps I16: one change of a chunk's members at a time. Bounded by what a server takes in and gives out.
+//! Keeps I16: learners are promoted one at a time, and never during a removal or a recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use dfs_proto::chunk::Member;
 use dfs_proto::control::{AddLearner, ServerEvent};
@@ -26,7 +27,7 @@ const COPIES_PER_SERVER: usize = 4;
 /// And while it is busier than this, in permille, or programs wait for it longer than as a rule: whom it serves comes first,
 /// and the repair still ends.
 const BUSY_PERMILLE: u16 = 700;
-const COPIES_WHILE_BUSY: usize = 1;
+const COPIES_WHILE_BUSY: usize = 2;
 /// And of chunks that have all their replicas, one of them on a server that is drained: that can wait, and whoever writes
 /// through the same link does not notice one copy as he does four. It is fetched from all members, so it fills a link alone.
 const COPIES_OF_DRAINED: usize = 1;
@@ -38,9 +39,11 @@ const COPY_MAX_MS: u64 = 600_000;
 /// A primary is told again so often: one that has forgotten, over a new registration for one, takes it up;
 /// one that has not says so at once.
 const ASK_AGAIN_MS: u64 = 10_000;
+/// Delay before repeating a request that the primary could not accept yet.
+const RETRY_MS: u64 = 500;
 /// Copies of a chunk that fail on one server before another is tried: one that was restarted fails one, and may be the
 /// only one in its rack.
-const TRIES_IN_A_ROW: u32 = 3;
+pub(super) const TRIES_IN_A_ROW: u32 = 3;
 /// Copies begun in one tick, in one record.
 const BATCH: usize = 64;
 
@@ -49,8 +52,8 @@ struct Copy {
     source: ServerNum,
     target: ServerNum,
     since: Micros,
-    /// When the primary was told last.
-    asked: Micros,
+    /// When the request to the primary is repeated.
+    ask_at: Micros,
     /// Its end is proposed.
     ending: bool,
     /// The process that has all of it.
@@ -59,8 +62,12 @@ struct Copy {
 
 impl Copy {
     fn new(source: ServerNum, target: ServerNum, now: Micros) -> Copy {
-        Copy { source, target, since: now, asked: now, ending: false, filled: None }
+        Copy { source, target, since: now, ask_at: now.plus_ms(ASK_AGAIN_MS), ending: false, filled: None }
     }
+}
+
+fn copies_of_chunk(chunk: ChunkId) -> RangeInclusive<(ChunkId, ServerNum)> {
+    (chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX))
 }
 
 /// Repairs under way and wanted.
@@ -69,7 +76,7 @@ pub(super) struct Repair {
     /// In their order: those that can't be written or are waited for, then those with the fewest members.
     wanted: BTreeSet<(usize, ChunkId)>,
     ranks: BTreeMap<ChunkId, usize>,
-    copies: BTreeMap<ChunkId, Copy>,
+    copies: BTreeMap<(ChunkId, ServerNum), Copy>,
     /// Of chunks that lack a replica: the server that the last copy was to be on and was not, and how often in a row.
     failed: BTreeMap<ChunkId, (ServerNum, u32)>,
     /// Servers that lately gave or took a copy, and until when they rest if they have to.
@@ -94,30 +101,37 @@ impl Repair {
 
     #[must_use]
     pub(super) fn is_running(&self, chunk: ChunkId) -> bool {
-        self.copies.contains_key(&chunk)
+        self.targets(chunk).next().is_some()
+    }
+
+    /// Returns the servers that the chunk is being copied to.
+    pub(super) fn targets(&self, chunk: ChunkId) -> impl Iterator<Item = ServerNum> + '_ {
+        self.copies.range(copies_of_chunk(chunk)).map(|(_, copy)| copy.target)
+    }
+
+    pub(super) fn is_copying_to(&self, chunk: ChunkId, target: ServerNum) -> bool {
+        self.copies.contains_key(&(chunk, target))
     }
 
     pub(super) fn forget(&mut self, chunk: ChunkId) {
         self.is_wanted_no_more(chunk);
-        self.copies.remove(&chunk);
+        self.copies.extract_if(copies_of_chunk(chunk), |_, _| true).for_each(drop);
         self.failed.remove(&chunk);
     }
 
-    /// The primary has registered anew, and may have given up what it was filling.
+    /// Repeats the requests for a chunk whose primary has registered again and may have lost them.
     pub(super) fn ask_soon(&mut self, chunk: ChunkId) {
-        if let Some(copy) = self.copies.get_mut(&chunk) {
-            copy.asked = Micros(0);
-        }
+        self.copies.range_mut(copies_of_chunk(chunk)).for_each(|(_, copy)| copy.ask_at = Micros(0));
     }
 
     /// Notes a copy, so that it counts: one that is about to begin, or that a leader before this one has begun.
     pub(super) fn begin(&mut self, chunk: ChunkId, source: ServerNum, target: ServerNum, now: Micros) {
-        self.copies.insert(chunk, Copy::new(source, target, now));
+        self.copies.insert((chunk, target), Copy::new(source, target, now));
     }
 
     /// The target's process has all of the chunk, and a record is to make it a member.
-    pub(super) fn filled(&mut self, chunk: ChunkId, by: Incarnation) {
-        if let Some(copy) = self.copies.get_mut(&chunk) {
+    pub(super) fn filled(&mut self, chunk: ChunkId, target: ServerNum, by: Incarnation) {
+        if let Some(copy) = self.copies.get_mut(&(chunk, target)) {
             copy.filled = Some(by);
         }
     }
@@ -129,8 +143,8 @@ impl Repair {
     }
 
     /// A copy is over.
-    fn end(&mut self, chunk: ChunkId, now: Micros) -> Option<Copy> {
-        let copy = self.copies.remove(&chunk)?;
+    fn end(&mut self, chunk: ChunkId, target: ServerNum, now: Micros) -> Option<Copy> {
+        let copy = self.copies.remove(&(chunk, target))?;
         let until = now.plus_ms(REST_AFTER_DRAINED * now.ms_since(copy.since));
         self.rests.retain(|_, until| *until > now);
         self.rests.extend([copy.source, copy.target].map(|server| (server, until)));
@@ -224,6 +238,11 @@ impl Core {
         // An order to delete an old replica that is under way would hit the new one.
         let unfit = |server: &ServerNum| has_enough(*server) || self.soft.gc.is_deleting(*server, chunk);
         let busy: Vec<ServerNum> = busy.filter(|server| unfit(server) && !holders.contains(server)).collect();
+        // Wait for the server that has the blocks of an interrupted attempt.
+        let interrupted = self.soft.repair.failed.get(&chunk).filter(|(_, times)| *times < TRIES_IN_A_ROW);
+        if interrupted.is_some_and(|(server, _)| busy.contains(server)) {
+            return Step::Later;
+        }
         holders.extend(busy);
         holders.extend(self.keeps_given_up(chunk));
         match self.repair_target(chunk, &holders) {
@@ -244,7 +263,9 @@ impl Core {
     pub(super) fn begin_copies(&mut self, learners: &[LearnerChange], command: Command) -> bool {
         let begun = learners.is_empty() || self.propose_own(command);
         if !begun {
-            learners.iter().for_each(|learner| self.soft.repair.forget(learner.chunk));
+            for learner in learners {
+                self.soft.repair.copies.remove(&(learner.chunk, learner.server));
+            }
         }
         begun
     }
@@ -260,7 +281,7 @@ impl Core {
     fn is_copying_enough(&self, server: ServerNum, most: usize) -> bool {
         let load = self.soft.servers.get(server).map_or(0, |live| live.load.utilisation_permille);
         let is_busy = load > BUSY_PERMILLE || self.is_slower_than_usual(server);
-        let most = if is_busy { COPIES_WHILE_BUSY } else { most };
+        let most = if is_busy { most.min(COPIES_WHILE_BUSY) } else { most };
         self.soft.repair.copies_of(server) >= most
     }
 
@@ -297,7 +318,10 @@ impl Core {
                     self.end_close(*chunk);
                     self.begin_copy(index, *chunk, &meta, *server);
                 }
-                None => self.soft.repair.forget(*chunk),
+                None => {
+                    self.soft.repair.copies.remove(&(*chunk, *server));
+                    self.not_raised(*chunk, *server);
+                }
             }
         }
     }
@@ -309,7 +333,8 @@ impl Core {
         };
         let learner = Member { server: target, boot };
         let (version, config) = (meta.version, meta.config);
-        let request = AddLearner { term: self.term(), chunk, version, config, learner };
+        let upstream = meta.learners.iter().copied().take_while(|learner| *learner != target).last();
+        let request = AddLearner { term: self.term(), chunk, version, config, learner, upstream };
         let asked = Asked::AddLearner { chunk, learner };
         if !self.call(source, &request, asked, CALL_DEADLINE_MS, index) {
             self.drop_learner(chunk, target);
@@ -318,10 +343,16 @@ impl Core {
 
     /// The primary has taken a learner on, or has not.
     pub(super) fn learner_taken(&mut self, chunk: ChunkId, learner: Member, result: Result<Done, Status>) {
+        let has_siblings = self.soft.repair.targets(chunk).count() > 1;
         if let Err(status) = result
-            && self.soft.repair.copies.get(&chunk).is_some_and(|copy| copy.target == learner.server)
+            && let Some(copy) = self.soft.repair.copies.get_mut(&(chunk, learner.server))
         {
-            log::info!("chunk {chunk}: its primary does not fill {}: {status}", learner.server);
+            // A 0.2.0 primary backfills one learner at a time, and any primary can lag behind a sibling's promotion.
+            if has_siblings && matches!(status, Status::Busy | Status::Recovering) {
+                copy.ask_at = self.now.mono.plus_ms(RETRY_MS);
+                return;
+            }
+            log::info!("chunk {chunk}: the primary refused to backfill {}: {status}", learner.server);
             self.drop_learner(chunk, learner.server);
             // Nothing was ever written to it, so its members have not heard of it: a recovery tells them.
             if status == Status::NoChunk
@@ -335,22 +366,29 @@ impl Core {
     pub(super) fn drop_learner(&mut self, chunk: ChunkId, server: ServerNum) {
         let learners = vec![LearnerChange { chunk, server }];
         if self.propose_own(Command::DropLearners { learners })
-            && let Some(copy) = self.soft.repair.copies.get_mut(&chunk)
+            && let Some(copy) = self.soft.repair.copies.get_mut(&(chunk, server))
         {
             copy.ending = true;
         }
     }
 
     pub(super) fn learners_dropped(&mut self, learners: &[LearnerChange]) {
-        for LearnerChange { chunk, .. } in learners {
-            self.learner_lost(*chunk);
+        for LearnerChange { chunk, server } in learners {
+            self.learner_lost(*chunk, *server);
             self.soft.scan.wake();
         }
     }
 
-    /// A copy ended without a new member.
-    pub(super) fn learner_lost(&mut self, chunk: ChunkId) {
-        let Some(copy) = self.soft.repair.end(chunk, self.now.mono) else { return };
+    /// Ends all backfills of a chunk whose recovery has begun.
+    pub(super) fn learners_lost(&mut self, chunk: ChunkId) {
+        for target in self.soft.repair.targets(chunk).collect::<Vec<_>>() {
+            self.learner_lost(chunk, target);
+        }
+    }
+
+    /// Ends a backfill that produced no member.
+    fn learner_lost(&mut self, chunk: ChunkId, target: ServerNum) {
+        let Some(copy) = self.soft.repair.end(chunk, target, self.now.mono) else { return };
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         let (version, config, index) = (meta.version, meta.config, self.state.applied);
         self.soft.servers.tell(copy.target, index, ServerEvent::NotMember { chunk, version, config });
@@ -364,13 +402,13 @@ impl Core {
     }
 
     /// A learner is a member now.
-    pub(super) fn learner_committed(&mut self, index: LogIndex, chunk: ChunkId) {
+    pub(super) fn learner_committed(&mut self, index: LogIndex, chunk: ChunkId, target: ServerNum) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
-        let Some(copy) = self.soft.repair.copies.get(&chunk).copied() else { return };
+        let Some(copy) = self.soft.repair.copies.get(&(chunk, target)).copied() else { return };
         if meta.members.as_slice().last() != Some(&copy.target) {
             return;
         }
-        self.soft.repair.end(chunk, self.now.mono);
+        self.soft.repair.end(chunk, target, self.now.mono);
         self.soft.repair.failed.remove(&chunk);
         // One that it had before may have been on a disk that takes no writes.
         self.soft.read_only.made_anew(chunk, copy.target);
@@ -397,11 +435,9 @@ impl Core {
         }
     }
 
-    /// A scan found a learner that nobody fills: the leader before had chosen it.
-    pub(super) fn adopt_learner(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        let (Some(source), Some(target)) = (meta.members.primary(), meta.learners.first().copied()) else {
-            return;
-        };
+    /// Takes over a learner that a previous leader added.
+    pub(super) fn adopt_learner(&mut self, chunk: ChunkId, meta: &ChunkMeta, target: ServerNum) {
+        let Some(source) = meta.members.primary() else { return };
         let now = self.now.mono;
         let serving = matches!(self.member_standing(chunk, meta, 0, source), MemberStanding::Serving(_));
         if serving && self.soft.servers.is_up(target, now) {
@@ -415,25 +451,25 @@ impl Core {
     /// A server has a new boot: what was being copied to the one before is lost.
     pub(super) fn end_copies_to(&mut self, server: ServerNum) {
         let to = self.soft.repair.copies.iter().filter(|(_, copy)| copy.target == server && !copy.ending);
-        let chunks: Vec<ChunkId> = to.map(|(chunk, _)| *chunk).collect();
+        let chunks: Vec<ChunkId> = to.map(|((chunk, _), _)| *chunk).collect();
         chunks.into_iter().for_each(|chunk| self.drop_learner(chunk, server));
     }
 
     fn ask_again(&mut self) {
         let now = self.now.mono;
-        let due = |copy: &Copy| !copy.ending && now.ms_since(copy.asked) >= ASK_AGAIN_MS;
+        let due = |copy: &Copy| !copy.ending && now >= copy.ask_at;
         let copies = self.soft.repair.copies.iter_mut().filter(|(_, copy)| due(copy));
         let due: Vec<(ChunkId, ServerNum)> = copies
-            .map(|(chunk, copy)| {
-                copy.asked = now;
-                (*chunk, copy.target)
+            .map(|(key, copy)| {
+                copy.ask_at = now.plus_ms(ASK_AGAIN_MS);
+                *key
             })
             .collect();
         for (chunk, target) in due {
             let meta = self.state.chunks.get(chunk).filter(|meta| meta.learners.contains(&target));
             match meta {
                 Some(meta) => self.begin_copy(self.state.applied, chunk, &meta, target),
-                None => self.soft.repair.forget(chunk),
+                None => drop(self.soft.repair.copies.remove(&(chunk, target))),
             }
         }
     }
@@ -445,14 +481,8 @@ impl Core {
             let gone = |server| servers.get(server).is_none_or(|live| live.lease.is_over(now));
             !copy.ending && (gone(copy.target) || gone(copy.source) || now.ms_since(copy.since) > COPY_MAX_MS)
         };
-        let ended: Vec<(ChunkId, ServerNum)> = self
-            .soft
-            .repair
-            .copies
-            .iter()
-            .filter(|(_, copy)| dead(copy))
-            .map(|(chunk, copy)| (*chunk, copy.target))
-            .collect();
+        let ended: Vec<(ChunkId, ServerNum)> =
+            self.soft.repair.copies.iter().filter(|(_, copy)| dead(copy)).map(|(key, _)| *key).collect();
         ended.iter().for_each(|(chunk, target)| self.drop_learner(*chunk, *target));
     }
 }

@@ -69,7 +69,7 @@ enum Need {
     Repair {
         urgent: bool,
     },
-    Learner,
+    Learner(ServerNum),
     /// This one is not needed any more: the goal was lowered.
     NoLearner(ServerNum),
     /// This member should leave.
@@ -169,7 +169,7 @@ impl Core {
                     // Of those for which there was no room a pass has to come by again.
                     self.soft.scan.busy |= !self.soft.closing.seen_idle(chunk, due);
                 }
-                Need::Learner => self.adopt_learner(chunk, &meta),
+                Need::Learner(server) => self.adopt_learner(chunk, &meta, server),
                 Need::HandOver => self.recover_in_background(chunk, &meta),
                 Need::Spare => self.drop_spare(Pointer { ino: meta.ino, index: meta.index.awaited() }, chunk),
                 Need::NoLearner(server) => self.drop_learner(chunk, server),
@@ -246,7 +246,8 @@ impl Core {
             if is_lower && meta.members.len() >= goal && !self.soft.load.is_raising(chunk) {
                 return Some(Need::NoLearner(*learner));
             }
-            return (!self.soft.repair.is_running(chunk)).then_some(Need::Learner);
+            let is_untracked = |learner: &ServerNum| !self.soft.repair.is_copying_to(chunk, *learner);
+            return meta.learners.iter().copied().find(is_untracked).map(Need::Learner);
         }
         if meta.leaving.is_some() {
             return (!self.soft.leaving.is_running(chunk)).then_some(Need::Departure);

@@ -217,11 +217,24 @@ impl Soft {
         want: usize,
         least: usize,
     ) -> Result<Vec<ServerNum>, Status> {
-        placement::choose(&self.candidates, holders, want, least, &mut self.rng).map_err(|why| match why {
-            NoPlace::Servers => Status::NoServers,
-            NoPlace::Space => Status::NoSpace,
-            NoPlace::Disks => Status::DiskFailed,
-        })
+        self.choose_after(holders, &[], want, least)
+    }
+
+    /// Chooses servers for a chunk whose predecessors in the file are on `before`, nearest first.
+    pub(super) fn choose_after(
+        &mut self,
+        holders: &[ServerNum],
+        before: &[ServerNum],
+        want: usize,
+        least: usize,
+    ) -> Result<Vec<ServerNum>, Status> {
+        placement::choose_after(&self.candidates, holders, before, want, least, &mut self.rng).map_err(
+            |why| match why {
+                NoPlace::Servers => Status::NoServers,
+                NoPlace::Space => Status::NoSpace,
+                NoPlace::Disks => Status::DiskFailed,
+            },
+        )
     }
 
     /// Nothing is left to know of a chunk.

@@ -8,7 +8,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::line::{Begins, ChunkLine, DecisionLine, Line, VERSION};
-use crate::core::policy::{ChunkView, CostRate, Decision, Kind, Memory, Pace, ServerView, Thresholds};
+use crate::core::policy::{
+    ChunkView, CostRate, Decision, Kind, Memory, Pace, Profile, ServerView, Thresholds,
+};
 use crate::core::{ChunkSeen, LoadSecond, Rest};
 
 /// Chunks that a log may name, so that one that is made up does not fill the memory.
@@ -162,6 +164,11 @@ impl Decoder {
             closed: line.closed,
             under_way: line.under_way,
             memory: Memory::default(),
+            profile: Profile {
+                request_size: line.request_bytes,
+                holder_capacity: line.holder_capacity_milli,
+            },
+            remaining_bytes: line.remaining_bytes,
         };
         Ok(ChunkSeen { view, ino: line.inode, index: line.index, held: line.held })
     }

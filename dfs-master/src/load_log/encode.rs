@@ -131,6 +131,9 @@ fn chunk_line(seen: &ChunkSeen) -> ChunkLine {
         closed: view.closed,
         under_way: view.under_way,
         held: seen.held.clone(),
+        request_bytes: view.profile.request_size,
+        holder_capacity_milli: view.profile.holder_capacity,
+        remaining_bytes: view.remaining_bytes,
     }
 }
 

@@ -7,7 +7,7 @@ use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::core::policy::{CopyStep, Reason, UnderWay};
+use crate::core::policy::{CopyStep, CostRate, Reason, RequestSize, UnderWay};
 
 /// Of the format: what a reader does not know it refuses.
 pub const VERSION: u32 = 1;
@@ -82,6 +82,10 @@ pub(super) struct ChunkLine {
     pub(super) closed: bool,
     pub(super) under_way: Option<UnderWay>,
     pub(super) held: Option<String>,
+    #[serde(default)]
+    pub(super) request_bytes: RequestSize,
+    pub(super) holder_capacity_milli: Option<CostRate>,
+    pub(super) remaining_bytes: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -125,7 +125,8 @@ impl Book {
             let (there, here) = (tracked.view.replicas.len(), tracked.replicas().len());
             point.recorded += there.saturating_sub(tracked.view.goal) as u64;
             point.replayed += here.saturating_sub(tracked.view.goal) as u64;
-            let hot = |replicas: usize| u64::from(tracked.view.read.exceeds(limits.max, replicas));
+            let max = limits.for_chunk(tracked.view.profile).max;
+            let hot = |replicas: usize| u64::from(tracked.view.read.exceeds(max, replicas));
             self.report.recorded.hot_seconds += hot(there);
             self.report.replayed.hot_seconds += hot(here);
             if let Some(chunk) = self.chunks.get_mut(&tracked.view.chunk) {

@@ -528,7 +528,9 @@ impl Cluster {
         let key = server.keys.last().map_or(KeyId(0), |key| key.id);
         let t_send = Micros(self.now_ms * 1000);
         let (scrub, copy) = (server.scrub.clone(), server.copy.clone());
-        let request = Heartbeat { boot, t_send, applied, load, disks, hot, lost, key, scrub, copy };
+        let hot_detail = self.servers[at].hot_detail.clone();
+        let request =
+            Heartbeat { boot, t_send, applied, load, disks, hot, hot_detail, lost, key, scrub, copy };
         let reply = self.ask(conn, &request).ok()?;
         self.servers[at].keys.extend(reply.key);
         for (number, event) in reply.events.clone() {
@@ -578,14 +580,23 @@ impl Cluster {
 
     /// The primary fills what it was asked to, unless something changed meanwhile.
     pub(crate) fn fill_some(&mut self, primary: ServerNum) {
+        let mut reported = std::collections::BTreeSet::new();
         let at = self.at(primary);
         let (conn, asked) = (self.servers[at].conn, std::mem::take(&mut self.servers[at].learners_asked));
         for add in asked {
-            let (chunk, version, config, learner) = (add.chunk, add.version, add.config, add.learner);
+            let (chunk, version, learner) = (add.chunk, add.version, add.learner);
             let source = self.servers[at].replicas.get(&chunk);
-            let current =
-                source.filter(|here| here.active && (here.version, here.config) == (version, config));
+            let current = source.filter(|here| here.active && here.version == version);
             let Some(source) = current.cloned() else { continue };
+            let config = source.config;
+            if config != add.config && !self.meta(chunk).learners.contains(&learner.server) {
+                continue;
+            }
+            if !reported.insert(chunk) {
+                // Like a real primary, report one learner per configuration.
+                self.servers[at].learners_asked.push(add);
+                continue;
+            }
             let target = self.server_mut(learner.server);
             let ready = target.alive && !target.cut_off && target.boot == learner.boot;
             let full = target.takes_no_copy;

@@ -113,6 +113,7 @@ fn heartbeat(
         load,
         disks: server.disks(),
         hot: hot[&server.num].iter().take(HOT).map(heat).collect(),
+        hot_detail: Vec::new(),
         lost: Vec::new(),
         key: server.keys.last().map_or(KeyId(0), |key| key.id),
         scrub: server.scrub.clone(),

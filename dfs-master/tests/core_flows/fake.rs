@@ -105,6 +105,7 @@ pub(crate) struct FakeServer {
     /// As its heartbeats say.
     pub(crate) load: ServerLoad,
     pub(crate) hot: Vec<ChunkHeat>,
+    pub(crate) hot_detail: Vec<dfs_proto::control::HeatDetail>,
 }
 
 fn decode<T: DeserializeOwned>(body: &[u8]) -> T {
@@ -155,6 +156,7 @@ impl FakeServer {
             labels: Vec::new(),
             load: ServerLoad::default(),
             hot: Vec::new(),
+            hot_detail: Vec::new(),
         }
     }
 

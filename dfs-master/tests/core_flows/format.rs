@@ -147,15 +147,26 @@ fn samples() -> Vec<Command> {
     ]
 }
 
+fn version_3_samples() -> Vec<Command> {
+    vec![
+        Command::RaiseParallel { learners: vec![LearnerChange { chunk: ChunkId(77), server: ServerNum(2) }] },
+        Command::SetPolicy(Thresholds {
+            max: "50MB/s".parse().unwrap(),
+            min: "7req/s".parse().unwrap(),
+            ..Thresholds::default()
+        }),
+    ]
+}
+
 #[test]
 fn records_are_the_ones_of_the_fixture() {
     let mut now = String::new();
-    for (at, command) in samples().into_iter().enumerate() {
+    for (at, command) in samples().into_iter().chain(version_3_samples()).enumerate() {
         let origin =
             (at % 2 == 0).then_some(Origin { session: SessionId(4), rid: RequestId(10), done: RequestId(9) });
         let record = Record { origin, wall: Timespec { sec: 1_700_000_001, nsec: 6 }, command };
         let mut bytes = record.encode();
-        assert_eq!((bytes[0], Record::decode(&bytes).as_ref()), (2, Ok(&record)));
+        assert_eq!((bytes[0], Record::decode(&bytes).as_ref()), (3, Ok(&record)));
         // Version 1 differs only in this byte, and stays readable.
         bytes[0] = 1;
         assert_eq!(Record::decode(&bytes).as_ref(), Ok(&record));

@@ -252,7 +252,7 @@ fn load_takes_a_chunk_to_the_bound_of_its_file() {
     hot.read(2_000, 10_000);
     assert_eq!(hot.replicas(), 3);
     let explained = hot.explained();
-    assert!(explained.now.contains("no more are allowed"), "{}", explained.now);
+    assert!(explained.now.contains("the replica limit is 3"), "{}", explained.now);
     assert_eq!((explained.max_replicas, show(&mut hot.cluster, ino).max), (3, 3));
     // A goal that is lowered takes nothing that the load needs.
     give(&mut hot.cluster, ino, 1);

@@ -117,15 +117,16 @@ fn a_raise_is_planned_anew_and_what_it_made_is_known_to_be_for_the_load() {
 #[test]
 fn a_writer_is_rid_of_what_it_had_begun_to_shed() {
     let mut hot = hot();
-    set(&mut hot.cluster, Policy { lower_after_ms: Some(3_600_000), ..numbers() });
+    set(&mut hot.cluster, Policy { lower_after_ms: Some(3_600_000), max_replicas: Some(3), ..numbers() });
     hot.read(1_600, 12_000);
-    assert_eq!(hot.replicas(), 6);
+    assert_eq!(hot.replicas(), 3);
     let ino = hot.attr.ino;
     hot.cluster.open(hot.client, ino, 1, RW).unwrap();
     let place = hot.cluster.map_write(hot.client, ino, 0).unwrap();
     takes_over(&mut hot.cluster);
     assert!(hot.replicas() > 2, "in the middle");
     hot.client = hot.cluster.resume(hot.client, vec![crate::restart::claim(&place)]);
+    hot.written = true;
     hot.read(1_600, 10_000);
     assert_eq!(hot.replicas(), 2);
 }

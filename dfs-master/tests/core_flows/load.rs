@@ -1,12 +1,13 @@
 //! Replicas follow the load: from what heartbeats say to the copies that are made, and back.
 
 use dfs_proto::conn::Role;
-use dfs_proto::control::{ChunkHeat, ServerLoad};
+use dfs_proto::control::{ChunkHeat, HeatDetail, ServerLoad};
 use dfs_proto::ids::{ChunkId, Handle, ServerNum};
 use dfs_proto::meta::{
     Attr, ChunkExplained, DrainServer, ExplainChunk, Heat, LocationsChanged, Policy, PolicyReport, Release,
 };
 use dfs_proto::request::Op;
+use dfs_proto::status::Status;
 
 use crate::cluster::{Client, Cluster, RO, RW};
 
@@ -34,6 +35,8 @@ pub(crate) struct Hot {
     pub(crate) client: Client,
     pub(crate) attr: Attr,
     pub(crate) chunk: ChunkId,
+    /// Servers report writes to the chunk.
+    pub(crate) written: bool,
 }
 
 pub(crate) fn hot() -> Hot {
@@ -55,12 +58,20 @@ fn hot_in(mut cluster: Cluster) -> Hot {
         .ask(client.conn, &Release { handles: vec![(attr.ino, Handle(7))], unsettled: Vec::new() })
         .unwrap();
     set(&mut cluster, numbers());
-    Hot { cluster, client, attr, chunk: place.chunk() }
+    Hot { cluster, client, attr, chunk: place.chunk(), written: false }
 }
 
 impl Hot {
     /// Lets time pass while the chunk is read so much, by all of its replicas alike, whose servers are busy with it.
     pub(crate) fn read(&mut self, units: u64, ms: u64) {
+        for _ in 0..ms / 100 {
+            self.read_degraded(units, 100);
+            assert!(self.replicas() >= self.cluster.core.state().goal_at(self.attr.ino), "below its goal");
+        }
+    }
+
+    /// Like `read`, for a chunk that may fall below its goal.
+    fn read_degraded(&mut self, units: u64, ms: u64) {
         for _ in 0..ms / 100 {
             let members: Vec<ServerNum> = self.cluster.meta(self.chunk).members.iter().collect();
             for server in &mut self.cluster.servers {
@@ -68,6 +79,12 @@ impl Hot {
                 let read_milli = units * 1000 / members.len() as u64;
                 let heat = ChunkHeat { chunk: self.chunk, read_milli, write_milli: 0 };
                 server.hot = holds.then_some(heat).into_iter().collect();
+                server.hot_detail = vec![HeatDetail {
+                    requests_milli: read_milli / 17,
+                    recent_milli: read_milli,
+                    written: self.written,
+                    readers: 0,
+                }];
                 server.load = ServerLoad {
                     utilisation_permille: if holds { 900 } else { 50 },
                     capacity_bytes_per_s: 125_000_000,
@@ -77,8 +94,6 @@ impl Hot {
             self.cluster.run(100);
             let all: Vec<ServerNum> = self.cluster.servers.iter().map(|server| server.num).collect();
             all.into_iter().for_each(|server| self.cluster.fill_some(server));
-            let goal = self.cluster.core.state().goal_at(self.attr.ino);
-            assert!(self.replicas() >= goal, "below its goal");
         }
     }
 
@@ -103,7 +118,7 @@ fn a_hot_chunk_gets_the_replicas_that_its_load_needs_and_gives_them_back() {
     assert_eq!(hot.replicas(), 4, "200 on each is neither hot nor cold");
     let explained = hot.explained();
     let (_, why) = &explained.past[0];
-    assert!(why.starts_with("raise, to ") && why.contains("above 300/s"), "{why}");
+    assert!(why.starts_with("raise, to ") && why.contains("threshold of 300 units/s"), "{why}");
     assert_eq!(explained.heat.replicas.len(), 4);
     hot.read(0, 8_000);
     assert_eq!(hot.replicas(), 4, "not cold for long enough");
@@ -125,7 +140,7 @@ fn with_one_replica_at_most_nothing_is_raised() {
     set(&mut hot.cluster, Policy { max_replicas: Some(1), ..Policy::default() });
     hot.read(2_000, 30_000);
     assert_eq!(hot.replicas(), 2);
-    assert!(hot.explained().now.contains("no more are allowed"), "{}", hot.explained().now);
+    assert!(hot.explained().now.contains("the replica limit is 2"), "{}", hot.explained().now);
 }
 
 #[test]
@@ -134,13 +149,20 @@ fn a_writer_does_not_pay_for_replicas_that_serve_load() {
     hot.read(800, RAISED_MS);
     assert_eq!(hot.replicas(), 4);
     let (client, ino) = (hot.client, hot.attr.ino);
-    hot.cluster.open(client, ino, 9, RW).unwrap();
-    let place = hot.cluster.map_write(client, ino, 0);
-    assert!(place.is_ok(), "the first write does not wait for it: {place:?}");
-    hot.read(800, 300);
-    assert_eq!(hot.replicas(), 2);
+    assert_eq!(hot.cluster.open(client, ino, 9, RW).unwrap().first, None);
+    assert_eq!(hot.cluster.map_write(client, ino, 0), Err(Status::Recovering));
+    hot.read(800, 100);
+    assert_eq!(hot.cluster.map_write(client, ino, 0).unwrap().members.len(), 2);
+    hot.written = true;
     hot.read(800, 10_000);
-    assert_eq!(hot.replicas(), 2, "while a writer has it open it is not raised");
+    assert_eq!(hot.replicas(), 2);
+    assert!(hot.explained().now.contains("written recently"), "{}", hot.explained().now);
+    hot.written = false;
+    hot.read(800, RAISED_MS);
+    assert_eq!(hot.replicas(), 4, "the writer is idle, although the file is still open");
+    hot.written = true;
+    hot.read(800, 3_000);
+    assert_eq!(hot.replicas(), 2, "a write with a cached capability is noticed");
     hot.cluster.core.state().check().unwrap();
 }
 
@@ -205,7 +227,7 @@ fn a_copy_that_fails_leaves_nothing_and_is_planned_anew() {
     assert_eq!((meta.members.len(), hot.explained().heat.replicas.len()), (2, 2));
     let given_up = |hot: &mut Hot| {
         let past = hot.explained().past;
-        past.iter().filter(|(_, what)| what.contains("was given up")).count()
+        past.iter().filter(|(_, what)| what.contains("abandoned")).count()
     };
     assert!(given_up(&mut hot) >= 2, "tried again: {:?}", hot.explained().past);
     // It is closed half a minute after its writer has gone: before, an old replica may be of use.
@@ -230,7 +252,7 @@ fn the_policy_is_checked_logged_and_kept() {
     let refused = set(&mut cluster, high).refused.unwrap();
     assert!(refused.contains("above a third"), "{refused}");
     let bad = Policy { max_threshold: Some("much".to_owned()), ..Policy::default() };
-    assert!(set(&mut cluster, bad).refused.unwrap().contains("neither auto nor"), "said in words");
+    assert!(set(&mut cluster, bad).refused.unwrap().contains("invalid threshold"), "said in words");
     assert_eq!(cluster.entries.len(), records, "nothing was logged");
     let changed = set(&mut cluster, numbers());
     assert_eq!((changed.refused.as_ref(), changed.max_milli, changed.min_milli), (None, 300_000, 100_000));
@@ -296,4 +318,29 @@ fn what_is_not_needed_goes_one_right_after_the_other() {
     }
     hot.read(0, 2_000);
     assert_eq!(hot.replicas(), 2, "{:?}", hot.explained());
+}
+
+#[test]
+fn explanation_predicts_the_removal() {
+    let mut hot = hot();
+    hot.read(800, RAISED_MS);
+    hot.read(0, 4_000);
+    let left_ms = hot.explained().lower_in_ms.unwrap();
+    hot.read(0, left_ms - 1_200);
+    assert_eq!(hot.replicas(), 4);
+    hot.read(0, 2_400);
+    assert!(hot.replicas() < 4);
+}
+
+#[test]
+fn hot_chunk_does_not_wait_for_the_repair_delay() {
+    for holder in 0..2 {
+        let mut hot = hot_in(Cluster::with(6, 2, |config| config.repair_delay_ms = 3_600_000));
+        let dead = hot.cluster.meta(hot.chunk).members.as_slice()[holder];
+        hot.cluster.kill(dead);
+        hot.cluster.run(8_000);
+        hot.read_degraded(2_000, 12_000);
+        let members = hot.cluster.meta(hot.chunk).members;
+        assert!(members.len() == 5 && !members.contains(dead), "{members:?}");
+    }
 }

@@ -463,6 +463,7 @@ fn a_lost_replica_is_replaced() {
         load: ServerLoad::default(),
         disks,
         hot: Vec::new(),
+        hot_detail: Vec::new(),
         lost: vec![place.chunk()],
         key: KeyId(0),
         scrub: ScrubReport::default(),

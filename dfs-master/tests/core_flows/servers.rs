@@ -43,7 +43,19 @@ fn a_lease_is_for_the_boot_that_registered() {
     let (load, hot, lost) = (ServerLoad::default(), Vec::new(), Vec::new());
     let (scrub, copy) = (ScrubReport::default(), CopyReport::default());
     let key = KeyId(0);
-    let beat = Heartbeat { boot, t_send: Micros(7), applied: 0, load, disks, hot, lost, key, scrub, copy };
+    let beat = Heartbeat {
+        boot,
+        t_send: Micros(7),
+        applied: 0,
+        load,
+        disks,
+        hot,
+        hot_detail: Vec::new(),
+        lost,
+        key,
+        scrub,
+        copy,
+    };
     let reply = cluster.ask(conn, &beat).unwrap();
     assert!(reply.granted);
     assert_eq!(reply.t_send, Micros(7));

@@ -8,6 +8,7 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
+use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -131,6 +132,10 @@ impl Outbox {
             room: Notify::new(),
             blocked: Notify::new(),
         }
+    }
+
+    pub(crate) fn socket(&self) -> BorrowedFd<'_> {
+        self.write.socket()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -4,7 +4,7 @@
 //! belongs to one task.
 
 use std::io::{self, IoSlice, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -178,6 +178,13 @@ pub(crate) enum WriteHalf {
 }
 
 impl WriteHalf {
+    pub(crate) fn socket(&self) -> BorrowedFd<'_> {
+        match self {
+            WriteHalf::Tcp(half) => half.as_ref().as_fd(),
+            WriteHalf::Unix(socket) => socket.get_ref().as_fd(),
+        }
+    }
+
     /// Writes what the socket takes now.
     pub(crate) fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
@@ -216,12 +223,8 @@ impl WriteHalf {
     }
 
     fn shutdown(&self, how: Shutdown) {
-        let fd = match self {
-            WriteHalf::Tcp(half) => half.as_ref().as_fd(),
-            WriteHalf::Unix(socket) => socket.get_ref().as_fd(),
-        };
         // It fails only when the peer was first, and then there is nothing left to end.
-        if let Err(error) = rustix::net::shutdown(fd, how) {
+        if let Err(error) = rustix::net::shutdown(self.socket(), how) {
             log::trace!("shutdown: {error}");
         }
     }

@@ -12,7 +12,7 @@ use crate::words::path_in_words;
 /// them: `auto`, or a number.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Policy {
-    /// Cost a second of one replica, in units.
+    /// Load per replica: `50MB/s`, `2000req/s`, or a number of cost units per second.
     pub max_threshold: Option<String>,
     pub min_threshold: Option<String>,
     pub max_replicas: Option<u64>,
@@ -35,11 +35,14 @@ pub struct PolicyReport {
     pub max_milli: u64,
     pub min_milli: u64,
     pub budget_bytes_per_s: u64,
-    /// How much of the budget is used: less than 1000 while copies disturb others.
+    /// Share of the budget that is available: less than 1000 while copies slow down other requests.
     pub pace_permille: u16,
     /// Copies to come, and replicas to go.
     pub raising: u64,
     pub lowering: u64,
+    /// The effective max and min thresholds, formatted in one unit. Release 0.2.0 sends none.
+    #[serde(default)]
+    pub effective: Option<(String, String)>,
 }
 
 /// The busiest chunks, or those of one file.
@@ -74,6 +77,14 @@ pub struct ChunkHeatReport {
     pub to_come: u8,
     /// By name, the primary first.
     pub replicas: Vec<String>,
+    /// Reads of the last three seconds, over all replicas.
+    #[serde(default)]
+    pub read_bytes_per_s: u64,
+    #[serde(default)]
+    pub read_requests_per_s: u64,
+    /// The load per replica is above the max threshold.
+    #[serde(default)]
+    pub hot: bool,
 }
 
 /// A [`HeatReport`] as people and their programs read it.
@@ -95,6 +106,8 @@ pub struct ChunkHeatShown {
     pub goal: u8,
     pub to_come: u8,
     pub replicas: Vec<String>,
+    pub read_bytes_per_s: u64,
+    pub read_requests_per_s: u64,
 }
 
 impl HeatReport {
@@ -111,6 +124,8 @@ impl HeatReport {
             goal: chunk.goal,
             to_come: chunk.to_come,
             replicas: chunk.replicas.clone(),
+            read_bytes_per_s: chunk.read_bytes_per_s,
+            read_requests_per_s: chunk.read_requests_per_s,
         };
         HeatShown { max_milli: self.max_milli, chunks: self.chunks.iter().map(chunk).collect() }
     }
@@ -154,7 +169,7 @@ pub struct ChunkExplained {
     pub utilisation: Vec<u16>,
     pub max_milli: u64,
     pub min_milli: u64,
-    /// What the policy says of it now; empty for a chunk that is neither hot nor above its goal.
+    /// Why the chunk has its current number of replicas.
     pub now: String,
     /// The master's time of day.
     pub wall: Timespec,
@@ -163,4 +178,22 @@ pub struct ChunkExplained {
     /// Most replicas that its load can bring about.
     #[serde(default)]
     pub max_replicas: u8,
+    /// The load and thresholds in the policy's unit. Release 0.2.0 sends none.
+    #[serde(default)]
+    pub rates: Option<ExplainedRates>,
+    /// For each replica, whether its entry of `utilisation` is only a lower bound.
+    #[serde(default)]
+    pub utilisation_unknown: Vec<bool>,
+    /// Time until the next surplus replica is removed, if the load stays below the min threshold.
+    #[serde(default)]
+    pub lower_in_ms: Option<u64>,
+}
+
+/// A chunk's current read load and its thresholds, formatted in one unit.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ExplainedRates {
+    pub total: String,
+    pub per_replica: String,
+    pub max: String,
+    pub min: String,
 }

@@ -189,6 +189,9 @@ pub struct ServerReport {
     /// Replicas that the chunk map puts there.
     pub replicas: u64,
     pub utilisation_permille: u16,
+    /// The link's capacity is unknown, so `utilisation_permille` is only a lower bound.
+    #[serde(default)]
+    pub utilisation_unknown: bool,
     pub queue: u16,
     /// What it can move, as it last said; 0 if it did not.
     #[serde(default)]
@@ -196,6 +199,9 @@ pub struct ServerReport {
     /// Seen while it could move no more, and neither given nor assumed.
     #[serde(default)]
     pub capacity_learned: bool,
+    /// The capacity is unknown, and `capacity_bytes_per_s` is a placeholder.
+    #[serde(default)]
+    pub capacity_assumed: bool,
     /// An operator wants it empty: it gets nothing new, and gives away what it has.
     #[serde(default)]
     pub draining: bool,

@@ -9,7 +9,7 @@ use super::faults::Fault;
 use super::world::World;
 
 /// One copy in so many is met by a fault.
-const STRUCK: u64 = 10;
+const STRUCK: u64 = 5;
 /// A copy takes some milliseconds: the fault strikes within it, or soon after.
 const STRUCK_WITHIN_US: u64 = 15_000;
 
@@ -20,6 +20,8 @@ pub struct Copies {
     now: Option<Copied>,
     looked: LogIndex,
     pub begun: u64,
+    /// Those of them that had other learners beside them.
+    pub parallel: u64,
     /// Reads of a chunk that began or ended while it was copied.
     pub met: u64,
 }
@@ -67,8 +69,11 @@ impl World {
         };
         let now = state.for_load.iter().find_map(copied);
         if let Some(copied) = now.filter(|_| now != self.copies.now) {
+            let learners = state.chunks.get(copied.chunk).map(|meta| meta.learners).unwrap_or_default();
             self.copies.begun += 1;
-            self.meet_with_a_fault(copied);
+            self.copies.parallel += u64::from(learners.len() > 1);
+            let any = usize::try_from(self.fabric.rng.below(learners.len() as u64)).unwrap_or(0);
+            self.meet_with_a_fault(Copied { to: learners[any], ..copied });
         }
         self.copies.now = now;
     }

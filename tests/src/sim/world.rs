@@ -569,6 +569,7 @@ impl World {
             power_cuts: self.power_cuts,
             copies: self.copies.begun,
             copies_met: self.copies.met,
+            parallel_copies: self.copies.parallel,
             calls_after_reopen: self.calls_after_reopen,
             simulated_us: self.fabric.now_us(),
             tail: self.fabric.trace.tail(usize::MAX),

@@ -6,7 +6,6 @@
 use bytes::Bytes;
 use dfs_proto::checksum::LOST;
 use dfs_proto::chunk::{ForwardKind, ForwardMeta, Member, RANGES_MAX, Range};
-use dfs_proto::ids::ChunkId;
 use dfs_proto::units::{BLOCK_SIZE, IO_MAX, Micros};
 
 use crate::core::Core;
@@ -25,7 +24,7 @@ const PULL_SHARE: u32 = 8;
 
 #[derive(Debug)]
 pub(super) struct Part {
-    range: Range,
+    pub(super) range: Range,
     step: Step,
     locked: Option<Blocks>,
     /// The primary's table when it was compared.
@@ -101,24 +100,26 @@ impl Part {
 
 impl Core {
     /// Begins parts, as many as may be under way; behind the last one the copying is over.
-    pub(super) fn next_parts(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    pub(super) fn next_parts(&mut self, now: Micros, id: FillId, out: &mut Vec<Effect>) {
         let chunk_size = self.chunk_size;
         loop {
-            let Some(fill) = self.any_fill(chunk).filter(|fill| fill.stage == Stage::Copying) else { return };
+            let is_available =
+                self.replicas.get(&id.chunk).is_some_and(|replica| replica.is_next_part_available(id));
+            let Some(fill) = self.fill_of(id).filter(|fill| fill.stage == Stage::Copying) else { return };
             if fill.next >= chunk_size {
                 if fill.parts.is_empty() {
-                    self.all_copied(chunk, out);
+                    self.all_copied(id, out);
                 }
                 return;
             }
-            if fill.parts.len() >= PARTS {
+            if fill.parts.len() >= PARTS || !is_available {
                 return;
             }
             let range = Range { offset: fill.next, len: part_len(chunk_size).min(chunk_size - fill.next) };
-            fill.next = range.end();
+            (fill.next, fill.progressed) = (range.end(), now);
             let (entries, missing) = (Vec::new(), Vec::new());
             fill.parts.push(Part { range, step: Step::Locking, locked: None, entries, missing, waits: 0 });
-            self.lock_for_fill(now, chunk, Some(range.offset), Blocks::of(&[range]), out);
+            self.lock_for_fill(now, FillId { part: Some(range.offset), ..id }, Blocks::of(&[range]), out);
         }
     }
 
@@ -127,13 +128,11 @@ impl Core {
         self.fill_of(id)?.parts.iter_mut().find(|part| part.range.offset == at)
     }
 
-    /// The part has the blocks that it asked for.
-    pub(super) fn part_locked(&mut self, chunk: ChunkId, at: u32, blocks: Blocks, out: &mut Vec<Effect>) {
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        let disk = replica.disk;
-        let Some(fill) = replica.lead.as_mut().and_then(|lead| lead.fill.as_mut()) else { return };
-        let id = FillId { chunk, attempt: fill.attempt, part: Some(at) };
-        let Some(part) = fill.parts.iter_mut().find(|part| part.range.offset == at) else { return };
+    /// Continues a part that has acquired its block lock.
+    pub(super) fn part_locked(&mut self, id: FillId, blocks: Blocks, out: &mut Vec<Effect>) {
+        let chunk = id.chunk;
+        let Some(disk) = self.replicas.get(&chunk).map(|replica| replica.disk) else { return };
+        let Some(part) = self.part_of(id) else { return };
         let op = match part.step {
             Step::Locking => {
                 part.step = Step::Looking;
@@ -158,7 +157,7 @@ impl Core {
                 match (range.offset / BLOCK_SIZE..).zip(&entries).find(|(_, entry)| **entry == LOST) {
                     Some((block, _)) => {
                         self.fault_found(now, id.chunk, DiskFault::Corrupt { block }, out);
-                        self.end_fill(now, id.chunk, out);
+                        self.end_fill(now, id, out);
                     }
                     None => {
                         part.entries.clone_from(&entries);
@@ -170,9 +169,9 @@ impl Core {
             (DiskDone::Blocks(runs), Step::Reading(piece)) => self.send_piece(now, id, piece, &runs, out),
             (DiskDone::Failed(fault), _) => {
                 self.fault_found(now, id.chunk, fault, out);
-                self.end_fill(now, id.chunk, out);
+                self.end_fill(now, id, out);
             }
-            _ => self.end_fill(now, id.chunk, out),
+            _ => self.end_fill(now, id, out),
         }
     }
 
@@ -186,9 +185,8 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let Some(replica) = self.replicas.get(&id.chunk) else { return };
-        let Some(fill) = replica.lead.as_ref().and_then(|lead| lead.fill.as_ref()) else { return };
-        let create: Vec<Member> =
-            if kind == ForwardKind::Pull { replica.members.clone() } else { Vec::new() };
+        let Some(fill) = replica.fill(id) else { return };
+        let create: Vec<Member> = if kind == ForwardKind::Pull { replica.sources(id) } else { Vec::new() };
         let meta = ForwardMeta { kind, ranges, crcs, create, ..opening(replica, None) };
         self.work.forward(fill.learner, PeerWork::Fill(id), meta, Bytes::new(), out);
     }
@@ -223,7 +221,7 @@ impl Core {
                     self.piece_done(now, id, at, piece, out);
                 }
             }
-            _ => self.end_fill(now, id.chunk, out),
+            _ => self.end_fill(now, id, out),
         }
     }
 
@@ -249,13 +247,14 @@ impl Core {
             Some(offset) => {
                 let piece = Range { offset, len: IO_MAX.min(part.range.end().saturating_sub(offset)) };
                 part.step = Step::LockingPiece(piece);
-                self.lock_for_fill(now, id.chunk, Some(at), Blocks::of(&[piece]), out);
+                self.lock_for_fill(now, id, Blocks::of(&[piece]), out);
             }
             None => {
                 if let Some(fill) = self.fill_of(id) {
                     fill.parts.retain(|part| part.range.offset != at);
+                    fill.progressed = now;
                 }
-                self.next_parts(now, id.chunk, out);
+                self.advance_fills(now, id.chunk, out);
             }
         }
     }
@@ -280,7 +279,7 @@ impl Core {
             return self.piece_done(now, id, at, piece, out);
         }
         let Some(replica) = self.replicas.get(&id.chunk) else { return };
-        let Some(fill) = replica.lead.as_ref().and_then(|lead| lead.fill.as_ref()) else { return };
+        let Some(fill) = replica.fill(id) else { return };
         for BlockRun { range, crcs, data } in runs {
             let meta =
                 ForwardMeta { kind: ForwardKind::Fill, ranges: vec![range], crcs, ..opening(replica, None) };

@@ -115,6 +115,7 @@ pub(crate) fn active(version: u32, config: u32, members: Vec<Member>) -> ActiveC
         ops: Vec::new(),
         seq: Seq(0),
         closed: false,
+        goal: 0,
         lossy: ChunkVersion(0),
     }
 }
@@ -362,7 +363,18 @@ impl Bench {
     }
 
     pub(crate) fn add_learner(&mut self, at: u16, version: u32, config: u32, learner: u16) {
+        self.add_learner_after(at, (version, config), learner, None);
+    }
+
+    pub(crate) fn add_learner_after(
+        &mut self,
+        at: u16,
+        (version, config): (u32, u32),
+        learner: u16,
+        upstream: Option<u16>,
+    ) {
         let body = AddLearner {
+            upstream: upstream.map(num),
             term: TERM,
             chunk: CHUNK,
             version: ChunkVersion(version),

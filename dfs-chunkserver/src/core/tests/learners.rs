@@ -310,7 +310,7 @@ fn bytes_that_do_not_match_their_table_are_copied() {
 }
 
 #[test]
-fn what_a_fill_left_unfinished_is_filled_from_nothing() {
+fn interrupted_backfill_keeps_the_old_replica_it_started_from() {
     let mut bench = left_behind();
     bench.restart(num(3));
     bench.hold(|packet| is_forward_to(packet, 3));
@@ -327,6 +327,10 @@ fn what_a_fill_left_unfinished_is_filled_from_nothing() {
     bench.add_learner(1, 2, 2, 3);
     assert!(bench.learners[0].ready);
     bench.assert_equal(&[1, 2, 3]);
+    assert_eq!((bench.filled, bench.pulled), (0, 0));
+    // An attempt that fails after the digest comparison does not trust its base.
+    bench.step(num(1), Input::LearnerJudged { report: bench.learners[0], status: Status::NoChunk });
+    bench.add_learner(1, 2, 2, 3);
     assert_eq!((bench.filled, bench.pulled), (0, CHUNK_SIZE as usize / 2));
 }
 

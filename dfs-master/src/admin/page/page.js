@@ -105,7 +105,7 @@ function servers(list) {
     const up = server.up;
     return row(name, [
       serverState(server),
-      up ? `${Math.round(server.utilisation_permille / 10)} %` : "",
+      !up ? "" : server.utilisation_unknown ? "unknown" : `${Math.round(server.utilisation_permille / 10)} %`,
       up ? server.queue : "",
       up ? `${bytes(server.traffic.bytes_in_per_s)}/s` : "",
       up ? `${bytes(server.traffic.bytes_out_per_s)}/s` : "",

@@ -4,7 +4,7 @@
 //! from the state as it is then. Making and cutting are kept under the request's id; the rest can be done
 //! twice.
 
-use dfs_proto::ids::{ChunkId, Handle, Ino, SessionId};
+use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum, SessionId};
 use dfs_proto::meta::{self, Access, Created, FileKind, GrantKind, InodeFlags, Opened, Recall};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -124,7 +124,7 @@ impl Core {
                 // Without servers the file is made all the same, and its first write asks again.
                 // It begins with its directory's goal.
                 let goal = self.state.goal_at(request.parent);
-                let first = if request.access.write { self.new_chunk(goal).ok() } else { None };
+                let first = if request.access.write { self.new_chunk(goal, &[]).ok() } else { None };
                 self.propose(client.origin, Command::Create { create, first }, Then::Open(Box::new(flow)))?;
                 Ok(())
             }
@@ -241,7 +241,7 @@ impl Core {
         if flow.access.write
             && empty
             && !flow.allocated
-            && let Ok(chunk) = self.new_chunk(self.state.goal_at(ino))
+            && let Ok(chunk) = self.new_chunk(self.state.goal_at(ino), &[])
         {
             flow.allocated = true;
             let command = Command::Allocate { ino, index: ChunkIndex(0), chunk };
@@ -280,6 +280,8 @@ impl Core {
             self.writes_hidden(ino, self.asked_by(&flow.caller));
         }
         let first = match self.state.ns.chunk_at(ino, ChunkIndex(0))? {
+            // The first write asks for its location, which removes the surplus replicas.
+            Some(chunk) if write && self.state.for_load.contains(&chunk) => None,
             Some(chunk) if write && self.after_opening(chunk) == After::Now => {
                 self.place_to_write(flow.session, chunk).ok()
             }
@@ -336,9 +338,9 @@ impl Core {
     ///
     /// # Errors
     /// `NoServers`, `NoSpace`; `Overloaded` while no id is free; `Recovering` while deletions are freeing space.
-    pub(super) fn new_chunk(&mut self, goal: usize) -> Result<NewChunk, Status> {
+    pub(super) fn new_chunk(&mut self, goal: usize, before: &[ServerNum]) -> Result<NewChunk, Status> {
         self.reclaim_for_new_chunk(goal)?;
-        let members = self.soft.choose(&[], goal, min_write_for(goal))?;
+        let members = self.soft.choose_after(&[], before, goal, min_write_for(goal))?;
         Ok(NewChunk { id: self.new_id()?, members })
     }
 

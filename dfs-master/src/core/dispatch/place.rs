@@ -19,6 +19,8 @@ use crate::core::state::min_write_for;
 
 /// Chunks of a file that one answer about open ones is of: 256 GiB of it.
 const LOOKED_AT: usize = 4096;
+/// Preceding chunks whose servers a new chunk avoids. Clients prefetch from about as many.
+const SPREAD_CHUNKS: u64 = 11;
 
 impl Core {
     pub(super) fn map_read(&mut self, client: &Client, request: &MapRead) -> Result<(), Status> {
@@ -117,12 +119,21 @@ impl Core {
                 place
             }
             None => {
-                let chunk = self.new_chunk(self.state.goal_at(ino))?;
+                let before = self.servers_before(ino, index)?;
+                let chunk = self.new_chunk(self.state.goal_at(ino), &before)?;
                 let then = Then::Place { caller: client.caller, session, ino, index, only };
                 self.propose(client.origin, Command::Allocate { ino, index, chunk }, then)?;
                 Ok(())
             }
         }
+    }
+
+    /// Returns the servers of the chunks that precede `index`, nearest first.
+    fn servers_before(&self, ino: Ino, index: ChunkIndex) -> Result<Vec<ServerNum>, Status> {
+        let count = index.0.min(SPREAD_CHUNKS);
+        let chunks = self.state.ns.chunks(ino, ChunkIndex(index.0 - count), count)?;
+        let metas = chunks.into_iter().rev().filter_map(|(_, chunk)| self.state.chunks.get(chunk));
+        Ok(metas.flat_map(|meta| meta.members.as_slice().to_vec()).collect())
     }
 
     /// Whether a new chunk of the file would find a place.
@@ -184,7 +195,9 @@ impl Core {
         if meta.is_shared() {
             return Err(self.unshare(Pointer { ino, index: at }, chunk, &meta));
         }
-        self.shed(chunk, &meta);
+        if self.shed(chunk, &meta) {
+            return Err(Status::Recovering);
+        }
         if self.must_reopen(chunk, &meta) {
             if !meta.open {
                 self.soft.closing.all_is_synced(chunk);

@@ -260,7 +260,7 @@ impl Core {
         }
         self.reply_heartbeat(caller, &reply, index);
         if granted {
-            self.soft.load.heard(server, request.hot, now);
+            self.soft.load.heard(server, &request.hot, &request.hot_detail, now);
             request.lost.iter().for_each(|chunk| self.lost_at(*chunk, server));
         }
         Ok(())
@@ -398,6 +398,7 @@ impl Core {
             seq,
             closed: self.must_reopen(chunk, meta),
             lossy: meta.lossy,
+            goal: u8::try_from(self.state.goal_of(meta)).unwrap_or(u8::MAX),
         }
     }
 
@@ -430,7 +431,7 @@ impl Core {
             self.reply(caller, &Done {});
             return Ok(());
         };
-        self.soft.repair.filled(chunk, process);
+        self.soft.repair.filled(chunk, learner.server, process);
         let command = Command::CommitLearner { chunk, version, config, server: learner.server };
         self.propose(None, command, Then::Promote(Promotion { caller, request }))?;
         Ok(())

@@ -1,4 +1,4 @@
-//! Carrying out what the policy decided, a chunk's copies one after the other.
+//! Removes surplus replicas that are cold, written or left over, and notifies clients of changed replicas.
 
 use std::collections::BTreeSet;
 
@@ -7,88 +7,9 @@ use dfs_proto::meta::LocationsChanged;
 
 use crate::core::Core;
 use crate::core::chunks::ChunkMeta;
-use crate::core::command::{Command, LearnerChange};
-use crate::core::recovery::MemberStanding;
+use crate::core::placement;
 
 impl Core {
-    /// Begins the next copy of every chunk that is being raised and has none under way.
-    pub(super) fn raise_on(&mut self) {
-        let idle: Vec<ChunkId> = {
-            let waits = |chunk: &&ChunkId| !self.soft.repair.is_running(**chunk);
-            self.soft.load.raises.keys().filter(waits).copied().collect()
-        };
-        let mut learners = Vec::new();
-        for chunk in idle {
-            match self.next_copy(chunk) {
-                Ok((source, server)) => {
-                    self.soft.repair.begin(chunk, source, server, self.now.mono);
-                    learners.push(LearnerChange { chunk, server });
-                }
-                Err(why) => self.raise_over(chunk, why),
-            }
-        }
-        if !self.begin_copies(&learners, Command::Raise { learners: learners.clone() }) {
-            learners.iter().for_each(|learner| self.raise_over(learner.chunk, "the log takes nothing now"));
-        }
-    }
-
-    /// From whom and to whom the chunk is copied next, or why it is not.
-    fn next_copy(&self, chunk: ChunkId) -> Result<(ServerNum, ServerNum), &'static str> {
-        let step = self.soft.load.raises.get(&chunk).and_then(|steps| steps.front()).copied();
-        let target = step.ok_or("all copies are made")?.target;
-        let meta =
-            self.state.chunks.get(chunk).filter(ChunkMeta::is_active).ok_or("it is being recovered")?;
-        let source = meta.members.primary().ok_or("it has no primary")?;
-        if self.soft.recovery.is_running(chunk) || !meta.learners.is_empty() || meta.leaving.is_some() {
-            return Err("another change of its replicas came between");
-        }
-        if self.has_writer(&meta) {
-            return Err("a writer has opened it");
-        }
-        if !matches!(self.member_standing(chunk, &meta, 0, source), MemberStanding::Serving(_)) {
-            return Err("its primary does not serve");
-        }
-        if !self.can_get(target, chunk, &meta) {
-            return Err("the server that was to get it can't take it now");
-        }
-        Ok((source, target))
-    }
-
-    fn raise_over(&mut self, chunk: ChunkId, why: &str) {
-        if let Some(left) = self.soft.load.raises.remove(&chunk)
-            && !left.is_empty()
-        {
-            let what = format!("raise ended with {} of its copies not made: {why}", left.len());
-            log::info!("chunk {chunk}: {what}");
-            self.soft.load.past.add(chunk, self.now.wall, what);
-        }
-    }
-
-    /// A copy is a member now.
-    pub(in crate::core) fn raised(&mut self, chunk: ChunkId, meta: &ChunkMeta, target: ServerNum) {
-        if meta.members.len() > self.state.goal_of(meta) {
-            self.soft.load.above.insert(chunk);
-        }
-        if let Some(steps) = self.soft.load.raises.get_mut(&chunk) {
-            steps.retain(|step| step.target != target);
-            let (left, name) = (steps.len(), self.server_name(target));
-            let what = format!("{name} serves it: {} replicas, {left} to come", meta.members.len());
-            self.soft.load.past.add(chunk, self.now.wall, what);
-            if left == 0 {
-                self.soft.load.raises.remove(&chunk);
-            }
-        }
-        self.push_location(chunk, meta);
-    }
-
-    /// A copy was given up.
-    pub(in crate::core) fn not_raised(&mut self, chunk: ChunkId, target: ServerNum) {
-        if self.soft.load.is_raising(chunk) {
-            let why = format!("the copy to {} was given up", self.server_name(target));
-            self.raise_over(chunk, &why);
-        }
-    }
-
     /// A member has left, or is left out.
     pub(in crate::core) fn lowered(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
         let load = &mut self.soft.load;
@@ -99,7 +20,8 @@ impl Core {
             load.next = self.now.mono;
         }
         if decided || load.shed.contains(&chunk) {
-            let what = format!("{} gave it back: {} replicas", self.server_name(server), meta.members.len());
+            let what =
+                format!("removed the replica on {}, now {}", self.server_name(server), meta.members.len());
             self.soft.load.past.add(chunk, self.now.wall, what);
             self.soft.gc.surplus(server, chunk);
         }
@@ -107,26 +29,77 @@ impl Core {
         self.shed_on(chunk, meta);
     }
 
-    /// A writer has the chunk: the replicas beyond its goal leave, one after the other, while it writes.
-    pub(in crate::core) fn shed(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        if meta.members.len() <= self.state.goal_of(meta) || !self.soft.load.shed.insert(chunk) {
-            return;
+    /// Removes a chunk's surplus replicas and learners for a writer. Returns whether the writer should wait for that.
+    ///
+    /// Planned removals take a round trip each, and meanwhile the primary sends every write to all replicas. Several
+    /// are therefore removed by one recovery.
+    pub(in crate::core) fn shed(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let load = &mut self.soft.load;
+        let is_first = meta.members.len() > self.state.goal_of(meta) && load.shed.insert(chunk);
+        let is_new = is_first || load.is_raising(chunk);
+        if is_new {
+            let writes = &mut load.chunks.entry(chunk).or_default().writes;
+            writes.note_write(self.now.mono);
+            writes.note_shed();
         }
-        self.soft.load.above.insert(chunk);
-        let what = format!("written: of {} replicas those above its goal go", meta.members.len());
-        self.soft.load.past.add(chunk, self.now.wall, what);
-        self.raise_over(chunk, "a writer has opened it");
-        self.shed_on(chunk, meta);
+        if is_first {
+            load.above.insert(chunk);
+            load.past.add(chunk, self.now.wall, "written: removing the replicas above its goal".to_owned());
+        }
+        self.cancel_raise(chunk, "the chunk was written");
+        let has_several = meta.members.len() + meta.learners.len() > self.state.goal_of(meta) + 1;
+        let recovers = is_new && has_several && meta.is_active() && !self.soft.recovery.is_running(chunk);
+        if recovers {
+            self.recover_anyway(chunk, meta);
+        } else {
+            self.shed_on(chunk, meta);
+        }
+        recovers
     }
 
-    /// Whether what a chunk has above its goal was made for something else than its load, which is over: its goal was higher,
-    /// it was to move, a drained server was to be emptied; or a writer has it. The leader that began it may not be this one.
+    /// Returns the least useful of a recovery's identical `members`, if the chunk is being shed and they exceed its goal.
+    pub(in crate::core) fn next_to_shed(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        members: impl ExactSizeIterator<Item = ServerNum>,
+    ) -> Option<ServerNum> {
+        if !self.soft.load.shed.contains(&chunk) || members.len() <= self.state.goal_of(meta) {
+            return None;
+        }
+        placement::least_useful(&self.soft.candidates, &members.collect::<Vec<_>>())
+    }
+
+    /// Ends a shed whose recovery has excluded the servers `left`.
+    pub(in crate::core) fn shed_by_recovery(&mut self, chunk: ChunkId, meta: &ChunkMeta, left: &[ServerNum]) {
+        if meta.members.len() != self.state.goal_of(meta) || !self.soft.load.shed.remove(&chunk) {
+            return;
+        }
+        left.iter().for_each(|server| self.soft.gc.surplus(*server, chunk));
+        let what = format!("removed the surplus replicas, now {}", meta.members.len());
+        self.soft.load.past.add(chunk, self.now.wall, what);
+        self.push_location(chunk, meta);
+    }
+
+    /// Sheds the chunks that servers report as written. A writer with a cached capability does not contact the master.
+    pub(super) fn shed_written(&mut self) {
+        let load = &self.soft.load;
+        let raised =
+            load.above.iter().filter(|chunk| self.state.for_load.contains(chunk)).chain(load.raises.keys());
+        for chunk in raised.copied().filter(|chunk| self.is_written(*chunk)).collect::<Vec<_>>() {
+            if let Some(meta) = self.state.chunks.get(chunk) {
+                self.shed(chunk, &meta);
+            }
+        }
+    }
+
+    /// Returns whether surplus replicas remain from a higher goal, a move or a drain, possibly under another leader.
     pub(in crate::core) fn is_left_over(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let goes_on = || {
             self.moved_off(chunk, meta).is_some()
                 || meta.members.iter().any(|member| self.should_leave(chunk, member))
         };
-        let for_load = self.state.for_load.contains(&chunk) && !self.has_writer(meta);
+        let for_load = self.state.for_load.contains(&chunk);
         !for_load && !self.soft.load.shed.contains(&chunk) && !goes_on()
     }
 
@@ -136,7 +109,7 @@ impl Core {
         if chunks.is_empty() {
             return;
         }
-        let min = self.limits().min;
+        let limits = self.limits();
         for chunk in chunks {
             if !self.soft.leaving.has_room() {
                 // There are many: the next pass begins at once, and finds the rest.
@@ -144,13 +117,13 @@ impl Core {
                 return;
             }
             let Some(meta) = self.state.chunks.get(*chunk) else { continue };
-            if self.has_writer(&meta) {
+            if self.is_written(*chunk) {
                 self.shed(*chunk, &meta);
                 continue;
             }
             let goal = self.state.goal_of(&meta);
             let read = self.soft.load.chunks.get(chunk).map(|watched| watched.read).unwrap_or_default();
-            if !read.is_under(min, goal) {
+            if !read.is_under(limits.for_chunk(self.profile(*chunk)).min, goal) {
                 self.soft.load.above.insert(*chunk);
                 continue;
             }
@@ -168,7 +141,7 @@ impl Core {
                 )
             };
             self.soft.load.past.add(*chunk, self.now.wall, what);
-            self.raise_over(*chunk, "its goal was lowered");
+            self.cancel_raise(*chunk, "its goal was lowered");
             if let Some(server) = self.surplus(*chunk, &meta) {
                 self.let_go(*chunk, &meta, server);
             }
@@ -188,7 +161,7 @@ impl Core {
 
     /// Tells whoever has the file open that its places have changed: a hint, which saves a redirect, or brings a new replica
     /// into use at once.
-    fn push_location(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+    pub(super) fn push_location(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         let sessions: BTreeSet<SessionId> =
             meta.pointers().flat_map(|place| self.soft.grants.sessions_of(place.ino)).collect();
         for session in sessions {

@@ -3,34 +3,82 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::control::ChunkHeat;
-use dfs_proto::ids::ServerNum;
+use dfs_proto::control::{ChunkHeat, HeatDetail};
+use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
+
+use crate::core::policy::{CostRate, RequestSize, left_permille};
 
 /// A report is good for so long: one more heartbeat may be late.
 const REPORT_MS: u64 = 2_500;
 
+/// One chunk's load, from one server or summed over all.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reported {
+    pub(super) chunk: ChunkId,
+    pub(super) read_milli: u64,
+    pub(super) write_milli: u64,
+    pub(super) detail: HeatDetail,
+}
+
+impl Reported {
+    /// Advances the decayed rates to a time when `left_permille` of them is left, assuming that the recent rate continues.
+    /// Heartbeats drift against the policy's clock, and a report that is seen twice would otherwise look like new reads.
+    fn projected(mut self, left_permille: u64) -> Reported {
+        let kept = self.read_milli.saturating_mul(left_permille);
+        let read_milli =
+            kept.saturating_add(self.detail.recent_milli.saturating_mul(1000 - left_permille)) / 1000;
+        self.detail.requests_milli =
+            self.detail.requests_milli.saturating_mul(read_milli) / self.read_milli.max(1);
+        Reported { read_milli, ..self }
+    }
+}
+
 /// The last report of each server.
 #[derive(Debug, Default)]
 pub(super) struct Heat {
-    reports: BTreeMap<ServerNum, (Micros, Vec<ChunkHeat>)>,
+    reports: BTreeMap<ServerNum, (Micros, Vec<Reported>)>,
 }
 
 impl Heat {
-    pub(super) fn heard(&mut self, server: ServerNum, hot: Vec<ChunkHeat>, now: Micros) {
-        self.reports.insert(server, (now, hot));
+    pub(super) fn heard(
+        &mut self,
+        server: ServerNum,
+        hot: &[ChunkHeat],
+        details: &[HeatDetail],
+        now: Micros,
+    ) {
+        let report = |(at, &ChunkHeat { chunk, read_milli, write_milli }): (usize, &ChunkHeat)| {
+            // A 0.2.0 server sends no details. Assume large reads, and writes for as long as their rate is noticeable.
+            let detail = details.get(at).copied().unwrap_or_else(|| HeatDetail {
+                requests_milli: RequestSize::default().requests_milli(CostRate(read_milli)),
+                written: write_milli >= 1000,
+                readers: 0,
+                recent_milli: read_milli,
+            });
+            Reported { chunk, read_milli, write_milli, detail }
+        };
+        self.reports.insert(server, (now, hot.iter().enumerate().map(report).collect()));
     }
 
     /// What all servers say of each chunk, by chunk. Reports that are too old are dropped.
-    pub(super) fn sums(&mut self, now: Micros) -> Vec<ChunkHeat> {
+    pub(super) fn sums(&mut self, now: Micros) -> Vec<Reported> {
         self.reports.retain(|_, (at, _)| now.ms_since(*at) <= REPORT_MS);
-        let mut all: Vec<ChunkHeat> = self.reports.values().flat_map(|(_, hot)| hot).copied().collect();
+        let mut all: Vec<Reported> = Vec::new();
+        for (at, hot) in self.reports.values() {
+            let left = left_permille(now.ms_since(*at));
+            all.extend(hot.iter().map(|report| report.projected(left)));
+        }
         all.sort_unstable_by_key(|heat| heat.chunk);
         all.dedup_by(|next, sum| {
             let same = next.chunk == sum.chunk;
             if same {
                 sum.read_milli = sum.read_milli.saturating_add(next.read_milli);
                 sum.write_milli = sum.write_milli.saturating_add(next.write_milli);
+                sum.detail.requests_milli =
+                    sum.detail.requests_milli.saturating_add(next.detail.requests_milli);
+                sum.detail.written |= next.detail.written;
+                sum.detail.readers = sum.detail.readers.max(next.detail.readers);
             }
             same
         });
@@ -40,8 +88,6 @@ impl Heat {
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::ids::ChunkId;
-
     use super::*;
 
     fn heat(chunk: u64, read_milli: u64) -> ChunkHeat {
@@ -49,11 +95,25 @@ mod tests {
     }
 
     #[test]
+    fn old_report_decays_only_if_reads_have_stopped() {
+        for (recent_milli, expected) in [(0, 933), (1000, 1000)] {
+            let mut load = Heat::default();
+            load.heard(
+                ServerNum(1),
+                &[heat(7, 1000)],
+                &[HeatDetail { recent_milli, ..HeatDetail::default() }],
+                Micros(0),
+            );
+            assert_eq!(load.sums(Micros(1_000_000))[0].read_milli, expected);
+        }
+    }
+
+    #[test]
     fn the_last_report_of_each_server_counts_and_only_for_so_long() {
         let mut load = Heat::default();
-        load.heard(ServerNum(1), vec![heat(7, 5), heat(3, 1)], Micros(0));
-        load.heard(ServerNum(2), vec![heat(3, 90)], Micros(0));
-        load.heard(ServerNum(2), vec![heat(3, 10)], Micros(1_000_000));
+        load.heard(ServerNum(1), &[heat(7, 5), heat(3, 1)], &[], Micros(0));
+        load.heard(ServerNum(2), &[heat(3, 90)], &[], Micros(0));
+        load.heard(ServerNum(2), &[heat(3, 10)], &[], Micros(1_000_000));
         let sums: Vec<_> =
             load.sums(Micros(1_000_000)).iter().map(|sum| (sum.chunk.0, sum.read_milli)).collect();
         assert_eq!(sums, [(3, 11), (7, 5)]);

@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::control::ServerLoad;
 use dfs_proto::ids::{ChunkId, ServerNum};
 
+use super::raises::Raise;
 use super::record::BUSIEST;
 use crate::core::Core;
 use crate::core::chunks::ChunkMeta;
-use crate::core::policy::{ChunkView, Condition, Limits, ServerView, UnderWay, Usual, View, median};
+use crate::core::policy::{ChunkView, Condition, Limits, Profile, ServerView, UnderWay, Usual, View, median};
 use crate::core::servers::Server;
 
 impl Core {
@@ -24,7 +25,8 @@ impl Core {
             let replicas = || self.state.chunks.get(*chunk).map_or(0, |meta| meta.members.len());
             // One that is below it is hot with no number of replicas.
             let now = watched.memory.load().max(read);
-            if now.exceeds(limits.max, 1) && now.exceeds(limits.max, replicas()) {
+            let max = limits.for_chunk(watched.profile).max;
+            if now.exceeds(max, 1) && now.exceeds(max, replicas()) {
                 seen.insert(*chunk);
             } else if self.config.load_log && (read.0 > 0 || write.0 > 0) {
                 busy.push((Reverse(read.0.saturating_add(write.0)), *chunk));
@@ -41,20 +43,31 @@ impl Core {
     fn chunk_view(&self, chunk: ChunkId) -> Option<ChunkView> {
         let meta = self.state.chunks.get(chunk)?;
         let watched = self.soft.load.chunks.get(&chunk);
+        let bytes = self.chunk_bytes(&meta);
         Some(ChunkView {
             chunk,
-            bytes: self.chunk_bytes(&meta),
+            bytes,
             read: watched.map(|watched| watched.read).unwrap_or_default(),
             write: watched.map(|watched| watched.write).unwrap_or_default(),
             replicas: meta.members.iter().collect(),
             goal: self.state.goal_of(&meta),
             max_replicas: self.state.max_at(meta.ino),
-            written: self.has_writer(&meta),
-            // The primary fills, whether it is closed or not.
-            closed: false,
+            written: self.is_written(chunk),
+            closed: !meta.open,
+            profile: self.profile(chunk),
+            remaining_bytes: watched.and_then(|watched| watched.pass.remaining(bytes)),
             under_way: self.under_way(chunk, &meta),
             memory: watched.map(|watched| watched.memory).unwrap_or_default(),
         })
+    }
+
+    pub(super) fn profile(&self, chunk: ChunkId) -> Profile {
+        self.soft.load.chunks.get(&chunk).map(|watched| watched.profile).unwrap_or_default()
+    }
+
+    /// Returns whether the chunk was written in the last few seconds.
+    pub(super) fn is_written(&self, chunk: ChunkId) -> bool {
+        self.soft.load.chunks.get(&chunk).is_some_and(|watched| watched.writes.quiet_in_ms(self.now.mono) > 0)
     }
 
     /// Whether somebody has it open for writing, and need not ask before the first write.
@@ -69,10 +82,10 @@ impl Core {
         file.saturating_sub(meta.index.0.saturating_mul(size)).min(size)
     }
 
-    fn under_way(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<UnderWay> {
+    pub(super) fn under_way(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<UnderWay> {
         let load = &self.soft.load;
-        if let Some(steps) = load.raises.get(&chunk) {
-            return Some(UnderWay::Raise { to_come: steps.len() });
+        if let Some(raise) = load.raises.get(&chunk) {
+            return Some(UnderWay::Raise { to_come: raise.steps().len() });
         }
         if meta.leaving.is_some() || load.lowers.contains_key(&chunk) || load.shed.contains(&chunk) {
             return Some(UnderWay::Lower);
@@ -87,7 +100,7 @@ impl Core {
 
     pub(super) fn server_views(&self) -> Vec<ServerView> {
         let (mut copies_in, mut copies_out) = (BTreeMap::new(), BTreeMap::new());
-        for step in self.soft.load.raises.values().flatten() {
+        for step in self.soft.load.raises.values().flat_map(Raise::steps) {
             *copies_in.entry(step.target).or_insert(0) += 1;
             *copies_out.entry(step.source).or_insert(0) += 1;
         }
@@ -107,7 +120,8 @@ impl Core {
             let assumed =
                 median.filter(|_| load.capacity_assumed).map(|median| moves.saturating_mul(1000) / median);
             let assumed = u16::try_from(assumed.unwrap_or(0)).unwrap_or(u16::MAX).min(1000);
-            load.utilisation_permille.max(assumed)
+            // Queueing that may be at either end counts as saturation: a needless copy is the cheaper mistake.
+            if load.congested { 1000 } else { load.utilisation_permille.max(assumed) }
         };
         let view = |server: &Server| {
             let live = self.soft.servers.get(server.num)?;

@@ -4,9 +4,6 @@ use dfs_proto::units::{CHUNK_SIZE_MAX, Micros};
 
 use super::{ChunkView, Limits, ServerView, UnderWay};
 
-/// What was not used is kept for so long: a hot chunk's replicas are wanted at once, and all of them.
-const KEEP_MS: u64 = 10_000;
-
 /// Bytes that copies may move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Purse {
@@ -18,7 +15,7 @@ impl Purse {
     /// Full.
     #[must_use]
     pub fn new(limits: &Limits, pace: Pace, now: Micros) -> Purse {
-        Purse { bytes: most(limits.budget_at(pace)), filled: now }
+        Purse { bytes: most(limits.budget_at(pace), limits.burst_ms), filled: now }
     }
 
     /// As somebody else's, who had so much left.
@@ -33,7 +30,10 @@ impl Purse {
         let rate = limits.budget_at(pace);
         let us = now.0.saturating_sub(self.filled.0);
         let came = u64::try_from(u128::from(rate) * u128::from(us) / 1_000_000).unwrap_or(u64::MAX);
-        Purse { bytes: self.bytes.saturating_add(came).min(most(rate)), filled: now.max(self.filled) }
+        Purse {
+            bytes: self.bytes.saturating_add(came).min(most(rate, limits.burst_ms)),
+            filled: now.max(self.filled),
+        }
     }
 
     /// Without what copies move that were decided on.
@@ -49,8 +49,8 @@ impl Purse {
 }
 
 /// One chunk at least, or none could ever be copied.
-fn most(rate: u64) -> u64 {
-    (rate / 1000).saturating_mul(KEEP_MS).max(u64::from(CHUNK_SIZE_MAX))
+fn most(rate: u64, burst_ms: u64) -> u64 {
+    (rate / 1000).saturating_mul(burst_ms).max(u64::from(CHUNK_SIZE_MAX))
 }
 
 /// How much of the budget is used: less while copies seem to disturb who has nothing to do with them.
@@ -163,7 +163,12 @@ mod tests {
 
     #[test]
     fn a_purse_fills_at_the_rate_and_keeps_ten_seconds() {
-        let limits = Limits { budget_bytes_per_s: 20 << 20, floor_bytes_per_s: 0, ..limits(300, 100) };
+        let limits = Limits {
+            budget_bytes_per_s: 20 << 20,
+            floor_bytes_per_s: 0,
+            burst_ms: 10_000,
+            ..limits(300, 100)
+        };
         let purse = Purse::new(&limits, Pace::default(), secs(0));
         assert_eq!(purse.bytes() >> 20, 199);
         let purse = purse.spend(purse.bytes()).fill(&limits, Pace::default(), secs(3));

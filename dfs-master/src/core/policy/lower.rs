@@ -51,8 +51,9 @@ pub(super) fn cold(planner: &mut Planner<'_>, chunk: &ChunkView) {
 fn why(planner: &Planner<'_>, chunk: &ChunkView) -> Result<Reason, Held> {
     let read = chunk.memory.recent();
     let (replicas, peak) = (chunk.replicas.len(), chunk.memory.peak().max(read));
-    let (min, after_ms) = (planner.limits.min, planner.limits.lower_after_ms);
-    let watched_ms = chunk.memory.watched_ms(planner.now);
+    let limits = planner.limits.for_chunk(chunk.profile);
+    let (min, after_ms) = (limits.min, limits.lower_after_ms);
+    let cold_in_ms = chunk.memory.cold_in_ms(&limits, replicas - 1, planner.now);
     if let Some(held) = planner.is_unsettled(chunk) {
         return Err(held);
     }
@@ -60,9 +61,10 @@ fn why(planner: &Planner<'_>, chunk: &ChunkView) -> Result<Reason, Held> {
     let reason = if replicas > bound {
         Reason::Bound { replicas, bound }
     } else if !read.is_under(min, replicas - 1) {
-        return Err(Held::Used { read, replicas, min });
-    } else if watched_ms < after_ms || !peak.is_under(min, replicas - 1) {
-        return Err(Held::NotColdLongEnough { peak, replicas, min, watched_ms, after_ms });
+        return Err(Held::Used { read, replicas, min, after_ms });
+    } else if cold_in_ms > 0 {
+        let left_ms = cold_in_ms.max(chunk.memory.cools_ms(Direction::Down, limits.cooldown_ms, planner.now));
+        return Err(Held::NotColdLongEnough { read, replicas, min, left_ms });
     } else {
         Reason::Cold { peak, over_ms: after_ms, replicas, min }
     };

@@ -71,7 +71,7 @@ impl Seconds {
 /// Takes in what a chunk's load is now. To be called once a second.
 #[must_use]
 pub fn observe(memory: Memory, chunk: &ChunkView, limits: &Limits, now: Micros) -> Memory {
-    look(memory, chunk.read, chunk.replicas.len(), limits, now)
+    look(memory, chunk.read, chunk.replicas.len(), &limits.for_chunk(chunk.profile), now)
 }
 
 /// [`observe`], of one of whom no more has to be known: there are many that are read, and few that matter.
@@ -119,8 +119,8 @@ fn recent(before: &[Option<(Micros, CostRate)>; 4], seen: Seen) -> Option<CostRa
     })
 }
 
-/// Between whole seconds as on a straight line; of [`RECENT_MS`] to [`GAP_MS`] never all.
-fn left_permille(ms: u64) -> u64 {
+/// Returns the share of a decayed rate that is left after `ms`, interpolated between whole seconds.
+pub(in crate::core) fn left_permille(ms: u64) -> u64 {
     let at = usize::try_from(ms / 1000).unwrap_or(usize::MAX).min(LEFT_PERMILLE.len() - 1);
     let (from, to) = (LEFT_PERMILLE[at], LEFT_PERMILLE[(at + 1).min(LEFT_PERMILLE.len() - 1)]);
     from - (from - to) * (ms % 1000) / 1000
@@ -200,6 +200,22 @@ impl Memory {
     #[must_use]
     pub fn peak(&self) -> CostRate {
         self.peaks.iter().copied().max().unwrap_or_default()
+    }
+
+    /// Returns the time until `lower_after` has passed without a load that `fewer` replicas would carry at or above `min`.
+    #[must_use]
+    pub fn cold_in_ms(&self, limits: &Limits, fewer: usize, now: Micros) -> u64 {
+        let newest = self.peaks.iter().position(|peak| !peak.is_under(limits.min, fewer));
+        let expires = |(age, seen): (usize, Seen)| {
+            ((SLOTS - age) as u64)
+                .saturating_mul(slot_ms(limits))
+                .saturating_sub(now.ms_since(seen.slot))
+                .max(1)
+        };
+        newest
+            .zip(self.seen)
+            .map_or(0, expires)
+            .max(limits.lower_after_ms.saturating_sub(self.watched_ms(now)))
     }
 
     /// How long it can't be changed in this direction any more; 0 if it can.

@@ -121,9 +121,7 @@ impl<'a> Planner<'a> {
 
     pub(super) fn is_hot(&self, chunk: &ChunkView) -> bool {
         let n = chunk.replicas.len();
-        // The measured load tells of a crowd that has gone for a while yet.
-        let gone = n > chunk.goal && chunk.memory.now(chunk.read).is_under(self.limits.min, n - 1);
-        n <= self.bound(chunk) && chunk.read.exceeds(self.limits.max, n) && !gone
+        n <= self.bound(chunk) && chunk.load().exceeds(self.limits.for_chunk(chunk.profile).max, n)
     }
 
     /// Why its replicas can't be changed at all.
@@ -142,7 +140,7 @@ impl<'a> Planner<'a> {
 
     pub(super) fn cools(&self, chunk: &ChunkView, direction: Direction) -> Option<Held> {
         let left_ms = chunk.memory.cools_ms(direction, self.limits.cooldown_ms, self.now);
-        (left_ms > 0).then_some(Held::Cooldown { left_ms })
+        (left_ms > 0).then_some(Held::Cooldown { direction, left_ms })
     }
 
     pub(super) fn busiest(&self, chunk: &ChunkView) -> Option<&Desk<'a>> {

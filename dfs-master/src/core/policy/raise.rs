@@ -1,4 +1,4 @@
-//! A hot chunk: whether it gets replicas, how many, where, and copied from whom.
+//! Decides whether a hot chunk gains replicas, how many, and on which servers.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +16,15 @@ pub(super) const FULL_PERMILLE: u64 = 750;
 /// Raises the chunk, or says why not.
 pub(super) fn hot(planner: &mut Planner<'_>, chunk: &ChunkView) {
     if let Some(held) = stays(planner, chunk) {
+        if matches!(held, Held::Unsettled { .. }) {
+            planner.outcome.blocked.push(chunk.chunk);
+        }
         return planner.hold(chunk, held);
     }
     let replicas = chunk.replicas.len();
-    let load = chunk.memory.load().max(chunk.read);
-    let wanted = target(load, planner.limits.max).min(planner.bound(chunk)).max(replicas + 1);
+    let (load, max) = (chunk.load(), planner.limits.for_chunk(chunk.profile).max);
+
+    let wanted = target(load, max).min(planner.bound(chunk)).max(replicas + 1);
     let (paid, unpaid) = planner.affordable(chunk);
     let most = (wanted - replicas).min(paid);
     let before = planner.busiest(chunk).map(|desk| (desk.view.server, desk.view.utilisation_permille));
@@ -48,7 +52,7 @@ pub(super) fn hot(planner: &mut Planner<'_>, chunk: &ChunkView) {
         read: chunk.read,
         load,
         replicas,
-        max: planner.limits.max,
+        max,
         hot_ms: chunk.memory.hot_ms(planner.now),
         busiest,
         busiest_permille,
@@ -59,28 +63,45 @@ pub(super) fn hot(planner: &mut Planner<'_>, chunk: &ChunkView) {
     planner.decide(chunk, Kind::Raise { copies }, reason);
 }
 
-/// Why it gets no replicas, wherever there would be room.
+/// Returns why the chunk gains no replicas, regardless of where they could go.
 fn stays(planner: &Planner<'_>, chunk: &ChunkView) -> Option<Held> {
-    let (read, replicas, max) = (chunk.read, chunk.replicas.len(), planner.limits.max);
+    let (read, replicas, max) =
+        (chunk.load(), chunk.replicas.len(), planner.limits.for_chunk(chunk.profile).max);
     let (hot_ms, after_ms) = (chunk.memory.hot_ms(planner.now), planner.limits.raise_after_ms);
-    if let Some(held) = planner.is_unsettled(chunk) {
-        return Some(held);
+    let unsettled = planner.is_unsettled(chunk);
+    if matches!(unsettled, Some(Held::UnderWay | Held::BelowGoal { .. })) {
+        return unsettled;
     }
     if replicas >= planner.bound(chunk) {
         return Some(Held::AtBound { read, replicas, max });
     }
-    if hot_ms < after_ms {
-        return Some(Held::NotHotLongEnough { read, replicas, max, hot_ms, after_ms });
-    }
     if chunk.written {
         return Some(Held::Written);
     }
-    let busiest = planner.busiest(chunk).map(|desk| desk.view)?;
-    if busiest.utilisation_permille <= BUSY_PERMILLE {
-        let (busiest, busiest_permille) = (busiest.server, busiest.utilisation_permille);
-        return Some(Held::HoldersIdle { read, replicas, busiest, busiest_permille });
+    if hot_ms < after_ms {
+        return Some(Held::NotHotLongEnough { read, replicas, max, hot_ms, after_ms });
     }
-    planner.cools(chunk, Direction::Up)
+    if let Some(busiest) = planner.busiest(chunk).map(|desk| desk.view)
+        && planner.limits.is_auto()
+        && busiest.utilisation_permille <= BUSY_PERMILLE
+    {
+        return Some(Held::HoldersIdle { read, replicas, max });
+    }
+    if let Some(remaining_bytes) = chunk.remaining_bytes
+        && planner.limits.is_auto()
+        && !pays_off(chunk, remaining_bytes)
+    {
+        return Some(Held::ReadOnce { remaining_bytes });
+    }
+    planner.cools(chunk, Direction::Up).or(unsettled)
+}
+
+/// Returns whether a raise pays off before the chunk's readers finish.
+///
+/// A raise takes one copy's worth from the holders, at half of their bandwidth. With `n` replicas and a single new one,
+/// it breaks even when `n + 2` times the chunk is left to read. One more allows for the time to sync and promote.
+fn pays_off(chunk: &ChunkView, remaining_bytes: u64) -> bool {
+    remaining_bytes >= chunk.bytes.saturating_mul(chunk.replicas.len() as u64 + 3)
 }
 
 /// Replicas that would have the part of `max` that is aimed at.
@@ -111,7 +132,9 @@ fn gains(planner: &Planner<'_>, chunk: &ChunkView, holders: &[ServerNum]) -> Res
     let roomy = || others().filter(|desk| desk.has_room(chunk.bytes));
     // A second in which who writes there waited for a disk makes no idle server.
     let now = |desk: &Desk<'_>| desk.permille.max(u64::from(desk.view.lately_permille));
-    let idle = || roomy().filter(|desk| now(desk) < u64::from(busiest).min(FULL_PERMILLE));
+    let idle = || {
+        roomy().filter(|desk| !planner.limits.is_auto() || now(desk) < u64::from(busiest).min(FULL_PERMILLE))
+    };
     let order = |desk: &&Desk<'_>| {
         let num = desk.view.server;
         (shares(desk, &taken), desk.busy(), desk.copies_in, desk.used_permille(), desk.view.queue, num)
@@ -131,17 +154,11 @@ fn shares(desk: &Desk<'_>, taken: &[&Desk<'_>]) -> u8 {
     desk.view.site().shares(taken.iter().map(|other| other.view.site()))
 }
 
-/// From whom it is copied: whoever can begin first, of those the least busy. What is not closed is known to the primary
-/// alone.
+/// Returns the server that a copy is charged to, and its wave. The charge only bounds the raises that a server feeds at
+/// once: the data itself flows through a pipeline.
 fn source(planner: &Planner<'_>, chunk: &ChunkView, copies: &[CopyStep]) -> Option<(ServerNum, usize)> {
-    let mut ready: BTreeMap<ServerNum, usize> = if chunk.closed {
-        chunk.replicas.iter().map(|server| (*server, 0)).collect()
-    } else {
-        chunk.replicas.first().map(|primary| (*primary, 0)).into_iter().collect()
-    };
-    if chunk.closed {
-        ready.extend(copies.iter().map(|step| (step.target, step.wave + 1)));
-    }
+    let mut ready: BTreeMap<ServerNum, usize> = chunk.replicas.iter().map(|server| (*server, 0)).collect();
+    ready.extend(copies.iter().map(|step| (step.target, step.wave + 1)));
     // Something of the raise begins now, or it is not decided on.
     let last = copies.iter().map(|step| step.wave + 1).max().unwrap_or(0);
     let could = ready.iter().filter_map(|(server, from)| {

@@ -34,17 +34,13 @@ impl Thresholds {
     /// Every option, as an operator would write it.
     #[must_use]
     pub fn as_written(&self) -> Policy {
-        let units = |threshold: Threshold| match threshold {
-            Threshold::Auto => "auto".to_owned(),
-            Threshold::PerSecond(rate) => (rate.0 / 1000).to_string(),
-        };
         let budget = match self.budget {
             CopyBudget::Auto => "auto".to_owned(),
             CopyBudget::PerSecond(bytes) => bytes.to_string(),
         };
         Policy {
-            max_threshold: Some(units(self.max)),
-            min_threshold: Some(units(self.min)),
+            max_threshold: Some(self.max.to_string()),
+            min_threshold: Some(self.min.to_string()),
             max_replicas: Some(self.max_replicas as u64),
             replication_budget: Some(budget),
             raise_after_ms: Some(self.raise_after_ms),

@@ -20,6 +20,10 @@ pub(super) fn num(server: u16) -> ServerNum {
     ServerNum(server)
 }
 
+pub(super) fn sentence(held: &Held) -> String {
+    Wording { scale: Scale::default(), name: |server: ServerNum| server.to_string() }.held(held)
+}
+
 /// What a measure is in whole numbers.
 pub(super) fn whole(measure: f64) -> u64 {
     #[expect(
@@ -78,5 +82,7 @@ pub(super) fn chunk(id: u64, read: u64, replicas: &[u16]) -> ChunkView {
         closed: true,
         under_way: None,
         memory: Memory::default(),
+        profile: Profile::default(),
+        remaining_bytes: None,
     }
 }

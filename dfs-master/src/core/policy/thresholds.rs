@@ -1,12 +1,10 @@
-//! What an operator sets, and what it comes to for a cluster.
-
-use std::fmt;
-use std::str::FromStr;
+//! The policy's settings, and their effective values for a cluster and for a chunk.
 
 use serde::{Deserialize, Serialize};
 
 use super::budget::Pace;
-use super::{Condition, CostRate, ServerView};
+use super::units::{CopyBudget, RequestSize, Scale, Threshold, Unit};
+use super::{Condition, CostRate, Profile, ServerView};
 use crate::core::chunks::MEMBERS_MAX;
 
 /// `auto` is this part of the median server's capacity: four chunks as hot as that fill a server. Of those whose capacity is
@@ -18,22 +16,10 @@ pub(super) const MIN_PARTS: u64 = 3;
 const AUTO_BUDGET_PERMILLE: u64 = 200;
 /// Of one server's, what a hot chunk's copies may use however much is going on.
 const FLOOR_PERMILLE: u64 = 200;
-
-/// A bound of a replica's load.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Threshold {
-    Auto,
-    PerSecond(CostRate),
-}
-
-/// What copies may move.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum CopyBudget {
-    /// A fifth of what all servers can serve.
-    Auto,
-    /// Bytes.
-    PerSecond(u64),
-}
+/// Time for which an explicit budget accumulates.
+const BURST_MS: u64 = 10_000;
+/// The same for `auto`: enough to copy a whole chunk to every server at once, even on 100 Mbit/s links.
+const AUTO_BURST_MS: u64 = 30_000;
 
 /// The policy's options. Times in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -75,10 +61,13 @@ pub enum BadThresholds {
     #[error("the max threshold is 0: every chunk that is read would be hot")]
     NoMax,
     #[error(
-        "the min threshold {min} is above a third of the max threshold {max}: replicas would come and go in turn; \
-         at most {}", CostRate(max.0 / MIN_PARTS)
+        "the min threshold {min} is above a third of the max threshold {max}, so replicas would be added and removed in turn; lower --min-threshold or set it to auto"
     )]
-    MinTooHigh { min: CostRate, max: CostRate },
+    MinTooHigh { min: Threshold, max: Threshold },
+    #[error(
+        "the min threshold {min} and the max threshold {max} have different units; set both in one unit, or one to auto"
+    )]
+    MixedUnits { min: Threshold, max: Threshold },
     #[error("max replicas {0} is not from 1 to {MEMBERS_MAX}")]
     MaxReplicas(usize),
     #[error("raising after {raise_after_ms} ms is not faster than lowering after {lower_after_ms} ms")]
@@ -95,15 +84,16 @@ impl Thresholds {
     /// # Errors
     /// When they contradict each other, or would make the policy work against itself.
     pub fn check(&self) -> Result<(), BadThresholds> {
-        if let Threshold::PerSecond(max) = self.max {
-            if max.0 == 0 {
-                return Err(BadThresholds::NoMax);
+        let Thresholds { max, min, .. } = *self;
+        match (max.parts(), min.parts()) {
+            (Some((_, 0)), _) => return Err(BadThresholds::NoMax),
+            (Some((unit, _)), Some((other, 1..))) if unit != other => {
+                return Err(BadThresholds::MixedUnits { min, max });
             }
-            if let Threshold::PerSecond(min) = self.min
-                && min.0 > max.0 / MIN_PARTS
-            {
+            (Some((_, high)), Some((_, low))) if low > high / MIN_PARTS => {
                 return Err(BadThresholds::MinTooHigh { min, max });
             }
+            _ => {}
         }
         if !(1..=MEMBERS_MAX).contains(&self.max_replicas) {
             return Err(BadThresholds::MaxReplicas(self.max_replicas));
@@ -130,18 +120,8 @@ impl Thresholds {
         let median_of =
             |servers: &[&ServerView]| median(servers.iter().map(|server| server.capacity_bytes_per_s));
         let median = median_of(&known).or_else(|| median_of(&assumed)).unwrap_or(0);
-        let max = match self.max {
-            Threshold::PerSecond(max) => max,
-            // Of servers that nobody knows anything of, none is too busy.
-            Threshold::Auto if median == 0 => CostRate(u64::MAX),
-            Threshold::Auto => CostRate((CostRate::of_capacity(median).0 / AUTO_PARTS).max(1)),
-        };
-        let highest = CostRate(max.0 / MIN_PARTS);
-        let min = match self.min {
-            // What `auto` came to can be below what was right when it was set.
-            Threshold::PerSecond(min) => min.min(highest),
-            Threshold::Auto => highest,
-        };
+        let rule = Rule { max: self.max, min: self.min, link_bytes_per_s: median };
+        let (max, min) = rule.resolve(Profile::default());
         let one =
             |server: &ServerView| if server.capacity_assumed { median } else { server.capacity_bytes_per_s };
         let all = assumed.iter().chain(&known).fold(0, |sum: u64, server| sum.saturating_add(one(server)));
@@ -150,6 +130,7 @@ impl Thresholds {
             CopyBudget::Auto => permille_of(all, AUTO_BUDGET_PERMILLE),
         };
         Limits {
+            rule,
             max,
             min,
             max_replicas: self.max_replicas,
@@ -157,6 +138,7 @@ impl Thresholds {
             lower_after_ms: self.lower_after_ms,
             cooldown_ms: self.cooldown_ms,
             budget_bytes_per_s,
+            burst_ms: if self.budget == CopyBudget::Auto { AUTO_BURST_MS } else { BURST_MS },
             floor_bytes_per_s: permille_of(median, FLOOR_PERMILLE).min(budget_bytes_per_s),
             surplus_permille: self.surplus_permille,
         }
@@ -174,9 +156,35 @@ pub(super) fn permille_of(whole: u64, permille: u64) -> u64 {
     u64::try_from(u128::from(whole) * u128::from(permille) / 1000).unwrap_or(u64::MAX)
 }
 
-/// [`Thresholds`] without `auto`.
+/// The inputs from which each chunk's thresholds are derived.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Rule {
+    max: Threshold,
+    min: Threshold,
+    /// Capacity of the median server's link; 0 without any server.
+    link_bytes_per_s: u64,
+}
+
+impl Rule {
+    /// Returns the max and min thresholds. An `auto` threshold adapts to an explicit one.
+    fn resolve(self, profile: Profile) -> (CostRate, CostRate) {
+        let min = self.min.cost(profile.request_size);
+        let max = self.max.cost(profile.request_size).unwrap_or_else(|| {
+            let link = Threshold::BytesPerSecond(self.link_bytes_per_s)
+                .cost(profile.request_size)
+                .filter(|link| link.0 > 0);
+            let capacity = link.into_iter().chain(profile.holder_capacity).min();
+            let auto = capacity.map_or(u64::MAX, |capacity| (capacity.0 / AUTO_PARTS).max(1));
+            CostRate(auto.max(min.unwrap_or_default().0.saturating_mul(MIN_PARTS)))
+        });
+        (max, min.unwrap_or(CostRate(max.0 / MIN_PARTS)))
+    }
+}
+
+/// The effective values of [`Thresholds`]. `max` and `min` apply to large reads; see [`Limits::for_chunk`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
+    pub(super) rule: Rule,
     pub max: CostRate,
     pub min: CostRate,
     pub max_replicas: usize,
@@ -184,57 +192,37 @@ pub struct Limits {
     pub lower_after_ms: u64,
     pub cooldown_ms: u64,
     pub budget_bytes_per_s: u64,
+    /// Unused budget accumulates for this long.
+    pub burst_ms: u64,
     /// What is left of the budget when it has shrunk as far as it may.
     pub floor_bytes_per_s: u64,
     pub surplus_permille: u64,
 }
 
 impl Limits {
+    /// Returns the limits with the thresholds that apply to one chunk.
+    #[must_use]
+    pub fn for_chunk(&self, profile: Profile) -> Limits {
+        let (max, min) = self.rule.resolve(profile);
+        Limits { max, min, ..*self }
+    }
+
+    /// Returns whether the policy judges the benefit of a raise. An explicit max threshold is obeyed regardless.
+    #[must_use]
+    pub fn is_auto(&self) -> bool {
+        self.rule.max == Threshold::Auto
+    }
+
+    /// Returns the scale for the operator's unit, or for MB/s if both thresholds are `auto`.
+    #[must_use]
+    pub fn scale(&self, size: RequestSize) -> Scale {
+        let parts = self.rule.max.parts().or(self.rule.min.parts());
+        Scale { unit: parts.map_or(Unit::Bytes, |(unit, _)| unit), size }
+    }
+
     /// What copies may move now.
     #[must_use]
     pub fn budget_at(&self, pace: Pace) -> u64 {
         permille_of(self.budget_bytes_per_s, u64::from(pace.permille())).max(self.floor_bytes_per_s)
-    }
-}
-
-/// Neither `auto` nor a number.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("'{0}' is neither auto nor a whole number")]
-pub struct BadThreshold(String);
-
-/// `auto`, or units of cost a second.
-impl FromStr for Threshold {
-    type Err = BadThreshold;
-
-    fn from_str(text: &str) -> Result<Threshold, BadThreshold> {
-        let number = |text: &str| text.parse().map(|units| Threshold::PerSecond(CostRate::per_second(units)));
-        if text == "auto" {
-            Ok(Threshold::Auto)
-        } else {
-            number(text).map_err(|_| BadThreshold(text.to_owned()))
-        }
-    }
-}
-
-impl fmt::Display for Threshold {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Threshold::Auto => f.write_str("auto"),
-            Threshold::PerSecond(rate) => rate.fmt(f),
-        }
-    }
-}
-
-/// `auto`, or bytes a second.
-impl FromStr for CopyBudget {
-    type Err = BadThreshold;
-
-    fn from_str(text: &str) -> Result<CopyBudget, BadThreshold> {
-        let number = |text: &str| text.parse().map(CopyBudget::PerSecond);
-        if text == "auto" {
-            Ok(CopyBudget::Auto)
-        } else {
-            number(text).map_err(|_| BadThreshold(text.to_owned()))
-        }
     }
 }

@@ -227,6 +227,10 @@ impl Core {
             members.extend(tally.missing.iter().filter(|process| !left_out.contains(&process.server)));
         }
         self.put_drained_last(chunk, meta, &mut members);
+        while let Some(surplus) = self.next_to_shed(chunk, meta, members.iter().map(|process| process.server))
+        {
+            members.retain(|process| process.server != surplus);
+        }
         // Others had these bytes too and are left out: one power cut must not take the last copy of them.
         if members.len() < self.state.min_write(meta) && asking.synced != Some(process) {
             return Verdict::Reconcile { base: process, settle: Settle::Keep };
@@ -357,6 +361,7 @@ impl Core {
                 self.soft.seen.insert(chunk.0, ());
             }
             self.tell_activated(index, chunk, &meta, &plan);
+            self.shed_by_recovery(chunk, &meta, &plan.left);
             if meta.members.len() < self.state.goal_of(&meta) {
                 let (members, urgent) =
                     (meta.members.len(), meta.members.len() < self.state.min_write(&meta));

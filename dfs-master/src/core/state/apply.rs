@@ -132,8 +132,9 @@ impl State {
             }
             Command::Recovering { chunks } => Outcome::of(self.recovering(chunks)),
             Command::Activate { chunks } => Outcome::of(self.activate(chunks)),
-            Command::AddLearners { learners } => Outcome::of(self.add_learners(learners)),
-            Command::Raise { learners } => Outcome::of(self.raise(learners)),
+            Command::AddLearners { learners } => Outcome::of(self.add_learners(learners, 1)),
+            Command::Raise { learners } => Outcome::of(self.raise(learners, 1)),
+            Command::RaiseParallel { learners } => Outcome::of(self.raise(learners, usize::MAX)),
             Command::DropLearners { learners } => Outcome::of(self.drop_learners(learners)),
             Command::CommitLearner { chunk, version, config, server } => {
                 Outcome::of(self.commit_learner(*chunk, *version, *config, *server))

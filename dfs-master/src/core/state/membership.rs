@@ -122,12 +122,13 @@ impl State {
         Answer::Done
     }
 
-    pub(super) fn add_learners(&mut self, learners: &[LearnerChange]) -> Answer {
+    /// Adds learners to chunks that have fewer than `most` and no other change in progress.
+    pub(super) fn add_learners(&mut self, learners: &[LearnerChange], most: usize) -> Answer {
         for LearnerChange { chunk, server } in learners {
             let Some(meta) = self.chunks.get(*chunk) else { continue };
             let room = meta.members.len() + meta.learners.len() < MEMBERS_MAX;
-            let quiet = meta.is_active() && meta.learners.is_empty() && meta.leaving.is_none();
-            if quiet && !meta.members.contains(*server) && room {
+            let quiet = meta.is_active() && meta.learners.len() < most && meta.leaving.is_none();
+            if quiet && !meta.members.contains(*server) && !meta.learners.contains(server) && room {
                 self.chunks.update(*chunk, |meta| meta.learners.push(*server));
             }
         }
@@ -145,8 +146,8 @@ impl State {
     }
 
     /// Learners for the sake of a chunk's load.
-    pub(super) fn raise(&mut self, learners: &[LearnerChange]) -> Answer {
-        let answer = self.add_learners(learners);
+    pub(super) fn raise(&mut self, learners: &[LearnerChange], most: usize) -> Answer {
+        let answer = self.add_learners(learners, most);
         for LearnerChange { chunk, server } in learners {
             if self.chunks.get(*chunk).is_some_and(|meta| meta.learners.contains(server)) {
                 Arc::make_mut(&mut self.for_load).insert(*chunk);

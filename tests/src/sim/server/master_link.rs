@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use dfs_chunkserver::core::io::Input;
 use dfs_proto::control::{
-    ChunkHeat, CopyReport, DiskReport, Heartbeat, HeartbeatReply, INVENTORY_PART, Inventory, LearnerReady,
-    Register, Registered, ServerLoad,
+    ChunkHeat, CopyReport, DiskReport, Heartbeat, HeartbeatReply, HeatDetail, INVENTORY_PART, Inventory,
+    LearnerReady, Register, Registered, ServerLoad,
 };
 use dfs_proto::frame::Outgoing;
 use dfs_proto::status::Status;
@@ -217,14 +217,18 @@ impl Running {
 
     /// A few programs read too little, and by fits and starts, for anything to be hot: what is read now and then counts as
     /// read a lot all the time.
-    fn hottest(&mut self, fabric: &Fabric, now: Micros) -> Vec<ChunkHeat> {
-        let mut hot = self.core.hottest(now, HOT_MAX);
+    fn hottest(&mut self, fabric: &Fabric, now: Micros) -> (Vec<ChunkHeat>, Vec<HeatDetail>) {
+        let (mut hot, mut details) = self.core.hottest(now, HOT_MAX);
         if fabric.heat {
-            for chunk in &mut hot {
+            for (chunk, detail) in hot.iter_mut().zip(&mut details) {
                 chunk.read_milli = if chunk.read_milli > READ_MILLI { HOT_MILLI } else { 0 };
+                detail.recent_milli = chunk.read_milli;
             }
+            // Simulated applications rarely pause for long. Unreported writes make raises race with them.
+            let hides_writes = !(fabric.now_us() / IDLE_TURN_US + 1).is_multiple_of(4);
+            details.iter_mut().for_each(|detail| detail.written &= !hides_writes);
         }
-        hot
+        (hot, details)
     }
 
     pub(super) fn heartbeat(&mut self, fabric: &mut Fabric) {
@@ -235,13 +239,15 @@ impl Running {
         let again = registered.heartbeat_ms * 1000;
         self.measure(fabric);
         let t_send = self.now(fabric);
+        let (hot, hot_detail) = self.hottest(fabric, t_send);
         let heartbeat = Heartbeat {
             boot: self.boot,
             t_send,
             applied: self.core.applied_events(),
             load: self.load(fabric),
             disks: vec![self.disk_report(fabric)],
-            hot: self.hottest(fabric, t_send),
+            hot,
+            hot_detail,
             lost: self.core.lost(t_send),
             key: self.core.newest_key(),
             scrub: self.core.scrub_report(t_send),

@@ -7,8 +7,8 @@ fn the_defaults_are_what_the_design_says() {
     let thresholds = Thresholds::default();
     thresholds.check().unwrap();
     let limits = thresholds.limits(&servers(5));
-    // 125 MB/s are 1907 times 64 KiB a second.
-    assert_eq!((limits.max.to_string(), limits.min.to_string()), ("476/s".to_owned(), "158/s".to_owned()));
+    // A quarter of 125 MB/s, in requests of 1 MiB that cost 17 units each.
+    assert_eq!((limits.max.to_string(), limits.min.to_string()), ("506/s".to_owned(), "168/s".to_owned()));
     assert_eq!((limits.max_replicas, limits.raise_after_ms, limits.lower_after_ms), (16, 3_000, 600_000));
     assert_eq!(limits.budget_bytes_per_s, 125_000_000);
     assert_eq!(thresholds.limits(&[]).max, CostRate(u64::MAX), "nobody is there: nothing is hot");
@@ -19,11 +19,11 @@ fn the_median_server_counts_and_not_those_that_are_away() {
     let mut view = servers(5);
     view[0].capacity_bytes_per_s = 1 << 40;
     view[1].capacity_bytes_per_s = 1 << 10;
-    assert_eq!(Thresholds::default().limits(&view).max.to_string(), "476/s");
+    assert_eq!(Thresholds::default().limits(&view).max.to_string(), "506/s");
     view[2].condition = Condition::Down;
     view[3].condition = Condition::Down;
     view[4].condition = Condition::Down;
-    assert_eq!(Thresholds::default().limits(&view).max.0, CostRate::of_capacity(1 << 10).0 / 4);
+    assert_eq!(Thresholds::default().limits(&view).max.0, 4);
 }
 
 /// Or a hot chunk of a young cluster, on two servers that are full, would wait until all others have been full.
@@ -33,20 +33,20 @@ fn what_is_assumed_of_servers_does_not_count_where_one_knows() {
     view.iter_mut().for_each(|server| {
         (server.capacity_bytes_per_s, server.capacity_assumed) = (1_250_000_000, true);
     });
-    assert_eq!(Thresholds::default().limits(&view).max.to_string(), "4768/s", "of nobody anything is known");
+    assert_eq!(Thresholds::default().limits(&view).max.to_string(), "5066/s", "of nobody anything is known");
     (view[1].capacity_bytes_per_s, view[1].capacity_assumed) = (125_000_000, false);
     let limits = Thresholds::default().limits(&view);
-    assert_eq!(limits.max.to_string(), "476/s");
+    assert_eq!(limits.max.to_string(), "506/s");
     assert_eq!(limits.budget_bytes_per_s, 6 * 125_000_000 / 5);
 }
 
 #[test]
 fn what_contradicts_itself_is_refused_in_words() {
     let said = |thresholds: Thresholds| thresholds.check().unwrap_err().to_string();
-    assert_eq!(
-        said(thresholds(300, 101)),
-        "the min threshold 101/s is above a third of the max threshold 300/s: replicas would come and go in turn; \
-         at most 100/s"
+    assert!(said(thresholds(300, 101)).contains("101 is above a third of the max threshold 300"));
+    assert!(
+        said(Thresholds { max: Threshold::BytesPerSecond(1 << 30), ..thresholds(300, 100) })
+            .contains("different units")
     );
     thresholds(300, 100).check().unwrap();
     assert!(said(thresholds(0, 0)).contains("max threshold is 0"));
@@ -58,22 +58,17 @@ fn what_contradicts_itself_is_refused_in_words() {
 }
 
 #[test]
-fn a_min_that_auto_makes_too_high_is_cut() {
+fn auto_max_yields_to_an_explicit_min() {
     let min = Threshold::PerSecond(CostRate::per_second(400));
     let limits = Thresholds { min, ..Thresholds::default() }.limits(&servers(5));
-    assert_eq!(limits.min.0, limits.max.0 / 3);
+    assert_eq!((limits.min.0, limits.max.0), (400_000, 1_200_000));
 }
 
 #[test]
-fn options_are_read_as_typed() {
-    assert_eq!("auto".parse(), Ok(Threshold::Auto));
-    assert_eq!("250".parse(), Ok(Threshold::PerSecond(CostRate::per_second(250))));
-    assert_eq!(
-        "1e3".parse::<Threshold>().unwrap_err().to_string(),
-        "'1e3' is neither auto nor a whole number"
-    );
-    assert_eq!("1000000".parse(), Ok(CopyBudget::PerSecond(1_000_000)));
-    assert_eq!(CostRate(1_500).to_string(), "1.5/s");
+fn auto_follows_the_slowest_holder() {
+    let profile = Profile { holder_capacity: Some(CostRate::per_second(200)), ..Profile::default() };
+    assert_eq!(Thresholds::default().limits(&servers(5)).for_chunk(profile).max, CostRate::per_second(50));
+    assert_eq!(limits(300, 100).for_chunk(profile).max, CostRate::per_second(300));
 }
 
 /// Two hot chunks do not both go to the server that is idle.

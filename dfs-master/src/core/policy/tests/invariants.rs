@@ -84,8 +84,10 @@ prop_compose! {
         budget_bytes in 0..(1_u64 << 29),
         surplus_permille in 0..=1000_u64,
         max_replicas in 1..=16_usize,
+        is_auto in any::<bool>(),
     ) -> (View, Thresholds) {
-        let thresholds = Thresholds { surplus_permille, max_replicas, ..thresholds(300, 100) };
+        let base = if is_auto { Thresholds::default() } else { thresholds(300, 100) };
+        let thresholds = Thresholds { surplus_permille, max_replicas, ..base };
         let mut view = View { servers, chunks: Vec::new(), budget_bytes };
         for (at, server) in (1..).zip(&mut view.servers) {
             server.server = num(at);
@@ -139,11 +141,11 @@ impl<'a> Checked<'a> {
         let bound = chunk.max_replicas.unwrap_or(16).min(self.thresholds.max_replicas).max(chunk.goal);
         assert!(chunk.replicas.len() + copies.len() <= bound, "{copies:?} of {bound}");
         assert!(copies.iter().any(|step| step.wave == 0));
-        assert!(chunk.replicas.iter().any(|server| self.server(*server).utilisation_permille > 600));
+        let is_busy = chunk.replicas.iter().any(|server| self.server(*server).utilisation_permille > 600);
+        assert!(is_busy || self.thresholds.max != Threshold::Auto);
         let mut has: BTreeMap<ServerNum, usize> = chunk.replicas.iter().map(|server| (*server, 0)).collect();
         for step in copies {
             assert!(has.get(&step.source).is_some_and(|ready| *ready <= step.wave), "{copies:?}");
-            assert!(chunk.closed || Some(&step.source) == chunk.replicas.first());
             assert_eq!(has.insert(step.target, step.wave + 1), None, "has a copy: {copies:?}");
             let target = self.server(step.target);
             assert!(target.is_serving());
@@ -201,7 +203,7 @@ proptest! {
         let allowed = (free.sum::<u64>() + surplus) * thresholds.surplus_permille / 1000;
         prop_assert!(outcome.copied_bytes == 0 || surplus + outcome.copied_bytes <= allowed);
         for (_, held) in &outcome.held {
-            prop_assert!(!held.to_string().is_empty());
+            prop_assert!(!sentence(held).is_empty());
         }
     }
 

@@ -28,7 +28,7 @@ pub(super) enum Sharing {
 /// How the copies of one chunk are made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Copying {
-    /// One after the other, each from all replicas at once: as the cluster does it.
+    /// One at a time, each from all replicas. This is a lower bound on the speed of the cluster's pipeline.
     Each,
     /// Each from one replica, several at once, new ones being sources for the next.
     Tree,

@@ -1,10 +1,10 @@
-//! Every row of the table in `docs/load.md` is what the code does.
+//! Every row of the table in `docs/design/load-policy.md` is what the code does.
 
 use super::*;
 
-const DOC: &str = include_str!("../../../../../docs/load.md");
-const HEADING: &str = "## The policy";
-const COLUMNS: [&str; 8] = ["case", "on", "read", "for", "holders", "besides", "then", "why"];
+const DOC: &str = include_str!("../../../../../docs/design/load-policy.md");
+const HEADING: &str = "## Decision table";
+const COLUMNS: [&str; 7] = ["Case", "Holders", "Load", "For", "Busy", "Conditions", "Outcome"];
 /// Cases that the text promises.
 const ROWS_MIN: usize = 50;
 
@@ -19,7 +19,6 @@ struct Row<'a> {
     holders_percent: u16,
     besides: Vec<&'a str>,
     then: &'a str,
-    why: &'a str,
 }
 
 /// The number in a cell such as `70 %`, `1000/s` or `s3`.
@@ -43,7 +42,7 @@ fn rows() -> Vec<Row<'static>> {
     assert_eq!(cells.next().expect("a head"), COLUMNS);
     assert!(cells.next().expect("a rule").iter().all(|cell| cell.starts_with("---")));
     let row = |cells: Vec<&'static str>| {
-        let [case, on, read, secs, holders, besides, then, why] = cells[..] else {
+        let [case, on, read, secs, holders, besides, then] = cells[..] else {
             panic!("a row has {} cells: {cells:?}", cells.len())
         };
         Row {
@@ -54,7 +53,6 @@ fn rows() -> Vec<Row<'static>> {
             holders_percent: small(holders),
             besides: besides.split(';').map(str::trim).filter(|word| !word.is_empty()).collect(),
             then,
-            why,
         }
     };
     cells.map(row).collect()
@@ -95,8 +93,9 @@ fn besides(case: &mut Case, on: &[u16], phrase: &str) {
         ["goal", goal] => chunk.goal = usize::from(small(goal)),
         ["directory", "max", max] => chunk.max_replicas = Some(usize::from(small(max))),
         ["max", "replicas", max] => case.thresholds.max_replicas = usize::from(small(max)),
-        ["open", "to", "a", "writer"] => chunk.written = true,
-        ["not", "closed"] => chunk.closed = false,
+        ["written"] => chunk.written = true,
+        ["auto"] => case.thresholds.max = Threshold::Auto,
+        [mib, "MiB", "left", "to", "read"] => chunk.remaining_bytes = Some(number(mib) << 20),
         ["being", "raised"] => chunk.under_way = Some(UnderWay::Raise { to_come: 1 }),
         ["decaying"] => case.decays = true,
         ["before", read] => case.before = number(read),
@@ -167,11 +166,11 @@ fn outcome(case: &Case) -> (String, String) {
     let outcome = decide(&case.view, &case.thresholds, secs(NOW));
     match (&outcome.decisions[..], &outcome.held[..]) {
         ([], []) => ("nothing".to_owned(), String::new()),
-        ([], [(_, held)]) => (format!("held: {}", held.name()), format!("{held}")),
+        ([], [(_, held)]) => (format!("held: {}", held.name()), sentence(held)),
         ([decision], []) => {
             let how = match &decision.kind {
                 Kind::Lower { server } => format!("lower {server}"),
-                Kind::Raise { copies } => format!("raise {}", waves(copies)),
+                Kind::Raise { copies } => format!("raise {}", targets(copies)),
             };
             (format!("{how}: {}", decision.reason.name()), format!("{}", decision.reason))
         }
@@ -179,14 +178,8 @@ fn outcome(case: &Case) -> (String, String) {
     }
 }
 
-/// `s1>s3 s2>s4, then s3>s5`.
-fn waves(copies: &[CopyStep]) -> String {
-    let last = copies.iter().map(|step| step.wave).max().unwrap_or(0);
-    let wave = |wave: usize| {
-        let steps = copies.iter().filter(|step| step.wave == wave);
-        steps.map(|step| format!("{}>{}", step.source, step.target)).collect::<Vec<_>>().join(" ")
-    };
-    (0..=last).map(wave).collect::<Vec<_>>().join(", then ")
+fn targets(copies: &[CopyStep]) -> String {
+    copies.iter().map(|step| step.target.to_string()).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -194,16 +187,20 @@ fn every_row_of_the_table_is_what_the_code_does() {
     let rows = rows();
     assert!(rows.len() >= ROWS_MIN, "{} rows", rows.len());
     let mut wrong = Vec::new();
+    let mut sentences = String::new();
     for row in &rows {
         let mut case = case(row);
         case.thresholds.check().unwrap();
         watch(row, &mut case);
         let (then, why) = outcome(&case);
-        if (then.as_str(), why.as_str()) != (row.then, row.why) {
+        sentences.push_str(format!("{}: {why}", row.case).trim_end());
+        sentences.push('\n');
+        if then != row.then {
             wrong.push(format!("{}: the code comes to\n| {then} | {why} |", row.case));
         }
     }
     assert!(wrong.is_empty(), "{} of {} rows:\n{}", wrong.len(), rows.len(), wrong.join("\n"));
+    assert!(sentences == include_str!("sentences.txt"), "the explanations are now:\n{sentences}");
 }
 
 /// Whatever the policy can say stands in the table.
@@ -224,6 +221,7 @@ fn the_table_has_every_reason() {
         "not-hot-long-enough",
         "holders-idle",
         "written",
+        "read-once",
         "cooldown",
         "no-server",
         "no-idle-server",
