@@ -48,6 +48,21 @@ for name in dfs-master dfs-chunkserver dfs-client dfs-tools; do
   echo "$name: $(files "$work/$name.rpm" | wc -l) files and $scripts scripts in both"
 done
 
+# The client package adds fuse.dfs to updatedb's PRUNEFS once, and its removal restores the file.
+mkdir "$work/etc"
+client_script() {
+  unshare -m sh -ec 'mount -t tmpfs none /run; mount --bind "$0" /etc; exec sh "$@"' "$work/etc" "$work/dfs-client.control/$1" "$2"
+}
+client_script postinst configure
+for line in 'PRUNEFS="nfs afs"' 'PRUNEFS = "nfs"' 'PRUNEFS="nfs fuse.dfs afs"'; do
+  echo "$line" >"$work/etc/updatedb.conf"
+  client_script postinst triggered
+  client_script postinst configure
+  [ "$(grep ^PRUNEFS "$work/etc/updatedb.conf" | grep -o 'fuse\.dfs')" = fuse.dfs ] || die "fuse.dfs was not added once to $line"
+  client_script postrm remove
+  [ "$(cat "$work/etc/updatedb.conf")" = "$line" ] || die "removal did not restore $line"
+done
+
 # Packages that differ have to be found so, or the looks above say nothing.
 rm "$work/dfs-tools.rpm/usr/bin/dfs"
 if same "$work/dfs-tools.deb" "$work/dfs-tools.rpm" >/dev/null; then die "a file that is missing is not found"; fi

@@ -41,11 +41,13 @@ need_built_tool() {
 
 need_fuse() { [ -c /dev/fuse ] || die "/dev/fuse is missing: load the fuse module, or give the container the device"; }
 
-# build_daemons: what a cluster runs and the `dfs` command: a third of the time of build_release.
+# build_daemons: builds the daemons and the `dfs` command with the quick profile, showing progress. Sets $bin.
 build_daemons() {
   [ -z "${DFS_BIN:-}" ] || return 0
-  say "building dfs"
-  (cd "$root" && cargo build --release --quiet --locked -p dfs-master -p dfs-chunkserver -p dfs-fuse -p dfs-cli)
+  command -v cargo >/dev/null || die "cargo was not found: install Rust 1.95 or later, for example with rustup"
+  say "building dfs; the first build takes a few minutes"
+  (cd "$root" && cargo build --profile quick --locked --target-dir target -p dfs-master -p dfs-chunkserver -p dfs-fuse -p dfs-cli)
+  bin=$root/target/quick
 }
 
 # Not when DFS_BIN says which binaries to use.

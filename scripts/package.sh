@@ -81,6 +81,7 @@ make_rpm() {
     (cd "$tree" && find . -mindepth 1 \( -path './usr/share/doc/*' -o -path ./etc/dfs \) -type d -printf '%%dir "/%P"\n' -o \
       -path './etc/*' ! -type d -printf '%%config(noreplace) "/%P"\n' -o ! -type d -printf '"/%P"\n')
     scriptlet post postinst 'if [ "$1" -gt 1 ]; then set -- configure older; else set -- configure; fi'
+    [ "$name" != dfs-client ] || scriptlet 'triggerin -- plocate, mlocate' postinst 'set -- triggered'
     scriptlet preun prerm 'if [ "$1" = 0 ]; then set -- remove; else set -- upgrade; fi'
     scriptlet postun postrm 'if [ "$1" = 0 ]; then set -- purge; else set -- upgrade; fi'
   } >"$spec"
@@ -113,6 +114,7 @@ make_deb() {
   mv "$stage/md5sums" "$tree/DEBIAN/"
   (cd "$tree" && find etc -type f -printf '/%p\n' 2>/dev/null) >"$tree/DEBIAN/conffiles" || rm "$tree/DEBIAN/conffiles"
   [ -z "$scripts" ] || install -m 755 "$scripts"/* "$tree/DEBIAN/"
+  [ ! -e "$tree/DEBIAN/triggers" ] || chmod 644 "$tree/DEBIAN/triggers"
   dpkg-deb --root-owner-group -Zxz -z1 --build "$tree" "$out/" >/dev/null
 }
 

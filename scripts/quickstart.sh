@@ -18,10 +18,10 @@ say "cp, cat and ls"
 set -x
 rm -rf "$mnt/docs"
 cp -a "$root/docs" "$mnt/docs"
-cat "$mnt/docs/semantics.md" | head -n 3
+cat "$mnt/docs/README.md" | head -n 3
 ls -l "$mnt/docs"
 diff -r "$root/docs" "$mnt/docs"
-dfs file info "$mnt/docs/semantics.md"
+dfs file info "$mnt/docs/README.md"
 dfs --master "$(dfs dev addr --dir "$dir/cluster")" status
 { set +x; } 2>/dev/null
 
@@ -33,7 +33,10 @@ The cluster is mounted at $mnt. Try:
   cp -a /usr/include $mnt/ && diff -r /usr/include $mnt/include
   dfs server list
   dfs dev demo  --dir $dir/cluster          # watch a hot file gain and lose replicas
-  dfs dev kill  --dir $dir/cluster cs1      # reads go on from the other replicas
+  dfs dev kill  --dir $dir/cluster cs1      # reads continue from the other replicas
   dfs dev start --dir $dir/cluster cs1
   dfs dev down  --dir $dir/cluster          # stops it, keeps the data; --wipe deletes it
+
+Status page: http://$(dfs dev admin --dir "$dir/cluster" master)/
+This build is only partly optimised. Use the packages or cargo build --release for production and benchmarks.
 T

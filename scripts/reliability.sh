@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Runs everything that breaks things, for a release, and writes what came of it into docs/reliability.md. As root, on a machine
+# Runs everything that breaks things, for a release, and writes what came of it into docs/evidence/reliability.md. As root, on a machine
 # that does nothing else; hours with the sizes here.
 # Usage: scripts/reliability.sh [PART...]   parts: simulate powercut crashimages flips matrix planted; all if none is given
-#        scripts/reliability.sh --render    only writes the tables anew, from the records in docs/reliability/
+#        scripts/reliability.sh --render    only writes the tables anew, from the records in docs/evidence/reliability/
 #        scripts/reliability.sh --check     fails if they are not what the records say
 # SEED and SEEDS (in whole slices of 5,000), CUTS (on each filesystem), IMAGES, FLIPS and TIMES (of the matrix) choose other sizes.
-# Slices that are recorded of this build are not run again; those of older builds are kept until it has 200,000 seeds.
+# Slices that are recorded of this build are not run again; the last complete run is kept until it has 200,000 seeds.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 need_packages jq
-page=docs/reliability.md records=docs/reliability
-begin='<!-- Written by scripts/reliability.sh from the records in docs/reliability/. -->' end='<!-- Until here. -->'
+page=docs/evidence/reliability.md records=docs/evidence/reliability
+begin='<!-- Written by scripts/reliability.sh from the records in docs/evidence/reliability/. -->' end='<!-- Until here. -->'
 
 # The page with its tables as the records have them.
 render() {
@@ -69,6 +69,9 @@ simulate() {
   local seed=${SEED:-1} seeds=${SEEDS:-$WHOLE_RUN}
   # Nobody knows whether a changed tree is the same as then.
   keep_seeds '.commit | endswith("+") | not'
+  local complete
+  complete=$(jq -sc "group_by(.commit) | map(select((map(.figures.seeds) | add) >= $WHOLE_RUN))[0][0].commit" $seeds_run)
+  keep_seeds ".commit == \$build or .commit == $complete"
   export -f slice
   export bin build seeds_run SLICE
   seq $((seed - (seed - 1) % SLICE)) $SLICE $((seed + seeds - 1)) | grep -vxFf <(recorded '.[].first') |

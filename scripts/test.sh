@@ -89,14 +89,17 @@ done
 [ -z "$failed" ] || die "tests failed"
 took "tests done"
 hear_of packages
+beside reference scripts/reference.sh --check
 beside automount scripts/test-automount.sh
 beside compatibility scripts/test-compat.sh
 # The machines leave a processor free, and nothing else needs cargo's lock any more.
 beside lints idly scripts/check.sh
 scripts/test-systemd.sh five; took "machines done"
 for name in "${!beside[@]}"; do hear_of "$name"; done
+scripts/test-manual.sh; took "manual done"
 # Runs alone: other load would move the bottlenecks that it sets up.
 scripts/test-load.sh; took "load-adaptive replication done"
 # Runs alone: emulation needs both processors.
 scripts/test-kernel.sh; took "oldest kernel done"
+scripts/test-install.sh; took "quickstart and cargo install done"
 say "all passed"

@@ -19,7 +19,7 @@ pub struct AdminArgs {
     /// port 0 takes a free one. Without this option, masters and chunk servers try 127.0.0.1 and mounts open no port
     #[arg(long, value_name = "HOST[:PORT]")]
     pub admin: Option<String>,
-    /// File that gets the admin port's address
+    /// Write the admin port's address to this file
     #[arg(long, value_name = "PATH")]
     pub admin_port_file: Option<PathBuf>,
 }
@@ -33,7 +33,22 @@ pub enum BadAdmin {
     Bind(Endpoint, std::io::Error),
 }
 
+fn parse(text: &str, default_port: u16) -> Result<Option<Endpoint>, BadAdmin> {
+    if text.trim().eq_ignore_ascii_case(OFF) {
+        return Ok(None);
+    }
+    Endpoint::parse(text, default_port).map(Some).map_err(|_| BadAdmin::Address(text.to_owned()))
+}
+
 impl AdminArgs {
+    /// Validates the address without binding it.
+    ///
+    /// # Errors
+    /// If it is malformed.
+    pub fn check(&self) -> Result<(), BadAdmin> {
+        self.admin.as_deref().map_or(Ok(()), |text| parse(text, 0).map(drop))
+    }
+
     /// Opens the port. Where nobody chose one, `default` is tried; if another process has that, the daemon goes on
     /// without, and its log says so: what it serves matters more.
     ///
@@ -45,18 +60,14 @@ impl AdminArgs {
             return match Bound::new(&addr, self.admin_port_file.clone()) {
                 Ok(bound) => Ok(Some(bound)),
                 Err(error) => {
-                    log::warn!("no admin port: {}", BadAdmin::Bind(addr, error));
+                    log::warn!("running with no admin port: {}", BadAdmin::Bind(addr, error));
                     Ok(None)
                 }
             };
         };
-        if text == OFF {
-            return Ok(None);
-        }
         // Only mounts have no default address.
         let default_port = default.map_or(port::MOUNT_ADMIN, |addr| addr.port());
-        let addr =
-            Endpoint::parse(text, default_port).map_err(|_no_address| BadAdmin::Address(text.to_owned()))?;
+        let Some(addr) = parse(text, default_port)? else { return Ok(None) };
         let bound = Bound::new(&addr, self.admin_port_file.clone());
         bound.map(Some).map_err(|error| BadAdmin::Bind(addr, error))
     }

@@ -43,11 +43,11 @@ impl Inside {
                 drop(place);
                 answer
             });
-            answered.await.map_err(|ended| format!("the daemon did not answer: {ended}"))?
+            answered.await.map_err(|ended| format!("the daemon did not reply: {ended}"))?
         };
         let hangs = |_elapsed| {
             format!(
-                "the daemon did not answer within {} s: it hangs, or its machine is overloaded",
+                "the daemon did not reply within {} s: it hangs or its host is overloaded",
                 LIMIT.as_secs()
             )
         };

@@ -18,11 +18,12 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use dfs_disk::real::replace_file_at;
 use dfs_proto::conn::Endpoint;
+use dfs_proto::words::printable;
 use prometheus_client::encoding::prometheus_text;
 
 use crate::host::is_of_this_machine;
 use crate::inside::Inside;
-use crate::listen::Bounded;
+use crate::listen::{self, Bounded, Connection};
 use crate::{Daemon, page};
 
 /// What a page from here may load: its own files, and nothing of anybody else.
@@ -75,7 +76,8 @@ impl Bound {
             .route("/readyz", get(readyz))
             .route("/metrics", get(metrics))
             .with_state(here);
-        let routes = secured(own.merge(more));
+        let routes = secured(own.merge(more)).layer(middleware::from_fn(listen::track));
+        let limit = listen::limit();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let serve = async move {
             drop(tokio::spawn(beside));
@@ -85,19 +87,21 @@ impl Bound {
                 if listener.local_addr()?.ip().is_loopback() {
                     routes = routes.layer(middleware::from_fn_with_state(name.clone(), only_this_machine));
                 }
-                let listener = Bounded::new(tokio::net::TcpListener::from_std(listener)?);
+                let listener = tokio::net::TcpListener::from_std(listener)?;
+                let listener = Bounded { listener, limit: Arc::clone(&limit) };
+                let routes = routes.into_make_service_with_connect_info::<Connection>();
                 servers.spawn(axum::serve(listener, routes).into_future());
             }
             servers.join_all().await.into_iter().collect::<io::Result<()>>()
         };
         std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
             if let Err(error) = runtime.block_on(serve) {
-                log::error!("the admin port ended: {error}");
+                log::error!("the admin server stopped: {error}");
             }
         })?;
         if let Some(path) = port_file {
             let told = replace_file_at(&path, format!("{addr}\n").as_bytes());
-            told.with_context(|| format!("can't write {}", path.display()))?;
+            told.with_context(|| format!("cannot write {}", path.display()))?;
         }
         log::info!("admin port at {addr}");
         Ok(())
@@ -131,7 +135,7 @@ async fn only_this_machine(State(name): State<Option<String>>, request: Request,
         return next.run(request).await;
     }
     let why =
-        "this port is for this machine: ask for it as localhost, or open it to a network with --admin\n";
+        "unexpected Host header: connect as localhost, or expose this port to the network with --admin\n";
     (StatusCode::MISDIRECTED_REQUEST, why).into_response()
 }
 
@@ -139,7 +143,7 @@ async fn only_this_machine(State(name): State<Option<String>>, request: Request,
 fn verdict(said: Result<(), String>) -> Response {
     match said {
         Ok(()) => (StatusCode::OK, "ok\n").into_response(),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", printable(&why))).into_response(),
     }
 }
 
@@ -158,6 +162,6 @@ async fn metrics(State(here): State<Here>) -> Response {
     };
     match text {
         Ok(text) => ([(CONTENT_TYPE, prometheus_text::CONTENT_TYPE)], text).into_response(),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", printable(&why))).into_response(),
     }
 }

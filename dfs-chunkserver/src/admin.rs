@@ -42,11 +42,10 @@ impl Daemon for Port {
         let server = Arc::clone(&self.0);
         Box::pin(async move {
             if !server.with_core(|core| core.has_lease(clock::now())) {
-                return Err(
-                    "no lease: the master does not answer, or has not taken this server in; it serves \
-                            nothing until then"
-                        .to_owned(),
-                );
+                return Err("no lease: the master is unreachable or has not accepted this server".to_owned());
+            }
+            if dfs_daemon::descriptors::exhausted() {
+                return Err("out of file descriptors: raise LimitNOFILE= or `ulimit -Hn`".to_owned());
             }
             disks_answer(&server).await
         })
@@ -75,12 +74,12 @@ async fn disks_answer(server: &Server) -> Result<(), String> {
     for (disk, queued, told) in asked {
         let path = disk.path.display();
         if !queued {
-            return Err(format!("disk {path}: too much waits for it"));
+            return Err(format!("disk {path}: the I/O queue is full"));
         }
         match tokio::time::timeout(DISK_LIMIT, told).await {
             Ok(Ok(Ok(_space))) => {}
             Ok(Ok(Err(error))) => return Err(format!("disk {path}: {error}")),
-            Ok(Err(_)) | Err(_) => return Err(format!("disk {path} does not answer: it hangs")),
+            Ok(Err(_)) | Err(_) => return Err(format!("disk {path} is unresponsive")),
         }
     }
     Ok(())

@@ -1,20 +1,25 @@
 //! The command line as typed ([`Args`]), and as checked ([`Config`]).
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Parser;
-use dfs_admin::AdminArgs;
+use dfs_admin::{AdminArgs, BadAdmin};
 use dfs_daemon::settings::FileArgs;
 use dfs_proto::conn::{BadEndpoint, Endpoint, port};
+use dfs_proto::values;
 
 /// Disk threads beyond this only wait for one another.
 const IO_THREADS_MAX: usize = 64;
+const MEGABYTE: u64 = 1_000_000;
+const DAY: Duration = Duration::from_hours(24);
 
-/// The dfs chunk server: keeps replicas on local disks and serves them.
+/// The dfs chunk server: stores chunk replicas on local disks and serves them to clients.
 #[derive(Parser, Clone, Debug)]
 #[command(
     version,
-    after_help = "`dfs-chunkserver headers --disk DIR` prints what the headers on a stopped server's disk say."
+    after_help = "Example:\n  dfs-chunkserver --master master1 --disk /srv/dfs/disk1\n\n`dfs-chunkserver headers \
+         --disk DIR` prints the replica headers on a stopped server's disk."
 )]
 pub struct Args {
     /// The master's HOST or HOST:PORT (default port 9400), or unix:/PATH
@@ -23,34 +28,35 @@ pub struct Args {
     /// Address to listen on. A name stands for all its local addresses; port 0 takes a free port
     #[arg(long, value_name = "HOST[:PORT]", default_value = "0.0.0.0:9720")]
     pub listen: String,
-    /// Address that clients and other servers dial. Host and port default to those of --listen
+    /// Address that clients and other servers connect to, or `auto`. Defaults to --listen or, if that is a wildcard, to
+    /// the local address of the route to the master
     #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Option<String>,
-    /// Unix socket for mounts and servers on this host
+    /// Also listen on this Unix socket, for clients and servers on the same host
     #[arg(long, value_name = "PATH")]
     pub unix: Option<PathBuf>,
-    /// Directory of a disk, an empty one at first; may be given several times
+    /// Storage directory, which must exist and be empty on first use. Repeat for each disk
     #[arg(long = "disk", value_name = "DIR", required = true)]
     pub disks: Vec<PathBuf>,
-    /// KEY=VALUE for placement, such as rack=r1; may be given several times
+    /// Label for replica placement, such as rack=r1. Can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
-    /// Name of this server for people; the host's name if not given
+    /// Server name in commands and status output. Defaults to the host name
     #[arg(long)]
     pub name: Option<String>,
-    /// File that gets the bound address once the server serves
+    /// Write the bound address to this file once the server is ready
     #[arg(long, value_name = "PATH")]
     pub port_file: Option<PathBuf>,
-    /// Threads for each disk
+    /// I/O threads per disk (1 to 64)
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub io_threads: usize,
-    /// What this server can move, in MB/s: tells how much of that is in use. Learned if not given, from the seconds
-    /// in which it could not move more; 1250 until there were any since it started
-    #[arg(long, value_name = "MB/S")]
+    /// Maximum throughput, used to compute utilization: 125MB/s, 10Gbit, or a bare number in MB/s. The default,
+    /// `auto`, estimates it from the link speed and the throughput measured under saturation
+    #[arg(long, value_name = "RATE", value_parser = capacity)]
     pub capacity: Option<u64>,
-    /// Every replica is compared with its checksums once in so many days, while its disk has nothing else to do
-    #[arg(long, value_name = "DAYS", default_value_t = 14, value_parser = clap::value_parser!(u64).range(1..=3650))]
-    pub scrub_days: u64,
+    /// Period in which idle disks verify the checksums of every replica: 36h, 2w, or a bare number of days
+    #[arg(long = "scrub-days", visible_alias = "scrub-period", value_name = "DURATION", default_value = "14", value_parser = scrub_period_ms)]
+    pub scrub_period_ms: u64,
     #[command(flatten)]
     pub admin: AdminArgs,
     #[command(flatten)]
@@ -63,7 +69,7 @@ pub struct Config {
     /// Resolved again at each dial.
     pub master: Endpoint,
     pub listen: Endpoint,
-    /// Port 0 stands for the bound port.
+    /// Port 0 stands for the bound port. A wildcard is replaced at startup by the detected address.
     pub advertise: Endpoint,
     pub unix: Option<PathBuf>,
     pub disks: Vec<PathBuf>,
@@ -86,9 +92,9 @@ pub enum BadConfig {
     Listen(String),
     #[error("--advertise {0}: expected HOST[:PORT] without a wildcard, such as node1 or 10.0.0.5:9720")]
     Advertise(String),
-    #[error("--listen {0} does not say which address others can dial: add --advertise HOST[:PORT]")]
-    Wildcard(String),
-    #[error("--label {0}: expected KEY=VALUE")]
+    #[error(transparent)]
+    Admin(#[from] BadAdmin),
+    #[error("--label {0}: expected KEY=VALUE, such as rack=r1")]
     Label(String),
     #[error("--disk {0} is given twice")]
     SameDisk(PathBuf),
@@ -102,17 +108,17 @@ impl Args {
     /// # Errors
     /// The first thing that is wrong.
     pub fn check(self) -> Result<Config, BadConfig> {
+        self.admin.check()?;
         let master = Endpoint::parse(&self.master, port::MASTER).map_err(BadConfig::Master)?;
         let listen = match Endpoint::parse(&self.listen, port::CHUNK_SERVER) {
             Ok(listen) if listen.port().is_some() => listen,
             Ok(_) | Err(_) => return Err(BadConfig::Listen(self.listen)),
         };
-        let advertise = match self.advertise {
+        let advertise = match self.advertise.filter(|text| !values::is_auto(text)) {
             Some(text) => match Endpoint::parse(&text, 0) {
                 Ok(advertise) if !advertise.is_wildcard() => advertise,
                 Ok(_) | Err(_) => return Err(BadConfig::Advertise(text)),
             },
-            None if listen.is_wildcard() => return Err(BadConfig::Wildcard(self.listen)),
             None => listen.clone(),
         };
         let mut labels = Vec::with_capacity(self.labels.len());
@@ -139,11 +145,32 @@ impl Args {
             name: self.name.unwrap_or_else(host_name),
             port_file: self.port_file,
             io_threads: self.io_threads,
-            capacity_bytes_per_s: self.capacity.map(|mb| mb.max(1).saturating_mul(1_000_000)),
-            scrub_period_ms: self.scrub_days.saturating_mul(24 * 3_600_000),
+            capacity_bytes_per_s: self.capacity.filter(|rate| *rate > 0),
+            scrub_period_ms: self.scrub_period_ms,
             admin: self.admin,
         })
     }
+}
+
+/// Parses bytes per second, with 0 for `auto`.
+fn capacity(text: &str) -> Result<u64, String> {
+    if values::is_auto(text) {
+        return Ok(0);
+    }
+    match values::rate(text, MEGABYTE).map_err(|error| error.to_string())? {
+        // Version 0.2.0 rounded 0 up to the minimum.
+        0 => Ok(MEGABYTE),
+        1..MEGABYTE => Err("the minimum is 1MB/s; use a value such as 125MB/s or 10Gbit".to_owned()),
+        rate => Ok(rate),
+    }
+}
+
+fn scrub_period_ms(text: &str) -> Result<u64, String> {
+    let period = values::duration(text, Some(DAY)).map_err(|error| error.to_string())?;
+    if !(DAY..=DAY * 3650).contains(&period) {
+        return Err("expected 1 to 3650 days; use a value such as 14d".to_owned());
+    }
+    Ok(period.as_secs() * 1000)
 }
 
 fn host_name() -> String {
@@ -160,9 +187,21 @@ mod tests {
     }
 
     #[test]
+    fn values_take_units() {
+        for (rate, period) in [("125", "14"), ("1Gbit", "2w"), ("125MB/s", "336h")] {
+            let config = check(&["--capacity", rate, "--scrub-days", period]).unwrap();
+            assert_eq!(
+                (config.capacity_bytes_per_s, config.scrub_period_ms),
+                (Some(125_000_000), 1_209_600_000)
+            );
+        }
+        assert_eq!(check(&["--capacity", "AUTO"]).unwrap().capacity_bytes_per_s, None);
+    }
+
+    #[test]
     fn what_is_wrong_is_said() {
         assert!(check(&["--listen", "127.0.0.1:0"]).is_ok());
-        assert!(matches!(check(&[]), Err(BadConfig::Wildcard(_))));
+        assert!(check(&[]).unwrap().advertise.is_wildcard());
         assert!(check(&["--advertise", "10.0.0.5:1"]).is_ok());
         assert!(matches!(check(&["--listen", "x:y"]), Err(BadConfig::Listen(_))));
         for wrong in ["0.0.0.0", "[::]:1", "0:1", "a:b", "9720"] {

@@ -73,7 +73,7 @@ impl Said {
     fn trouble(&self, why: &str) {
         let news = self.with(|known| known.trouble.replace(why.to_owned()).as_deref() != Some(why));
         if news {
-            log::warn!("the copy of the master's log does not go on: {why}");
+            log::warn!("cannot update the metadata log mirror: {why}");
         }
     }
 }

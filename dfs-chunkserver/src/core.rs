@@ -441,7 +441,7 @@ impl Core {
             return Err(Status::Behind);
         }
         if generation > self.generation {
-            log::warn!("the cluster is of generation {generation} now, was of {}", self.generation);
+            log::warn!("the cluster generation changed from {} to {generation}", self.generation);
             (self.generation, self.max_term, self.max_index) = (generation, Term(0), LogIndex(0));
         }
         Ok(())
@@ -541,7 +541,7 @@ fn newest(
         if replicas > 0 {
             log::warn!(
                 disk:% = setup.id, replicas;
-                "another disk of this server has newer replicas of these chunks; those here are not used"
+                "ignoring stale replicas: another disk of this server has newer versions"
             );
         }
     }

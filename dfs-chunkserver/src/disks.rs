@@ -71,6 +71,8 @@ pub(crate) struct DiskHandle {
     measured: AtomicU64,
     /// For how many seconds it has not answered, while another disk of the server does; else 0.
     hangs_s: AtomicU64,
+    /// Device number of the filesystem, read once because a disk can hang.
+    pub(crate) device: Option<u64>,
 }
 
 /// How long the disk takes, since the process began.
@@ -126,6 +128,7 @@ impl DiskHandle {
             })?;
         }
         Ok(DiskHandle {
+            device: rustix::fs::stat(&path).ok().map(|stat| stat.st_dev),
             store,
             path,
             os_boot,
@@ -245,7 +248,7 @@ impl DiskHandle {
         self.tidy_soon();
         self.count_error(&done);
         if done == DiskDone::Failed(DiskFault::Io) {
-            log::error!(disk:% = self.path.display(); "a write failed; see the kernel's log");
+            log::error!(disk:% = self.path.display(); "a write failed; see the kernel log");
         }
         done
     }
@@ -274,7 +277,7 @@ impl DiskHandle {
         let failed = self.store.metrics().failed;
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         if failures.see(failed, clock::now()) && !self.store.suspect() {
-            log::error!("disk {}: replicas have failed one after the other", self.path.display());
+            log::error!("disk {}: several consecutive replicas have failed", self.path.display());
             let store = Arc::clone(&self.store);
             // What is noted on the disk may take long.
             self.queue.push(Box::new(move || store.distrust()), Bound::Exempt);
@@ -324,7 +327,7 @@ impl DiskHandle {
     /// For how many seconds the disk was not measured, if these are too many.
     pub(crate) fn silent_s(&self, now: Micros) -> Option<u64> {
         let silent_ms = now.ms_since(Micros(self.measured.load(Ordering::Relaxed)));
-        (silent_ms >= SILENT_MS).then_some(silent_ms / 1000)
+        (silent_ms >= SILENT_MS && !dfs_daemon::descriptors::exhausted()).then_some(silent_ms / 1000)
     }
 
     /// Whether the disk answers, and takes writes.
@@ -341,7 +344,7 @@ impl DiskHandle {
         let before_s = self.hangs_s.swap(hangs_s, Ordering::Relaxed);
         if (before_s == 0) != (hangs_s == 0) {
             let what =
-                if hangs_s > 0 { "does not answer, and gets no new replicas" } else { "answers again" };
+                if hangs_s > 0 { "is unresponsive and gets no new replicas" } else { "is responding again" };
             log::warn!(disk:% = self.path.display(); "the disk {what}");
         }
         hangs_s > 0

@@ -52,7 +52,7 @@ impl Handler for Public {
                 self.message::<Sync>(&frame, reply, |call, body| Input::Sync { call, chunks: body.chunks })
             }
             Op::Forward | Op::ForwardSync | Op::Committed | Op::AskMend if !from_server => {
-                reply.fail(Status::WrongRole, "only chunk servers forward");
+                reply.fail(Status::WrongRole, "only chunk servers may forward writes");
             }
             Op::Forward => self.forward(frame, reply),
             Op::ForwardSync => {
@@ -77,7 +77,9 @@ impl Handler for Public {
                 }
                 Err(error) => reply.fail(Status::Malformed, &error.to_string()),
             },
-            _ => reply.fail(Status::WrongRole, "a chunk server does not serve this here"),
+            _ => {
+                reply.fail(Status::WrongRole, "this is a chunk server, which does not support this operation")
+            }
         }
     }
 
@@ -127,7 +129,7 @@ impl Public {
 
     fn probe_peers(&self, conn: &Conn, frame: &Frame, reply: Responder) {
         if !matches!(&conn.peer().said, PeerSaid::Hello(hello) if hello.role == Role::Tool) {
-            return reply.fail(Status::WrongRole, "only an operator's tool may probe peers");
+            return reply.fail(Status::WrongRole, "only administrative tools may probe peers");
         }
         let servers = match frame.decode() {
             Ok(ProbePeers { servers }) if servers.len() <= PROBES_MAX => servers,
@@ -208,7 +210,7 @@ impl Handler for FromMaster {
             Op::Examine => {
                 take_message::<Examine>(server, &frame, reply, |call, body| Input::Examine { call, body })
             }
-            _ => reply.fail(Status::UnknownOp, "no command of a master to a chunk server"),
+            _ => reply.fail(Status::UnknownOp, "unsupported command from the master"),
         }
     }
 }

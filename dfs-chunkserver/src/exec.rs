@@ -241,7 +241,9 @@ fn begin_learner<D: Disk>(
         };
         match store.set_header(header.chunk, &change, Durability::Synced) {
             Ok(_) => return Ok(()),
-            Err(error) => log::warn!(chunk:% = header.chunk; "filled from nothing: {error}"),
+            Err(error) => {
+                log::warn!(chunk:% = header.chunk; "cannot reuse the stale replica, so the whole chunk will be copied: {error}")
+            }
         }
     }
     if store.contains(header.chunk) {
@@ -345,7 +347,7 @@ fn reconcile<D: Disk>(store: &Store<D>, chunk: ChunkId, settle: Settle) -> DiskD
         let bad = if settle == Settle::Keep { Vec::new() } else { store.verify(chunk)?.bad };
         for block in bad {
             if settle == Settle::Zeros {
-                log::warn!(chunk:%, block; "an operator gives a block up; it becomes zeros");
+                log::warn!(chunk:%, block; "replacing an unrecoverable block with zeros at an operator's request");
                 store.repair_hole(chunk, block)?;
                 torn += 1;
             } else {

@@ -15,14 +15,14 @@ use dfs_proto::units::Timespec;
 use crate::copy;
 use crate::store::{Header, OpenError, Survey, Whose, chunk_file, survey, survey_label};
 
-/// Print what the headers of all replicas on the disks of a stopped server say, one JSON object a line
+/// Print the replica headers on a stopped server's disks, as one JSON object per line
 #[derive(Parser, Clone, Debug)]
 #[command(name = "dfs-chunkserver headers", version)]
 pub struct HeadersArgs {
-    /// Directory of a disk; may be given several times
+    /// Storage directory. Repeat for each disk
     #[arg(long = "disk", value_name = "DIR", required = true)]
     pub disks: Vec<PathBuf>,
-    /// In place of replicas, list the copies of the master's log
+    /// List the metadata log mirrors instead of the replicas
     #[arg(long)]
     pub copies: bool,
 }
@@ -34,7 +34,7 @@ pub enum HeadersError {
     Disk { path: PathBuf, source: OpenError },
     #[error("disk {path}: {source}")]
     Directory { path: PathBuf, source: std::io::Error },
-    #[error("the listing: {0}")]
+    #[error("cannot write the listing: {0}")]
     Output(#[from] std::io::Error),
 }
 

@@ -67,8 +67,8 @@ impl Link {
                 Ok(conn) => {
                     told.clear();
                     let error = self.serve(&conn, &mut reports, &mut pause).await;
-                    log::warn!("the master: {error}; connecting again");
-                    notify::status(&format!("the connection to the master broke: {error}; connecting again"));
+                    log::warn!("disconnected from the master: {error}; reconnecting");
+                    notify::status(&format!("disconnected from the master: {error}; reconnecting"));
                     self.conn.send_replace(None);
                     self.server.input(Input::MasterLost);
                     conn.close();
@@ -77,8 +77,8 @@ impl Link {
                 Err(error) if told == error.to_string() => log::debug!("{error}"),
                 Err(error) => {
                     told = error.to_string();
-                    log::warn!("no connection to the master: {told}; trying on");
-                    notify::status(&format!("no connection to the master: {told}; trying on"));
+                    log::warn!("no connection to the master: {told}; retrying");
+                    notify::status(&format!("no connection to the master: {told}; retrying"));
                 }
             }
             tokio::time::sleep(pause).await;
@@ -119,7 +119,7 @@ impl Link {
             if let Err(error) = self.beat_until_refused(conn, &registered, reports).await {
                 return error;
             }
-            log::info!("the master wants a new registration");
+            log::info!("registering again at the master's request");
             tokio::time::sleep(RETRY_MIN).await;
         }
     }
@@ -271,7 +271,7 @@ impl Link {
             match report {
                 Report::Trouble(report) => {
                     if let Err(error) = conn.call(&report, CALL_LIMIT).await {
-                        log::debug!("trouble report: {error}");
+                        log::debug!("cannot send a failure report: {error}");
                     }
                 }
                 // What waited here can be of a fill that was given up; the learner may be filled anew by now.
@@ -290,11 +290,16 @@ fn judge(server: &Arc<Server>, report: LearnerReady, answer: Result<(), CallErro
     let status = match answer {
         Ok(()) => Status::Ok,
         Err(CallError::Status(status, detail)) => {
-            log::info!("chunk {}: learner {}: {status} {detail}", report.chunk, report.learner.server);
+            log::info!(
+                "chunk {}: the master did not accept the new replica on {}: {}",
+                report.chunk,
+                report.learner.server,
+                status.describe(&detail)
+            );
             status
         }
         Err(error) => {
-            log::debug!("learner report: {error}");
+            log::debug!("cannot send a backfill report: {error}");
             return;
         }
     };
@@ -305,7 +310,7 @@ fn judge(server: &Arc<Server>, report: LearnerReady, answer: Result<(), CallErro
 pub(crate) async fn say_goodbye(conn: Option<Conn>, ids: Ids, limit: Duration) {
     let Some(conn) = conn else { return };
     if let Err(error) = conn.call(&GracefulStop { boot: ids.boot }, limit).await {
-        log::warn!("the master did not take our leave: {error}");
+        log::warn!("cannot notify the master of the shutdown: {error}");
     }
 }
 

@@ -5,12 +5,12 @@ use std::num::NonZero;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use dfs_chunkserver::config::Args;
+use dfs_chunkserver::config::{Args, Config};
 use dfs_chunkserver::headers::{self, HeadersArgs, HeadersError};
 use dfs_chunkserver::run::run;
 use dfs_daemon::settings::Settings;
-use dfs_daemon::{logging, memory, pages, reload};
-use dfs_proto::words::{in_words, wrong_usage};
+use dfs_daemon::{descriptors, logging, memory, pages, reload};
+use dfs_proto::words::{in_words, printable, wrong_usage};
 
 /// Threads that serve connections; disks have their own. A write to a disk that has been quick is done by whoever read
 /// it, one at a time: should that disk hang, the other threads go on, with heartbeats too.
@@ -33,6 +33,10 @@ fn main() -> ExitCode {
         Ok(read) => read,
         Err(wrong) => return wrong.tell("dfs-chunkserver"),
     };
+    let config = match read.args.clone().check() {
+        Ok(config) => config,
+        Err(error) => return complain(&error),
+    };
     if let Some(printed) = read.printed {
         print!("{printed}");
         return ExitCode::SUCCESS;
@@ -40,7 +44,7 @@ fn main() -> ExitCode {
     if let Err(error) = logging::start(&logging::Target::Stderr, &read.args.file.log_level) {
         return complain(&error);
     }
-    match start(read.args, read.settings) {
+    match start(config, read.settings) {
         // Threads of a disk that hangs must not keep the process.
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => complain(error.as_ref()),
@@ -49,7 +53,7 @@ fn main() -> ExitCode {
 
 fn complain(error: &(dyn std::error::Error + 'static)) -> ExitCode {
     // Where standard error is closed there is nobody to tell.
-    drop(writeln!(std::io::stderr(), "dfs-chunkserver: {}", in_words(error)));
+    drop(writeln!(std::io::stderr(), "dfs-chunkserver: {}", printable(&in_words(error))));
     ExitCode::FAILURE
 }
 
@@ -69,8 +73,8 @@ fn list_headers() -> ExitCode {
     }
 }
 
-fn start(args: Args, settings: Settings<Args>) -> anyhow::Result<()> {
-    let config = args.check()?;
+fn start(config: Config, settings: Settings<Args>) -> anyhow::Result<()> {
+    descriptors::init();
     // Before the first thread, which inherits it.
     memory::promise_io_flusher();
     let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, NonZero::get);

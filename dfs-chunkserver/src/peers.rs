@@ -260,7 +260,7 @@ impl Peers {
         match Outgoing::request(&message) {
             Ok(out) => {
                 if let Err(error) = conn.notify(out) {
-                    log::debug!("commit to {}: {error}", to.server);
+                    log::debug!("cannot send a commit notice to {}: {error}", to.server);
                 }
             }
             Err(error) => log::error!("{error}"),
@@ -272,7 +272,7 @@ impl Peers {
         let Ok(conn) = self.conn(to.server).await else { return };
         match Outgoing::request(&ask).map(|out| conn.notify(out)) {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => log::debug!("ask of {}: {error}", to.server),
+            Ok(Err(error)) => log::debug!("cannot request block repair from {}: {error}", to.server),
             Err(error) => log::error!("{error}"),
         }
     }

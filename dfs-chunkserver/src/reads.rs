@@ -127,7 +127,7 @@ impl Server {
             }
         });
         if !queued {
-            log::debug!("disk {}: too many reads wait", disk.path.display());
+            log::debug!("disk {}: the read queue is full", disk.path.display());
         }
     }
 

@@ -1,7 +1,7 @@
 //! A chunk server's life: start, serve, stop.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -62,7 +62,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         None => None,
     };
     let (reports, reports_out) = mpsc::channel(REPORTS_MAX);
-    let Ready { ids, cluster, stores, missing } = ready;
+    let Ready { ids, cluster, advertise, stores, missing } = ready;
+    let config = Config { advertise, ..config };
     let server = make_server(&config, ids, stores, reports)?;
     let public = Arc::new(Public(Arc::clone(&server)));
     let hello = Hello::new(Role::ChunkServer, config.name.clone(), Some(cluster));
@@ -70,9 +71,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         admin::serve(port, &server)?;
     }
     server.set_peers(Peers::new(hello, public.clone(), ids.os_boot));
-    for at in 0..server.disks.len() {
-        measure(&server, at);
-    }
+    (0..server.disks.len()).for_each(|at| measure(&server, at));
     server.look_at_disks();
     tokio::spawn(Arc::clone(&server).run_timers());
     tokio::spawn(housekeeping(Arc::clone(&server)));
@@ -179,9 +178,13 @@ fn make_server(
         });
         found.extend(exec::found(&opened, disk_ix(at), ids.os_boot));
         let disk = DiskHandle::start(store, path, ids.os_boot, config.io_threads, &runtime)
-            .context("can't start a disk's threads")?;
+            .context("cannot start the disk I/O threads")?;
         disks.push(Arc::new(disk));
     }
+    let stores: Vec<_> = disks.iter().map(|disk| Arc::downgrade(&disk.store)).collect();
+    dfs_daemon::descriptors::reclaim_with(move || {
+        stores.iter().filter_map(Weak::upgrade).for_each(|store| store.close_synced_files());
+    });
     let Mhwm { generation, max_term, max_meta_index: max_index } = marks;
     let identity = Identity { boot: ids.boot, generation, max_term, max_index };
     let mut core = Core::new(identity, setups, &found);
@@ -220,15 +223,15 @@ fn tell_ready(config: &Config, addr: &PeerAddr, missing: &[DiskReport]) -> anyho
     log::info!("ready: serving at {addr}");
     for DiskReport { path, failed, .. } in missing {
         log::error!(
-            "serving without disk {path}, whose replicas are made anew elsewhere ({}): put that right (the \
-             kernel's log may help) or replace the disk, then start this server again",
+            "serving without disk {path} ({}); its chunks will be re-replicated. Check the kernel log, fix \
+             or replace the disk, then restart this server",
             failed.as_deref().unwrap_or_default()
         );
     }
     notify::ready(&format!("serving at {addr}"));
     let Some(path) = &config.port_file else { return Ok(()) };
     replace_file_at(path, format!("{addr}\n").as_bytes())
-        .with_context(|| format!("can't write {}", path.display()))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Space and trash, for as long as the process lives. What is in the trash has its hour by the time that this process
@@ -291,7 +294,7 @@ fn empty_old_trash(server: &Server, marks: &[u64]) {
 
 fn empty_trash(disk: &DiskHandle, mark: u64) {
     if let Err(error) = disk.store.empty_trash(mark) {
-        log::warn!(disk:% = disk.path.display(); "trash: {error}; it is emptied later");
+        log::warn!(disk:% = disk.path.display(); "cannot empty the trash: {error}; retrying later");
     }
 }
 
@@ -318,11 +321,11 @@ async fn stop(server: &Arc<Server>, master: Option<dfs_proto::conn::Conn>, ids: 
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     for disk in busy {
-        log::warn!(disk:% = disk.path.display(); "no clean end: it is busy; the next start takes longer");
+        log::warn!(disk:% = disk.path.display(); "unclean shutdown: the disk is busy; the next start will take longer");
     }
     drop(done);
     if tokio::time::timeout(STOP_LIMIT.saturating_sub(since(began)), all_done.recv()).await.is_err() {
-        log::warn!("a disk did not end in time; what it has is as after a crash");
+        log::warn!("timed out syncing a disk; the next start will run crash recovery");
     }
     log::info!("stopped");
     Ok(())
@@ -334,7 +337,7 @@ fn ends_clean(disk: &Arc<DiskHandle>, done: mpsc::Sender<()>) -> bool {
     let on = Arc::clone(disk);
     disk.end_with(move || {
         if let Err(error) = on.store.mark_clean_shutdown() {
-            log::warn!(disk:% = on.path.display(); "no clean end: {error}; the next start takes longer");
+            log::warn!(disk:% = on.path.display(); "unclean shutdown: {error}; the next start will take longer");
         }
         drop(done);
     })

@@ -216,7 +216,7 @@ impl Server {
 
     fn report(&self, report: Report) {
         if self.reports.try_send(report).is_err() {
-            log::warn!("the master is not told of trouble: too many reports wait");
+            log::warn!("dropped a failure report: the queue to the master is full");
         }
     }
 

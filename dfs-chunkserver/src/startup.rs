@@ -1,6 +1,7 @@
 //! From a command line to a running server: disks opened, or labelled for the cluster of the master that was
 //! dialled, the core made from what they hold. Every way to fail is one sentence that says what to do.
 
+mod advertise;
 mod disks;
 
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use dfs_proto::status::Status;
 use crate::config::Config;
 use crate::core::io::DiskIx;
 use crate::disks::DiskHandle;
-use crate::store::{Label, OpenError, Opened, Store};
+use crate::store::{Label, OpenError, Opened, Store, is_ours};
 
 use self::disks::{DISK_MIN, look_at_all};
 
@@ -32,31 +33,34 @@ const OS_BOOT_FILE: &str = "/proc/sys/kernel/random/boot_id";
 pub(crate) enum StartError {
     #[error("disk {0} does not exist: create the directory, or mount the disk there")]
     NoDisk(PathBuf),
-    #[error("disk {path} can't be used: {source}; it must be a directory that this user may write to")]
+    #[error("cannot use disk {path}: {source}; it must be a directory that this user can write to")]
     Unusable { path: PathBuf, source: std::io::Error },
-    #[error("disk {0} is full, and a start writes a few bytes there: make room for them")]
+    #[error("disk {0} is full: free some space, because the server writes to it at startup")]
     Full(PathBuf),
-    #[error("disk {path} has {total} bytes in all; at least {DISK_MIN} are needed")]
+    #[error("disk {path} is too small: it has {total} bytes, and at least {DISK_MIN} are needed")]
     TooSmall { path: PathBuf, total: u64 },
-    #[error("disk {0} is in use by another process: stop that one, or give another --disk")]
+    #[error("disk {0} is in use by another process: stop that process, or use another --disk")]
     Locked(PathBuf),
     #[error(
-        "disk {path} belongs to another cluster, {found}; the master at {master} is of cluster {expected}"
+        "disk {path} belongs to another cluster ({found}) than the master at {master} ({expected}): check \
+         --master and --disk"
     )]
     ForeignCluster { path: PathBuf, master: String, found: ClusterId, expected: ClusterId },
     #[error(
         "disk {path} belongs to another server ({found}) than the first disk ({expected}): start each server with its own disks"
     )]
     ForeignServer { path: PathBuf, found: ServerId, expected: ServerId },
-    #[error("disk {path} is no dfs disk and not empty ({found} is there): give an empty directory")]
+    #[error("disk {path} is not a dfs disk and not empty (it contains {found}): use an empty directory")]
     NotEmpty { path: PathBuf, found: String },
     #[error("disk {path}: {source}")]
     Disk { path: PathBuf, source: OpenError },
-    #[error("the master at {master} does not take this server: {reason}")]
+    #[error("cannot register with the master at {master}: {reason}")]
     Refused { master: String, reason: String },
-    #[error("can't read {OS_BOOT_FILE}: {0}")]
+    #[error("cannot detect the address to advertise: {0}; set --advertise HOST, and --listen [::] for IPv6")]
+    NoAddress(std::io::Error),
+    #[error("cannot read {OS_BOOT_FILE}: {0}")]
     OsBoot(std::io::Error),
-    #[error("no random numbers from the system: {0}")]
+    #[error("cannot get random numbers: {0}")]
     Random(getrandom::Error),
 }
 
@@ -64,7 +68,9 @@ impl StartError {
     /// Whether a disk fails, and the server can go on without it.
     fn is_of_disk(&self) -> bool {
         match self {
-            StartError::Unusable { source, .. } => source.kind() != std::io::ErrorKind::NotADirectory,
+            StartError::Unusable { source, .. } => {
+                source.kind() != std::io::ErrorKind::NotADirectory && !is_ours(source)
+            }
             StartError::Disk { source, .. } => source.is_of_disk(),
             StartError::Full(_) => true,
             StartError::NoDisk(_)
@@ -74,6 +80,7 @@ impl StartError {
             | StartError::ForeignServer { .. }
             | StartError::NotEmpty { .. }
             | StartError::Refused { .. }
+            | StartError::NoAddress(_)
             | StartError::OsBoot(_)
             | StartError::Random(_) => false,
         }
@@ -96,6 +103,8 @@ pub(crate) type Taken = (PathBuf, Arc<Store<RealDisk>>, Opened);
 pub(crate) struct Ready {
     pub(crate) ids: Ids,
     pub(crate) cluster: ClusterId,
+    /// The configured or detected address.
+    pub(crate) advertise: Endpoint,
     pub(crate) stores: Vec<Taken>,
     /// Disks that failed, and that the server goes on without.
     pub(crate) missing: Vec<DiskReport>,
@@ -128,6 +137,8 @@ pub(crate) async fn open_disks(
 ) -> Result<Ready, StartError> {
     let mut disks = look_at_all(config, startup).await?;
     let (conn, cluster) = reach_master(config, startup).await?;
+    let advertise = advertise::resolve(&config.advertise, &conn).map_err(StartError::NoAddress)?;
+    let config = &Config { advertise: advertise.clone(), ..config.clone() };
     let os_boot = os_boot()?;
     let boot = BootId(u64::try_from(random()? & u128::from(u64::MAX)).unwrap_or(1));
     let fleet = disks.load(cluster, os_boot, startup)?;
@@ -148,7 +159,7 @@ pub(crate) async fn open_disks(
         log::info!("joined cluster {cluster} as server {server}");
     }
     let missing = missing.iter().map(|(path, why)| missing_report(path, why)).collect();
-    Ok(Ready { ids, cluster, stores, missing })
+    Ok(Ready { ids, cluster, advertise, stores, missing })
 }
 
 /// The master's cluster, from whoever answers first.
@@ -163,8 +174,9 @@ async fn reach_master(config: &Config, startup: &Startup) -> Result<(Conn, Clust
             Err(DialError::Connect(error @ ConnError::Handshake { status: Status::WrongVersion, .. }))
                 if !told =>
             {
-                log::warn!("{error}; waiting until both have the same version of dfs");
-                startup.stage(&format!("the master at {} has another version: {error}", config.master));
+                log::warn!("{error}; waiting until the master and this server run compatible versions");
+                startup
+                    .stage(&format!("the master at {} runs an incompatible version: {error}", config.master));
                 told = true;
             }
             Err(DialError::Connect(ConnError::Handshake { status: Status::WrongVersion, .. })) => {}
@@ -176,7 +188,7 @@ async fn reach_master(config: &Config, startup: &Startup) -> Result<(Conn, Clust
             }
             Err(error) if told => log::debug!("{error}"),
             Err(error) => {
-                log::warn!("no master yet: {error}; trying on");
+                log::warn!("cannot reach the master: {error}; retrying");
                 startup.stage(&format!("waiting for the master at {}: {error}", config.master));
                 told = true;
             }
@@ -226,7 +238,7 @@ pub(crate) fn disk_report(disk: &DiskHandle, replicas: usize) -> DiskReport {
     let failed = match &space {
         Err(error) => Some(error.clone()),
         Ok(_) if disk.store.suspect() => Some("writes or syncs failed".to_owned()),
-        Ok(_) => disk.hangs_s().map(|seconds| format!("it has not answered for {seconds} s")),
+        Ok(_) => disk.hangs_s().map(|seconds| format!("unresponsive for {seconds} s")),
     };
     let space = space.unwrap_or_default();
     DiskReport {
@@ -238,6 +250,7 @@ pub(crate) fn disk_report(disk: &DiskHandle, replicas: usize) -> DiskReport {
         failed,
         errors: disk.times.errors.get(),
         stalled: disk.silent_s(crate::clock::now()).is_some(),
+        device: disk.device,
     }
 }
 
@@ -252,6 +265,7 @@ fn missing_report(path: &Path, why: &StartError) -> DiskReport {
         failed: Some(why.to_string()),
         errors: 0,
         stalled: false,
+        device: None,
     }
 }
 

@@ -73,6 +73,7 @@ pub use self::survey::{Survey, Whose, survey, survey_label};
 pub use self::trash::StoreSpace;
 
 use self::chunk::{Chunk, Place, Shared, locked};
+pub(crate) use self::error::is_ours;
 use self::evidence::Ring;
 use self::fence::Fences;
 use self::header::Slots;
@@ -182,7 +183,7 @@ impl<D: Disk> Store<D> {
     pub fn begin(&self, at_least: u64) -> Result<(), OpenError> {
         let mut hb_ctr = locked(&self.hb_ctr);
         let next = at_least.max(*hb_ctr + 1);
-        record::write_hb_ctr(&self.disk, next).map_err(OpenError::io("write boot"))?;
+        record::write_hb_ctr(&self.disk, next).map_err(OpenError::io("cannot write the start counter"))?;
         *hb_ctr = next;
         drop(hb_ctr);
         locked(&self.fences).keep_room();
@@ -270,7 +271,8 @@ impl<D: Disk> Store<D> {
         let mut mhwm = locked(&self.mhwm);
         let new = mhwm.raised_to(to);
         if new != *mhwm {
-            record::write_mhwm(&self.disk, new).map_err(StoreError::full_or_io("write mhwm"))?;
+            record::write_mhwm(&self.disk, new)
+                .map_err(StoreError::full_or_io("cannot write the metadata high-water mark"))?;
             *mhwm = new;
         }
         Ok(())
@@ -289,7 +291,8 @@ impl<D: Disk> Store<D> {
     /// When it could not be written.
     pub fn next_hb_ctr(&self) -> Result<u64, StoreError> {
         let mut hb_ctr = locked(&self.hb_ctr);
-        record::write_hb_ctr(&self.disk, *hb_ctr + 1).map_err(StoreError::full_or_io("write boot"))?;
+        record::write_hb_ctr(&self.disk, *hb_ctr + 1)
+            .map_err(StoreError::full_or_io("cannot write the start counter"))?;
         *hb_ctr += 1;
         Ok(*hb_ctr)
     }
@@ -301,10 +304,11 @@ impl<D: Disk> Store<D> {
     pub fn mark_clean_shutdown(&self) -> Result<(), StoreError> {
         if self.suspect() {
             let source = std::io::ErrorKind::ReadOnlyFilesystem.into();
-            return Err(StoreError::Io { what: "end cleanly after a failed sync", source });
+            return Err(StoreError::Io { what: "cannot mark a clean shutdown after a failed sync", source });
         }
         self.sync_open_files()?;
-        record::mark_clean(&self.disk, self.hb_ctr()).map_err(StoreError::io("write clean"))
+        record::mark_clean(&self.disk, self.hb_ctr())
+            .map_err(StoreError::io("cannot update the clean-shutdown marker"))
     }
 
     /// Whether a sync has failed on this disk: nothing more is to be written to it.
@@ -319,9 +323,7 @@ impl<D: Disk> Store<D> {
             return;
         }
         if let Err(error) = record::mark_suspect(&self.disk, self.os_boot) {
-            log::error!(
-                "can't note that a sync failed: {error}; don't start this server again before a reboot"
-            );
+            log::error!("cannot record a failed sync: {error}; reboot before restarting this server");
         }
     }
 

@@ -13,17 +13,17 @@ use crate::progress::{Progress, bytes_in};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
-    /// The directory to make, which is not there yet or empty. It takes as much room as the master's
+    /// Backup directory, which must be new or empty. It needs as much space as the master's data directory
     #[arg(value_name = "DIR")]
     to: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
-    /// The directory of the backup, which is not changed
+    /// Backup directory. It is not modified
     #[arg(value_name = "DIR")]
     from: PathBuf,
-    /// The master's directory to make, which is not there yet or empty. Without it, only check the backup
+    /// Master data directory to create, which must be new or empty. Without this flag, only verify the backup
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
 }

@@ -1,32 +1,38 @@
 //! `dfs chunk explain`: why a chunk has the replicas that it has.
 
-use std::path::Path;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Subcommand;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::meta::{ChunkExplained, ExplainChunk, ExplainedRates};
 use dfs_proto::units::ChunkIndex;
+use dfs_proto::words::path_in_words;
 
 use crate::connect::Target;
-use crate::output::{Tone, cost, from_root, pairs, span};
+use crate::output::{Tone, cost, from_root, pairs, print_json, say, shown, span};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show a chunk's load, why it has its number of replicas, and its recent changes
     Explain {
-        /// A chunk's id in 16 hex digits, or a path on a dfs mount, with :INDEX for another chunk than the first
+        /// Chunk ID (16 hex digits) or a path on a dfs mount. A suffix :INDEX selects a chunk of the file (default: 0),
+        /// unless a file with that full name exists
         #[arg(value_name = "ID|PATH[:INDEX]")]
-        chunk: String,
+        chunk: PathBuf,
+        /// Index of the chunk in the file, from 0. With this flag, the argument is always a plain path
+        #[arg(long, value_name = "N")]
+        index: Option<u64>,
     },
 }
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
-    let Command::Explain { chunk } = command;
-    let report = ask(target, chunk)?;
+    let Command::Explain { chunk, index } = command;
+    let report = ask(target, chunk, *index)?;
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&json(&report))?);
-        return Ok(());
+        return print_json(&json(&report));
     }
     let heat = &report.heat;
     let holder =
@@ -55,29 +61,40 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     pairs(&lines.map(|(label, value)| (label, value, Tone::Plain)));
     println!();
     if report.past.is_empty() {
-        println!("No changes since the master started.");
+        say!("No changes since the master started.");
     }
     for (wall, what) in &report.past {
         let ago = u64::try_from(report.wall.sec.saturating_sub(wall.sec)).unwrap_or(0);
-        println!("{} ago: {what}", span(ago.max(1).saturating_mul(1000)));
+        say!("{} ago: {what}", span(ago.max(1).saturating_mul(1000)));
     }
     Ok(())
 }
 
-fn ask(target: &Target, chunk: &str) -> anyhow::Result<ChunkExplained> {
-    let is_id = chunk.len() == 16 && chunk.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if is_id && !Path::new(chunk).exists() {
-        let id = u64::from_str_radix(chunk, 16).context("a chunk's id")?;
-        return target.ask(&ExplainChunk::Chunk(ChunkId(id)), None).with_context(|| format!("chunk {chunk}"));
+fn ask(target: &Target, arg: &Path, index: Option<u64>) -> anyhow::Result<ChunkExplained> {
+    let is_id = |text: &&str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if let Some(text) = arg.to_str().filter(is_id)
+        && index.is_none()
+        && !arg.exists()
+    {
+        let id = ChunkId(u64::from_str_radix(text, 16)?);
+        return target.ask(&ExplainChunk::Chunk(id), None).with_context(|| format!("chunk {text}"));
     }
-    let (path, index) = match chunk.rsplit_once(':').map(|(path, index)| (path, index.parse())) {
-        Some((path, Ok(index))) => (path, index),
-        Some((_, Err(_))) | None => (chunk, 0),
+    // A file whose name ends in `:N` takes precedence over chunk N of another file.
+    let (path, ino, index) = match (target.inode_of(arg), index, split_index(arg)) {
+        (Err(error), None, Some((path, index))) if error.is::<std::io::Error>() => {
+            (path, target.inode_of(path)?, index)
+        }
+        (ino, ..) => (arg, ino?, index.unwrap_or(0)),
     };
-    let path = Path::new(path);
-    let ino = target.inode_of(path)?;
-    let asked = ExplainChunk::At(ino, ChunkIndex(index));
-    target.ask(&asked, Some(path)).with_context(|| format!("chunk {index} of {}", path.display()))
+    let request = ExplainChunk::At(ino, ChunkIndex(index));
+    target.ask(&request, Some(path)).with_context(|| format!("chunk {index} of {}", shown(path)))
+}
+
+/// Splits `PATH:INDEX`.
+fn split_index(arg: &Path) -> Option<(&Path, u64)> {
+    let mut parts = arg.as_os_str().as_bytes().rsplitn(2, |byte| *byte == b':');
+    let index = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
+    Some((Path::new(OsStr::from_bytes(parts.next()?)), index))
 }
 
 fn json(report: &ChunkExplained) -> serde_json::Value {
@@ -85,7 +102,7 @@ fn json(report: &ChunkExplained) -> serde_json::Value {
     let past = |(wall, what): &(dfs_proto::units::Timespec, String)| serde_json::json!({"unix_s": wall.sec, "what": what});
     serde_json::json!({
         "chunk": heat.chunk,
-        "path": from_root(&heat.path),
+        "path": path_in_words(&heat.path),
         "inode": heat.ino,
         "index": heat.index,
         "replicas": heat.replicas,

@@ -2,12 +2,16 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use dfs_proto::conn::{Conn, Endpoint, Hello, PeerAddr, PeerSaid, Role, port};
 use dfs_proto::ids::{BootId, ClusterId, Ino};
 use dfs_proto::request::Request;
+
+use crate::output::shown;
+use crate::{discover, mounts};
 
 /// How long a command waits for the master: long enough for one that replays its log on a busy machine,
 /// short enough that nobody thinks the command hangs.
@@ -50,12 +54,13 @@ impl Line {
 
     pub(crate) fn ask<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
         let reply = self.runtime.block_on(self.conn.call(request, PATIENCE_OF_LINE));
-        Ok(reply.context("refused")?.body)
+        Ok(reply.context("request failed")?.body)
     }
 
     /// The same where the answer has a payload, which nothing has checked.
     pub(crate) fn ask_for_bytes<R: Request>(&self, request: &R) -> anyhow::Result<(R::Reply, bytes::Bytes)> {
-        let reply = self.runtime.block_on(self.conn.call(request, PATIENCE_OF_LINE)).context("refused")?;
+        let reply =
+            self.runtime.block_on(self.conn.call(request, PATIENCE_OF_LINE)).context("request failed")?;
         Ok((reply.body, reply.payload))
     }
 }
@@ -66,7 +71,7 @@ impl Target {
         let addr = self.addr(path)?;
         runtime()?.block_on(async {
             let conn = dial(&addr).await?;
-            let reply = conn.call(request, PATIENCE).await.context("the master refused")?;
+            let reply = conn.call(request, PATIENCE).await.context("request to the master failed")?;
             Ok(reply.body)
         })
     }
@@ -83,7 +88,28 @@ impl Target {
     pub(crate) fn inode_of(&self, path: &Path) -> anyhow::Result<Ino> {
         // Before the path is looked at: on a mount that waits for its master that would take as long.
         self.reach(path)?;
-        let stat = std::fs::symlink_metadata(path).with_context(|| format!("{}", path.display()))?;
+        let mounts = mounts::of_dfs()?;
+        let mount_of = |device| mounts.iter().find(|mount| mount.device == device);
+        let mut stat = std::fs::symlink_metadata(path).with_context(|| shown(path))?;
+        if mount_of(stat.dev()).is_none() {
+            // A local symbolic link may lead into a mount.
+            stat = std::fs::metadata(path).with_context(|| shown(path))?;
+        }
+        // An inode number from another filesystem would select an unrelated file.
+        match mount_of(stat.dev()) {
+            Some(mount) => ensure!(
+                self.master.is_some() || mount.master() == mounts::containing(path)?.master(),
+                "{} leads to another mount; use its path under {}",
+                shown(path),
+                shown(&mount.at)
+            ),
+            // The table lacks mounts of other namespaces, and the `subtype` option changes the type.
+            None => ensure!(
+                self.master.is_some() && rustix::fs::statfs(path)?.f_type == libc::FUSE_SUPER_MAGIC,
+                "{} is not on a dfs mount",
+                shown(path)
+            ),
+        }
         Ok(Ino(stat.ino()))
     }
 
@@ -97,14 +123,8 @@ impl Target {
     pub(crate) fn addr(&self, path: Option<&Path>) -> anyhow::Result<Vec<Endpoint>> {
         let addr = match (&self.master, path) {
             (Some(addr), _) => addr.clone(),
-            (None, Some(path)) => master_of_mount(path)?,
-            (None, None) => match only_mount()? {
-                Some(addr) => addr,
-                None => bail!(
-                    "which cluster? Name its master with --master HOST[:PORT] or in DFS_MASTER \
-                     (`dfs dev addr --dir DIR` prints a local one's)"
-                ),
-            },
+            (None, Some(path)) => mounts::containing(path)?.master(),
+            (None, None) => local_master()?,
         };
         parse_masters(&addr)
     }
@@ -117,7 +137,7 @@ pub(crate) fn chunk_server(addr: &str, cluster: Option<ClusterId>) -> anyhow::Re
     let hello = Hello::new(Role::Tool, "dfs", cluster);
     let dialled = runtime.block_on(Conn::dial(&parsed, &hello, PATIENCE));
     let (conn, welcome) =
-        dialled.map_err(|error| anyhow!("no answer from the chunk server {addr}: {error}"))?;
+        dialled.map_err(|error| anyhow!("cannot connect to chunk server {addr}: {error}"))?;
     Ok((Line { runtime, conn }, welcome.cluster))
 }
 
@@ -125,8 +145,21 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
+/// Returns `USER@HOST`, which the master's event log records as the caller.
+fn caller() -> String {
+    let user = ["SUDO_USER", "USER"]
+        .into_iter()
+        .filter_map(|name| std::env::var(name).ok())
+        .find(|user| !user.is_empty());
+    let user = user.unwrap_or_else(|| match rustix::process::getuid().as_raw() {
+        0 => "root".to_owned(),
+        uid => format!("uid {uid}"),
+    });
+    format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
+}
+
 async fn dial(masters: &[Endpoint]) -> anyhow::Result<Conn> {
-    let hello = Hello::new(Role::Tool, "dfs", None);
+    let hello = Hello::new(Role::Tool, caller(), None);
     let mut errors = Vec::new();
     for master in masters {
         match Conn::dial(master, &hello, PATIENCE).await {
@@ -134,11 +167,12 @@ async fn dial(masters: &[Endpoint]) -> anyhow::Result<Conn> {
             Err(error) => errors.push(error.to_string()),
         }
     }
-    bail!("no answer from the master: {}; is dfs-master running there?", errors.join("; "))
+    bail!("cannot connect to the master: {}; check that dfs-master is running", errors.join("; "))
 }
 
 /// Parses one address, or a comma-separated list as in a mount's source.
 fn parse_masters(text: &str) -> anyhow::Result<Vec<Endpoint>> {
+    let text = mounts::without_subdirectory(text);
     // The path of a Unix socket may contain commas.
     if let Ok(master) = Endpoint::parse(text, port::MASTER) {
         return Ok(vec![master]);
@@ -146,95 +180,23 @@ fn parse_masters(text: &str) -> anyhow::Result<Vec<Endpoint>> {
     text.split(',').map(|master| Ok(Endpoint::parse(master, port::MASTER)?)).collect()
 }
 
-/// One dfs mount of this machine.
-struct Mount {
-    at: String,
-    master: String,
-}
-
-/// Where this machine has dfs mounted.
-pub(crate) fn mount_points() -> anyhow::Result<Vec<String>> {
-    Ok(mounts()?.into_iter().map(|mount| mount.at).collect())
-}
-
-/// The mounts of type `fuse.dfs`, whose source is the master's address with an optional `:/subdirectory`.
-fn mounts() -> anyhow::Result<Vec<Mount>> {
-    let table = std::fs::read_to_string("/proc/self/mounts").context("cannot read /proc/self/mounts")?;
-    Ok(parse_mounts(&table))
-}
-
-fn parse_mounts(table: &str) -> Vec<Mount> {
-    let mut found = Vec::new();
-    for line in table.lines() {
-        let mut words = line.split(' ');
-        let (Some(source), Some(at), Some(kind)) = (words.next(), words.next(), words.next()) else {
-            continue;
-        };
-        if kind == "fuse.dfs" {
-            let source = unescape(source);
-            let master = source.split_once(":/").map_or(source.as_str(), |(master, _)| master).to_owned();
-            found.push(Mount { at: unescape(at), master });
-        }
+/// Returns the master of the only cluster that this machine uses.
+fn local_master() -> anyhow::Result<String> {
+    // A command must not switch clusters between two requests because a mount came or went.
+    static CHOSEN: OnceLock<String> = OnceLock::new();
+    if let Some(master) = CHOSEN.get() {
+        return Ok(master.clone());
     }
-    found
-}
-
-/// The kernel writes blanks and backslashes of a mount table as three octal digits.
-fn unescape(text: &str) -> String {
-    let mut out = String::new();
-    let mut rest = text;
-    while let Some((head, tail)) = rest.split_once('\\') {
-        out.push_str(head);
-        match tail.get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) => {
-                out.push(char::from(byte));
-                rest = &tail[3..];
-            }
-            None => {
-                out.push('\\');
-                rest = tail;
-            }
-        }
-    }
-    out.push_str(rest);
-    out
-}
-
-fn master_of_mount(path: &Path) -> anyhow::Result<String> {
-    // By its words first: a mount whose master is away answers no question about the path.
-    let plain = std::path::absolute(path).with_context(|| format!("{}", path.display()))?;
-    if let Some(mount) = holder(&plain)? {
-        return Ok(mount.master);
-    }
-    let full = std::fs::canonicalize(path).with_context(|| format!("{}", path.display()))?;
-    let mount = holder(&full)?.ok_or_else(|| anyhow!("{} is not on a dfs mount", path.display()))?;
-    Ok(mount.master)
-}
-
-/// The innermost dfs mount that a path lies on.
-fn holder(path: &Path) -> anyhow::Result<Option<Mount>> {
-    let on = mounts()?.into_iter().filter(|mount| path.starts_with(&mount.at));
-    Ok(on.max_by_key(|mount| mount.at.len()))
-}
-
-/// The master of this machine's mounts, if they all have the same one.
-fn only_mount() -> anyhow::Result<Option<String>> {
-    let mut masters: Vec<String> = mounts()?.into_iter().map(|m| m.master).collect();
-    masters.sort();
-    masters.dedup();
-    Ok(if masters.len() == 1 { masters.pop() } else { None })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mounts_are_found() {
-        let table = "proc /proc proc rw 0 0\n127.0.0.1:9000 /mnt/a\\040b fuse.dfs rw 0 0\nm:1:/sub /x fuse.dfs rw 0 0\n";
-        let found = parse_mounts(table);
-        assert_eq!(found.len(), 2);
-        assert_eq!((found[0].at.as_str(), found[0].master.as_str()), ("/mnt/a b", "127.0.0.1:9000"));
-        assert_eq!((found[1].at.as_str(), found[1].master.as_str()), ("/x", "m:1"));
-    }
+    let found = Vec::from_iter(discover::masters()?);
+    let (first, others) = found.split_first().context(
+        "no cluster found: this machine has no dfs mount and no running master; use --master HOST[:PORT] or set DFS_MASTER",
+    )?;
+    // Two mounts may name one master differently. A restored copy shares the cluster ID, so compare processes.
+    let process = |addr: &str| runtime().ok()?.block_on(dial(&parse_masters(addr).ok()?)).ok()?.peer().boot();
+    ensure!(
+        others.iter().all(|other| process(other).is_some_and(|boot| process(first) == Some(boot))),
+        "found several masters ({}); select one with --master or DFS_MASTER",
+        found.join(", ")
+    );
+    Ok(CHOSEN.get_or_init(|| first.clone()).clone())
 }

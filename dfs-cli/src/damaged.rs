@@ -8,16 +8,17 @@ use dfs_proto::control::runs_of;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Damaged, DamagedChunk, DamagedReplica, FileInfo, ReplicaFault};
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, ChunkSize};
+use dfs_proto::words::path_in_words;
 
 use crate::connect::{Line, Target};
-use crate::output::{Tone, bytes, colour, ended, from_root, paint, span};
+use crate::output::{Tone, bytes, colour, ended, from_root, paint, print_json, say, span};
 
 const FOUND: u8 = 1;
 const FAILED: u8 = 2;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Only this file, on a dfs mount
+    /// Check only this file on a dfs mount
     path: Option<PathBuf>,
 }
 
@@ -46,7 +47,7 @@ fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
     let any = !files.is_empty();
     let mut json = Vec::new();
     for (ino, losses) in files {
-        let path = path_of(&line, ino);
+        let path = path_of(&line, ino, if target.json { path_in_words } else { from_root });
         if target.json {
             json.push(to_json(&path, ino, &losses));
         } else {
@@ -54,12 +55,12 @@ fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
         }
     }
     match (target.json, any) {
-        (true, _) => println!("{}", serde_json::to_string_pretty(&json)?),
-        (false, true) => println!(
-            "Bring back the servers that are down if you can: their replicas count again by themselves. What is \
-             lost for good, `dfs repair-file PATH` gives up."
+        (true, _) => print_json(&json)?,
+        (false, true) => say!(
+            "Start any servers that are down; their replicas become available again automatically. If the data is \
+             permanently lost, `dfs discard-damaged PATH` replaces it with zeros."
         ),
-        (false, false) => println!("no damage: every chunk has a good replica"),
+        (false, false) => say!("no damage: every chunk has a good replica"),
     }
     Ok(any)
 }
@@ -104,17 +105,17 @@ pub(crate) fn cut(start: u64, runs: &[(u32, u32)], size: u64) -> Vec<(u64, u64)>
 }
 
 /// The path as the master has it, from the root of the filesystem.
-pub(crate) fn path_of(line: &Line, ino: Ino) -> String {
+fn path_of(line: &Line, ino: Ino, format: fn(&[u8]) -> String) -> String {
     let path = line.ask(&FileInfo { ino, from: ChunkIndex(u64::MAX) }).map(|report| report.path);
     match path {
-        Ok(path) if !path.is_empty() => from_root(&path),
-        _ => format!("inode {ino}, which has no name"),
+        Ok(path) if !path.is_empty() => format(&path),
+        _ => format!("inode {ino} (no path)"),
     }
 }
 
 fn print_file(path: &str, losses: &[Loss]) {
     println!("{}", paint(path, Tone::Bad, colour()));
-    losses.iter().for_each(|loss| println!("  {}", describe(loss)));
+    losses.iter().for_each(|loss| say!("  {}", describe(loss)));
 }
 
 /// Bytes, chunk, and why.
@@ -136,12 +137,14 @@ pub(crate) fn words(ranges: &[(u64, u64)]) -> String {
 fn fault(replica: &DamagedReplica) -> String {
     let DamagedReplica { server, name, why } = replica;
     match why {
-        ReplicaFault::Away { silent_ms: Some(ms) } => format!("{name} ({server}) is down for {}", span(*ms)),
-        ReplicaFault::Away { silent_ms: None } => {
-            format!("{name} ({server}) has not come since the master began")
+        ReplicaFault::Away { silent_ms: Some(ms) } => {
+            format!("{name} ({server}) has been down for {}", span(*ms))
         }
-        ReplicaFault::Missing => format!("{name} ({server}) has no file of it"),
-        ReplicaFault::Failed => format!("the disk of {name} ({server}) failed it"),
+        ReplicaFault::Away { silent_ms: None } => {
+            format!("{name} ({server}) has not connected since the master started")
+        }
+        ReplicaFault::Missing => format!("{name} ({server}) is missing the replica"),
+        ReplicaFault::Failed => format!("{name} ({server}) reported a disk error"),
         ReplicaFault::Corrupt { blocks } => format!("{name} ({server}) has {} corrupt blocks", blocks.len()),
     }
 }

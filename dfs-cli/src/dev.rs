@@ -18,6 +18,7 @@ use crate::clock::Deadline;
 use crate::connect::Target;
 use crate::dev::cluster::{Cluster, Member, Spec, one};
 pub(crate) use crate::dev::process::{find, print_config};
+use crate::output::shown;
 
 /// Of a new cluster.
 const SERVERS: u16 = 3;
@@ -27,13 +28,13 @@ const TAKEN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Start a cluster, making it at first; returns when it is ready. What is not said stays as it was the last time
+    /// Create or restart a cluster and wait until it is ready. Omitted options keep their previous values
     Up(UpArgs),
-    /// Unmount and stop all of it
+    /// Unmount the filesystem and stop all processes
     Down {
         #[command(flatten)]
         dir: Dir,
-        /// Delete everything it stored
+        /// Also delete the cluster directory and all its data
         #[arg(long)]
         wipe: bool,
     },
@@ -42,28 +43,28 @@ pub(crate) enum Command {
         #[command(flatten)]
         dir: Dir,
     },
-    /// SIGKILL one process
+    /// Kill one process (SIGKILL)
     Kill(Who),
-    /// SIGTERM one process and wait for its end
+    /// Stop one process (SIGTERM) and wait for it to exit
     Stop(Who),
-    /// SIGSTOP one process
+    /// Pause one process (SIGSTOP)
     Pause(Who),
-    /// SIGCONT one process
+    /// Resume a paused process (SIGCONT)
     Resume(Who),
-    /// Start one process again; returns when it is ready
+    /// Start a stopped process and wait until it is ready
     Start(Who),
     /// Print the master's address
     Addr {
         #[command(flatten)]
         dir: Dir,
     },
-    /// Print where a process has its admin port
+    /// Print the address of a process's admin port
     Admin(Who),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Dir {
-    /// Where the cluster's state is
+    /// Directory for the cluster's data and logs
     #[arg(long)]
     dir: PathBuf,
 }
@@ -72,7 +73,7 @@ pub(crate) struct Dir {
 pub(crate) struct Who {
     #[command(flatten)]
     dir: Dir,
-    /// master, cs1, cs2, ... or mount
+    /// Process name: master, mount, cs1, cs2, ...
     member: Member,
 }
 
@@ -80,31 +81,31 @@ pub(crate) struct Who {
 pub(crate) struct UpArgs {
     #[command(flatten)]
     dir: Dir,
-    /// Chunk servers, 3 in a new cluster; a made one may get more
+    /// Number of chunk servers (default: 3). Can be increased later
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
     servers: Option<u16>,
-    /// Disks of each chunk server, 1 in a new cluster; those of a made one may get more
+    /// Number of disks per chunk server (default: 1). Can be increased later
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
     disks: Option<u16>,
-    /// Replicas of each chunk, fixed when the cluster is made [default: 2]
+    /// Cluster goal in replicas per chunk (default: 2). Fixed at creation
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
     replicas: Option<u8>,
-    /// Mount it here
+    /// Mount point
     #[arg(long)]
     mount: Option<PathBuf>,
-    /// The master's port; the servers get the next ones (default: free ports)
+    /// Master port. Chunk servers use the following ports (default: any free ports)
     #[arg(long)]
     base_port: Option<u16>,
-    /// Chunk size in bytes, fixed when the cluster is made
-    #[arg(long)]
+    /// Chunk size: a power of two from 64KiB to 64MiB (default: 64MiB). Fixed at creation. A bare number is bytes
+    #[arg(long, value_name = "SIZE", value_parser = crate::values::chunk_size)]
     chunk_size: Option<u32>,
     /// Mount options, as for dfs-fuse -o
     #[arg(short = 'o')]
     mount_options: Option<String>,
-    /// Only TCP between the processes, no Unix sockets
+    /// Use TCP instead of Unix sockets between the processes
     #[arg(long)]
     tcp: bool,
-    /// Options for the daemons: `master OPTION...` and `cs OPTION...`, in this order or the other
+    /// Extra daemon options: `master OPTION...` and `cs OPTION...`, in either order
     #[arg(last = true)]
     daemon_options: Vec<String>,
 }
@@ -138,10 +139,10 @@ fn up(args: &UpArgs) -> anyhow::Result<()> {
     wait_for_takers(&master)?;
     println!("master  {master}");
     if let Some(at) = cluster.mount() {
-        println!("mount   {}", at.display());
+        println!("mount   {}", shown(at));
     }
-    println!("status  http://{}/api/v1/status", cluster.admin_addr(Member::Master)?);
-    println!("logs    {}", args.dir.dir.join("log").display());
+    println!("status  http://{}/", cluster.admin_addr(Member::Master)?);
+    println!("logs    {}", shown(args.dir.dir.join("log")));
     Ok(())
 }
 
@@ -179,7 +180,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         master_options: Vec::new(),
         cs_options: Vec::new(),
     });
-    let made = "the cluster in this directory was made with";
+    let made = "cannot be changed; this cluster was created with";
     if let Some(other) = args.replicas.filter(|replicas| *replicas != old.replicas) {
         anyhow::bail!("--replicas {other}: {made} {}", old.replicas);
     }
@@ -188,10 +189,16 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         anyhow::bail!("--chunk-size {other}: {made} {chunk_size}");
     }
     if let Some(fewer) = args.servers.filter(|servers| *servers < old.servers) {
-        anyhow::bail!("--servers {fewer}: {} have a part of its files", old.servers);
+        anyhow::bail!(
+            "--servers {fewer}: cannot be reduced; this cluster stores data on {} servers",
+            old.servers
+        );
     }
     if let Some(fewer) = args.disks.filter(|disks| *disks < old.disks) {
-        anyhow::bail!("--disks {fewer}: {} of each server have a part of its files", old.disks);
+        anyhow::bail!(
+            "--disks {fewer}: cannot be reduced; this cluster stores data on {} disks per server",
+            old.disks
+        );
     }
     let or_old = |new: Vec<String>, old| if new.is_empty() { old } else { new };
     Ok(Spec {
@@ -219,7 +226,7 @@ fn split_options(words: &[String]) -> anyhow::Result<(Vec<String>, Vec<String>)>
             (_, Some(true)) => master.push(word.clone()),
             (_, Some(false)) => cs.push(word.clone()),
             (_, None) => anyhow::bail!(
-                "{word:?} after `--`: say whose option it is, `-- master {word}` or `-- cs {word}`"
+                "{word:?} after `--` needs a daemon name: use `-- master {word}` or `-- cs {word}`"
             ),
         }
     }

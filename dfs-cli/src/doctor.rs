@@ -7,22 +7,23 @@ mod cluster;
 mod disks;
 mod machine;
 mod network;
-mod processes;
+pub(crate) mod processes;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use dfs_proto::words::printable;
 use serde::Serialize;
 
 use crate::connect::Target;
-use crate::output::{Tone, colour, ended, paint};
+use crate::output::{Tone, colour, ended, paint, print_json, say};
 
 /// The exit code where something is wrong.
 const FOUND: u8 = 1;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Where the machine's configuration is
+    /// System configuration directory
     #[arg(long, value_name = "DIR", default_value = "/etc")]
     etc: PathBuf,
 }
@@ -89,19 +90,18 @@ pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
 
 fn show(target: &Target, findings: &[Finding]) -> anyhow::Result<()> {
     if target.json {
-        println!("{}", serde_json::to_string_pretty(findings)?);
-        return Ok(());
+        return print_json(findings);
     }
     let colour = colour();
     for Finding { level, what, found, todo } in findings {
         let (word, tone) = match level {
-            Level::Good => ("good  ", Tone::Good),
-            Level::Advice => ("advice", Tone::Plain),
-            Level::Wrong => ("wrong ", Tone::Bad),
+            Level::Good => ("ok     ", Tone::Good),
+            Level::Advice => ("warning", Tone::Plain),
+            Level::Wrong => ("error  ", Tone::Bad),
         };
-        println!("{}  {what}: {found}", paint(word, tone, colour));
+        println!("{}  {}: {}", paint(word, tone, colour), printable(what), printable(found));
         if !todo.is_empty() {
-            println!("        {todo}");
+            say!("         {todo}");
         }
     }
     Ok(())

@@ -7,11 +7,11 @@ use dfs_proto::meta::{FileInfo, FileReport, ReplicaReport};
 use dfs_proto::units::ChunkIndex;
 
 use crate::connect::Target;
-use crate::output::{Table, Tone, bytes, from_root, pairs};
+use crate::output::{Table, Tone, bytes, from_root, pairs, print_json};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Size, chunks, versions, configs, replicas and where they are
+    /// Show a file's size and goal, and the state and replicas of each chunk
     Info {
         /// A path on a dfs mount
         path: PathBuf,
@@ -33,8 +33,7 @@ fn info(target: &Target, path: &Path) -> anyhow::Result<()> {
         report.more = next.more;
     }
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&json(&report))?);
-        return Ok(());
+        return print_json(&json(&report));
     }
     let attr = &report.attr;
     pairs(&[
@@ -56,7 +55,8 @@ fn info(target: &Target, path: &Path) -> anyhow::Result<()> {
             (_, false, true) => ("ok", Tone::Good),
             (_, false, false) => ("below goal", Tone::Bad),
         };
-        let shared = if chunk.places > 1 { format!(", in {} places", chunk.places) } else { String::new() };
+        let shared =
+            if chunk.places > 1 { format!(", shared ({} references)", chunk.places) } else { String::new() };
         table.row(vec![
             (chunk.index.0.to_string(), Tone::Plain),
             (chunk.chunk.to_string(), Tone::Plain),
@@ -76,7 +76,7 @@ fn places(members: &[ReplicaReport], learners: &[ReplicaReport]) -> String {
         format!("{} ({}{note}{down})", r.name, r.tcp)
     };
     let members = members.iter().map(|r| one(r, ""));
-    members.chain(learners.iter().map(|r| one(r, ", filling"))).collect::<Vec<_>>().join("  ")
+    members.chain(learners.iter().map(|r| one(r, ", backfilling"))).collect::<Vec<_>>().join("  ")
 }
 
 /// The report with attributes and path in a form that JSON can carry.

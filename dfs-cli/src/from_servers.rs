@@ -23,7 +23,7 @@ fn restore(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     }
     let scratch = tempfile::Builder::new().prefix("dfs-copies-").tempdir_in(&args.scratch);
     let scratch = scratch.with_context(|| format!("--scratch {}", args.scratch.display()))?;
-    let lines = online::copies(&args.disks, &args.servers, scratch.path())?;
+    let lines = online::copies(&args.disks, &args.servers, &offline::utf8_alias(scratch.path())?)?;
     offline::feed(&lines, master)
 }
 

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use dfs_proto::ids::{ChunkId, LogIndex};
 use dfs_proto::meta::{Finding, FindingKind, Fsck, FsckServer, Looked, ServerList, ServerReport};
+use dfs_proto::words::printable;
 
 use crate::connect::{Line, Target};
 use crate::offline::run_master;
-use crate::output::{Tone, colour, ended, paint};
+use crate::output::{Tone, colour, ended, paint, print_json, warn};
 use crate::progress::Progress;
 
 /// No finding, and everything was looked at.
@@ -28,10 +29,10 @@ const BELOW_GOAL_SHOWN: usize = 5;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Say what is looked at
+    /// Print the number of objects checked on the master and on each server
     #[arg(long)]
     verbose: bool,
-    /// Check the log and snapshot of a master that does not run, in this directory. Nothing in it is changed
+    /// Check the log and snapshot in a stopped master's data directory, without modifying it
     #[arg(long, value_name = "DIR")]
     master_dir: Option<PathBuf>,
 }
@@ -91,7 +92,7 @@ fn online(target: &Target, verbose: bool) -> anyhow::Result<ExitCode> {
     state(&line, verbose, &mut report)?;
     servers(&line, verbose, &mut report)?;
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
+        print_json(&report)?;
     } else {
         show(&report);
     }
@@ -135,11 +136,15 @@ fn servers(line: &Line, verbose: bool, report: &mut Report) -> anyhow::Result<()
         if !server.up && server.replicas == 0 {
             continue;
         }
+        if server.waiting {
+            report.unchecked.push(format!("{who}: the master is on hold; run `dfs recover`"));
+            continue;
+        }
         match one_server(line, &server, report, &progress) {
-            Ok(replicas) if verbose => eprintln!("{who}: {replicas} replicas"),
+            Ok(replicas) if verbose => warn(&format!("{who}: {replicas} replicas")),
             Ok(_) => {}
             Err(error) => report.unchecked.push(format!(
-                "{who}: {error:#}; {} replicas of the map were not looked at: start it, and check again",
+                "{who}: {error:#}; {} replicas were skipped; start the server and check again",
                 server.replicas
             )),
         }
@@ -182,7 +187,12 @@ fn show(report: &Report) {
         let is_below = *kind == FindingKind::BelowGoal.name();
         below += usize::from(is_below);
         if !is_below || below <= BELOW_GOAL_SHOWN {
-            println!("{}: {object}: {what}: {advice}", paint(kind, Tone::Bad, colour));
+            println!(
+                "{}: {}: {}: {advice}",
+                paint(kind, Tone::Bad, colour),
+                printable(object),
+                printable(what)
+            );
         }
     }
     if below > BELOW_GOAL_SHOWN {
@@ -190,13 +200,13 @@ fn show(report: &Report) {
         println!("{kind}: and {} more chunks; --json lists them", below - BELOW_GOAL_SHOWN);
     }
     for what in &report.unchecked {
-        println!("{}: {what}", paint("not checked", Tone::Bad, colour));
+        println!("{}: {}", paint("not checked", Tone::Bad, colour), printable(what));
     }
     let Report { found, more, looked, .. } = report;
     let looked = format!("{} inodes, {} chunks, {} replicas", looked.inodes, looked.chunks, looked.replicas);
     match (found.len() as u64 + more, report.unchecked.is_empty()) {
         (0, true) => println!("clean: {looked}"),
-        (0, false) => println!("no finding, and not all was looked at: {looked}"),
-        (count, _) => println!("{count} findings, {below} of them chunks below their goal: {looked}"),
+        (0, false) => println!("check incomplete, no problems found: {looked}"),
+        (count, _) => println!("{count} problems, {below} of them chunks below their goal: {looked}"),
     }
 }

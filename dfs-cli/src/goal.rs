@@ -8,17 +8,18 @@ use dfs_proto::conn::CallError;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, ShowGoal};
 use dfs_proto::status::Status;
+use dfs_proto::words::path_in_words;
 
 use crate::connect::{Line, Target};
-use crate::output::{Tone, from_root, pairs};
+use crate::output::{Tone, from_root, pairs, print_json, say, shown};
 use crate::progress::Progress;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Give a file or directory a goal of its own. Files and directories made in a directory begin with the directory's;
-    /// what is there already keeps its own, unless --recursive says otherwise
+    /// Set the goal of a file or directory. New entries inherit their directory's goal; use --recursive to change
+    /// existing ones
     Set(Set),
-    /// The goal of a file or directory, and where it comes from
+    /// Show the effective goal of a file or directory, and its source
     Show {
         /// A path on a dfs mount
         path: PathBuf,
@@ -29,14 +30,14 @@ pub(crate) enum Command {
 pub(crate) struct Set {
     /// A path on a dfs mount
     path: PathBuf,
-    /// Replicas of each chunk, or cluster: no goal of its own, as many as the cluster's says
+    /// Replicas per chunk, or `cluster` to use the cluster default
     #[arg(value_name = "N|cluster", value_parser = number)]
     goal: Number,
-    /// Most replicas that load brings about. Without it as many as `dfs policy show` says, whatever was set before
+    /// Maximum replicas under load. If omitted, the limit is reset to the one in `dfs policy show`
     #[arg(long, value_name = "M", value_parser = clap::value_parser!(u8).range(..=i64::from(GOAL_MAX)))]
     max: Option<u8>,
-    /// And all that lies below. What is made meanwhile begins with the new goal; a directory that is moved within the tree
-    /// meanwhile can be missed. Ended or refused half way, the same command goes on where it has to
+    /// Apply to the whole tree. Directories moved during the run can be missed. After an interruption, repeat the
+    /// command
     #[arg(long)]
     recursive: bool,
 }
@@ -46,7 +47,7 @@ pub(crate) struct Set {
 struct Number(Option<u8>);
 
 fn number(text: &str) -> Result<Number, String> {
-    match (text, text.parse()) {
+    match (text.to_ascii_lowercase().as_str(), text.parse()) {
         ("cluster", _) => Ok(Number(None)),
         (_, Ok(number)) if number <= GOAL_MAX => Ok(Number(Some(number))),
         (_, Ok(_) | Err(_)) => Err(format!("a goal is a number from 1 to {GOAL_MAX}, or cluster")),
@@ -80,20 +81,19 @@ fn set(target: &Target, args: &Set) -> anyhow::Result<()> {
         walk(&line, ino, goal, path, &mut changed)?;
     }
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&changed)?);
-        return Ok(());
+        return print_json(&changed);
     }
     let Changed { files, directories, note } = &changed;
-    println!("{files} files and {directories} directories changed");
+    say!("{files} files and {directories} directories changed");
     if let Some(note) = note {
-        println!("{note}");
+        say!("{note}");
     }
     Ok(())
 }
 
 /// A directory has the goal before it is listed: what is made in it after that begins with it.
 fn walk(line: &Line, root: Ino, goal: Goal, path: &Path, changed: &mut Changed) -> anyhow::Result<()> {
-    let progress = Progress::show("going through the tree");
+    let progress = Progress::show("setting goals");
     let mut dirs = vec![root];
     while let Some(dir) = dirs.pop() {
         let mut below = Some(0);
@@ -103,8 +103,8 @@ fn walk(line: &Line, root: Ino, goal: Goal, path: &Path, changed: &mut Changed) 
                 Err(gone) if dir != root && is_gone(&gone) => break,
                 Err(error) => {
                     let Changed { files, directories, .. } = changed;
-                    let so_far = format!("{files} files and {directories} directories were changed before");
-                    return Err(error.context(format!("{so_far}; the same command goes on")));
+                    let so_far = format!("{files} files and {directories} directories were changed");
+                    return Err(error.context(format!("{so_far}; repeat the command to continue")));
                 }
             };
             changed.files += part.files;
@@ -125,7 +125,7 @@ fn is_gone(error: &anyhow::Error) -> bool {
 }
 
 fn ask(line: &Line, request: SetGoal, path: &Path) -> anyhow::Result<GoalSet> {
-    let set = line.ask(&request).with_context(|| format!("{}", path.display()))?;
+    let set = line.ask(&request).with_context(|| shown(path))?;
     if let Some(why) = &set.refused {
         bail!("nothing was changed: {why}");
     }
@@ -134,34 +134,33 @@ fn ask(line: &Line, request: SetGoal, path: &Path) -> anyhow::Result<GoalSet> {
 
 fn show(target: &Target, path: &Path) -> anyhow::Result<()> {
     let ino = target.inode_of(path)?;
-    let report = target.ask(&ShowGoal { ino }, Some(path)).with_context(|| format!("{}", path.display()))?;
+    let report = target.ask(&ShowGoal { ino }, Some(path)).with_context(|| shown(path))?;
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&json(&report))?);
-        return Ok(());
+        return print_json(&json(&report));
     }
     let GoalReport { own, goal, max, cluster_goal, policy_max, servers, hosts, .. } = &report;
-    let from = |own: Option<u8>, of: &str| if own.is_some() { "its own" } else { of }.to_owned();
+    let from = |own: Option<u8>, of: &str| if own.is_some() { "set on this path" } else { of }.to_owned();
     let of_max = match own.max {
-        Some(wanted) if wanted != *max => format!("its own says {wanted}, the policy {policy_max}"),
-        Some(_) => "its own".to_owned(),
-        None => "the policy's".to_owned(),
+        Some(wanted) if wanted != *max => format!("{wanted} set on this path, policy limit {policy_max}"),
+        Some(_) => "set on this path".to_owned(),
+        None => "policy limit".to_owned(),
     };
     pairs(&[
         ("path", from_root(&report.path), Tone::Plain),
-        ("goal", format!("{goal} ({})", from(own.goal, "the cluster's")), Tone::Plain),
-        ("at most", format!("{max} for load ({of_max})"), Tone::Plain),
-        ("cluster's goal", cluster_goal.to_string(), Tone::Plain),
-        ("take replicas", format!("{servers} servers on {hosts} hosts"), Tone::Plain),
+        ("goal", format!("{goal} ({})", from(own.goal, "cluster default")), Tone::Plain),
+        ("max replicas", format!("{max} ({of_max})"), Tone::Plain),
+        ("cluster goal", cluster_goal.to_string(), Tone::Plain),
+        ("writable", format!("{servers} servers on {hosts} hosts"), Tone::Plain),
     ]);
     if report.dir {
-        println!("Files and directories made in it begin with what it has of its own.");
+        say!("New files and subdirectories inherit the values set on this directory.");
     }
     Ok(())
 }
 
 fn json(report: &GoalReport) -> serde_json::Value {
     serde_json::json!({
-        "path": from_root(&report.path),
+        "path": path_in_words(&report.path),
         "directory": report.dir,
         "goal": report.goal,
         "max_replicas": report.max,

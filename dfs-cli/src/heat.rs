@@ -7,23 +7,23 @@ use clap::Subcommand;
 use dfs_proto::meta::{Heat, HeatReport};
 
 use crate::connect::Target;
-use crate::output::{Table, Tone, cost, from_root, on_terminal, throughput};
+use crate::output::{Table, Tone, cost, from_root, on_terminal, print_json, throughput};
 
 /// How often `--watch` looks: the master hears from its servers once a second.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// The busiest chunks of the cluster
+    /// List the busiest chunks in the cluster
     Top {
-        /// How many
+        /// Number of chunks to show
         #[arg(short, long, default_value_t = 20)]
         number: u32,
-        /// Show them again every second, until interrupted
+        /// Refresh every second until interrupted
         #[arg(long)]
         watch: bool,
     },
-    /// The chunks of one file
+    /// Show the load on each chunk of a file
     File {
         /// A path on a dfs mount
         path: PathBuf,
@@ -52,8 +52,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 
 fn show(target: &Target, report: &HeatReport) -> anyhow::Result<()> {
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&report.shown())?);
-        return Ok(());
+        return print_json(&report.shown());
     }
     print(report);
     Ok(())
@@ -62,7 +61,7 @@ fn show(target: &Target, report: &HeatReport) -> anyhow::Result<()> {
 /// As people see it.
 pub(crate) fn print(report: &HeatReport) {
     if report.chunks.is_empty() {
-        println!("nothing is read or written");
+        println!("no recent reads or writes");
         return;
     }
     let mut table = Table::new(&[
@@ -72,7 +71,7 @@ pub(crate) fn print(report: &HeatReport) {
         "WRITE COST",
         "REPLICAS",
         "GOAL",
-        "ON",
+        "SERVERS",
         "CHUNK",
         "FILE",
     ]);

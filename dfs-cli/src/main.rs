@@ -7,12 +7,15 @@ mod clock;
 mod connect;
 mod damaged;
 mod dev;
+mod discover;
 mod doctor;
+mod events;
 mod file;
 mod from_servers;
 mod fsck;
 mod goal;
 mod heat;
+mod mounts;
 mod offline;
 mod online;
 mod ops;
@@ -28,18 +31,21 @@ mod session;
 mod status;
 mod support;
 mod top;
+mod values;
 
+use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use dfs_daemon::pages;
-use dfs_proto::words::wrong_usage;
+use dfs_proto::words::{printable, wrong_usage};
 
-/// Ask a dfs cluster how it is, and run one on this machine for trying.
+/// Inspect and administer a dfs cluster
 #[derive(Debug, Parser)]
 #[command(name = "dfs", version, max_term_width = 100)]
 struct Args {
-    /// The master's address, HOST or HOST:PORT (default port 9400) or unix:/PATH. Commands on a path find it from the path's own mount.
+    /// Master address: HOST, HOST:PORT (default port 9400) or unix:/PATH. By default, it is found from this machine's
+    /// mounts or running daemons
     #[arg(long, global = true, env = "DFS_MASTER")]
     master: Option<String>,
     /// Print JSON instead of tables.
@@ -51,58 +57,58 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// The cluster on one page
+    /// Show cluster health and capacity
     Status,
-    /// What the cluster moves now: in all, each server, the busiest chunks. Again every second, until interrupted
+    /// Show the event log: server failures, repairs and administrative commands
+    Events(events::Args),
+    /// Show live throughput and latency per server, and the busiest chunks
     Top(top::Args),
-    /// What is under way and what took long lately: on the master, each chunk server and each mount, who waits for whom
+    /// List in-progress and recent slow operations on the master, chunk servers and clients
     Ops(ops::Args),
-    /// Why the master is on hold, what going on costs, and to go on; or, with --from-servers, a new master's directory
-    /// of the copies that chunk servers keep
+    /// Recover from metadata loss: end a hold, restore from log mirrors, or delete unknown replicas
     Recover(recover::Args),
-    /// Copy the master's state into a new directory while it runs, and check what was written
+    /// Back up the metadata of a running master and verify the backup
     Backup(backup::BackupArgs),
-    /// Check a backup of the master's state, and make a master's directory of it
+    /// Verify a metadata backup, and restore it if --to is given
     Restore(backup::RestoreArgs),
-    /// Make a new master's directory of what chunk headers say, when all masters are gone and so is every copy of
-    /// their log
+    /// Rebuild metadata from chunk headers, as a last resort when no log mirror or backup exists
     RebuildNamespace(rebuild::Args),
-    /// Check the master's state and what servers have. Exit code: 0 clean, 1 findings, 2 not all could be checked
+    /// Check metadata and replicas for consistency. Exit code: 0 clean, 1 problems found, 2 check incomplete
     Fsck(fsck::Args),
-    /// Files with bytes of which no good replica is left or can be reached. Exit code: 0 none, 1 some, 2 not known
+    /// List files with lost or unreachable data. Exit code: 0 none, 1 damage found, 2 check failed
     Damaged(damaged::Args),
-    /// Make a damaged file readable by giving up what is lost of it, after asking
-    RepairFile(repair::Args),
-    /// Chunk servers
+    /// Discard the unrecoverable parts of a damaged file so that it can be read again
+    #[command(visible_alias = "repair-file")]
+    DiscardDamaged(repair::Args),
+    /// List and manage chunk servers
     #[command(subcommand)]
     Server(server::Command),
-    /// Mounts
+    /// List and evict client sessions
     #[command(subcommand)]
     Session(session::Command),
-    /// How well the disks keep what they were given
+    /// Verify stored data against its checksums
     #[command(subcommand)]
     Scrub(scrub::Command),
-    /// Files
+    /// Inspect a file's chunks and replicas
     #[command(subcommand)]
     File(file::Command),
-    /// What is read and written most
+    /// Show read and write load per chunk
     #[command(subcommand)]
     Heat(heat::Command),
-    /// How the number of replicas follows the load
+    /// Show and tune load-adaptive replication
     #[command(subcommand)]
     Policy(policy::Command),
-    /// How many replicas files are to have, each its own number or the cluster's
+    /// Show and set the goal (replication factor) of files and directories
     #[command(subcommand)]
     Goal(goal::Command),
-    /// Chunks of files
+    /// Explain a chunk's replica count
     #[command(subcommand)]
     Chunk(chunk::Command),
-    /// Look at this machine and its cluster for what dfs needs and does not find. Exit code: 0 nothing is wrong, 1 something
+    /// Diagnose this machine and its cluster. Exit code: 0 no errors, 1 errors found
     Doctor(doctor::Args),
-    /// Gather in one file what somebody who is to help needs to see: what the cluster and this machine say of themselves,
-    /// logs, and options without secrets
+    /// Collect cluster status, configuration and logs into an archive for a bug report
     SupportBundle(support::Args),
-    /// A cluster of ordinary processes on this machine, for trying and testing
+    /// Run a local cluster for evaluation and testing
     #[command(subcommand)]
     Dev(dev::Command),
 }
@@ -116,7 +122,11 @@ fn obey_closed_pipes() {
 
 fn main() -> ExitCode {
     obey_closed_pipes();
-    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn")).init();
+    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn"))
+        .format(|out, record| {
+            writeln!(out, "dfs: {}: {}", record.level(), printable(&record.args().to_string()))
+        })
+        .init();
     match pages::if_asked(|| vec![Args::command()]) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
@@ -133,6 +143,7 @@ fn main() -> ExitCode {
     let target = connect::Target { master: args.master, json: args.json };
     let result = match args.command {
         Command::Status => status::run(&target),
+        Command::Events(args) => events::run(&target, &args),
         Command::Top(args) => top::run(&target, &args),
         Command::Ops(args) => ops::run(&target, &args),
         Command::Recover(args) if args.from_servers => return from_servers::run(&target, &args),
@@ -144,7 +155,7 @@ fn main() -> ExitCode {
         Command::RebuildNamespace(args) => return rebuild::run(&target, &args),
         Command::Fsck(args) => return fsck::run(&target, &args),
         Command::Damaged(args) => return damaged::run(&target, &args),
-        Command::RepairFile(args) => repair::run(&target, &args),
+        Command::DiscardDamaged(args) => repair::run(&target, &args),
         Command::Server(command) => server::run(&target, &command),
         Command::Session(command) => session::run(&target, &command),
         Command::Scrub(command) => scrub::run(&target, &command),

@@ -2,6 +2,7 @@
 //! the master's reads that and writes a directory.
 
 use std::io::Write;
+use std::os::fd::IntoRawFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus, Output, Stdio};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use anyhow::{Context, bail};
 use dfs_proto::listing::Line;
 
 use crate::connect::Target;
+use crate::output::shown;
 use crate::progress::Progress;
 
 /// How often it is looked how far another program is.
@@ -21,11 +23,11 @@ pub(crate) fn pipe(disks: &[PathBuf], options: &[&str], mut master: Command) -> 
     let mut headers = Command::new(&reader);
     headers.arg("headers").args(options).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     for disk in disks {
-        headers.arg("--disk").arg(disk);
+        headers.arg("--disk").arg(utf8_alias(disk)?);
     }
     let progress = Progress::show("reading the disks");
     let mut headers = headers.spawn().with_context(|| format!("cannot start {}", reader.display()))?;
-    let listing = headers.stdout.take().context("no pipe to read the headers from")?;
+    let listing = headers.stdout.take().context("cannot read the output of dfs-chunkserver")?;
     let made = master.stdin(Stdio::from(listing)).stderr(Stdio::piped()).spawn();
     let made = made.and_then(std::process::Child::wait_with_output);
     let writer = Path::new(master.get_program()).display().to_string();
@@ -49,21 +51,21 @@ pub(crate) fn lines(disks: &[PathBuf], options: &[&str]) -> anyhow::Result<Vec<L
     let mut headers = Command::new(&reader);
     headers.arg("headers").args(options).stdin(Stdio::null());
     for disk in disks {
-        headers.arg("--disk").arg(disk);
+        headers.arg("--disk").arg(utf8_alias(disk)?);
     }
     let _progress = Progress::show("reading the disks");
     let read = headers.output().with_context(|| format!("cannot start {}", reader.display()))?;
     if !read.status.success() {
         bail!("{}", String::from_utf8_lossy(&read.stderr).trim_end().trim_start_matches("dfs-chunkserver: "));
     }
-    let text = std::str::from_utf8(&read.stdout).context("the listing of the disks")?;
+    let text = std::str::from_utf8(&read.stdout).context("invalid output from `dfs-chunkserver headers`")?;
     let mut lines = Vec::new();
     for line in text.lines() {
-        lines.push(serde_json::from_str(line).context("the listing of the disks")?);
+        lines.push(serde_json::from_str(line).context("invalid output from `dfs-chunkserver headers`")?);
     }
     match lines.pop() {
         Some(Line::Done { .. }) => Ok(lines),
-        Some(_) | None => bail!("the listing of the disks ends early"),
+        Some(_) | None => bail!("incomplete output from `dfs-chunkserver headers`"),
     }
 }
 
@@ -107,7 +109,7 @@ pub(crate) fn run_master(
         ended.join()
     });
     drop(progress);
-    let Ok(ended) = ended else { bail!("nobody waited for {}", program.display()) };
+    let Ok(ended) = ended else { bail!("cannot collect the output of {}", program.display()) };
     let Output { status, stdout, stderr } = ended.with_context(|| program.display().to_string())?;
     std::io::stdout().write_all(&stdout)?;
     std::io::stderr().write_all(&stderr)?;
@@ -117,7 +119,7 @@ pub(crate) fn run_master(
 fn as_it_ended(name: &str, status: ExitStatus) -> anyhow::Result<ExitCode> {
     match status.code().and_then(|code| u8::try_from(code).ok()) {
         Some(code) => Ok(ExitCode::from(code)),
-        None => bail!("{name} ended by {status}"),
+        None => bail!("{name} was terminated ({status})"),
     }
 }
 
@@ -133,4 +135,13 @@ fn write_lines(to: &mut impl Write, lines: &[Line]) -> std::io::Result<()> {
 pub(crate) fn copies_on(disks: &[PathBuf]) -> usize {
     let places = disks.iter().filter_map(|disk| std::fs::read_dir(disk.join("master-copy")).ok());
     places.flatten().flatten().filter(|place| place.path().join("copy.json").is_file()).count()
+}
+
+/// Returns a UTF-8 path to `dir`, because listings carry paths as JSON strings. An alias is valid until this process exits.
+pub(crate) fn utf8_alias(dir: &Path) -> anyhow::Result<PathBuf> {
+    if std::path::absolute(dir)?.to_str().is_some() {
+        return Ok(dir.to_owned());
+    }
+    let descriptor = std::fs::File::open(dir).with_context(|| shown(dir))?.into_raw_fd();
+    Ok(format!("/proc/{}/fd/{descriptor}", std::process::id()).into())
 }

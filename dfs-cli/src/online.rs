@@ -14,7 +14,7 @@ use dfs_proto::listing::{Line, ListedCopy, ListedDisk};
 
 use crate::connect::{self, chunk_server};
 use crate::offline;
-use crate::output::bytes;
+use crate::output::{bytes, warn};
 use crate::progress::Progress;
 
 /// The listing of these disks and these servers, in one.
@@ -28,13 +28,17 @@ pub(crate) fn listing(disks: &[PathBuf], servers: &[String], without: bool) -> a
     for server in servers {
         match headers_of(server, &mut cluster) {
             Ok(more) => lines.extend(more),
-            Err(error) if without => eprintln!("dfs: left out: {error:#}"),
-            Err(error) => return Err(anyhow!("{error:#}; --accept-missing-replicas goes on without it")),
+            Err(error) if without => warn(&format!("dfs: server skipped: {error:#}")),
+            Err(error) => {
+                return Err(anyhow!(
+                    "{error:#}; use --accept-missing-replicas to continue without this server"
+                ));
+            }
         }
     }
     let disks = lines.iter().filter(|line| matches!(line, Line::End { .. })).count() as u64;
     if disks == 0 {
-        return Err(anyhow!("no server was reached"));
+        return Err(anyhow!("no chunk server is reachable"));
     }
     lines.push(Line::Done { disks });
     Ok(lines)
@@ -57,7 +61,9 @@ pub(crate) fn copies(disks: &[PathBuf], servers: &[String], dir: &Path) -> anyho
     let mut cluster = cluster_of(&lines);
     for server in servers {
         let more = copies_of(server, &mut cluster, &dir.join(server));
-        lines.extend(more.map_err(|error| anyhow!("{error:#}; leave it out to go on without its copy"))?);
+        lines.extend(
+            more.map_err(|error| anyhow!("{error:#}; omit this server to continue without its log mirror"))?,
+        );
     }
     let disks = lines.iter().filter(|line| matches!(line, Line::End { .. })).count() as u64;
     lines.push(Line::Done { disks });
@@ -68,7 +74,7 @@ fn copies_of(server: &str, cluster: &mut Option<ClusterId>, dir: &Path) -> anyho
     let (line, theirs) = chunk_server(server, *cluster)?;
     cluster.get_or_insert(theirs);
     let mut lines = Vec::new();
-    let progress = Progress::show(format!("fetching the copies of {server}"));
+    let progress = Progress::show(format!("fetching log mirrors from {server}"));
     for disk in 0.. {
         let part: CopyPart = line.ask(&ListCopies { disk }).with_context(|| server.to_owned())?;
         let Some(of) = part.disk else { break };
@@ -77,7 +83,7 @@ fn copies_of(server: &str, cluster: &mut Option<ClusterId>, dir: &Path) -> anyho
         lines.push(Line::Disk(ListedDisk { path: dir.display().to_string(), ..of }));
         for CopyFiles { about, written, dir: place, files } in part.copies {
             for file in &files {
-                progress.say(format!("fetching {} of {server}, {}", file.name.as_str(), bytes(file.len)));
+                progress.say(format!("fetching {} from {server}, {}", file.name.as_str(), bytes(file.len)));
                 fetch(&line, disk, file, &dir.join(file.name.as_str()))
                     .with_context(|| format!("{server}: {}", file.name.as_str()))?;
             }
@@ -99,10 +105,10 @@ fn fetch(line: &connect::Line, disk: u16, file: &CopyFile, to: &Path) -> anyhow:
         let len = u32::try_from(file.len - offset).unwrap_or(u32::MAX).min(LOG_READ_MAX);
         let (body, bytes) = line.ask_for_bytes(&ReadCopy { disk, name: file.name.clone(), offset, len })?;
         if crc32c(&bytes) != body.crc || bytes.len() > LOG_READ_MAX as usize {
-            bail!("it came damaged");
+            bail!("checksum or length mismatch in the received data");
         }
         if bytes.is_empty() {
-            bail!("it has become shorter");
+            bail!("the file was truncated during the transfer");
         }
         out.write_all(&bytes)?;
         offset += bytes.len() as u64;
@@ -130,7 +136,9 @@ fn headers_of(server: &str, cluster: &mut Option<ClusterId>) -> anyhow::Result<V
             lines.extend(part.replicas.into_iter().map(Line::Replica));
             match part.next {
                 Some(next) if next > from => from = next,
-                Some(_) => return Err(anyhow!("{server}: it lists its headers in a circle")),
+                Some(_) => {
+                    return Err(anyhow!("{server}: invalid reply: the header listing does not advance"));
+                }
                 None => break,
             }
         }

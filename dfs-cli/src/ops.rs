@@ -5,26 +5,26 @@ use std::time::Duration;
 use dfs_proto::meta::{DaemonOps, Flight, Ops, OpsReport, Side};
 
 use crate::connect::Target;
-use crate::output::{Table, Tone, micros, span};
+use crate::output::{Table, Tone, micros, print_json, say, span};
 
 /// What has taken longer is worth a look.
 const LONG_US: u64 = 1_000_000;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Only what has taken so many milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 0)]
-    min: u64,
-    /// At most so many of each daemon, the oldest
+    /// Show only operations that have taken at least this long, such as 500ms or 2s. A bare number is milliseconds
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = crate::values::milliseconds)]
+    min: Duration,
+    /// Maximum number of operations per daemon, oldest first
     #[arg(short, long, value_name = "COUNT", default_value_t = 20)]
     number: u32,
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
-    let min_us = u64::try_from(Duration::from_millis(args.min).as_micros()).unwrap_or(u64::MAX);
+    let min_us = u64::try_from(args.min.as_micros()).unwrap_or(u64::MAX);
     let report = target.line(None)?.ask(&Ops { min_us, most: args.number })?;
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
+        print_json(&report)?;
     } else {
         show(&report);
     }
@@ -32,12 +32,12 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 }
 
 fn show(report: &OpsReport) {
-    let mut now = Table::new(&["DAEMON", "SINCE", "OPERATION", "ON", "WITH", "REQUEST"]);
-    let mut late = Table::new(&["DAEMON", "TOOK", "ENDED", "OPERATION", "ON", "WITH", "REQUEST"]);
+    let mut now = Table::new(&["DAEMON", "AGE", "OPERATION", "OBJECT", "PEER", "REQUEST"]);
+    let mut late = Table::new(&["DAEMON", "DURATION", "ENDED", "OPERATION", "OBJECT", "PEER", "REQUEST"]);
     let (mut count, mut shown, mut slow) = (0, 0, 0);
     for DaemonOps { name, at } in &report.daemons {
         let Some(at) = at else {
-            println!("{name} does not say what it is at: it hangs, or the network to it does");
+            say!("{name} is not responding");
             continue;
         };
         count += at.count;
@@ -54,15 +54,12 @@ fn show(report: &OpsReport) {
             late.row(head.into_iter().chain(what(flight)).collect());
         }
     }
-    println!(
-        "under way: {count}{}",
-        if shown < count { format!(", of which {shown} are shown") } else { String::new() }
-    );
+    say!("in progress: {count}{}", if shown < count { format!(" ({shown} shown)") } else { String::new() });
     if shown > 0 {
         now.print();
     }
     println!();
-    println!("took longer than a second lately: {slow}");
+    say!("recent operations slower than 1 s: {slow}");
     if slow > 0 {
         late.print();
     }
@@ -81,8 +78,8 @@ fn what(flight: &Flight) -> [(String, Tone); 4] {
         (None, None) => String::new(),
     };
     let with = match flight.side {
-        Side::Serves | Side::Program => format!("for {}", flight.peer),
-        Side::Calls => format!("waits for {}", flight.peer),
+        Side::Serves | Side::Program => format!("from {}", flight.peer),
+        Side::Calls => format!("waiting for {}", flight.peer),
     };
     [plain(flight.op.clone()), plain(on), plain(with), plain(flight.request.clone().unwrap_or_default())]
 }

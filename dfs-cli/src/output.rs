@@ -1,10 +1,54 @@
-//! What people see: aligned tables, sizes and ages in words, colour only on a terminal.
+//! Terminal output: tables, sizes, durations and colour. Everything printed through this module is escaped, so that
+//! a name cannot add lines or escape sequences.
 
-use std::io::{IsTerminal, Write};
+use std::ffi::OsStr;
+use std::io::{BufRead, IsTerminal, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 
-use dfs_proto::words::in_words;
-pub(crate) use dfs_proto::words::path_in_words as from_root;
+use dfs_proto::words::{in_words, printable, printable_bytes};
+
+/// Prints exactly one line, with control characters escaped.
+macro_rules! say {
+    ($($format:tt)+) => {
+        println!("{}", dfs_proto::words::printable(&format!($($format)+)))
+    };
+}
+pub(crate) use say;
+
+/// Prints one escaped line to standard error.
+pub(crate) fn warn(line: &str) {
+    eprintln!("{}", printable(line));
+}
+
+/// Formats a local path for display.
+pub(crate) fn shown(path: impl AsRef<OsStr>) -> String {
+    printable_bytes(path.as_ref().as_bytes())
+}
+
+/// Formats a path from the master for display.
+pub(crate) fn from_root(path: &[u8]) -> String {
+    format!("/{}", printable_bytes(path).trim_start_matches('/'))
+}
+
+/// Prints indented JSON.
+pub(crate) fn print_json(value: &(impl serde::Serialize + ?Sized)) -> anyhow::Result<()> {
+    println!("{}", escape_json(&serde_json::to_string_pretty(value)?));
+    Ok(())
+}
+
+/// Escapes the control characters that JSON allows in strings. The result parses to the same value.
+pub(crate) fn escape_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c > '~' && printable(c.encode_utf8(&mut [0; 4])).starts_with('\\') {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
 
 /// How a command ends: an error is said on one line, and is `failed`.
 pub(crate) fn ended(result: anyhow::Result<ExitCode>, failed: ExitCode) -> ExitCode {
@@ -16,15 +60,17 @@ pub(crate) fn ended(result: anyhow::Result<ExitCode>, failed: ExitCode) -> ExitC
 
 /// Asks for what is about to be changed, by its own name: a yes comes too easily.
 pub(crate) fn confirm(what: &str, name: &str) -> anyhow::Result<()> {
-    print!("To go on, type {what} ({name}): ");
+    let name = printable(name);
+    print!("To continue, type {what} ({name}): ");
     std::io::stdout().flush()?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    if answer.trim_end_matches(['\n', '\r']) == name {
+    let mut answer = Vec::new();
+    std::io::stdin().lock().read_until(b'\n', &mut answer)?;
+    while answer.pop_if(|byte| b"\r\n".contains(byte)).is_some() {}
+    if printable_bytes(&answer) == name {
         return Ok(());
     }
     println!();
-    anyhow::bail!("nothing was changed: that was not {what}");
+    anyhow::bail!("nothing was changed: the input does not match {what}");
 }
 
 /// How a cell is meant.
@@ -48,7 +94,8 @@ impl Table {
     }
 
     pub(crate) fn row(&mut self, cells: Vec<(String, Tone)>) {
-        self.rows.push(cells);
+        // Escaped here, because column widths count the escapes.
+        self.rows.push(cells.into_iter().map(|(text, tone)| (printable(&text).into_owned(), tone)).collect());
     }
 
     pub(crate) fn print(&self) {
@@ -82,15 +129,16 @@ pub(crate) fn colour() -> bool {
     on_terminal() && std::env::var_os("NO_COLOR").is_none()
 }
 
-/// `text` in the colour of its tone.
+/// Escapes `text` and applies the colour of its tone.
 pub(crate) fn paint(text: &str, tone: Tone, colour: bool) -> String {
+    let text = printable(text);
     let code = match tone {
-        Tone::Plain => return text.to_owned(),
+        Tone::Plain => return text.into_owned(),
         Tone::Good => 32,
         Tone::Bad => 31,
         Tone::Faint => 2,
     };
-    if colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
+    if colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.into_owned() }
 }
 
 /// `label   value` lines.

@@ -8,23 +8,23 @@ use clap::Subcommand;
 use dfs_proto::meta::{Policy, PolicyReport};
 
 use crate::connect::Target;
-use crate::output::{Tone, cost, pairs, throughput};
+use crate::output::{Tone, cost, pairs, print_json, throughput};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// The settings, and what they come to with the servers that are up
+    /// Show the settings and their effective values
     Show,
-    /// Change settings; those that are not named stay
+    /// Change settings. Omitted settings keep their values
     Set(Set),
-    /// What other settings would have done with what a master has recorded of loads
+    /// Simulate other settings on a recorded load log. Omitted settings keep their recorded values
     Replay(Replay),
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Replay {
-    /// A file of the log of loads, or the directory of them: `load` in the master's directory
+    /// A load log file, or the `load` directory in the master's data directory
     log: PathBuf,
-    /// Those that are not named are as they were recorded
+    /// Overrides of the recorded settings
     #[command(flatten)]
     set: Settings,
 }
@@ -47,6 +47,7 @@ const NAMES: [&str; 8] = [
     "surplus",
 ];
 
+// Delays are parsed into milliseconds, and the surplus into permille.
 #[derive(Debug, clap::Args)]
 struct Settings {
     /// Add replicas above this read load per replica: 50MB/s, 2000req/s, cost units per second, or auto (a quarter of a
@@ -56,23 +57,24 @@ struct Settings {
     /// Remove a replica if the others would stay below this load each: same units, or auto (a third of the max threshold)
     #[arg(long, value_name = "LOAD")]
     min_threshold: Option<String>,
-    /// Most replicas per chunk; 1 keeps all chunks at their goal
+    /// Maximum replicas per chunk; 1 keeps all chunks at their goal
     #[arg(long, value_name = "N")]
     max_replicas: Option<u64>,
     /// Limit on copy traffic: 200MB/s, bytes per second, or auto (a fifth of the cluster's capacity)
     #[arg(long, value_name = "RATE")]
     replication_budget: Option<String>,
-    /// Time above the max threshold before replicas are added
-    #[arg(long, value_name = "SECONDS")]
+    /// Time above the max threshold before replicas are added, such as 3s. A bare number is seconds
+    #[arg(long, value_name = "DURATION", value_parser = crate::values::delay_ms)]
     raise_after: Option<u64>,
-    /// Time below the min threshold before a replica is removed
-    #[arg(long, value_name = "SECONDS")]
+    /// Time below the min threshold before a replica is removed, such as 10m. A bare number is seconds
+    #[arg(long, value_name = "DURATION", value_parser = crate::values::delay_ms)]
     lower_after: Option<u64>,
-    /// Minimum time between two reversals of a chunk's direction
-    #[arg(long, value_name = "SECONDS")]
+    /// Minimum time between two switches from adding to removing replicas or back, such as 90s. A bare number is
+    /// seconds
+    #[arg(long, value_name = "DURATION", value_parser = crate::values::delay_ms)]
     cooldown: Option<u64>,
-    /// Share of the free space that surplus replicas may use
-    #[arg(long, value_name = "PERCENT")]
+    /// Share of the free space that surplus replicas may use, such as 20%
+    #[arg(long, value_name = "PERCENT", value_parser = dfs_proto::values::percent)]
     surplus: Option<u64>,
 }
 
@@ -96,16 +98,21 @@ fn replay(target: &Target, replay: &Replay) -> anyhow::Result<()> {
     command.arg("replay");
     let Settings { max_threshold, min_threshold, replication_budget, .. } = &replay.set;
     let Settings { max_replicas, raise_after, lower_after, cooldown, surplus, .. } = replay.set;
-    let number = |number: Option<u64>| number.map(|number| number.to_string());
+    // An older dfs-master accepts only bare numbers.
+    let delay = |ms: u64| if ms.is_multiple_of(1000) { (ms / 1000).to_string() } else { format!("{ms}ms") };
+    let share = |permille: u64| match (permille / 10, permille % 10) {
+        (whole, 0) => whole.to_string(),
+        (whole, tenths) => format!("{whole}.{tenths}%"),
+    };
     let settings = [
         ("--max-threshold", max_threshold.clone()),
         ("--min-threshold", min_threshold.clone()),
         ("--replication-budget", replication_budget.clone()),
-        ("--max-replicas", number(max_replicas)),
-        ("--raise-after", number(raise_after)),
-        ("--lower-after", number(lower_after)),
-        ("--cooldown", number(cooldown)),
-        ("--surplus", number(surplus)),
+        ("--max-replicas", max_replicas.map(|count| count.to_string())),
+        ("--raise-after", raise_after.map(delay)),
+        ("--lower-after", lower_after.map(delay)),
+        ("--cooldown", cooldown.map(delay)),
+        ("--surplus", surplus.map(share)),
     ];
     for (name, value) in settings {
         command.args(value.map(|value| format!("{name}={value}")));
@@ -121,29 +128,27 @@ fn replay(target: &Target, replay: &Replay) -> anyhow::Result<()> {
 }
 
 fn change(set: &Settings) -> Policy {
-    let ms = |seconds: Option<u64>| seconds.map(|seconds| seconds.saturating_mul(1000));
     Policy {
         max_threshold: set.max_threshold.clone(),
         min_threshold: set.min_threshold.clone(),
         max_replicas: set.max_replicas,
         replication_budget: set.replication_budget.clone(),
-        raise_after_ms: ms(set.raise_after),
-        lower_after_ms: ms(set.lower_after),
-        cooldown_ms: ms(set.cooldown),
-        surplus_permille: set.surplus.map(|percent| percent.saturating_mul(10)),
+        raise_after_ms: set.raise_after,
+        lower_after_ms: set.lower_after,
+        cooldown_ms: set.cooldown,
+        surplus_permille: set.surplus,
     }
 }
 
 fn show(target: &Target, report: &PolicyReport) -> anyhow::Result<()> {
     if target.json {
-        println!("{}", serde_json::to_string_pretty(report)?);
-        return Ok(());
+        return print_json(report);
     }
     let PolicyReport { set, .. } = report;
     let setting = |set: &Option<String>, value: String| {
         if set.as_deref() == Some("auto") { format!("auto ({value})") } else { value }
     };
-    let seconds = |ms: Option<u64>| format!("{} s", ms.unwrap_or_default() / 1000);
+    let seconds = |ms: Option<u64>| format!("{} s", ms.unwrap_or_default() as f64 / 1000.0);
     let (max, min) =
         report.effective.clone().unwrap_or_else(|| (cost(report.max_milli), cost(report.min_milli)));
     let throttle = match report.pace_permille {
@@ -166,7 +171,10 @@ fn show(target: &Target, report: &PolicyReport) -> anyhow::Result<()> {
         ("cooldown", seconds(set.cooldown_ms)),
         ("replication budget", setting(&set.replication_budget, throughput(report.budget_bytes_per_s))),
         ("copies throttled", throttle),
-        ("surplus", format!("{} % of the free space", set.surplus_permille.unwrap_or_default() / 10)),
+        (
+            "surplus",
+            format!("{} % of the free space", set.surplus_permille.unwrap_or_default() as f64 / 10.0),
+        ),
         ("pending copies", report.raising.to_string()),
         ("pending removals", report.lowering.to_string()),
     ];

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use std::path::Path;
 use std::time::Duration;
 
+use dfs_proto::words::printable;
 use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
 
 /// As often as an eye sees it turn.
@@ -41,7 +42,7 @@ impl Progress {
         // It draws on the standard error, and nothing where that is no terminal.
         let bar = ProgressBar::new(all);
         bar.set_style(style(template));
-        bar.set_message(what);
+        bar.set_message(printable(&what.into()).into_owned());
         bar.enable_steady_tick(TURN);
         Progress(bar)
     }
@@ -65,7 +66,7 @@ impl Progress {
 
     /// It is at something else now, or says more of it.
     pub(crate) fn say(&self, what: impl Into<Cow<'static, str>>) {
-        self.0.set_message(what);
+        self.0.set_message(printable(&what.into()).into_owned());
     }
 
     /// A line that stays, above.
@@ -80,7 +81,7 @@ fn style(template: &str) -> ProgressStyle {
     style.progress_chars("=> ").with_key("left", |state: &ProgressState, out: &mut dyn Write| {
         // Nothing is known before something is done.
         if state.pos() > 0 {
-            let _ = write!(out, ", {} to go", HumanDuration(state.eta()));
+            let _ = write!(out, ", {} remaining", HumanDuration(state.eta()));
         }
     })
 }

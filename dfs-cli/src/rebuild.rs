@@ -11,27 +11,26 @@ use crate::{offline, online};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Directory of a disk of a stopped chunk server; give all disks of all servers
+    /// Disk directory of a stopped chunk server. Repeat for every disk
     #[arg(long = "disk", value_name = "DIR", required_unless_present = "servers")]
     disks: Vec<PathBuf>,
-    /// A chunk server that runs and has lost its master; give all that are not given by their disks
+    /// Address of a running chunk server that has no master. Repeat for every server not covered by --disk
     #[arg(long = "server", value_name = "HOST[:PORT]")]
     servers: Vec<String>,
-    /// The new master's directory, which must not be there yet or be empty. Without it, only tell what would come of it
+    /// Master data directory to create, which must be new or empty. Without this flag, only print a report
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
     /// Write nothing, even with --to
     #[arg(long)]
     dry_run: bool,
-    /// Go on although a server does not answer, or some chunks have fewer replicas on these disks than they had members:
-    /// what the missing ones alone hold is then given up
+    /// Continue if servers are unreachable or replicas are missing. Data stored only on the missing disks is lost
     #[arg(long)]
     accept_missing_replicas: bool,
-    /// Replicas that files should have; else as most chunks have
+    /// Goal of the rebuilt cluster (default: the most common replica count)
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
-    /// Bytes of a chunk, for a cluster none of whose headers tells it
-    #[arg(long, value_name = "BYTES")]
+    /// Chunk size, such as 64MiB, if no chunk header records it. A bare number is bytes
+    #[arg(long, value_name = "SIZE", value_parser = crate::values::chunk_size)]
     chunk_size: Option<u32>,
 }
 
@@ -44,8 +43,7 @@ fn rebuild(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     let copies = offline::copies_on(&args.disks);
     if copies > 0 && !target.json {
         println!(
-            "note: {copies} copies of the master's own log are on these disks, which have more than headers do: look at `dfs \
-             recover --from-servers` first"
+            "note: these disks hold {copies} log mirrors, which restore more metadata; try `dfs recover --from-servers` first"
         );
     }
     let master = master(target, args, &writer);

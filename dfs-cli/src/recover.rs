@@ -1,4 +1,6 @@
-//! `dfs recover`: the way out of HOLD, which shows first what it costs.
+//! `dfs recover`: explains and ends a hold, and cleans up afterwards.
+
+mod unknown;
 
 use std::path::PathBuf;
 
@@ -7,36 +9,53 @@ use dfs_proto::ids::LogIndex;
 use dfs_proto::meta::{Recover, RecoverReport};
 
 use crate::connect::Target;
-use crate::output::{Table, Tone, pairs};
+use crate::output::{Table, Tone, pairs, print_json};
 
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("sources").multiple(true)))]
 pub(crate) struct Args {
-    /// Go on with the log that ends at this record, as shown without this option. What later records said is
-    /// lost for good
+    /// End the hold and permanently lose all metadata changes after this record. `dfs recover` shows the index
     #[arg(long, value_name = "INDEX")]
     accept_metadata_loss: Option<u64>,
-    /// All masters are gone: look at the copies of the master's log that chunk servers have
+    /// Inspect the log mirrors on the chunk servers, after the master's data directory was lost
     #[arg(long, requires = "sources", conflicts_with = "accept_metadata_loss")]
     pub(crate) from_servers: bool,
-    /// Directory of a disk of a stopped chunk server; give all disks of all servers
+    /// Disk directory of a stopped chunk server. Repeat for every disk
     #[arg(long = "disk", value_name = "DIR", requires = "from_servers", group = "sources")]
     pub(crate) disks: Vec<PathBuf>,
-    /// A chunk server that runs and has lost its master, whose copies are fetched; give all that are not given by their disks
+    /// Running chunk server to fetch log mirrors from. Repeat for every server not covered by --disk
     #[arg(long = "server", value_name = "HOST[:PORT]", requires = "from_servers", group = "sources")]
     pub(crate) servers: Vec<String>,
-    /// Where copies are fetched to, and removed from at the end: room for the master's directory, once for each server
+    /// Temporary directory for fetched mirrors. It needs the size of the master's data directory per server
     #[arg(long, value_name = "DIR", requires = "servers", default_value = "/var/tmp")]
     pub(crate) scratch: PathBuf,
-    /// Make a master's directory of the best copy here, where nothing is yet. Without it, only tell what is there
+    /// Restore the best mirror into this empty directory. Without this option, only list the mirrors
     #[arg(long, value_name = "DIR", requires = "from_servers")]
     pub(crate) to: Option<PathBuf>,
-    /// Look at copies of this generation only; else the newest counts most
+    /// Use only mirrors of this generation. By default, the newest generation is preferred
     #[arg(long, value_name = "N", requires = "from_servers")]
     pub(crate) generation: Option<u16>,
+    /// List unknown replicas: those that belong to no file, usually after a restore
+    #[arg(long, conflicts_with_all = ["accept_metadata_loss", "from_servers", "delete_unknown", "yes", "force"])]
+    list_unknown: bool,
+    /// Permanently delete the unknown replicas, after confirmation
+    #[arg(long, conflicts_with_all = ["accept_metadata_loss", "from_servers"])]
+    delete_unknown: bool,
+    /// With --delete-unknown: do not ask for confirmation
+    #[arg(long, requires = "delete_unknown")]
+    yes: bool,
+    /// With --delete-unknown: proceed even if servers are down or chunks are unavailable
+    #[arg(long, requires = "delete_unknown")]
+    force: bool,
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
+    if args.list_unknown {
+        return unknown::list(target);
+    }
+    if args.delete_unknown {
+        return unknown::delete(target, args.yes, args.force);
+    }
     let before = target.ask(&Recover { accept: None }, None)?;
     let Some(index) = args.accept_metadata_loss else { return show(target, &before) };
     if before.hold.is_none() {
@@ -44,23 +63,23 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     }
     if before.last_index != LogIndex(index) {
         bail!(
-            "the master's log ends at record {}, not {index}: look at `dfs recover` again and name that one",
+            "the master's log ends at record {}, not {index}; run `dfs recover` again and use the index that it shows",
             before.last_index
         );
     }
     let after = target.ask(&Recover { accept: Some(LogIndex(index)) }, None)?;
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&after)?);
+        print_json(&after)?;
         return Ok(());
     }
-    println!("The cluster goes on in generation {}, from record {}.", after.generation, after.last_index);
-    println!("Replicas that the log does not know are left alone; `dfs status` counts them.");
+    println!("The hold has ended. Generation {} starts at record {}.", after.generation, after.last_index);
+    println!("Unknown replicas are kept; see `dfs recover --list-unknown`.");
     Ok(())
 }
 
 fn show(target: &Target, report: &RecoverReport) -> anyhow::Result<()> {
     if target.json {
-        println!("{}", serde_json::to_string_pretty(report)?);
+        print_json(report)?;
         return Ok(());
     }
     let Some(why) = &report.hold else {
@@ -70,12 +89,12 @@ fn show(target: &Target, report: &RecoverReport) -> anyhow::Result<()> {
     pairs(&[
         ("on hold", why.clone(), Tone::Bad),
         (
-            "this log",
+            "master's log",
             format!("ends at record {}, generation {}", report.last_index, report.generation),
             Tone::Plain,
         ),
     ]);
-    let mut table = Table::new(&["SERVER", "RECORD", "RECORDS LOST", "CHUNK IDS LOST", "REPLICAS", "WHY"]);
+    let mut table = Table::new(&["SERVER", "RECORD", "RECORDS LOST", "CHUNK IDS LOST", "REPLICAS", "REASON"]);
     for server in &report.ahead {
         let records = server.index.0.saturating_sub(report.last_index.0);
         // Ids are given out in ranges: this is the most it can be.
@@ -93,12 +112,16 @@ fn show(target: &Target, report: &RecoverReport) -> anyhow::Result<()> {
         ]);
     }
     table.print();
+    println!("The losses shown are lower bounds.");
     println!();
-    println!("Best: stop the master, put the newest copy of its directory back, start it.");
     println!(
-        "If there is none: `dfs recover --accept-metadata-loss {}` goes on with this log. Files made, renamed or \
-         removed since are as this log has them, bytes written to chunks made since are not reachable, and \
-         mounts of that time lose what they have not written yet. No replica is deleted by this.",
+        "If a newer backup or log mirror exists, stop the master and restore it (`dfs recover --from-servers`)."
+    );
+    println!(
+        "Otherwise, run `dfs recover --accept-metadata-loss {}` to continue with this log:\n\
+         - Later creates, renames and deletions are undone.\n\
+         - Data in chunks created later becomes unreachable. No replica is deleted.\n\
+         - Mounted clients lose their buffered writes.",
         report.last_index
     );
     Ok(())

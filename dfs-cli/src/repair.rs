@@ -1,5 +1,4 @@
-//! `dfs repair-file`: gives up what no good replica is left of, so that the file can be read again. It shows first
-//! what that is, and asks.
+//! `dfs discard-damaged`: discards the unrecoverable parts of a file, after confirmation, so that it can be read again.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,11 +9,12 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::meta::{
     ClusterStatus, ExamineChunk, FileInfo, RepairChunk, RepairWay, ReplicaFault, ServerList,
 };
+use dfs_proto::words::printable;
 
 use crate::clock::Deadline;
 use crate::connect::{Line, Target};
 use crate::damaged::{Loss, cut, describe, losses, words};
-use crate::output::confirm;
+use crate::output::{self, confirm};
 use crate::progress::Progress;
 
 /// The new members of a chunk are asked and told within a few round trips.
@@ -24,11 +24,10 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(30);
 pub(crate) struct Args {
     /// A file on a dfs mount
     path: PathBuf,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Go on from the older replicas that this server (by name or number) was left with, where it has one, instead
-    /// of with zeros
+    /// Use this server's stale replicas instead of zeros where possible. Takes a name or number
     #[arg(long, value_name = "SERVER")]
     from_stale: Option<String>,
 }
@@ -41,38 +40,41 @@ struct Step {
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let path = args.path.as_path();
+    let shown = output::shown(path);
     let ino = target.inode_of(path)?;
     let line = target.line(Some(path))?;
     let found = losses(&line, Some(ino))?;
     if found.is_empty() {
-        println!(
-            "{} needs no repair: every chunk of it has a good replica, or waits for one",
-            path.display()
-        );
+        println!("{shown}: nothing to discard; every chunk has a good replica or is being recovered");
         return Ok(());
     }
     let stale = args.from_stale.as_deref().map(|name| server_of(&line, name)).transpose()?;
     let steps = found.into_iter().map(|loss| plan(&line, loss, stale)).collect::<anyhow::Result<Vec<_>>>()?;
-    println!("{}:", path.display());
-    steps.iter().for_each(|step| println!("  {}\n    {}", describe(&step.loss), becomes(step)));
+    println!("{shown}:");
+    steps.iter().for_each(|step| println!("  {}\n    {}", printable(&describe(&step.loss)), becomes(step)));
     println!(
-        "What mounts have written of it and not synced is lost, too. Replicas that are left of it on any disk stay \
-         there, and are never used again: if a server that is down may come back, wait for it instead."
+        "This permanently discards that data and any unsynced writes to it. Remaining replicas stay on disk but are \
+         never used again. If a server that is down may return, wait for it instead."
     );
     if !args.yes {
-        let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        let name = path.file_name().map(output::shown).unwrap_or_default();
         confirm("the file's name", &name)?;
     }
+    // The master may have closed the idle connection during the prompt.
+    let line = target.line(Some(path))?;
     for step in &steps {
         let chunk = &step.loss.chunk;
         let request =
             RepairChunk { chunk: chunk.chunk, version: chunk.version, config: chunk.config, way: step.way };
         line.ask(&request).with_context(|| {
-            format!("chunk {}: not repaired; look at `dfs damaged` and try again", chunk.chunk)
+            format!(
+                "cannot discard the damaged data of chunk {} (check `dfs damaged` and retry)",
+                chunk.chunk
+            )
         })?;
     }
     settle(&line, &steps)?;
-    println!("{} can be read again", path.display());
+    println!("{shown} can be read again");
     Ok(())
 }
 
@@ -103,10 +105,12 @@ fn lost(line: &Line, chunk: ChunkId, stale: Option<ServerNum>) -> anyhow::Result
 
 fn becomes(step: &Step) -> String {
     match step.way {
-        RepairWay::Zeros => format!("all of it becomes zeros: {}", words(&step.loss.ranges)),
-        RepairWay::BadBlocks => format!("become zeros: {}; the rest stays", words(&step.loss.ranges)),
+        RepairWay::Zeros => format!("the whole chunk becomes zeros: {}", words(&step.loss.ranges)),
+        RepairWay::BadBlocks => {
+            format!("the corrupt blocks become zeros: {}; the rest is kept", words(&step.loss.ranges))
+        }
         RepairWay::Stale(server) => {
-            format!("becomes what it was when {server} left it: {}", words(&step.loss.ranges))
+            format!("reverts to the stale replica on {server}: {}", words(&step.loss.ranges))
         }
     }
 }
@@ -120,9 +124,7 @@ fn server_of(line: &Line, text: &str) -> anyhow::Result<ServerNum> {
         .iter()
         .filter(|server| named(&server.name, server.addr.num))
         .max_by_key(|server| (server.up, server.addr.num));
-    found
-        .map(|server| server.addr.num)
-        .ok_or_else(|| anyhow!("no server {text:?}: `dfs server list` names them all"))
+    found.map(|server| server.addr.num).ok_or_else(|| anyhow!("no server {text:?}; see `dfs server list`"))
 }
 
 fn names(losses: &[Loss], chunk: ChunkId) -> bool {
@@ -131,7 +133,7 @@ fn names(losses: &[Loss], chunk: ChunkId) -> bool {
 
 /// Waits until the chunks are served, and their servers say no more that blocks of them are lost.
 fn settle(line: &Line, steps: &[Step]) -> anyhow::Result<()> {
-    let _waiting = Progress::show("the chunks take up their work");
+    let _waiting = Progress::show("waiting for chunk recovery");
     for step in steps {
         let chunk = &step.loss.chunk;
         let served = Deadline::after(SETTLED_WITHIN).poll(|| {
@@ -144,7 +146,7 @@ fn settle(line: &Line, steps: &[Step]) -> anyhow::Result<()> {
         })?;
         if served.is_none() {
             bail!(
-                "chunk {} is given up and not served yet: `dfs file info` and `dfs damaged` show how it stands",
+                "chunk {} was discarded but is not available yet; check `dfs file info` and `dfs damaged`",
                 chunk.chunk
             );
         }

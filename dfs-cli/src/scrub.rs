@@ -12,7 +12,7 @@ use dfs_proto::meta::{ScrubNow, ScrubReports, ScrubStatus, ServerList, ServerScr
 
 use crate::clock::Stopwatch;
 use crate::connect::Target;
-use crate::output::{Table, Tone, bytes, span};
+use crate::output::{Table, Tone, bytes, print_json, say, span};
 use crate::progress::Progress;
 use crate::server;
 
@@ -23,13 +23,13 @@ const TOLD_WITHIN: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// How far the scrubs are, and what they found
+    /// Show scrub progress and the corruption found
     Status,
-    /// Look at all replicas now, as fast as the disks can
+    /// Start a full-speed scrub of all replicas
     Now {
-        /// A server's name or number, as `dfs server list` shows them; all if not given
+        /// Server name or number from `dfs server list` (default: all servers)
         server: Option<String>,
-        /// Return when they have, and show how far they are until then and what they found
+        /// Wait for the scrub to finish and show its results
         #[arg(long)]
         wait: bool,
     },
@@ -45,22 +45,21 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 fn status(target: &Target) -> anyhow::Result<()> {
     let reports = target.ask(&ScrubStatus {}, None)?;
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&reports)?);
-        return Ok(());
+        return print_json(&reports);
     }
     let mut table = Table::new(&[
         "SERVER",
         "DISK",
         "PASS",
-        "LOOKED AT",
+        "CHECKED",
         "READ",
-        "OLDEST",
-        "FOUND",
-        "MENDED",
+        "OLDEST CHECK",
+        "CORRUPT",
+        "REPAIRED",
         "REWRITTEN",
-        "DAMAGED",
-        "LOST",
-        "DIFFER",
+        "UNREPAIRED",
+        "UNRECOVERABLE",
+        "DIVERGED",
     ]);
     for server in &reports.servers {
         for (at, disk) in server.scrub.disks.iter().enumerate() {
@@ -71,8 +70,8 @@ fn status(target: &Target) -> anyhow::Result<()> {
     let lost: Vec<String> = reports.servers.iter().flat_map(lost_of).collect();
     if !lost.is_empty() {
         println!();
-        println!("No replica has a good copy of these blocks; reads of them fail:");
-        lost.iter().for_each(|line| println!("  {line}"));
+        say!("These blocks are unrecoverable and cannot be read; `dfs damaged` lists the files:");
+        lost.iter().for_each(|line| say!("  {line}"));
     }
     Ok(())
 }
@@ -85,9 +84,9 @@ fn row(server: &ServerScrub, at: usize, disk: &DiskScrub) -> Vec<(String, Tone)>
         _ => (String::new(), Tone::Plain),
     };
     let pass = match (server.up, disk.hurried, disk.behind) {
-        (false, ..) => ("server down".to_owned(), Tone::Bad),
-        (true, true, _) => (format!("{}, hurried", disk.passes + 1), Tone::Good),
-        (true, false, true) => (format!("{}, behind", disk.passes + 1), Tone::Bad),
+        (false, ..) => ("not reporting".to_owned(), Tone::Bad),
+        (true, true, _) => (format!("{}, forced", disk.passes + 1), Tone::Good),
+        (true, false, true) => (format!("{}, behind schedule", disk.passes + 1), Tone::Bad),
         (true, false, false) => {
             let period = span(disk.period_s.saturating_mul(1000));
             (
@@ -97,8 +96,8 @@ fn row(server: &ServerScrub, at: usize, disk: &DiskScrub) -> Vec<(String, Tone)>
         }
     };
     let oldest = match disk.oldest_s {
-        Some(age) => (format!("at most {}", span(age.saturating_mul(1000))), Tone::Plain),
-        None => ("some never".to_owned(), Tone::Plain),
+        Some(age) => (format!("within {}", span(age.saturating_mul(1000))), Tone::Plain),
+        None => ("no full pass".to_owned(), Tone::Plain),
     };
     vec![
         (server.name.clone(), Tone::Plain),
@@ -136,13 +135,16 @@ fn follow(target: &Target, servers: &[ServerNum], before: &ScrubReports) -> anyh
         disks.map(|disk| (disk.disk, disk.passes)).collect()
     };
     let (before, watch) = (passes(before), Stopwatch::start());
-    let progress = Progress::show("comparing replicas with their checksums");
+    let progress = Progress::show("verifying checksums");
     loop {
         let reports = target.ask(&ScrubStatus {}, None)?;
         let (mut done, mut all, mut under_way) = (0, 0, false);
         for server in reports.servers.iter().filter(|server| servers.contains(&server.server)) {
             if !server.up {
-                bail!("{} is down: start it, and give the order again", server.name);
+                bail!(
+                    "{} is not reporting; check `dfs server list`, then run `dfs scrub now` again",
+                    server.name
+                );
             }
             for disk in &server.scrub.disks {
                 // One that takes no writes does not look, and says so by not being in a hurry.
@@ -177,17 +179,13 @@ fn now(target: &Target, server: Option<&str>, wait: bool) -> anyhow::Result<()> 
         return status(target);
     }
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&started)?);
-        return Ok(());
+        return print_json(&started);
     }
     let name = |num: &ServerNum| {
         let found = reports.servers.iter().find(|server| server.server == *num);
         found.map_or_else(|| num.to_string(), |server| server.name.clone())
     };
     let names: Vec<String> = started.servers.iter().map(name).collect();
-    println!(
-        "{} look at all their replicas now; `dfs scrub status` tells how far they are",
-        names.join(", ")
-    );
+    say!("scrub started on {}; see `dfs scrub status` for progress", names.join(", "));
     Ok(())
 }

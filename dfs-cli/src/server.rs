@@ -1,54 +1,70 @@
-//! `dfs server`: the chunk servers, their disks and load, emptying one, and having one away for a while.
+//! `dfs server`: lists, drains and removes chunk servers, and puts them in maintenance.
 
 mod drain;
 mod maintenance;
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use clap::Subcommand;
 use dfs_proto::control::DiskReport;
-use dfs_proto::meta::{ServerList, ServerReport, ServerReports};
+use dfs_proto::meta::{RemoveServer, ServerList, ServerReport, ServerReports};
+use dfs_proto::values::{self, BadValue};
+use dfs_proto::words::printable;
 
 use crate::connect::Target;
-use crate::output::{Table, Tone, bytes, span, utilisation};
+use crate::output::{Table, Tone, bytes, print_json, span, utilisation};
+use crate::status::require_upgraded_master;
 
 /// How often a drain's progress is looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// All chunk servers that ever registered, and how their disks are
+    /// List the chunk servers and their disks
     List,
-    /// Empty a server: it gets nothing new, and its replicas are made on other servers before they leave it
+    /// Move all replicas off a server and place no new ones on it
     Drain {
-        /// Its name or number, as `dfs server list` shows them
+        /// Server name or number, as shown by `dfs server list`
         server: String,
-        /// Return when it is empty, and say how far it is until then
+        /// Show progress and wait until the server is empty
         #[arg(long)]
         wait: bool,
-        /// Although not all that it has can be elsewhere as it should be: what has no other place stays
+        /// Drain even if the other servers cannot take every replica; the rest stay on this server
         #[arg(long)]
         force: bool,
     },
-    /// A server will be away for a while on purpose: what it has is kept for its return instead of being made anew
-    /// elsewhere, and it gets nothing new. Says when it can be stopped
+    /// Prepare a server for a planned outage
+    ///
+    /// Its chunks are not re-replicated during maintenance, and it receives no new replicas. The command reports when
+    /// the server can be stopped.
     Maintenance {
-        /// Its name or number
+        /// Server name or number, as shown by `dfs server list`
         server: String,
-        /// How long: 90s, 30m, 2h; it ends by itself then
+        /// End the maintenance automatically after this time, such as 90s or 1h30m
         #[arg(long = "for", value_name = "TIME", value_parser = parse_span, default_value = "30m")]
         span: Duration,
-        /// Although chunks can't be read, or written, while it is away
+        /// Proceed even if some chunks become unreadable or unwritable
         #[arg(long)]
         force: bool,
-        /// It is back, or stays: its replicas are brought up to date, and it takes new ones
+        /// End the maintenance now
         #[arg(long, conflicts_with_all = ["span", "force"])]
         end: bool,
     },
-    /// Let a server take replicas again
+    /// Remove a stopped or failed server from the cluster
+    ///
+    /// Its chunks are re-replicated at once, and it then disappears from lists and alerts. No data is deleted. If the
+    /// server is started again, it rejoins. To remove a running server, drain it and stop it first.
+    Remove {
+        /// Server name or number, as shown by `dfs server list`
+        server: String,
+        /// Remove it even if some chunks have no available replica elsewhere
+        #[arg(long)]
+        force: bool,
+    },
+    /// Cancel a drain, so that the server accepts replicas again
     Undrain {
-        /// Its name or number
+        /// Server name or number, as shown by `dfs server list`
         server: String,
     },
 }
@@ -69,6 +85,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
                 maintenance::begin(target, &server, *span, *force)
             }
         }
+        Command::Remove { server, force } => remove(target, server, *force),
         Command::Undrain { server } => {
             let server = find(&target.ask(&ServerList {}, None)?, server)?;
             drain::end(target, &server)
@@ -76,36 +93,61 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     }
 }
 
-/// The server of that name or number.
+fn remove(target: &Target, name: &str, force: bool) -> anyhow::Result<()> {
+    require_upgraded_master(target, "dfs server remove")?;
+    let ServerReport { addr, name, replicas, .. } = find(&target.ask(&ServerList {}, None)?, name)?;
+    let request = RemoveServer { server: addr.num, force };
+    let report = target.ask(&request, None).with_context(|| format!("cannot remove {name}"))?;
+    if let Some(why) = report.refused {
+        bail!("cannot remove {name}: {why}");
+    }
+    if target.json {
+        print_json(&serde_json::json!({ "server": addr.num, "name": name, "replicas": replicas }))?;
+        return Ok(());
+    }
+    println!("{} ({}) was removed", printable(&name), addr.num);
+    if replicas > 0 {
+        println!("it stays in `dfs server list` while chunks depend on it; replicas to repair: {replicas}");
+    }
+    Ok(())
+}
+
+/// Finds a server by name or number. A name refers to a removed server only if no other server has it.
 pub(crate) fn find(reports: &ServerReports, text: &str) -> anyhow::Result<ServerReport> {
-    let is = |server: &&ServerReport| server.name == text || server.addr.num.to_string() == text;
-    let mut found = reports.servers.iter().filter(is);
-    match (found.next(), found.next()) {
-        (Some(server), None) => Ok(server.clone()),
-        (Some(_), Some(_)) => {
-            bail!("{text:?} is the name of several servers: give a number of `dfs server list`")
+    let matches = |server: &&ServerReport| {
+        printable(&server.name) == printable(text) || server.addr.num.to_string() == text
+    };
+    let mut found: Vec<_> = reports.servers.iter().filter(matches).collect();
+    if found.is_empty() {
+        found.extend(reports.servers.iter().find(|server| text.parse() == Ok(server.addr.num.0)));
+    }
+    if found.iter().any(|server| !server.removed) {
+        found.retain(|server| !server.removed || server.addr.num.to_string() == text);
+    }
+    match found[..] {
+        [server] => Ok(server.clone()),
+        [] => bail!("no server {text:?}: `dfs server list` shows names and numbers"),
+        _ => {
+            let choices: Vec<_> =
+                found.iter().map(|server| format!("{} ({})", server.addr.num, server.addr.tcp)).collect();
+            bail!("{text:?} matches several servers; use a number: {}", choices.join(", "))
         }
-        (None, _) => bail!("no server {text:?}: `dfs server list` shows names and numbers"),
     }
 }
 
-/// A time as people write it: a number and s, m, h or d.
-fn parse_span(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is no time: give a number and s, m, h or d, as in 30m");
-    let (number, unit) = text.split_at(text.len() - text.chars().last().map_or(0, char::len_utf8));
-    let each = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        "d" => 86_400,
-        _ => return Err(wrong()),
-    };
-    let number: u64 = number.parse().map_err(|_no_number| wrong())?;
-    number.checked_mul(each).map(Duration::from_secs).ok_or_else(wrong)
+fn parse_span(text: &str) -> Result<Duration, BadValue> {
+    values::duration(text, None)
 }
 
 fn state(server: &ServerReport) -> (String, Tone) {
-    let (text, tone) = if server.up { ("up", Tone::Good) } else { ("down", Tone::Bad) };
+    if server.removed {
+        return ("removed".to_owned(), Tone::Plain);
+    }
+    let (text, tone) = match (server.up, server.waiting) {
+        (true, _) => ("up", Tone::Good),
+        (false, true) => ("waiting", Tone::Plain),
+        (false, false) => ("down", Tone::Bad),
+    };
     if let Some(left) = server.maintenance_ms {
         // It is down because somebody wanted it to be.
         return (format!("{text}, maintenance for {}", span(left)), Tone::Plain);
@@ -136,11 +178,21 @@ fn capacity(server: &ServerReport) -> String {
 fn list(target: &Target) -> anyhow::Result<()> {
     let report = target.ask(&ServerList {}, None)?;
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
+        print_json(&report)?;
         return Ok(());
     }
     let mut table = Table::new(&[
-        "NUM", "NAME", "ADDRESS", "STATE", "HEARD", "REPLICAS", "FREE", "OF", "LOAD", "CAPACITY", "DISKS",
+        "NUM",
+        "NAME",
+        "ADDRESS",
+        "STATE",
+        "HEARTBEAT",
+        "REPLICAS",
+        "FREE",
+        "SIZE",
+        "LOAD",
+        "CAPACITY",
+        "DISKS",
         "LABELS",
     ]);
     for server in &report.servers {
@@ -186,7 +238,7 @@ fn list(target: &Target) -> anyhow::Result<()> {
 
 /// How each disk is. What a scrub found there is in `dfs scrub status`.
 fn disk_table(disks: &[(&str, &DiskReport)]) -> Table {
-    let mut table = Table::new(&["SERVER", "DISK", "HEALTH", "ERRORS", "REPLICAS", "FREE", "OF"]);
+    let mut table = Table::new(&["SERVER", "DISK", "HEALTH", "ERRORS", "REPLICAS", "FREE", "SIZE"]);
     for (server, disk) in disks {
         let health = match &disk.failed {
             Some(why) => (format!("failed: {why}"), Tone::Bad),
@@ -237,6 +289,8 @@ mod tests {
                 capacity_bytes_per_s,
                 capacity_learned,
                 draining: false,
+                waiting: false,
+                removed: false,
                 maintenance_ms: None,
                 stake: None,
                 removable: false,
@@ -257,7 +311,7 @@ mod tests {
             (secs("90s"), secs("30m"), secs("2h"), secs("1d")),
             (Ok(90), Ok(1800), Ok(7200), Ok(86_400))
         );
-        for wrong in ["", "30", "m", "-1s", "1w", "99999999999999999999d", "1\u{b5}"] {
+        for wrong in ["", "30", "m", "-1s", "1x", "99999999999999999999d", "1\u{b5}"] {
             assert!(secs(wrong).is_err(), "{wrong:?}");
         }
     }

@@ -5,10 +5,11 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Subcommand;
 use dfs_proto::meta::{EvictSession, SessionList, SessionReport, SessionReports};
+use dfs_proto::words::printable;
 
 use crate::clock::Deadline;
 use crate::connect::Target;
-use crate::output::{Table, Tone, confirm, span};
+use crate::output::{Table, Tone, confirm, print_json, say, span};
 use crate::progress::Progress;
 
 /// How often is looked whether an evicted session has ended.
@@ -18,14 +19,14 @@ const END_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// All sessions: which mounts, whether they are there, how many files they have open
+    /// List client sessions with their state, open files and locks
     List,
-    /// End a mount's session and wait until it has ended. The mount loses its locks, grants and unflushed writes, and reopens
-    /// its other files in a new session
+    /// End a client's session and wait for its lease to expire. The client loses its locks, grants and unflushed
+    /// writes, and reopens its other files in a new session
     Evict {
-        /// The session's number, or the mount's name if only one has it, as `dfs session list` shows them
+        /// Session number or unique client name from `dfs session list`
         session: String,
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },
@@ -42,18 +43,18 @@ fn evict(target: &Target, text: &str, yes: bool) -> anyhow::Result<()> {
     let reports = target.ask(&SessionList {}, None)?;
     let SessionReport { session, name, open_files, .. } = find(&reports, text)?;
     let session = *session;
-    println!(
-        "session {session}, {name}, with {open_files} open files: its locks and unflushed writes are lost, and their \
-         descriptors fail. Other descriptors reopen. The mount goes on with a new session."
+    say!(
+        "Evicting session {session} ({name}, {open_files} open files) discards its locks and unflushed writes. The \
+         affected descriptors will fail. The client reopens its other files in a new session."
     );
     if !yes {
-        confirm("the session's number", &session.to_string())?;
+        confirm("the session number", &session.to_string())?;
     }
     target
         .ask(&EvictSession { session }, None)
-        .with_context(|| format!("session {session} is not evicted; it may have ended by itself"))?;
+        .with_context(|| format!("cannot evict session {session}; it may have ended already"))?;
     let lease = Duration::from_millis(reports.lease_ms);
-    let waiting = Progress::show("its lease runs out: until then nobody else gets what it held");
+    let waiting = Progress::show("waiting for the session lease to expire");
     let ended = Deadline::after(lease + END_WITHIN).poll(|| {
         std::thread::sleep(LOOK_EVERY);
         let now = target.ask(&SessionList {}, None)?;
@@ -61,44 +62,43 @@ fn evict(target: &Target, text: &str, yes: bool) -> anyhow::Result<()> {
             None => Ok(Some(())),
             Some(report) if report.evicted => Ok(None),
             Some(_) => {
-                bail!("a new master leads, and does not know of it: session {session} goes on; try again")
+                bail!("the master restarted before session {session} ended; run the command again")
             }
         }
     })?;
     drop(waiting);
     if ended.is_none() {
-        bail!("the lease of session {session} is over and it has not ended: look at `dfs status`");
+        bail!("session {session} did not end after its lease expired; check `dfs status`");
     }
-    println!("session {session} has ended");
+    say!("session {session} has ended");
     Ok(())
 }
 
 /// The session of that number, or of the only mount of that name.
 fn find<'a>(reports: &'a SessionReports, text: &str) -> anyhow::Result<&'a SessionReport> {
-    let is = |report: &&SessionReport| report.name == text || report.session.to_string() == text;
+    let is = |report: &&SessionReport| {
+        printable(&report.name) == printable(text) || report.session.to_string() == text
+    };
     let mut found = reports.sessions.iter().filter(is);
     match (found.next(), found.next()) {
         (Some(report), None) => Ok(report),
         (Some(_), Some(_)) => {
-            bail!(
-                "{text:?} is the name of several mounts: give the number of a session of `dfs session list`"
-            )
+            bail!("several clients are named {text:?}; use a session number from `dfs session list`")
         }
-        (None, _) => bail!("no session {text:?}: `dfs session list` shows them"),
+        (None, _) => bail!("no session {text:?}; see `dfs session list`"),
     }
 }
 
 fn list(target: &Target) -> anyhow::Result<()> {
     let report = target.ask(&SessionList {}, None)?;
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
-        return Ok(());
+        return print_json(&report);
     }
     if report.sessions.is_empty() {
-        println!("no mount has a session");
+        say!("no client sessions");
         return Ok(());
     }
-    let mut table = Table::new(&["SESSION", "MOUNT", "STATE", "HEARD", "OPEN FILES", "LOCKS"]);
+    let mut table = Table::new(&["SESSION", "CLIENT", "STATE", "LAST SEEN", "OPEN FILES", "LOCKS"]);
     for session in &report.sessions {
         table.row(vec![
             (session.session.to_string(), Tone::Plain),
@@ -117,12 +117,12 @@ fn list(target: &Target) -> anyhow::Result<()> {
 fn state(session: &SessionReport, lease_ms: u64) -> (String, Tone) {
     let left = lease_ms.saturating_sub(session.silent_ms);
     if session.evicted {
-        return (format!("evicted, ends in {} at most", span(left)), Tone::Bad);
+        return (format!("evicted, expires within {}", span(left)), Tone::Bad);
     }
     if session.connected {
         return ("connected".to_owned(), Tone::Good);
     }
-    (format!("no connection, ends in {} at most", span(left)), Tone::Bad)
+    (format!("disconnected, expires within {}", span(left)), Tone::Bad)
 }
 
 #[cfg(test)]
@@ -144,10 +144,10 @@ mod tests {
             evicted: false,
         };
         assert_eq!(state(&session(true), 30_000).0, "connected");
-        assert_eq!(state(&session(false), 30_000).0, "no connection, ends in 18 s at most");
-        assert_eq!(state(&session(false), 5_000).0, "no connection, ends in 0 ms at most");
+        assert_eq!(state(&session(false), 30_000).0, "disconnected, expires within 18 s");
+        assert_eq!(state(&session(false), 5_000).0, "disconnected, expires within 0 ms");
         let evicted = SessionReport { evicted: true, ..session(true) };
-        assert_eq!(state(&evicted, 30_000).0, "evicted, ends in 18 s at most");
+        assert_eq!(state(&evicted, 30_000).0, "evicted, expires within 18 s");
     }
 
     #[test]

@@ -1,16 +1,17 @@
 //! `dfs status`: the cluster on one page.
 
-use dfs_proto::meta::{ClusterStatus, LogCopy};
+use anyhow::ensure;
+use dfs_proto::meta::{ClusterReport, ClusterStatus, LogCopy};
 
 use crate::connect::Target;
-use crate::output::{Tone, bytes, pairs, span};
+use crate::output::{Tone, bytes, pairs, print_json, span};
 
 /// Asks and prints. A degraded cluster is shown, not an error.
 #[expect(clippy::too_many_lines, reason = "one line of the page after the other")]
 pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
     let report = target.ask(&ClusterStatus {}, None)?;
     if target.json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
+        print_json(&report)?;
         return Ok(());
     }
     let count = |n: u64| (n.to_string(), if n == 0 { Tone::Plain } else { Tone::Bad });
@@ -22,8 +23,11 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
     let (recovering, recovering_tone) = count(report.chunks_recovering);
     let (diverged, diverged_tone) = count(report.replicas_diverged);
     let (gone, gone_tone) = count(report.chunks_unavailable);
-    let (unknown, unknown_tone) = count(report.replicas_unknown);
-    let servers_tone = if report.servers_up == report.servers_known { Tone::Good } else { Tone::Bad };
+    let (mut unknown, unknown_tone) = count(report.replicas_unknown);
+    if report.replicas_unknown > 0 {
+        unknown.push_str("; see `dfs recover --list-unknown`");
+    }
+
     let used = report.total_bytes.saturating_sub(report.free_bytes);
     let mut lines = vec![
         ("cluster", format!("{} generation {}", report.cluster, report.generation), Tone::Plain),
@@ -34,19 +38,19 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         ),
         (
             "hold",
-            report.hold.clone().unwrap_or_else(|| "no".into()),
+            report.hold.as_ref().map_or_else(|| "no".into(), |why| format!("{why}; run `dfs recover`")),
             if report.hold.is_some() { Tone::Bad } else { Tone::Plain },
         ),
         (
             "log",
             format!(
-                "record {}, on disk to {}, snapshot at {}",
+                "record {}, synced to {}, snapshot at {}",
                 report.last_index, report.durable_index, report.snapshot_index
             ),
             Tone::Plain,
         ),
         log_copies(&report.copies),
-        ("servers", format!("{} of {} up", report.servers_up, report.servers_known), servers_tone),
+        servers(&report),
         (
             "space",
             format!(
@@ -61,7 +65,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         (
             "chunks",
             format!(
-                "{} of at most {}, goal {} replicas{}",
+                "{} (up to {} each), goal {} replicas{}",
                 report.chunks,
                 bytes(u64::from(report.chunk_size.bytes())),
                 report.goal,
@@ -72,25 +76,29 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         ("  below goal", below, below_tone),
         ("  recovering", recovering, recovering_tone),
         ("  open for writing", report.chunks_open.to_string(), Tone::Plain),
-        ("  replicas that differed", diverged, diverged_tone),
+        ("  diverged replicas", diverged, diverged_tone),
         ("  unavailable", gone, gone_tone),
         ("  unknown replicas", unknown, unknown_tone),
-        ("to be deleted", format!("{} chunks", report.tombstones), Tone::Plain),
     ];
+    lines.extend(data_usage(&report));
     if report.deletions_held > 0 {
-        let text = format!("{} old replicas, after very many within the hour", report.deletions_held);
-        lines.push(("  held back", text, Tone::Bad));
+        let text = format!("{} stale replicas; the hourly deletion limit was reached", report.deletions_held);
+        lines.push(("  deferred", text, Tone::Bad));
     }
     if report.blocks_damaged > 0 {
         let lost = match report.blocks_hopeless {
-            0 => "being mended".to_owned(),
-            lost => format!("{lost} without a good copy"),
+            0 => "being repaired".to_owned(),
+            lost => format!("{lost} unrecoverable"),
         };
         let text = format!("{} blocks, {lost}; see `dfs scrub status`", report.blocks_damaged);
         lines.push(("damaged", text, Tone::Bad));
     }
     if report.moving > 0 {
-        lines.push(("space", format!("{} replicas move to emptier servers", report.moving), Tone::Plain));
+        lines.push((
+            "rebalancing",
+            format!("{} replicas are moving to emptier servers", report.moving),
+            Tone::Plain,
+        ));
     }
     for away in &report.maintained {
         let up = if away.up { "up" } else { "down" };
@@ -100,8 +108,42 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
             Tone::Plain,
         ));
     }
+    if report.servers_waiting > 0 {
+        // These figures would treat the waiting servers as lost.
+        lines.retain(|(label, ..)| !["  mirrors", "space", "  below goal", "  unavailable"].contains(label));
+    }
     pairs(&lines);
     Ok(())
+}
+
+/// Fails with an explanation if the master is release 0.2.0, which closes the connection on a newer request.
+pub(crate) fn require_upgraded_master(target: &Target, command: &str) -> anyhow::Result<()> {
+    let report = target.ask(&ClusterStatus {}, None)?;
+    ensure!(report.data.is_some(), "master {} does not support `{command}`; upgrade it", report.version);
+    Ok(())
+}
+
+fn servers(report: &ClusterReport) -> (&'static str, String, Tone) {
+    let ClusterReport { servers_up: up, servers_known: known, servers_waiting: waiting, .. } = *report;
+    let mut text = format!("{up} of {known} up");
+    if waiting > 0 {
+        text.push_str(&format!(", {waiting} waiting for the hold to end"));
+    }
+    ("servers", text, if up.saturating_add(waiting) == known { Tone::Good } else { Tone::Bad })
+}
+
+fn data_usage(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
+    let Some(data) = report.data else {
+        return vec![("tombstones", report.tombstones.to_string(), Tone::Plain)];
+    };
+    let stored =
+        format!("{} of file data, {} with replicas", bytes(data.stored_bytes), bytes(data.replica_bytes));
+    let mut deleting =
+        format!("{} chunks, {} with replicas", data.deleting_chunks, bytes(data.deleting_bytes));
+    if data.deleting_unsized > 0 {
+        deleting.push_str(&format!(", plus {} replicas of unknown size", data.deleting_unsized));
+    }
+    vec![("stored", stored, Tone::Plain), ("awaiting deletion", deleting, Tone::Plain)]
 }
 
 /// Copies named one by one: the page stays one.
@@ -122,10 +164,9 @@ fn log_copies(copies: &[LogCopy]) -> (&'static str, String, Tone) {
     let lags = |copy: &&LogCopy| copy.behind > 0 || copy.trouble.is_some();
     let mut lagging: Vec<&LogCopy> = copies.iter().filter(lags).collect();
     lagging.sort_by_key(|copy| std::cmp::Reverse((copy.trouble.is_some(), copy.behind)));
-    let mut text =
-        format!("{} of {} servers have all of the log", copies.len() - lagging.len(), copies.len());
+    let mut text = format!("{} of {} log mirrors are up to date", copies.len() - lagging.len(), copies.len());
     for copy in lagging.iter().take(NAMED) {
-        let since = copy.whole_ms.map(|ms| format!(", whole {} ago", span(ms))).unwrap_or_default();
+        let since = copy.whole_ms.map(|ms| format!(", last in sync {} ago", span(ms))).unwrap_or_default();
         text.push_str(&format!("; {} {} records behind{since}", copy.server, copy.behind));
         if let Some(why) = &copy.trouble {
             text.push_str(&format!(" ({why})"));
@@ -136,7 +177,7 @@ fn log_copies(copies: &[LogCopy]) -> (&'static str, String, Tone) {
     }
     let bad = |copy: &&LogCopy| copy.trouble.is_some() || copy.whole_ms.is_none_or(|ms| ms > BEHIND_MS);
     let tone = if lagging.iter().any(bad) { Tone::Bad } else { Tone::Plain };
-    ("  copies", text, tone)
+    ("  mirrors", text, tone)
 }
 
 #[cfg(test)]
@@ -157,13 +198,13 @@ mod tests {
         };
         let all = [copy("a", 0, Some(10), None), copy("b", 3, Some(900), None)];
         let (_, text, tone) = log_copies(&all);
-        assert_eq!(text, "1 of 2 servers have all of the log; b 3 records behind, whole 900 ms ago");
+        assert_eq!(text, "1 of 2 log mirrors are up to date; b 3 records behind, last in sync 900 ms ago");
         assert_eq!(tone, Tone::Plain);
         let (_, text, tone) =
             log_copies(&[copy("a", 9, None, Some("full")), copy("b", 3, Some(61_000), None)]);
         assert_eq!(
             text,
-            "0 of 2 servers have all of the log; a 9 records behind (full); b 3 records behind, whole 1 min 1 s ago"
+            "0 of 2 log mirrors are up to date; a 9 records behind (full); b 3 records behind, last in sync 1 min 1 s ago"
         );
         assert_eq!(tone, Tone::Bad);
         assert_eq!(log_copies(&all[1..]).2, Tone::Plain);

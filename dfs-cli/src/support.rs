@@ -11,15 +11,18 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use dfs_proto::conn::{Endpoint, port};
-use dfs_proto::meta::{ChunkChanges, ClusterStatus, Heat, Policy, ScrubStatus, ServerList, SessionList};
+use dfs_proto::meta::{
+    ChunkChanges, ClusterStatus, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
+};
 use dfs_proto::request::Request;
+use dfs_proto::words::printable;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::Deadline;
 use crate::connect::{Line, Target};
 use crate::dev::print_config;
 use crate::doctor;
-use crate::output::bytes;
+use crate::output::{bytes, say, shown};
 use crate::progress::Progress;
 
 /// A program or a port that is well takes a fraction of it; one that looks at a mount whose cluster is away would wait on.
@@ -28,17 +31,18 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const ANSWER_MAX: u64 = 16 << 20;
 const CHUNKS: u32 = 100;
 const CHANGES: u32 = 1_000;
+const EVENTS: u32 = 1_000;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The file to make, which is not there yet; dfs-support-HOST.tar.gz if not given
+    /// Archive to create, which must not exist (default: dfs-support-HOST.tar.gz)
     #[arg(value_name = "FILE")]
     to: Option<PathBuf>,
-    /// Where the machine's configuration is
+    /// System configuration directory
     #[arg(long, value_name = "DIR", default_value = "/etc")]
     etc: PathBuf,
-    /// From when on the journal is read, as journalctl takes it
-    #[arg(long, value_name = "TIME", default_value = "-2d")]
+    /// Start of the journal extract: an age such as 2h, or a time in journalctl's format
+    #[arg(long, value_name = "TIME", default_value = "2d", allow_hyphen_values = true, value_parser = crate::values::journal_time)]
     since: String,
 }
 
@@ -62,7 +66,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let to = args.to.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
     // Names of files and machines are not for everybody.
     let out = File::options().write(true).create_new(true).mode(0o600).open(&to);
-    let out = out.with_context(|| format!("{}", to.display()))?;
+    let out = out.with_context(|| shown(&to))?;
     let made = gather(target, args, &name, out);
     if made.is_err() {
         // Of no use to anybody, and the next try is to find the name free.
@@ -70,28 +74,27 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     }
     let bundle = made?;
     let size = fs::metadata(&to)?.len();
-    println!("{}: {} files, {}", to.display(), bundle.files, bytes(size));
-    println!(
-        "In it are names of machines, mounts and busy files, options and logs; nothing that files hold. Look through it before \
-         you give it away."
+    say!("{}: {} files, {}", shown(&to), bundle.files, bytes(size));
+    say!(
+        "The archive has host, mount and file names, configuration and logs, but no file contents. Review it before sharing."
     );
-    bundle.missing.iter().for_each(|what| println!("not in it: {what}"));
+    bundle.missing.iter().for_each(|what| say!("not collected: {what}"));
     Ok(())
 }
 
 fn gather(target: &Target, args: &Args, name: &str, out: File) -> anyhow::Result<Bundle> {
-    let temp = tempfile::tempdir().context("no directory to gather in")?;
+    let temp = tempfile::tempdir().context("cannot create a temporary directory")?;
     let dir = temp.path().join(name);
     fs::create_dir(&dir)?;
     let mut bundle = Bundle { dir, files: 0, missing: Vec::new() };
     {
-        let _waiting = Progress::show("gathering");
+        let _waiting = Progress::show("collecting diagnostics");
         cluster(target, &mut bundle);
         bundle.json("doctor.json", Ok(doctor::findings(target, &args.etc)));
         daemons(&args.etc, &mut bundle);
         machine(&args.since, &mut bundle);
-        let missing = bundle.missing.join("\n");
-        bundle.keep("not-in-it.txt", missing.as_bytes());
+        let missing = bundle.missing.iter().map(|line| printable(line)).collect::<Vec<_>>().join("\n");
+        bundle.keep("missing.txt", missing.as_bytes());
     }
     let tar =
         Command::new("tar").args(["-cz", "-f", "-", "-C"]).arg(temp.path()).arg(name).stdout(out).status();
@@ -106,7 +109,7 @@ fn gather(target: &Target, args: &Args, name: &str, out: File) -> anyhow::Result
 fn cluster(target: &Target, bundle: &mut Bundle) {
     let line = match target.line(None) {
         Ok(line) => line,
-        Err(error) => return bundle.missing.push(format!("what the master says: {error:#}")),
+        Err(error) => return bundle.missing.push(format!("cluster status: {error:#}")),
     };
     bundle.ask(&line, "status", &ClusterStatus {});
     bundle.ask(&line, "servers", &ServerList {});
@@ -116,6 +119,8 @@ fn cluster(target: &Target, bundle: &mut Bundle) {
     let heat = line.ask(&Heat { ino: None, most: CHUNKS });
     bundle.json("cluster/heat.json", heat.map(|report| report.shown()));
     bundle.ask(&line, "changes", &ChunkChanges { most: CHANGES });
+    // Last, because a 0.2.0 master closes the connection on this request.
+    bundle.ask(&line, "events", &Events { most: EVENTS });
 }
 
 /// The options of this machine's daemons as they hold, and what their admin ports say.
@@ -126,7 +131,7 @@ fn daemons(etc: &Path, bundle: &mut Bundle) {
         .collect();
     names.sort();
     if names.is_empty() {
-        bundle.missing.push(format!("options of daemons: there are none in {}", etc.join("dfs").display()));
+        bundle.missing.push(format!("daemon configuration: no files in {}", etc.join("dfs").display()));
     }
     for name in names {
         let (binary, usual, default_port) = match name.split('-').next() {
@@ -152,7 +157,7 @@ fn daemons(etc: &Path, bundle: &mut Bundle) {
                     );
                 }
             }
-            Err(error) => bundle.missing.push(format!("options of {name}: {error:#}")),
+            Err(error) => bundle.missing.push(format!("configuration of {name}: {error:#}")),
         }
     }
 }
@@ -245,10 +250,10 @@ impl Bundle {
         let said = fs::read(self.dir.join(file))?;
         match ended {
             Some(status) if status.success() => Ok(said),
-            Some(status) => Err(anyhow!("{status}, see there")),
+            Some(status) => Err(anyhow!("{status}; its output is in the archive")),
             None => {
                 child.kill()?;
-                Err(anyhow!("not done in {} s", PATIENCE.as_secs()))
+                Err(anyhow!("timed out after {} s", PATIENCE.as_secs()))
             }
         }
     }

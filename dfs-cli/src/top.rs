@@ -6,20 +6,20 @@ use dfs_proto::meta::{ClusterReport, ClusterStatus, Heat, HeatReport, ServerList
 
 use crate::connect::{Line, Target};
 use crate::heat;
-use crate::output::{Table, Tone, bytes, micros, on_terminal, utilisation};
+use crate::output::{Table, Tone, bytes, escape_json, micros, on_terminal, say, utilisation};
 
 /// A server that is busier than this is worth a look.
 const BUSY_PERMILLE: u16 = 800;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Seconds between two looks; the master hears from its servers once a second
-    #[arg(short, long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    delay: u64,
-    /// Look so many times and end; without it until interrupted, or once if nobody watches
+    /// Refresh interval, from 1s to 1h. A bare number is seconds
+    #[arg(short, long, value_name = "DURATION", default_value = "1s", value_parser = crate::values::interval)]
+    delay: Duration,
+    /// Exit after this many updates (default: unlimited on a terminal, otherwise 1)
     #[arg(short, long)]
     number: Option<u64>,
-    /// How many chunks
+    /// Number of chunks to show
     #[arg(short, long, default_value_t = 10)]
     chunks: u32,
 }
@@ -36,14 +36,14 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let looks = args.number.unwrap_or(if watched { u64::MAX } else { 1 });
     for at in 0..looks {
         if at > 0 {
-            std::thread::sleep(Duration::from_secs(args.delay));
+            std::thread::sleep(args.delay);
         }
         // Each by a connection of its own: a master that restarts in between is found again.
         let look = look(&target.line(None)?, args.chunks)?;
         if target.json {
             let Look { status, servers, heat } = &look;
             let shown = serde_json::json!({ "status": status, "servers": servers, "heat": heat.shown() });
-            println!("{shown}");
+            println!("{}", escape_json(&shown.to_string()));
             continue;
         }
         if watched {
@@ -65,10 +65,10 @@ fn look(line: &Line, chunks: u32) -> anyhow::Result<Look> {
 }
 
 fn show(look: &Look) {
-    println!("{}", headline(look));
+    say!("{}", headline(look));
     println!();
     let mut table =
-        Table::new(&["SERVER", "BUSY", "IN", "OUT", "REQUESTS", "MEDIAN", "SLOWEST 1 %", "QUEUE"]);
+        Table::new(&["SERVER", "BUSY", "IN", "OUT", "REQUESTS", "P50 LATENCY", "P99 LATENCY", "QUEUE"]);
     for server in &look.servers {
         table.row(row(server));
     }
@@ -79,7 +79,8 @@ fn show(look: &Look) {
 
 fn row(server: &ServerReport) -> Vec<(String, Tone)> {
     if !server.up {
-        return vec![(server.name.clone(), Tone::Plain), ("down".to_owned(), Tone::Bad)];
+        let (state, tone) = if server.waiting { ("waiting", Tone::Plain) } else { ("down", Tone::Bad) };
+        return vec![(server.name.clone(), Tone::Plain), (state.to_owned(), tone)];
     }
     let Traffic { bytes_in_per_s, bytes_out_per_s, requests_per_s, service_p50_us, service_p99_us } =
         server.traffic;
@@ -105,7 +106,7 @@ fn headline(look: &Look) -> String {
         format!("out {}", rate(sum(|t| t.bytes_out_per_s))),
         format!("{} requests/s", sum(|t| t.requests_per_s)),
         format!("{} of {} servers up", up().count(), look.servers.len()),
-        format!("{} mounts", look.status.sessions),
+        format!("{} clients", look.status.sessions),
     ];
     let counts = [
         (look.status.chunks_below_goal, "chunks below goal"),

@@ -190,7 +190,7 @@ impl<N: Net> Shared<N> {
             // A slot is one window, and that is one piece.
             match self.get(inode, piece, Source::Grant(size_epoch), until).await {
                 Ok(bytes) => slot.set(Fetched::Ready(bytes)),
-                Err(error) => log::debug!("inode {}: read ahead: {error}", inode.ino),
+                Err(error) => log::debug!("inode {}: read-ahead failed: {error}", inode.ino),
             }
         }
         drop(fetching);

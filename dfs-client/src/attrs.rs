@@ -428,7 +428,7 @@ impl<N: Net> Shared<N> {
             if let Some(inode) = &inode
                 && let Err(error) = shared.settle_times(inode).await
             {
-                log::warn!(ino:%; "another mount is not told when the file was written: {error}");
+                log::warn!(ino:%; "cannot report the file's mtime to another client: {error}");
             }
             // Once it was given back, the master knows.
             let buffered = |inode: &Arc<Inode>| {
@@ -441,7 +441,7 @@ impl<N: Net> Shared<N> {
                 .await
             {
                 Ok(_) | Err(Refused::SessionLost) => {}
-                Err(error) => log::warn!(ino:%; "another mount is not told the file's size: {error}"),
+                Err(error) => log::warn!(ino:%; "cannot report the file's size to another client: {error}"),
             }
         });
     }

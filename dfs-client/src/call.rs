@@ -29,7 +29,7 @@ pub(crate) enum Scope {
 pub(crate) enum Refused {
     #[error("{0}")]
     Final(Error),
-    #[error("the file was truncated since")]
+    #[error("the file was truncated concurrently")]
     OldEpoch,
     #[error("supplementary groups needed")]
     Groups,
@@ -124,7 +124,7 @@ impl<N: Net> Shared<N> {
                 }
                 Err(error) => error,
             };
-            log::debug!("{:?}: {error}", R::OP);
+            log::debug!("{:?} request failed: {error}", R::OP);
             match &error {
                 // An earlier try may still be under way.
                 NetError::Status(..) | NetError::Unreachable { .. } if unknown_in.is_some() => {}
@@ -160,7 +160,7 @@ impl<N: Net> Shared<N> {
                 Ok(Some(frame.decode().map_err(|_| Error::Io)?))
             }
             Err(error) => {
-                log::debug!("{:?}: {error}", R::OP);
+                log::debug!("{:?} request failed: {error}", R::OP);
                 self.after_failure(&error, link)?;
                 Ok(None)
             }

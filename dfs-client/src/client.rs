@@ -47,7 +47,7 @@ pub enum CacheState {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ConnectError {
     /// No master answered in time; the last failure.
-    #[error("no master could be reached: {0}")]
+    #[error("cannot connect to the master: {0}")]
     NoMaster(NetError),
 }
 
@@ -103,7 +103,7 @@ impl<N: Net> Client<N> {
         });
         let mut backoff = Backoff::default();
         while let Err(error) = shared.first_session(notices.clone()).await {
-            log::info!("no session: {error}");
+            log::info!("cannot open a session: {error}");
             let wait = backoff.next(&mut lock(&shared.rng));
             if tokio::time::Instant::now() + wait >= until {
                 return Err(ConnectError::NoMaster(error));

@@ -178,6 +178,15 @@ impl<N: Net> Client<N> {
         synced
     }
 
+    /// Makes this client's changes to an inode's attributes durable. The inode need not be open.
+    ///
+    /// # Errors
+    /// If the master cannot be reached in time or refuses a deferred change.
+    pub async fn sync_attrs(&self, ino: Ino) -> Result<()> {
+        self.shared.settle_pending(ino, self.shared.patience()).await?;
+        self.sync_dir(Ino::ROOT).await
+    }
+
     async fn sync_dir(&self, dir: Ino) -> Result<()> {
         let shared = &self.shared;
         let incarnation = shared.session.incarnation();

@@ -209,7 +209,7 @@ impl<N: Net> Client<N> {
                     shared.unlock_released(&inode).await;
                 }
                 if let Err(error) = shared.settle(&inode, shared.patience()).await {
-                    log::warn!(ino:% = inode.ino; "not written back at its close: {error}");
+                    log::warn!(ino:% = inode.ino; "flush on close failed: {error}");
                     // Its writes may still be under way.
                     inode.lock().given_up += 1;
                 }
@@ -469,7 +469,7 @@ impl<N: Net> Shared<N> {
         let request = Commit { unused, ..Commit::nothing(inode.ino, inode.size_epoch()) };
         if let Err(error) = self.ask_in(&request, Scope::Session(inode.incarnation), self.patience()).await {
             // The file may be gone, and its chunks with it.
-            log::debug!("unused chunks of inode {}: {error}", inode.ino);
+            log::debug!("cannot release unused chunks of inode {}: {error}", inode.ino);
         }
     }
 
@@ -519,7 +519,7 @@ impl<N: Net> Shared<N> {
         };
         match self.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
             Ok(_) => self.master_knows_of(left),
-            Err(error) => log::debug!("closed handles: {error}"),
+            Err(error) => log::debug!("cannot report closed handles: {error}"),
         }
     }
 }

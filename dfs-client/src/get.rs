@@ -235,7 +235,7 @@ impl<N: Net> Shared<N> {
     }
 
     fn after_read(self: &Arc<Self>, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {
-        log::debug!("read of {} at {}: {error}", place.chunk(), member.server);
+        log::debug!("cannot read chunk {} from server {}: {error}", place.chunk(), member.server);
         if matches!(error, NetError::Status(Status::NoChunk, _)) {
             self.report(member, place.chunk(), Suspicion::Missing);
         }
@@ -248,7 +248,7 @@ impl<N: Net> Shared<N> {
                 // The server tells the master which block; that it was seen here is worth a word.
                 log::warn!(
                     chunk:% = place.chunk(), server:% = member.server;
-                    "a block is corrupt there; another member is read"
+                    "corrupt block; reading another replica"
                 );
             }
             ChunkNext::Again
@@ -271,7 +271,7 @@ impl<N: Net> Shared<N> {
             verdict = stamp();
         }
         if verdict != Stamp::Live && !planted!(SkipReadBound) {
-            log::info!("a read came back under a lease that may be over");
+            log::info!("discarding a read reply: the server's lease may have expired");
             return Ok(None);
         }
         if wanted.op == Op::DataMap {
@@ -279,7 +279,7 @@ impl<N: Net> Shared<N> {
         }
         let bytes = bytes_read(frame, wanted.piece.range);
         if bytes.is_none() {
-            log::warn!("a read came back with bytes that do not match their checksums");
+            log::warn!("discarding a read reply: checksum mismatch");
         }
         Ok(bytes)
     }
@@ -290,7 +290,7 @@ fn check_recoverable(corrupt_rounds: u32, place: &ChunkPlace, piece: Piece) -> R
     if corrupt_rounds < ROTTEN_ROUNDS {
         return Ok(());
     }
-    log::error!(chunk:% = place.chunk(), range:? = piece.range; "no member has a good copy; see `dfs damaged`");
+    log::error!(chunk:% = place.chunk(), range:? = piece.range; "read failed: no replica has an intact block; see `dfs damaged`");
     Err(Error::Io)
 }
 

@@ -392,7 +392,7 @@ impl<N: Net> Drop for Appending<N> {
         self.shared.spawn(async move {
             file.inode.lock().lock_handles.remove(&(file.id, owner));
             if let Err(error) = shared.unlock(&file, owner, Range::APPEND, Until::NEVER).await {
-                log::debug!("inode {}: the end of an append is not told: {error}", file.inode.ino);
+                log::debug!("inode {}: cannot report a completed append: {error}", file.inode.ino);
             }
             drop(turn);
         });

@@ -49,17 +49,17 @@ pub const NOTICES_MAX: usize = 4096;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NetError {
     /// The peer answered with this status; the text is for people.
-    #[error("{0}: {1}")]
+    #[error("{}", .0.describe(.1))]
     Status(Status, String),
     /// No reply in time. Whether the request took effect is unknown.
-    #[error("no reply in time")]
+    #[error("request timed out")]
     Deadline,
     /// The connection broke, or this link is over. Whether the request took effect is unknown.
     #[error("connection lost")]
     Closed,
     /// No connection could be made; nothing was sent. `dead` when the way it failed proves that the
     /// peer's process is gone.
-    #[error("no connection")]
+    #[error("connection failed")]
     Unreachable { dead: bool },
     /// The request could not be sent as it is, or the reply is not what its operation has.
     #[error("malformed message")]
@@ -103,4 +103,17 @@ pub trait Net: Clone + Send + Sync + 'static {
         out: Outgoing,
         deadline: Duration,
     ) -> impl Future<Output = Result<Frame, NetError>> + Send;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_is_not_repeated_and_detail_is_escaped() {
+        let text = Status::Io.text();
+        let message = |detail: &str| NetError::Status(Status::Io, detail.to_owned()).to_string();
+        assert_eq!([message(""), message(text)], [text, text]);
+        assert_eq!(message("a\nb"), format!("{text}: a\\nb"));
+    }
 }

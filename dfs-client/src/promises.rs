@@ -355,7 +355,7 @@ impl<N: Net> Shared<N> {
             }
             match self.ask_in(&CalledBack { numbers }, Scope::Session(incarnation), Until::NEVER).await {
                 Ok(_) | Err(Refused::SessionLost) => {}
-                Err(error) => log::warn!("callbacks are not confirmed: {error}"),
+                Err(error) => log::warn!("cannot acknowledge cache invalidations: {error}"),
             }
         }
     }

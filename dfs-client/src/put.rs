@@ -170,7 +170,7 @@ impl<N: Net> Shared<N> {
                 // The new members know the operation if one of the old ones took it.
                 None => continue,
             };
-            log::debug!("write to {chunk} at {}: {error}", primary.server);
+            log::debug!("cannot write chunk {chunk} on server {}: {error}", primary.server);
             let (next, this) = full.look(self.after_write(inode, &place, &error), &place, primary.server);
             match next {
                 ChunkNext::Again => {}
@@ -185,7 +185,7 @@ impl<N: Net> Shared<N> {
                     if rotten >= ROTTEN_TRIES {
                         log::error!(
                             chunk:%;
-                            "a write meets a block that no member has a good copy of; see `dfs damaged`"
+                            "write failed: it overlaps an unrecoverable block; see `dfs damaged`"
                         );
                         return Err(Error::Io.into());
                     }

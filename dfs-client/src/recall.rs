@@ -70,25 +70,25 @@ impl<N: Net> Shared<N> {
         match frame.header.op {
             Op::Recall => match frame.decode::<Recall>() {
                 Ok(recall) => self.recalled(recall.ino, recall.grant),
-                Err(error) => log::warn!("{error}"),
+                Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::LockGiven => match frame.decode::<LockGiven>() {
                 Ok(given) => self.lock_given(&given),
-                Err(error) => log::warn!("{error}"),
+                Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::Callback => match frame.decode::<Callback>() {
                 Ok(callback) => self.called_back(callback),
-                Err(error) => log::warn!("{error}"),
+                Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::AskSize => match frame.decode::<AskSize>() {
                 Ok(question) => self.size_asked(question),
-                Err(error) => log::warn!("{error}"),
+                Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::LocationsChanged => match frame.decode::<LocationsChanged>() {
                 Ok(changed) => self.relocated(&changed.chunks),
-                Err(error) => log::warn!("{error}"),
+                Err(error) => log::warn!("invalid message from the master: {error}"),
             },
-            other => log::debug!("the master sent {other:?}, which is not known here"),
+            other => log::debug!("ignoring an unexpected {other:?} message from the master"),
         }
     }
 
@@ -160,7 +160,7 @@ impl<N: Net> Shared<N> {
         let clean = inode.lock().is_settled() || planted!(GrantBackUnflushed);
         let settled = if clean { Ok(()) } else { self.settle(inode, self.patience()).await };
         if let Err(error) = settled {
-            log::error!(ino:% = inode.ino; "not written back at its recall: {error}; the bytes are lost");
+            log::error!(ino:% = inode.ino; "flush on grant recall failed: {error}; buffered writes are lost");
             self.memory.free(inode.lock().lose_dirty());
             inode.changed.notify_waiters();
             // Whoever has the file next writes over nothing that comes later.
@@ -210,7 +210,7 @@ impl<N: Net> Shared<N> {
         self.upcalls.invalidate(ino, ack);
         let limit = Duration::from_millis(self.session.facts().lease_ms);
         if tokio::time::timeout(limit, done).await.is_err() {
-            log::error!(ino:%; "the kernel's pages were not dropped in time");
+            log::error!(ino:%; "page cache invalidation timed out");
         }
     }
 
@@ -234,7 +234,7 @@ impl<N: Net> Shared<N> {
         match self.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
             Ok(_) => self.master_knows_of(left),
             Err(Refused::SessionLost) => {}
-            Err(error) => log::warn!("{} grants not given back: {error}", request.grants.len()),
+            Err(error) => log::warn!("cannot release {} grants: {error}", request.grants.len()),
         }
         let mut returns = lock(&self.returns);
         request.grants.iter().for_each(|(ino, grant)| returns.taken(*ino, *grant));

@@ -211,7 +211,9 @@ impl<N: Net> Shared<N> {
                 taken.sent = false;
                 return Ok(None);
             }
-            Some(Err(error)) => log::debug!("copy to {} at {primary}: {error}", target.chunk()),
+            Some(Err(error)) => {
+                log::debug!("cannot copy to chunk {} on server {primary}: {error}", target.chunk())
+            }
             Some(Ok(_)) | None => {}
         }
         let bytes = self.get(&ends.from, piece, Source::Grant(ends.size_epoch), *until).await?;

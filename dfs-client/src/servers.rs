@@ -123,7 +123,7 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn refresh_servers(&self) {
         match self.ask(&GetServers {}).await {
             Ok(servers) => lock(&self.servers).replace(servers),
-            Err(error) => log::warn!("the list of chunk servers: {error}"),
+            Err(error) => log::warn!("cannot fetch the chunk server list: {error}"),
         }
     }
 
@@ -189,7 +189,7 @@ impl<N: Net> Shared<N> {
         let shared = Arc::clone(self);
         self.spawn(async move {
             if let Err(error) = shared.ask(&Suspect { reports: vec![report] }).await {
-                log::debug!("the report about {}: {error}", report.server);
+                log::debug!("cannot report the failure of server {}: {error}", report.server);
             }
         });
     }

@@ -357,7 +357,7 @@ impl<N: Net> Shared<N> {
                 tokio::time::sleep(PROBE_AGAIN).await;
             }
             Err(error) => {
-                log::info!("link to the master: {error}");
+                log::info!("disconnected from the master: {error}");
                 self.drop_link(link);
             }
         }
@@ -380,15 +380,15 @@ impl<N: Net> Shared<N> {
                 Ok(link) => match self.resume_session(link).await {
                     Ok(()) => return,
                     Err(error) => {
-                        log::info!("the master does not take the session up: {error}");
+                        log::info!("cannot resume the session: {error}");
                         self.net.hang_up(link);
                     }
                 },
                 // What stays so until somebody does something about it.
                 Err(error @ NetError::Status(..)) if !std::mem::replace(&mut told, true) => {
-                    log::error!("no master: {error}");
+                    log::error!("cannot reconnect to the master: {error}");
                 }
-                Err(error) => log::debug!("no master: {error}"),
+                Err(error) => log::debug!("cannot reconnect to the master: {error}"),
             }
             let wait = backoff.next(&mut lock(&self.rng));
             tokio::time::sleep(wait).await;
@@ -458,7 +458,7 @@ impl<N: Net> Shared<N> {
         match self.say(link, &request, self.config.master_deadline).await {
             Ok((resumed, sent)) => {
                 if resumed.tail_lost {
-                    log::error!("the master lost its last records: unsynced changes may be gone");
+                    log::error!("the master lost the tail of its log; unsynced changes may be lost");
                     self.lose_changes_after(durable);
                 }
                 self.session.resumed(&resumed, sent);
@@ -514,7 +514,7 @@ impl<N: Net> Shared<N> {
         self.session.close();
         if let Some(link) = link {
             if let Err(error) = self.say(link, &CloseSession { settled }, deadline).await {
-                log::info!("the session's end was not taken: {error}");
+                log::info!("cannot close the session: {error}");
             }
             self.net.hang_up(link);
         }

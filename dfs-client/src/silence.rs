@@ -117,20 +117,20 @@ impl<N: Net> Shared<N> {
                 && let Some(second) = self.hedge(first.server, members, &tried)
             {
                 self.counts.hedged.one_more();
-                log::debug!("{} is slow; asking {}", first.server, second.server);
+                log::debug!("server {} is slow; also reading from server {}", first.server, second.server);
                 match self.call_server(second.server, message(second.server), deadline).await {
                     Ok(frame) => {
                         self.counts.hedges_won.one_more();
                         return (second, Ok(frame));
                     }
                     // It was only to help: what it refuses is asked of the first still.
-                    Err(error) => log::debug!("{}: {error}", second.server),
+                    Err(error) => log::debug!("hedged read from server {} failed: {error}", second.server),
                 }
             }
             unresponsive().await;
             let Some(second) = self.choose(members, &tried) else { return std::future::pending().await };
             self.counts.silent.one_more();
-            log::debug!("{} is silent; asking {}", first.server, second.server);
+            log::debug!("server {} is unresponsive; reading from server {}", first.server, second.server);
             (second, self.insist(second, place.chunk(), &message, deadline).await)
         });
         let (from, answer) = tokio::select! {
@@ -268,7 +268,7 @@ impl<N: Net> Shared<N> {
                     Ok(Whereabouts::Moved) => moved = true,
                     Err(refused) => {
                         // The call's own end says what follows.
-                        log::debug!("asking where {} is: {refused}", place.chunk());
+                        log::debug!("cannot locate chunk {}: {refused}", place.chunk());
                         return std::future::pending().await;
                     }
                 }

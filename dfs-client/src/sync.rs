@@ -184,7 +184,7 @@ impl<N: Net> Shared<N> {
                 // Everything of the session is lost, and latched.
                 Err(Refused::SessionLost) => return Ok(()),
                 Err(Refused::Final(Error::Stale)) => {
-                    log::info!(ino:% = inode.ino; "the file is gone, and what was to be committed of it");
+                    log::info!(ino:% = inode.ino; "the file was deleted; discarding its uncommitted changes");
                     self.memory.free(inode.lock().lose_file());
                     inode.changed.notify_waiters();
                     return Err(Error::Stale);
@@ -480,7 +480,7 @@ impl<N: Net> Shared<N> {
             inode.lock().sync_ended(unsynced, version);
             return Ok(None);
         };
-        log::debug!("sync of {}: {error}", unsynced.chunk);
+        log::debug!("cannot sync chunk {}: {error}", unsynced.chunk);
         if *error == NetError::Status(Status::Lost, String::new()) {
             let mut state = inode.lock();
             state.sync_ended(unsynced, version);
@@ -544,7 +544,7 @@ impl<N: Net> Shared<N> {
                         Ok(()) | Err(Error::Stale) => {}
                         // What stays unsettled is tried again, and close tells the program.
                         Err(error) => {
-                            log::warn!(ino:% = inode.ino; "not written back: {error}; it is tried again");
+                            log::warn!(ino:% = inode.ino; "writeback failed: {error}; retrying");
                         }
                     }
                 });

@@ -297,7 +297,7 @@ impl<N: Net> Shared<N> {
                 let error = Error::from(refused);
                 log::error!(
                     ino:% = inode.ino, bytes;
-                    "buffered bytes are lost: {error}; the next fsync or close says so"
+                    "buffered writes are lost: {error}; the next fsync or close returns the error"
                 );
                 if !state.dead && !planted!(LossNotLatched) {
                     state.latch.set(error);

@@ -208,7 +208,7 @@ impl<N: Net> Shared<N> {
             let answer = match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
                 Ok(answer) => answer,
                 Err(refused) => {
-                    log::debug!("inode {}: its holes are kept as chunks: {refused}", inode.ino);
+                    log::debug!("inode {}: cannot free the chunks of a hole: {refused}", inode.ino);
                     return;
                 }
             };

@@ -3,6 +3,7 @@
 //! shortage of memory ([`memory`]), the manual pages and completions that packages carry ([`pages`]).
 
 mod clock;
+pub mod descriptors;
 pub mod logging;
 pub mod memory;
 pub mod notify;

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::{OnceLock, PoisonError, RwLock};
 
 use dfs_proto::trace;
+use dfs_proto::words::printable;
 use env_filter::Filter;
 use env_logger::fmt::Formatter;
 use env_logger::{Builder, Logger, TimestampPrecision};
@@ -67,7 +68,9 @@ impl Log for Switchable {
 
     fn log(&self, record: &Record<'_>) {
         if self.filter.read().unwrap_or_else(PoisonError::into_inner).matches(record) {
-            self.inner.log(record);
+            // Messages contain names that users and peers chose.
+            let text = record.args().to_string();
+            self.inner.log(&record.to_builder().args(format_args!("{}", printable(&text))).build());
         }
     }
 
@@ -113,14 +116,14 @@ pub(crate) fn check(text: &str) -> Result<String, String> {
 
 fn parse(text: &str) -> Result<Filter, String> {
     let said = |wrong: &dyn Display| {
-        format!("{text:?} is no filter of log lines ({wrong}); give a level, as in info")
+        format!("invalid log filter {text:?} ({wrong}); use a level such as info, or info,dfs_client=debug")
     };
     // The parser takes a lone word that is no level for the name of a module.
     let lone = text.split([',', '/']).map(str::trim).find(|word| {
         !word.is_empty() && !word.contains(['=', ':', '_']) && word.parse::<LevelFilter>().is_err()
     });
     if let Some(word) = lone {
-        return Err(said(&format!("{word} is no level")));
+        return Err(said(&format!("unknown level {word}")));
     }
     let mut builder = env_filter::Builder::new();
     builder.try_parse(text).map_err(|wrong| said(&wrong))?;
@@ -167,11 +170,10 @@ fn severity(level: Level) -> u8 {
     }
 }
 
-/// `<LEVEL>target: text key=value`: as the journal and [`syslog`] take it. Each line of a text has the level.
+/// `<LEVEL>target: text key=value`: as the journal and [`syslog`] take it.
 fn with_level(out: &mut Formatter, record: &Record<'_>) -> io::Result<()> {
     let level = severity(record.level());
-    let text = record.args().to_string().replace('\n', &format!("\n<{level}>"));
-    write!(out, "<{level}>{}: {text}", record.target())?;
+    write!(out, "<{level}>{}: {}", record.target(), record.args())?;
     fields(out, record.key_values())?;
     writeln!(out)
 }
@@ -188,7 +190,7 @@ impl<'kvs> VisitSource<'kvs> for Fields<'_> {
     fn visit_pair(&mut self, key: Key<'kvs>, value: Value<'kvs>) -> Result<(), kv::Error> {
         let value = value.to_string();
         // So that what reads fields finds the next one.
-        let is_word = !value.is_empty() && !value.contains([' ', '"', '=', '\n']);
+        let is_word = !value.is_empty() && !value.contains([' ', '"', '=']) && printable(&value) == value;
         if is_word {
             write!(self.0, " {key}={value}")?
         } else {

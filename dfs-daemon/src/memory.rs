@@ -14,8 +14,8 @@ pub fn promise_io_flusher() {
     if done != 0 {
         let error = std::io::Error::last_os_error();
         log::info!(
-            "not an I/O flusher ({error}; it takes CAP_SYS_RESOURCE): where a mount and a chunk server share this \
-             machine, a shortage of memory may stall both"
+            "cannot register as an I/O flusher ({error}; requires CAP_SYS_RESOURCE): a client and a chunk \
+             server on the same host may stall under memory pressure"
         );
     }
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use dfs_proto::words::printable;
 use sd_notify::NotifyState;
 
 use crate::clock;
@@ -44,14 +45,14 @@ static SENDER: LazyLock<Option<SyncSender<Message>>> = LazyLock::new(|| {
     let sending = move || {
         for message in messages {
             if let Err(error) = sd_notify::notify(&[NotifyState::Custom(&message.text)]) {
-                log::warn!("the service manager was not told {:?}: {error}", message.text);
+                log::warn!("cannot send {:?} to the service manager: {error}", message.text);
             }
         }
     };
     match std::thread::Builder::new().name("sd-notify".into()).spawn(sending) {
         Ok(_) => Some(queue),
         Err(error) => {
-            log::error!("the service manager will hear nothing: no thread: {error}");
+            log::error!("service manager notifications are disabled: cannot start a thread: {error}");
             None
         }
     }
@@ -62,9 +63,10 @@ fn send(states: &[NotifyState<'_>]) -> Receiver<()> {
     let (sent, left) = channel();
     let Some(queue) = &*SENDER else { return left };
     // A line each, whatever an error's words have in them.
-    let lines: Vec<String> = states.iter().map(|state| state.to_string().replace('\n', "; ")).collect();
+    let lines: Vec<String> =
+        states.iter().map(|state| printable(&state.to_string().replace('\n', "; ")).into_owned()).collect();
     if queue.try_send(Message { text: lines.join("\n"), _sent: sent }).is_err() {
-        log::debug!("the service manager does not read; not told: {lines:?}");
+        log::debug!("the service manager's notification queue is full; dropped {lines:?}");
     }
     left
 }
@@ -83,7 +85,7 @@ pub fn status(words: &str) {
 pub fn stopping() {
     let left = send(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
     if left.recv_timeout(LAST_WORDS_LIMIT) == Err(RecvTimeoutError::Timeout) {
-        log::debug!("the service manager does not read, and may not hear of the end");
+        log::debug!("timed out notifying the service manager of the shutdown");
     }
 }
 
@@ -91,7 +93,7 @@ pub fn stopping() {
 pub(crate) fn reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => drop(send(&[NotifyState::Reloading, now])),
-        Err(error) => log::warn!("no time for the service manager: {error}"),
+        Err(error) => log::warn!("cannot notify the service manager of the reload: {error}"),
     }
 }
 

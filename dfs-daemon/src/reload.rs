@@ -21,7 +21,7 @@ pub fn on_hangup<T: Parser + Send + 'static>(
     let _inside = runtime.enter();
     let mut hangup = match signal(SignalKind::hangup()) {
         Ok(hangup) => hangup,
-        Err(error) => return log::error!("SIGHUP cannot be caught: {error}"),
+        Err(error) => return log::error!("cannot install the SIGHUP handler: {error}"),
     };
     runtime.spawn(async move {
         while hangup.recv().await.is_some() {
@@ -34,14 +34,14 @@ pub fn on_hangup<T: Parser + Send + 'static>(
 
 fn reload<T: Parser>(settings: &mut Settings<T>, level: impl Fn(&str) -> String) {
     let Some(path) = settings.path().map(|path| path.display().to_string()) else {
-        return log::info!("SIGHUP: there is no file of options to read again (--config)");
+        return log::info!("SIGHUP: no configuration file to reload (see --config)");
     };
     let changes = match settings.read_again() {
         Ok((_, changes)) => changes,
-        Err(wrong) => return log::error!("SIGHUP: {wrong}; nothing is changed"),
+        Err(wrong) => return log::error!("SIGHUP: {wrong}; keeping the current configuration"),
     };
     if changes.is_empty() {
-        log::info!("SIGHUP: {path} says what holds already");
+        log::info!("SIGHUP: {path} is unchanged");
     }
     for change in changes {
         take(settings, &change, &path, &level);
@@ -51,12 +51,12 @@ fn reload<T: Parser>(settings: &mut Settings<T>, level: impl Fn(&str) -> String)
 fn take<T: Parser>(settings: &mut Settings<T>, change: &Change, path: &str, level: impl Fn(&str) -> String) {
     let Change { key, from, to } = change;
     if key != LOG_LEVEL {
-        return log::warn!("SIGHUP: {path}: {key} = {to} needs a restart; until then it is {from}");
+        return log::warn!("SIGHUP: {path}: {key} = {to} needs a restart; the current value is {from}");
     }
     match logging::change(&level(to.trim_matches('"'))) {
         Ok(true) => {
             settings.took(change);
-            log::info!("SIGHUP: {path}: {key} = {to} holds now; it was {from}");
+            log::info!("SIGHUP: {path}: {key} = {to} applied; it was {from}");
         }
         Ok(false) => log::warn!("SIGHUP: {path}: {key} = {to} is overridden by RUST_LOG"),
         Err(wrong) => log::error!("SIGHUP: {path}: {wrong}"),

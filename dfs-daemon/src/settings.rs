@@ -16,7 +16,7 @@ use std::process::ExitCode;
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, Parser};
-use dfs_proto::words::wrong_usage;
+use dfs_proto::words::{printable, wrong_usage};
 
 pub use file::FileError;
 
@@ -25,13 +25,13 @@ use file::Entry;
 /// To be flattened into the arguments of a program that can take its options from a file.
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
 pub struct FileArgs {
-    /// Take options from this TOML file too, under their long names; the command line wins. SIGHUP reads it again
+    /// Read options from this TOML file, whose keys are the long option names. Flags override it; SIGHUP reloads it
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Print the options that hold, as such a file, and end
+    /// Validate the configuration, print it as TOML and exit
     #[arg(long)]
     pub print_config: bool,
-    /// error, warn, info, debug or trace, also for a part alone: info,dfs_client=debug. RUST_LOG overrides
+    /// Log level: error, warn, info, debug or trace, optionally per module (info,dfs_client=debug). RUST_LOG overrides it
     #[arg(long, value_name = "LEVEL", default_value = "info", value_parser = crate::logging::check)]
     pub log_level: String,
 }
@@ -63,7 +63,7 @@ impl SettingsError {
             // Help and version.
             SettingsError::Usage(help) => help.exit(),
             SettingsError::File(_) | SettingsError::Value { .. } => {
-                eprintln!("{program}: {self}");
+                eprintln!("{program}: {}", printable(&self.to_string()));
                 ExitCode::from(USAGE)
             }
         }
@@ -128,7 +128,7 @@ impl<T: Parser> Settings<T> {
     /// As [`Settings::read`]; what was in effect stays so.
     pub fn read_again(&self) -> Result<(T, Vec<Change>), SettingsError> {
         let again = Settings::<T>::read(self.argv.clone(), self.sub)?;
-        let none = String::from("nothing");
+        let none = String::from("unset");
         let keys = self.in_effect.keys().chain(again.settings.in_effect.keys());
         let mut changes: Vec<Change> = keys
             .map(|key| Change {
@@ -138,6 +138,7 @@ impl<T: Parser> Settings<T> {
             })
             .filter(|change| change.from != change.to)
             .collect();
+        changes.sort_by(|a, b| a.key.cmp(&b.key));
         changes.dedup();
         Ok((again.args, changes))
     }
@@ -220,8 +221,9 @@ fn attribute(wrong: clap::Error, from: Option<&(PathBuf, Vec<Entry>)>) -> Settin
     let Some((path, entries)) = from else { return wrong.into() };
     let Some(entry) = entries.iter().find(|entry| entry.shown == name) else { return wrong.into() };
     let said = wrong.to_string();
-    let said = said.lines().next().unwrap_or_default();
-    let said = said.strip_prefix("error: ").unwrap_or(said);
+    // The first paragraph includes the list of possible values.
+    let said = said.lines().map(str::trim).take_while(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
+    let said = said.strip_prefix("error: ").unwrap_or(&said);
     SettingsError::Value { path: path.clone(), key: entry.key.clone(), wrong: said.to_owned() }
 }
 

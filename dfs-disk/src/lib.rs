@@ -7,6 +7,7 @@
 //!
 //! Paths are relative to the disk's root, use `/`, and never contain `..`.
 
+pub mod descriptors;
 pub mod read_only;
 pub mod real;
 pub mod sim;
@@ -168,7 +169,10 @@ pub fn read_file<D: Disk>(disk: &D, path: &str, limit: usize) -> io::Result<Vec<
     let file = disk.open(path, Open::Existing)?;
     let len = usize::try_from(file.len()?).unwrap_or(usize::MAX);
     if len > limit {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{path}: {len} bytes, over {limit}")));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("{path} is {len} bytes long; the limit is {limit}"),
+        ));
     }
     let mut bytes = vec![0; len];
     let n = file.read_at(&mut bytes, 0)?;

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::fs::{AtFlags, FallocateFlags, FileType, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
+use crate::descriptors::retry;
 use crate::{Disk, DiskFile, Entry, LOCK_FILE, Open, Space};
 
 /// Most buffers that one pwritev takes (Linux's UIO_MAXIOV).
@@ -50,8 +51,9 @@ impl RealDisk {
     /// # Errors
     /// When it can't be opened as a directory.
     pub fn new(root: &Path) -> io::Result<RealDisk> {
-        let dir =
-            rustix::fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        let dir = retry(|| {
+            rustix::fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+        })?;
         Ok(RealDisk(Arc::new(Root {
             dir,
             path: root.to_path_buf(),
@@ -66,16 +68,23 @@ impl RealDisk {
         &self.0.path
     }
 
+    fn open_at(&self, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
+        retry(|| rustix::fs::openat(&self.0.dir, path, flags, mode))
+    }
+
     fn open_dir(&self, dir: &str) -> io::Result<OwnedFd> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(rustix::fs::openat(&self.0.dir, relative(dir)?, flags, Mode::empty())?)
+        Ok(self.open_at(relative(dir)?, flags, Mode::empty())?)
     }
 }
 
 /// The path as the kernel takes it; an absolute one or one with `..` would leave the tree.
 fn relative(path: &str) -> io::Result<&str> {
     if path.starts_with('/') || path.split('/').any(|part| part == "..") {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{path:?} leaves the disk's root")));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!("{path:?} is outside the disk's directory"),
+        ));
     }
     Ok(if path.is_empty() { "." } else { path })
 }
@@ -113,8 +122,9 @@ fn to_off(value: u64) -> io::Result<i64> {
 /// The first failing call's; `InvalidInput` for a path without a file name.
 pub fn replace_file_at(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let name =
-        path.file_name().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "it has no file name"))?;
+    let name = path
+        .file_name()
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name"))?;
     crate::replace_file(&RealDisk::new(dir)?, &name.to_string_lossy(), bytes)
 }
 
@@ -129,7 +139,7 @@ impl Disk for RealDisk {
         };
         let flags = OFlags::RDWR | OFlags::CLOEXEC | create;
         // Chunks hold users' bytes: nobody but the server's own account may look.
-        let fd = rustix::fs::openat(&self.0.dir, relative(path)?, flags, Mode::RUSR | Mode::WUSR)?;
+        let fd = self.open_at(relative(path)?, flags, Mode::RUSR | Mode::WUSR)?;
         // A read is not to cost the disk a write. Refused to others than the owner; open(2) would make the file and then refuse.
         let _ = rustix::fs::fcntl_setfl(&fd, OFlags::NOATIME);
         Ok(RealFile { file: File::from(fd), root: self.0.clone(), direct: false })
@@ -137,7 +147,7 @@ impl Disk for RealDisk {
 
     fn open_past_cache(&self, path: &str) -> io::Result<RealFile> {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::DIRECT;
-        match rustix::fs::openat(&self.0.dir, relative(path)?, flags, Mode::empty()) {
+        match self.open_at(relative(path)?, flags, Mode::empty()) {
             Ok(fd) => Ok(RealFile { file: File::from(fd), root: self.0.clone(), direct: true }),
             // A filesystem without it.
             Err(Errno::INVAL | Errno::OPNOTSUPP) => self.open(path, Open::Existing),
@@ -159,7 +169,7 @@ impl Disk for RealDisk {
     fn list(&self, dir: &str) -> io::Result<Vec<Entry>> {
         let fd = self.open_dir(dir)?;
         let mut entries = Vec::new();
-        for item in rustix::fs::Dir::read_from(&fd)? {
+        for item in retry(|| rustix::fs::Dir::read_from(&fd))? {
             let item = item?;
             let Ok(name) = item.file_name().to_str() else { continue };
             if name == "." || name == ".." {

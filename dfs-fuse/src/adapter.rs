@@ -30,6 +30,7 @@ mod privileges;
 mod recall;
 mod retries;
 mod space;
+mod sync_mount;
 mod tasks;
 mod time;
 mod xattrs;
@@ -46,15 +47,16 @@ use fuser::{Errno, Generation, INodeNo, ReplyEmpty, Request};
 use tokio::runtime::Handle;
 
 use crate::callbacks::Callbacks;
-use crate::config::{Atime, Options};
+use crate::config::Config;
 use crate::device::Device;
 use crate::handles::Handles;
 use crate::inodes::Inodes;
+use crate::mount::LiveFlags;
 use crate::page_cache::PageCache;
 use crate::stats::{Kind, Stats};
 
 pub(crate) use recall::Recalls;
-pub(crate) use xattrs::PROBE;
+pub(crate) use xattrs::{OPTIONS_XATTR, PROBE};
 
 use attr::Numbers;
 use busy_poll::BusyPoll;
@@ -83,10 +85,11 @@ pub(crate) struct Shared {
     busy_poll: bool,
     /// Programs' locks are the cluster's.
     locks: bool,
-    /// Reading moves times of access.
-    relatime: bool,
-    /// Those of directories too.
-    diratime: bool,
+    pub(crate) mount_flags: Arc<LiveFlags>,
+    /// The value of [`OPTIONS_XATTR`].
+    published_options: Vec<u8>,
+    /// The master addresses, comma-separated.
+    masters: String,
     pub(crate) stats: Arc<Stats>,
 }
 
@@ -105,8 +108,9 @@ impl Shared {
         recalls: &Recalls,
         root: Ino,
         runtime: Handle,
-        options: &Options,
+        config: &Config,
     ) -> Arc<Shared> {
+        let options = &config.options;
         let stats = Arc::new(Stats::default());
         Arc::new(Shared {
             client,
@@ -123,8 +127,9 @@ impl Shared {
             max_background: options.max_background,
             busy_poll: options.busy_poll,
             locks: options.locks,
-            relatime: options.atime == Atime::Relative && !options.read_only,
-            diratime: options.diratime,
+            mount_flags: LiveFlags::new(options.flags),
+            published_options: crate::remount::published_options(config),
+            masters: config.spec.masters.join(","),
             stats,
         })
     }

@@ -27,11 +27,9 @@ impl Daemon for Port {
         let left = self.0.client.session_left();
         Box::pin(async move {
             match left {
-                None => Err("no master has this mount's session: none answers, or none takes it; calls wait"
-                    .to_owned()),
+                None => Err("no session: the master is unreachable or refuses this client".to_owned()),
                 Some(Duration::ZERO) => {
-                    Err("the session's lease may be over: the master has not answered for too long"
-                        .to_owned())
+                    Err("the session lease may have expired: the master is not responding".to_owned())
                 }
                 Some(_) => Ok(()),
             }
@@ -50,21 +48,21 @@ impl Daemon for Port {
 fn write(page: &mut Page<'_>, shared: &Shared) -> fmt::Result {
     page.times(
         "dfs_mount_request_seconds",
-        "From the kernel's request to its answer, by kind",
+        "Latency of FUSE requests, by operation",
         shared.stats.seen().map(|(kind, times)| (vec![("op", kind.label().to_owned())], times)),
     )?;
     let counts = shared.client.counts();
-    let hedged = "Reads that were slow and asked of a second replica";
+    let hedged = "Slow reads that were also sent to a second replica";
     page.counter("dfs_mount_hedged_reads", hedged, counts.hedged_reads)?;
-    let won = "Hedged reads that the second replica answered";
+    let won = "Hedged reads that the second replica completed first";
     page.counter("dfs_mount_won_hedged_reads", won, counts.hedges_won)?;
-    let silent = "Reads asked of another replica since their server was silent";
+    let silent = "Reads sent to another replica because a chunk server was unresponsive";
     page.counter("dfs_mount_silent_reads", silent, counts.silent_reads)?;
-    page.counter("dfs_mount_retried_requests", "Requests sent again after a pause", counts.retries)?;
+    page.counter("dfs_mount_retried_requests", "Requests retried after a backoff", counts.retries)?;
     let left = shared.client.session_left().unwrap_or_default();
-    let lease = "What is left of the session's lease for sure; 0 while no master has it";
+    let lease = "Minimum time left on the session lease; 0 without a session";
     page.gauge("dfs_mount_session_left_seconds", lease, left.as_secs_f64())?;
-    let buffered = "What dirty data and read-ahead hold";
+    let buffered = "Memory used by buffered writes and read-ahead";
     page.gauge("dfs_mount_buffered_bytes", buffered, number(shared.client.memory_used()))?;
     let (files, dirs) = shared.open_handles();
     page.gauge("dfs_mount_open_files", "Open files", number(files as u64))?;

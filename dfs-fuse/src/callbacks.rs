@@ -4,7 +4,7 @@
 //! The kernel drops a name under its directory's lock, which an operation of this mount may hold that itself waits for
 //! another mount to do the same. So nothing waits for that lock for long: where the kernel can forget all names at once, without
 //! a lock (since Linux 6.16), it is made to. Older kernels are told names for a second only, and one whose directory is locked
-//! goes when it can (docs/semantics.md). So are all while other file systems are mounted inside ours, which a kernel that
+//! goes when it can (docs/reference/semantics.md). So are all while other file systems are mounted inside ours, which a kernel that
 //! forgets all names would unmount.
 //!
 //! Two threads of their own, since a call into the kernel may wait: for attributes while an inode is on its way out, which may
@@ -213,7 +213,7 @@ impl Callbacks {
         let patience = if is_listed { LISTED } else { LOCKED };
         let dropped = tokio::time::timeout(patience, ask(&self.names, names)).await;
         if dropped.is_err() && !mounted.forget_names() {
-            log::debug!("a name goes when its directory is free");
+            log::debug!("entry invalidation deferred until its directory is unlocked");
         }
     }
 
@@ -317,7 +317,7 @@ fn complain(ino: Ino, result: io::Result<()>) {
         Ok(()) => {}
         // Between the end of the mount and the end of this thread.
         Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {}
-        Err(error) => log::warn!(ino:%; "the kernel did not forget what it was told: {error}"),
+        Err(error) => log::warn!(ino:%; "cannot invalidate the kernel's metadata cache: {error}"),
     }
 }
 

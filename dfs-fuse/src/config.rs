@@ -4,23 +4,30 @@
 //! Everything a person can get wrong on the command line is refused here, before anything is done; what
 //! only the system can tell (is the mount point free, does the master answer) is not known here.
 
+mod flags;
+mod mount_command;
 mod options;
 mod spec;
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::{CommandFactory, Parser};
 use dfs_admin::AdminArgs;
 use dfs_daemon::settings::{FileArgs, Read, Settings, SettingsError};
 
-use crate::mount::Device;
+use crate::mount::{self, Device, MountError};
+use crate::remount::Remount;
+use mount_command::MountCommand;
 
-pub(crate) use options::{Atime, Options, OptionsError, Patience, Unknown};
+pub(crate) use flags::{Atime, Flags};
+pub(crate) use options::{Options, OptionsError, Patience, Unknown, escape, split};
 pub(crate) use spec::{Spec, SpecError};
 
 /// The name under which mount(8) runs us for `mount -t dfs`.
 const HELPER_NAME: &str = "mount.dfs";
+/// The same for the type `fuse.dfs`, which the mount table shows.
+const FUSE_HELPER_NAME: &str = "mount.fuse.dfs";
 
 /// What to mount, where and how.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,6 +35,8 @@ pub(crate) struct Config {
     pub(crate) spec: Spec,
     pub(crate) mount_point: PathBuf,
     pub(crate) options: Options,
+    /// The `-o` arguments that `options` was parsed from.
+    pub(crate) option_lists: Vec<OsString>,
     pub(crate) foreground: bool,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) log_file: Option<PathBuf>,
@@ -50,6 +59,7 @@ pub(crate) type Origin = Settings<DaemonArgs>;
 pub(crate) enum Wish {
     /// Without an origin where there is no file to read again.
     Mount(Box<Config>, Option<Origin>),
+    Remount(Remount),
     /// Print this, and end.
     Print(String),
     /// mount(8) `-f`: everything but the mount itself.
@@ -65,80 +75,92 @@ pub(crate) enum ConfigError {
     Spec(#[from] SpecError),
     #[error(transparent)]
     Options(#[from] OptionsError),
-    #[error(
-        "-o supervise is for a daemon in the background: leave out --foreground, and restart that from outside"
-    )]
+    #[error(transparent)]
+    Mount(#[from] MountError),
+    #[error("{0:#}")]
+    Admin(anyhow::Error),
+    #[error("-o supervise cannot be combined with --foreground; remove one of them")]
     SuperviseForeground,
 }
 
-/// Mount a dfs file system.
+/// Mount a dfs filesystem.
 ///
-/// Returns once the file system can be used and goes on as a daemon. Unmount with `umount MNT`, or with
-/// `fusermount3 -u MNT` if an ordinary user mounted it.
+/// Returns when the filesystem is ready; the client keeps running in the background. Unmount with `umount MNT`, or
+/// with `fusermount3 -u MNT` as an unprivileged user.
 #[derive(Debug, Parser)]
-#[command(name = "dfs-fuse", version, max_term_width = 100)]
+#[command(name = "dfs-fuse", version, max_term_width = 100, after_long_help = options::HELP)]
 pub(crate) struct DaemonArgs {
-    /// The master's address (default port 9400); several are separated by commas. `:/DIR` after it mounts that directory only
+    /// Master address, or a comma-separated list (default port 9400). Append `:/DIR` to mount a subdirectory
     #[arg(long, value_name = "HOST[:PORT]", env = "DFS_MASTER")]
-    master: String,
-    /// An empty directory
+    master: OsString,
+    /// Mount point: an empty directory
     #[arg(value_name = "MNT")]
     mount_point: PathBuf,
-    /// Comma-separated mount options; an unknown one is refused with the list of all
+    /// Comma-separated mount options (listed by --help)
     #[arg(short = 'o', long = "options", value_name = "OPTIONS")]
     options: Vec<OsString>,
     /// Stay in the foreground and log to standard error
     #[arg(long, short = 'f')]
     foreground: bool,
-    /// Write the daemon's process id here once the mount is live
+    /// Write the client's process ID to this file when the mount is ready
     #[arg(long, value_name = "FILE")]
     pid_file: Option<PathBuf>,
-    /// Log here; without it the daemon logs to syslog
+    /// Log to this file instead of syslog
     #[arg(long, value_name = "FILE")]
     log_file: Option<PathBuf>,
     #[command(flatten)]
     admin: AdminArgs,
-    /// Replace a mount at MNT whose daemon is gone; without it, such a mount is an error
+    /// Replace a stale mount that a crashed client left at MNT
     #[arg(long)]
     replace_dead: bool,
     #[command(flatten)]
     file: FileArgs,
 }
 
-/// Mount a dfs file system from /etc/fstab or `mount -t dfs`.
+/// Mount a dfs filesystem from /etc/fstab or with `mount -t dfs`.
+///
+/// The type fuse.dfs is equivalent. The exit code is 32 if the mount fails.
 #[derive(Debug, Parser)]
-#[command(name = HELPER_NAME, version, max_term_width = 100)]
+#[command(name = HELPER_NAME, version, max_term_width = 100, after_long_help = options::HELP)]
 struct HelperArgs {
-    /// `HOST[:PORT][,HOST[:PORT]...][:/DIR]`
-    spec: String,
-    /// An empty directory
+    /// Master address and optional subdirectory: `HOST[:PORT][,HOST[:PORT]...][:/DIR]`
+    spec: OsString,
+    /// Mount point: an empty directory
     #[arg(value_name = "MNT")]
     mount_point: PathBuf,
+    /// Comma-separated mount options
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<OsString>,
-    /// Do everything but mount
+    /// Check the arguments without mounting
     #[arg(short = 'f')]
     fake: bool,
     /// Ignore unknown options
     #[arg(short = 's')]
     sloppy: bool,
-    /// Accepted: nothing is written to /etc/mtab
+    /// Ignored: dfs never writes /etc/mtab
     #[arg(short = 'n')]
     no_mtab: bool,
-    /// Accepted: errors are always one full line
+    /// Ignored: accepted for mount(8)
     #[arg(short = 'v')]
     verbose: bool,
-    /// Accepted: mount(8) gives the type that it looked us up by
+    /// Ignored: the filesystem type, as passed by mount(8)
     #[arg(short = 't', value_name = "TYPE")]
     fs_type: Option<String>,
+    /// Mount in this mount namespace: a process ID, or a file such as /proc/PID/ns/mnt
+    #[arg(short = 'N', value_name = "NAMESPACE")]
+    namespace: Option<PathBuf>,
 }
 
 /// What the process was started for. Relative paths are taken from the current directory here, since a
 /// daemon leaves it.
 pub(crate) fn from_command_line(args: impl IntoIterator<Item = OsString>) -> Result<Wish, ConfigError> {
     let args: Vec<OsString> = args.into_iter().collect();
-    let name = args.first().map(Path::new).and_then(Path::file_name);
-    if name == Some(OsStr::new(HELPER_NAME)) { helper(args) } else { daemon(args) }
+    if args.first().is_some_and(is_helper) { helper(args) } else { daemon(args) }
+}
+
+/// Returns whether the program name is that of a mount(8) helper.
+pub(crate) fn is_helper(program: impl AsRef<Path>) -> bool {
+    [HELPER_NAME, FUSE_HELPER_NAME].iter().any(|name| program.as_ref().ends_with(name))
 }
 
 /// What is to be had on a command line, for manual pages and completions.
@@ -148,20 +170,25 @@ pub(crate) fn commands() -> Vec<clap::Command> {
 
 fn daemon(args: Vec<OsString>) -> Result<Wish, ConfigError> {
     let Read { args, settings, printed } = Settings::<DaemonArgs>::read(args, None)?;
-    if let Some(text) = printed {
-        return Ok(Wish::Print(text));
-    }
     let spec = Spec::parse(&args.master)?;
     let options = Options::parse(&args.options, &spec, Unknown::Refuse)?;
     let spec = narrowed(spec, &options)?;
     if options.supervise && args.foreground {
         return Err(ConfigError::SuperviseForeground);
     }
+    if let Some(text) = printed {
+        args.admin.check().map_err(|error| ConfigError::Admin(error.into()))?;
+        return Ok(Wish::Print(text));
+    }
+    if options.remount {
+        return Ok(Wish::Remount(Remount::new(args.mount_point, &args.options, Unknown::Refuse)?));
+    }
     let origin = settings.path().is_some().then_some(settings);
     let config = Box::new(Config {
         spec,
         mount_point: args.mount_point,
         options,
+        option_lists: args.options,
         foreground: args.foreground,
         pid_file: args.pid_file.map(absolute),
         log_file: args.log_file.map(absolute),
@@ -179,10 +206,21 @@ fn daemon(args: Vec<OsString>) -> Result<Wish, ConfigError> {
 
 fn helper(args: Vec<OsString>) -> Result<Wish, ConfigError> {
     let args = HelperArgs::try_parse_from(args).map_err(SettingsError::from)?;
-    let spec = Spec::parse(&args.spec)?;
     let unknown = if args.sloppy { Unknown::Ignore } else { Unknown::Refuse };
+    // Read first: the other namespace may have a different /proc.
+    let parent = MountCommand::of_parent();
+    if let Some(namespace) = &args.namespace {
+        mount::enter_namespace(namespace)?;
+    }
+    let dropped = parent.map(|parent| parent.dropped(&args.spec, &args.mount_point, &args.options));
+    let lists = [dropped.unwrap_or_default(), args.options].concat();
+    if split(&lists).iter().any(|item| item == "remount") {
+        let remount = Remount::new(args.mount_point, &lists, unknown)?;
+        return Ok(if args.fake { Wish::Nothing } else { Wish::Remount(remount) });
+    }
+    let spec = Spec::parse(&args.spec)?;
     // Nobody else would restart it: systemd does not know the daemon of a mount unit.
-    let supervised = std::iter::once(OsString::from("supervise")).chain(args.options).collect::<Vec<_>>();
+    let supervised = std::iter::once(OsString::from("supervise")).chain(lists).collect::<Vec<_>>();
     let options = Options::parse(&supervised, &spec, unknown)?;
     let spec = narrowed(spec, &options)?;
     if args.fake {
@@ -192,6 +230,7 @@ fn helper(args: Vec<OsString>) -> Result<Wish, ConfigError> {
         spec,
         mount_point: args.mount_point,
         options,
+        option_lists: supervised,
         foreground: false,
         pid_file: None,
         log_file: None,
@@ -227,7 +266,7 @@ mod tests {
     fn config(line: &str) -> Config {
         match parse(line).unwrap() {
             Wish::Mount(config, _) => *config,
-            Wish::Print(_) | Wish::Nothing => panic!("nothing to mount"),
+            Wish::Print(_) | Wish::Remount(_) | Wish::Nothing => panic!("nothing to mount"),
         }
     }
 
@@ -236,7 +275,7 @@ mod tests {
         let config = config("/usr/bin/dfs-fuse --master m1:9000 /mnt/a -o ro,soft -o timeo=20 --foreground");
         assert_eq!(config.spec.masters, ["m1:9000"]);
         assert_eq!(config.mount_point, Path::new("/mnt/a"));
-        assert!(config.options.read_only && config.foreground && !config.options.supervise);
+        assert!(config.options.flags.read_only && config.foreground && !config.options.supervise);
         assert_eq!(config.options.patience, Patience::Soft { timeo: std::time::Duration::from_secs(2) });
     }
 
@@ -244,23 +283,23 @@ mod tests {
     fn as_the_helper_of_mount() {
         let sub = config("mount.dfs m1:9000 /mnt/a -o subdir=/home");
         assert_eq!(
-            (sub.spec.sub_names().next(), sub.options.fs_name.as_str()),
+            (sub.spec.sub_names().next(), sub.options.fs_name.to_str().unwrap()),
             (Some(&b"home"[..]), "m1:9000")
         );
         let config =
             config("/sbin/mount.dfs m1:9000,m2:9000:/home /mnt/a -n -v -o rw,_netdev,x-systemd.automount");
         assert_eq!(config.spec.masters, ["m1:9000", "m2:9000"]);
         assert_eq!(config.spec.sub, b"/home");
-        assert!(!config.options.read_only && !config.foreground && config.options.supervise);
+        assert!(!config.options.flags.read_only && !config.foreground && config.options.supervise);
         assert!(matches!(parse("mount.dfs m1:9000 /mnt/a -f"), Ok(Wish::Nothing)));
         let Ok(Wish::Mount(config, _)) = parse("mount.dfs m1:9000 /mnt/a -o nosupervise") else { panic!() };
         assert!(!config.options.supervise);
     }
 
     #[test]
-    fn unknown_options_are_named_with_the_known_ones() {
+    fn unknown_option_is_named() {
         let text = parse("dfs-fuse --master m1:9000 /mnt/a -o ro,bogus=1").unwrap_err().to_string();
-        assert!(text.contains("bogus") && text.contains("allow_other") && text.contains("timeo="), "{text}");
+        assert!(text.contains("bogus") && text.contains("--help"), "{text}");
         assert!(!text.contains('\n'), "{text}");
         assert!(parse("mount.dfs m1:9000 /mnt/a -s -o bogus").is_ok());
     }

@@ -13,6 +13,7 @@ use std::process::ExitCode;
 use rustix::pipe::PipeFlags;
 use serde::{Deserialize, Serialize};
 
+use crate::config::Flags;
 use crate::mount::Device;
 
 /// What the child writes when the mount is live, before [`Mounted`]. No error text begins with it.
@@ -57,6 +58,8 @@ pub(crate) struct Mounted {
     pub(crate) device: Device,
     /// It covers an automount.
     pub(crate) automounted: bool,
+    /// The kernel's flags before any remount.
+    pub(crate) flags: Option<Flags>,
 }
 
 /// How a daemon ended.
@@ -97,10 +100,7 @@ impl Child {
     pub(crate) fn pass_on(self) -> ExitCode {
         match self.outcome() {
             Outcome::Live(_) | Outcome::LeftToAutomount => ExitCode::SUCCESS,
-            Outcome::Failed(line) => {
-                eprintln!("{line}");
-                ExitCode::FAILURE
-            }
+            Outcome::Failed(line) => crate::complain(&line),
         }
     }
 
@@ -111,14 +111,12 @@ impl Child {
         let _ = (&self.pipe).take(REPORT_MAX).read_to_end(&mut report);
         match report.split_first() {
             Some((&LIVE, mounted)) => serde_json::from_slice(mounted).map_or_else(
-                |error| Outcome::Failed(format!("dfs-fuse: the daemon's report is garbled: {error}")),
+                |error| Outcome::Failed(format!("invalid startup report from the client: {error}")),
                 Outcome::Live,
             ),
             Some((&LEFT, _)) => Outcome::LeftToAutomount,
             Some(_) => Outcome::Failed(String::from_utf8_lossy(&report).trim_end().to_owned()),
-            None => {
-                Outcome::Failed(format!("dfs-fuse: the daemon {} before the mount was live", self.fate()))
-            }
+            None => Outcome::Failed(format!("the client {} before the mount was ready", self.fate())),
         }
     }
 
@@ -140,9 +138,9 @@ impl Child {
 impl fmt::Display for Fate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Fate::Exit(code) => write!(f, "ended with code {code}"),
+            Fate::Exit(code) => write!(f, "exited with code {code}"),
             Fate::Signal(signal) => write!(f, "was killed by signal {signal}"),
-            Fate::Unknown => f.write_str("ended"),
+            Fate::Unknown => f.write_str("exited"),
         }
     }
 }
@@ -195,7 +193,7 @@ impl Report {
         match self.pipe {
             // If the command is gone, nobody is left to be told.
             Some(mut pipe) => drop(pipe.write_all(line.as_bytes())),
-            None => eprintln!("{line}"),
+            None => crate::print_error(&line),
         }
     }
 }

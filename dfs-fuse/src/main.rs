@@ -19,15 +19,21 @@ mod mount;
 mod notify;
 mod page_cache;
 mod procfs;
+mod remount;
 mod serve;
 mod stats;
 mod supervise;
 
+use std::io::Write;
 use std::process::ExitCode;
 
 use config::{Config, ConfigError, Origin, Wish};
 use daemon::{Report, Side};
 use dfs_daemon::pages;
+use dfs_proto::words::{in_words, printable};
+
+/// mount(8)'s exit code for a failed mount.
+const MOUNT_FAILED: u8 = 32;
 
 fn main() -> ExitCode {
     match pages::if_asked(config::commands) {
@@ -41,8 +47,12 @@ fn main() -> ExitCode {
             print!("{text}");
             ExitCode::SUCCESS
         }
+        Ok(Wish::Remount(remount)) => match remount.run() {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => complain(&in_words(error.as_ref())),
+        },
         Ok(Wish::Nothing) => ExitCode::SUCCESS,
-        Err(ConfigError::Settings(wrong)) => wrong.tell("dfs-fuse"),
+        Err(ConfigError::Settings(wrong)) => wrong.tell(program()),
         Err(error) => complain(&error),
     }
 }
@@ -55,11 +65,26 @@ fn start(config: Config, origin: Option<Origin>) -> ExitCode {
         Ok(Side::Parent(child)) => child.pass_on(),
         Ok(Side::Child(report)) if config.options.supervise => supervise::run(config, origin, report),
         Ok(Side::Child(report)) => serve::run(&config, origin, report),
-        Err(error) => complain(&format!("cannot become a daemon: {error}")),
+        Err(error) => complain(&format!("cannot start the background process: {error}")),
     }
 }
 
+fn is_helper() -> bool {
+    std::env::args_os().next().is_some_and(config::is_helper)
+}
+
+fn program() -> &'static str {
+    if is_helper() { "mount.dfs" } else { "dfs-fuse" }
+}
+
+/// Prints one line to standard error, with control characters escaped.
+fn print_error(message: &dyn std::fmt::Display) {
+    // Standard error may be closed.
+    drop(writeln!(std::io::stderr(), "{}: {}", program(), printable(&message.to_string())));
+}
+
+/// Prints the error and returns the exit code of a failed mount.
 fn complain(error: &dyn std::fmt::Display) -> ExitCode {
-    eprintln!("dfs-fuse: {error}");
-    ExitCode::FAILURE
+    print_error(error);
+    if is_helper() { ExitCode::from(MOUNT_FAILED) } else { ExitCode::FAILURE }
 }

@@ -8,21 +8,23 @@
 mod direct;
 mod helper;
 mod inside;
+mod live_flags;
 mod point;
 mod table;
 
 use std::ffi::CString;
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 pub(crate) use inside::Inside;
+pub(crate) use live_flags::LiveFlags;
 pub(crate) use point::MountPoint;
 pub(crate) use table::{Device, is_automounted};
 
-use crate::config::Options;
+use crate::config::{Flags, Options};
 
 /// The device that carries the requests.
 const FUSE_DEVICE: &str = "/dev/fuse";
@@ -39,35 +41,53 @@ pub(crate) enum MountError {
     NoDevice,
     #[error("cannot open {FUSE_DEVICE}: {0}")]
     Device(io::Error),
-    #[error("{}: no such directory: make it with 'mkdir -p {}'", .0.display(), .0.display())]
+    #[error("{}: no such directory; create it with 'mkdir -p {}'", .0.display(), .0.display())]
     Missing(PathBuf),
-    #[error("{}: not a directory: mount on a directory", .0.display())]
+    #[error("{}: the mount point is not a directory", .0.display())]
     NotDir(PathBuf),
-    #[error("{}: something is mounted here already: unmount it first, or choose another directory", .0.display())]
+    #[error("{}: already mounted; unmount it first or choose another directory", .0.display())]
     Busy(PathBuf),
-    #[error("{}: a mount whose daemon is gone: clear it with 'umount -l {}' (or 'fusermount3 -uz') first, or give --replace-dead", .0.display(), .0.display())]
+    #[error("{}: stale mount of a client that has exited; remove it with 'umount -l {}' (or 'fusermount3 -uz'), or use dfs-fuse --replace-dead", .0.display(), .0.display())]
     Dead(PathBuf),
-    #[error("{}: the dead mount that was to be replaced was unmounted meanwhile: mount again if that is wanted", .0.display())]
+    #[error("{}: the stale mount was unmounted before it could be replaced; mount again if needed", .0.display())]
     Unmounted(PathBuf),
-    #[error("{}: not empty: choose an empty directory, or mount over it with -o nonempty", .0.display())]
+    #[error("{}: the mount point is not empty; choose an empty directory or use -o nonempty", .0.display())]
     NotEmpty(PathBuf),
     #[error("{path}: {1}", path = .0.display())]
     Point(PathBuf, io::Error),
     #[error("the kernel refused to mount on {path}: {1}", path = .0.display())]
     Refused(PathBuf, io::Error),
-    #[error(
-        "ordinary users mount through fusermount3, which is not installed: install fuse3, or mount as root"
-    )]
+    #[error("unprivileged mounts need fusermount3; install fuse3 or mount as root")]
     NoHelper,
     #[error("fusermount3: {0}")]
     Helper(String),
     #[error("{} is mounted but not in /proc/self/mountinfo", .0.display())]
     Vanished(PathBuf),
+    #[error("cannot enter the mount namespace {path}: {1}", path = .0.display())]
+    Namespace(PathBuf, io::Error),
+    #[error("the kernel rejected {0}; check that SELinux is enabled and that its policy has this label")]
+    Context(String),
+    #[error(
+        "cannot read /proc/self/mountinfo: {0}; the mount namespace needs a /proc that shows this process"
+    )]
+    NoTable(io::Error),
 }
 
 /// Fails before any work is done when there is no FUSE here.
 pub(crate) fn check_device() -> Result<(), MountError> {
     if Path::new(FUSE_DEVICE).exists() { Ok(()) } else { Err(MountError::NoDevice) }
+}
+
+/// Enters the mount namespace that a process ID or a file names. Must precede the first thread.
+pub(crate) fn enter_namespace(name: &Path) -> Result<(), MountError> {
+    let pid = name.to_str().and_then(|text| text.parse::<u32>().ok());
+    let path = pid.map_or_else(|| name.to_owned(), |pid| format!("/proc/{pid}/ns/mnt").into());
+    let file = File::open(&path).map_err(|error| MountError::Namespace(path.clone(), error))?;
+    // SAFETY: the descriptor is open, and the call affects no memory.
+    if unsafe { libc::setns(file.as_raw_fd(), libc::CLONE_NEWNS) } == -1 {
+        return Err(MountError::Namespace(path, io::Error::last_os_error()));
+    }
+    Ok(())
 }
 
 /// A mount that was made by this process.
@@ -77,6 +97,8 @@ pub(crate) struct Mount {
     device: Device,
     /// Whether fusermount3 made it, and so has to unmount it.
     through_helper: bool,
+    /// The kernel's flags before any remount.
+    pub(crate) initial_flags: Option<Flags>,
 }
 
 /// How to unmount.
@@ -103,7 +125,8 @@ impl Mount {
         };
         let device = table::top_at(point.path()).ok().flatten();
         let device = device.ok_or_else(|| MountError::Vanished(point.path().to_owned()))?;
-        Ok((Mount { point, device, through_helper }, fd))
+        let initial_flags = device.flags(point.path());
+        Ok((Mount { point, device, through_helper, initial_flags }, fd))
     }
 
     /// Where.
@@ -125,14 +148,14 @@ impl Mount {
     pub(crate) fn tune(&self) {
         let path = format!("/sys/class/bdi/{}/read_ahead_kb", self.device);
         if let Err(error) = write_setting(Path::new(&path), &READ_AHEAD_KIB.to_string()) {
-            log::debug!("{path}: {error}: read-ahead stays at the kernel's default");
+            log::debug!("cannot set read-ahead in {path}: {error}; using the kernel's default");
         }
     }
 
     /// Unmounts, if the mount is still there and nothing was mounted over it.
     pub(crate) fn unmount(&self, manner: Manner) -> io::Result<()> {
         if table::top_at(self.point.path())? != Some(self.device) {
-            log::debug!("{} is unmounted already", self.point.path().display());
+            log::debug!("{} is already unmounted", self.point.path().display());
             return Ok(());
         }
         if self.through_helper {
@@ -156,7 +179,7 @@ impl Mount {
     pub(crate) fn abort(&self) {
         let path = format!("/sys/fs/fuse/connections/{}/abort", self.device.connection());
         if let Err(error) = write_setting(Path::new(&path), "1") {
-            log::debug!("{path}: {error}");
+            log::debug!("cannot abort the FUSE connection through {path}: {error}");
         }
     }
 }
@@ -164,13 +187,13 @@ impl Mount {
 /// Takes the mount out of the tree that `point` has to be rid of, if there is one.
 pub(crate) fn clear_dead(point: &MountPoint) -> Result<(), MountError> {
     let Some(device) = point.dead()? else { return Ok(()) };
-    log::warn!(mount:% = point.path().display(); "taking away the mount whose daemon is gone");
+    log::warn!(mount:% = point.path().display(); "detaching the stale mount");
     let away = unmount(point.path(), Manner::Lazy).or_else(|error| match error.raw_os_error() {
         Some(libc::EPERM) => helper::unmount(point.path(), Manner::Lazy),
         _ => Err(error),
     });
     away.map_err(|error| MountError::Refused(point.path().to_owned(), error))?;
-    log::debug!("{device} is out of the tree");
+    log::debug!("detached device {device}");
     Ok(())
 }
 

@@ -106,7 +106,7 @@ fn complain(ino: Ino, result: io::Result<()>) {
         Ok(()) => {}
         // Between the end of the mount and the end of this thread.
         Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {}
-        Err(error) => log::warn!(ino:%; "the kernel did not drop its cache: {error}"),
+        Err(error) => log::warn!(ino:%; "cannot invalidate the page cache: {error}"),
     }
 }
 

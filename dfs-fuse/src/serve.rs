@@ -25,7 +25,7 @@ use dfs_daemon::{logging, memory, notify as manager, reload};
 use dfs_proto::ids::{Ino, OsBootId, SessionId};
 use dfs_proto::meta::FileKind;
 use dfs_proto::status::Status;
-use dfs_proto::words::in_words;
+use dfs_proto::words::{in_words, printable};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
@@ -88,19 +88,21 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report) -> Ex
             return ExitCode::SUCCESS;
         }
         Err(error) => {
-            report.failed(&format!("dfs-fuse: {}", in_words(error.as_ref())));
+            report.failed(&in_words(error.as_ref()));
             return ExitCode::FAILURE;
         }
     };
     let made = Mounted {
         session: live.shared.client.session().0,
         device: live.mount.device(),
+        flags: live.mount.initial_flags,
         automounted: mount::is_automounted(live.mount.path()),
     };
     if let Err(error) = report.live(made) {
-        log::error!("cannot let go of the terminal: {error}");
+        log::error!("cannot detach from the terminal: {error}");
     }
-    let mounted = format!("mounted {} on {}", config.spec.source(), live.mount.path().display());
+    let mounted = format!("mounted {} on {}", config.spec.source().display(), live.mount.path().display());
+    let mounted = printable(&mounted);
     log::info!("{mounted}");
     manager::ready(&mounted);
     runtime.spawn(watch::keep(Arc::clone(&live.mount)));
@@ -124,9 +126,7 @@ fn workers() -> usize {
 fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     mount::check_device()?;
     if config.options.timeo_in_vain {
-        // Where standard error is closed there is nobody to tell.
-        let note = "dfs-fuse: timeo says nothing without soft: a hard mount waits until the cluster answers";
-        drop(writeln!(io::stderr(), "{note}"));
+        crate::print_error(&"warning: timeo has no effect without soft; a hard mount retries indefinitely");
     }
     let admin_port = config.admin.bind(None)?;
     let (at, non_empty) = (&config.mount_point, config.options.non_empty);
@@ -147,7 +147,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     // Where there is a file of options, a hangup means to read it again.
     let ends_by_hangup = origin.is_none();
     let mut signals =
-        runtime.block_on(async { Signals::new(ends_by_hangup) }).context("cannot catch signals")?;
+        runtime.block_on(async { Signals::new(ends_by_hangup) }).context("cannot install signal handlers")?;
     if let Some(origin) = origin {
         reload::on_hangup(runtime.handle(), origin, filter);
     }
@@ -168,7 +168,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
         // What it held is free for this mount's programs, too.
         let ended = runtime.block_on(client.end_session_of_dead(SessionId(session)));
         if let Err(error) = ended {
-            log::warn!("the dead daemon's session ends with its lease: {error}");
+            log::warn!("cannot close the crashed client's session: {error}; it will expire");
         }
     }
     // A second one would cover what the automount makes for whoever goes in at that moment.
@@ -178,7 +178,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
         return Ok(Started::LeftToAutomount);
     }
     let live = runtime.block_on(root(&client, config)).and_then(|root| {
-        let shared = Shared::new(client.clone(), &recalls, root, runtime.handle().clone(), &config.options);
+        let shared = Shared::new(client.clone(), &recalls, root, runtime.handle().clone(), config);
         let stats = Arc::clone(&shared.stats);
         dfs_proto::conn::tell_more(move || stats.flights());
         if let Some(port) = admin_port {
@@ -195,7 +195,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
 /// A session that nobody ends is waited for by others for as long as its lease.
 fn say_goodbye(runtime: &Runtime, client: &Client<TcpNet>) {
     if let Err(error) = runtime.block_on(client.shutdown(GOODBYE_LIMIT)) {
-        log::info!("the session was not ended: {error}");
+        log::info!("cannot close the session: {error}");
     }
 }
 
@@ -210,6 +210,7 @@ fn start_logging(config: &Config) -> anyhow::Result<()> {
         None => logging::Target::Syslog(c"dfs-fuse"),
     };
     logging::start(&target, &filter(&config.log_level))?;
+    dfs_daemon::descriptors::init();
     // A daemon's standard error leads nowhere.
     std::panic::set_hook(Box::new(|info| log::error!("{info}")));
     Ok(())
@@ -222,13 +223,13 @@ fn serve(
     shared: Arc<Shared>,
     (page_jobs, name_jobs): (notify::Jobs, callbacks::Jobs),
 ) -> anyhow::Result<Live> {
-    let allow_other = config.options.allow_other.unwrap_or_else(|| rustix::process::geteuid().is_root());
-    let (mount, device) = Mount::new(point, &config.options, allow_other)?;
+    let (mount, device) = Mount::new(point, &config.options, config.options.allows_others())?;
     let answering = || -> anyhow::Result<_> {
         let session =
             Session::start(device, Arc::clone(&shared)).context("the handshake with the kernel failed")?;
         page_jobs.serve(session.kernel(&shared)?).context("cannot start a thread")?;
-        let inside = mount.inside().context("cannot open the table of mounts")?;
+        shared.mount_flags.watch(&mount).context("cannot watch the mount table")?;
+        let inside = mount.inside().context("cannot open the mount table")?;
         let always = config.options.submounts;
         // In doubt there is something.
         let submounts = move || always || inside.any().unwrap_or(true);
@@ -253,7 +254,7 @@ fn serve(
 /// A session with the cluster.
 async fn connect(config: &Config, point: &MountPoint, recalls: &Recalls) -> anyhow::Result<Client<TcpNet>> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let name = format!("{host}:{}", point.path().display());
+    let name = printable(&format!("{host}:{}", point.path().display())).into_owned();
     let os_boot = os_boot_id().context("cannot read the kernel's boot id")?;
     let net = TcpNet::new(TcpConfig {
         masters: config.spec.masters.clone(),
@@ -286,16 +287,16 @@ fn explain(masters: &[String], error: &ConnectError) -> String {
     match error {
         NetError::Status(Status::WrongVersion, text) => {
             format!(
-                "{masters} speaks another protocol version ({text}): install the same dfs version here and there"
+                "{masters} uses an incompatible protocol version ({text}); install the master's dfs version"
             )
         }
         NetError::Status(Status::WrongCluster, text) => {
             format!("{masters} belongs to another cluster ({text}): check the address")
         }
-        NetError::Status(status, text) => format!("{masters} refused the mount: {status}: {text}"),
-        NetError::Malformed => format!("{masters} does not speak dfs: check the address and the port"),
+        NetError::Status(..) => format!("{masters} refused the mount: {error}"),
+        NetError::Malformed => format!("{masters} is not a dfs master; check the address and port"),
         NetError::Deadline | NetError::Closed | NetError::Unreachable { .. } => format!(
-            "no master answers at {masters} ({error}): check the address, and that dfs-master runs there"
+            "cannot reach the master at {masters}: {error}; check the address and that dfs-master is running"
         ),
     }
 }
@@ -308,12 +309,12 @@ async fn root(client: &Client<TcpNet>, config: &Config) -> anyhow::Result<Ino> {
         let attr = match client.lookup(at, name, Caller::default()).await {
             Ok(attr) => attr,
             Err(Error::NotFound | Error::NotDir) => {
-                bail!("there is no directory {path} in the cluster: make it on a mount of the whole first")
+                bail!("directory {path} does not exist in the cluster; mount the root and create it first")
             }
             Err(error) => return Err(anyhow!(error).context(format!("cannot look up {path} in the cluster"))),
         };
         if attr.kind != FileKind::Dir {
-            bail!("{path} in the cluster is not a directory: mount a directory");
+            bail!("cannot mount {path} of the cluster: not a directory");
         }
         at = attr.ino;
     }

@@ -173,7 +173,9 @@ impl Stats {
             op: kind.label().to_owned(),
             ino: Some(ino),
             chunk: None,
-            peer: format!("process {pid} {}", procfs::name(pid)).trim_end().to_owned(),
+            peer: format!("process {pid} {}", dfs_proto::words::printable(&procfs::name(pid)))
+                .trim_end()
+                .to_owned(),
             request: Some(trace.to_string()),
             age_us,
             ended_ms: None,

@@ -16,6 +16,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use dfs_daemon::logging::to_syslog;
+use dfs_proto::words::printable;
 use log::Level;
 
 use crate::clock;
@@ -57,14 +58,14 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
             }
             Ok(Side::Parent(child)) => child,
             Err(error) => {
-                say(Level::Error, &format!("no daemon can be started: {error}"));
+                say(Level::Error, &format!("cannot start the client: {error}"));
                 return ExitCode::FAILURE;
             }
         };
         let outcome = child.outcome();
         if let Some(report) = report.take() {
             if let Err(error) = report.pass_on(&outcome) {
-                say(Level::Error, &format!("cannot let go of the terminal: {error}"));
+                say(Level::Error, &format!("cannot detach from the terminal: {error}"));
             }
             if matches!(outcome, Outcome::Failed(_)) {
                 return ExitCode::FAILURE;
@@ -77,20 +78,24 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
                 Ended::Crashed { left: device } => {
                     left = device;
                     config.dead_session = Some(mounted.session);
+                    // A mount that was remounted read-only must not come back writable.
+                    let flags = device.and_then(|device| device.flags(&config.mount_point));
+                    let remounted = flags.filter(|_| flags != mounted.flags);
+                    config.options.flags = remounted.unwrap_or(config.options.flags);
                 }
             },
             Outcome::LeftToAutomount => {
                 child.fate();
-                say(Level::Info, "the dead mount is gone: the automount makes another when somebody goes in");
+                say(Level::Info, "detached the stale mount; the next access triggers the automounter");
                 return ExitCode::SUCCESS;
             }
             Outcome::Failed(line) => {
                 child.fate();
-                say(Level::Warn, &format!("{line}; trying again"));
+                say(Level::Warn, &format!("{line}; retrying"));
             }
         }
         if !is_as_left(&config.mount_point, left) {
-            say(Level::Info, "somebody else unmounted, or mounted here: this mount is over");
+            say(Level::Info, "the mount was removed or replaced; the supervisor is exiting");
             return ExitCode::SUCCESS;
         }
         let lived = clock::now().saturating_duration_since(began);
@@ -134,10 +139,10 @@ fn wait(config: &Config, child: &Child, mounted: Mounted) -> Ended {
         }
         Fate::Signal(_) | Fate::Unknown => Some(mounted.device),
     };
-    say(Level::Error, &format!("the daemon of {} {fate}: mounting again", config.mount_point.display()));
+    say(Level::Error, &format!("the client for {} {fate}; mounting again", config.mount_point.display()));
     Ended::Crashed { left }
 }
 
 fn say(level: Level, line: &str) {
-    to_syslog(NAME, level, line);
+    to_syslog(NAME, level, &printable(line));
 }

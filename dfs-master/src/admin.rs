@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use dfs_admin::{Answer, Bound, Daemon, Figures, Inside};
 use dfs_proto::meta::ClusterStatus;
+use dfs_proto::words::printable;
 use tokio::runtime::Handle;
 
 use crate::driver::Driver;
@@ -44,7 +45,7 @@ impl Daemon for Port {
         Box::pin(async move {
             let status = driver.ask(&ClusterStatus {}).await?;
             match status.hold {
-                Some(why) => Err(format!("on hold: {why}; `dfs recover` says what to do")),
+                Some(why) => Err(format!("on hold: {}; run `dfs recover` for the options", printable(&why))),
                 None => Ok(()),
             }
         })

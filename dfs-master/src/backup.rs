@@ -20,6 +20,7 @@ use serde::Serialize;
 
 use crate::clock;
 use crate::config::Backup as Args;
+use crate::output::print_escaped;
 use crate::rebuild::check_empty;
 use crate::restore::checked;
 
@@ -33,8 +34,8 @@ const TIMES: usize = 5;
 
 /// What was made.
 #[derive(Debug, Serialize)]
-struct Made<'a> {
-    path: &'a Path,
+struct Made {
+    path: String,
     /// The last record that is in it.
     index: LogIndex,
     bytes: u64,
@@ -47,23 +48,20 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (about, bytes) = runtime
         .block_on(copy(args, &disk))
-        .with_context(|| format!("{} has no whole backup; remove it", args.to.display()))?;
+        .with_context(|| format!("backup failed (remove the incomplete directory {})", args.to.display()))?;
     // Without its name it is no backup to anybody.
-    let index = checked(listed(&args.to, &about)).context("what was written is not a state that is whole")?;
+    let index = checked(&args.to, listed(&args.to, &about)).context("the backup failed verification")?;
     if index < about.index {
-        bail!("it ends at record {index} and not at {}, though all was copied", about.index);
+        bail!("the backup failed verification: it ends at record {index}, expected {}", about.index);
     }
     let mut text = serde_json::to_vec_pretty(&about)?;
     text.push(b'\n');
     replace_file(&disk, BACKUP, &text)?;
-    let made = Made { path: &args.to, index, bytes };
+    let made = Made { path: args.to.display().to_string(), index, bytes };
     if args.json {
         println!("{}", serde_json::to_string_pretty(&made)?);
     } else {
-        println!(
-            "{}: the state up to record {index}, {bytes} bytes, read back and checked",
-            args.to.display()
-        );
+        print_escaped!("{}: backup verified, {bytes} bytes, up to log record {index}", args.to.display());
     }
     Ok(())
 }
@@ -73,13 +71,17 @@ pub(crate) fn read(dir: &Path) -> anyhow::Result<ListedCopy> {
     let path = dir.join(BACKUP);
     let text = match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            bail!("{} is no backup, or one that was not finished: it has no {BACKUP}", dir.display())
+            bail!("{} is not a complete backup: {BACKUP} is missing", dir.display())
         }
         read => read.with_context(|| path.display().to_string())?,
     };
     let about: Backup = serde_json::from_slice(&text).with_context(|| path.display().to_string())?;
     if about.format != FORMAT {
-        bail!("{} is of format {}, this version reads {FORMAT}", path.display(), about.format);
+        bail!(
+            "{} has unsupported format {}; this version reads format {FORMAT}",
+            path.display(),
+            about.format
+        );
     }
     Ok(listed(dir, &about))
 }
@@ -91,7 +93,7 @@ fn listed(dir: &Path, backup: &Backup) -> ListedCopy {
 async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<(Backup, u64)> {
     let hello = Hello::new(Role::Tool, "dfs-master backup", None);
     let dialled = Conn::dial(&args.from, &hello, PATIENCE).await;
-    let (conn, welcome) = dialled.map_err(|error| anyhow!("no answer from the master: {error}"))?;
+    let (conn, welcome) = dialled.map_err(|error| anyhow!("cannot reach the master: {error}"))?;
     wal::prepare(disk)?;
     for _ in 0..TIMES {
         let listing = ask(&conn, &ListLog {}).await?.body;
@@ -109,7 +111,7 @@ async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<(Backup, u64)> {
         }
         clear(disk)?;
     }
-    bail!("the master took away what was being copied {TIMES} times")
+    bail!("in each of {TIMES} attempts, the master deleted a log or snapshot file before it was copied")
 }
 
 /// The bytes that were written; `None` when a file went meanwhile.
@@ -135,10 +137,10 @@ async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> anyhow
             };
             let bytes = &reply.payload;
             if crc32c(bytes) != reply.body.crc {
-                bail!("{path} came damaged");
+                bail!("{path}: checksum mismatch in transfer");
             }
             if !reply.body.same || bytes.is_empty() {
-                bail!("{path} has become shorter");
+                bail!("{path} was truncated during the backup");
             }
             out.write_at(&[IoSlice::new(bytes)], offset).with_context(|| path.clone())?;
             offset += bytes.len() as u64;

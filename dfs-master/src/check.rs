@@ -16,6 +16,7 @@ use dfs_proto::words::in_words;
 
 use crate::clock;
 use crate::config::Check;
+use crate::output::print_escaped;
 use crate::start::{Read, read};
 
 const FOUND: u8 = 1;
@@ -39,7 +40,7 @@ pub(crate) fn run(check: &Check) -> ExitCode {
 fn look(check: &Check) -> anyhow::Result<bool> {
     let at = check.data.display();
     if !check.data.join("cluster.json").is_file() {
-        bail!("{at} is no master's directory: it has no cluster.json");
+        bail!("{at} is not a master data directory: cluster.json is missing");
     }
     let disk = RealDisk::new(&check.data).with_context(|| format!("{at}"))?;
     let mut checker = checked(&check.data, &disk)?;
@@ -93,12 +94,12 @@ fn print(check: &Check, checker: &Checker, found: &[Finding], more: u64) -> anyh
         println!("{}", serde_json::to_string_pretty(&report)?);
         return Ok(());
     }
-    found.iter().for_each(|finding| println!("{finding}"));
+    found.iter().for_each(|finding| print_escaped!("{finding}"));
     let (count, at) = (found.len() as u64 + more, checker.index());
     let looked = format!("{} inodes, {} chunks, as of record {at}", looked.inodes, looked.chunks);
     match count {
-        0 => println!("clean: {looked}"),
-        _ => println!("{count} findings: {looked}"),
+        0 => print_escaped!("clean: {looked}"),
+        _ => print_escaped!("{count} findings: {looked}"),
     }
     Ok(())
 }

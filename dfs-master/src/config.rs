@@ -1,5 +1,9 @@
 //! The master's command line, checked.
 
+// The path is explicit because examples/memory also includes this file.
+#[path = "config/parse.rs"]
+mod parse;
+
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -8,7 +12,7 @@ use dfs_daemon::settings::FileArgs;
 use dfs_proto::conn::{Endpoint, port};
 use dfs_proto::units::ChunkSize;
 
-/// The dfs master: the namespace, and where every chunk is.
+/// The dfs master: stores the namespace and tracks chunk locations.
 #[derive(Debug, Parser)]
 #[command(name = "dfs-master", version, max_term_width = 100)]
 pub(crate) struct Cli {
@@ -18,46 +22,54 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make a new cluster in an empty directory
+    /// Create a cluster in an empty data directory
     Init(Init),
-    /// Serve the cluster of a directory
+    /// Run the master
     Run(Box<Run>),
-    /// Check the log and snapshot of a master that does not run; nothing is changed. Exit code: 0 clean, 1
-    /// findings, 2 could not check
+    /// Check the metadata of a stopped master without changing it
+    ///
+    /// Exits with 0 if the metadata is consistent, 1 if problems were found, and 2 if the check could not run.
     Check(Check),
-    /// Make a new master's directory of what chunk servers' disks hold, which standard input lists. `dfs
-    /// rebuild-namespace` runs it
+    /// Rebuild the metadata from chunk headers listed on standard input (used by `dfs rebuild-namespace`)
     Rebuild(Rebuild),
-    /// Make a new master's directory of the best of the copies that standard input lists. `dfs recover --from-servers`
-    /// runs it
+    /// Restore the metadata from a backup or a log mirror (used by `dfs restore` and `dfs recover`)
     Restore(Restore),
-    /// Copy the state of a master that runs into an empty directory, and check what was written. `dfs backup` runs it
+    /// Back up the metadata of a running master and verify the backup (used by `dfs backup`)
     Backup(Backup),
-    /// What other thresholds would have done with a log of loads. `dfs policy replay` runs it
+    /// Replay a load log with other policy settings (used by `dfs policy replay`)
+    ///
+    /// Omitted settings keep their recorded values.
     Replay(ReplayArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplayArgs {
-    /// A file of the log, or the directory of them
+    /// Load log file or directory
     pub(crate) log: PathBuf,
-    /// As `dfs policy set` takes them; what is not given is as it was recorded
-    #[arg(long)]
+    /// Read load per replica above which replicas are added: auto, 50MB/s or 2000req/s
+    #[arg(long, value_name = "LOAD")]
     pub(crate) max_threshold: Option<String>,
-    #[arg(long)]
+    /// Read load per replica below which surplus replicas are removed: auto, 10MB/s or 400req/s
+    #[arg(long, value_name = "LOAD")]
     pub(crate) min_threshold: Option<String>,
-    #[arg(long)]
+    /// Maximum replica count of a hot chunk
+    #[arg(long, value_name = "COUNT")]
     pub(crate) max_replicas: Option<u64>,
-    #[arg(long)]
+    /// Bandwidth for adding replicas: auto, 200MB/s or 1Gbit (bare number: bytes per second)
+    #[arg(long, value_name = "RATE")]
     pub(crate) replication_budget: Option<String>,
-    #[arg(long)]
-    pub(crate) raise_after: Option<u64>,
-    #[arg(long)]
-    pub(crate) lower_after: Option<u64>,
-    #[arg(long)]
-    pub(crate) cooldown: Option<u64>,
-    #[arg(long)]
-    pub(crate) surplus: Option<u64>,
+    /// Time above the max threshold before replicas are added, such as 5s (bare number: seconds)
+    #[arg(long = "raise-after", value_name = "DURATION", value_parser = parse::delay_ms)]
+    pub(crate) raise_after_ms: Option<u64>,
+    /// Time below the min threshold before replicas are removed, such as 10m (bare number: seconds)
+    #[arg(long = "lower-after", value_name = "DURATION", value_parser = parse::delay_ms)]
+    pub(crate) lower_after_ms: Option<u64>,
+    /// Minimum time between two reversals of a chunk's direction, such as 30s (bare number: seconds)
+    #[arg(long = "cooldown", value_name = "DURATION", value_parser = parse::delay_ms)]
+    pub(crate) cooldown_ms: Option<u64>,
+    /// Share of the free space that surplus replicas may use, such as 20%
+    #[arg(long = "surplus", value_name = "PERCENT", value_parser = dfs_proto::values::percent)]
+    pub(crate) surplus_permille: Option<u64>,
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
@@ -66,10 +78,10 @@ pub(crate) struct ReplayArgs {
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
     /// The master's HOST or HOST:PORT (default port 9400), or unix:/PATH
-    #[arg(long, value_parser = |text: &str| Endpoint::parse(text, port::MASTER))]
+    #[arg(long, value_name = "ADDRESS", value_parser = |text: &str| Endpoint::parse(text, port::MASTER))]
     pub(crate) from: Endpoint,
-    /// The directory to make
-    #[arg(long)]
+    /// New or empty directory for the backup
+    #[arg(long, value_name = "DIR")]
     pub(crate) to: PathBuf,
     /// Print JSON
     #[arg(long)]
@@ -78,14 +90,14 @@ pub(crate) struct Backup {
 
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The directory of a backup; without it, standard input lists copies
-    #[arg(long, conflicts_with = "generation")]
+    /// Backup to restore. If omitted, use the newest intact log mirror listed on standard input
+    #[arg(long, value_name = "DIR", conflicts_with = "generation")]
     pub(crate) backup: Option<PathBuf>,
-    /// The directory to make; without it, only tell what is there
-    #[arg(long)]
+    /// Data directory to create. Omit it for a dry run
+    #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
-    /// Look at copies of this generation only
-    #[arg(long)]
+    /// Use only log mirrors of this cluster generation
+    #[arg(long, value_name = "NUMBER")]
     pub(crate) generation: Option<u16>,
     /// Print JSON
     #[arg(long)]
@@ -94,17 +106,17 @@ pub(crate) struct Restore {
 
 #[derive(Debug, Args)]
 pub(crate) struct Rebuild {
-    /// The directory to make; without it, only tell what would come of it
-    #[arg(long)]
+    /// Data directory to create. Omit it for a dry run
+    #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
-    /// Go on although some chunks have fewer replicas on the disks than members
+    /// Continue even if some replicas are missing from the listed disks
     #[arg(long)]
     pub(crate) accept_missing_replicas: bool,
-    /// Bytes of a chunk, where no header tells
-    #[arg(long, value_parser = chunk_size)]
+    /// Chunk size to use if no header records it, such as 64MiB (bare number: bytes)
+    #[arg(long, value_name = "SIZE", value_parser = parse::chunk_size)]
     pub(crate) chunk_size: Option<ChunkSize>,
-    /// Replicas that files should have; else as most chunks have
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
+    /// Replication goal, from 1 to 16. Defaults to that of most chunks
+    #[arg(long, value_name = "COUNT", value_parser = parse::replicas)]
     pub(crate) replicas: Option<u8>,
     /// Print JSON
     #[arg(long)]
@@ -113,8 +125,8 @@ pub(crate) struct Rebuild {
 
 #[derive(Debug, Args)]
 pub(crate) struct Check {
-    /// The directory that `dfs-master init` made
-    #[arg(long)]
+    /// Data directory, created by `dfs-master init`
+    #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
     /// Print JSON
     #[arg(long)]
@@ -123,62 +135,67 @@ pub(crate) struct Check {
 
 #[derive(Debug, Args)]
 pub(crate) struct Init {
-    /// Where the log and the snapshots are to live
-    #[arg(long)]
+    /// New or empty directory for the metadata log and snapshots
+    #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
-    /// Bytes of a chunk, fixed for ever: a power of two from 65536 to 67108864
-    #[arg(long, default_value = "67108864", value_parser = chunk_size)]
+    /// Chunk size: a power of two from 64KiB to 64MiB (bare number: bytes). It cannot be changed later
+    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse::chunk_size)]
     pub(crate) chunk_size: ChunkSize,
-    /// Replicas that new files get
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=16))]
+    /// Default replication goal, from 1 to 16
+    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = parse::replicas)]
     pub(crate) replicas: u8,
 }
 
+// The defaults are bare numbers, so that `--print-config` keeps its released TOML types.
 #[derive(Debug, Args)]
 pub(crate) struct Run {
-    /// The directory that `dfs-master init` made
-    #[arg(long)]
+    /// Data directory, created by `dfs-master init`
+    #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
-    /// Address to listen on. A name stands for all its local addresses; port 0 takes a free port
+    /// Address to listen on. A host name binds all its local addresses; port 0 picks a free port
     #[arg(long, value_name = "HOST[:PORT]", default_value = "0.0.0.0:9400")]
     pub(crate) listen: String,
-    /// Unix socket to listen at too, for processes of this machine
-    #[arg(long)]
+    /// Also listen on this Unix socket, for local processes
+    #[arg(long, value_name = "PATH")]
     pub(crate) unix: Option<PathBuf>,
-    /// Write the address to this file once the master serves
-    #[arg(long)]
+    /// Write the listening address to this file when the master is ready
+    #[arg(long, value_name = "FILE")]
     pub(crate) port_file: Option<PathBuf>,
-    /// When answers leave: `always` after fdatasync, `interval` after write, with fdatasync within 10 ms; `auto`
-    /// is `interval` for a sole master
-    #[arg(long, value_enum, default_value = "auto")]
+    /// When to acknowledge a metadata change: `always` waits for fdatasync; `interval` replies after the write
+    /// and syncs within 10 ms; `auto` means `interval` with a single master
+    #[arg(long, value_name = "MODE", value_enum, ignore_case = true, default_value = "auto")]
     pub(crate) metadata_sync: Sync,
-    /// Milliseconds that a chunk server may serve after its last heartbeat
-    #[arg(long, default_value_t = 6000, value_parser = clap::value_parser!(u64).range(500..=60_000))]
+    /// How long a chunk server may serve after its last heartbeat: 500ms to 60s (bare number: milliseconds)
+    #[arg(long, value_name = "DURATION", default_value_t = 6000, value_parser = parse::server_lease_ms)]
     pub(crate) lease_ms: u64,
-    /// Milliseconds that a silent mount keeps what it holds
-    #[arg(long, default_value_t = 30_000, value_parser = clap::value_parser!(u64).range(2000..=100_000))]
+    /// How long an unresponsive client keeps its session and locks: 2s to 100s (bare number: milliseconds)
+    #[arg(long, value_name = "DURATION", default_value_t = 30_000, value_parser = parse::session_lease_ms)]
     pub(crate) session_lease_ms: u64,
-    /// Seconds until a dead chunk server's replicas are made anew elsewhere
-    #[arg(long, default_value_t = 25)]
-    pub(crate) repair_delay: u64,
-    /// Seconds until a chunk that nobody writes is closed: all its replicas on their disks, compared, and the digest
-    /// of them logged
-    #[arg(long, default_value_t = 30)]
-    pub(crate) close_after: u64,
-    /// Seconds until the chunks of a deleted file are deleted, unless space is short. A master restart restarts the delay
-    #[arg(long, default_value_t = 3600)]
-    pub(crate) gc_delay: u64,
-    /// Take a snapshot after so many log records; where there are many million files, after one for 16 files and chunks
-    #[arg(long, default_value_t = 400_000, value_parser = clap::value_parser!(u64).range(10..))]
+    /// Delay before the chunks of an offline server are re-replicated, such as 5m (bare number: seconds)
+    #[arg(long = "repair-delay", value_name = "DURATION", default_value = "25", value_parser = parse::delay_ms)]
+    pub(crate) repair_delay_ms: u64,
+    /// Idle time before a written chunk is finalized, such as 90s (bare number: seconds). Finalizing syncs and
+    /// compares the replicas and logs their digest
+    #[arg(long = "close-after", value_name = "DURATION", default_value = "30", value_parser = parse::delay_ms)]
+    pub(crate) close_after_ms: u64,
+    /// How long the chunks of a deleted file are kept unless space is low, such as 1h30m (bare number: seconds).
+    /// The delay restarts with the master
+    #[arg(long = "gc-delay", value_name = "DURATION", default_value = "3600", value_parser = parse::delay_ms)]
+    pub(crate) gc_delay_ms: u64,
+    /// Log records between metadata snapshots. A large namespace raises this to one per 16 files and chunks
+    #[arg(long, value_name = "COUNT", default_value_t = 400_000, value_parser = parse::snapshot_records)]
     pub(crate) snapshot_records: u64,
-    /// Take a snapshot after so many bytes of log; where there are many million files, after 10 for each file and chunk
-    #[arg(long, default_value_t = 64 << 20, value_parser = clap::value_parser!(u64).range(4096..))]
+    /// Log size between metadata snapshots, such as 64MiB (bare number: bytes). A large namespace raises this to
+    /// 10 bytes per file and chunk
+    #[arg(long, value_name = "SIZE", default_value_t = 64 << 20, value_parser = parse::snapshot_bytes)]
     pub(crate) snapshot_bytes: u64,
-    /// MiB that the log of loads may take in `load` of the directory, the oldest of it going first; 0 writes none
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(0..=1 << 20))]
-    pub(crate) load_log_mib: u64,
-    /// Start from a damaged log although what came after this record is lost for good. The refusal to start names it;
-    /// any other is refused again
+    /// Size limit of the load log in the data directory, such as 1.5G (bare number: MiB). The oldest samples are
+    /// deleted first; 0 disables the log
+    #[arg(long = "load-log-mib", value_name = "SIZE", default_value = "256")]
+    #[arg(value_parser = parse::load_log_bytes)]
+    pub(crate) load_log_bytes: u64,
+    /// Start from a corrupt log and permanently discard all changes after this entry. The index must match the
+    /// one in the startup error
     #[arg(long, value_name = "INDEX")]
     pub(crate) accept_metadata_loss: Option<u64>,
     #[command(flatten)]
@@ -192,9 +209,4 @@ pub(crate) enum Sync {
     Auto,
     Always,
     Interval,
-}
-
-fn chunk_size(text: &str) -> Result<ChunkSize, String> {
-    let bytes: u32 = text.parse().map_err(|_| format!("{text:?} is no number of bytes"))?;
-    ChunkSize::try_from(bytes).map_err(|error| error.to_string())
 }

@@ -10,7 +10,7 @@
 //! Reading order: [`contract`] and [`config`] (the border), [`command`] and [`state`] (the log), `pump`
 //! (from a proposal to its effects), `dispatch` (requests), then the concerns, each in its file:
 //! [`grants`], [`lease`], [`placement`], [`policy`], `recovery`, `read_only`, `repair`, `leave`, `drain`, `maintenance`, `balance`, `load`, `close`, `holes`, `truncate`, `unshare`, `gc`, `scan`, [`check`]
-//! and `fsck`, `damage`, `paths` and [`rebuild`].
+//! and `fsck`, `damage`, `unknown`, `events`, `paths` and [`rebuild`].
 
 pub mod contract;
 pub mod config;
@@ -65,6 +65,8 @@ mod scrub;
 mod fsck;
 mod damage;
 mod reports;
+mod events;
+mod unknown;
 
 use self::hold::Hold;
 use std::collections::BTreeMap;
@@ -124,6 +126,8 @@ struct Link {
     recover: bool,
     /// Its client answers callbacks.
     promises: bool,
+    /// Its last goal request was part of a recursive change.
+    in_goal_walk: bool,
 }
 
 /// A request as it came, to be served later.
@@ -154,7 +158,14 @@ impl Core {
             Input::Connected { conn, peer } => {
                 self.links.insert(
                     conn,
-                    Link { peer, session: None, server: None, recover: false, promises: false },
+                    Link {
+                        peer,
+                        session: None,
+                        server: None,
+                        recover: false,
+                        promises: false,
+                        in_goal_walk: false,
+                    },
                 );
             }
             Input::Disconnected { conn } => self.disconnected(conn),
@@ -218,7 +229,7 @@ impl Core {
         }
         if still_ms > STOOD_STILL_MS {
             // The machine slept, or the process was stopped: what clients sent meanwhile is still to be read.
-            log::warn!("the master stood still for {still_ms} ms; sessions have that much longer");
+            log::warn!("the master stalled for {still_ms} ms; extending session leases by that time");
             self.soft.sessions.stood_still(still_ms);
         }
         self.expire_sessions();
@@ -228,6 +239,8 @@ impl Core {
         self.closing_locks_tick();
         self.refresh_candidates();
         self.settle_lost_servers();
+        self.observe_outages();
+        self.update_removals();
         self.maintenance_tick();
         self.scan_slice();
         self.recovery_tick();
@@ -239,6 +252,7 @@ impl Core {
         self.truncate_tick();
         self.scrub_tick();
         self.gc_tick();
+        self.flush_events();
         self.snapshot_tick();
     }
 

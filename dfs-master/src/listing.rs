@@ -19,8 +19,8 @@ pub(crate) fn read<T: OfDisk>(from: impl BufRead) -> anyhow::Result<Vec<T>> {
     let mut open: Option<T> = None;
     let mut done = false;
     for (at, line) in from.lines().enumerate() {
-        let line = serde_json::from_str::<Line>(&line.context("the listing")?)
-            .with_context(|| format!("line {} of the listing", at + 1))?;
+        let line = serde_json::from_str::<Line>(&line.context("cannot read the disk listing")?)
+            .with_context(|| format!("line {} of the disk listing is invalid", at + 1))?;
         let ends = matches!(line, Line::End { .. });
         let in_its_place = match (line, &mut open) {
             (Line::Disk(disk), None) if !done => {
@@ -35,14 +35,14 @@ pub(crate) fn read<T: OfDisk>(from: impl BufRead) -> anyhow::Result<Vec<T>> {
             (_, None) => false,
         };
         if !in_its_place {
-            bail!("line {} of the listing is out of its place", at + 1);
+            bail!("line {} of the disk listing is out of order", at + 1);
         }
         if ends {
             disks.extend(open.take());
         }
     }
     if !done {
-        bail!("the listing of the disks ends early");
+        bail!("the disk listing is truncated");
     }
     Ok(disks)
 }

@@ -8,6 +8,7 @@ mod clock;
 mod config;
 mod driver;
 mod listing;
+mod output;
 mod rebuild;
 mod replayed;
 mod restore;
@@ -50,6 +51,11 @@ fn main() -> ExitCode {
         Err(wrong) => return wrong.tell("dfs-master"),
     };
     if let Some(printed) = read.printed {
+        if let Command::Run(run) = &read.args.command
+            && let Err(error) = check_addresses(run)
+        {
+            return complain(error.as_ref());
+        }
         print!("{printed}");
         return ExitCode::SUCCESS;
     }
@@ -95,6 +101,7 @@ fn abort_on_panic() {
 }
 
 fn serve(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
+    dfs_daemon::descriptors::init();
     // One thread: a step takes microseconds, and a wake-up of another thread takes more than it.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(serve_on(run, settings))
@@ -114,7 +121,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
             }
             // As when a person starts it while the unit, which makes the directory, is stopped.
             Err(BindError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
-                log::warn!("no Unix socket at {}: {source}; all come over TCP", path.display());
+                log::warn!("cannot create Unix socket {}: {source}; using TCP only", path.display());
             }
             Err(error) => return Err(error.into()),
         }
@@ -141,7 +148,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
         tokio::spawn(listener.serve(acceptor));
     }
     if let Some(file) = &run.port_file {
-        replace_file_at(file, addr.as_bytes()).with_context(|| format!("can't write {}", file.display()))?;
+        replace_file_at(file, addr.as_bytes()).with_context(|| format!("cannot write {}", file.display()))?;
     }
     log::info!("serving cluster {} at {addr}", identity.cluster);
     notify::ready(&format!("serving cluster {} at {addr}", identity.cluster));
@@ -158,9 +165,9 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
 }
 
 fn load_log(run: &Run) -> anyhow::Result<Option<LoadLog>> {
-    let bytes = run.load_log_mib << 20;
+    let bytes = run.load_log_bytes;
     let log = (bytes > 0).then(|| LoadLog::start(&run.data.join("load"), bytes));
-    log.transpose().context("the log of loads; --load-log-mib 0 writes none")
+    log.transpose().context("cannot open the load log (disable it with --load-log-mib 0)")
 }
 
 async fn run_until_end(driver: &Arc<Driver>) -> anyhow::Result<()> {
@@ -193,4 +200,11 @@ async fn run_until_end(driver: &Arc<Driver>) -> anyhow::Result<()> {
 fn listen(text: &str) -> anyhow::Result<Vec<Listener>> {
     let endpoint = Endpoint::parse(text, port::MASTER).context("--listen")?;
     Listener::bind_all(&endpoint).context("choose another address with --listen")
+}
+
+/// Reports malformed addresses without binding them.
+fn check_addresses(run: &Run) -> anyhow::Result<()> {
+    Endpoint::parse(&run.listen, port::MASTER).context("--listen")?;
+    run.admin.check()?;
+    Ok(())
 }

@@ -15,6 +15,7 @@ use crate::check;
 use crate::clock;
 use crate::config::Rebuild;
 use crate::listing::{self, OfDisk};
+use crate::output::print_escaped;
 
 /// Remarks of a kind that are printed; `--json` has all.
 const SHOWN: usize = 20;
@@ -31,13 +32,16 @@ pub(crate) fn run(args: &Rebuild) -> anyhow::Result<()> {
     let Some(dir) = &args.data else { return Ok(()) };
     if missing > 0 && !args.accept_missing_replicas {
         bail!(
-            "{missing} chunks have fewer replicas on these disks than they had members: give all disks of all servers, or \
-             --accept-missing-replicas if the others are lost; nothing was written"
+            "{missing} chunks have replicas missing from these disks, so nothing was written; include \
+             all disks of all servers, or pass --accept-missing-replicas if the others are lost"
         );
     }
     write(dir, &rebuilt).with_context(|| format!("{}", dir.display()))?;
     if !args.json {
-        println!("{} is a master's directory: run `dfs-master run --data {0}`", dir.display());
+        print_escaped!(
+            "metadata rebuilt in {}; start the master with `dfs-master run --data {0}`",
+            dir.display()
+        );
     }
     Ok(())
 }
@@ -54,7 +58,7 @@ pub(crate) fn check_empty(dir: &Path) -> anyhow::Result<()> {
         let name = entry.with_context(|| format!("{at}"))?.file_name();
         // What a filesystem has at its root.
         if name != "lost+found" {
-            bail!("{at} is not empty (it has {}); choose an empty directory", name.to_string_lossy());
+            bail!("{at} is not empty (it contains {}); choose an empty directory", name.to_string_lossy());
         }
     }
     Ok(())
@@ -86,24 +90,24 @@ fn show(args: &Rebuild, report: &Report) -> anyhow::Result<()> {
     for kind in RemarkKind::ALL {
         let remarks = report.remarks.iter().filter(|remark| remark.kind == kind);
         for remark in remarks.take(SHOWN) {
-            println!("{}: {}: {}", kind.name(), remark.object, remark.what);
+            print_escaped!("{}: {}: {}", kind.name(), remark.object, remark.what);
         }
         let more = report.count(kind).saturating_sub(SHOWN);
         if more > 0 {
-            println!("{}: {more} more; --json has all", kind.name());
+            print_escaped!("{}: {more} more; use --json to list all", kind.name());
         }
     }
     let Report { cluster, generation, goal, servers, disks, replicas, .. } = report;
-    println!(
-        "cluster {cluster}, to be generation {generation}, chunks of {} bytes, {goal} replicas",
+    print_escaped!(
+        "cluster {cluster}, new generation {generation}, chunk size {} bytes, goal {goal}",
         report.chunk_size.bytes()
     );
-    println!("{disks} disks of {servers} servers, {replicas} replicas");
+    print_escaped!("{disks} disks of {servers} servers, {replicas} replicas");
     if report.damaged_slots > 0 {
-        println!("{} header slots are damaged; the replicas' other slots served", report.damaged_slots);
+        print_escaped!("{} header slots are corrupt; the redundant slots were used", report.damaged_slots);
     }
     let Report { files, directories, chunks, bytes, .. } = report;
-    println!("{files} files in {directories} directories, {bytes} bytes in {chunks} chunks");
+    print_escaped!("{files} files in {directories} directories, {bytes} bytes in {chunks} chunks");
     Ok(())
 }
 
@@ -133,7 +137,7 @@ fn write(dir: &Path, rebuilt: &Rebuilt) -> anyhow::Result<()> {
     }
     match whole? {
         0 => Ok(()),
-        count => bail!("what was written has {count} findings: a defect, please report it"),
+        count => bail!("the rebuilt metadata has {count} inconsistencies; please report this bug"),
     }
 }
 

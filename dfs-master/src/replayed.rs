@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use dfs_master::load_log::Decoder;
@@ -28,16 +29,15 @@ pub(crate) fn run(args: &ReplayArgs) -> anyhow::Result<()> {
 }
 
 fn change(args: &ReplayArgs) -> Policy {
-    let ms = |seconds: Option<u64>| seconds.map(|seconds| seconds.saturating_mul(1000));
     Policy {
         max_threshold: args.max_threshold.clone(),
         min_threshold: args.min_threshold.clone(),
         max_replicas: args.max_replicas,
         replication_budget: args.replication_budget.clone(),
-        raise_after_ms: ms(args.raise_after),
-        lower_after_ms: ms(args.lower_after),
-        cooldown_ms: ms(args.cooldown),
-        surplus_permille: args.surplus.map(|percent| percent.saturating_mul(10)),
+        raise_after_ms: args.raise_after_ms,
+        lower_after_ms: args.lower_after_ms,
+        cooldown_ms: args.cooldown_ms,
+        surplus_permille: args.surplus_permille,
     }
 }
 
@@ -55,15 +55,15 @@ fn replay(log: &Path, change: Policy) -> anyhow::Result<Report> {
                 break;
             }
             if line.last() != Some(&b'\n') && line.len() as u64 >= LINE_MAX {
-                bail!("{at}, line {number}: it is longer than any line of a log of loads");
+                bail!("{at}, line {number}: line too long for a load log");
             }
             let decoded = decoder.line(&line).with_context(|| format!("{at}, line {number}"))?;
-            replay.second(&decoded).map_err(|why| anyhow!("{at}, line {number}: with its policy: {why}"))?;
+            replay.second(&decoded).map_err(|why| anyhow!("{at}, line {number}: invalid policy: {why}"))?;
             seconds += 1;
         }
     }
     if seconds == 0 {
-        bail!("{}: nothing is recorded there", log.display());
+        bail!("{}: the load log is empty", log.display());
     }
     Ok(replay.report())
 }
@@ -86,7 +86,7 @@ fn files(log: &Path) -> anyhow::Result<Vec<PathBuf>> {
     }
     found.sort();
     if found.is_empty() {
-        bail!("{at}: no load.jsonl is there; a master's are in `load` of its directory");
+        bail!("{at}: load.jsonl not found; the master writes it to load/ in its data directory");
     }
     Ok(found.into_iter().map(|(_, path)| path).collect())
 }
@@ -95,17 +95,18 @@ fn print(report: &Report) {
     let Report { recorded, replayed, .. } = report;
     println!("{} s recorded{}", report.seconds, lost(report.lost_seconds));
     if report.begins_in_the_middle {
-        println!("note: it begins while a master led; what that remembered of before is not known here");
+        println!("note: the log starts mid-run, so the policy's earlier state is unknown");
     }
     if report.not_recorded_chunks > 0 {
-        println!("note: up to {} chunks at once were read and are not in it", report.not_recorded_chunks);
+        println!("note: the log omits up to {} active chunks at a time", report.not_recorded_chunks);
     }
     println!();
     let row = |name: &str, recorded: &str, replayed: &str| println!("{name:<26}{recorded:>14}{replayed:>14}");
     row("", "RECORDED", "REPLAYED");
     let (there, here) = (&report.recorded_policy, &report.replayed_policy);
     let text = |setting: &Option<String>| setting.clone().unwrap_or_default();
-    let seconds = |ms: Option<u64>| format!("{} s", ms.unwrap_or_default() / 1000);
+    let seconds =
+        |ms: Option<u64>| format!("{} s", Duration::from_millis(ms.unwrap_or_default()).as_secs_f64());
     row("max threshold", &text(&there.max_threshold), &text(&here.max_threshold));
     row("min threshold", &text(&there.min_threshold), &text(&here.min_threshold));
     row("raise after", &seconds(there.raise_after_ms), &seconds(here.raise_after_ms));
@@ -119,17 +120,14 @@ fn print(report: &Report) {
     figure("copies", |counts| counts.copies);
     figure("MiB copied", |counts| counts.copied_bytes >> 20);
     figure("lowers", |counts| counts.lowers);
-    figure("most replicas above goals", |counts| counts.most_above_goals);
-    figure("replica-seconds above", |counts| counts.above_goal_seconds);
-    figure("chunk-seconds hot", |counts| counts.hot_seconds);
+    figure("peak surplus replicas", |counts| counts.most_above_goals);
+    figure("surplus replica-seconds", |counts| counts.above_goal_seconds);
+    figure("hot chunk-seconds", |counts| counts.hot_seconds);
     match report.first_difference_unix_ms {
-        None => println!("\nevery decision is the recorded one"),
+        None => println!("\nall decisions match the recording"),
         Some(at) => {
             let after = at.saturating_sub(report.from_unix_ms) / 1000;
-            println!(
-                "\n{} decisions are as recorded; the first that is not comes after {after} s",
-                report.same
-            );
+            println!("\n{} decisions match the recording; the first difference is at {after} s", report.same);
         }
     }
     print_course(report);
@@ -138,17 +136,14 @@ fn print(report: &Report) {
 }
 
 fn lost(seconds: u64) -> String {
-    if seconds == 0 { String::new() } else { format!(", {seconds} s between them were not written") }
+    if seconds == 0 { String::new() } else { format!(", {seconds} s missing") }
 }
 
 fn print_course(report: &Report) {
     if report.course.iter().all(|point| point.recorded == 0 && point.replayed == 0) {
         return;
     }
-    println!(
-        "\nreplicas above goals, the most in each part of the time\n{:>8}{:>10}{:>10}",
-        "AFTER", "RECORDED", "REPLAYED"
-    );
+    println!("\npeak surplus replicas per interval\n{:>8}{:>10}{:>10}", "TIME", "RECORDED", "REPLAYED");
     for Point { unix_ms, recorded, replayed } in &report.course {
         let after = format!("{} s", unix_ms.saturating_sub(report.from_unix_ms) / 1000);
         println!("{after:>8}{recorded:>10}{replayed:>10}");
@@ -159,7 +154,7 @@ fn print_chunks(report: &Report) {
     if report.chunks.is_empty() {
         return;
     }
-    println!("\n{:<18}{:>24}{:>24}", "CHUNK", "RECORDED +/- AND MOST", "REPLAYED +/- AND MOST");
+    println!("\n{:<18}{:>24}{:>24}", "CHUNK", "RECORDED +/- PEAK", "REPLAYED +/- PEAK");
     for chunk in report.chunks.iter().take(ROWS) {
         let of = |raises: u64, lowers: u64, most: usize| format!("+{raises} -{lowers} {most:>3}");
         let there = of(chunk.recorded_raises, chunk.recorded_lowers, chunk.recorded_most);
@@ -173,14 +168,14 @@ fn print_decisions(report: &Report) {
     if report.decisions.is_empty() {
         return;
     }
-    println!("\nwhat it would have decided");
+    println!("\nreplayed decisions");
     for said in report.decisions.iter().take(ROWS) {
         let after = said.unix_ms.saturating_sub(report.from_unix_ms) / 1000;
         let what = match said.lower_on {
-            Some(server) => format!("lower, on {server}"),
+            Some(server) => format!("remove the replica on server {server}"),
             None => {
                 let to: Vec<String> = said.raise_to.iter().map(ToString::to_string).collect();
-                format!("raise, to {}", to.join(" "))
+                format!("add replicas on servers {}", to.join(" "))
             }
         };
         println!("after {after} s, chunk {}: {what}: {}", said.chunk, said.why);
@@ -190,6 +185,6 @@ fn print_decisions(report: &Report) {
 
 fn more(all: usize, what: &str) {
     if all > ROWS {
-        println!("and {} more {what}: --json", all - ROWS);
+        println!("{} more {what}; use --json to list them", all - ROWS);
     }
 }

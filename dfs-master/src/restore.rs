@@ -5,7 +5,7 @@
 
 mod show;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use dfs_daemon::notify::Startup;
@@ -22,6 +22,7 @@ use crate::backup;
 use crate::check::{check_all, defects};
 use crate::config::Restore;
 use crate::listing::{self, OfDisk};
+use crate::output::print_escaped;
 use crate::rebuild::check_empty;
 use crate::start::read_from;
 
@@ -52,6 +53,9 @@ struct Remembered {
 struct Found {
     #[serde(flatten)]
     copy: ListedCopy,
+    /// The exact path: `copy.path` is lossy if the name is not UTF-8.
+    #[serde(skip)]
+    dir: PathBuf,
     /// Whose disk it is on; `None` for a backup.
     server: Option<ServerId>,
     #[serde(flatten)]
@@ -109,7 +113,7 @@ pub(crate) fn run(args: &Restore) -> anyhow::Result<()> {
         Some(dir) => {
             let copy = backup::read(dir)?;
             let cluster = copy.about.cluster;
-            restore(args, cluster, vec![look(None, copy)], None)
+            restore(args, cluster, vec![look(None, dir.clone(), copy)], None)
         }
         None => of_disks(args),
     }
@@ -129,7 +133,7 @@ fn of_disks(args: &Restore) -> anyhow::Result<()> {
         .into_iter()
         .flat_map(|(disk, copies)| copies.into_iter().map(move |copy| (disk.server, copy)))
         .filter(|(_, copy)| wanted(copy))
-        .map(|(server, copy)| look(Some(server), copy))
+        .map(|(server, copy)| look(Some(server), PathBuf::from(&copy.path), copy))
         .collect();
     restore(args, cluster, copies, Some(remembered))
 }
@@ -147,17 +151,20 @@ fn restore(
     show::show(args, &report)?;
     let Some(best) = best.map(|at| &report.copies[at]) else {
         if args.backup.is_some() {
-            bail!("the backup can't be used: take another, or see `dfs recover --from-servers`");
+            bail!("the backup is unusable; restore another one, or use `dfs recover --from-servers`");
         }
         bail!(
-            "no copy of the master's log on these disks can be used: see `dfs rebuild-namespace` for what chunk headers alone \
-             bring back"
+            "these disks have no usable log mirror; restore a backup, or recover files from chunk \
+             headers with `dfs rebuild-namespace`"
         );
     };
     let Some(dir) = &args.data else { return Ok(()) };
     write(dir, best).with_context(|| format!("{}", dir.display()))?;
     if !args.json {
-        println!("{} is a master's directory: run `dfs-master run --data {0}`", dir.display());
+        print_escaped!(
+            "metadata restored to {}; start the master with `dfs-master run --data {0}`",
+            dir.display()
+        );
     }
     Ok(())
 }
@@ -169,7 +176,7 @@ fn one_cluster(listed: &[Copies]) -> anyhow::Result<ClusterId> {
         for (path, cluster) in others.chain([(&disk.path, disk.cluster)]) {
             if cluster != first.cluster {
                 bail!(
-                    "{path} is of cluster {cluster}, {} of {}: give the disks of one cluster",
+                    "{path} belongs to cluster {cluster}, but {} to cluster {}; use disks of one cluster",
                     first.path,
                     first.cluster
                 );
@@ -191,8 +198,8 @@ fn lock(disk: &ListedDisk) -> anyhow::Result<RealDisk> {
 }
 
 /// How far a copy's log goes: every record of it is compared with its checksum, and a torn tail does not count.
-fn look(server: Option<ServerId>, copy: ListedCopy) -> Found {
-    let found = Found { copy, server, state: State::Unusable { why: String::new() } };
+fn look(server: Option<ServerId>, dir: PathBuf, copy: ListedCopy) -> Found {
+    let found = Found { copy, dir, server, state: State::Unusable { why: String::new() } };
     let state = match recovered(&found) {
         Ok(log) => {
             let EntryId { index, term } = log.last().entry;
@@ -204,13 +211,14 @@ fn look(server: Option<ServerId>, copy: ListedCopy) -> Found {
 }
 
 fn recovered(found: &Found) -> anyhow::Result<wal::Recovered<ReadOnly<RealDisk>>> {
-    let disk = RealDisk::new(Path::new(&found.copy.path))?;
+    let disk = RealDisk::new(&found.dir)?;
     Ok(wal::recover_as(&ReadOnly(disk), found.identity(), Options::default())?)
 }
 
 /// The last record of a copy that holds a state that is whole.
-pub(crate) fn checked(copy: ListedCopy) -> anyhow::Result<LogIndex> {
-    let found = Found { copy, server: None, state: State::Unusable { why: String::new() } };
+pub(crate) fn checked(dir: &Path, copy: ListedCopy) -> anyhow::Result<LogIndex> {
+    let found =
+        Found { copy, dir: dir.to_owned(), server: None, state: State::Unusable { why: String::new() } };
     let log = recovered(&found)?;
     let index = log.last().entry.index;
     is_whole(log, index)?;
@@ -234,8 +242,8 @@ fn is_whole<D: dfs_disk::Disk>(log: wal::Recovered<D>, index: LogIndex) -> anyho
     let last = read.log.last().entry.index;
     match defects(&mut check_all(read)?) {
         0 if last == index => Ok(()),
-        0 => bail!("it ends at record {last}, not at {index}"),
-        count => bail!("its state has {count} findings"),
+        0 => bail!("the log ends at record {last}, expected {index}"),
+        count => bail!("the metadata has {count} inconsistencies"),
     }
 }
 
@@ -253,9 +261,9 @@ fn write(dir: &Path, best: &Found) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir)?;
     let disk = RealDisk::new(dir)?;
     wal::prepare(&disk)?;
-    files::put_back(&ReadOnly(RealDisk::new(Path::new(&best.copy.path))?), &disk, &identity)?;
+    files::put_back(&ReadOnly(RealDisk::new(&best.dir)?), &disk, &identity)?;
     let log = wal::recover_as(&ReadOnly(disk.clone()), identity, Options::default())?;
     let index = best.rank().map(|(_, index, _)| index).unwrap_or_default();
-    is_whole(log, index).context("what was written is not what the copy holds")?;
+    is_whole(log, index).context("the restored metadata failed verification")?;
     Ok(identity.store(&disk)?)
 }

@@ -10,6 +10,7 @@ use dfs_master::core::image::ImageReader;
 use dfs_master::core::{Core, CoreConfig, MetadataSync, Recovered, RecoveredSnapshot};
 use dfs_master::log::{self as wal, Identity, IdentityError, LogConfig, LogWriter, Options, SnapshotError};
 use dfs_proto::ids::{ClusterId, Generation, LogIndex};
+use dfs_proto::words::printable;
 
 use crate::clock;
 use crate::config::{Init, Run, Sync};
@@ -28,12 +29,12 @@ pub(crate) struct Started {
 
 /// Makes a new cluster.
 pub(crate) fn init(init: &Init) -> anyhow::Result<()> {
-    let at = init.data.display();
-    std::fs::create_dir_all(&init.data).with_context(|| format!("{at}"))?;
-    if let Some(name) = stranger(&init.data).with_context(|| format!("{at}"))? {
-        bail!("{at} is not empty (it has {name}); choose an empty directory");
+    let at = printable(&init.data.to_string_lossy()).into_owned();
+    std::fs::create_dir_all(&init.data).with_context(|| at.clone())?;
+    if let Some(name) = stranger(&init.data).with_context(|| at.clone())? {
+        bail!("{at} is not empty (it contains {name}); choose an empty directory");
     }
-    let disk = RealDisk::new(&init.data).with_context(|| format!("{at}"))?;
+    let disk = RealDisk::new(&init.data).with_context(|| at.clone())?;
     let identity = Identity {
         cluster: ClusterId(random_wide()?),
         generation: Generation(1),
@@ -43,10 +44,13 @@ pub(crate) fn init(init: &Init) -> anyhow::Result<()> {
     };
     match wal::init(&disk, &identity, LogConfig::default()) {
         Ok(()) => {}
-        Err(IdentityError::Exists) => bail!("{at} belongs to a cluster already; choose an empty directory"),
-        Err(error) => return Err(error).with_context(|| format!("{at}")),
+        Err(IdentityError::Exists) => bail!("{at} is already initialised; choose an empty directory"),
+        Err(error) => return Err(error).with_context(|| at.clone()),
     }
-    println!("cluster {} made in {at}: run `dfs-master run --data {at}`", identity.cluster);
+    println!(
+        "cluster {} created in {at}; start the master with `dfs-master run --data {at}`",
+        identity.cluster
+    );
     Ok(())
 }
 
@@ -84,14 +88,14 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
         match load(&log, startup) {
             Ok(snapshot) => break snapshot,
             Err(Unloaded::Damaged(error)) => {
-                log::error!("{error}; falling back to the snapshot before");
+                log::error!("{error}; falling back to the previous snapshot");
                 log = log.fall_back(error)?;
             }
             Err(Unloaded::Other(error)) => return Err(error),
         }
     };
     if let Some(torn) = log.torn() {
-        log::warn!("the log's torn tail was dropped: {torn:?}");
+        log::warn!("discarded an incomplete write at the end of the metadata log: {torn:?}");
     }
     startup.stage("reading the log");
     let entries = log.replay(log.base().index).inspect(|_| startup.step()).collect::<Result<Vec<_>, _>>()?;
@@ -103,17 +107,17 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
 pub(crate) fn recover(run: &Run, startup: &Startup) -> anyhow::Result<Started> {
     let at = run.data.display();
     if !run.data.is_dir() {
-        bail!("{at} is no directory: make a cluster with `dfs-master init --data {at}`");
+        bail!("{at} is not a directory; create a cluster with `dfs-master init --data {at}`");
     }
     let disk = RealDisk::new(&run.data).with_context(|| format!("{at}"))?;
     let options = Options { accept_loss: run.accept_metadata_loss.map(LogIndex) };
     let Read { log, state } = read_with(&run.data, &disk, options, startup)?;
     if run.accept_metadata_loss.is_some() {
-        log::warn!("started with --accept-metadata-loss: leave it out the next time");
+        log::warn!("started with --accept-metadata-loss; remove the option before the next start");
     }
     let identity = *log.identity();
     let log = log.into_writer(LogConfig::default())?;
-    startup.stage(&format!("applying {} records of the log", state.entries.len()));
+    startup.stage(&format!("replaying {} log records", state.entries.len()));
     let core = Core::new(config(run, &identity)?, state, clock::now())?;
     Ok(Started { core, log, disk, identity })
 }
@@ -147,16 +151,16 @@ fn config(run: &Run, identity: &Identity) -> anyhow::Result<CoreConfig> {
         // Six heartbeats a lease: five may be lost.
         heartbeat_ms: run.lease_ms / 6,
         session_lease_ms: run.session_lease_ms,
-        repair_delay_ms: run.repair_delay * 1000,
-        close_after_ms: run.close_after * 1000,
-        gc_delay_ms: run.gc_delay * 1000,
+        repair_delay_ms: run.repair_delay_ms,
+        close_after_ms: run.close_after_ms,
+        gc_delay_ms: run.gc_delay_ms,
         metadata_sync: match run.metadata_sync {
             Sync::Always => MetadataSync::Always,
             Sync::Auto | Sync::Interval => MetadataSync::Interval,
         },
         snapshot_bytes: run.snapshot_bytes,
         snapshot_records: run.snapshot_records,
-        load_log: run.load_log_mib > 0,
+        load_log: run.load_log_bytes > 0,
         seed: random()?,
         term_skip: random()? % TERM_SKIP,
         secret: secret()?,
@@ -166,13 +170,13 @@ fn config(run: &Run, identity: &Identity) -> anyhow::Result<CoreConfig> {
 
 fn secret() -> anyhow::Result<[u8; 16]> {
     let mut secret = [0; 16];
-    getrandom::fill(&mut secret).map_err(|error| anyhow!("no randomness: {error}"))?;
+    getrandom::fill(&mut secret).map_err(|error| anyhow!("cannot get random bytes: {error}"))?;
     Ok(secret)
 }
 
 /// 64 random bits.
 pub(crate) fn random() -> anyhow::Result<u64> {
-    getrandom::u64().map_err(|error| anyhow!("no randomness: {error}"))
+    getrandom::u64().map_err(|error| anyhow!("cannot get random bytes: {error}"))
 }
 
 fn random_wide() -> anyhow::Result<u128> {

@@ -224,15 +224,15 @@ struct RawMember {
 /// Why write metadata was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BadMeta {
-    #[error("metadata is too short or has bytes left over")]
+    #[error("metadata is truncated or has trailing bytes")]
     Length,
     #[error("ranges are empty, too many, overlapping, out of order or reach past the largest chunk")]
     Ranges,
-    #[error("the number of checksums does not fit the ranges")]
+    #[error("the number of checksums does not match the ranges")]
     Checksums,
-    #[error("the payload does not fit the ranges")]
+    #[error("the payload length does not match the ranges")]
     Payload,
-    #[error("unknown kind of forward")]
+    #[error("unknown FORWARD type")]
     Kind,
 }
 

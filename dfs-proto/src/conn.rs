@@ -15,6 +15,7 @@ mod error;
 mod flight;
 mod handshake;
 mod hello;
+mod limit;
 mod listen;
 mod outbox;
 mod pool;
@@ -41,7 +42,8 @@ pub use flight::Book;
 pub use flight::{in_flight, tell_more};
 pub use handshake::{Acceptor, HANDSHAKE_MAX};
 pub use hello::{FEATURES, Hello, Role, RoleSet, Welcome};
-pub use listen::Listener;
+pub use limit::{Activity, Admission, ConnLimit, descriptor_limit};
+pub use listen::{Listener, evict_idle_connection};
 pub use pool::Pool;
 pub use resolver::Resolver;
 pub use responder::Responder;
@@ -116,6 +118,8 @@ struct Inner {
     serving_bytes: AtomicUsize,
     /// What they are.
     serving_now: Serving,
+    /// Present if a [`Listener`] accepted the connection.
+    activity: Option<Arc<Activity>>,
     closed: AtomicBool,
     over: Notify,
 }
@@ -174,7 +178,7 @@ impl Conn {
     ) -> Result<(Conn, Welcome), ConnError> {
         let (shaken, welcome) = handshake::dial_within(limit, addr, &hello).await?;
         let peer = PeerInfo { addr: addr.clone(), said: PeerSaid::Welcome(welcome.clone()) };
-        Ok((Conn::start(shaken, peer, handler), welcome))
+        Ok((Conn::start(shaken, peer, handler, None), welcome))
     }
 
     /// Connects to any address of `endpoint`, for a caller that serves no requests. `limit` applies to each address.
@@ -203,24 +207,37 @@ impl Conn {
             hello.cluster = Some(welcome.cluster);
             match handshake::dial_within(limit.min(NEAR_MAX), &near, &hello).await {
                 Ok((other, said)) if said.boot == welcome.boot => (shaken, addr) = (other, near),
-                Ok(_) => log::debug!("{near}: another process than at {addr}"),
+                Ok(_) => log::debug!("{near} and {addr} belong to different processes"),
                 // Of another machine, or not ours to open.
                 Err(error) => log::debug!("{error}"),
             }
         }
         let peer = PeerInfo { addr, said: PeerSaid::Welcome(welcome.clone()) };
-        Ok((Conn::start(shaken, peer, handler), welcome))
+        Ok((Conn::start(shaken, peer, handler, None), welcome))
     }
 
     /// Takes the listening side of the handshake on a stream that was just accepted.
     pub async fn accept(stream: Stream, acceptor: &Acceptor) -> Result<Conn, ConnError> {
+        Conn::accept_tracked(stream, acceptor, None).await
+    }
+
+    async fn accept_tracked(
+        stream: Stream,
+        acceptor: &Acceptor,
+        activity: Option<Arc<Activity>>,
+    ) -> Result<Conn, ConnError> {
         let addr = stream.peer_addr();
         let (shaken, hello) = handshake::receive(stream, &addr, acceptor).await?;
         let peer = PeerInfo { addr, said: PeerSaid::Hello(hello) };
-        Ok(Conn::start(shaken, peer, Arc::clone(&acceptor.handler)))
+        Ok(Conn::start(shaken, peer, Arc::clone(&acceptor.handler), activity))
     }
 
-    fn start(shaken: handshake::Shaken, peer: PeerInfo, handler: Arc<dyn Handler>) -> Conn {
+    fn start(
+        shaken: handshake::Shaken,
+        peer: PeerInfo,
+        handler: Arc<dyn Handler>,
+        activity: Option<Arc<Activity>>,
+    ) -> Conn {
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let inner = Arc::new(Inner {
             id,
@@ -230,6 +247,7 @@ impl Conn {
             serving: AtomicUsize::new(0),
             serving_bytes: AtomicUsize::new(0),
             serving_now: Serving::default(),
+            activity,
             closed: AtomicBool::new(false),
             over: Notify::new(),
         });
@@ -289,7 +307,7 @@ impl Conn {
     /// Sends a request that wants no reply. Never waits: [`Status::Overloaded`] when too much is queued.
     pub fn notify(&self, mut out: Outgoing) -> Result<(), CallError> {
         if !self.is_closed() && self.inner.outbox.is_full(Waiter::Caller) {
-            return Err(CallError::Status(Status::Overloaded, "the peer does not keep up".into()));
+            return Err(CallError::Status(Status::Overloaded, "the send queue to the peer is full".into()));
         }
         out.flags = out.flags.with(Flags::ONE_WAY);
         out.load = Load::of_trace(trace::current());
@@ -389,12 +407,18 @@ impl Inner {
 
     /// Counts a request that arrived. Whether it may be served.
     fn start_serving(&self, bytes: usize) -> bool {
+        if let Some(activity) = &self.activity {
+            activity.begin_request();
+        }
         let requests = self.serving.fetch_add(1, Ordering::Relaxed);
         let in_all = self.serving_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         requests < SERVING_MAX && in_all <= SERVING_BYTES_MAX
     }
 
     fn done_serving(&self, bytes: usize) {
+        if let Some(activity) = &self.activity {
+            activity.end_request();
+        }
         self.serving.fetch_sub(1, Ordering::Relaxed);
         self.serving_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
@@ -402,7 +426,7 @@ impl Inner {
 
 impl Handler for CallsOnly {
     fn handle(&self, _conn: &Conn, _frame: Frame, reply: Responder) {
-        reply.fail(Status::NotSupported, "this end serves no requests");
+        reply.fail(Status::NotSupported, "this peer does not accept requests");
     }
 }
 

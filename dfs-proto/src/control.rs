@@ -71,6 +71,9 @@ pub struct DiskReport {
     /// It has not answered for some seconds.
     #[serde(default)]
     pub stalled: bool,
+    /// The `st_dev` of its filesystem. Disks with the same number under one kernel share their space.
+    #[serde(default)]
+    pub device: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -46,7 +46,7 @@ impl Frame {
 
 /// The meta of a frame was not the message that its operation has.
 #[derive(Debug, thiserror::Error)]
-#[error("message of {op:?} does not decode")]
+#[error("cannot decode the {op:?} message")]
 pub struct DecodeError {
     /// The frame's operation.
     pub op: Op,
@@ -56,7 +56,7 @@ pub struct DecodeError {
 
 /// A message did not encode: a programming error in its `Serialize`.
 #[derive(Debug, thiserror::Error)]
-#[error("message of {op:?} does not encode")]
+#[error("cannot encode the {op:?} message")]
 pub struct EncodeError {
     /// The message's operation.
     pub op: Op,
@@ -167,7 +167,7 @@ impl Outgoing {
             Ok(meta) => Outgoing { meta, ..Outgoing::reply_to(request) },
             Err(error) => {
                 log::error!("{error}: {}", error.source);
-                Outgoing::error(request, Status::Io, "the reply does not encode")
+                Outgoing::error(request, Status::Io, "cannot encode the reply")
             }
         }
     }
@@ -230,7 +230,8 @@ impl Outgoing {
 /// A frame over [`META_MAX`] or [`PAYLOAD_MAX`], caught at its sender.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{op:?} with {meta} bytes of meta and {payload} of payload, at most {META_MAX} and {PAYLOAD_MAX} can be sent"
+    "{op:?} has {meta} bytes of metadata and {payload} of payload; the limits are {META_MAX} and \
+     {PAYLOAD_MAX}"
 )]
 pub struct TooLong {
     /// The frame's operation.

@@ -195,7 +195,7 @@ pub enum FrameError {
     #[error("status {0} is not known to this build")]
     UnknownStatus(u16),
     /// The meta is longer than accepted.
-    #[error("meta of {len} bytes, at most {max} are accepted")]
+    #[error("metadata of {len} bytes exceeds the limit of {max}")]
     MetaTooLarge {
         /// As announced.
         len: u32,
@@ -203,7 +203,7 @@ pub enum FrameError {
         max: u32,
     },
     /// The payload is longer than accepted.
-    #[error("payload of {len} bytes, at most {max} are accepted")]
+    #[error("payload of {len} bytes exceeds the limit of {max}")]
     PayloadTooLarge {
         /// As announced.
         len: u32,

@@ -25,6 +25,7 @@ pub mod locks;
 pub mod acl;
 pub mod control;
 pub mod conn;
+pub mod values;
 pub mod words;
 pub mod trace;
 pub mod planted;

@@ -26,10 +26,13 @@ mod promise;
 mod tools;
 mod check;
 mod damage;
+mod events;
+mod unknown;
 
 pub use attr::*;
 pub use check::*;
 pub use damage::*;
+pub use events::*;
 pub use files::*;
 pub use flags::InodeFlags;
 pub use flight::*;
@@ -42,6 +45,7 @@ pub use promise::*;
 pub use scrub::*;
 pub use session::*;
 pub use tools::*;
+pub use unknown::*;
 
 use serde::{Deserialize, Serialize};
 

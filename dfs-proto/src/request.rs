@@ -165,6 +165,10 @@ ops! {
     ChunkChanges = 212;
     EvictSession = 215;
     Ops = 216;
+    Events = 217;
+    RemoveServer = 218;
+    ListUnknown = 219;
+    DeleteUnknown = 220;
 
     // Tools to chunk servers.
     ListHeaders = 208;

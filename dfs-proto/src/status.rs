@@ -104,21 +104,21 @@ statuses! {
     /// Longer than a limit allows; the connection is closed after it.
     TooLarge = 101, "message over the size limit";
     /// The peer speaks another protocol version.
-    WrongVersion = 102, "protocol version not spoken here";
+    WrongVersion = 102, "unsupported protocol version";
     /// The peer belongs to another cluster.
     WrongCluster = 103, "belongs to another cluster";
     /// The operation number is not known here.
-    UnknownOp = 104, "operation not known here";
+    UnknownOp = 104, "unknown operation";
     /// The first frame of a connection must be HELLO.
-    NoHello = 105, "no handshake yet";
+    NoHello = 105, "handshake required";
     /// The peer's role may not call this.
-    WrongRole = 106, "not allowed for this kind of peer";
+    WrongRole = 106, "not allowed for this peer role";
     /// Too much in flight; try again after a short wait.
     Overloaded = 107, "overloaded, try again";
     /// The deadline passed before the work was done. A mutation is then unknown, not failed.
-    Deadline = 108, "deadline passed";
+    Deadline = 108, "deadline exceeded";
     /// This master does not lead; the body names the leader if known.
-    NotLeader = 109, "this master does not lead";
+    NotLeader = 109, "this master is not the leader";
     /// The master holds: a chunk server knows a newer history. Reads only.
     Hold = 110, "the master is on hold: a chunk server has seen newer metadata";
     /// The session ended or was never known: open a new one.
@@ -128,7 +128,7 @@ statuses! {
     /// The lease is over, or membership is not confirmed for this boot: ask another member.
     NotServing = 113, "not serving this chunk now";
     /// A write to the range is pending here: ask the primary.
-    Redirect = 114, "ask the primary";
+    Redirect = 114, "redirected to the primary replica";
     /// The chunk is being recovered: try again after a short wait.
     Recovering = 115, "chunk is being recovered, try again";
     /// Bytes did not match their checksum in transit: send again.
@@ -136,11 +136,11 @@ statuses! {
     /// The stored block does not match its stored checksum: ask another member.
     Corrupt = 117, "stored block is corrupt";
     /// The capability is malformed, expired, or for other rights.
-    BadCapability = 118, "capability not valid for this";
+    BadCapability = 118, "invalid or expired capability";
     /// The size epoch of a write or a commit is not the file's any more: ask the master for the one that is.
-    OldEpoch = 119, "file was truncated since";
+    OldEpoch = 119, "file was truncated concurrently";
     /// The master's log lost its last records: drop all cached state, report loss.
-    TailLost = 120, "the master lost its last records";
+    TailLost = 120, "the master lost its latest log records";
     /// Unsynced acknowledged writes were lost by recovery: send again or report EIO.
     Lost = 121, "unsynced writes were lost";
     /// The master needs the caller's supplementary groups to decide: send again with them.
@@ -150,20 +150,30 @@ statuses! {
     /// No chunk server can take a replica now (too few live ones): try again after a short wait.
     NoServers = 124, "too few live chunk servers";
     /// This identity is registered by another live process.
-    AlreadyRegistered = 125, "another process with this identity is alive";
+    AlreadyRegistered = 125, "another process with this identity is running";
     /// The disk failed this operation for good.
     DiskFailed = 126, "disk failed";
     /// The peer's history is ahead of ours (generation, term or index).
-    Behind = 127, "peer has seen a newer history";
+    Behind = 127, "peer has seen newer metadata";
     /// A conflicting grant is being recalled: try again after a short wait.
-    Recalling = 128, "waiting for another mount to let go, try again";
+    Recalling = 128, "waiting for another client to release its grant, try again";
     /// The chunk, replica or learner named is not known here.
-    NoChunk = 129, "chunk not known here";
+    NoChunk = 129, "unknown chunk";
     /// The bytes of a copy could not be read, and nothing was written: read and write them.
     NoSource = 130, "the source of a copy could not be read";
 }
 
 impl Status {
+    /// Joins this status and a peer's detail into one printable line, without repeating the status.
+    #[must_use]
+    pub fn describe(self, detail: &str) -> String {
+        match crate::words::printable(detail) {
+            detail if detail.is_empty() => self.to_string(),
+            detail if detail.contains(self.text()) => detail.into_owned(),
+            detail => format!("{self}: {detail}"),
+        }
+    }
+
     /// A request to the master that ended so has changed nothing: the same one may be made again after a short wait.
     #[must_use]
     pub fn passes(self) -> bool {
@@ -205,3 +215,17 @@ impl std::fmt::Display for Status {
 }
 
 impl std::error::Error for Status {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conn::CallError;
+
+    #[test]
+    fn a_status_is_printed_once() {
+        let text = |detail: &str| CallError::Status(Status::Disconnected, detail.to_owned()).to_string();
+        assert_eq!(text(""), "connection lost");
+        assert_eq!(text("connection lost"), "connection lost");
+        assert_eq!(text("a\nb"), r"connection lost: a\nb");
+    }
+}

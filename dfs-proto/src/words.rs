@@ -1,5 +1,6 @@
-//! Errors for people.
+//! Formats errors and untrusted names for terminals and logs.
 
+use std::borrow::Cow;
 use std::error::Error;
 use std::fmt::Display;
 use std::process::ExitCode;
@@ -7,7 +8,7 @@ use std::process::ExitCode;
 /// Of a command line that is not understood.
 const USAGE: u8 = 2;
 
-/// An error with its causes on one line, each said once: many a type names its cause in its own words already.
+/// Formats an error and its causes as one printable line. Skips causes that the text already includes.
 #[must_use]
 pub fn in_words(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();
@@ -18,10 +19,30 @@ pub fn in_words(error: &(dyn Error + 'static)) -> String {
             text.push_str(&words);
         }
     }
-    text
+    printable(&text).into_owned()
 }
 
-/// A path as the master has it, from the root of the filesystem. What is no UTF-8 in it is shown as such.
+/// Returns `text` with control characters, line separators and bidirectional overrides escaped, for a terminal or a log.
+#[must_use]
+pub fn printable(text: &str) -> Cow<'_, str> {
+    let is_unsafe =
+        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    if !text.contains(is_unsafe) {
+        return Cow::Borrowed(text);
+    }
+    text.chars().map(|c| if is_unsafe(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
+}
+
+/// Like [`printable`], for a name that may not be UTF-8. Invalid bytes are shown as `\xNN`.
+#[must_use]
+pub fn printable_bytes(name: &[u8]) -> String {
+    let escape = |part: std::str::Utf8Chunk<'_>| {
+        format!("{}{}", printable(part.valid()), part.invalid().escape_ascii())
+    };
+    name.utf8_chunks().map(escape).collect()
+}
+
+/// Converts a path from the master to an absolute one for JSON. Invalid UTF-8 becomes U+FFFD; nothing is escaped.
 #[must_use]
 pub fn path_in_words(path: &[u8]) -> String {
     format!("/{}", String::from_utf8_lossy(path).trim_start_matches('/'))
@@ -39,7 +60,7 @@ fn usage(program: &str, said: &str) -> String {
     // Who says nothing at all gets the help.
     let Some(wrong) = said.strip_prefix("error: ") else { return said.to_owned() };
     let lines: Vec<&str> = wrong.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
-    format!("{program}: {}; see --help", lines.join(" "))
+    format!("{program}: {}; see --help", printable(&lines.join(" ")))
 }
 
 #[cfg(test)]
@@ -56,6 +77,15 @@ mod tests {
         Names { source: io::Error },
         #[error("no start")]
         Hides(#[source] io::Error),
+    }
+
+    #[test]
+    fn control_characters_are_escaped_once() {
+        let escaped = printable("é\n\x1b[2J\u{9b}\u{202e}");
+        assert_eq!(escaped, r"é\n\u{1b}[2J\u{9b}\u{202e}");
+        assert_eq!(printable(&escaped), escaped);
+        assert_eq!(printable_bytes(b"a\xff\n"), r"a\xff\n");
+        assert_eq!(in_words(&io::Error::other("a\nb")), r"a\nb");
     }
 
     #[test]

@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use dfs_tests::admin::{Family, ask, documented, get, keys_of, parse};
+use dfs_tests::browser::{Browser, Size};
 use dfs_tests::cluster::{Cluster, sh};
+use serde_json::Value;
 
 const CHUNK: usize = 65_536;
 
@@ -84,6 +86,7 @@ fn every_daemon_has_sound_figures_and_those_that_the_rules_and_the_dashboard_nam
     assert!(all["dfs_master_log_sync_seconds"].sum("dfs_master_log_sync_seconds_count", &[]) >= 1.0);
     assert_eq!(all["dfs_master_servers"].sum("dfs_master_servers", &[("state", "up")]), 3.0);
     assert_eq!(all["dfs_master_leader_state"].sum("dfs_master_leader_state", &[]), 1.0);
+    assert_eq!(all["dfs_master_server_utilisation_unknown_state"].samples.len(), 3);
     let mut written = 0.0;
     for server in ["cs1", "cs2", "cs3"] {
         let of = figures(&cluster, server);
@@ -172,7 +175,7 @@ fn a_name_that_is_not_there_is_asked_for_once_until_another_mount_makes_it() {
 #[test]
 fn each_alert_is_explained() {
     let rules = fs::read_to_string(root().join("packaging/prometheus/dfs.rules.yml")).unwrap();
-    let page = fs::read_to_string(root().join("docs/operations-alerts.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/alerts.md")).unwrap();
     let alerts: BTreeSet<&str> =
         rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     let explained: BTreeSet<&str> = page
@@ -183,7 +186,7 @@ fn each_alert_is_explained() {
     assert!(alerts.len() > 10);
     assert_eq!(alerts, explained);
     let dashboard = fs::read_to_string(root().join("packaging/grafana/dfs.json")).unwrap();
-    let dashboard: serde_json::Value = serde_json::from_str(&dashboard).unwrap();
+    let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
     assert!(dashboard["panels"].as_array().unwrap().len() > 10);
 }
 
@@ -199,11 +202,31 @@ fn is_excused(key: &str, answer: &BTreeSet<String>) -> bool {
     false
 }
 
+/// Checks each value under `key` against the type column of the route's table.
+fn assert_types(document: &str, route: &str, value: &Value, key: &str) {
+    let below = |value, key: String| assert_types(document, route, value, key.trim_start_matches('.'));
+    let found = match value {
+        Value::Object(fields) => {
+            return fields.iter().for_each(|(name, field)| below(field, format!("{key}.{name}")));
+        }
+        Value::Array(items) => return items.iter().for_each(|item| below(item, format!("{key}[]"))),
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "integer",
+        Value::String(_) => "string",
+    };
+    let section = document.split("\n## ").find(|section| section.starts_with(&format!("`{route}`"))).unwrap();
+    // The caller reports undocumented keys.
+    if let Some((_, row)) = section.split_once(&format!("| `{key}` |")) {
+        assert!(row.split('|').next().unwrap().contains(found), "{route}: {key} is {found}");
+    }
+}
+
 #[test]
 fn answers_have_the_keys_that_the_document_has() {
     let cluster = up();
     work(&cluster);
-    let document = fs::read_to_string(root().join("docs/api.md")).unwrap();
+    let document = fs::read_to_string(root().join("docs/reference/http-api.md")).unwrap();
     let at = port(&cluster, "master");
     let routes: Vec<&str> =
         document.lines().filter_map(|line| line.strip_prefix("## `/api/v1/")?.strip_suffix('`')).collect();
@@ -217,6 +240,7 @@ fn answers_have_the_keys_that_the_document_has() {
             "{route}: {got:?}"
         );
         let (answer, says) = (keys_of(&got.json()), documented(&document, &route));
+        assert_types(&document, &route, &got.json(), "");
         let excused = |key: &&String| !is_excused(key, &answer);
         let missing: Vec<_> = says.difference(&answer).filter(excused).collect();
         assert!(missing.is_empty(), "{route} lacks {missing:?}: {}", got.body);
@@ -228,7 +252,7 @@ fn answers_have_the_keys_that_the_document_has() {
             !empty && !null
         };
         let unsaid: Vec<_> = answer.difference(&says).filter(known).collect();
-        assert!(unsaid.is_empty(), "docs/api.md does not tell of {unsaid:?} of {route}");
+        assert!(unsaid.is_empty(), "http-api.md omits {unsaid:?} of {route}");
     }
     // The same structs as the command prints.
     assert_eq!(keys_of(&get(&at, "/api/v1/status").unwrap().json()), keys_of(&cluster.json(&["status"])));
@@ -297,6 +321,18 @@ fn a_master_on_hold_is_alive_and_not_ready() {
     assert_eq!(get(&at, "/healthz").unwrap().status, 200);
     let all = figures(&cluster, "master");
     assert_eq!(all["dfs_master_hold_state"].samples[0].value, 1.0);
+    within(Duration::from_secs(20), "no server counts as down", || {
+        let servers = &figures(&cluster, "master")["dfs_master_servers"];
+        servers.sum("dfs_master_servers", &[("state", "down")]) == 0.0
+    });
+    let mut browser = Browser::start(Size { width: 1280, height: 900 }).unwrap();
+    browser.open(&format!("http://{at}/")).unwrap();
+    let waiting = "document.querySelector('#server-table').innerText.includes('waiting')";
+    browser.wait(Duration::from_secs(10), waiting).unwrap();
+    let shown = browser
+        .value("document.querySelector('#alerts').innerText + document.querySelector('#servers').innerText");
+    let shown = shown.unwrap().to_string();
+    assert!(shown.contains("The master is on hold") && !shown.contains("down"), "{shown}");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::fs;
 use std::io::Write;
 use std::time::Duration;
 
+use dfs_tests::admin::get;
 use dfs_tests::browser::{Browser, Size};
 use dfs_tests::cluster::Cluster;
 
@@ -28,13 +29,15 @@ fn open(cluster: &Cluster) -> Browser {
 }
 
 fn text(browser: &mut Browser, of: &str) -> String {
-    let text = browser.value(&format!("document.querySelector('{of}').innerText")).unwrap();
+    let text = browser.value(&format!("document.querySelector('{of}').textContent")).unwrap();
     text.as_str().unwrap_or_default().to_owned()
 }
 
 fn state_of(server: &str, is: &str) -> String {
     let rows = "[...document.querySelectorAll('#server-table tbody tr')]";
-    format!("{rows}.some((row) => row.innerText.startsWith('{server} ') && row.innerText.includes('{is}'))")
+    format!(
+        "{rows}.some((row) => row.querySelector('.name').title === '{server}' && row.innerText.includes('{is}'))"
+    )
 }
 
 #[test]
@@ -44,7 +47,7 @@ fn it_shows_a_killed_server_within_five_seconds_and_logs_no_error() {
     let mut browser = open(&cluster);
     browser.wait(SOON, "document.querySelectorAll('#server-table .good').length === 3").unwrap();
     assert!(text(&mut browser, "#tiles").contains("3 of 3"));
-    assert!(text(&mut browser, "#mount-table").contains("/mnt"), "{}", text(&mut browser, "#mount-table"));
+    assert!(text(&mut browser, "#mount-table").contains("/mnt"));
     // The disk of the machine may be rather full, and the page say so.
     browser.wait(SOON, "!document.querySelector('#alerts').innerText.includes('is down')").unwrap();
     cluster.dev("kill", &["cs2"]);
@@ -95,9 +98,48 @@ fn names_stay_text() {
     file.sync_all().unwrap();
     let mut browser = open(&cluster);
     let shown =
-        format!("document.querySelector('#heat-table').innerText.includes({})", serde_json::json!(name));
+        format!("document.querySelector('#heat-table').textContent.includes({})", serde_json::json!(name));
     browser.wait(Duration::from_secs(10), &shown).unwrap();
     assert_eq!(browser.value("document.querySelectorAll('main img, main script').length").unwrap(), 0);
     assert_ne!(browser.value("document.title").unwrap(), "owned");
     assert_eq!(browser.errors().unwrap(), Vec::<String>::new());
+}
+
+#[test]
+fn long_names_leave_the_figures_visible_and_charts_have_units() {
+    let cluster = Cluster::up(&[]);
+    let mut file = fs::File::create(cluster.path(&format!("{}\n\u{202e}.bin", "W".repeat(240)))).unwrap();
+    file.write_all(&vec![7; 3 << 20]).unwrap();
+    file.sync_all().unwrap();
+    let mut browser = open(&cluster);
+    browser.wait(SOON * 2, "document.querySelector('#heat-table').textContent.includes('WWW')").unwrap();
+    let heat = text(&mut browser, "#heat-table");
+    assert!(heat.contains(r"W\n\u{202e}.bin") && heat.contains("MB/s"), "{heat}");
+    browser.resize(Size { width: 1024, ..SCREEN }, false).unwrap();
+    let fits = "[...document.querySelectorAll('.wide')].every((box) => box.scrollWidth <= box.clientWidth)";
+    browser.wait(SOON, fits).unwrap();
+    for (chart, unit) in [("#throughput", "0 MB/s"), ("#latency", "0 ms")] {
+        let labels = text(&mut browser, chart);
+        assert!(labels.contains(unit) && labels.contains(" min") && labels.contains("now"), "{labels}");
+    }
+    browser.wait(SOON * 6, "document.querySelector('#tiles').textContent.includes('Stored3.0 MiB')").unwrap();
+    assert_eq!(browser.errors().unwrap(), Vec::<String>::new());
+}
+
+#[test]
+fn commands_appear_with_their_caller_and_a_frozen_master_is_noticed() {
+    let cluster = Cluster::up(&[]);
+    let mut browser = open(&cluster);
+    assert!(cluster.try_dfs(&["server", "drain", "cs2"]).status.success());
+    let logged = "[...document.querySelectorAll('#event-table tbody tr')]\
+                  .some(({ cells }) => /drain.*cs2/.test(cells[2].innerText) && cells[3].innerText.includes('('))";
+    browser.wait(SOON, logged).unwrap();
+    let admin = cluster.dev("admin", &["master"]);
+    let events = |most| get(admin.trim(), &format!("/api/v1/event-log?most={most}")).unwrap();
+    assert_eq!(events("2").json()["events"].as_array().unwrap().len(), 2);
+    assert_eq!(events("many").status, 400);
+    cluster.dev("pause", &["master"]);
+    browser.wait(SOON * 2, "document.querySelector('#live.lost') !== null").unwrap();
+    cluster.dev("resume", &["master"]);
+    browser.wait(SOON, "document.querySelector('#live.lost') === null").unwrap();
 }

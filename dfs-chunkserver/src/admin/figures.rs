@@ -41,40 +41,40 @@ fn requests(page: &mut Page<'_>, server: &Server) -> fmt::Result {
     let op = |op| vec![("op", op_name(op))];
     page.times(
         "dfs_chunkserver_request_seconds",
-        "From a request's arrival to its answer, by operation",
+        "Request latency, by operation",
         load.ops().seen().map(|(of, times, _)| (op(of), times)),
     )?;
     page.counters(
         "dfs_chunkserver_failed_requests",
-        "Requests that were answered with an error, by operation",
+        "Failed requests, by operation",
         load.ops().seen().map(|(of, _, failed)| (op(of), failed)),
     )?;
     let moved = load.moved();
-    page.counter("dfs_chunkserver_received_bytes", "Bytes of requests that arrived", moved.bytes_in)?;
-    page.counter("dfs_chunkserver_sent_bytes", "Bytes that left over the network", moved.bytes_out)?;
-    page.counter("dfs_chunkserver_copied_bytes", "Bytes that left to fill other replicas", moved.copied)?;
-    page.gauge("dfs_chunkserver_queue_requests", "Requests that are not answered", number(load.in_flight()))
+    page.counter("dfs_chunkserver_received_bytes", "Bytes received in requests", moved.bytes_in)?;
+    page.counter("dfs_chunkserver_sent_bytes", "Bytes sent over the network", moved.bytes_out)?;
+    page.counter("dfs_chunkserver_copied_bytes", "Bytes sent to backfill other replicas", moved.copied)?;
+    page.gauge("dfs_chunkserver_queue_requests", "Requests in flight", number(load.in_flight()))
 }
 
 fn standing(page: &mut Page<'_>, server: &Server, said: &Said) -> fmt::Result {
     let (permille, capacity) = server.load.last_sample();
     page.gauge(
         "dfs_chunkserver_utilisation_ratio",
-        "The worst of processor, network, disk and queue, of what the server can",
+        "Highest utilization among CPU, network, disk and request queue",
         f64::from(permille) / 1000.0,
     )?;
     page.gauge(
         "dfs_chunkserver_capacity_bytes_per_second",
-        "What the server can move; 0 while it is not known",
+        "Maximum throughput of the server; 0 if unknown",
         number(capacity),
     )?;
-    let lease = "1 while the server has a lease of the master and so may serve";
+    let lease = "1 if the server holds a lease from the master and can serve requests";
     page.gauge("dfs_chunkserver_lease_state", lease, state(said.has_lease))?;
     let scrub = &said.scrub;
-    page.counter("dfs_chunkserver_damage_found_blocks", "Blocks found damaged", scrub.found)?;
-    page.counter("dfs_chunkserver_damage_mended_blocks", "Damaged blocks that were made good", scrub.mended)?;
-    page.gauge("dfs_chunkserver_damaged_blocks", "Blocks that are damaged now", number(scrub.damaged))?;
-    let hopeless = "Damaged blocks of which no member of their chunk has a good copy";
+    page.counter("dfs_chunkserver_damage_found_blocks", "Corrupt blocks detected", scrub.found)?;
+    page.counter("dfs_chunkserver_damage_mended_blocks", "Corrupt blocks repaired", scrub.mended)?;
+    page.gauge("dfs_chunkserver_damaged_blocks", "Blocks that are currently corrupt", number(scrub.damaged))?;
+    let hopeless = "Unrecoverable blocks, which are corrupt in every replica";
     page.gauge("dfs_chunkserver_hopeless_blocks", hopeless, number(scrub.hopeless))
 }
 
@@ -85,17 +85,17 @@ fn of_disk(disk: &Arc<DiskHandle>) -> Vec<(&'static str, String)> {
 fn disk_times(page: &mut Page<'_>, disks: &[Arc<DiskHandle>]) -> fmt::Result {
     page.times(
         "dfs_chunkserver_disk_read_seconds",
-        "Reads that were not in the page cache",
+        "Latency of reads that missed the page cache",
         disks.iter().map(|disk| (of_disk(disk), &disk.times.reads)),
     )?;
     page.times(
         "dfs_chunkserver_disk_write_seconds",
-        "Writes, into the page cache as a rule",
+        "Latency of writes, normally to the page cache",
         disks.iter().map(|disk| (of_disk(disk), &disk.times.writes)),
     )?;
     page.times(
         "dfs_chunkserver_disk_sync_seconds",
-        "Operations that end when the disk has all of it",
+        "Latency of operations that sync the disk",
         disks.iter().map(|disk| (of_disk(disk), &disk.times.syncs)),
     )
 }
@@ -104,19 +104,17 @@ fn disk_times(page: &mut Page<'_>, disks: &[Arc<DiskHandle>]) -> fmt::Result {
 type Family = (&'static str, &'static str, fn(&Metrics) -> u64);
 
 const COUNTED: &[Family] = &[
-    ("dfs_chunkserver_disk_read_bytes", "Bytes read of replicas", |m| m.read_bytes),
+    ("dfs_chunkserver_disk_read_bytes", "Bytes read from replicas", |m| m.read_bytes),
     ("dfs_chunkserver_disk_written_bytes", "Bytes written to replicas", |m| m.written_bytes),
     ("dfs_chunkserver_disk_reads", "Reads of replicas", |m| m.reads),
     ("dfs_chunkserver_disk_writes", "Writes to replicas", |m| m.writes),
     ("dfs_chunkserver_disk_syncs", "Syncs of replicas", |m| m.syncs),
-    ("dfs_chunkserver_disk_corrupt_blocks", "Blocks found not to match their checksums", |m| {
-        m.corrupt_blocks
-    }),
-    ("dfs_chunkserver_disk_damaged_sectors", "Sectors of checksum tables found damaged", |m| {
+    ("dfs_chunkserver_disk_corrupt_blocks", "Blocks that failed checksum verification", |m| m.corrupt_blocks),
+    ("dfs_chunkserver_disk_damaged_sectors", "Corrupt sectors detected in checksum tables", |m| {
         m.damaged_sectors
     }),
-    ("dfs_chunkserver_disk_full_writes", "Writes refused for want of space", |m| m.no_space),
-    ("dfs_chunkserver_disk_failed_replicas", "Replicas that failed for good", |m| m.failed),
+    ("dfs_chunkserver_disk_full_writes", "Writes rejected because the disk was full", |m| m.no_space),
+    ("dfs_chunkserver_disk_failed_replicas", "Replicas that failed permanently", |m| m.failed),
 ];
 
 fn disk_counts(page: &mut Page<'_>, disks: &[Arc<DiskHandle>]) -> fmt::Result {
@@ -126,19 +124,19 @@ fn disk_counts(page: &mut Page<'_>, disks: &[Arc<DiskHandle>]) -> fmt::Result {
         page.counters(name, help, rows)?;
     }
     let errors = disks.iter().map(|disk| (of_disk(disk), disk.times.errors.get()));
-    page.counters("dfs_chunkserver_disk_errors", "Operations that the disk failed", errors)
+    page.counters("dfs_chunkserver_disk_errors", "Disk I/O errors", errors)
 }
 
 fn disk_state(page: &mut Page<'_>, disks: &[Arc<DiskHandle>], said: &Said) -> fmt::Result {
     let space = |disk: &Arc<DiskHandle>| disk.last_space().unwrap_or_default();
     page.gauges(
         "dfs_chunkserver_disk_size_bytes",
-        "Size of the disk's filesystem; 0 while it can't be asked",
+        "Size of the disk's filesystem; 0 if unknown",
         disks.iter().map(|disk| (of_disk(disk), number(space(disk).total))),
     )?;
     page.gauges(
         "dfs_chunkserver_disk_free_bytes",
-        "What may still be written, what is in the trash included",
+        "Available space, including space held by deleted replicas in the trash",
         disks.iter().map(|disk| {
             let space = space(disk);
             (of_disk(disk), number((space.free + space.trash).saturating_sub(space.reserve)))
@@ -151,7 +149,7 @@ fn disk_state(page: &mut Page<'_>, disks: &[Arc<DiskHandle>], said: &Said) -> fm
     )?;
     page.gauges(
         "dfs_chunkserver_disk_failed_state",
-        "1 for a disk that takes no writes any more, can't be asked for its space, or does not answer",
+        "1 if the disk is read-only, is unresponsive or cannot report its free space",
         disks.iter().map(|disk| (of_disk(disk), state(!disk.works(clock::now())))),
     )
 }

@@ -29,7 +29,7 @@ type Shared<D> = Arc<Mutex<Shelf<D>>>;
 /// Why a round ended early.
 #[derive(Debug, thiserror::Error)]
 enum Stopped {
-    #[error("the master: {0}")]
+    #[error("request to the master failed: {0}")]
     Call(#[from] CallError),
     #[error("{0}")]
     Copy(#[from] CopyError),
@@ -114,7 +114,7 @@ async fn verify<D: Disk, A: Around>(
         return Ok(());
     }
     let Some(piece) = piece else {
-        log::debug!("the copy of the master's log was looked at, {pieces} pieces");
+        log::debug!("verified the metadata log mirror ({pieces} ranges)");
         pass.begin_anew(now);
         return Ok(());
     };
@@ -126,7 +126,7 @@ async fn verify<D: Disk, A: Around>(
     let replaced =
         on_disk(shelf, listing, move |shelf, listing| shelf.verify(&piece, &reply.payload, listing)).await?;
     if replaced {
-        said.trouble("it was damaged on the disk, and is copied anew");
+        said.trouble("the mirror was corrupt on disk and is being rebuilt");
         pass.begin_anew(now);
     } else {
         pass.looked_at(&piece, pieces, now);
@@ -151,7 +151,7 @@ async fn after<D: Disk>(shelf: &Shared<D>, said: &Said, stopped: &Stopped) -> Du
     match stopped {
         // The master goes on, or asks for patience: a file was pruned, others are being given the log, a new generation.
         Stopped::Call(CallError::Status(Status::NotFound | Status::Overloaded | Status::Invalid, why)) => {
-            log::debug!("the copy of the master's log waits: {why}");
+            log::debug!("metadata log mirroring is paused: {why}");
             EVERY
         }
         Stopped::Call(CallError::Status(status, why)) => {
@@ -159,7 +159,7 @@ async fn after<D: Disk>(shelf: &Shared<D>, said: &Said, stopped: &Stopped) -> Du
             EVERY
         }
         Stopped::Call(error) => {
-            log::debug!("the copy of the master's log waits: {error}");
+            log::debug!("metadata log mirroring is paused: {error}");
             EVERY
         }
         Stopped::Copy(error) => {

@@ -78,9 +78,9 @@ impl Held {
                 Some(segment) if segment.len >= *len => {}
                 Some(segment) => {
                     let short = len - segment.len;
-                    return Some(format!("segment {first:016x} is {short} bytes shorter at the master"));
+                    return Some(format!("segment {first:016x} is {short} bytes shorter on the master"));
                 }
-                None => return Some(format!("segment {first:016x} is not at the master")),
+                None => return Some(format!("segment {first:016x} is missing on the master")),
             }
         }
         let newest = listing.snapshots.last().map(|snapshot| snapshot.index).unwrap_or_default();
@@ -88,7 +88,7 @@ impl Held {
         let other =
             |snapshot: &dfs_proto::control::ListedSnapshot| snapshot.index == *index && snapshot.len != *len;
         (*index > newest || listing.snapshots.iter().any(other))
-            .then(|| format!("the snapshot at {index} is not at the master"))
+            .then(|| format!("snapshot {index} is missing on the master"))
     }
 
     fn needs_snapshot_first(&self, listing: &LogListing) -> bool {

@@ -28,15 +28,15 @@ const COPIES_MAX: usize = 2;
 /// Why the copying does not go on.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CopyError {
-    #[error("no disk has room for it: {0} bytes are needed")]
+    #[error("no disk has {0} bytes free for the mirror")]
     Full(u64),
-    #[error("no disk can be used for it")]
+    #[error("no usable disk for the mirror")]
     NoDisk,
     #[error("{dir}: {source}")]
     Io { on: usize, dir: String, source: io::Error },
     #[error("{dir}: {what}")]
     ReadBack { dir: String, what: String },
-    #[error("bytes came damaged")]
+    #[error("data was corrupted in transit")]
     Transit,
 }
 
@@ -130,7 +130,7 @@ impl<D: Disk> Shelf<D> {
                 match Slot::open(disk, on, &dir) {
                     Ok(slot) => self.slots.extend(slot.filter(|slot| slot.about.cluster == self.cluster)),
                     // It is begun in when a place is needed.
-                    Err(error) => log::warn!(dir; "a copy of the master's log can't be used: {error}"),
+                    Err(error) => log::warn!(dir; "ignoring an unusable metadata log mirror: {error}"),
                 }
             }
         }
@@ -186,7 +186,7 @@ impl<D: Disk> Shelf<D> {
             return Err(CopyError::Transit);
         };
         if !answer.same {
-            let why = format!("{:?} is another at the master", fetch.file);
+            let why = format!("{:?} differs from the master's file", fetch.file);
             return self.set_aside(at, &why, listing).map(drop);
         }
         if crc32c(bytes) != answer.crc || bytes.len() > fetch.len as usize {
@@ -237,7 +237,7 @@ impl<D: Disk> Shelf<D> {
 
     fn set_aside(&mut self, at: usize, why: &str, listing: &LogListing) -> Result<usize, CopyError> {
         let kept = &self.slots[at];
-        log::warn!("the copy in {} is set aside, another is begun: {why}", kept.dir);
+        log::warn!("archived the metadata log mirror in {} and started a new one: {why}", kept.dir);
         self.begin(listing, None)
     }
 
@@ -288,7 +288,7 @@ impl<D: Disk> Shelf<D> {
     }
 
     fn remove(&self, slot: &Slot<D>) -> Result<(), CopyError> {
-        log::info!("the copy in {} of generation {} is removed", slot.dir, slot.about.generation);
+        log::info!("removing the metadata log mirror in {} (generation {})", slot.dir, slot.about.generation);
         clear(&self.disks[slot.on], &slot.dir).map_err(|source| io_error(slot, source))
     }
 

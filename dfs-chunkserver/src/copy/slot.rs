@@ -48,7 +48,7 @@ pub(super) fn read_about<D: Disk>(disk: &D, dir: &str) -> io::Result<Option<Copy
     }
     let bytes = read_file(disk, &path, ABOUT_MAX)?;
     let damaged =
-        || io::Error::new(io::ErrorKind::InvalidData, format!("{path} is damaged, or of a newer version"));
+        || io::Error::new(io::ErrorKind::InvalidData, format!("{path} is corrupt or has a newer format"));
     let file: AboutFile = serde_json::from_slice(&bytes).map_err(|_| damaged())?;
     // Byte for byte what we would write.
     if file.format != FORMAT || render(&file.copy)? != bytes {
@@ -65,7 +65,7 @@ pub(super) enum SlotError {
     /// What is here is of another log.
     #[error("{0}")]
     Differs(String),
-    #[error("the snapshot at {0} does not read back as it was written")]
+    #[error("snapshot {0} failed verification after it was written")]
     ReadBack(LogIndex),
 }
 
@@ -180,7 +180,7 @@ impl<D: Disk> Slot<D> {
         let overlap = here.unwrap_or(0).saturating_sub(offset);
         let ours = read(&file, offset, overlap)?;
         if bytes.len() < ours.len() {
-            return Err(SlotError::Differs(format!("{path} is longer than the master's")));
+            return Err(SlotError::Differs(format!("{path} is longer than the master's file")));
         }
         let (known, new) = bytes.split_at(ours.len());
         if ours == known {
@@ -189,7 +189,7 @@ impl<D: Disk> Slot<D> {
             // A power cut took pages of it: its length was on the disk already.
             file.write_at(&[IoSlice::new(bytes)], offset)?;
         } else {
-            return Err(SlotError::Differs(format!("{path} is another than the master's at its end")));
+            return Err(SlotError::Differs(format!("the end of {path} differs from the master's file")));
         }
         file.sync_data()?;
         if here.is_none() {

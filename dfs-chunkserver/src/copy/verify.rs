@@ -103,7 +103,9 @@ impl<D: Disk> Shelf<D> {
         let Some(slot) = self.current_slot() else { return Ok(false) };
         let why = match read_piece(slot, piece) {
             Ok(ours) if ours == theirs => return Ok(false),
-            Ok(_) => format!("{:?} is damaged within {} bytes from {}", piece.file, piece.len, piece.offset),
+            Ok(_) => {
+                format!("{:?} is corrupt in the {} bytes at offset {}", piece.file, piece.len, piece.offset)
+            }
             // What can't be read is as good as gone, and a disk that fails says so to who writes to it.
             Err(error) => format!("{:?} at {}: {error}", piece.file, piece.offset),
         };

@@ -129,7 +129,7 @@ impl Core {
             return;
         }
         self.scrubs.note_diverged();
-        log::error!(chunk:%, others:?; "replicas differ though nobody writes; the others are filled anew");
+        log::error!(chunk:%, others:?; "replicas of an idle chunk differ; rebuilding the secondaries");
         let report = |member: &Member| SuspectReport {
             server: member.server,
             boot: member.boot,

@@ -75,7 +75,7 @@ impl Core {
         let busy = hurt || replica.disk_ops > 0 || !replica.applying.is_empty();
         if busy || replica.lead.as_deref().is_some_and(led) {
             log::debug!(
-                "chunk {}: not closed: {} disk operations, {} forwards, damaged: {hurt}",
+                "cannot finalize chunk {}: {} disk operations and {} forwards in flight, corrupt: {hurt}",
                 asked.chunk,
                 replica.disk_ops,
                 replica.applying.len()

@@ -419,14 +419,14 @@ pub struct MendDone {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DiskFault {
     /// The bytes given do not match their checksums; nothing was written.
-    #[error("the bytes do not match their checksums")]
+    #[error("checksum mismatch in received data")]
     BadChecksum,
     /// A stored block that had to be read does not match its checksum; nothing was written.
     #[error("stored block {block} does not match its checksum")]
     Corrupt { block: u32 },
     #[error("no space left on the disk")]
     NoSpace,
-    #[error("no file of this chunk")]
+    #[error("the chunk file is missing")]
     Missing,
     /// The system failed it, or the disk failed before.
     #[error("the disk failed")]

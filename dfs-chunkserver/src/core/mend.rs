@@ -97,7 +97,7 @@ impl Core {
         }
         log::error!(
             chunk:%, blocks = fresh.len(), block = fresh[0];
-            "blocks are damaged; good ones are asked for"
+            "found corrupt blocks; requesting repair from another replica"
         );
         if let Some(me) = self.me() {
             let report = |&block: &u32| {
@@ -337,7 +337,7 @@ impl Core {
         if news > 0 {
             log::error!(
                 chunk:%, blocks = news, block = range.offset / BLOCK_SIZE;
-                "no member has a good copy; see `dfs damaged`"
+                "unrecoverable blocks: no replica has an intact copy; see `dfs damaged`"
             );
         }
     }

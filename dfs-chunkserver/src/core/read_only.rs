@@ -28,7 +28,7 @@ impl Core {
         if let Some(entry) = self.disks.get_mut(usize::from(disk.0)) {
             log::error!(
                 disk:% = entry.setup.id;
-                "this disk fails: nothing is written to it any more, replace it"
+                "the disk is failing and is now read-only; replace it"
             );
             entry.read_only = true;
         }

@@ -191,8 +191,8 @@ impl Core {
         }
         if pass.is_behind(now, period_ms, total) && !std::mem::replace(&mut pass.told, true) {
             log::warn!(
-                "disk {ix}: the scrub is behind: {} of {total} replicas in {} of {} hours; the disk is too busy, \
-                 or --scrub-days too short",
+                "disk {ix}: the scrub is behind schedule: {} of {total} replicas in {} of {} hours; reduce \
+                 the disk's load or increase --scrub-days",
                 pass.kept.done,
                 pass.elapsed_ms(now) / 3_600_000,
                 period_ms / 3_600_000
@@ -275,7 +275,7 @@ impl Core {
             return;
         }
         if total > 0 || pass.hurried {
-            log::info!("disk {}: scrubbed, {} replicas in {} s", disk.0, pass.kept.done, took / 1000);
+            log::info!("disk {}: scrubbed {} replicas in {} s", disk.0, pass.kept.done, took / 1000);
             pass.kept.passes += 1;
             pass.kept.last_ms = took;
         }
@@ -356,7 +356,7 @@ impl Core {
             | DiskFault::Missing
             | DiskFault::Io => log::warn!(
                 chunk:%;
-                "not scrubbed: {fault}; it is tried again in the next round"
+                "cannot scrub the replica: {fault}; retrying in the next pass"
             ),
         }
     }

@@ -217,7 +217,7 @@ impl Core {
         if replica.standing == Standing::Failed {
             return;
         }
-        log::error!(chunk:%; "the replica has failed: {fault}; the master has it made anew");
+        log::error!(chunk:%; "the replica has failed: {fault}; the master will re-replicate the chunk");
         self.damage.forget(chunk);
         replica.standing = Standing::Failed;
         self.lost.insert(chunk, None);

@@ -85,7 +85,7 @@ async fn a_disk_that_hangs_is_left_out_while_another_works_and_until_it_answers(
     assert_eq!(failed(), [false, false]);
     hang(0);
     assert_eq!(failed(), [true, false]);
-    assert_eq!(disk_report(&disks[0], 0).failed.as_deref(), Some("it has not answered for 10 s"));
+    assert_eq!(disk_report(&disks[0], 0).failed.as_deref(), Some("unresponsive for 10 s"));
     // A server without a disk that takes writes is emptied, and its writers are told of an error.
     hang(1);
     assert_eq!(failed(), [false, false]);

@@ -31,10 +31,11 @@ type Answer<R> = Result<(<R as Request>::Reply, Bytes), (Status, String)>;
 pub(crate) fn answer(server: &Arc<Server>, conn: &Conn, frame: &Frame, reply: Responder) {
     let is_tool = matches!(&conn.peer().said, PeerSaid::Hello(hello) if hello.role == Role::Tool);
     if !is_tool {
-        return reply.fail(Status::WrongRole, "headers are for an operator's tool");
+        return reply.fail(Status::WrongRole, "only administrative tools may list replica headers");
     }
     if server.with_core(|core| core.has_lease(clock::now())) {
-        return reply.fail(Status::Busy, "this server has a master: no namespace is lost");
+        return reply
+            .fail(Status::Busy, "this server has a master; stop the master before recovering metadata");
     }
     match frame.header.op {
         Op::ListCopies => on_disk(server, frame, reply, |ask: &ListCopies| ask.disk, list_copies),
@@ -63,7 +64,7 @@ fn on_disk<R: Request>(
     let Some(disk) = server.disks.get(usize::from(number)) else { return send(server, None) };
     let (server, on) = (Arc::clone(server), Arc::clone(disk));
     if !disk.try_submit(move || send(&server, Some(&on))) {
-        log::warn!(disk:% = disk.path.display(); "too much waits for the disk to tell a tool what is there");
+        log::warn!(disk:% = disk.path.display(); "cannot list replicas: the disk's I/O queue is full");
     }
 }
 
@@ -74,8 +75,10 @@ fn failed(disk: &DiskHandle, error: &dyn std::error::Error) -> (Status, String) 
 fn list(server: &Server, disk: Option<&DiskHandle>, ask: &ListHeaders) -> Answer<ListHeaders> {
     let Some(disk) = disk else {
         if server.with_core(|core| core.is_incomplete()) {
-            let why = "it runs without one of its disks: bring that back, or start it with the others alone"
-                .to_owned();
+            let why =
+                "the server is running without one of its disks: restore the disk, or restart without its \
+                 --disk option"
+                    .to_owned();
             return Err((Status::DiskFailed, why));
         }
         return Ok((HeaderPart { disk: None, replicas: Vec::new(), next: None }, Bytes::new()));
@@ -112,10 +115,13 @@ fn copies_on(disk: &DiskHandle) -> std::io::Result<Vec<CopyFiles>> {
 fn read_copy(_: &Server, disk: Option<&DiskHandle>, ask: &ReadCopy) -> Answer<ReadCopy> {
     let disk = disk.ok_or_else(|| (Status::NotFound, format!("there is no disk {}", ask.disk)))?;
     if ask.len > LOG_READ_MAX {
-        return Err((Status::TooLarge, "at most a megabyte at once".to_owned()));
+        return Err((Status::TooLarge, "the read exceeds the limit of 1 MiB".to_owned()));
     }
     if !copy::is_file(&ask.name) {
-        return Err((Status::NotFound, format!("{} is no file of a copy", ask.name.as_str())));
+        return Err((
+            Status::NotFound,
+            format!("{} is not part of a metadata log mirror", ask.name.as_str()),
+        ));
     }
     let bytes = read(disk, ask).map_err(|error| failed(disk, &error))?;
     Ok((CopyBytes { crc: crc32c(&bytes) }, bytes))

@@ -12,6 +12,7 @@ use std::time::Duration;
 use dfs_daemon::notify::Startup;
 use dfs_disk::Disk;
 use dfs_disk::real::RealDisk;
+use dfs_proto::conn::descriptor_limit;
 use dfs_proto::ids::{ClusterId, DiskId, OsBootId};
 use dfs_proto::units::CHUNK_SIZE_MAX;
 
@@ -34,8 +35,6 @@ const STEP_LIMIT: Duration = Duration::from_secs(3600);
 /// A directory that is not ours may be where a disk is mounted in a moment: with `nofail` no service waits for that. Well
 /// below the time after which the master makes anew what a silent server has.
 const MOUNTED_WITHIN_MS: u64 = 10_000;
-/// Descriptors for everything but chunk files: connections above all.
-const DESCRIPTORS_KEPT: usize = 2048;
 
 /// The disks whose directories can be used, and the others.
 pub(super) struct Disks<'a> {
@@ -186,15 +185,15 @@ impl Disks<'_> {
 
 fn tell_found(path: &Path, opened: &Opened) {
     for (file, why) in &opened.quarantined {
-        log::warn!(disk:% = path.display(), file:%; "moved to strays, no replica of this server: {why}");
+        log::warn!(disk:% = path.display(), file:%; "moved an unrecognized file to strays: {why}");
     }
     for (file, why) in &opened.left {
-        log::error!(disk:% = path.display(), file:%; "left where it is, and not served: {why}");
+        log::error!(disk:% = path.display(), file:%; "skipping a chunk file: {why}");
     }
     if opened.suspect {
         log::error!(
-            "disk {}: a sync of it failed, and what this kernel shows of it may not be there: it is read, and not \
-             written until the next reboot; if its filesystem was unmounted and mounted since, remove {}/suspect-*",
+            "disk {} is read-only until the next reboot: a sync failed, so cached data may not be on the \
+             disk. If its filesystem has since been unmounted and mounted again, remove {}/suspect-*",
             path.display(),
             path.display()
         );
@@ -203,21 +202,9 @@ fn tell_found(path: &Path, opened: &Opened) {
 
 fn store_config(config: &Config) -> StoreConfig {
     let all = StoreConfig::default();
-    // Each disk may have twice its share open for a while.
-    let most = (descriptors().saturating_sub(DESCRIPTORS_KEPT) / 2).min(all.open_files);
-    StoreConfig { open_files: (most / config.disks.len().max(1)).max(64), ..all }
-}
-
-/// How many descriptors this process may have, after asking for as many as it may ask for: the usual limit of
-/// 1024 is for programs that use select(2).
-fn descriptors() -> usize {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        log::warn!("the limit of open files cannot be raised: {error}");
-    }
-    let limit = getrlimit(Resource::Nofile).current;
-    limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX))
+    // Each disk may have twice its share open for a while, so chunk files take at most half of the limit.
+    let most = (descriptor_limit() / 4).min(all.open_files);
+    StoreConfig { open_files: (most / config.disks.len().max(1)).max(4), ..all }
 }
 
 fn look_at(path: &Path) -> Result<RealDisk, StartError> {

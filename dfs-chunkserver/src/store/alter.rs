@@ -30,7 +30,7 @@ impl<D: Disk> Store<D> {
         let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(()) };
         match state.put_header(&file, self.label.cluster) {
             Ok(()) => Ok(()),
-            Err(err) => Err(self.fail(state, "write a header", err)),
+            Err(err) => Err(self.fail(state, "cannot write a header", err)),
         }
     }
 
@@ -72,7 +72,7 @@ impl<D: Disk> Store<D> {
         }
         self.set_entry(&mut state, block, entry_of(crc32c(&bytes)))?;
         self.counters.torn_resolved.add(1);
-        log::warn!(chunk:% = id, block; "a block was torn; its bytes are taken as they are");
+        log::warn!(chunk:% = id, block; "found a torn block; keeping its current contents");
         Ok(true)
     }
 
@@ -91,7 +91,7 @@ impl<D: Disk> Store<D> {
                 body.table.set(block, before);
                 Err(StoreError::NoSpace)
             }
-            Err(err) => Err(self.fail(state, "write a chunk's checksums", err)),
+            Err(err) => Err(self.fail(state, "cannot write a chunk's checksums", err)),
             Ok(()) => Ok(()),
         }
     }

@@ -196,14 +196,14 @@ impl<D: Disk> Store<D> {
             return Ok(());
         }
         let path = chunk_path(chunk.id);
-        let file = self.disk.open(&path, Open::Existing).map_err(StoreError::io("open a chunk"))?;
+        let file = self.disk.open(&path, Open::Existing).map_err(StoreError::io("cannot open a chunk"))?;
         let bytes = read_table(&file, state.blocks)?;
         let (table, damaged) = Table::load(&bytes, chunk.id, state.blocks);
         if damaged > 0 {
             self.counters.damaged_sectors.add(u64::from(damaged));
             log::error!(
                 file:% = path, sectors = damaged;
-                "the table of checksums is damaged; its blocks are mended from other members"
+                "the checksum table is corrupt; its blocks will be repaired from other replicas"
             );
             self.keep_sectors(state, &bytes);
         }
@@ -285,7 +285,7 @@ pub(super) fn read_table<F: DiskFile>(file: &F, blocks: u32) -> Result<Vec<u8>, 
     match last {
         // Not one sector: more likely the device than the platter.
         Some(source) if failed == sectors => {
-            Err(StoreError::Io { what: "read a table of checksums", source })
+            Err(StoreError::Io { what: "cannot read a checksum table", source })
         }
         Some(_) | None => Ok(bytes),
     }

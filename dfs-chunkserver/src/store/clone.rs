@@ -50,7 +50,7 @@ impl<D: Disk> Store<D> {
                 Err(err) if err.kind() == io::ErrorKind::StorageFull => {
                     return Err(self.no_space(&chunk, &mut state, true));
                 }
-                Err(err) => return Err(self.fail(&mut state, "copy a chunk", err)),
+                Err(err) => return Err(self.fail(&mut state, "cannot copy a chunk", err)),
             }
         }
         self.limit_open_files();

@@ -60,7 +60,7 @@ impl<D: Disk> Store<D> {
     fn close_header(&self, close: &ToClose) -> Result<Option<Contents>, StoreError> {
         let (id, open_num) = (close.chunk, close.open_num);
         if let Err(error) = self.trim(id) {
-            log::debug!("chunk {id}: what was allocated ahead stays: {error}");
+            log::debug!("chunk {id}: cannot release preallocated space: {error}");
         }
         let chunk = self.find(id)?;
         let mut state = chunk.write();

@@ -26,25 +26,25 @@ pub enum StoreError {
     #[error("bytes at {offset} of chunk {chunk} do not match their checksum")]
     BadChecksum { chunk: ChunkId, offset: u32 },
     /// To be repaired from another member; see the design's rules B2 to B4.
-    #[error("block {block} of chunk {chunk} is damaged: {damage:?}")]
+    #[error("block {block} of chunk {chunk} is corrupt: {damage:?}")]
     Corrupt { chunk: ChunkId, block: u32, damage: Damage },
     /// Only with [`super::ReadMode::CachedOnly`]: ask again on a thread that may wait.
-    #[error("would have to wait for the disk")]
+    #[error("the operation would block on disk I/O")]
     WouldBlock,
     /// The disk is down to the space kept for repair and headers.
     #[error("disk is full")]
     NoSpace,
     /// Ranges, data and checksums do not fit each other or the chunk size.
-    #[error("ranges, data and checksums do not fit")]
+    #[error("ranges, data and checksums are inconsistent")]
     Invalid,
     /// Version or configuration would go backwards (I2).
-    #[error("chunk {chunk} is at {version} {config}, above what was asked for")]
+    #[error("chunk {chunk} is at {version} {config}, which is newer than requested")]
     Older { chunk: ChunkId, version: ChunkVersion, config: ConfigNum },
     /// The replica failed for good: a write or a sync of it did.
     #[error("replica of chunk {0} has failed")]
     Failed(ChunkId),
     /// Damaged bytes could not be kept as evidence. They are as they were, and so is the rest of the replica.
-    #[error("damaged bytes can't be kept, so nothing takes their place: {0}")]
+    #[error("block repair postponed: cannot save the corrupt data as evidence: {0}")]
     NotKept(io::Error),
     /// The disk failed the operation; a replica that it changed is failed with it.
     #[error("{what}: {source}")]
@@ -84,7 +84,7 @@ impl StoreError {
 
 /// Whether an error is this process's or its machine's, and says nothing of the disk: taken for the disk's, it would cost all
 /// replicas there.
-pub(super) fn is_ours(error: &io::Error) -> bool {
+pub(crate) fn is_ours(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
@@ -97,16 +97,16 @@ pub enum OpenError {
     NoLabel,
     #[error("already a dfs disk, of cluster {0}")]
     AlreadyInitialised(ClusterId),
-    #[error("has no label but has chunks: the label was lost, and initialising would hide them")]
+    #[error("it has chunks but no disk.json; restore that file, or empty the directory to reuse the disk")]
     ChunksWithoutLabel,
     #[error("belongs to cluster {found}, not {expected}")]
     ForeignCluster { found: ClusterId, expected: ClusterId },
     #[error("belongs to server {found}, not {expected}")]
     ForeignServer { found: ServerId, expected: ServerId },
-    #[error("format {found} is not known to this build, which knows {known}")]
+    #[error("unsupported disk format {found}; this version supports format {known}")]
     Format { found: u32, known: u32 },
     /// A bit rotted or someone edited it. Never guessed around.
-    #[error("{file} is damaged")]
+    #[error("{file} is corrupt")]
     Damaged { file: &'static str },
     #[error("{what}: {source}")]
     Io { what: &'static str, source: io::Error },

@@ -122,9 +122,9 @@ impl<D: Disk> Store<D> {
     pub fn evidence(&self) -> Result<Vec<Evidence>, StoreError> {
         let _ring = locked(&self.evidence);
         match self.disk.open(EVIDENCE, Open::Existing) {
-            Ok(file) => read_ring(&file).map_err(StoreError::io("read evidence.log")),
+            Ok(file) => read_ring(&file).map_err(StoreError::io("cannot read evidence.log")),
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(err) => Err(StoreError::io("open evidence.log")(err)),
+            Err(err) => Err(StoreError::io("cannot open evidence.log")(err)),
         }
     }
 }

@@ -30,7 +30,7 @@ const LIMIT: u64 = 1 << 20;
 /// much to spare.
 const READ_MAX: usize = 256 << 20;
 
-const WRITE: &str = "write the fence log";
+const WRITE: &str = "cannot write the fence log";
 
 /// The log's state in memory.
 #[derive(Debug)]
@@ -117,10 +117,10 @@ fn replay(bytes: &[u8]) -> Result<BTreeMap<ChunkId, ChunkVersion>, OpenError> {
 impl<F: DiskFile> Fences<F> {
     /// What the disk's log says.
     pub(super) fn read<D: Disk<File = F>>(disk: &D) -> Result<BTreeMap<ChunkId, ChunkVersion>, OpenError> {
-        if !disk.exists(FENCES).map_err(OpenError::io("look for the fence log"))? {
+        if !disk.exists(FENCES).map_err(OpenError::io("cannot stat the fence log"))? {
             return Err(OpenError::Damaged { file: FENCES });
         }
-        replay(&read_file(disk, FENCES, READ_MAX).map_err(OpenError::io("read the fence log"))?)
+        replay(&read_file(disk, FENCES, READ_MAX).map_err(OpenError::io("cannot read the fence log"))?)
     }
 
     /// Gives back the space that is kept for fences, for the small files that a start replaces: a full disk has no
@@ -128,7 +128,7 @@ impl<F: DiskFile> Fences<F> {
     pub(super) fn lend_room<D: Disk<File = F>>(disk: &D) {
         let lent = disk.open(FENCES, Open::Existing).and_then(|file| file.set_len(file.len()?));
         if let Err(error) = lent {
-            log::debug!("the space that is kept for fences can't be used: {error}");
+            log::debug!("cannot use the space reserved for the fence log: {error}");
         }
     }
 
@@ -154,7 +154,7 @@ impl<F: DiskFile> Fences<F> {
     /// refused.
     pub(super) fn keep_room(&self) {
         if let Err(error) = self.file.allocate(self.len, self.limit.saturating_sub(self.len)) {
-            log::debug!("no space is kept for fences: {error}");
+            log::debug!("cannot reserve space for the fence log: {error}");
         }
     }
 
@@ -203,7 +203,7 @@ impl<D: Disk> Store<D> {
             Ok(()) => Ok(results),
             Err(StoreError::NoSpace) => Err(StoreError::NoSpace),
             Err(error) => {
-                log::error!("{error}; the disk is suspect");
+                log::error!("{error}; the disk is now read-only");
                 log.failed = true;
                 self.distrust();
                 Ok(results)

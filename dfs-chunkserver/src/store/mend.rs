@@ -114,7 +114,7 @@ impl<D: Disk> Store<D> {
                 if own != UNKNOWN && own != *entry {
                     log::error!(
                         chunk:% = id, block;
-                        "a block is taken from a member whose checksum is another"
+                        "replacing a block with one from a replica that has a different checksum"
                     );
                 }
                 let right = has_bytes(*entry) && matches(*entry, &found).is_ok();
@@ -135,7 +135,7 @@ impl<D: Disk> Store<D> {
             let kept = kept.map(|(first, last)| format!(", evidence {} to {}", first.number, last.number));
             log::warn!(
                 chunk:% = id, blocks = mended.mended, block = patches.first().map_or(first, |patch| patch.block);
-                "damaged blocks were replaced by another member's{}", kept.unwrap_or_default()
+                "repaired corrupt blocks from another replica{}", kept.unwrap_or_default()
             );
             self.sync(id, seq)?;
         }
@@ -156,7 +156,7 @@ impl<D: Disk> Store<D> {
             if let Some(bytes) = bytes
                 && let Err(err) = body.file.write_at(&[IoSlice::new(bytes)], data_at(*block))
             {
-                return Err(self.fail(state, "mend a block", err));
+                return Err(self.fail(state, "cannot repair a block", err));
             }
             body.table.set(*block, *entry);
             changed.push(sector_of(*block));
@@ -165,7 +165,7 @@ impl<D: Disk> Store<D> {
         changed.sort_unstable();
         changed.dedup();
         if let Err(err) = write_sectors(&*body.file, id, &body.table, &changed) {
-            return Err(self.fail(state, "write a chunk's checksums", err));
+            return Err(self.fail(state, "cannot write a chunk's checksums", err));
         }
         let end = patches.iter().map(|patch| patch.block + 1).max().unwrap_or(0);
         state.blocks = state.blocks.max(end);

@@ -52,13 +52,13 @@ impl<F> OpenFiles<F> {
 
     /// Goes round until the number is within the limit, twice at most: the first round pardons the
     /// recently used. Says how many were closed.
-    fn close_some(&self) -> u64 {
+    fn close_some(&self, limit: usize) -> u64 {
         let mut closed = 0;
         let mut left = 2 * self.count.load(Ordering::Relaxed);
         while left > 0 {
             left -= 1;
             let mut ring = locked(&self.ring);
-            if ring.len() <= self.limit {
+            if ring.len() <= limit {
                 break;
             }
             let Some(chunk) = ring.pop_front() else { break };
@@ -100,9 +100,14 @@ impl<D: Disk> Store<D> {
         if let Ok(_closing) = self.open.closing.try_lock()
             && !self.open.must_sync.load(Ordering::Relaxed)
         {
-            self.counters.closed.add(self.open.close_some());
+            self.counters.closed.add(self.open.close_some(self.open.limit));
             self.open.must_sync.store(self.open.over(1), Ordering::Relaxed);
         }
+    }
+
+    /// Closes all files that are synced and not in use. The caller may hold chunk locks.
+    pub fn close_synced_files(&self) {
+        self.counters.closed.add(self.open.close_some(0));
     }
 
     /// Whether [`Store::tidy`] is due.
@@ -117,9 +122,9 @@ impl<D: Disk> Store<D> {
         let _closing = locked(&self.open.closing);
         if self.open.over(1) {
             if let Err(err) = self.sync_open_files() {
-                log::error!("{err}; the disk is suspect");
+                log::error!("{err}; the disk is now read-only");
             }
-            self.counters.closed.add(self.open.close_some());
+            self.counters.closed.add(self.open.close_some(self.open.limit));
         }
         self.open.must_sync.store(false, Ordering::Relaxed);
     }

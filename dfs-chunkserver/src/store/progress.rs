@@ -38,7 +38,7 @@ impl<D: Disk> Store<D> {
     /// When it could not be written: the old one is still there.
     pub fn keep_progress(&self, progress: &Progress, now_s: u64) -> Result<(), StoreError> {
         replace_file(&self.disk, SCRUB, &encode(progress, now_s))
-            .map_err(StoreError::full_or_io("write scrub"))
+            .map_err(StoreError::full_or_io("cannot save the scrub progress"))
     }
 
     /// What the last process kept, the time since then added.
@@ -51,7 +51,7 @@ impl<D: Disk> Store<D> {
                 Progress { elapsed_ms: progress.elapsed_ms.saturating_add(away_ms), ..progress }
             }
             None => {
-                log::error!("{SCRUB} is damaged: the scrub begins anew");
+                log::error!("the progress file {SCRUB} is corrupt; restarting the scrub");
                 Progress::default()
             }
         }

@@ -68,11 +68,11 @@ impl<D: Disk> Store<D> {
             ranges.iter().map(|range| holes_within(body, range.offset, range.end())).collect();
         state.writes += 1;
         if let Err(err) = write_zeros(chunk.id, body, &holes, &merged) {
-            return Err(self.fail(state, "write zeros", err));
+            return Err(self.fail(state, "cannot write zeros", err));
         }
         for run in holes.into_iter().filter(|run| !run.is_empty()) {
             if let Err(err) = punch(&*body.file, run) {
-                return Err(self.fail(state, "punch a hole", err));
+                return Err(self.fail(state, "cannot punch a hole", err));
             }
         }
         Ok(())
@@ -89,7 +89,7 @@ impl<D: Disk> Store<D> {
         state.writes += 1;
         match self.write_birth(state, &file) {
             Err(err) if err.kind() == io::ErrorKind::StorageFull => Err(self.no_space(chunk, state, true)),
-            Err(err) => Err(self.fail(state, "write a header", err)),
+            Err(err) => Err(self.fail(state, "cannot write a header", err)),
             Ok(()) => Ok(()),
         }
     }

@@ -160,7 +160,7 @@ impl<D: Disk> Store<D> {
         self.counters.corrupt_blocks.add(1);
         log::error!(
             chunk:%, block;
-            "a block does not match its checksum; it is read and mended from another member"
+            "a block does not match its checksum; it will be repaired from another replica"
         );
         StoreError::Corrupt { chunk, block, damage: Damage::Checksum }
     }
@@ -180,7 +180,7 @@ impl<D: Disk> Store<D> {
         self.counters.corrupt_blocks.add(1);
         log::error!(
             chunk:% = chunk.id, block;
-            "a block can't be read from the disk; it is read and mended from another member"
+            "a block is unreadable; it will be repaired from another replica"
         );
         Err(StoreError::Corrupt { chunk: chunk.id, block, damage: Damage::Unreadable })
     }

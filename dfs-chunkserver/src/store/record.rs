@@ -82,15 +82,15 @@ fn render(label: &Label, format: u32) -> Vec<u8> {
 }
 
 pub(super) fn write_label<D: Disk>(disk: &D, label: &Label) -> Result<(), OpenError> {
-    replace_file(disk, LABEL, &render(label, FORMAT)).map_err(OpenError::io("write disk.json"))
+    replace_file(disk, LABEL, &render(label, FORMAT)).map_err(OpenError::io("cannot write disk.json"))
 }
 
 pub(super) fn read_label<D: Disk>(disk: &D) -> Result<Label, OpenError> {
     let damaged = || OpenError::Damaged { file: LABEL };
-    if !disk.exists(LABEL).map_err(OpenError::io("look for disk.json"))? {
+    if !disk.exists(LABEL).map_err(OpenError::io("cannot stat disk.json"))? {
         return Err(OpenError::NoLabel);
     }
-    let bytes = read_file(disk, LABEL, LABEL_MAX).map_err(OpenError::io("read disk.json"))?;
+    let bytes = read_file(disk, LABEL, LABEL_MAX).map_err(OpenError::io("cannot read disk.json"))?;
     let file: LabelFile = serde_json::from_slice(&bytes).map_err(|_| damaged())?;
     let id = |text: &str| u128::from_str_radix(text, 16).map_err(|_| damaged());
     let label = Label {

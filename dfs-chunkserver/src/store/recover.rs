@@ -59,26 +59,27 @@ pub(super) fn init<D: Disk>(disk: &D, label: &Label) -> Result<(), OpenError> {
         Ok(found) => return Err(OpenError::AlreadyInitialised(found.cluster)),
         Err(other) => return Err(other),
     }
-    disk.create_dir_all(TRASH).map_err(OpenError::io("make a directory"))?;
+    disk.create_dir_all(TRASH).map_err(OpenError::io("cannot create a directory"))?;
     for low in 0..=u8::MAX {
         let dir = format!("{CHUNKS}/{low:02x}");
-        disk.create_dir_all(&dir).map_err(OpenError::io("make a directory"))?;
-        if !disk.list(&dir).map_err(OpenError::io("list a directory"))?.is_empty() {
+        disk.create_dir_all(&dir).map_err(OpenError::io("cannot create a directory"))?;
+        if !disk.list(&dir).map_err(OpenError::io("cannot list a directory"))?.is_empty() {
             return Err(OpenError::ChunksWithoutLabel);
         }
     }
-    disk.sync_dir(CHUNKS).map_err(OpenError::io("sync a directory"))?;
-    record::write_mhwm(disk, Mhwm::default()).map_err(OpenError::io("write mhwm"))?;
-    record::write_hb_ctr(disk, 0).map_err(OpenError::io("write boot"))?;
-    record::mark_clean(disk, 0).map_err(OpenError::io("write clean"))?;
-    replace_file(disk, FENCES, &[]).map_err(OpenError::io("write the fence log"))?;
+    disk.sync_dir(CHUNKS).map_err(OpenError::io("cannot sync a directory"))?;
+    record::write_mhwm(disk, Mhwm::default())
+        .map_err(OpenError::io("cannot write the metadata high-water mark"))?;
+    record::write_hb_ctr(disk, 0).map_err(OpenError::io("cannot write the start counter"))?;
+    record::mark_clean(disk, 0).map_err(OpenError::io("cannot update the clean-shutdown marker"))?;
+    replace_file(disk, FENCES, &[]).map_err(OpenError::io("cannot write the fence log"))?;
     record::write_label(disk, label)
 }
 
 pub(super) fn take_lock<D: Disk>(disk: &D) -> Result<(), OpenError> {
     disk.lock().map_err(|err| match err.kind() {
         io::ErrorKind::WouldBlock => OpenError::Locked,
-        _ => OpenError::Io { what: "lock the disk", source: err },
+        _ => OpenError::Io { what: "cannot lock the disk", source: err },
     })
 }
 
@@ -102,7 +103,8 @@ fn look_whose<D: Disk>(disk: &D, expect: Expect) -> Result<Left, OpenError> {
     let mhwm = Mhwm { generation: label.generation, ..Mhwm::default() }.raised_to(record::read_mhwm(disk)?);
     let hb_ctr = record::read_hb_ctr(disk)?;
     let clean = record::was_clean(disk, hb_ctr);
-    let noted = record::is_suspect(disk, expect.os_boot).map_err(OpenError::io("look for notes"))?;
+    let noted = record::is_suspect(disk, expect.os_boot)
+        .map_err(OpenError::io("cannot read the disk state markers"))?;
     Ok(Left { label, mhwm, hb_ctr, clean, suspect: noted && !planted!(SuspectForgotten) })
 }
 
@@ -119,8 +121,11 @@ pub(super) fn load<D: Disk>(
     if !clean {
         // What a killed process left in the page cache must not be taken for synced by this one.
         if let Err(error) = disk.sync_all() {
-            log::error!("{error}: what the last process wrote is lost in part");
-            record::mark_suspect(&disk, expect.os_boot).map_err(OpenError::io("note that a sync failed"))?;
+            log::error!(
+                "cannot sync the disk: {error}; some unsynced writes of the previous process are lost"
+            );
+            record::mark_suspect(&disk, expect.os_boot)
+                .map_err(OpenError::io("cannot record a failed sync"))?;
             suspect = true;
         }
     }
@@ -138,7 +143,7 @@ pub(super) fn load<D: Disk>(
     };
     fences.retain(|id, version| lags(id, version));
     Fences::lend_room(&disk);
-    let log = Fences::start(&disk, fences.clone()).map_err(OpenError::io("write the fence log"))?;
+    let log = Fences::start(&disk, fences.clone()).map_err(OpenError::io("cannot write the fence log"))?;
     let store = Store {
         chunks: shards_of(chunks),
         label,
@@ -182,7 +187,7 @@ fn shards_of<F>(chunks: Vec<Shared<F>>) -> Shards<F> {
 /// What the trash would give back. It is only a figure: a trash that can't be listed is none.
 fn trash_bytes<D: Disk>(disk: &D) -> u64 {
     let entries = disk.list(TRASH).unwrap_or_else(|error| {
-        log::error!("the trash can't be listed: {error}; it is not emptied");
+        log::error!("cannot list the trash, so it will not be emptied: {error}");
         Vec::new()
     });
     let ours = entries.iter().filter(|entry| trash_number(&entry.name).is_some());
@@ -204,7 +209,7 @@ fn set_apart<D: Disk>(disk: &D, strays: Vec<Stray>) -> Apart<D::File> {
     let mut apart = Apart { quarantined: Vec::new(), left: Vec::new(), failed: Vec::new(), ill: false };
     let goes = |stray: &Stray| !stray.is_dir && stray.unfit != Unfit::Unreadable;
     let made = !strays.iter().any(goes)
-        || make_strays(disk).inspect_err(|error| log::error!("can't make {STRAYS}: {error}")).is_ok();
+        || make_strays(disk).inspect_err(|error| log::error!("cannot create {STRAYS}: {error}")).is_ok();
     for stray in strays {
         let moved = made && goes(&stray) && quarantine(disk, &stray.path);
         let Stray { path, is_dir, chunk, unfit } = stray;
@@ -223,7 +228,7 @@ fn set_apart<D: Disk>(disk: &D, strays: Vec<Stray>) -> Apart<D::File> {
     if !apart.quarantined.is_empty()
         && let Err(error) = disk.sync_dir(STRAYS)
     {
-        log::error!("can't sync {STRAYS}: {error}");
+        log::error!("cannot sync {STRAYS}: {error}");
         apart.ill = true;
     }
     apart
@@ -240,7 +245,9 @@ fn quarantine<D: Disk>(disk: &D, path: &str) -> bool {
         }
         disk.rename(path, &to)
     };
-    rename().inspect_err(|error| log::error!(file = path; "can't be moved to {STRAYS}: {error}")).is_ok()
+    rename()
+        .inspect_err(|error| log::error!(file = path; "cannot move the file to {STRAYS}: {error}"))
+        .is_ok()
 }
 
 /// Makes the directory for strays, if it is not there. Its name is durable before anything is moved there: what lies in a

@@ -31,7 +31,7 @@ impl Room {
         if taken.is_ok() {
             return Ok(());
         }
-        let space = disk.space().map_err(StoreError::io("ask for free space"))?;
+        let space = disk.space().map_err(StoreError::io("cannot query free space"))?;
         let above = space.free.saturating_sub(reserve_of(space));
         if above < bytes {
             return Err(StoreError::NoSpace);

@@ -18,16 +18,16 @@ use super::layout::{CHUNKS, SECTOR, SLOTS, chunk_of, chunk_path};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unfit {
     /// Not named as a chunk, or in the wrong directory.
-    #[error("not named as a chunk of its directory")]
+    #[error("invalid chunk file name for this directory")]
     Name,
     /// No header was ever written: its creation was cut short.
     #[error("no header was ever written")]
     NoHeader,
     /// No slot has a header of this chunk and cluster.
-    #[error("no header of this chunk and cluster")]
+    #[error("no valid header for this chunk and cluster")]
     Header,
     /// The device can't read it.
-    #[error("it can't be read")]
+    #[error("the file is unreadable")]
     Unreadable,
 }
 
@@ -95,7 +95,7 @@ impl<D: Disk> Scan<'_, D> {
     /// # Errors
     /// What is no single file's: there are no chunks at all, this process may open no more files, or has no memory.
     pub(super) fn run(&self, pace: Pace<'_>) -> Result<Found<D::File>, OpenError> {
-        self.disk.list(CHUNKS).map_err(OpenError::io("list the chunks"))?;
+        self.disk.list(CHUNKS).map_err(OpenError::io("cannot list the chunks"))?;
         let next = AtomicU16::new(0);
         let work = || -> Result<Found<D::File>, OpenError> {
             let mut found = Found::default();
@@ -126,9 +126,9 @@ impl<D: Disk> Scan<'_, D> {
         let dir = format!("{CHUNKS}/{low:02x}");
         let entries = match self.disk.list(&dir) {
             Ok(entries) => entries,
-            Err(error) if is_ours(&error) => return Err(OpenError::io("list a directory")(error)),
+            Err(error) if is_ours(&error) => return Err(OpenError::io("cannot list a directory")(error)),
             Err(error) => {
-                log::error!("{dir} can't be listed: {error}");
+                log::error!("cannot list {dir}: {error}");
                 found.strays.push(Stray { path: dir, is_dir: true, chunk: None, unfit: Unfit::Unreadable });
                 return Ok(());
             }
@@ -159,7 +159,7 @@ impl<D: Disk> Scan<'_, D> {
         let opened = self.disk.open(&path, Open::Existing).and_then(|file| Ok((file.len()?, file)));
         let (len, file) = match opened {
             Ok(opened) => opened,
-            Err(error) if is_ours(&error) => return Err(OpenError::io("open a chunk")(error)),
+            Err(error) if is_ours(&error) => return Err(OpenError::io("cannot open a chunk")(error)),
             Err(error) => {
                 log::error!(file:% = path; "{error}");
                 return Ok(Err(Unfit::Unreadable));
@@ -178,7 +178,7 @@ impl<D: Disk> Scan<'_, D> {
         let empty = slots.iter().all(|slot| matches!(slot, SlotContent::Empty));
         let (header, damaged) = Slots::choose(slots);
         if damaged > 0 {
-            log::error!(file:% = path, slots = damaged; "header slots are damaged; the scrub writes them anew");
+            log::error!(file:% = path, slots = damaged; "header slots are corrupt; the scrub will rewrite them");
             found.damaged_slots += damaged;
         }
         Ok(match header {

@@ -126,13 +126,13 @@ impl<D: Disk> Store<D> {
         self.counters.damaged_sectors.add(bad.sectors.len() as u64);
         let numbers: Vec<usize> = bad.sectors.iter().map(|(number, _)| *number).collect();
         if let Err(err) = write_sectors(&*body.file, chunk.id, &body.table, &numbers) {
-            return Err(self.fail(&mut state, "write a chunk's checksums anew", err));
+            return Err(self.fail(&mut state, "cannot rewrite a chunk's checksums", err));
         }
         state.writes += 1;
         let seq = state.header.seq_synced;
         log::error!(
             chunk:% = chunk.id, slots = bad.slots.len(), sectors = bad.sectors.len();
-            "damaged header slots and sectors of the table are written anew"
+            "rewrote corrupt header slots and checksum table sectors"
         );
         drop(state);
         // One slot after the other, each with its sync: until the first is durable the other may be all there is.
@@ -204,14 +204,14 @@ impl<D: Disk> Store<D> {
             self.keep_evidence(&mut [kept])?;
             let written = body.file.write_at(&[io::IoSlice::new(&good)], data_at(block));
             if let Err(err) = written {
-                return Err(self.fail(&mut state, "write a block anew", err));
+                return Err(self.fail(&mut state, "cannot rewrite a block", err));
             }
             state.writes += 1;
             rewritten += 1;
             seq = Some(state.header.seq_synced);
             log::error!(
                 chunk:% = chunk.id, block;
-                "a block was damaged on the disk only and is written anew"
+                "rewrote a corrupt block from its intact copy in the page cache"
             );
         }
         self.counters.rewritten.add(u64::from(rewritten));
@@ -224,7 +224,7 @@ impl<D: Disk> Store<D> {
     fn open_past_cache(&self, id: ChunkId) -> Result<D::File, StoreError> {
         self.disk.open_past_cache(&chunk_path(id)).map_err(|err| match err.kind() {
             io::ErrorKind::NotFound => StoreError::NoChunk(id),
-            _ => StoreError::Io { what: "open a chunk", source: err },
+            _ => StoreError::Io { what: "cannot open a chunk", source: err },
         })
     }
 }

@@ -49,8 +49,8 @@ pub fn survey<D: Disk>(disk: D) -> Result<Survey, OpenError> {
     let scan = Scan { disk: &disk, cluster: whose.label.cluster, os_boot: None };
     let Found { replicas: found, strays, damaged_slots } = scan.run(Pace::ALONE)?;
     if strays.iter().any(|stray| stray.is_dir && stray.unfit == Unfit::Unreadable) {
-        let source = std::io::Error::other("see the lines before this");
-        return Err(OpenError::Io { what: "list all chunks", source });
+        let source = std::io::Error::other("see the preceding errors");
+        return Err(OpenError::Io { what: "cannot list all chunks", source });
     }
     let unfit = strays.into_iter().map(|stray| (stray.path, stray.unfit)).collect();
     let mut replicas = Vec::with_capacity(found.len());
@@ -126,7 +126,8 @@ fn extent_on<D: Disk>(disk: &D, state: &State<D::File>) -> Result<u32, OpenError
     if !header.open || state.blocks <= said {
         return Ok(header.extent);
     }
-    let file = disk.open(&chunk_path(header.chunk), Open::Existing).map_err(OpenError::io("open a chunk"))?;
+    let file =
+        disk.open(&chunk_path(header.chunk), Open::Existing).map_err(OpenError::io("cannot open a chunk"))?;
     // Damaged sectors count as written: rather too many zeros at a file's end than too few bytes.
     let Ok(bytes) = read_table(&file, state.blocks) else { return Ok(header.extent) };
     let (table, _) = Table::load(&bytes, header.chunk, state.blocks);

@@ -68,9 +68,9 @@ impl<D: Disk> Store<D> {
                 self.distrust();
                 if planted!(SyncErrorForgotten) {
                     self.finish_sync(&mut state, mark);
-                    return Err(StoreError::Io { what: "sync a chunk", source: err });
+                    return Err(StoreError::Io { what: "cannot sync a chunk", source: err });
                 }
-                Err(self.fail(&mut state, "sync a chunk", err))
+                Err(self.fail(&mut state, "cannot sync a chunk", err))
             }
         }
     }
@@ -93,10 +93,7 @@ impl<D: Disk> Store<D> {
         }
         if self.cache_alone {
             let source = io::ErrorKind::ReadOnlyFilesystem.into();
-            return Err(StoreError::Io {
-                what: "sync a chunk of which a sync may have failed before",
-                source,
-            });
+            return Err(StoreError::Io { what: "cannot sync a chunk after an earlier sync failure", source });
         }
         if clean {
             return Ok(None);
@@ -108,7 +105,7 @@ impl<D: Disk> Store<D> {
         {
             state.header.seq_synced = seq;
             if let Err(err) = state.put_header(&file, self.label.cluster) {
-                return Err(self.fail(&mut state, "write a header", err));
+                return Err(self.fail(&mut state, "cannot write a header", err));
             }
         }
         Ok(Some(Begun { file, named: state.named, mark: mark(&state) }))
@@ -183,7 +180,7 @@ impl<D: Disk> Store<D> {
                 self.finish_sync(&mut state, mark);
                 Ok(())
             }
-            Err(err) => Err(self.fail(&mut state, "sync the disk", copy(err))),
+            Err(err) => Err(self.fail(&mut state, "cannot sync the disk", copy(err))),
         }
     }
 
@@ -203,7 +200,7 @@ impl<D: Disk> Store<D> {
             // One that failed says so to whoever asks for it next.
             let _ = self.end_batch(&chunk, mark, &synced);
         }
-        synced.map_err(StoreError::io("sync the disk"))
+        synced.map_err(StoreError::io("cannot sync the disk"))
     }
 }
 

@@ -59,8 +59,8 @@ impl<D: Disk> Store<D> {
             return Ok(());
         }
         // As in `empty_trash`.
-        self.disk.sync_dir(TRASH).map_err(StoreError::io("sync the trash"))?;
-        self.disk.remove(&name).map_err(StoreError::io("unlink a chunk"))
+        self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
+        self.disk.remove(&name).map_err(StoreError::io("cannot unlink a chunk"))
     }
 
     /// Moves the replica into `strays`, durably.
@@ -69,10 +69,10 @@ impl<D: Disk> Store<D> {
     /// When it is not here, or could not be moved: it then stays.
     pub fn quarantine(&self, id: ChunkId) -> Result<(), StoreError> {
         let name = format!("{STRAYS}/{}", self.new_name(0, id));
-        make_strays(&self.disk).map_err(StoreError::io("make a directory"))?;
+        make_strays(&self.disk).map_err(StoreError::io("cannot create a directory"))?;
         self.take_away(id, &name)?;
-        log::warn!(chunk:% = id, file = name; "a replica is in quarantine");
-        self.disk.sync_dir(STRAYS).map_err(StoreError::io("sync a directory"))
+        log::warn!(chunk:% = id, file = name; "moved a replica to quarantine");
+        self.disk.sync_dir(STRAYS).map_err(StoreError::io("cannot sync a directory"))
     }
 
     /// A name that no file that was taken away has.
@@ -96,7 +96,9 @@ impl<D: Disk> Store<D> {
         }
         let moved = state.place != Place::Unborn;
         if moved {
-            self.disk.rename(&chunk_path(id), to).map_err(StoreError::full_or_io("move a chunk away"))?;
+            self.disk
+                .rename(&chunk_path(id), to)
+                .map_err(StoreError::full_or_io("cannot move a chunk file"))?;
         }
         state.place = Place::Gone;
         state.body = None;
@@ -117,13 +119,13 @@ impl<D: Disk> Store<D> {
             return Ok(0);
         }
         // The moves first: a name unlinked here must not come back elsewhere after a power cut.
-        self.disk.sync_dir(TRASH).map_err(StoreError::io("sync the trash"))?;
+        self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
         let mut gone = 0;
-        for entry in self.disk.list(TRASH).map_err(StoreError::io("list the trash"))? {
+        for entry in self.disk.list(TRASH).map_err(StoreError::io("cannot list the trash"))? {
             if trash_number(&entry.name).is_some_and(|number| number < mark) {
                 self.disk
                     .remove(&format!("{TRASH}/{}", entry.name))
-                    .map_err(StoreError::io("unlink a chunk"))?;
+                    .map_err(StoreError::io("cannot unlink a chunk"))?;
                 let data = u64::from(super::chunk::blocks_of_len(entry.len))
                     * u64::from(dfs_proto::units::BLOCK_SIZE);
                 let less = |bytes: u64| Some(bytes.saturating_sub(data));
@@ -139,7 +141,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// When the filesystem can't say.
     pub fn space(&self) -> Result<StoreSpace, StoreError> {
-        let space = self.disk.space().map_err(StoreError::io("ask for free space"))?;
+        let space = self.disk.space().map_err(StoreError::io("cannot query free space"))?;
         let Space { total, free } = space;
         Ok(StoreSpace {
             total,
@@ -154,7 +156,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// When the sync fails.
     pub fn sync_removal(&self, id: ChunkId) -> Result<(), StoreError> {
-        self.disk.sync_dir(TRASH).map_err(StoreError::io("sync the trash"))?;
-        self.disk.sync_dir(&chunk_dir(id)).map_err(StoreError::io("sync a chunk directory"))
+        self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
+        self.disk.sync_dir(&chunk_dir(id)).map_err(StoreError::io("cannot sync a chunk directory"))
     }
 }

@@ -95,7 +95,7 @@ impl<D: Disk> Store<D> {
             if err.kind() == io::ErrorKind::StorageFull && overwritten == 0 {
                 return Err(self.no_space(chunk, state, born));
             }
-            return Err(self.fail(state, "write a chunk's data", err));
+            return Err(self.fail(state, "cannot write a chunk's data", err));
         }
         let changed = set_entries(&mut body.table, pieces, &merged);
         let file = body.file.clone();
@@ -108,7 +108,7 @@ impl<D: Disk> Store<D> {
             if err.kind() == io::ErrorKind::StorageFull && born {
                 return Err(self.no_space(chunk, state, born));
             }
-            return Err(self.fail(state, "write a chunk's checksums", err));
+            return Err(self.fail(state, "cannot write a chunk's checksums", err));
         }
         let end = pieces.iter().map(|piece| piece.block() + piece.blocks()).max().unwrap_or(0);
         state.blocks = state.blocks.max(end);
@@ -155,7 +155,7 @@ impl<D: Disk> Store<D> {
         self.counters.corrupt_blocks.add(1);
         log::error!(
             chunk:%, block, damage:?;
-            "a write to a part of a damaged block is refused until it is mended"
+            "rejecting partial writes to a corrupt block until it is repaired"
         );
         Err(StoreError::Corrupt { chunk, block, damage })
     }
@@ -167,7 +167,7 @@ impl<D: Disk> Store<D> {
         state: &mut State<D::File>,
     ) -> Result<(), StoreError> {
         let created = self.disk.open(&chunk_path(chunk.id), Open::New);
-        let file = created.map_err(StoreError::full_or_io("create a chunk"))?;
+        let file = created.map_err(StoreError::full_or_io("cannot create a chunk"))?;
         state.body = Some(Body { file: Arc::new(file), table: Table::default(), stream: Stream::default() });
         state.place = Place::Here;
         state.named = false;
@@ -202,7 +202,7 @@ impl<D: Disk> Store<D> {
                 state.place = Place::Unborn;
                 state.writes = state.synced;
             }
-            Err(err) => log::error!(chunk:% = chunk.id; "{err}; its empty file stays"),
+            Err(err) => log::error!(chunk:% = chunk.id; "{err}; an empty chunk file remains"),
         }
     }
 
@@ -252,7 +252,7 @@ impl<D: Disk> Store<D> {
                 state.ahead = true;
                 match body.file.allocate(DATA_AT + u64::from(stream.next), len) {
                     Ok(()) => stream.allocated = upto,
-                    Err(err) => log::debug!("chunk {}: not allocated ahead: {err}", state.header.chunk),
+                    Err(err) => log::debug!("chunk {}: cannot preallocate space: {err}", state.header.chunk),
                 }
             }
         }
@@ -449,7 +449,7 @@ impl<D: Disk> Store<D> {
         // What lies behind the end of a file is not punched: only cutting it there gives it back.
         let cut = body.file.len().and_then(|len| body.file.set_len(len));
         body.stream = Stream::default();
-        cut.map_err(StoreError::io("cut a chunk at its end"))?;
+        cut.map_err(StoreError::io("cannot truncate a chunk"))?;
         state.ahead = false;
         Ok(())
     }

@@ -70,7 +70,7 @@ impl<D: Disk> Store<D> {
         let holes = holes_within(body, from, to);
         let written = write_zeros(chunk.id, body, std::slice::from_ref(&holes), &merged);
         if let Err(err) = written.and_then(|()| self.sync_file(&body.file)) {
-            return Err(self.fail(state, "zero behind a truncation", err));
+            return Err(self.fail(state, "cannot zero a truncated range", err));
         }
         let (writes, slot_gen) = (state.writes, state.slots.slot_gen);
         self.covered(state, writes, slot_gen);
@@ -85,7 +85,7 @@ impl<D: Disk> Store<D> {
     fn punch_holes(&self, state: &mut State<D::File>, holes: Range<u32>) -> Result<(), StoreError> {
         let Some(body) = &state.body else { return Ok(()) };
         if let Err(err) = punch(&*body.file, holes) {
-            return Err(self.fail(state, "punch a hole", err));
+            return Err(self.fail(state, "cannot punch a hole", err));
         }
         state.writes += 1;
         state.holes = match state.holes {
@@ -107,14 +107,14 @@ impl<D: Disk> Store<D> {
                     (0..state.blocks).filter(|block| body.table.get(*block) == HOLE).collect();
                 for run in holes.chunk_by(|left, right| left + 1 == *right) {
                     if let Err(err) = punch(&*body.file, run[0]..run[run.len() - 1] + 1) {
-                        return Err(self.fail(state, "punch a hole", err));
+                        return Err(self.fail(state, "cannot punch a hole", err));
                     }
                 }
                 true
             }
         };
         if dirty && let Err(err) = self.sync_file(&body.file) {
-            return Err(self.fail(state, "sync a chunk", err));
+            return Err(self.fail(state, "cannot sync a chunk", err));
         }
         state.holes = Holes::Clean;
         Ok(())

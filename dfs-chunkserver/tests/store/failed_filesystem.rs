@@ -56,7 +56,7 @@ fn start_after_a_crash_detects_the_failed_sync() {
         disk.crash_process();
         disk.fail_filesystem(failure);
         let error = Store::open(disk.reopen(), EXPECT, small()).err().unwrap();
-        assert!(error.to_string().contains("a sync failed"), "{failure:?}: {error}");
+        assert!(error.to_string().contains("record a failed sync"), "{failure:?}: {error}");
     }
 }
 

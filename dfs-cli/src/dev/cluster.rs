@@ -7,6 +7,7 @@
 //! ```
 
 use std::collections::hash_map::RandomState;
+use std::ffi::{OsStr, OsString};
 use std::hash::{BuildHasher, Hasher};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -33,6 +34,7 @@ pub(crate) struct Spec {
     #[serde(default = "one")]
     pub(crate) disks: u16,
     pub(crate) replicas: u8,
+    #[serde(default, serialize_with = "store_path", deserialize_with = "load_path")]
     pub(crate) mount: Option<PathBuf>,
     pub(crate) base_port: Option<u16>,
     pub(crate) chunk_size: Option<u32>,
@@ -40,6 +42,26 @@ pub(crate) struct Spec {
     pub(crate) tcp: bool,
     pub(crate) master_options: Vec<String>,
     pub(crate) cs_options: Vec<String>,
+}
+
+/// A path in `dev.json`. A JSON string can hold only UTF-8.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum StoredPath {
+    Text(String),
+    Bytes(OsString),
+}
+
+fn store_path<S: serde::Serializer>(path: &Option<PathBuf>, to: S) -> Result<S::Ok, S::Error> {
+    let text = path.clone().map(|path| path.into_os_string().into_string());
+    text.map(|text| text.map_or_else(StoredPath::Bytes, StoredPath::Text)).serialize(to)
+}
+
+fn load_path<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<PathBuf>, D::Error> {
+    Ok(Option::deserialize(from)?.map(|path| match path {
+        StoredPath::Text(text) => text.into(),
+        StoredPath::Bytes(bytes) => bytes.into(),
+    }))
 }
 
 /// Disks of a server, where nobody said.
@@ -129,7 +151,10 @@ impl Cluster {
         if let Some(member) =
             cluster.members().into_iter().find(|m| matches!(cluster.daemon(*m).pid(), Ok(Some(_))))
         {
-            bail!("{member} of {} runs already; `dfs dev down --dir ...` first", cluster.dir.display());
+            bail!(
+                "{member} is already running in {}; run `dfs dev down --dir ...` first",
+                cluster.dir.display()
+            );
         }
         dfs_write(&cluster.dir.join("dev.json"), &serde_json::to_vec_pretty(&cluster.spec)?)?;
         Ok(cluster)
@@ -167,7 +192,11 @@ impl Cluster {
     pub(crate) fn kill(&self, member: Member) -> anyhow::Result<()> {
         let daemon = self.known(member)?;
         daemon.signal(Signal::KILL)?;
-        if daemon.wait_gone(STOPPED)? { Ok(()) } else { bail!("{member} does not die: its disk hangs") }
+        if daemon.wait_gone(STOPPED)? {
+            Ok(())
+        } else {
+            bail!("{member} did not exit after SIGKILL; it may be blocked on disk I/O")
+        }
     }
 
     pub(crate) fn stop(&self, member: Member) -> anyhow::Result<()> {
@@ -178,7 +207,7 @@ impl Cluster {
         if daemon.wait_gone(STOPPED)? {
             return Ok(());
         }
-        eprintln!("dfs: {member} did not stop within {STOPPED:?}, killing it:\n{}", daemon.log_tail());
+        eprintln!("dfs: {}", daemon.failure(&format!("did not stop within {STOPPED:?} and will be killed")));
         self.kill(member)
     }
 
@@ -193,7 +222,7 @@ impl Cluster {
     pub(crate) fn start(&self, member: Member) -> anyhow::Result<()> {
         let daemon = self.known(member)?;
         if daemon.pid()?.is_some() {
-            bail!("{member} runs already");
+            bail!("{member} is already running");
         }
         match member {
             Member::Master => self.start_master(&daemon),
@@ -205,7 +234,7 @@ impl Cluster {
     pub(crate) fn master_addr(&self) -> anyhow::Result<String> {
         let file = self.port_file("master");
         let text = std::fs::read_to_string(&file)
-            .with_context(|| format!("no master has run in {}", self.dir.display()))?;
+            .with_context(|| format!("the master has never been started in {}", self.dir.display()))?;
         Ok(text.trim().to_owned())
     }
 
@@ -213,7 +242,10 @@ impl Cluster {
     pub(crate) fn admin_addr(&self, member: Member) -> anyhow::Result<String> {
         let file = self.admin_file(&self.known(member)?.name);
         let text = std::fs::read_to_string(&file).with_context(|| {
-            format!("no {member} with an admin port of its own has run in {}", self.dir.display())
+            format!(
+                "no admin address is recorded for {member} in {}; it was never started, or was given --admin",
+                self.dir.display()
+            )
         })?;
         Ok(text.trim().to_owned())
     }
@@ -257,12 +289,12 @@ impl Cluster {
     }
 
     /// An admin port for the process, unless its options have one.
-    fn admin(&self, name: &str, options: &[String]) -> Vec<String> {
+    fn admin(&self, name: &str, options: &[String]) -> Vec<OsString> {
         if options.iter().any(|option| option.starts_with("--admin")) {
             return Vec::new();
         }
-        let file = self.admin_file(name).display().to_string();
-        words(&["--admin", "127.0.0.1:0", "--admin-port-file", &file])
+        let file = self.admin_file(name);
+        words(&[&"--admin", &"127.0.0.1:0", &"--admin-port-file", &file])
     }
 
     /// Where a process listens: where it did before (others know it there), else its port of the base, else one that is
@@ -274,39 +306,39 @@ impl Cluster {
         let port = match self.spec.base_port {
             Some(base) => base
                 .checked_add(n)
-                .ok_or_else(|| anyhow!("--base-port {base} leaves no room for {n} servers"))?,
+                .ok_or_else(|| anyhow!("--base-port {base} is too high for {n} servers"))?,
             None => free_port(),
         };
         Ok(format!("127.0.0.1:{port}"))
     }
 
-    fn sockets(&self, name: &str) -> Vec<String> {
-        if self.spec.tcp { Vec::new() } else { vec!["--unix".into(), self.path(&format!("run/{name}.sock"))] }
-    }
-
-    fn path(&self, sub: &str) -> String {
-        self.dir.join(sub).display().to_string()
+    fn sockets(&self, name: &str) -> Vec<OsString> {
+        let path = self.dir.join(format!("run/{name}.sock"));
+        // Peers receive the path as text, and the kernel limits its length. Without a socket they use TCP.
+        let is_usable = path.to_str().is_some_and(|text| !text.contains(char::is_control))
+            && std::os::unix::net::SocketAddr::from_pathname(&path).is_ok();
+        if is_usable && !self.spec.tcp { words(&[&"--unix", &path]) } else { Vec::new() }
     }
 
     fn start_master(&self, daemon: &Daemon) -> anyhow::Result<()> {
         if !is_made(&self.dir) {
             let mut args = words(&[
-                "init",
-                "--data",
-                &self.path("master"),
-                "--replicas",
+                &"init",
+                &"--data",
+                &self.dir.join("master"),
+                &"--replicas",
                 &self.spec.replicas.to_string(),
             ]);
             if let Some(size) = self.spec.chunk_size {
-                args.extend(words(&["--chunk-size", &size.to_string()]));
+                args.extend(words(&[&"--chunk-size", &size.to_string()]));
             }
             let status = daemon.spawn(&args)?.wait()?;
             if !status.success() {
-                bail!("dfs-master init failed ({status}):\n{}", daemon.log_tail());
+                return Err(daemon.failure(&format!("could not create the cluster ({status})")));
             }
         }
         let listen = self.listen("master", 0)?;
-        let mut args = words(&["run", "--data", &self.path("master"), "--listen", &listen]);
+        let mut args = words(&[&"run", &"--data", &self.dir.join("master"), &"--listen", &listen]);
         args.extend(self.sockets("master"));
         self.serve(daemon, args, &self.spec.master_options)
     }
@@ -314,26 +346,26 @@ impl Cluster {
     fn start_server(&self, daemon: &Daemon, n: u16) -> anyhow::Result<()> {
         let listen = self.listen(&daemon.name, n)?;
         let mut args =
-            words(&["--master", &self.master_addr()?, "--listen", &listen, "--name", &daemon.name]);
+            words(&[&"--master", &self.master_addr()?, &"--listen", &listen, &"--name", &daemon.name]);
         for at in 1..=self.spec.disks {
             let name = if at == 1 { "disk".to_owned() } else { format!("disk{at}") };
             let disk = self.dir.join(&daemon.name).join(name);
             std::fs::create_dir_all(&disk).with_context(|| disk.display().to_string())?;
-            args.extend(words(&["--disk", &disk.display().to_string()]));
+            args.extend(words(&[&"--disk", &disk]));
         }
         args.extend(self.sockets(&daemon.name));
         self.serve(daemon, args, &self.spec.cs_options)
     }
 
     /// Starts a daemon that tells its address in a file once it is ready.
-    fn serve(&self, daemon: &Daemon, mut args: Vec<String>, more: &[String]) -> anyhow::Result<()> {
+    fn serve(&self, daemon: &Daemon, mut args: Vec<OsString>, more: &[String]) -> anyhow::Result<()> {
         let told = self.dir.join(format!("run/{}.ready", daemon.name));
         if told.exists() {
             std::fs::remove_file(&told)?;
         }
-        args.extend(words(&["--port-file", &told.display().to_string()]));
+        args.extend(words(&[&"--port-file", &told]));
         args.extend(self.admin(&daemon.name, more));
-        args.extend_from_slice(more);
+        args.extend(more.iter().map(OsString::from));
         let child = daemon.spawn(&args)?;
         let addr = daemon.wait_ready(child, READY, || {
             let text = std::fs::read_to_string(&told).unwrap_or_default();
@@ -347,17 +379,17 @@ impl Cluster {
             self.spec.mount.as_ref().ok_or_else(|| anyhow!("this cluster was started without --mount"))?;
         clear_mount_point(at)?;
         std::fs::create_dir_all(at).with_context(|| at.display().to_string())?;
-        let mut args = words(&["--master", &self.master_addr()?, &at.display().to_string(), "--foreground"]);
+        let mut args = words(&[&"--master", &self.master_addr()?, &at, &"--foreground"]);
         let mut options: Vec<String> = self.spec.mount_options.iter().cloned().collect();
         if self.spec.tcp {
             options.push("tcp".into());
         }
         if !options.is_empty() {
-            args.extend(["-o".into(), options.join(",")]);
+            args.extend(["-o".into(), options.join(",").into()]);
         }
         args.extend(self.admin(&daemon.name, &[]));
-        let child = daemon.spawn(&args)?;
         let full = std::fs::canonicalize(at)?;
+        let child = daemon.spawn(&args)?;
         daemon.wait_ready(child, READY, || Ok(is_mounted(&full)?.then_some(())))
     }
 }
@@ -377,23 +409,18 @@ fn free_port() -> u16 {
     ports.into_iter().find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap_or(0)
 }
 
-fn words(list: &[&str]) -> Vec<String> {
-    list.iter().map(|word| (*word).to_owned()).collect()
+fn words(list: &[&dyn AsRef<OsStr>]) -> Vec<OsString> {
+    list.iter().map(OsString::from).collect()
 }
 
-/// Whether a dfs is mounted exactly there.
+/// Returns whether `at` is a FUSE mount point.
 fn is_mounted(at: &Path) -> anyhow::Result<bool> {
-    let table = std::fs::read_to_string("/proc/self/mounts")?;
-    let escaped = at.display().to_string().replace('\\', "\\134").replace(' ', "\\040");
-    Ok(table.lines().any(|line| {
-        let mut words = line.split(' ').skip(1);
-        words.next() == Some(escaped.as_str()) && words.next().is_some_and(|kind| kind.starts_with("fuse"))
-    }))
+    Ok(crate::mounts::all()?.iter().any(|mount| mount.at == at && mount.fs_type.starts_with("fuse")))
 }
 
 /// Takes a dead mount away: what a killed daemon leaves.
 fn clear_mount_point(at: &Path) -> anyhow::Result<()> {
-    let at = std::path::absolute(at)?;
+    let at: PathBuf = std::path::absolute(at)?.components().collect();
     while is_mounted(&at)? {
         let direct = rustix::mount::unmount(&at, rustix::mount::UnmountFlags::DETACH);
         if direct.is_err() {

@@ -15,12 +15,13 @@ use anyhow::{Context, bail, ensure};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{ChunkExplained, ExplainChunk, Goal, Policy, SetGoal, ShowGoal};
 use dfs_proto::units::ChunkIndex;
+use dfs_proto::words::printable;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::cluster::Cluster;
 use crate::clock::{Deadline, Stopwatch};
 use crate::connect::Target;
-use crate::output::throughput;
+use crate::output::{shown, throughput};
 
 const SAVED_POLICY: &str = "demo-policy.json";
 const DEMO_DIR: &str = ".dfs-dev-demo";
@@ -66,13 +67,13 @@ pub(super) fn run(cluster: &Cluster, dir: &Path) -> anyhow::Result<()> {
     let interrupted = catch_signals()?;
     let saved = dir.join(SAVED_POLICY);
     let previous = save_policy(&target, &saved, dir)?;
-    let shown = set_policy(&target, &demo_policy()).and_then(|()| {
+    let outcome = set_policy(&target, &demo_policy()).and_then(|()| {
         let goal = if servers > 2 { 2 } else { 1 };
         Demo::new(&target, mount, goal, &interrupted)?.show()
     });
     set_policy(&target, &previous).context("cannot restore the policy; run the demo again to restore it")?;
     std::fs::remove_file(&saved)?;
-    shown.context("the demo stopped early and restored the previous policy")?;
+    outcome.context("the demo stopped early and restored the previous policy")?;
     say(
         "\nRemoved the file and restored the previous policy. For your own files, see `dfs heat top` and `dfs chunk explain`.",
     )
@@ -143,8 +144,8 @@ impl<'a> Demo<'a> {
         let mut file = File::create(&path)?;
         std::io::copy(&mut std::io::repeat(b'x').take(FILE_BYTES as u64), &mut file)?;
         file.sync_all()?;
-        say(&format!("Wrote {} with a goal of {goal}. For this demo, the policy is:", path.display()))?;
-        say("  dfs policy set --max-threshold 4MB/s --min-threshold 1MB/s --lower-after 5")?;
+        say(&format!("Wrote {} with a goal of {goal}. For this demo, the policy is:", shown(&path)))?;
+        say("  dfs policy set --max-threshold 4MB/s --min-threshold 1MB/s --lower-after 5s")?;
         let ino = target.inode_of(&path)?;
         Ok(Demo {
             target,
@@ -196,13 +197,17 @@ impl<'a> Demo<'a> {
         ensure!(!self.interrupted.load(Ordering::Relaxed), "interrupted");
         let chunk = self.target.ask(&ExplainChunk::At(self.ino, ChunkIndex(0)), None)?;
         for (_, event) in chunk.past.iter().skip(self.events_shown) {
-            say(&format!("      > {event}"))?;
+            say(&format!("      > {}", printable(event)))?;
         }
         self.events_shown = chunk.past.len();
         let (load, replicas) = (chunk.heat.read_bytes_per_s, &chunk.heat.replicas);
         let (total, each) = (throughput(load), throughput(load / replicas.len().max(1) as u64));
         let seconds = self.clock.elapsed().as_secs();
-        say(&format!("{seconds:>2} s {total:>10} {each:>12}  {} ({})", replicas.len(), replicas.join(" ")))?;
+        say(&format!(
+            "{seconds:>2} s {total:>10} {each:>12}  {} ({})",
+            replicas.len(),
+            printable(&replicas.join(" "))
+        ))?;
         Ok(chunk)
     }
 }

@@ -1,16 +1,18 @@
 //! One daemon of a dev cluster: started in the background with its output in a log file, known by a pid
 //! file. A pid is believed only while the process behind it runs the binary that we started.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow};
 use rustix::process::{Pid, Signal};
 
 use crate::clock::Deadline;
+use crate::output::{shown, warn};
 use crate::progress::Progress;
 
 /// A daemon to be, or being, run.
@@ -37,7 +39,7 @@ impl Daemon {
 
     /// Starts the binary with its output going to the log, in a process group of its own so that a Ctrl-C
     /// at the terminal doesn't reach it.
-    pub(crate) fn spawn(&self, args: &[String]) -> anyhow::Result<Child> {
+    pub(crate) fn spawn(&self, args: &[OsString]) -> anyhow::Result<Child> {
         let binary = find(self.binary)?;
         let log = File::options().create(true).append(true).open(&self.log_file);
         let log = log.with_context(|| self.log_file.display().to_string())?;
@@ -60,17 +62,17 @@ impl Daemon {
         patience: Duration,
         mut ready: impl FnMut() -> anyhow::Result<Option<T>>,
     ) -> anyhow::Result<T> {
-        let _waiting = Progress::show(format!("{} starts", self.name));
+        let _waiting = Progress::show(format!("starting {}", self.name));
         let found = Deadline::after(patience).poll(|| {
             if let Some(found) = ready()? {
                 return Ok(Some(found));
             }
             if let Some(status) = child.try_wait()? {
-                bail!("{} ended at its start ({status}):\n{}", self.name, self.log_tail());
+                return Err(self.failure(&format!("exited during startup ({status})")));
             }
             Ok(None)
         })?;
-        found.ok_or_else(|| anyhow!("{} is not ready after {patience:?}:\n{}", self.name, self.log_tail()))
+        found.ok_or_else(|| self.failure(&format!("is not ready after {patience:?}")))
     }
 
     /// Sends a signal to the process; an error when it does not run.
@@ -81,16 +83,18 @@ impl Daemon {
 
     /// Waits until the process is gone. Whether it went.
     pub(crate) fn wait_gone(&self, patience: Duration) -> anyhow::Result<bool> {
-        let _waiting = Progress::show(format!("{} stops", self.name));
+        let _waiting = Progress::show(format!("stopping {}", self.name));
         let gone = Deadline::after(patience).poll(|| Ok(self.pid()?.is_none().then_some(())))?;
         Ok(gone.is_some())
     }
 
-    pub(crate) fn log_tail(&self) -> String {
+    /// Prints the last lines of the daemon's log, and returns an error that names the log file.
+    pub(crate) fn failure(&self, problem: &str) -> anyhow::Error {
         let text = std::fs::read(&self.log_file).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<&str> = text.lines().rev().take(10).collect();
-        lines.into_iter().rev().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n")
+        lines.into_iter().rev().for_each(|line| warn(&format!("  {line}")));
+        anyhow!("{} {problem}; see {}", self.name, shown(&self.log_file))
     }
 }
 
@@ -132,9 +136,7 @@ pub(crate) fn find(binary: &str) -> anyhow::Result<PathBuf> {
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).map(|dir| dir.join(binary)).find(|file| file.is_file());
-    found.ok_or_else(|| {
-        anyhow!("{binary} is neither beside dfs ({}) nor in PATH: build or install it", beside.display())
-    })
+    found.ok_or_else(|| anyhow!("cannot find {binary} at {} or in PATH; install it", beside.display()))
 }
 
 /// Writes a small run-time file whole: pid files and the like are read by others while we write.

@@ -9,7 +9,7 @@ use crate::connect::Target;
 /// The cluster that was asked, if one was.
 pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterId> {
     if let Err(error) = target.addr(None) {
-        findings.advice("cluster", error.to_string(), "a cluster was not looked at");
+        findings.advice("cluster", error.to_string(), "the cluster checks were skipped");
         return None;
     }
     let asked = target.ask(&ClusterStatus {}, None).and_then(|status| {
@@ -27,7 +27,7 @@ pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterId
             Some(status.cluster)
         }
         Err(error) => {
-            let todo = "is it running, at this address, and does a firewall let its port through?";
+            let todo = "check the master's address and the firewall";
             findings.wrong("master", format!("{error:#}"), todo);
             None
         }
@@ -36,48 +36,70 @@ pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterId
 
 fn judge(status: &ClusterReport, servers: &ServerReports, ours: &str, findings: &mut Findings) {
     match &status.hold {
-        Some(why) => {
-            findings.wrong("master", format!("is on hold: {why}"), "`dfs recover`, docs/recovery.md")
-        }
+        Some(why) => findings.wrong(
+            "master",
+            format!("is on hold: {why}"),
+            "run `dfs recover`; see docs/guide/disaster-recovery.md",
+        ),
         None => findings.good("master", format!("serves cluster {}", status.cluster)),
     }
-    let mut versions = vec![("this dfs", ours), ("the master", status.version.as_str())];
+    let mut versions = vec![("dfs command", ours), ("master", status.version.as_str())];
     versions.extend(servers.servers.iter().filter(|s| s.up).map(|s| (s.name.as_str(), s.version.as_str())));
     if versions.iter().all(|(_, version)| *version == ours) {
         findings.good("versions", format!("all {ours} (master and chunk servers; clients are not checked)"));
     } else {
         let found: Vec<String> = versions.iter().map(|(who, version)| format!("{who} {version}")).collect();
-        findings.advice("versions", found.join(", "), "bring them to one: docs/operations.md, Upgrade");
+        findings.advice(
+            "versions",
+            found.join(", "),
+            "upgrade all machines to the same version; see docs/guide/install.md",
+        );
     }
     for server in servers.servers.iter().filter(|server| !server.is_gone()) {
         let what = format!("server {}", server.name);
         let failed = server.disks.iter().find_map(|disk| Some((&disk.path, disk.failed.as_ref()?)));
         match failed {
-            _ if !server.up && server.maintenance_ms.is_some() => findings.good(&what, "is away on purpose"),
+            _ if server.waiting => {
+                findings.advice(&what, "is waiting for the master's hold to end", "run `dfs recover`")
+            }
+            _ if !server.up && server.maintenance_ms.is_some() => {
+                findings.good(&what, "is down for maintenance")
+            }
             _ if !server.up => findings.wrong(
                 &what,
                 "is down",
-                "start it; if it won't come back, drain it: docs/operations.md, Replace a server",
+                "start the server, or remove it if it is lost; see docs/guide/operations.md",
             ),
             Some((path, why)) => findings.wrong(
                 &what,
-                format!("its disk {path} failed: {why}"),
-                "replace it: docs/operations.md, Replace a disk",
+                format!("disk {path} failed: {why}"),
+                "replace the disk; see docs/guide/operations.md",
             ),
-            None => findings.good(&what, "is up, all disks too"),
+            None => findings.good(&what, "is up with no failed disks"),
         }
     }
-    chunks(status, findings);
+    // Servers cannot report their replicas during a hold.
+    if status.hold.is_none() {
+        chunks(status, findings);
+    }
 }
 
 fn chunks(status: &ClusterReport, findings: &mut Findings) {
     let worst = [
-        (status.chunks_unavailable, "chunks are on no server that is up", "start those; `dfs damaged`"),
-        (status.blocks_hopeless, "blocks have no good copy", "`dfs damaged`, docs/recovery.md"),
+        (
+            status.chunks_unavailable,
+            "chunks are unavailable",
+            "start the servers that are down; `dfs damaged` lists the files",
+        ),
+        (
+            status.blocks_hopeless,
+            "blocks are unrecoverable",
+            "run `dfs damaged`; see docs/guide/disaster-recovery.md",
+        ),
         (
             status.chunks_below_goal,
             "chunks have fewer replicas than their goal",
-            "`dfs status` until it is 0",
+            "follow the repair with `dfs status`",
         ),
     ];
     match worst.into_iter().find(|(count, ..)| *count > 0) {

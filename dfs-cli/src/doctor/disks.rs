@@ -42,11 +42,11 @@ pub(super) fn look(etc: &Path, cluster: Option<ClusterId>, findings: &mut Findin
         let Options { disk: disks, listen } = match options("dfs-chunkserver", &file) {
             Ok(options) => options,
             Err(error) => {
-                findings.wrong(&what, error.to_string(), "mend the file: the server does not start with it");
+                findings.wrong(&what, error.to_string(), "correct the file; the server cannot start with it");
                 continue;
             }
         };
-        findings.good(&what, format!("is understood, {} disks", disks.len()));
+        findings.good(&what, format!("is valid (disks: {})", disks.len()));
         processes::port("dfs-chunkserver", &file, &listen, port::CHUNK_SERVER, findings);
         let writable = writable(etc, &name);
         for disk in disks {
@@ -91,33 +91,42 @@ fn of_disk(
     let meta = match std::fs::metadata(disk) {
         Ok(meta) => meta,
         Err(error) => {
-            return findings.wrong(&what, error.to_string(), "mount it there, or take it out of the file");
+            return findings.wrong(
+                &what,
+                error.to_string(),
+                "mount the disk, or remove it from the configuration",
+            );
         }
     };
     if let Some(fs) = unfit(disk) {
-        return findings.wrong(&what, format!("is on {fs}"), "give the server an ext4 or XFS file system");
+        return findings.wrong(&what, format!("is on {fs}"), "use an ext4 or XFS filesystem");
     }
     if !writable.iter().any(|dir| disk.starts_with(dir)) {
-        let todo = format!("`systemctl edit {UNIT}{name}`: [Service] ReadWritePaths={}", disk.display());
-        return findings.wrong(&what, "its unit must not write there", &todo);
+        let todo =
+            format!("run `systemctl edit {UNIT}{name}` and add [Service] ReadWritePaths={}", disk.display());
+        return findings.wrong(&what, "is read-only for the systemd unit", &todo);
     }
     if let Some(user) = user.filter(|user| *user != meta.uid()) {
-        let todo = format!("once it is mounted: chown {USER}: {}", disk.display());
+        let todo = format!("mount the disk, then run `chown {USER}: {}`", disk.display());
         return findings.wrong(&what, format!("belongs to user {}, not {user}", meta.uid()), &todo);
     }
     match (label(disk), cluster) {
         (Some(label), Some(cluster)) if label.cluster != cluster => {
-            let found = format!("is of cluster {}, and the master of {cluster}", label.cluster);
-            return findings.wrong(&what, found, "name its own master in the file, or give an empty disk");
+            let found = format!("belongs to cluster {}, but the master serves {cluster}", label.cluster);
+            return findings.wrong(
+                &what,
+                found,
+                "correct `master` in the configuration, or use an empty disk",
+            );
         }
         (Some(_) | None, _) => {}
     }
     let above = disk.parent().and_then(|dir| std::fs::metadata(dir).ok());
     if above.is_some_and(|above| above.dev() == meta.dev()) {
-        let todo = "mount a disk there: on the system's own one, whatever fills that fills it too";
-        return findings.advice(&what, "is no mount of its own", todo);
+        let todo = "mount a dedicated disk; other applications can fill a shared filesystem";
+        return findings.advice(&what, "is not a mount point", todo);
     }
-    findings.good(&what, "can be used");
+    findings.good(&what, "is usable");
 }
 
 fn unfit(disk: &Path) -> Option<&'static str> {

@@ -6,7 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use super::Findings;
-use crate::connect::mount_points;
+use crate::mounts::{Mount, of_dfs};
+use crate::output::shown;
 
 /// A mount that is well answers in a fraction of it.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -23,20 +24,20 @@ fn fuse(etc: &Path, findings: &mut Findings) {
         Err(error) => findings.wrong(
             "/dev/fuse",
             error.to_string(),
-            "to mount here: `modprobe fuse`, and in a container let it have the device",
+            "run `modprobe fuse`; in a container, pass the device through",
         ),
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     if std::env::split_paths(&path).any(|dir| dir.join("fusermount3").is_file()) {
-        findings.good("fusermount3", "is there");
+        findings.good("fusermount3", "is installed");
     } else {
-        findings.advice("fusermount3", "not in PATH", "to mount as another user than root: install fuse3");
+        findings.advice("fusermount3", "not in PATH", "install fuse3 to allow mounts by non-root users");
     }
     let conf = std::fs::read_to_string(etc.join("fuse.conf")).unwrap_or_default();
     if conf.lines().any(|line| line.trim() == "user_allow_other") {
         findings.good("fuse.conf", "has user_allow_other");
     } else {
-        let todo = "for mounts that are not root's and that others use (allow_other): add that line";
+        let todo = "add this line if non-root users need to mount with allow_other";
         findings.advice("fuse.conf", "has no user_allow_other", todo);
     }
 }
@@ -50,28 +51,28 @@ fn clock(findings: &mut Findings) {
     if state < 0 || timex.status & libc::STA_UNSYNC != 0 {
         findings.advice(
             "clock",
-            "the kernel says that nothing keeps it right",
-            "times of files come from it, safety does not: run chrony or systemd-timesyncd",
+            "is not synchronized",
+            "run chrony or systemd-timesyncd; the clock affects file timestamps, not data safety",
         );
     } else {
-        findings.good("clock", "is kept right");
+        findings.good("clock", "is synchronized");
     }
 }
 
 fn mounts(findings: &mut Findings) {
-    for at in mount_points().unwrap_or_default() {
-        let what = format!("mount {at}");
-        match answers(PathBuf::from(&at)) {
-            Some(Ok(())) => findings.good(&what, "answers"),
+    for Mount { at, .. } in of_dfs().unwrap_or_default() {
+        let what = format!("mount {}", shown(&at));
+        match answers(at) {
+            Some(Ok(())) => findings.good(&what, "is responding"),
             Some(Err(error)) => findings.wrong(
                 &what,
                 error.to_string(),
-                "its dfs-fuse is gone: `umount -l` it and mount it again; its log says why",
+                "check the client's log; if dfs-fuse has exited, run `umount -l` and mount again",
             ),
             None => findings.wrong(
                 &what,
-                format!("no answer within {} s", PATIENCE.as_secs()),
-                "it waits for its cluster: `dfs --master ... status` says what of that is away",
+                format!("no response within {} s", PATIENCE.as_secs()),
+                "run `dfs status` to check the master and the chunk servers",
             ),
         }
     }

@@ -51,7 +51,7 @@ pub(super) fn check(cluster: ClusterId, mut servers: Vec<&ServerReport>, finding
                 );
             }
             Ok(reached) => {
-                findings.good(&what, format!("{at} is reached from here"));
+                findings.good(&what, format!("{at} is reachable from this machine"));
                 if servers.len() > 1 {
                     judge_peers(server, reached, &servers, &boots, findings);
                 }
@@ -81,7 +81,8 @@ fn judge_peers(
     let results = match reached.peers {
         Ok(results) => results,
         Err(error) if matches!(error.downcast_ref(), Some(CallError::Status(Status::WrongRole, _))) => {
-            let todo = "upgrade it: this version also cannot replicate to servers that advertise a name";
+            let todo =
+                "upgrade the server: this version also cannot replicate to servers that advertise a name";
             return findings.advice(&what, "not checked: the server is too old for this check", todo);
         }
         Err(error) => {

@@ -10,8 +10,13 @@ use super::Findings;
 
 /// Programs whose processes are looked at, and how many files each may have to open on a busy machine: what its unit gives it, but
 /// for a chunk server, which goes on with fewer and opens them again and again.
-const DAEMONS: [(&str, u64); 4] =
-    [("dfs-master", 4_096), ("dfs-chunkserver", 65_536), ("dfs-fuse", 4_096), ("mount.dfs", 4_096)];
+const DAEMONS: [(&str, u64); 5] = [
+    ("dfs-master", 4_096),
+    ("dfs-chunkserver", 65_536),
+    ("dfs-fuse", 4_096),
+    ("mount.dfs", 4_096),
+    ("mount.fuse.dfs", 4_096),
+];
 
 /// A process that uses so many of ten of its descriptors is soon out of them.
 const NEARLY_ALL: u64 = 8;
@@ -37,7 +42,7 @@ pub(super) fn master(etc: &Path, findings: &mut Findings) {
         Err(error) => findings.wrong(
             &file.display().to_string(),
             error.to_string(),
-            "mend the file: the master does not start with it",
+            "correct the file; the master cannot start with it",
         ),
     }
 }
@@ -49,23 +54,23 @@ pub(super) fn port(daemon: &str, file: &Path, listen: &str, default_port: u16, f
     let listen = match local_addr(listen, default_port) {
         Ok(addr) => addr,
         Err(error) => {
-            let todo = format!("give an address of this machine as `listen` in {}", file.display());
+            let todo = format!("set `listen` to a local address in {}", file.display());
             return findings.wrong(&what, error.to_string(), &todo);
         }
     };
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(std::fs::read_to_string);
-    let Some(socket) = tables.iter().flatten().find_map(|table| listener(table, listen.port())) else {
-        let todo = format!("{} is for a {daemon} that does not run: start it if it should", file.display());
-        return findings.advice(&what, "nobody listens", &todo);
+    let Some(socket) = listening_socket(listen.port()) else {
+        let todo =
+            format!("{} configures a {daemon} that is not running; start it if needed", file.display());
+        return findings.advice(&what, "has no listener", &todo);
     };
     match owner(socket) {
-        Some((_, name)) if name == daemon => findings.good(&what, format!("is {daemon}'s")),
+        Some((_, name)) if name == daemon => findings.good(&what, format!("is in use by {daemon}")),
         Some((pid, name)) => findings.wrong(
             &what,
-            format!("is taken by {name}, process {pid}"),
-            &format!("end that, or give another `listen` in {}", file.display()),
+            format!("is in use by {name}, process {pid}"),
+            &format!("stop that process, or change `listen` in {}", file.display()),
         ),
-        None => findings.advice(&what, "is taken", "run this as root to learn by whom"),
+        None => findings.advice(&what, "is in use", "run as root to identify the process"),
     }
 }
 
@@ -74,6 +79,12 @@ fn local_addr(listen: &str, default_port: u16) -> anyhow::Result<SocketAddr> {
     let addrs = Endpoint::parse(listen, default_port)?.socket_addrs()?;
     let local = addrs.into_iter().find(|addr| TcpListener::bind((addr.ip(), 0)).is_ok());
     local.ok_or_else(|| anyhow::anyhow!("is not an address of this machine"))
+}
+
+/// Returns the inode of a socket that listens on `port`.
+pub(crate) fn listening_socket(port: u16) -> Option<u64> {
+    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(std::fs::read_to_string);
+    tables.iter().flatten().find_map(|table| listener(table, port))
 }
 
 /// The process that has a socket.
@@ -97,7 +108,7 @@ fn listener(table: &str, port: u16) -> Option<u64> {
 }
 
 /// All processes, with the names of their programs.
-fn processes() -> impl Iterator<Item = (u32, String)> {
+pub(crate) fn processes() -> impl Iterator<Item = (u32, String)> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
@@ -115,7 +126,7 @@ pub(super) fn limits(findings: &mut Findings) {
         // Another user's are not shown.
         let open = std::fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count) as u64;
         let (what, found) = (format!("{name} {pid}"), format!("has {open} of {limit} files open"));
-        let todo = "give it more: LimitNOFILE= in its unit, or `ulimit -n` where it is started by hand";
+        let todo = "raise the limit with LimitNOFILE= in the systemd unit, or with `ulimit -n`";
         if open.saturating_mul(10) >= limit.saturating_mul(NEARLY_ALL) {
             findings.wrong(&what, found, todo);
         } else if limit < *wanted {

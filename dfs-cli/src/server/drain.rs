@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use dfs_proto::meta::{DrainServer, ServerList, ServerReport, ServerStake};
+use dfs_proto::words::printable;
 
-use super::{LOOK_EVERY, find};
+use super::LOOK_EVERY;
 use crate::clock::Stopwatch;
 use crate::connect::Target;
 use crate::output::{bytes, span};
@@ -17,46 +18,51 @@ const ESTIMATE_AFTER: Duration = Duration::from_secs(3);
 pub(super) fn begin(target: &Target, server: &ServerReport, force: bool) -> anyhow::Result<()> {
     order(target, server, true, force)?;
     let server = look(target, server)?;
-    println!("{} is being drained: {}", server.name, left(&server, None));
+    println!("{} is being drained: {}", printable(&server.name), left(&server, None));
     Ok(())
 }
 
 pub(super) fn end(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
     order(target, server, false, false)?;
-    println!("{} takes replicas again: {} are still there", server.name, server.replicas);
+    println!("{} accepts replicas again and currently holds {}", printable(&server.name), server.replicas);
     Ok(())
 }
 
 fn order(target: &Target, server: &ServerReport, drain: bool, force: bool) -> anyhow::Result<()> {
+    let verb = if drain { "drain" } else { "undrain" };
     let report = target
         .ask(&DrainServer { server: server.addr.num, drain, force }, None)
-        .with_context(|| format!("{} is not drained", server.name))?;
+        .with_context(|| format!("cannot {verb} {}", server.name))?;
     match report.refused {
-        Some(why) => bail!("{} is not drained: {why}", server.name),
+        Some(why) => bail!("cannot {verb} {}: {why}", server.name),
         None => Ok(()),
     }
 }
 
 fn look(target: &Target, server: &ServerReport) -> anyhow::Result<ServerReport> {
-    find(&target.ask(&ServerList {}, None)?, &server.addr.num.to_string())
+    let servers = target.ask(&ServerList {}, None)?.servers;
+    // A removed server leaves the list once it is empty.
+    let empty =
+        || ServerReport { replicas: 0, draining: true, removable: true, stake: None, ..server.clone() };
+    Ok(servers.into_iter().find(|report| report.addr.num == server.addr.num).unwrap_or_else(empty))
 }
 
 /// Says how far it is until nothing counts on it.
 pub(super) fn follow(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
     let (watch, first) = (Stopwatch::start(), look(target, server)?.replicas);
     let mut last = (0, String::new());
-    let progress = Progress::of(format!("emptying {}", server.name), first);
+    let progress = Progress::of(format!("draining {}", printable(&server.name)), first);
     loop {
         let report = look(target, server)?;
         if !report.draining {
-            bail!("{} is not drained any more", server.name);
+            bail!("the drain of {} was cancelled", server.name);
         }
         if report.removable {
             drop(progress);
-            println!("{} holds nothing that counts: it is safe to remove", server.name);
+            println!("{} is drained: it is safe to remove", printable(&server.name));
             if report.given_up > 0 {
                 println!(
-                    "replicas of {} chunks that were given up are left there for a person to look at",
+                    "it still has replicas of {} discarded chunks, kept for manual recovery",
                     report.given_up
                 );
             }
@@ -70,7 +76,7 @@ pub(super) fn follow(target: &Target, server: &ServerReport) -> anyhow::Result<(
             if progress.is_seen() { last.1 != stops } else { last != (report.replicas, stops.clone()) };
         if news {
             let lines = [left(&report, estimate), stops.clone()];
-            progress.print(lines.join("\n").trim_end());
+            lines.iter().flat_map(|text| text.lines()).for_each(|line| progress.print(line));
         }
         last = (report.replicas, stops);
         std::thread::sleep(LOOK_EVERY);
@@ -96,10 +102,10 @@ fn left(server: &ServerReport, estimate: Option<Duration>) -> String {
 fn what_stops(server: &ServerReport) -> Option<String> {
     let ServerStake { no_server, no_space, no_disk, unready, .. } = server.stake?;
     let why = [
-        (no_server, "have no other place: every server that takes replicas has them; add a server"),
-        (no_space, "have no other place: the other servers have no room; add a disk or a server"),
-        (no_disk, "have no other place: no disk of the other servers takes writes; see `dfs server list`"),
-        (unready, "are being recovered, or wait for their servers to be up"),
+        (no_server, "cannot move: every available server already has a replica; add a server"),
+        (no_space, "cannot move: the other servers are full; add a disk or a server"),
+        (no_disk, "cannot move: the other servers have no writable disk; see `dfs server list`"),
+        (unready, "are being recovered or waiting for a server"),
     ];
     let said: Vec<String> = why
         .iter()

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use dfs_proto::meta::{MaintainServer, OrderReport, ServerList, ServerReport};
+use dfs_proto::words::printable;
 
 use super::{LOOK_EVERY, find};
 use crate::clock::Deadline;
@@ -25,20 +26,20 @@ pub(super) fn begin(
     let for_ms = u64::try_from(how_long.as_millis()).unwrap_or(u64::MAX);
     let report = order(target, server, Some(for_ms), force)?;
     println!(
-        "{} is in maintenance for {}: {} replicas are kept for its return, and it gets nothing new",
-        server.name,
+        "{} is in maintenance for {}: its {} replicas are not re-replicated, and it receives no new ones",
+        printable(&server.name),
         span(for_ms),
         server.replicas
     );
-    report.notes.iter().for_each(|note| println!("{note}"));
+    report.notes.iter().for_each(|note| println!("{}", printable(note)));
     if server.up { hand_over(target, server) } else { Ok(()) }
 }
 
 pub(super) fn end(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
     order(target, server, None, false)?;
-    println!("{} is no longer in maintenance", server.name);
+    println!("{} is no longer in maintenance", printable(&server.name));
     if !server.up {
-        println!("it is down: what it has is made anew elsewhere unless it comes back soon");
+        println!("it is down: its chunks will be re-replicated unless it returns soon");
     }
     Ok(())
 }
@@ -49,18 +50,19 @@ fn order(
     for_ms: Option<u64>,
     force: bool,
 ) -> anyhow::Result<OrderReport> {
+    let verb = if for_ms.is_some() { "start" } else { "end" };
     let report = target
         .ask(&MaintainServer { server: server.addr.num, for_ms, force }, None)
-        .with_context(|| format!("{}: nothing was changed", server.name))?;
+        .with_context(|| format!("cannot {verb} maintenance of {}", server.name))?;
     match report.refused {
-        Some(why) => bail!("{}: nothing was changed: {why}", server.name),
+        Some(why) => bail!("cannot {verb} maintenance of {}: {why}", server.name),
         None => Ok(report),
     }
 }
 
 /// Waits until it numbers no writes any more.
 fn hand_over(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
-    let _shown = Progress::show("primaries hand over");
+    let _shown = Progress::show("moving primaries to other servers");
     let (limit, mut first) = (Deadline::after(HAND_OVER), None);
     loop {
         let reports = target.ask(&ServerList {}, None)?;
@@ -71,9 +73,7 @@ fn hand_over(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
             return Ok(());
         }
         if limit.passed() {
-            println!(
-                "it still leads {leads} chunks that are written: stopping it now makes their writers wait"
-            );
+            println!("it is still the primary of {leads} open chunks; stopping it now delays their writers");
             return Ok(());
         }
         std::thread::sleep(LOOK_EVERY);

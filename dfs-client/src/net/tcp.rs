@@ -92,7 +92,7 @@ impl Net for TcpNet {
         }
         let turn = inner.next_master.fetch_add(1, Ordering::Relaxed) % masters.len();
         let master = Endpoint::parse(&masters[turn], port::MASTER).map_err(|error| {
-            log::warn!("master: {error}");
+            log::warn!("cannot connect to the master: {error}");
             unreachable
         })?;
         let cluster = inner.config.cluster.or_else(|| inner.found.get().copied());
@@ -111,7 +111,7 @@ impl Net for TcpNet {
         let (conn, welcome) = master.dial(connect).await.map_err(|error| {
             let level =
                 if matches!(error, DialError::Lookup(_)) { log::Level::Warn } else { log::Level::Debug };
-            log::log!(level, "master: {error}");
+            log::log!(level, "cannot connect to the master: {error}");
             endpoint_error(&error)
         })?;
         // The first cluster that replies is the only one accepted afterwards.
@@ -158,11 +158,11 @@ impl Inner {
                 // before the one that is meant now.
                 Err(error) if error.proves_death() => return Err(NetError::Unreachable { dead: true }),
                 // The path may be of another container, or not ours to open: TCP reaches it all the same.
-                Err(error) => log::debug!("chunk server {}: {error}", addr.num),
+                Err(error) => log::debug!("cannot connect to chunk server {}: {error}", addr.num),
             }
         }
         self.resolver.get(&self.servers, &addr.tcp).await.map_err(|error| {
-            log::debug!("chunk server {}: {error}", addr.num);
+            log::debug!("cannot connect to chunk server {}: {error}", addr.num);
             endpoint_error(&error)
         })
     }
@@ -177,7 +177,7 @@ impl Handler for MasterHandler {
     fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
         let op = frame.header.op;
         if self.notices.try_send(Notice::Frame(LinkId(conn.id()), frame)).is_err() {
-            log::warn!("{op:?} from the master was dropped: too many are waiting");
+            log::warn!("dropped a {op:?} message from the master: the queue is full");
         }
         drop(reply);
     }

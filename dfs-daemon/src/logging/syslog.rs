@@ -24,7 +24,7 @@ fn open(name: &'static CStr) {
 /// One line from a process that has no logger.
 pub fn say(name: &'static CStr, level: log::Level, text: &str) {
     open(name);
-    send(c_int::from(super::severity(level)), text.as_bytes());
+    send(c_int::from(super::severity(level)), dfs_proto::words::printable(text.trim_end()).as_bytes());
 }
 
 fn send(severity: c_int, text: &[u8]) {

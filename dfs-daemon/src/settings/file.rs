@@ -10,14 +10,16 @@ use super::{key_of, known};
 /// Why a file is of no use. Each says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    #[error("{}: {source}: give a file that this user can read with --config", path.display())]
+    #[error("cannot read {}: {source}; check the --config path and its permissions", path.display())]
     Unreadable { path: PathBuf, source: std::io::Error },
-    #[error("{}: not TOML: {wrong}", path.display())]
+    #[error("{}: invalid TOML: {wrong}", path.display())]
     Syntax { path: PathBuf, wrong: String },
-    #[error("{}: unknown key {key:?}; known are: {known}", path.display())]
+    #[error("{}: unknown key {key:?}; valid keys: {known}", path.display())]
     Unknown { path: PathBuf, key: String, known: String },
-    #[error("{}: {key}: {found} where {wanted} belongs", path.display())]
+    #[error("{}: {key}: expected {wanted}, found {found}", path.display())]
     Kind { path: PathBuf, key: String, found: &'static str, wanted: &'static str },
+    #[error("{}: {first} and {second} are the same option; remove one", path.display())]
+    Duplicate { path: PathBuf, first: String, second: String },
 }
 
 /// One key of a file.
@@ -34,22 +36,65 @@ pub(super) struct Entry {
 }
 
 pub(super) fn read(path: &Path, command: &Command) -> Result<Vec<Entry>, FileError> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|source| FileError::Unreadable { path: path.to_owned(), source })?;
-    let table: Table = text.parse().map_err(|error: toml::de::Error| FileError::Syntax {
-        path: path.to_owned(),
-        wrong: format!("{}{}", place(&text, error.span()), error.message()),
-    })?;
-    table.iter().map(|(key, value)| entry(path, command, key, value)).collect()
+    let bytes =
+        std::fs::read(path).map_err(|source| FileError::Unreadable { path: path.to_owned(), source })?;
+    let syntax = |wrong| FileError::Syntax { path: path.to_owned(), wrong };
+    let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    let text = text.ok_or_else(|| syntax("unsupported encoding; save the file as UTF-8".to_owned()))?;
+    let table: Table = text.parse().map_err(|error| syntax(explain(&text, &error)))?;
+    let mut entries: Vec<Entry> = Vec::new();
+    for (key, value) in &table {
+        let entry = entry(path, command, key, value)?;
+        if let Some(first) = entries.iter().find(|first| first.id == entry.id) {
+            return Err(FileError::Duplicate {
+                path: path.to_owned(),
+                first: first.key.clone(),
+                second: entry.key,
+            });
+        }
+        entries.push(entry);
+    }
+    Ok(entries)
 }
 
-fn place(text: &str, span: Option<std::ops::Range<usize>>) -> String {
-    let before = span.and_then(|span| text.get(..span.start));
-    before.map_or_else(String::new, |before| format!("line {}: ", before.matches('\n').count() + 1))
+/// Describes a syntax error. For an unquoted value such as `64M`, it shows the corrected line.
+fn explain(text: &str, error: &toml::de::Error) -> String {
+    let Some(before) = error.span().and_then(|span| text.get(..span.start)) else {
+        return error.message().to_owned();
+    };
+    let index = before.matches('\n').count();
+    let line = text.lines().nth(index).and_then(|line| line.split('#').next()).unwrap_or_default();
+    let needs_quotes = |value: &str| {
+        !value.is_empty() && !value.contains(['"', '\'', '[', '{']) && value.parse::<Value>().is_err()
+    };
+    match line.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
+        Some((key, value)) if needs_quotes(value) => {
+            format!(
+                "line {}: the value needs quotes: {key} = {:?}",
+                index + 1,
+                value.trim_matches(['“', '”'])
+            )
+        }
+        _ => format!("line {}: {}", index + 1, error.message()),
+    }
+}
+
+/// Returns whether `key` is the option's name or one of its aliases.
+fn is_named(arg: &Arg, key: &str) -> bool {
+    key_of(arg) == key || arg.get_all_aliases().is_some_and(|aliases| aliases.contains(&key))
+}
+
+/// Accepts a boolean, also as a string such as `"yes"` or `"OFF"`.
+fn switch(value: &Value) -> Option<bool> {
+    value.as_bool().or_else(|| match value.as_str()?.trim().to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" => Some(true),
+        "false" | "no" | "off" => Some(false),
+        _ => None,
+    })
 }
 
 fn entry(path: &Path, command: &Command, key: &str, value: &Value) -> Result<Entry, FileError> {
-    let arg = known(command).find(|arg| key_of(arg) == key).ok_or_else(|| FileError::Unknown {
+    let arg = known(command).find(|arg| is_named(arg, key)).ok_or_else(|| FileError::Unknown {
         path: path.to_owned(),
         key: key.to_owned(),
         known: known(command).map(key_of).collect::<Vec<_>>().join(", "),
@@ -68,10 +113,8 @@ fn entry(path: &Path, command: &Command, key: &str, value: &Value) -> Result<Ent
     };
     let (mut options, mut operands) = (Vec::new(), Vec::new());
     if matches!(arg.get_action(), ArgAction::SetTrue) {
-        match value {
-            Value::Boolean(true) => options.push(shown.clone()),
-            Value::Boolean(false) => {}
-            _ => return Err(kind("true or false")),
+        if switch(value).ok_or_else(|| kind("true or false"))? {
+            options.push(shown.clone());
         }
     } else {
         let values = texts(arg, value).map_err(kind)?;
@@ -97,7 +140,9 @@ fn text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Integer(number) => Some(number.to_string()),
-        Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) | Value::Array(_) | Value::Table(_) => None,
+        // Keeps the decimal point, so that `1.0` is not mistaken for 1%.
+        Value::Float(number) => Some(format!("{number:?}")),
+        Value::Boolean(_) | Value::Datetime(_) | Value::Array(_) | Value::Table(_) => None,
     }
 }
 

@@ -26,7 +26,8 @@ pub(super) fn toml(command: &Command, matches: &ArgMatches, from_file: Option<&[
             // Writing to a string cannot fail.
             let _ = writeln!(out, "# {}", help.to_string().replace('\n', "\n# "));
         }
-        let in_file = from_file.is_some_and(|entries| entries.iter().any(|entry| entry.key == key));
+        let in_file =
+            from_file.is_some_and(|entries| entries.iter().any(|entry| arg.get_id() == entry.id.as_str()));
         let origin = match matches.value_source(arg.get_id().as_str()) {
             _ if in_file => "the file",
             Some(ValueSource::CommandLine) => "the command line",

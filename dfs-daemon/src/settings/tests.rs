@@ -25,7 +25,7 @@ struct Run {
     /// Where
     #[arg(long)]
     data: PathBuf,
-    #[arg(long, default_value_t = 6000, value_parser = clap::value_parser!(u64).range(500..=60_000))]
+    #[arg(long, alias = "lease", default_value_t = 6000, value_parser = clap::value_parser!(u64).range(500..=60_000))]
     lease_ms: u64,
     #[arg(long = "label")]
     labels: Vec<String>,
@@ -102,8 +102,10 @@ fn what_is_wrong_is_said_with_the_file_and_the_key() {
         ("data = '/d'\nlease-ms = 1\n", "1 is not in 500..=60000"),
         ("data = '/d'\nlease-ms = 'soon'\n", "invalid digit"),
         ("data = '/d'\nlease-ms = true\n", "a string or a number"),
-        ("data = ['/d']\n", "an array where"),
-        ("data = '/d'\nquiet = 1\n", "true or false belongs"),
+        ("data = ['/d']\n", "found an array"),
+        ("lease-ms = 90s # comment\n", "lease-ms = \"90s\""),
+        ("lease-ms = 700\nlease = 800\n", "the same option"),
+        ("data = '/d'\nquiet = 1\n", "expected true or false"),
         ("data = '/d'\nquiet = \n", "line 2"),
         ("data = '/d'\nlog-level = 'loud'\n", "log-level"),
     ] {
@@ -136,8 +138,17 @@ fn a_second_reading_says_what_changed() {
     file.write_all(b"name = 'n'\nlease-ms = 1000\n").unwrap();
     let (_, changes) = settings.read_again().unwrap();
     // The command line still wins over the file.
-    let name = Change { key: "name".into(), from: "nothing".into(), to: "\"n\"".into() };
+    let name = Change { key: "name".into(), from: "unset".into(), to: "\"n\"".into() };
     assert_eq!(changes, std::slice::from_ref(&name));
     settings.took(&name);
     assert_eq!(settings.read_again().unwrap().1, []);
+}
+
+#[test]
+fn aliases_and_windows_files_are_accepted() {
+    let from = file("\u{feff}data = '/d'\r\nlease = 700\r\nquiet = 'Yes'\r\nname = 1.5\r\n");
+    let printed = read_with(from.path(), &["--print-config"]).unwrap().printed.unwrap();
+    for line in ["lease-ms = 700 # the file", "quiet = true", "name = \"1.5\""] {
+        assert!(printed.contains(line), "{printed}");
+    }
 }

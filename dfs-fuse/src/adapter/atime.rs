@@ -1,5 +1,5 @@
-//! Times of access on a mount with `relatime`. The kernel leaves them to us, and says nothing of what it answers out of its own
-//! memory: so it is made to read anew what is due, and the first read of each descriptor moves the time.
+//! Access times with `relatime` and `strictatime`. The kernel leaves them to the filesystem and does not report cached
+//! reads. With `relatime`, an open drops the cache if an update is due. With `strictatime`, reads bypass the cache.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -10,6 +10,7 @@ use dfs_proto::meta::Attr;
 use super::Shared;
 use super::time::shown;
 use crate::clock;
+use crate::config::Atime;
 
 /// An older time moves although nothing has changed, as on Linux's own filesystems.
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -24,32 +25,42 @@ fn is_due(attr: &Attr, now: SystemTime) -> bool {
 }
 
 impl Shared {
+    pub(super) fn is_strictatime(&self) -> bool {
+        self.mount_flags.get().atime == Atime::Strict
+    }
+
     /// Whether reading through a descriptor with these flags of open(2) is an access.
     pub(super) fn notes_access(&self, flags: i32) -> bool {
-        self.relatime && flags & libc::O_NOATIME == 0 && flags & libc::O_ACCMODE != libc::O_WRONLY
+        let mount = self.mount_flags.get();
+        mount.atime != Atime::Never
+            && !mount.read_only
+            && flags & libc::O_NOATIME == 0
+            && flags & libc::O_ACCMODE != libc::O_WRONLY
     }
 
     /// Whether a read would move the time, for all that is known here.
     pub(super) fn atime_may_be_due(&self, ino: Ino) -> bool {
-        self.client.try_getattr(ino).is_none_or(|attr| is_due(&attr, clock::wall()))
+        self.is_strictatime() || self.client.try_getattr(ino).is_none_or(|attr| is_due(&attr, clock::wall()))
     }
 
     /// Before a read is answered, after which the kernel asks for the time anew. No read fails for it.
     pub(super) async fn access(self: &Arc<Self>, ino: Ino) {
-        if self.atime_may_be_due(ino) {
+        if self.notes_access(libc::O_RDONLY) && self.atime_may_be_due(ino) {
             drop(tokio::time::timeout(WAIT, tokio::spawn(Arc::clone(self).move_atime(ino))).await);
         }
     }
 
     async fn move_atime(self: Arc<Self>, ino: Ino) {
         let moved = match self.client.getattr(ino).await {
-            Ok(attr) if is_due(&attr, clock::wall()) => self.client.accessed(ino).await,
+            Ok(attr) if self.is_strictatime() || is_due(&attr, clock::wall()) => {
+                self.client.accessed(ino).await
+            }
             Ok(_) => return,
             Err(error) => Err(error),
         };
         self.inodes.changed(ino);
         if let Err(error) = moved {
-            log::debug!("inode {ino}: its time of access stays: {error}");
+            log::debug!("inode {ino}: cannot update atime: {error}");
         }
     }
 }

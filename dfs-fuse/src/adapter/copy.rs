@@ -35,7 +35,7 @@ pub(crate) fn copy(
     // Who is let go before the end may write there anew: nothing is copied over that.
     let (waits, mut let_go) = oneshot::channel::<Infallible>();
     let operation = async move {
-        if source.first_access() {
+        if source.is_access(then.is_strictatime()) {
             Box::pin(then.access(source.ino())).await;
             then.callbacks.attributes(source.ino()).await;
         }
@@ -44,7 +44,9 @@ pub(crate) fn copy(
         let (from, to) = ((&*source, from.offset), (&*target, to.offset));
         let copied = then.client.copy(from, to, len.min(COPY_MAX), &mut let_go).await;
         then.inodes.written(ino, copied.map_or(0, |copied| to.1.saturating_add(copied)));
-        copied.map(|copied| usize::try_from(copied).unwrap_or(usize::MAX))
+        let copied = copied?;
+        then.sync_inode(ino, Some(&target)).await?;
+        Ok(usize::try_from(copied).unwrap_or(usize::MAX))
     };
     let answer = move |result| {
         drop(waits);

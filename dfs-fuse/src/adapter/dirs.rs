@@ -18,11 +18,16 @@ use crate::clock;
 use crate::inodes::{CHANGE_MEMORY, NameHash};
 
 pub(crate) fn opendir(shared: &Arc<Shared>, ino: Ino, flags: i32, reply: ReplyOpen) {
-    let cache = shared.listed.take(ino, |dir, told| shared.name_ttl(dir, told));
+    let notes_access = !shared.mount_flags.get().nodiratime && shared.notes_access(flags);
+    let cache = if notes_access && shared.is_strictatime() {
+        Cache::Passed
+    } else {
+        shared.listed.take(ino, |dir, told| shared.name_ttl(dir, told))
+    };
     let dir = OpenDir {
         dir: shared.client.opendir(ino),
         listing: Mutex::new(Listing::default()),
-        notes_access: shared.diratime && shared.notes_access(flags),
+        notes_access,
         caches: cache != Cache::Passed,
     };
     let flags = match cache {

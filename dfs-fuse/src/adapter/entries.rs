@@ -271,7 +271,9 @@ pub(crate) fn setattr(
 ) {
     shared.inodes.lag(ino, Lag::change_asked);
     let truncates = set.size.is_some();
-    if let Some((attr, flight)) = shared.client.try_setattr(ino, &set, caller) {
+    if !shared.is_sync()
+        && let Some((attr, flight)) = shared.client.try_setattr(ino, &set, caller)
+    {
         shared.inodes.changed(ino);
         shared.answer_setattr(attr, truncates, caller.pid, reply);
         if let Some(flight) = flight {
@@ -287,7 +289,9 @@ pub(crate) fn setattr(
             changer.inodes.lag(ino, Lag::truncated);
         }
         changer.inodes.changed(ino);
-        result
+        let attr = result?;
+        changer.sync_inode(ino, file.as_deref()).await?;
+        Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(attr) => then.answer_setattr(attr, truncates, caller.pid, reply),
@@ -312,8 +316,12 @@ pub(crate) fn mknod(
     reply: ReplyEntry,
 ) {
     let Some((kind, mode, rdev)) = what else { return reply.error(Errno::EINVAL) };
-    let (client, at, name) = (shared.client.clone(), (parent, name), owned(name));
-    let operation = async move { client.mknod(parent, &name, kind, mode, rdev, caller).await };
+    let (maker, at, name) = (Arc::clone(shared), (parent, name), owned(name));
+    let operation = async move {
+        let attr = maker.client.mknod(parent, &name, kind, mode, rdev, caller).await?;
+        maker.sync_entries(&[(parent, &name)]).await?;
+        Ok(attr)
+    };
     entry(shared, caller.pid, at, operation, reply);
 }
 
@@ -325,8 +333,12 @@ pub(crate) fn mkdir(
     mode: NewMode,
     reply: ReplyEntry,
 ) {
-    let (client, at, name) = (shared.client.clone(), (parent, name), owned(name));
-    let operation = async move { client.mkdir(parent, &name, mode, caller).await };
+    let (maker, at, name) = (Arc::clone(shared), (parent, name), owned(name));
+    let operation = async move {
+        let attr = maker.client.mkdir(parent, &name, mode, caller).await?;
+        maker.sync_entries(&[(parent, &name)]).await?;
+        Ok(attr)
+    };
     entry(shared, caller.pid, at, operation, reply);
 }
 
@@ -339,8 +351,12 @@ pub(crate) fn symlink(
     reply: ReplyEntry,
 ) {
     let (at, target) = ((parent, name), owned(target.as_os_str()));
-    let (client, name) = (shared.client.clone(), owned(name));
-    let operation = async move { client.symlink(parent, &name, &target, caller).await };
+    let (maker, name) = (Arc::clone(shared), owned(name));
+    let operation = async move {
+        let attr = maker.client.symlink(parent, &name, &target, caller).await?;
+        maker.sync_entries(&[(parent, &name)]).await?;
+        Ok(attr)
+    };
     entry(shared, caller.pid, at, operation, reply);
 }
 
@@ -358,6 +374,7 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
             linker.client.link(ino, parent, &name, caller).await?
         };
         linker.inodes.changed(ino);
+        linker.sync_entries(&[(parent, &name)]).await?;
         Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
@@ -383,7 +400,7 @@ pub(crate) fn unlink(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
         let removed =
             then.as_remover(&[(parent, &name)], caller, |by| client.unlink(parent, &name, by)).await?;
         then.inodes.changed(removed.ino);
-        Ok(())
+        then.sync_entries(&[(parent, &name)]).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
@@ -391,7 +408,8 @@ pub(crate) fn unlink(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
 pub(crate) fn rmdir(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEmpty) {
     let (then, name) = (Arc::clone(shared), owned(name));
     let operation = async move {
-        then.as_remover(&[(parent, &name)], caller, |by| then.client.rmdir(parent, &name, by)).await.map(drop)
+        then.as_remover(&[(parent, &name)], caller, |by| then.client.rmdir(parent, &name, by)).await?;
+        then.sync_entries(&[(parent, &name)]).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
@@ -424,6 +442,7 @@ pub(crate) fn rename(
         if let Some(replaced) = renamed.replaced {
             then.inodes.changed(replaced.ino);
         }
+        then.sync_entries(&[source, target]).await?;
         // The kernel moves what it has found, which another mount may have replaced since. That one's callback waits for the
         // rename's lock, and then comes for the old name.
         let (old, new) = (NameHash::of(from.0, &from.1), NameHash::of(to.0, &to.1));

@@ -37,9 +37,9 @@ pub(crate) struct Opened {
 }
 
 impl Opened {
-    /// It is read. Whether [`Shared::access`] has to follow.
-    pub(super) fn first_access(&self) -> bool {
-        self.unread.as_ref().is_some_and(|unread| unread.swap(false, Ordering::Relaxed))
+    /// Records a read. Returns whether [`Shared::access`] must follow: for the first read, or for each if `strict`.
+    pub(super) fn is_access(&self, strict: bool) -> bool {
+        self.unread.as_ref().is_some_and(|unread| unread.swap(false, Ordering::Relaxed) || strict)
     }
 }
 
@@ -112,6 +112,10 @@ impl Shared {
         flags.set(FopenFlags::FOPEN_NOFLUSH, !file.access().write && !self.locks);
         if unread.is_some() && self.atime_may_be_due(file.ino()) {
             flags.remove(FopenFlags::FOPEN_KEEP_CACHE);
+            if self.is_strictatime() {
+                // The kernel does not report reads from its page cache.
+                flags.insert(FopenFlags::FOPEN_DIRECT_IO);
+            }
         }
         let direct = flags.contains(FopenFlags::FOPEN_DIRECT_IO);
         file.reaches_kernel();
@@ -164,6 +168,7 @@ pub(crate) fn create(
             opener.client.create(parent, &name, mode, access(flags), exclusive, truncate, caller).await?;
         // Another client may have created the file first.
         let append_only = attr.xattrs && !exclusive && Box::pin(opener.check_open(&file, flags)).await?;
+        opener.sync_entries(&[(parent, &name)]).await.inspect_err(|_| opener.client.release(file.clone()))?;
         Ok((attr, file, append_only))
     };
     let answer = move |result: Result<(ToldAttr, OpenFile, bool), Errno>| match result {
@@ -217,7 +222,7 @@ pub(crate) fn read(
     reply: ReplyData,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    let accesses = file.first_access();
+    let accesses = file.is_access(!fills_pages && shared.is_strictatime());
     let at_hand = if accesses { None } else { shared.client.try_read(&file, offset, size) };
     match at_hand {
         Some(Ok(data)) => return reply.data(&data),
@@ -342,7 +347,7 @@ pub(super) fn answer_write(result: Result<usize, Errno>, reply: ReplyWrite) {
 
 impl Shared {
     /// It may have committed a size and a time, which a listing under way does not know then.
-    fn note_sync(&self, file: &OpenFile) {
+    pub(super) fn note_sync(&self, file: &OpenFile) {
         self.inodes.settled(file.ino());
         // In this order: who writes meanwhile notes that after.
         if !file.is_settled() {

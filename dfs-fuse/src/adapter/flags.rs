@@ -113,7 +113,7 @@ fn set(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: Option<InodeFlags>
         then.inodes.changed(ino);
         // The kernel does not expect an ioctl to change the ctime.
         then.callbacks.attributes(ino).await;
-        Ok(())
+        then.sync_inode(ino, None).await
     };
     shared.tasks.run(caller.pid, operation, |result| match result {
         Ok(()) => reply.ioctl(0, &[]),

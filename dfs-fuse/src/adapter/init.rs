@@ -48,14 +48,14 @@ const ACLS: InitFlags = InitFlags::FUSE_POSIX_ACL.union(InitFlags::FUSE_DONT_MAS
 pub(crate) fn negotiate(config: &mut KernelConfig, max_background: u16, locks: bool) -> bool {
     for &flag in WANTED.iter().chain(LOCKS.iter().filter(|_| locks)) {
         if config.add_capabilities(flag).is_err() {
-            log::debug!("the kernel does not know {flag:?}");
+            log::debug!("the kernel does not support {flag:?}");
         }
     }
     if let Err(most) = config.set_max_write(MAX_WRITE) {
-        log::warn!("largest write: fuser takes at most {most} bytes");
+        log::warn!("cannot set the FUSE write size: the maximum is {most} bytes");
     }
     if let Err(least) = config.set_max_background(max_background) {
-        log::warn!("background requests: fuser takes at least {least}");
+        log::warn!("cannot set max_background: the minimum is {least}");
     }
     config.add_capabilities(ACLS).is_ok()
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dfs_client::{Caller, Error, Seek};
+use dfs_client::{Caller, Seek};
 use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLseek};
 
 use super::privileges::DataChange;
@@ -59,7 +59,7 @@ pub(crate) fn fallocate(
             client.extend(&file, offset.saturating_add(len)).await?;
         }
         then.inodes.written(ino, if wish.grows { offset.saturating_add(len) } else { 0 });
-        Ok::<(), Error>(())
+        then.sync_inode(ino, Some(&file)).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }

@@ -16,6 +16,12 @@ use crate::procfs::{self, Capability};
 /// What the mount's own watch asks for. Of this namespace the kernel asks nothing else first.
 pub(crate) const PROBE: &str = "security.dfs-alive";
 
+/// The option list of this client, on the root of the mount. See [`crate::remount`].
+pub(crate) const OPTIONS_XATTR: &str = "security.dfs-options";
+
+/// The master addresses, for `dfs` commands: `fsname=` hides them from the mount table.
+const MASTER: &[u8] = b"system.dfs.master";
+
 /// The birth time as `seconds.nanoseconds`, for kernels before 6.6, which do not pass statx to FUSE. It is read-only,
 /// and unlisted so that copies omit it.
 const BIRTH: &[u8] = b"dfs.btime";
@@ -29,6 +35,13 @@ pub(crate) fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, name: &OsStr, size: 
     let name = name.as_bytes();
     if name == PROBE.as_bytes() {
         return reply.error(Errno::ENODATA);
+    }
+    if name == OPTIONS_XATTR.as_bytes() && ino == shared.numbers.root {
+        shared.mount_flags.refresh();
+        return answer(Ok(shared.published_options.clone()), size, reply);
+    }
+    if name == MASTER {
+        return answer(Ok(shared.masters.clone().into_bytes()), size, reply);
     }
     if name == BIRTH {
         let client = shared.client.clone();
@@ -107,7 +120,7 @@ pub(crate) fn set(
         // Only the ioctl makes the kernel check CAP_LINUX_IMMUTABLE.
         return reply.error(Errno::EOPNOTSUPP);
     }
-    if shared.client.try_setxattr(ino, name.as_bytes(), value, caller) {
+    if !shared.is_sync() && shared.client.try_setxattr(ino, name.as_bytes(), value, caller) {
         shared.inodes.changed(ino);
         return reply.ok();
     }
@@ -122,7 +135,7 @@ pub(crate) fn set(
             then.as_owner(ino, caller, Capability::Fowner, set).await?;
         }
         then.inodes.changed(ino);
-        Ok(())
+        then.sync_inode(ino, None).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
@@ -144,7 +157,7 @@ pub(crate) fn remove(shared: &Arc<Shared>, caller: Caller, ino: Ino, name: &OsSt
     let operation = async move {
         then.as_owner(ino, caller, Capability::Fowner, |by| client.removexattr(ino, &name, by)).await?;
         then.inodes.changed(ino);
-        Ok(())
+        then.sync_inode(ino, None).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }

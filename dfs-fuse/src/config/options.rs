@@ -1,11 +1,16 @@
-//! The `-o` list. Known options are a table; an unknown one is refused with the whole list, since a
-//! misspelt `ro` that mounts writable is worse than no mount.
+//! Parses the `-o` list. An unknown option is an error: a misspelt `ro` must not give a writable mount.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::time::Duration;
 
-use super::Spec;
+use dfs_proto::values::{self, BadValue};
+
+use super::{Flags, Spec};
+
+/// The reference in `--help` and the manual pages.
+pub(super) const HELP: &str = include_str!("options.txt");
 
 /// How long a call may wait for a cluster that does not answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,24 +21,16 @@ pub(crate) enum Patience {
     Soft { timeo: Duration },
 }
 
-/// Whether reading moves a file's access time.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Atime {
-    /// When it is not after the modification time, or a day old.
-    Relative,
-    /// The default: else the first read of each file is a record at the master, and a callback to every mount that knows it.
-    Never,
-}
-
 /// The mount options, validated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Options {
-    pub(crate) read_only: bool,
+    pub(crate) flags: Flags,
+    /// Change an existing mount.
+    pub(crate) remount: bool,
+    /// SELinux labels by option name, without quotes.
+    pub(crate) contexts: BTreeMap<&'static str, String>,
     /// Read on hold, too.
     pub(crate) recover: bool,
-    pub(crate) atime: Atime,
-    /// That holds for directories too.
-    pub(crate) diratime: bool,
     /// `None`: when root mounts.
     pub(crate) allow_other: Option<bool>,
     pub(crate) patience: Patience,
@@ -51,15 +48,12 @@ pub(crate) struct Options {
     /// Never use the Unix socket of a master or a chunk server, even on this machine.
     pub(crate) tcp_only: bool,
     /// Mount only this directory of what is named.
-    pub(crate) sub: Option<String>,
+    pub(crate) sub: Option<Vec<u8>>,
     /// Mount over a directory that has entries.
     pub(crate) non_empty: bool,
     /// Mount again when the daemon crashed.
     pub(crate) supervise: bool,
-    pub(crate) suid: bool,
-    pub(crate) dev: bool,
-    pub(crate) exec: bool,
-    pub(crate) fs_name: String,
+    pub(crate) fs_name: OsString,
     pub(crate) subtype: String,
 }
 
@@ -74,16 +68,22 @@ pub(crate) enum Unknown {
 /// Why a list of options cannot be served.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum OptionsError {
-    #[error("unknown option {0:?}; known are: {known}", known = known())]
+    #[error("unknown mount option {0:?}; 'dfs-fuse --help' lists the options")]
     Unknown(String),
-    #[error("option {name}: {value:?} is not {wanted}")]
+    #[error("mount option {0} is not supported: {1}")]
+    Unsupported(String, &'static str),
+    #[error("mount option {name}: {value:?} is not {wanted}")]
     Value { name: &'static str, value: String, wanted: &'static str },
-    #[error("option {0} takes no value")]
+    #[error("mount option {0}: {1}")]
+    Syntax(&'static str, BadValue),
+    #[error("mount option {0} takes no value")]
     NoValue(String),
-    #[error("recover is to look at what may be old: mount with -o ro,recover")]
+    #[error("mount option {0} needs a value, such as {0}={1}")]
+    NeedsValue(String, &'static str),
+    #[error("mount option recover needs a read-only mount, because the data may be stale; use -o ro,recover")]
     RecoverWrites,
-    #[error("options must be text")]
-    NotText,
+    #[error("mount option {0:?} is not valid UTF-8")]
+    NotText(String),
 }
 
 /// Requests that the kernel may hold in the background (read-ahead, mostly). Others found a streaming
@@ -100,41 +100,8 @@ const RECOVER_DECISECONDS: u64 = 100;
 /// being filled.
 const CACHE_MIN: u64 = 8 << 20;
 
-/// Known options, for people.
-const KNOWN: &[&str] = &[
-    "ro",
-    "rw",
-    "recover",
-    "relatime",
-    "noatime",
-    "diratime",
-    "nodiratime",
-    "allow_other",
-    "default_permissions",
-    "hard",
-    "soft",
-    "timeo=DECISECONDS",
-    "cache=BYTES[k|m|g]",
-    "max_background=N",
-    "busy_poll",
-    "nobusy_poll",
-    "lock",
-    "nolock",
-    "submounts",
-    "tcp",
-    "subdir=DIR",
-    "nonempty",
-    "supervise",
-    "nosupervise",
-    "suid",
-    "nosuid",
-    "dev",
-    "nodev",
-    "exec",
-    "noexec",
-    "fsname=NAME",
-    "subtype=NAME",
-];
+/// SELinux options, which the kernel interprets.
+const CONTEXTS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
 
 /// Accepted without effect: they speak to mount(8), systemd or fstab's readers, or say what is so anyway.
 const WITHOUT_EFFECT: &[&str] = &[
@@ -148,14 +115,15 @@ const WITHOUT_EFFECT: &[&str] = &[
     "users",
     "owner",
     "group",
-    "async",
+    "acl",
+    "user_xattr",
+    "silent",
+    "loud",
+    "nomand",
+    "noiversion",
     "default_permissions",
     "comment",
 ];
-
-fn known() -> String {
-    format!("{}; without effect: {}, x-*", KNOWN.join(", "), WITHOUT_EFFECT.join(", "))
-}
 
 impl Options {
     /// Reads any number of `-o` arguments; the last word wins.
@@ -163,23 +131,21 @@ impl Options {
         let mut options = Options::defaults(spec);
         let mut timeo = None;
         let mut soft = None;
-        for list in lists {
-            let list = std::str::from_utf8(list.as_bytes()).map_err(|_| OptionsError::NotText)?;
-            for item in split(list) {
-                let (name, value) = match item.split_once('=') {
-                    Some((name, value)) => (name, Some(value)),
-                    None => (item.as_str(), None),
-                };
-                match (name, value) {
-                    ("soft", None) => soft = Some(true),
-                    ("hard", None) => soft = Some(false),
-                    ("timeo", Some(value)) => timeo = Some(deciseconds(value)?),
-                    (name, None) => options.flag(name, unknown)?,
-                    (name, Some(value)) => options.setting(name, value, unknown)?,
-                }
+        for item in split(lists) {
+            if let Some(dir) = item.as_bytes().strip_prefix(b"subdir=") {
+                options.sub = Some(dir.to_vec());
+                continue;
+            }
+            let item = item.to_str().ok_or_else(|| OptionsError::NotText(item.display().to_string()))?;
+            match item.split_once('=') {
+                None if item == "soft" || item == "hard" => soft = Some(item == "soft"),
+                None if options.flag(item) => {}
+                None => refuse(item, unknown)?,
+                Some(("timeo", value)) => timeo = unless_auto(value, timeout)?,
+                Some((name, value)) => options.setting(name, value, unknown)?,
             }
         }
-        if options.recover && !options.read_only {
+        if options.recover && !options.flags.read_only {
             return Err(OptionsError::RecoverWrites);
         }
         // Servers that know more than the master are not served, so what only they have is waited for in vain.
@@ -193,10 +159,10 @@ impl Options {
 
     fn defaults(spec: &Spec) -> Options {
         Options {
-            read_only: false,
+            flags: Flags::default(),
+            remount: false,
+            contexts: BTreeMap::new(),
             recover: false,
-            atime: Atime::Never,
-            diratime: true,
             allow_other: None,
             patience: Patience::Hard,
             timeo_in_vain: false,
@@ -209,24 +175,26 @@ impl Options {
             sub: None,
             non_empty: false,
             supervise: false,
-            // As every FUSE mount: whoever runs the cluster does not own this machine.
-            suid: false,
-            dev: false,
-            exec: true,
             fs_name: spec.source(),
             subtype: "dfs".to_owned(),
         }
     }
 
-    fn flag(&mut self, name: &str, unknown: Unknown) -> Result<(), OptionsError> {
+    /// Returns whether users other than the mount's owner have access.
+    pub(crate) fn allows_others(&self) -> bool {
+        self.allow_other.unwrap_or_else(|| rustix::process::geteuid().is_root())
+    }
+
+    /// Returns the SELinux options as the kernel takes them.
+    pub(crate) fn context_options(&self) -> impl Iterator<Item = String> {
+        self.contexts.iter().map(|(name, label)| format!("{name}=\"{label}\""))
+    }
+
+    /// Applies an option without a value. Returns whether it is known.
+    fn flag(&mut self, name: &str) -> bool {
         match name {
-            "ro" => self.read_only = true,
-            "rw" => self.read_only = false,
+            "remount" => self.remount = true,
             "recover" => self.recover = true,
-            "noatime" => self.atime = Atime::Never,
-            "relatime" => self.atime = Atime::Relative,
-            "diratime" => self.diratime = true,
-            "nodiratime" => self.diratime = false,
             "allow_other" => self.allow_other = Some(true),
             "busy_poll" => self.busy_poll = true,
             "nobusy_poll" => self.busy_poll = false,
@@ -237,27 +205,26 @@ impl Options {
             "nonempty" => self.non_empty = true,
             "supervise" => self.supervise = true,
             "nosupervise" => self.supervise = false,
-            "suid" => self.suid = true,
-            "nosuid" => self.suid = false,
-            "dev" => self.dev = true,
-            "nodev" => self.dev = false,
-            "exec" => self.exec = true,
-            "noexec" => self.exec = false,
-            name if without_effect(name) => {}
-            name => refuse(name, unknown)?,
+            name => return self.flags.apply(name) || without_effect(name),
         }
-        Ok(())
+        true
     }
 
     fn setting(&mut self, name: &str, value: &str, unknown: Unknown) -> Result<(), OptionsError> {
+        if let Some(name) = CONTEXTS.into_iter().find(|context| *context == name) {
+            self.contexts.insert(name, label(name, value)?);
+            return Ok(());
+        }
         match name {
-            "cache" => self.cache_bytes = Some(bytes(value)?),
-            "max_background" => self.max_background = background(value)?,
-            "fsname" => self.fs_name = plain("fsname", value)?,
-            "subdir" => self.sub = Some(value.to_owned()),
+            "cache" => self.cache_bytes = unless_auto(value, cache_size)?,
+            "max_background" => {
+                self.max_background = unless_auto(value, background)?.unwrap_or(MAX_BACKGROUND)
+            }
+            "fsname" => self.fs_name = plain("fsname", value)?.into(),
+            "acl" | "user_xattr" | "soft" | "hard" => return Err(OptionsError::NoValue(name.to_owned())),
             "subtype" => self.subtype = plain("subtype", value)?,
             name if without_effect(name) => {}
-            name if KNOWN.contains(&name) => return Err(OptionsError::NoValue(name.to_owned())),
+            name if self.flag(name) => return Err(OptionsError::NoValue(name.to_owned())),
             name => refuse(name, unknown)?,
         }
         Ok(())
@@ -269,39 +236,83 @@ fn without_effect(name: &str) -> bool {
 }
 
 fn refuse(name: &str, unknown: Unknown) -> Result<(), OptionsError> {
-    match unknown {
-        Unknown::Ignore => Ok(()),
-        Unknown::Refuse => Err(OptionsError::Unknown(name.to_owned())),
+    if unknown == Unknown::Ignore {
+        return Ok(());
     }
+    let unsupported = |reason| OptionsError::Unsupported(name.to_owned(), reason);
+    let needs = |example| OptionsError::NeedsValue(name.to_owned(), example);
+    Err(match name {
+        "noacl" => unsupported("every client enforces ACLs"),
+        "nouser_xattr" => unsupported("extended attributes are always enabled"),
+        "mand" => unsupported("locks are advisory"),
+        "iversion" => unsupported("FUSE has no inode change counter"),
+        "timeo" => needs("90s"),
+        "cache" => needs("64MiB"),
+        "max_background" => needs("64"),
+        "subdir" => needs("/home"),
+        "fsname" | "subtype" => needs("dfs"),
+        name if CONTEXTS.contains(&name) => needs("system_u:object_r:nfs_t:s0"),
+        name => OptionsError::Unknown(name.to_owned()),
+    })
 }
 
-/// Splits at commas; a backslash takes the next character as it is.
-fn split(list: &str) -> Vec<String> {
-    let mut items = vec![String::new()];
-    let mut chars = list.chars();
-    while let Some(char) = chars.next() {
-        match (char, items.last_mut()) {
-            (',', _) => items.push(String::new()),
-            ('\\', Some(item)) => item.extend(chars.next()),
-            (char, Some(item)) => item.push(char),
-            (_, None) => {}
+/// Returns whether the item sets an SELinux label.
+pub(crate) fn is_context(item: &[u8]) -> bool {
+    CONTEXTS.iter().any(|name| item.strip_prefix(name.as_bytes()).is_some_and(|rest| rest.starts_with(b"=")))
+}
+
+/// Splits lists at commas, except after a backslash or inside a quoted SELinux label.
+pub(crate) fn split(lists: &[OsString]) -> Vec<OsString> {
+    let mut items = Vec::new();
+    for list in lists {
+        let (mut item, mut quoted) = (Vec::new(), false);
+        let mut bytes = list.as_bytes().iter().copied();
+        while let Some(byte) = bytes.next() {
+            quoted ^= byte == b'"' && is_context(&item);
+            match byte {
+                b',' if !quoted => items.push(std::mem::take(&mut item)),
+                b'\\' => item.extend(bytes.next()),
+                byte => item.push(byte),
+            }
         }
+        items.push(item);
     }
-    items.retain(|item| !item.is_empty());
-    items
+    items.into_iter().filter(|item| !item.is_empty()).map(OsString::from_vec).collect()
 }
 
-fn deciseconds(value: &str) -> Result<Duration, OptionsError> {
-    // A day is longer than anyone waits and keeps every sum of deadlines far from overflow.
-    const DAY: u64 = 24 * 60 * 60 * 10;
-    match value.parse::<u64>() {
-        Ok(tenths @ 1..=DAY) => Ok(Duration::from_millis(tenths * 100)),
-        Ok(_) | Err(_) => Err(OptionsError::Value {
-            name: "timeo",
-            value: value.to_owned(),
-            wanted: "a number of tenths of a second from 1 to 864000",
-        }),
+/// Turns an item that [`split`] returned into a list of its own.
+pub(crate) fn escape(item: &OsString) -> OsString {
+    let escaped = |byte: &u8| b",\\".contains(byte).then_some(b'\\').into_iter().chain([*byte]);
+    OsString::from_vec(item.as_bytes().iter().flat_map(escaped).collect())
+}
+
+fn unless_auto<T>(
+    value: &str,
+    parse: fn(&str) -> Result<T, OptionsError>,
+) -> Result<Option<T>, OptionsError> {
+    if values::is_auto(value) { Ok(None) } else { parse(value).map(Some) }
+}
+
+fn timeout(value: &str) -> Result<Duration, OptionsError> {
+    const TENTH: Duration = Duration::from_millis(100);
+    // Keeps every sum of deadlines far from overflow.
+    const DAY: Duration = Duration::from_hours(24);
+    let time = values::duration(value, Some(TENTH)).map_err(|error| OptionsError::Syntax("timeo", error))?;
+    let wanted = "between 100ms and 24h; use a value such as 90s (a bare number is in tenths of a second)";
+    (TENTH..=DAY).contains(&time).then_some(time).ok_or_else(|| OptionsError::Value {
+        name: "timeo",
+        value: value.to_owned(),
+        wanted,
+    })
+}
+
+fn label(name: &'static str, value: &str) -> Result<String, OptionsError> {
+    let label = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(value);
+    if label.is_empty() || label.contains(|c: char| c.is_control() || c == '"' || c == '\\') {
+        let wanted = "an SELinux label such as system_u:object_r:nfs_t:s0";
+        return Err(OptionsError::Value { name, value: value.to_owned(), wanted });
     }
+    Ok(label.to_owned())
 }
 
 fn background(value: &str) -> Result<u16, OptionsError> {
@@ -309,24 +320,19 @@ fn background(value: &str) -> Result<u16, OptionsError> {
         Ok(0) | Err(_) => Err(OptionsError::Value {
             name: "max_background",
             value: value.to_owned(),
-            wanted: "a number from 1 to 65535",
+            wanted: "a number from 1 to 65535, such as 64",
         }),
         Ok(number) => Ok(number),
     }
 }
 
-fn bytes(value: &str) -> Result<u64, OptionsError> {
-    let (digits, shift) = match value.char_indices().last() {
-        Some((at, 'k' | 'K')) => (&value[..at], 10),
-        Some((at, 'm' | 'M')) => (&value[..at], 20),
-        Some((at, 'g' | 'G')) => (&value[..at], 30),
-        Some(_) | None => (value, 0),
-    };
-    let number = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
-    number.filter(|bytes| *bytes >= CACHE_MIN).ok_or_else(|| OptionsError::Value {
+fn cache_size(value: &str) -> Result<u64, OptionsError> {
+    let bytes = values::size(value, 1).map_err(|error| OptionsError::Syntax("cache", error))?;
+    let wanted = "at least 8MiB; use a value such as 64MiB (a bare number is in bytes)";
+    (bytes >= CACHE_MIN).then_some(bytes).ok_or_else(|| OptionsError::Value {
         name: "cache",
         value: value.to_owned(),
-        wanted: "a number of bytes of at least 8m",
+        wanted,
     })
 }
 
@@ -338,7 +344,7 @@ fn plain(name: &'static str, value: &str) -> Result<String, OptionsError> {
         return Err(OptionsError::Value {
             name,
             value: value.to_owned(),
-            wanted: "a name without commas, backslashes and white space",
+            wanted: "a name without commas, backslashes, spaces or control characters",
         });
     }
     Ok(value.to_owned())
@@ -357,15 +363,15 @@ mod tests {
     fn defaults() {
         let options = parse("").unwrap();
         assert_eq!(options.patience, Patience::Hard);
-        assert_eq!(options.atime, Atime::Never);
+        assert_eq!(options.flags, Flags::default());
         assert_eq!((options.allow_other, options.max_background), (None, 64));
-        assert_eq!((options.fs_name.as_str(), options.subtype.as_str()), ("m:1", "dfs"));
-        assert!(!options.suid && !options.dev && options.exec && !options.non_empty && !options.tcp_only);
+        assert_eq!((options.fs_name.to_str().unwrap(), options.subtype.as_str()), ("m:1", "dfs"));
+        assert!(!options.non_empty && !options.tcp_only);
     }
 
     #[test]
     fn the_last_word_wins() {
-        assert!(!parse("ro,rw").unwrap().read_only);
+        assert!(!parse("ro,rw").unwrap().flags.read_only);
         assert_eq!(parse("soft,timeo=5,hard").unwrap().patience, Patience::Hard);
         let soft = Patience::Soft { timeo: Duration::from_millis(500) };
         assert_eq!(parse("timeo=5,soft").unwrap().patience, soft);
@@ -389,7 +395,10 @@ mod tests {
         assert_eq!(parse("cache=1G").unwrap().cache_bytes, Some(1 << 30));
         assert_eq!(parse("cache=8388608").unwrap().cache_bytes, Some(8 << 20));
         for bad in ["cache=", "cache=m", "cache=-1", "cache=1m", "cache=99999999999999g", "cache=1\u{20ac}"] {
-            assert!(matches!(parse(bad), Err(OptionsError::Value { .. })), "{bad}");
+            assert!(
+                matches!(parse(bad), Err(OptionsError::Value { .. } | OptionsError::Syntax(..))),
+                "{bad}"
+            );
         }
     }
 
@@ -398,11 +407,14 @@ mod tests {
         for bad in
             ["timeo=0", "timeo=x", "max_background=0", "max_background=70000", "fsname=a\\,ro", "subtype="]
         {
-            assert!(matches!(parse(bad), Err(OptionsError::Value { .. })), "{bad}");
+            assert!(
+                matches!(parse(bad), Err(OptionsError::Value { .. } | OptionsError::Syntax(..))),
+                "{bad}"
+            );
         }
         assert_eq!(parse("ro=1"), Err(OptionsError::NoValue("ro".into())));
-        assert_eq!(parse("sync"), Err(OptionsError::Unknown("sync".into())));
-        assert_eq!(parse("timeo"), Err(OptionsError::Unknown("timeo".into())));
+        assert_eq!(parse("snyc"), Err(OptionsError::Unknown("snyc".into())));
+        assert_eq!(parse("timeo"), Err(OptionsError::NeedsValue("timeo".into(), "90s")));
     }
 
     #[test]
@@ -413,6 +425,23 @@ mod tests {
 
     #[test]
     fn an_escaped_comma_does_not_split() {
-        assert_eq!(split("a\\,b,c"), ["a,b", "c"]);
+        assert_eq!(split(&["a\\,b,c".into()]), ["a,b", "c"]);
+    }
+
+    #[test]
+    fn units_equal_bare_numbers() {
+        assert_eq!(
+            parse("soft,timeo=1m30s,cache=1.5G").unwrap(),
+            parse("soft,timeo=900,cache=1610612736").unwrap()
+        );
+        assert_eq!(parse("cache=1G,cache=AUTO,timeo=auto,max_background=Auto"), parse(""));
+    }
+
+    #[test]
+    fn quoted_label_keeps_its_commas() {
+        let options = parse(r#"context="u:r:t:s0:c1,c2",ro"#).unwrap();
+        assert_eq!(options.context_options().collect::<Vec<_>>(), [r#"context="u:r:t:s0:c1,c2""#]);
+        assert!(options.flags.read_only);
+        assert!(parse(r#"context="u:r:t,ro"#).is_err());
     }
 }

@@ -1,51 +1,53 @@
 //! The mount source: `HOST[:PORT][,HOST[:PORT]...][:/DIR]`.
 
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+
 use dfs_proto::conn::{Endpoint, port};
 
 /// The masters to ask, and the directory that becomes the mount's root.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Spec {
-    /// As given, `HOST[:PORT]` each; never empty. Names are resolved later, on each attempt to connect.
+    /// As given, `HOST[:PORT]` each; never empty once parsed. Names are resolved later, on each attempt to connect.
     pub(crate) masters: Vec<String>,
-    /// Absolute path within the file system; `/` is all of it.
+    /// Absolute path within the file system; empty or `/` for all of it.
     pub(crate) sub: Vec<u8>,
 }
 
 /// Why a text is no [`Spec`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum SpecError {
-    #[error("{0:?} is no master address: give HOST[:PORT], as in master1 or master1:9400")]
+    #[error("{0:?} is not a valid master address; use HOST[:PORT], such as master1 or master1:9400")]
     Address(String),
-    #[error("{0:?} has no master address before the path: give HOST[:PORT]:/DIR")]
+    #[error("{0:?} has no master address before the path; use HOST[:PORT]:/DIR")]
     NoMaster(String),
     #[error("{0:?}: the directory to mount must not contain '..'")]
     Upward(String),
 }
 
 impl Spec {
-    /// Reads what a person typed.
-    pub(crate) fn parse(text: &str) -> Result<Spec, SpecError> {
-        let (masters, sub) = match text.find(":/") {
-            Some(at) => (&text[..at], &text[at + 1..]),
-            None => (text, "/"),
+    /// Parses a mount source. The directory need not be UTF-8.
+    pub(crate) fn parse(text: impl AsRef<OsStr>) -> Result<Spec, SpecError> {
+        let bytes = text.as_ref().as_bytes();
+        let (masters, sub) = match bytes.windows(2).position(|pair| pair == b":/") {
+            Some(at) => (&bytes[..at], &bytes[at + 1..]),
+            None => (bytes, &[][..]),
         };
         if masters.is_empty() {
-            return Err(SpecError::NoMaster(text.to_owned()));
+            return Err(SpecError::NoMaster(text.as_ref().display().to_string()));
         }
-        if sub.split('/').any(|name| name == "..") {
-            return Err(SpecError::Upward(text.to_owned()));
-        }
-        let masters = masters.split(',').map(address).collect::<Result<_, _>>()?;
-        Ok(Spec { masters, sub: sub.as_bytes().to_vec() })
+        check_downward(sub)?;
+        let masters = String::from_utf8_lossy(masters).split(',').map(address).collect::<Result<_, _>>()?;
+        Ok(Spec { masters, sub: sub.to_vec() })
     }
 
-    /// Only `dir` of what this names, as the option `subdir` has it.
-    pub(crate) fn within(mut self, dir: &str) -> Result<Spec, SpecError> {
-        if dir.split('/').any(|name| name == "..") {
-            return Err(SpecError::Upward(dir.to_owned()));
+    /// Appends the directory of the option `subdir`.
+    pub(crate) fn within(mut self, dir: impl AsRef<[u8]>) -> Result<Spec, SpecError> {
+        check_downward(dir.as_ref())?;
+        if !dir.as_ref().starts_with(b"/") {
+            self.sub.push(b'/');
         }
-        self.sub.push(b'/');
-        self.sub.extend_from_slice(dir.as_bytes());
+        self.sub.extend_from_slice(dir.as_ref());
         Ok(self)
     }
 
@@ -55,16 +57,25 @@ impl Spec {
     }
 
     /// As mount tables show it: the same as in fstab, so that mount(8) finds its entry again.
-    pub(crate) fn source(&self) -> String {
-        let masters = self.masters.join(",");
-        match self.sub_names().next() {
-            Some(_) => format!("{masters}:{}", String::from_utf8_lossy(&self.sub)),
-            None => masters,
+    pub(crate) fn source(&self) -> OsString {
+        let mut source = OsString::from(self.masters.join(","));
+        if !self.sub.is_empty() {
+            source.push(":");
+            source.push(OsStr::from_bytes(&self.sub));
         }
+        source
     }
 }
 
+fn check_downward(dir: &[u8]) -> Result<(), SpecError> {
+    if dir.split(|byte| *byte == b'/').any(|name| name == b"..") {
+        return Err(SpecError::Upward(String::from_utf8_lossy(dir).into_owned()));
+    }
+    Ok(())
+}
+
 fn address(text: &str) -> Result<String, SpecError> {
+    let text = text.trim_end_matches('/');
     // `unix:/PATH` would read as a directory on the host "unix", and `::1:9000` as either of two addresses.
     let ambiguous = text == "unix" || (text.matches(':').count() > 1 && !text.starts_with('['));
     match Endpoint::parse(text, port::MASTER).map(|master| master.port()) {
@@ -84,7 +95,7 @@ mod tests {
         assert_eq!(spec.sub_names().collect::<Vec<_>>(), [b"x", b"y"]);
         assert_eq!(spec.source(), "a:1,[::1]:2:/x//y/");
         assert_eq!(Spec::parse("10.0.0.1:9000").unwrap().source(), "10.0.0.1:9000");
-        assert_eq!(Spec::parse("h:1:/").unwrap().source(), "h:1");
+        assert_eq!(Spec::parse("h:1:/").unwrap().source(), "h:1:/");
         assert_eq!(Spec::parse("h,[::1]:/x").unwrap().masters, ["h", "[::1]"]);
     }
 

@@ -8,7 +8,7 @@
 //!
 //! No notification lowers the size, and each makes the kernel throw the answer away. Of a file that became shorter the answer
 //! is therefore left to do all, unless it is lost anyway. Once the pages were dropped for the callback of a truncation, all answers are
-//! left alone until the file changes again: the kernel takes one of them ([`Cut`]; docs/semantics.md has what remains).
+//! left alone until the file changes again: the kernel takes one of them ([`Cut`]; docs/reference/semantics.md has what remains).
 //!
 //! The answer to a setattr or a link is the opposite: the kernel takes its size whatever it has learned since it asked, when the
 //! program's thread runs next. So that answer gets the size that was raised meanwhile, and what is raised after it waits for that

@@ -5,10 +5,8 @@ use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
-use rustix::mount::MountFlags;
-
 use super::{FUSE_DEVICE, MountError, MountPoint};
-use crate::config::{Atime, Options};
+use crate::config::Options;
 
 /// Mounts with the rights of this process; `None` when they do not suffice.
 pub(crate) fn mount(
@@ -32,14 +30,19 @@ pub(crate) fn mount(
     if allow_other {
         data.push_str(",allow_other");
     }
+    let contexts = options.context_options().collect::<Vec<_>>().join(",");
+    if !contexts.is_empty() {
+        data = format!("{data},{contexts}");
+    }
     // No text here can hold a NUL: the sources are validated options and a path from the kernel.
     let refused = |error: std::io::Error| MountError::Refused(point.path().to_owned(), error);
     let text = |bytes: &[u8]| CString::new(bytes).map_err(|error| refused(error.into()));
     let (source, data) = (text(options.fs_name.as_bytes())?, text(data.as_bytes())?);
     let (kind, path) = (text(fs_type(options).as_bytes())?, text(point.path().as_os_str().as_bytes())?);
-    match rustix::mount::mount(&*source, &*path, &*kind, flags(options), &*data) {
+    match rustix::mount::mount(&*source, &*path, &*kind, options.flags.bits(), &*data) {
         Ok(()) => Ok(Some(device.into())),
         Err(rustix::io::Errno::PERM) => Ok(None),
+        Err(rustix::io::Errno::INVAL) if !contexts.is_empty() => Err(MountError::Context(contexts)),
         Err(error) => Err(refused(error.into())),
     }
 }
@@ -47,14 +50,4 @@ pub(crate) fn mount(
 /// The kernel takes what follows the dot as the subtype.
 fn fs_type(options: &Options) -> String {
     format!("fuse.{}", options.subtype)
-}
-
-fn flags(options: &Options) -> MountFlags {
-    let mut flags = MountFlags::empty();
-    flags.set(MountFlags::RDONLY, options.read_only);
-    flags.set(MountFlags::NOSUID, !options.suid);
-    flags.set(MountFlags::NODEV, !options.dev);
-    flags.set(MountFlags::NOEXEC, !options.exec);
-    flags.set(MountFlags::NOATIME, options.atime == Atime::Never);
-    flags
 }

@@ -11,7 +11,7 @@ use std::process::{Command, Output, Stdio};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 
 use super::{Manner, MountError, MountPoint};
-use crate::config::{Atime, Options};
+use crate::config::{Atime, Options, escape};
 
 const PROGRAM: &str = "fusermount3";
 /// Tells fusermount3 which inherited socket to send the opened device through.
@@ -38,7 +38,13 @@ pub(crate) fn mount(point: &MountPoint, options: &Options, allow_other: bool) ->
     let received = receive(&ours);
     let output = child.wait_with_output().map_err(failed)?;
     match received {
-        Some(device) if output.status.success() => Ok(device),
+        Some(device) if output.status.success() => {
+            // It drops suid and dev for unprivileged users, with a warning.
+            if !output.stderr.is_empty() {
+                crate::print_error(&format!("warning: {PROGRAM}: {}", complaint(&output)));
+            }
+            Ok(device)
+        }
         Some(_) | None => Err(MountError::Helper(complaint(&output))),
     }
 }
@@ -66,30 +72,32 @@ fn complaint(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let line = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
     let line = line.strip_prefix("fusermount3: ").unwrap_or(&line);
-    if line.is_empty() { format!("ended with {}", output.status) } else { line.to_owned() }
+    if line.is_empty() { format!("failed with {}", output.status) } else { line.to_owned() }
 }
 
 fn option_list(options: &Options, allow_other: bool) -> OsString {
-    let mut list = vec![
-        if options.read_only { "ro" } else { "rw" }.to_owned(),
-        "default_permissions".to_owned(),
-        format!("subtype={}", options.subtype),
-        // fusermount3 takes an escaped comma as part of the name.
-        format!("fsname={}", options.fs_name.replace('\\', "\\\\").replace(',', "\\,")),
-    ];
-    // nosuid and nodev are fusermount3's own default, and it refuses their opposites.
-    for (wanted, word) in [
+    let flags = options.flags;
+    let access = if flags.read_only { "ro" } else { "rw" };
+    let mut list =
+        OsString::from(format!("{access},default_permissions,subtype={},fsname=", options.subtype));
+    list.push(escape(&options.fs_name));
+    // The client implements strictatime and nodiratime itself, and fusermount3 3.14 rejects them.
+    let words = [
         (allow_other, "allow_other"),
-        (options.suid, "suid"),
-        (options.dev, "dev"),
-        (!options.exec, "noexec"),
-        (options.atime == Atime::Never, "noatime"),
-    ] {
-        if wanted {
-            list.push(word.to_owned());
-        }
+        (flags.suid, "suid"),
+        (flags.dev, "dev"),
+        (flags.noexec, "noexec"),
+        (flags.atime == Atime::Never, "noatime"),
+        (flags.sync, "sync"),
+        (flags.dirsync, "dirsync"),
+        (flags.lazytime, "lazytime"),
+        (flags.nosymfollow, "nosymfollow"),
+    ];
+    let wanted = words.into_iter().filter(|(wanted, _)| *wanted).map(|(_, word)| word.to_owned());
+    for word in wanted.chain(options.context_options()) {
+        list.push(format!(",{word}"));
     }
-    list.join(",").into()
+    list
 }
 
 /// The device, if the program sends one before it closes its end.

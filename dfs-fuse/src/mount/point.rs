@@ -24,7 +24,7 @@ impl MountPoint {
         if !meta.is_dir() {
             return Err(MountError::NotDir(path));
         }
-        let mounted = table::top_at(&path).map_err(|error| MountError::Point(path.clone(), error))?;
+        let mounted = table::top_at(&path).map_err(MountError::NoTable)?;
         if mounted.is_some() {
             return Err(MountError::Busy(path));
         }

@@ -8,6 +8,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::config::Flags;
+
 pub(super) const PATH: &str = "/proc/self/mountinfo";
 
 /// The device number of a mounted file system, unique among all that are mounted. The next mount gets that of
@@ -22,6 +24,18 @@ impl Device {
     /// What is seen at exactly `path`, if anything is mounted there.
     pub(crate) fn at(path: &Path) -> Option<Device> {
         top_at(path).ok().flatten()
+    }
+
+    /// Returns the flags of this device's mount at `path`, or of its first mount if that one was moved or detached.
+    pub(crate) fn flags(self, path: &Path) -> Option<Flags> {
+        let table = std::fs::read(PATH).ok()?;
+        let entries = table.split(|byte| *byte == b'\n').filter_map(|line| Some((parse(line)?, line)));
+        let ours = entries.filter(|(mounted, _)| mounted.device == self);
+        let (_, line) = ours.min_by_key(|(mounted, _)| mounted.at != path.as_os_str().as_bytes())?;
+        let line = String::from_utf8_lossy(line);
+        let mut fields = line.split(' ');
+        let (of_mount, of_superblock) = (fields.nth(5)?, fields.next_back()?);
+        Some(Flags::from_mount_table(&format!("{of_mount},{of_superblock}")))
     }
 
     /// The kernel's name for the FUSE connection of this device, under `/sys/fs/fuse/connections`: the

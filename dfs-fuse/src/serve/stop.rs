@@ -72,7 +72,7 @@ pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> E
     let served = tokio::select! {
             ended = &mut live.ended => gone(&live.mount, live.supervised, ended).await,
             () = signals.any() => {
-                log::info!("asked to end: unmounting");
+                log::info!("received a termination signal; unmounting");
                 manager::stopping();
                 // A second signal does not wait for the polite part.
                 tokio::select! {
@@ -82,7 +82,7 @@ pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> E
     End::Clean } };
     let written = live.shared.client.shutdown(WRITE_BACK_LIMIT).await;
     if let Err(error) = &written {
-        log::error!("written bytes may be lost: {error}");
+        log::error!("final flush failed: {error}; buffered writes may be lost");
     }
     // One that was only taken out of the tree ends here for those who still use it, and for threads of this
     // process that wait in the kernel. Never when the threads ended: the mount is gone then, and its number
@@ -120,7 +120,7 @@ async fn gone(
             }
         }
         Ok(Err(error)) => log::error!("the FUSE device failed: {error}"),
-        Err(_) => log::error!("the threads that read FUSE requests ended unexpectedly"),
+        Err(_) => log::error!("the FUSE reader threads exited unexpectedly"),
     }
     let_go(mount, Manner::Lazy, LAZY_LIMIT).await;
     End::MountLost
@@ -144,7 +144,7 @@ async fn unmount(mount: &Arc<Mount>, ended: &mut oneshot::Receiver<io::Result<()
         let _ = tokio::time::timeout(LAZY_LIMIT, ended).await;
         return;
     }
-    log::info!("in use: taking the mount out of the tree");
+    log::info!("the mount is busy; detaching it lazily");
     let_go(mount, Manner::Lazy, LAZY_LIMIT).await;
 }
 
@@ -163,7 +163,7 @@ async fn let_go(mount: &Arc<Mount>, manner: Manner, limit: Duration) -> bool {
             false
         }
         Err(_elapsed) => {
-            log::debug!("unmount ({manner:?}): no end after {limit:?}");
+            log::debug!("unmount ({manner:?}): timed out after {limit:?}");
             false
         }
     }

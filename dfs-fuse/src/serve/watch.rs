@@ -33,7 +33,7 @@ fn answers(mount: &Mount) -> bool {
     match rustix::fs::lgetxattr(mount.path(), PROBE, none) {
         Ok(_) | Err(rustix::io::Errno::NODATA) => true,
         Err(error) => {
-            log::error!("the mount does not answer: {error}");
+            log::error!("mount health check failed: {error}");
             false
         }
     }

@@ -1,6 +1,7 @@
 //! What needs a person, in words: from the same reports as everything else on the port.
 
 use dfs_proto::meta::{ClusterReport, ServerReport, ServerReports, SessionReports};
+use dfs_proto::words::printable;
 use serde::Serialize;
 
 /// Less than one part in so many free is little.
@@ -32,28 +33,32 @@ pub(super) fn alerts(
     sessions: &SessionReports,
 ) -> Vec<Alert> {
     let mut all = Vec::new();
-    let mut say = |level, what: String, todo: &str| all.push(Alert { level, what, todo: todo.to_owned() });
+    let mut say = |level, what: String, todo: &str| {
+        all.push(Alert { level, what: printable(&what).into_owned(), todo: todo.to_owned() });
+    };
+    // A master on hold refuses servers and clients, so their absence does not mean that they failed.
+    let on_hold = status.hold.is_some();
     cluster(status, &mut say);
-    for server in &servers.servers {
+    for server in servers.servers.iter().filter(|server| server.up || !on_hold) {
         of_server(server, &mut say);
     }
     for copy in status.copies.iter().filter(|copy| copy.up) {
         if let Some(trouble) = &copy.trouble {
-            let what = format!("{} does not keep its copy of the master's log: {trouble}", copy.server);
+            let what = format!("The log mirror on {} is failing: {trouble}", copy.server);
             say(
                 Level::Warning,
                 what,
-                "The copies are what is left if the master's disk dies: make room, or replace the disk.",
+                "Mirrors protect against the loss of the master's disk. Free space or replace the disk.",
             );
         }
     }
     for session in &sessions.sessions {
-        if !session.connected && session.silent_ms > CUT_OFF_MS {
-            let what = format!("The mount {} has no connection", session.name);
+        if !on_hold && !session.connected && session.silent_ms > CUT_OFF_MS {
+            let what = format!("Client {} is disconnected", session.name);
             say(
                 Level::Info,
                 what,
-                "Its machine is down or cut off; what it holds is free once its lease is over.",
+                "Check its host and network. Its locks are released when its session expires.",
             );
         }
     }
@@ -66,87 +71,92 @@ fn cluster(status: &ClusterReport, say: &mut impl FnMut(Level, String, &str)) {
         say(
             Level::Critical,
             format!("The master is on hold: {why}"),
-            "Nothing changes until a person decides: `dfs recover` says how.",
+            "Changes are refused, and chunk servers may be unable to register. Run `dfs recover` for the \
+             recovery options.",
         );
     }
-    if status.chunks_unavailable > 0 {
-        let what = format!("{} chunks have no replica that is alive", status.chunks_unavailable);
-        say(Level::Critical, what, "Bring their servers back; `dfs damaged` names files and servers.");
-    }
-    if status.blocks_hopeless > 0 {
-        let what = format!("{} blocks have no good replica", status.blocks_hopeless);
+    if status.hold.is_none() && status.chunks_unavailable > 0 {
+        let what = format!("Chunks with no available replica: {}", status.chunks_unavailable);
         say(
             Level::Critical,
             what,
-            "`dfs damaged` names the files. A server that is away may have a good copy.",
+            "Run `dfs damaged` to list the files and servers, then start those servers.",
         );
     }
-    if status.chunks_below_goal > 0 {
-        let what = format!("{} chunks have fewer replicas than their goal", status.chunks_below_goal);
+    if status.blocks_hopeless > 0 {
+        let what = format!("Unrecoverable blocks: {}", status.blocks_hopeless);
+        say(
+            Level::Critical,
+            what,
+            "Run `dfs damaged` to list the files. An offline server may have an intact replica.",
+        );
+    }
+    if status.hold.is_none() && status.chunks_below_goal > 0 {
+        let what = format!("Chunks below their replication goal: {}", status.chunks_below_goal);
         say(
             Level::Warning,
             what,
-            "Copies are made by themselves. If the number stays, there are too few servers or too little room.",
+            "Repair is automatic. If the count does not fall, add servers or free space.",
         );
     }
     if status.replicas_unknown > 0 {
-        let what = format!(
-            "{} replicas are of chunks that nothing names, and are left alone",
-            status.replicas_unknown
-        );
+        let what = format!("Replicas of unknown chunks: {}", status.replicas_unknown);
         say(
             Level::Warning,
             what,
-            "docs/recovery.md says how to look at them; nothing deletes them by itself.",
+            "They are never deleted automatically. Review them with `dfs recover --list-unknown`.",
         );
     }
     if status.deletions_held > 0 {
-        let what = format!(
-            "{} old replicas wait to be deleted: very many went within the hour",
-            status.deletions_held
-        );
+        let what =
+            format!("Stale replicas held back by the hourly deletion limit: {}", status.deletions_held);
         say(
             Level::Warning,
             what,
-            "They go in the next hours. A server that was away for long brings that many back; if none was, look at the \
-             master's log.",
+            "They are deleted over the next hours. This is normal after a long server outage; otherwise \
+             check the master's log.",
         );
     }
     if status.total_bytes > 0 && status.free_bytes < status.total_bytes / LOW_PARTS {
         let percent = status.free_bytes.saturating_mul(100) / status.total_bytes;
         say(
             Level::Warning,
-            format!("Only {percent} % of the space is free"),
-            "Add disks or servers, or delete.",
+            format!("Only {percent}% of the disk space is free"),
+            "Add disks or servers, or delete files.",
         );
     }
 }
 
 fn of_server(server: &ServerReport, say: &mut impl FnMut(Level, String, &str)) {
-    if server.is_gone() {
+    if server.is_gone() || server.removed {
         return;
     }
     if !server.up && server.maintenance_ms.is_none() {
         let heard = server.silent_ms.map_or_else(
-            || "was not heard of since the master began".to_owned(),
-            |ms| format!("was heard of {} s ago", ms / 1000),
+            || "no heartbeat since the master started".to_owned(),
+            |ms| format!("last heartbeat {} s ago", ms / 1000),
         );
-        let what = format!("{} is down: it {heard}", server.name);
+        let what = format!("{} is down: {heard}", server.name);
         say(
             Level::Warning,
             what,
-            "Its chunks are read elsewhere, and its replicas made anew there after a while. Look at its machine and its log.",
+            "Check its host and log. Reads use the other replicas, and repair starts after the repair \
+             delay.",
         );
     }
     for disk in &server.disks {
         if let Some(why) = &disk.failed {
             let what = format!("Disk {} of {} failed: {why}", disk.path, server.name);
-            say(Level::Warning, what, "It takes no writes any more; what it has is copied. Replace it.");
+            say(
+                Level::Warning,
+                what,
+                "The disk accepts no writes. Check the kernel log and replace the disk.",
+            );
         }
     }
     if server.removable {
-        let what = format!("{} is drained: it can be removed", server.name);
-        say(Level::Info, what, "Stop it, or let it take replicas again: `dfs server undrain`.");
+        let what = format!("{} is drained and can be removed", server.name);
+        say(Level::Info, what, "Stop it and run `dfs server remove`, or reuse it with `dfs server undrain`.");
     }
 }
 
@@ -197,6 +207,8 @@ mod tests {
             goals_own: 0,
             goal_highest: 2,
             deletions_held: 0,
+            servers_waiting: 0,
+            data: None,
         }
     }
 
@@ -210,6 +222,7 @@ mod tests {
             failed: None,
             errors: 0,
             stalled: false,
+            device: None,
         };
         let server = ServerReport {
             addr: ServerAddr {
@@ -238,6 +251,8 @@ mod tests {
             removable: false,
             given_up: 0,
             traffic: Traffic::default(),
+            waiting: false,
+            removed: false,
         };
         ServerReports { servers: vec![server], now: MasterMs(0), passes: 1 }
     }
@@ -275,16 +290,26 @@ mod tests {
         all.servers[0].up = false;
         all.servers[0].silent_ms = Some(7_300);
         all.servers[0].disks[0].failed = Some("a sync failed".to_owned());
-        let bad = ClusterReport { hold: Some("s1 knows more".to_owned()), free_bytes: 70, ..status() };
+        let bad = ClusterReport { chunks_unavailable: 1, free_bytes: 70, ..status() };
         let said = said(&bad, &all, &sessions(false));
         let expected = [
-            (Level::Critical, "The master is on hold: s1 knows more"),
-            (Level::Warning, "Only 7 % of the space is free"),
-            (Level::Warning, "s1 is down: it was heard of 7 s ago"),
+            (Level::Critical, "Chunks with no available replica: 1"),
+            (Level::Warning, "Only 7% of the disk space is free"),
+            (Level::Warning, "s1 is down: last heartbeat 7 s ago"),
             (Level::Warning, "Disk /disk of s1 failed: a sync failed"),
-            (Level::Info, "The mount host:/mnt has no connection"),
+            (Level::Info, "Client host:/mnt is disconnected"),
         ];
         assert_eq!(said, expected.map(|(level, what)| (level, what.to_owned())));
+    }
+
+    #[test]
+    fn hold_suppresses_its_symptoms() {
+        let mut all = servers();
+        all.servers[0].up = false;
+        let hold = Some("s\n1 is ahead".to_owned());
+        let held = ClusterReport { hold, chunks_unavailable: 3, chunks_below_goal: 3, ..status() };
+        let expected = (Level::Critical, r"The master is on hold: s\n1 is ahead".to_owned());
+        assert_eq!(said(&held, &all, &sessions(false)), [expected]);
     }
 
     #[test]
@@ -293,7 +318,7 @@ mod tests {
         (all.servers[0].draining, all.servers[0].removable) = (true, true);
         assert_eq!(
             said(&status(), &all, &sessions(true)),
-            [(Level::Info, "s1 is drained: it can be removed".to_owned())]
+            [(Level::Info, "s1 is drained and can be removed".to_owned())]
         );
         all.servers[0].up = false;
         assert_eq!(said(&status(), &all, &sessions(true)), []);

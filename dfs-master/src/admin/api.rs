@@ -1,4 +1,5 @@
-//! `/api/v1`: what the master knows, as JSON. The structs are those that `dfs --json` prints; docs/api.md describes them.
+//! `/api/v1`: what the master knows, as JSON. The structs are those that `dfs --json` prints; see
+//! docs/reference/http-api.md.
 //!
 //! Invariant: nothing here changes anything. Each route asks one report, whose fields a caller can't set.
 
@@ -13,7 +14,7 @@ use axum::routing::{MethodRouter, get};
 use dfs_admin::Inside;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
-    ChunkChanges, ClusterStatus, Damaged, Heat, Policy, ScrubStatus, ServerList, SessionList,
+    ChunkChanges, ClusterStatus, Damaged, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
 };
 use dfs_proto::request::Request;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,8 @@ use crate::driver::Driver;
 
 /// Chunks that `heat` names, and changes, if nobody says how many.
 const SHOWN: u32 = 20;
+/// Events on the status page, and the default for `event-log`.
+pub(super) const EVENTS: u32 = 50;
 
 /// The way to the core.
 #[derive(Clone, Debug)]
@@ -76,6 +79,7 @@ pub(super) fn routes(asker: Asker) -> Router {
         .route("/api/v1/heat", get(heat))
         .route("/api/v1/changes", get(changes))
         .route("/api/v1/damaged", get(damaged))
+        .route("/api/v1/event-log", get(event_log))
         .with_state(asker)
 }
 
@@ -94,6 +98,10 @@ async fn heat(State(at): State<Asker>, Query(wanted): Query<Most>) -> Response {
 
 async fn changes(State(at): State<Asker>, Query(wanted): Query<Most>) -> Response {
     shown(at.ask(ChunkChanges { most: wanted.most.unwrap_or(SHOWN) }).await)
+}
+
+async fn event_log(State(at): State<Asker>, Query(wanted): Query<Most>) -> Response {
+    shown(at.ask(Events { most: wanted.most.unwrap_or(EVENTS) }).await)
 }
 
 async fn damaged(State(at): State<Asker>, Query(wanted): Query<From>) -> Response {

@@ -9,6 +9,7 @@ use dfs_proto::meta::{
     ClusterReport, ClusterStatus, Policy, PolicyReport, ServerList, ServerReport, ServerReports, SessionList,
     SessionReports,
 };
+use dfs_proto::words::printable;
 
 use crate::driver::Driver;
 
@@ -26,7 +27,7 @@ pub(super) async fn of(driver: Arc<Driver>) -> Figures {
     let known = known(&driver).await;
     Box::new(move |page| {
         process(page, &driver)?;
-        let leads = "1 while this master leads and answers";
+        let leads = "1 if this master is the leader and serves requests";
         page.gauge("dfs_master_leader_state", leads, state(known.is_ok()))?;
         let Ok(known) = &known else { return Ok(()) };
         cluster(page, &known.status)?;
@@ -52,25 +53,33 @@ fn process(page: &mut Page<'_>, driver: &Driver) -> fmt::Result {
     let op = |op| vec![("op", op_name(op))];
     page.times(
         "dfs_master_request_seconds",
-        "From a request's arrival to its answer, by operation",
+        "Request latency, by operation",
         stats.ops.seen().map(|(of, times, _)| (op(of), times)),
     )?;
     page.counters(
         "dfs_master_failed_requests",
-        "Requests that were answered with an error, by operation; that a name is not there is one, too",
+        "Requests that returned an error, including ENOENT, by operation",
         stats.ops.seen().map(|(of, _, failed)| (op(of), failed)),
     )?;
-    page.gauge("dfs_master_queue_requests", "Requests that are not answered", number(driver.queue() as u64))?;
-    page.times("dfs_master_log_sync_seconds", "Syncs of the log", [(Vec::new(), &stats.log_syncs)])?;
-    page.counter("dfs_master_log_appended_records", "Records appended to the log", stats.records.get())?;
+    page.gauge("dfs_master_queue_requests", "Requests in flight", number(driver.queue() as u64))?;
+    page.times(
+        "dfs_master_log_sync_seconds",
+        "Latency of metadata log syncs",
+        [(Vec::new(), &stats.log_syncs)],
+    )?;
+    page.counter(
+        "dfs_master_log_appended_records",
+        "Records appended to the metadata log",
+        stats.records.get(),
+    )?;
     page.times(
         "dfs_master_snapshot_write_seconds",
-        "Snapshots, until they were read back",
+        "Time to write and verify a metadata snapshot",
         [(Vec::new(), &stats.snapshots)],
     )?;
     page.gauge(
         "dfs_master_snapshot_age_seconds",
-        "Since the last snapshot, or since this process began if it has written none",
+        "Time since the last metadata snapshot, or since startup if none was written",
         ms(stats.snapshot_age_ms()),
     )
 }
@@ -78,110 +87,132 @@ fn process(page: &mut Page<'_>, driver: &Driver) -> fmt::Result {
 fn cluster(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
     page.gauges(
         "dfs_master_build_info",
-        "The version that runs",
+        "Always 1; the label holds the master's version",
         [(vec![("version", status.version.clone())], 1.0)],
     )?;
-    page.gauge("dfs_master_uptime_seconds", "Since this process began", ms(status.uptime_ms))?;
+    page.gauge("dfs_master_uptime_seconds", "Time since the master started", ms(status.uptime_ms))?;
     page.gauge(
         "dfs_master_hold_state",
-        "1 while the master is on hold and changes nothing",
+        "1 if the master is on hold and refuses changes",
         state(status.hold.is_some()),
     )?;
-    page.gauge("dfs_master_log_last_records", "The last record of the log", number(status.last_index.0))?;
+    page.gauge(
+        "dfs_master_log_last_records",
+        "Index of the last metadata log record",
+        number(status.last_index.0),
+    )?;
     page.gauge(
         "dfs_master_log_durable_records",
-        "The last record on the disk",
+        "Index of the last metadata log record synced to disk",
         number(status.durable_index.0),
     )?;
     page.gauge(
         "dfs_master_snapshot_last_records",
-        "The record of the last snapshot",
+        "Log index of the last metadata snapshot",
         number(status.snapshot_index.0),
     )?;
-    page.gauge("dfs_master_inodes", "Files, directories and others", number(status.inodes))?;
-    page.gauge("dfs_master_size_bytes", "Of all disks of servers that are up", number(status.total_bytes))?;
-    page.gauge("dfs_master_free_bytes", "What may still be written there", number(status.free_bytes))
+    let data = status.data.unwrap_or_default();
+    page.gauge("dfs_master_stored_bytes", "File data, counting each chunk once", number(data.stored_bytes))?;
+    page.gauge("dfs_master_replica_bytes", "File data, counting every replica", number(data.replica_bytes))?;
+    let deleting = "Size of replicas awaiting deletion, except unknown ones and those deleted before startup";
+    page.gauge("dfs_master_deleting_bytes", deleting, number(data.deleting_bytes))?;
+    page.gauge("dfs_master_inodes", "Inodes of all types", number(status.inodes))?;
+    page.gauge(
+        "dfs_master_size_bytes",
+        "Total disk capacity of the servers that are up",
+        number(status.total_bytes),
+    )?;
+    page.gauge("dfs_master_free_bytes", "Free space on the servers that are up", number(status.free_bytes))
 }
 
 fn chunks(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
-    page.gauge("dfs_master_chunks", "Chunks of files", number(status.chunks))?;
+    page.gauge("dfs_master_chunks", "Chunks referenced by files", number(status.chunks))?;
     let below = "Chunks with fewer replicas than their goal";
     page.gauge("dfs_master_below_goal_chunks", below, number(status.chunks_below_goal))?;
-    let recovering = "Chunks whose replicas are being agreed on: they can't be used until then";
+    let recovering = "Chunks that are unusable until their recovery completes";
     page.gauge("dfs_master_recovering_chunks", recovering, number(status.chunks_recovering))?;
-    page.gauge("dfs_master_open_chunks", "Chunks written and not closed since", number(status.chunks_open))?;
-    let gone = "Chunks of which no replica is alive";
+    page.gauge("dfs_master_open_chunks", "Chunks written and not yet finalized", number(status.chunks_open))?;
+    let gone = "Chunks with no available replica";
     page.gauge("dfs_master_unavailable_chunks", gone, number(status.chunks_unavailable))?;
-    let tombs = "Chunks that are to be deleted";
+    let tombs = "Deleted chunks that the master still tracks, with or without remaining replicas";
     page.gauge("dfs_master_tombstoned_chunks", tombs, number(status.tombstones))?;
-    let damaged = "Blocks that are damaged on some server";
+    let damaged = "Blocks that are corrupt on at least one server";
     page.gauge("dfs_master_damaged_blocks", damaged, number(status.blocks_damaged))?;
-    let hopeless = "Blocks of which no replica is good";
+    let hopeless = "Unrecoverable blocks, which have no intact replica";
     page.gauge("dfs_master_hopeless_blocks", hopeless, number(status.blocks_hopeless))?;
-    let unknown = "Replicas of chunks that nothing names, quarantined: left alone until a person looks";
+    let unknown = "Replicas of unknown chunks, kept until an operator clears them";
     page.gauge("dfs_master_quarantined_replicas", unknown, number(status.replicas_unknown))?;
-    let diverged =
-        "Replicas found to differ although their servers called them whole, since this master leads";
+    let diverged = "Replicas that passed their checksums but differed from their peers, since startup";
     page.gauge("dfs_master_diverged_replicas", diverged, number(status.replicas_diverged))
 }
 
 fn load(page: &mut Page<'_>, known: &Known) -> fmt::Result {
     let Known { status, sessions, policy, .. } = known;
-    page.gauge("dfs_master_sessions", "Mounts that have a session", number(sessions.sessions.len() as u64))?;
+    page.gauge("dfs_master_sessions", "Client sessions", number(sessions.sessions.len() as u64))?;
     let connected = sessions.sessions.iter().filter(|session| session.connected).count();
-    let lost = "Sessions without a connection: their mounts are cut off, or dead";
+    let lost = "Client sessions without a connection";
     let lost_count = number((sessions.sessions.len() - connected) as u64);
     page.gauge("dfs_master_unconnected_sessions", lost, lost_count)?;
-    let raising = "Replicas that are being made for the load";
+    let raising = "Replicas being added because of read load";
     page.gauge("dfs_master_raising_replicas", raising, number(policy.raising))?;
-    let lowering = "Replicas that the load needs no more, on their way out";
+    let lowering = "Replicas being removed because read load dropped";
     page.gauge("dfs_master_lowering_replicas", lowering, number(policy.lowering))?;
-    let moving = "Replicas on their way to emptier servers";
+    let moving = "Replicas being moved to rebalance disk usage";
     page.gauge("dfs_master_moving_replicas", moving, number(status.moving))
 }
 
 /// Names need not be different; numbers are.
 fn named(server: &ServerReport) -> Vec<(&'static str, String)> {
-    vec![("server", server.name.clone()), ("num", server.addr.num.to_string())]
+    vec![("server", printable(&server.name).into_owned()), ("num", server.addr.num.to_string())]
+}
+
+/// Returns `None` for a server that has left the cluster.
+fn state_label(server: &ServerReport) -> Option<&'static str> {
+    match server {
+        ServerReport { removed: true, .. } => None,
+        ServerReport { maintenance_ms: Some(_), .. } => Some("maintenance"),
+        ServerReport { waiting: true, .. } => Some("waiting"),
+        ServerReport { draining: true, .. } => (!server.is_gone()).then_some("draining"),
+        ServerReport { up: true, .. } => Some("up"),
+        _ => Some("down"),
+    }
 }
 
 fn servers(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
-    let count = |is: &dyn Fn(&ServerReport) -> bool| {
-        number(servers.iter().filter(|server| is(server)).count() as u64)
+    let count = |name: &str| {
+        let matching = servers.iter().filter(|server| state_label(server) == Some(name));
+        (vec![("state", name.to_owned())], number(matching.count() as u64))
     };
-    let in_state = |name: &str, value| (vec![("state", name.to_owned())], value);
-    let away = |server: &ServerReport| server.maintenance_ms.is_some();
     page.gauges(
         "dfs_master_servers",
-        "Chunk servers, each in one state: up, draining, maintenance, down; without those that were drained and turned off",
-        [
-            in_state("up", count(&|s| s.up && !s.draining && !away(s))),
-            in_state("draining", count(&|s| s.draining && !s.is_gone() && !away(s))),
-            in_state("maintenance", count(&away)),
-            in_state("down", count(&|s| !s.up && !s.draining && !away(s))),
-        ],
+        "Chunk servers by state: up, draining, maintenance, waiting (for a hold to end) or down",
+        ["up", "draining", "maintenance", "waiting", "down"].map(count),
     )?;
     let each =
         |value: fn(&ServerReport) -> f64| servers.iter().map(move |server| (named(server), value(server)));
-    let up = "1 for a server that is connected and has a lease";
+    let up = "1 if the server is connected and holds a lease";
     page.gauges("dfs_master_server_up_state", up, each(|s| state(s.up)))?;
-    let silent = "Since the server's last heartbeat; nothing for one that was never heard";
+    let silent = "Time since the server's last heartbeat; absent before the first one";
     let heard = servers.iter().filter_map(|s| s.silent_ms.map(|silent| (named(s), ms(silent))));
     page.gauges("dfs_master_server_silent_seconds", silent, heard)?;
-    page.gauges("dfs_master_server_replicas", "Replicas that are to be there", each(|s| number(s.replicas)))?;
-    let failed = "Disks of the server that failed, as it last said";
+    page.gauges(
+        "dfs_master_server_replicas",
+        "Replicas assigned to the server",
+        each(|s| number(s.replicas)),
+    )?;
+    let failed = "Failed disks in the server's last report";
     page.gauges(
         "dfs_master_server_failed_disks",
         failed,
         each(|s| number(s.disks.iter().filter(|disk| disk.failed.is_some()).count() as u64)),
     )?;
-    let total = "Size of the server's disks";
+    let total = "Total capacity of the server's disks";
     page.gauges(
         "dfs_master_server_size_bytes",
         total,
         each(|s| number(s.disks.iter().map(|disk| disk.total_bytes).sum())),
     )?;
-    let free = "What may still be written there";
+    let free = "Free space on the server's disks";
     page.gauges(
         "dfs_master_server_free_bytes",
         free,
@@ -192,24 +223,29 @@ fn servers(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
 fn server_loads(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
     let each =
         |value: fn(&ServerReport) -> f64| servers.iter().map(move |server| (named(server), value(server)));
-    let busy = "How busy the server is, as it last said";
+    let busy = "Utilisation of the server from 0 to 1; a lower bound if its link capacity is unknown";
     page.gauges(
         "dfs_master_server_utilisation_ratio",
         busy,
         each(|s| f64::from(s.utilisation_permille) / 1000.0),
     )?;
     page.gauges(
+        "dfs_master_server_utilisation_unknown_state",
+        "1 if the server's link capacity is unknown, so that its utilisation is only a lower bound",
+        each(|s| state(s.utilisation_unknown)),
+    )?;
+    page.gauges(
         "dfs_master_server_queue_requests",
-        "Requests under way there",
+        "Requests in flight on the server",
         each(|s| f64::from(s.queue)),
     )?;
-    let sent = "What left the server in its last second";
+    let sent = "Outbound throughput of the server over the last second";
     page.gauges(
         "dfs_master_server_sent_bytes_per_second",
         sent,
         each(|s| number(s.traffic.bytes_out_per_s)),
     )?;
-    let got = "What came to the server in its last second";
+    let got = "Inbound throughput of the server over the last second";
     page.gauges(
         "dfs_master_server_received_bytes_per_second",
         got,
@@ -218,15 +254,15 @@ fn server_loads(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
 }
 
 fn log_copies(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
-    let mut behind: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut behind: BTreeMap<String, u64> = BTreeMap::new();
     for copy in &status.copies {
-        let worst = behind.entry(&copy.server).or_default();
+        let worst = behind.entry(printable(&copy.server).into_owned()).or_default();
         *worst = copy.behind.max(*worst);
     }
     page.gauges(
         "dfs_master_log_copy_behind_records",
-        "Records on the master's disk that the server's copy of the log lacks",
-        behind.into_iter().map(|(server, behind)| (vec![("server", server.to_owned())], number(behind))),
+        "Durable log records missing from the server's log mirror",
+        behind.into_iter().map(|(server, behind)| (vec![("server", server)], number(behind))),
     )
 }
 

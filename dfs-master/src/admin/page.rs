@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn the_script_finds_what_it_fills() {
         let ids: Vec<&str> = HTML.split(" id=\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();
-        for call in ["byId(\"", "tiles(\"", "fill(\""] {
+        for call in ["byId(\"", "fill(\""] {
             for id in SCRIPT.split(call).skip(1).filter_map(|rest| rest.split('"').next()) {
                 assert!(ids.contains(&id), "{id}");
             }

@@ -17,8 +17,8 @@ use axum::routing::get;
 use dfs_admin::Tally;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::meta::{
-    ChangeReport, ChunkChanges, ChunkHeatShown, ClusterReport, ClusterStatus, Heat, HeatShown, Policy,
-    PolicyReport, ServerList, ServerReports, SessionList, SessionReports,
+    ChangeReport, ChunkChanges, ChunkHeatShown, ClusterReport, ClusterStatus, EventList, Events, Heat,
+    HeatShown, Policy, PolicyReport, ServerList, ServerReports, SessionList, SessionReports,
 };
 use serde::Serialize;
 use tokio::sync::watch;
@@ -26,7 +26,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
 
 use super::alerts::{Alert, alerts};
-use super::api::{Asker, shown};
+use super::api::{Asker, EVENTS, shown};
 use crate::clock;
 use crate::driver::Driver;
 
@@ -50,6 +50,7 @@ struct View {
     servers: ServerReports,
     heat: HeatShown,
     changes: ChangeReport,
+    event_log: EventList,
     policy: PolicyReport,
     sessions: SessionReports,
     master: MasterNow,
@@ -86,6 +87,7 @@ struct Sample {
 struct Hot {
     chunk: ChunkId,
     milli: u64,
+    read_bytes_per_s: u64,
 }
 
 #[derive(Serialize)]
@@ -113,7 +115,7 @@ struct Before {
 
 impl Default for Watch {
     fn default() -> Watch {
-        let nothing = Arc::new(("refused", "\"nothing is known yet\"".to_owned()));
+        let nothing = Arc::new(("refused", "\"waiting for the first update\"".to_owned()));
         Watch { told: watch::Sender::new(nothing), samples: Mutex::default() }
     }
 }
@@ -127,9 +129,10 @@ pub(super) fn routes(watch: &Arc<Watch>) -> Router {
 
 async fn events(State(watch): State<Arc<Watch>>) -> Response {
     if watch.told.receiver_count() >= WATCHERS_MAX {
-        return (StatusCode::SERVICE_UNAVAILABLE, "too many watch already\n").into_response();
+        return (StatusCode::SERVICE_UNAVAILABLE, "too many open event streams").into_response();
     }
-    let told = WatchStream::new(watch.told.subscribe());
+    // The stored view is not updated without subscribers, so it can be hours old.
+    let told = WatchStream::from_changes(watch.told.subscribe());
     let events = told.map(|told| Ok::<Event, Infallible>(Event::default().event(told.0).data(&told.1)));
     Sse::new(events).keep_alive(KeepAlive::default()).into_response()
 }
@@ -171,7 +174,7 @@ impl Watch {
                 };
             match told {
                 Ok(told) => drop(self.told.send_replace(Arc::new(told))),
-                Err(error) => log::error!("the status page: {error}"),
+                Err(error) => log::error!("cannot encode the status page update: {error}"),
             }
         }
     }
@@ -235,6 +238,7 @@ impl View {
             servers,
             heat: driver.ask(&Heat { ino: None, most: HOT }).await?.shown(),
             changes: driver.ask(&ChunkChanges { most: CHANGES }).await?,
+            event_log: driver.ask(&Events { most: EVENTS }).await?,
             policy: driver.ask(&Policy::default()).await?,
             sessions,
             master: MasterNow {
@@ -258,8 +262,11 @@ impl Sample {
 
     fn of(servers: &ServerReports, heat: &HeatShown) -> Sample {
         let up = || servers.servers.iter().filter(|server| server.up).map(|server| server.traffic);
-        let hot =
-            |chunk: &ChunkHeatShown| Hot { chunk: chunk.chunk, milli: chunk.read_milli + chunk.write_milli };
+        let hot = |chunk: &ChunkHeatShown| Hot {
+            chunk: chunk.chunk,
+            milli: chunk.read_milli + chunk.write_milli,
+            read_bytes_per_s: chunk.read_bytes_per_s,
+        };
         Sample {
             at_ms: clock::mono().as_ms(),
             bytes_in_per_s: up().map(|traffic| traffic.bytes_in_per_s).sum(),

@@ -163,8 +163,8 @@ impl Core {
         let before = spread(&shelves);
         let next = plan(shelves, &movable, self.soft.balance.active, room);
         if next.active != self.soft.balance.active {
-            let what = if next.active { "is being evened out" } else { "is even enough" };
-            log::info!("space {what}: the fullest server and the emptiest differ by {before} permille");
+            let what = if next.active { "started" } else { "finished" };
+            log::info!("rebalancing {what}: disk usage differs by {before} permille between servers");
         }
         let now = self.now.mono;
         let balance = &mut self.soft.balance;
@@ -217,16 +217,16 @@ impl Core {
                 Stage::Planned(_) => {}
                 Stage::Copying(_) if has_new => self.enter_stage(chunk, Stage::Leaving(now)),
                 Stage::Copying(_) if self.soft.repair.is_running(chunk) => {}
-                Stage::Copying(_) => self.move_over(chunk, "move given up: the copy was not made"),
+                Stage::Copying(_) => self.move_over(chunk, "move abandoned: the copy failed"),
                 Stage::Leaving(_) if !has_old => {
                     let names = (self.server_name(what.to), self.server_name(what.from));
                     self.move_over(
                         chunk,
-                        &format!("moved: {} has it, and {} gave it back", names.0, names.1),
+                        &format!("moved: added a replica on {} and removed the one on {}", names.0, names.1),
                     );
                 }
                 Stage::Leaving(since) if now.ms_since(since) > LEAVE_MS || !has_new => {
-                    self.move_over(chunk, "move given up: the old replica did not leave");
+                    self.move_over(chunk, "move abandoned: the old replica was not removed");
                 }
                 Stage::Leaving(_) => {}
             }

@@ -358,7 +358,7 @@ impl Core {
                 continue;
             };
             let Some(CloseAnswer::Closed { digest, seq, blocks }) = answer else {
-                log::debug!("chunk {chunk}: {server} does not close it: {answer:?}");
+                log::debug!("chunk {chunk}: {server} refused to finalize it: {answer:?}");
                 self.close_failed(*chunk);
                 if answer == Some(CloseAnswer::Refused(Status::NoChunk)) {
                     // The log calls it written, by a size that reaches there: nobody else may ever ask for it.
@@ -372,7 +372,7 @@ impl Core {
             if held.1 != seq {
                 log::warn!(
                     chunk:%, server:%;
-                    "a member closes it at write {seq}, its primary at {}; a recovery compares them", held.1
+                    "a replica was finalized at write {seq} but its primary at {}; starting recovery", held.1
                 );
                 self.close_failed(*chunk);
             } else if held.0 != digest {
@@ -428,8 +428,7 @@ impl Core {
         self.soft.closing.diverged += 1;
         log::error!(
             chunk:%, server:%;
-            "a member has other bytes than its primary, though both have every write; a recovery compares \
-             them"
+            "a replica differs from its primary although both applied every write; starting recovery"
         );
         self.close_failed(chunk);
         if let Some(meta) = self.state.chunks.get(chunk) {

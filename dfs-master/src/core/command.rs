@@ -7,7 +7,7 @@ use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, OpenNum, OsBootId, RequestId,
     ServerNum, SessionId,
 };
-use dfs_proto::meta::{Attr, Removed, Renamed};
+use dfs_proto::meta::{Attr, ClusterEvent, Removed, Renamed};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
@@ -177,6 +177,23 @@ pub enum Command {
     RaiseParallel {
         learners: Vec<LearnerChange>,
     },
+    /// Appends to the event log.
+    LogEvents {
+        events: Vec<ClusterEvent>,
+    },
+    /// Removes a server from the cluster, or readmits it.
+    RemoveServer {
+        server: ServerNum,
+        removed: bool,
+    },
+    /// Creates tombstones for unknown chunks, which have replicas on these servers.
+    DeleteUnknown {
+        chunks: Vec<(ChunkId, Vec<ServerNum>)>,
+    },
+    /// Skips the session ids up to this one. Lost records may have allocated some, and chunk servers remember them.
+    PassSessions {
+        last: SessionId,
+    },
 }
 
 /// How many blocks of a chunk were no holes at the end of an opening.
@@ -299,9 +316,9 @@ pub enum Answer {
 pub enum BadCommand {
     #[error("it is empty")]
     Empty,
-    #[error("its version {0} is not known to this build")]
+    #[error("its format version {0} is not supported by this build")]
     Version(u8),
-    #[error("it does not decode: {0}")]
+    #[error("it cannot be decoded: {0}")]
     Decode(#[from] postcard::Error),
 }
 

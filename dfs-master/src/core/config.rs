@@ -117,11 +117,11 @@ pub struct RecoveredSnapshot {
 /// Why a core cannot start from what was recovered.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("the log is of cluster {found}, this master was started for {wanted}")]
+    #[error("the log belongs to cluster {found}, but this master is configured for {wanted}")]
     WrongCluster { found: ClusterId, wanted: ClusterId },
-    #[error("the log begins at {first}, the snapshot ends at {snapshot}")]
+    #[error("records are missing: the log begins at {first}, but the snapshot ends at {snapshot}")]
     Gap { first: LogIndex, snapshot: LogIndex },
-    #[error("record {index} of the log does not decode: {why}")]
+    #[error("cannot read log record {index}: {why}")]
     BadCommand { index: LogIndex, why: super::command::BadCommand },
     #[error("raft: {0}")]
     Raft(String),

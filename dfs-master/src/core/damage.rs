@@ -229,7 +229,7 @@ impl Core {
         }
         let members = match way {
             RepairWay::BadBlocks => {
-                log::warn!(chunk:%; "an operator gives up the bad blocks of a chunk");
+                log::warn!(chunk:%; "replacing unrecoverable blocks with zeros at an operator's request");
                 self.soft.recovery.zero_bad_blocks(chunk);
                 self.recover_anyway(chunk, &meta);
                 self.reply(caller, &Done {});
@@ -286,7 +286,7 @@ impl Core {
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == Answer::Done) else { return };
         log::warn!(
             chunk:%, members:? = meta.members;
-            "an operator gives up what a chunk held; it goes on empty"
+            "discarded the chunk's unavailable replicas at an operator's request"
         );
         self.soft.forget_chunk(chunk);
         for server in &give_up.members {
@@ -301,7 +301,7 @@ impl Core {
         // first can do so only after this.
         for Pointer { ino, .. } in meta.pointers() {
             if self.clear_grants(ino, SessionId(0), true).is_err() {
-                log::info!("inode {ino}: grants are recalled");
+                log::info!("inode {ino}: recalling grants");
             }
         }
     }

@@ -175,6 +175,10 @@ fn role_of(op: Op) -> Option<Role> {
         | Op::ShowGoal
         | Op::SessionList
         | Op::EvictSession
+        | Op::Events
+        | Op::RemoveServer
+        | Op::ListUnknown
+        | Op::DeleteUnknown
         | Op::ChunkChanges => Some(Role::Tool),
         // The driver answers these three: two are of files, and one asks other processes.
         Op::ListLog

@@ -38,7 +38,8 @@ impl Core {
         let besides = self.who_takes_nothing(server);
         if others < least {
             return Some(format!(
-                "{others} other servers take replicas{besides}, and new chunks need {least}: start or add servers"
+                "only {others} other servers accept replicas{besides}, and new chunks need {least}; start \
+                 or add servers"
             ));
         }
         if force {
@@ -46,8 +47,8 @@ impl Core {
         }
         if others < goal {
             return Some(format!(
-                "{others} other servers take replicas{besides}, and the goal is {goal}: start or add servers, or \
-                 --force, which leaves there what has no other place"
+                "only {others} other servers accept replicas{besides}, and the goal is {goal}; start or \
+                 add servers, or use --force to move as many replicas as possible"
             ));
         }
         self.why_spread_is_worse(server, goal).or_else(|| self.why_no_room(server))
@@ -64,7 +65,7 @@ impl Core {
         if names.is_empty() {
             String::new()
         } else {
-            format!(" ({} are up and drained, in maintenance or read-only)", names.join(", "))
+            format!(" (draining, in maintenance or read-only: {})", names.join(", "))
         }
     }
 
@@ -81,8 +82,8 @@ impl Core {
             let (now, then) = (distinct(None), distinct(Some(server)));
             (then < now.min(goal)).then(|| {
                 format!(
-                    "the other servers are of {then} {what}, and {goal} replicas would share one: add a server of \
-                     another, or --force"
+                    "the other servers span only {then} {what}, too few to separate {goal} replicas; add a \
+                     server elsewhere, or use --force"
                 )
             })
         };
@@ -95,8 +96,8 @@ impl Core {
         let free: u64 = others.map(Candidate::room).sum();
         (bytes > free).then(|| {
             format!(
-                "it has {} MiB of chunks and the others have room for {} MiB: add a disk or a server, delete \
-                 something, or --force, which leaves there what has no other place",
+                "it stores {} MiB, but the other servers have only {} MiB free; add a disk or a server, \
+                 delete files, or use --force to move as many replicas as possible",
                 bytes >> 20,
                 free >> 20
             )
@@ -116,9 +117,8 @@ impl Core {
 
     /// Whether the server was emptied on purpose, is down, and nobody misses it: it is not waited for.
     pub(super) fn is_gone(&self, server: ServerNum) -> bool {
-        !self.soft.servers.is_up(server, self.now.mono)
-            && self.is_removable(server)
-            && self.given_up_on(server) == 0
+        let is_empty = || self.is_removable(server) && self.given_up_on(server) == 0;
+        !self.soft.servers.is_up(server, self.now.mono) && (self.is_unlisted(server) || is_empty())
     }
 
     /// Replicas there that are for a person to look at.

@@ -76,7 +76,7 @@ impl Core {
                 gone.insert((session, ino, "the session has ended"));
             }
             if self.state.ns.getattr(ino).is_err() {
-                gone.insert((session, ino, "the inode is gone"));
+                gone.insert((session, ino, "the inode does not exist"));
             }
         }
         let finding = |(session, ino, why)| Finding {

@@ -111,6 +111,11 @@ impl Gc {
         gc
     }
 
+    /// Adds a replica of unknown size to a server's pending deletions.
+    pub(super) fn add_unsized(&mut self, server: ServerNum, chunk: ChunkId) {
+        self.reclaim.add(server, chunk, None);
+    }
+
     /// Returns whether a writer needs space that awaits deletion.
     pub(super) fn is_urgent(&self, now: Micros) -> bool {
         self.reclaim.is_urgent(now)
@@ -280,7 +285,8 @@ impl Core {
             let left =
                 tombstone.servers.iter().filter(|server| !gone.is_some_and(|gone| gone.contains(server)));
             let mut any = false;
-            for server in left {
+            // If a removed server returns, its inventory reports the replica.
+            for server in left.filter(|server| !self.is_unlisted(**server)) {
                 any = true;
                 if !is_due(server) {
                     continue;
@@ -424,7 +430,7 @@ impl Core {
         let mut removed = Vec::new();
         for (chunk, status) in chunks.iter().zip(results) {
             if status != Status::Ok {
-                log::warn!(chunk:%, server:%; "a replica is not deleted: {status}; it is tried again");
+                log::warn!(chunk:%, server:%; "cannot delete a replica: {status}; retrying");
                 continue;
             }
             removed.push(*chunk);
@@ -454,6 +460,9 @@ impl Core {
             self.soft.gc.forgotten = self.soft.gc.forgotten.max(forgotten);
             done.iter().for_each(|chunk| {
                 self.soft.gc.deleted.remove(chunk);
+                if let Some(tombstone) = self.state.tombstones.get(*chunk) {
+                    self.soft.gc.unfinished.remove(&(tombstone.index, *chunk));
+                }
             });
         }
     }

@@ -114,23 +114,22 @@ impl Core {
     /// of them goes.
     fn refuse_goal(&self, asked: Goal, now: bool) -> Option<String> {
         let (servers, _) = placement::takers(&self.soft.candidates);
-        let known = self.state.servers.len();
+        let known = self.listed_servers().count();
         let goal = asked.goal.map_or(self.state.goal(), usize::from);
         let most = servers.min(usize::from(GOAL_MAX));
         if now && asked.goal.is_some() && !(1..=most).contains(&goal) {
             return Some(match (goal, most) {
-                (_, 0) => "no server takes replicas now: `dfs server list` shows why".to_owned(),
-                (0, _) => format!("a goal of 0 keeps nothing: 1 to {most} works"),
+                (_, 0) => "no server accepts replicas; check `dfs server list`".to_owned(),
+                (0, _) => format!("the goal cannot be 0; use 1 to {most}"),
                 _ => format!(
-                    "a goal of {goal} is more than the {servers} servers that take replicas now, of {known} known: 1 \
-                     to {most} works"
+                    "a goal of {goal} needs more servers: {servers} of {known} accept replicas; use 1 to {most}"
                 ),
             });
         }
         let max = usize::from(asked.max?);
         if max < goal || max > usize::from(GOAL_MAX) {
             return Some(format!(
-                "a bound of {max} replicas with a goal of {goal}: {goal} to {GOAL_MAX} works"
+                "a maximum of {max} replicas is invalid with a goal of {goal}; use {goal} to {GOAL_MAX}"
             ));
         }
         None
@@ -140,7 +139,8 @@ impl Core {
         let (servers, hosts) = placement::takers(&self.soft.candidates);
         let goal = goal.goal.map(usize::from).filter(|goal| *goal > hosts && hosts < servers)?;
         Some(format!(
-            "the {servers} servers that take replicas are on {hosts} hosts: of {goal} replicas some are on the same one"
+            "the {servers} available servers are on {hosts} hosts, so some of the {goal} replicas \
+             will share a host"
         ))
     }
 

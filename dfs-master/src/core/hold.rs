@@ -4,13 +4,14 @@
 //!
 //! The same when this state is not the one that the log's own numbers speak of (I25).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dfs_proto::control::Register;
-use dfs_proto::ids::{ChunkId, Generation, GrantId, Ino, LogIndex, ServerId, ServerNum, SessionId};
-use dfs_proto::meta::{Grant, GrantKind, Opened, Recover, RecoverReport, ServerAhead};
+use dfs_proto::ids::{Generation, GrantId, Ino, LogIndex, ServerId, ServerNum, SessionId};
+use dfs_proto::meta::{Grant, GrantKind, Opened, Recover, RecoverReport, ServerAhead, Severity};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
 
 use super::Core;
 use super::command::Command;
@@ -21,16 +22,21 @@ use super::reply::Caller;
 
 /// Session ids that no log gives out.
 const LOOK_ONLY: u64 = 1 << 63;
-/// Replicas of unknown chunks that are told apart.
-const UNKNOWN_MAX: usize = 1 << 20;
+/// A refused server counts as waiting for this long. It retries about once a second.
+const WAITING_MS: u64 = 5_000;
+
+/// Returns the id after which a new generation numbers its sessions, above those of all earlier generations.
+pub(super) fn session_base(generation: Generation) -> SessionId {
+    SessionId(u64::from(generation.0) << u32::BITS)
+}
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Hold {
     why: Option<String>,
     ahead: BTreeMap<ServerId, ServerAhead>,
-    /// Replicas of chunks that neither a file nor a tombstone names (D4).
-    unknown: BTreeSet<(ServerNum, ChunkId)>,
+    /// When each server of the registry last tried to register during a hold.
+    attempts: BTreeMap<ServerNum, Micros>,
 }
 
 impl Hold {
@@ -42,22 +48,8 @@ impl Hold {
         self.why.as_deref()
     }
 
-    pub(super) fn unknown(&self) -> u64 {
-        self.unknown.len() as u64
-    }
-
-    pub(super) fn set(&mut self, why: String) {
-        if self.why.is_none() {
-            log::error!(
-                "on hold: {why}; put the newest copy of the master's directory back, or see `dfs recover`"
-            );
-            self.why = Some(why);
-        }
-    }
-
     /// A server was refused for having seen more.
     pub(super) fn ahead(&mut self, server: &Register, why: String) {
-        self.set(format!("server {} {why}", server.name));
         let ahead = ServerAhead {
             name: server.name.clone(),
             why,
@@ -70,14 +62,14 @@ impl Hold {
         self.ahead.insert(server.server, ahead);
     }
 
-    /// A replica that nobody knows stays where it is, and is counted.
-    pub(super) fn left_alone(&mut self, server: ServerNum, chunk: ChunkId) {
-        if self.unknown.len() < UNKNOWN_MAX && self.unknown.insert((server, chunk)) {
-            log::warn!(
-                chunk:%, server:%;
-                "a server has a chunk that no file and no tombstone names; it is left alone"
-            );
+    pub(super) fn note_attempt(&mut self, server: ServerNum, now: Micros) {
+        if self.stands() {
+            self.attempts.insert(server, now);
         }
+    }
+
+    pub(super) fn note_heartbeat(&mut self, server: ServerNum) {
+        self.attempts.remove(&server);
     }
 
     fn newest_generation(&self) -> Option<Generation> {
@@ -94,6 +86,21 @@ pub struct Copyable {
 }
 
 impl Core {
+    pub(super) fn enter_hold(&mut self, why: String) {
+        if !self.hold.stands() {
+            self.event(Severity::Error, "hold", &format!("the master is on hold: {why}; run `dfs recover`"));
+            self.hold.why = Some(why);
+        }
+    }
+
+    /// Returns whether only the hold keeps the server from being up. Servers get time for a first attempt.
+    pub(super) fn is_waiting(&self, server: ServerNum) -> bool {
+        let first = self.hold.stands().then_some(self.soft.elected);
+        let attempt = self.hold.attempts.get(&server).copied().or(first);
+        attempt.is_some_and(|at| self.now.mono.ms_since(at) < WAITING_MS)
+            && !self.soft.servers.is_up(server, self.now.mono)
+    }
+
     /// `None` on hold: a server's copy may be the better log, and must not follow this one.
     #[must_use]
     pub fn copyable(&self) -> Option<Copyable> {
@@ -178,9 +185,8 @@ impl Core {
 
     pub(super) fn hold_if_it_differs(&mut self) {
         if let Some(index) = self.state.trail.differs() {
-            self.hold.set(format!(
-                "up to record {index} the log came to another state before than now: this build takes a record \
-                 differently, or memory is bad"
+            self.enter_hold(format!(
+                "state hash mismatch at record {index}: this build replays the log differently, or memory is faulty"
             ));
         }
     }
@@ -207,13 +213,18 @@ impl Core {
         }
         let newest = self.hold.newest_generation().unwrap_or_default().max(self.generation());
         let generation = Generation(newest.0.checked_add(1).ok_or(Status::TooBig)?);
-        let unknown = self.hold.unknown.clone();
-        let was = std::mem::replace(&mut self.hold, Hold { unknown, ..Hold::default() });
-        match self.propose(None, Command::NewGeneration { generation }, Then::Recovered(caller)) {
+        let attempts = self.hold.attempts.clone();
+        let was = std::mem::replace(&mut self.hold, Hold { attempts, ..Hold::default() });
+        // This record comes first, so that no crash leaves the new generation without it.
+        let passed =
+            self.propose(None, Command::PassSessions { last: session_base(generation) }, Then::Nothing);
+        match passed
+            .and_then(|_| self.propose(None, Command::NewGeneration { generation }, Then::Recovered(caller)))
+        {
             Ok(index) => {
                 self.soft.sessions.begin_anew(self.now.mono);
                 log::warn!(
-                    "an operator accepts the loss of what came after record {accepted}: generation {generation} from record {index}"
+                    "metadata loss after record {accepted} was accepted; generation {generation} starts at record {index}"
                 );
                 Ok(())
             }

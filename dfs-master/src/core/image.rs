@@ -42,9 +42,13 @@ const FOR_LOAD: u16 = 11;
 const SHARED: u16 = 12;
 /// Absent from what builds wrote that forgot where terms began. It is of the log, and no part of the state's hash.
 const TERMS: u16 = 13;
+/// The event log. Absent from release 0.2.0.
+const EVENTS: u16 = 14;
+/// Removed servers. Absent from release 0.2.0.
+const REMOVED: u16 = 15;
 /// Of every section as this build writes it.
 const VERSION: u16 = 1;
-const ALL: [u16; 12] = [
+const ALL: [u16; 14] = [
     HEAD,
     NAMESPACE,
     CHUNKS,
@@ -56,10 +60,12 @@ const ALL: [u16; 12] = [
     MAINTENANCE,
     FOR_LOAD,
     SHARED,
+    EVENTS,
+    REMOVED,
     TERMS,
 ];
 /// Later builds made these: a snapshot without them is an older one.
-const LATER: [u16; 5] = [POLICY, MAINTENANCE, FOR_LOAD, SHARED, TERMS];
+const LATER: [u16; 7] = [POLICY, MAINTENANCE, FOR_LOAD, SHARED, EVENTS, REMOVED, TERMS];
 
 /// A block is closed when it has grown to this: far below a block's limit, whatever one entry takes.
 const BLOCK_BYTES: usize = 128 << 10;
@@ -98,9 +104,9 @@ struct Head {
 /// Why blocks are no image.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    #[error("section {id} has version {version}, which this build does not know")]
+    #[error("section {id} has version {version}, which this build does not support")]
     Newer { id: u16, version: u16 },
-    #[error("a block of section {0} does not decode: {1}")]
+    #[error("cannot decode a block of section {0}: {1}")]
     Block(u16, postcard::Error),
     #[error("section {0} is missing")]
     Missing(u16),
@@ -231,7 +237,13 @@ impl State {
         for (id, meta) in self.chunks.shared() {
             shared.put(&(id, Places { others: meta.others, made_for: meta.made_for }))?;
         }
-        shared.end()
+        shared.end()?;
+        let mut events = Blocks::new(EVENTS, sink);
+        self.events.iter().try_for_each(|event| events.put(event))?;
+        events.end()?;
+        let mut removed = Blocks::new(REMOVED, sink);
+        self.servers.removed().try_for_each(|entry| removed.put(&entry))?;
+        removed.end()
     }
 
     fn write_heads<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -422,6 +434,10 @@ impl ImageReader {
                         (meta.others, meta.made_for) = (places.others, places.made_for);
                     });
                 }
+            }),
+            EVENTS => each(section, bytes, |event| state.add_event(event)),
+            REMOVED => each(section, bytes, |(server, was_draining)| {
+                state.servers.restore_removed(server, was_draining);
             }),
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(ImageError::Newer { id, version: VERSION }),

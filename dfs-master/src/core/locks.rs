@@ -364,7 +364,7 @@ impl Core {
         claimed.map_err(|()| {
             log::error!(
                 session:%;
-                "a session comes back with a lock that another has meanwhile, and is not taken up"
+                "cannot resume a session: another session now holds one of its locks"
             );
             Status::NoSession
         })

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::{MaintainServer, Maintained, OrderReport, ServerStake};
+use dfs_proto::meta::{MaintainServer, Maintained, OrderReport, ServerStake, Severity};
 use dfs_proto::status::Status;
 use dfs_proto::units::{Micros, Timespec};
 
@@ -83,21 +83,19 @@ impl Core {
         force: bool,
     ) -> Result<Vec<String>, String> {
         let Some(for_ms) = for_ms else {
-            return if self.is_maintained(server) {
+            // Replacing all disks ends the maintenance before the operator does.
+            return if self.is_maintained(server) || self.is_replacement(server) {
                 Ok(Vec::new())
             } else {
                 Err("it is not in maintenance".to_owned())
             };
         };
         if for_ms == 0 || for_ms > LONGEST_MS {
-            return Err("a maintenance lasts a second at least and a week at most; \
-                        `dfs server drain` is for servers that go for longer"
+            return Err("maintenance must last between a second and a week; for a longer outage, use `dfs server drain`"
                 .to_owned());
         }
         if self.state.servers.is_draining(server) {
-            return Err(
-                "it is being drained: what it has goes elsewhere; `dfs server undrain` first".to_owned()
-            );
+            return Err("it is being drained; run `dfs server undrain` first".to_owned());
         }
         if force {
             return Ok(self.notes_on(self.soft.scan.stake(server).unwrap_or_default()));
@@ -105,22 +103,19 @@ impl Core {
         let (others, need) = (self.takers_beside(server), min_write_for(self.state.highest_goal()));
         if others < need {
             return Err(format!(
-                "{others} other servers would take new chunks, and writes need {need}: start or add a server, or \
-                 --force"
+                "only {others} other servers accept new chunks, and writes need {need}; start or add a \
+                 server, or use --force"
             ));
         }
         let Some(stake) = self.soft.scan.stake(server) else {
             return Err(
-                "how its chunks stand is not known yet, this master leads since a moment ago: ask again \
-                        in a few seconds"
-                    .to_owned(),
+                "the master has just started and is still scanning chunks; retry in a few seconds".to_owned()
             );
         };
         if stake.sole > 0 {
             return Err(format!(
-                "{}: the only good replica is there and could not be read meanwhile: wait for their repair if \
-                 other servers are up, or `dfs server drain`, which copies all that it has elsewhere first; or \
-                 --force",
+                "it holds the only available replica of {}; wait for repair, run `dfs server drain` \
+                 first, or use --force",
                 chunks(stake.sole)
             ));
         }
@@ -130,12 +125,12 @@ impl Core {
     fn notes_on(&self, stake: ServerStake) -> Vec<String> {
         let mut notes = Vec::new();
         if stake.sole > 0 {
-            notes.push(format!("{} can't be read while it is away", chunks(stake.sole)));
+            notes.push(format!("{} will be unreadable while the server is down", chunks(stake.sole)));
         }
         if stake.thin > 0 {
             let need = min_write_for(self.state.highest_goal());
             notes.push(format!(
-                "{} would have fewer than the {need} replicas that a write needs: they are made on other servers",
+                "{} would have fewer than the {need} replicas that a write needs, and will be re-replicated",
                 chunks(stake.thin)
             ));
         }
@@ -175,8 +170,11 @@ impl Core {
             if until.ending || now < until.end {
                 continue;
             }
-            log::info!("{server}: its maintenance has lasted as long as it was to");
             let ending = self.propose_own(Command::MaintainServer { server, for_ms: None });
+            if ending {
+                let message = format!("maintenance of server {} expired", self.server_label(server));
+                self.event(Severity::Info, "maintenance-expired", &message);
+            }
             if let Some(until) = self.soft.away.until.get_mut(&server) {
                 until.ending = ending;
             }

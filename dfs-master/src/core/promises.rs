@@ -247,7 +247,7 @@ impl Promises {
             for call in &held.calls {
                 let made = self.calls.remove(call).map_or(now, |(_, made)| made);
                 let silent = heard(call.0) <= made;
-                log::info!("session {}: callback {} was not answered in time", call.0, call.1);
+                log::info!("session {}: cache invalidation {} timed out", call.0, call.1);
                 if let Some(listener) = self.listeners.get_mut(&call.0) {
                     listener.deaf |= silent;
                 }

@@ -268,6 +268,9 @@ impl Core {
                 self.soft.scan.wake();
             }
             Command::MaintainServer { .. } => self.maintenance_applied(),
+            Command::RemoveServer { server, .. } => self.removal_applied(*server),
+            Command::LogEvents { .. } => self.soft.events.applied(),
+            Command::DeleteUnknown { .. } => self.unknown_deleted(index, &outcome.dropped),
             Command::CloseChunks { chunks } => self.close_applied(chunks),
             Command::DropHoles { chunks } => self.holes_applied(chunks),
             Command::Reopen { chunk, .. } => self.soft.closing.opened(*chunk, index),
@@ -298,6 +301,7 @@ impl Core {
             | Command::SettleServer { .. }
             | Command::CountBlocks { .. }
             | Command::PassInodes { .. }
+            | Command::PassSessions { .. }
             | Command::StateHash(_) => {}
         }
         if let Some(mark) = self.state.trail.made_at(index) {
@@ -347,7 +351,7 @@ impl Core {
     }
 
     pub(super) fn snapshot_failed(&mut self, index: LogIndex) {
-        log::warn!("the snapshot at {index} failed; it is tried again");
+        log::warn!("the snapshot at record {index} failed; retrying");
         self.log.snapshotting = false;
         self.log.snapshot_wanted = true;
     }

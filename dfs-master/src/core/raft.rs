@@ -52,26 +52,26 @@ pub struct Install {
 /// Why a proposal was not taken. Nothing was appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refused {
-    #[error("not the leader; it is {0:?}")]
+    #[error("not the leader; the leader is {0:?}")]
     NotLeader(Option<NodeId>),
     /// Too many bytes are proposed and not yet committed, or the leader is handing over.
-    #[error("not now")]
+    #[error("the leader is busy")]
     Busy,
 }
 
 /// Why a node cannot start from what was recovered.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RaftStartError {
-    #[error("the group's members: {0}")]
+    #[error("invalid group membership: {0}")]
     Conf(#[from] BadConf),
     #[error("entry {found} follows {last}")]
     Gap { found: LogIndex, last: LogIndex },
     #[error("entry {index} is of term {term}, out of order")]
     Term { index: LogIndex, term: u64 },
-    #[error("entry {0} is no change of members")]
+    #[error("entry {0} is not a membership change")]
     Change(LogIndex),
     #[error("election ticks {election} must exceed heartbeat ticks {heartbeat}")]
     Ticks { election: u16, heartbeat: u16 },
-    #[error("raft refuses: {0}")]
+    #[error("raft error: {0}")]
     Raft(String),
 }

@@ -78,7 +78,7 @@ impl Core {
         };
         let incarnation = live.incarnation;
         if self.note(chunk, server, (incarnation, Refuses::Writes)) {
-            log::warn!(chunk:%, server:%; "a member's disk takes no writes; the replica moves");
+            log::warn!(chunk:%, server:%; "moving a replica off a read-only disk");
         }
         self.leave_read_only(chunk, &meta);
     }
@@ -190,7 +190,7 @@ impl Core {
             return Status::NoSpace;
         }
         if others.len() >= REPLICAS_KEPT.min(self.state.goal_of(meta)) {
-            log::info!(chunk:%, server:%; "the disk of the chunk's primary is full: it goes on without it");
+            log::info!(chunk:%, server:%; "the primary's disk is full; excluding its replica");
             self.exclude_full(chunk, server);
             return Status::Recovering;
         }
@@ -199,7 +199,7 @@ impl Core {
             && let Some(incarnation) = self.soft.servers.get(server).map(|live| live.incarnation)
         {
             if !self.lacks_room(chunk, server) {
-                log::info!(chunk:%, server:%; "the disk of the chunk's primary is full: the replica moves");
+                log::info!(chunk:%, server:%; "the primary's disk is full; moving its replica");
             }
             self.note(chunk, server, (incarnation, Refuses::Growth(self.now.mono)));
         }

@@ -54,21 +54,24 @@ pub struct Options {
 pub enum RebuildError {
     #[error("no disk was given")]
     NoDisks,
-    #[error("disk {path} is of cluster {found}, disk {first} of {expected}: give the disks of one cluster")]
+    #[error(
+        "disk {path} belongs to cluster {found}, but disk {first} to {expected}; specify the \
+     disks of one cluster"
+    )]
     Clusters { path: String, found: ClusterId, first: String, expected: ClusterId },
-    #[error("disks {0} and {1} are the same, or a copy of it")]
+    #[error("disks {0} and {1} are the same disk or copies of one")]
     SameDisk(String, String),
-    #[error("there are more servers than numbers for them")]
+    #[error("too many servers")]
     Servers,
-    #[error("headers name chunks of {0} and of {1} bytes: name the right one with --chunk-size")]
+    #[error("the headers disagree on the chunk size ({0} and {1} bytes); specify it with --chunk-size")]
     ChunkSizes(u32, u32),
-    #[error("no header names the cluster's chunk size: give it with --chunk-size")]
+    #[error("no header records the chunk size; specify it with --chunk-size")]
     NoChunkSize,
-    #[error("generation {0} is the last that there is")]
+    #[error("generation numbers are exhausted at {0}")]
     Generation(Generation),
-    #[error("inode {0} is the last that there is")]
+    #[error("inode numbers are exhausted at {0}")]
     Inodes(Ino),
-    #[error("the state that came out is not whole: {}", first(.0))]
+    #[error("the rebuilt metadata is inconsistent: {}", first(.0))]
     NotWhole(Vec<Finding>),
 }
 

@@ -204,6 +204,7 @@ impl Core {
             }
         }
         if self.add_learners(&learners) {
+            self.observe_repair_copies(&learners);
             learners.iter().for_each(|learner| self.soft.repair.is_wanted_no_more(learner.chunk));
         }
     }
@@ -428,6 +429,8 @@ impl Core {
         let goal = self.state.goal_of(&meta);
         if meta.members.len() > goal {
             self.soft.scan.wake();
+        } else {
+            self.observe_repaired_replica();
         }
         if meta.members.len() < goal {
             let (members, urgent) = (meta.members.len(), meta.members.len() < self.state.min_write(&meta));

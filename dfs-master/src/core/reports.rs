@@ -22,6 +22,8 @@ impl Core {
         let known: Vec<&Server> =
             self.state.servers.iter().filter(|server| !self.is_gone(server.num)).collect();
         let away = known.iter().filter(|server| !self.soft.servers.is_up(server.num, self.now.mono));
+        let waiting = known.iter().filter(|server| self.is_waiting(server.num)).count();
+        let away = away.filter(|server| !self.is_waiting(server.num));
         let replicas_away = away.map(|server| self.state.chunks.replicas_on(server.num)).sum();
         ClusterReport {
             cluster: self.config.cluster,
@@ -49,7 +51,7 @@ impl Core {
             replicas_diverged: self.soft.closing.diverged(),
             chunks_unavailable: counts.unavailable,
             tombstones: self.state.tombstones.len(),
-            replicas_unknown: self.hold.unknown(),
+            replicas_unknown: self.soft.unknown.replicas(),
             blocks_damaged,
             blocks_hopeless,
             copies: known.into_iter().map(|server| self.log_copy(server)).collect(),
@@ -58,6 +60,8 @@ impl Core {
             goals_own: self.state.ns.goals.len(),
             goal_highest: u8::try_from(self.state.highest_goal()).unwrap_or(u8::MAX),
             deletions_held: self.soft.gc.held(),
+            servers_waiting: u32::try_from(waiting).unwrap_or(u32::MAX),
+            data: Some(self.data_usage()),
         }
     }
 
@@ -96,6 +100,8 @@ impl Core {
                 capacity_learned: load.capacity_learned,
                 capacity_assumed: load.capacity_assumed,
                 draining: server.draining,
+                waiting: self.is_waiting(server.num),
+                removed: self.state.servers.is_removed(server.num),
                 maintenance_ms: self.maintenance_left_ms(server.num),
                 stake: self.soft.scan.stake(server.num),
                 removable: self.is_removable(server.num),
@@ -109,7 +115,7 @@ impl Core {
                 },
             }
         };
-        let servers = self.state.servers.iter().map(report).collect();
+        let servers = self.listed_servers().map(report).collect();
         ServerReports { servers, now: self.clock(), passes: self.soft.scan.passes() }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::meta::ServerStake;
-use dfs_proto::units::Micros;
+use dfs_proto::units::{BLOCK_SIZE, Micros};
 
 use super::Core;
 use super::balance::Offers;
@@ -32,6 +32,9 @@ pub(super) struct Counts {
     /// No member is alive.
     pub(super) unavailable: u64,
     pub(super) all: Amount,
+    /// File data without known holes: once per chunk, and once per replica.
+    pub(super) stored_bytes: u64,
+    pub(super) replica_bytes: u64,
 }
 
 /// The walk.
@@ -90,6 +93,11 @@ impl Scan {
     #[must_use]
     pub(super) fn counts(&self) -> Counts {
         self.counted
+    }
+
+    /// Returns the chunks below their goal that the current or latest pass has found.
+    pub(super) fn below_goal_so_far(&self) -> u64 {
+        self.counting.below_goal
     }
 
     /// All chunks, by the last pass.
@@ -287,6 +295,10 @@ impl Core {
     fn note_stakes(&self, meta: &ChunkMeta, bytes: u64, serve: &[ServerNum], scan: &mut Scan) {
         scan.counting.all.chunks += 1;
         scan.counting.all.bytes += bytes;
+        let blocks = self.state.ns.filled.get(meta.ino, meta.index);
+        let stored = blocks.map_or(bytes, |blocks| bytes.min(u64::from(blocks) * u64::from(BLOCK_SIZE)));
+        scan.counting.stored_bytes += stored;
+        scan.counting.replica_bytes += stored * meta.members.len() as u64;
         for server in meta.members.iter() {
             // What is away itself is no help.
             let others =
@@ -317,6 +329,7 @@ impl Core {
         self.soft.scan.counted = self.soft.scan.counting;
         self.soft.scan.staked = std::mem::take(&mut self.soft.scan.staking);
         self.soft.scan.passes += 1;
+        self.observe_repair_end(began);
         let offers = std::mem::take(&mut self.soft.scan.offers);
         self.balance(&offers);
         self.soft.scan.cursor = None;

@@ -34,7 +34,7 @@ impl Core {
             up: self.soft.servers.is_up(server.num, self.now.mono),
             scrub: self.soft.servers.get(server.num).map(|live| live.scrub.clone()).unwrap_or_default(),
         };
-        ScrubReports { servers: self.state.servers.iter().map(report).collect() }
+        ScrubReports { servers: self.listed_servers().map(report).collect() }
     }
 
     /// Tells a server, or all. Which of them can be reached now; the others are told when they are back.
@@ -46,7 +46,7 @@ impl Core {
         }
         let wanted: Vec<ServerNum> = match server {
             Some(server) => vec![server],
-            None => self.state.servers.iter().map(|server| server.num).collect(),
+            None => self.listed_servers().map(|server| server.num).collect(),
         };
         self.soft.scrubs.owed.extend(wanted.iter().map(|server| (*server, Order::Owed)));
         let servers: Vec<ServerNum> = wanted.into_iter().filter(|server| self.order_scrub(*server)).collect();
@@ -67,7 +67,7 @@ impl Core {
         match result {
             Ok(Done {}) => drop(self.soft.scrubs.owed.remove(&server)),
             Err(status) => {
-                log::info!("{server} was told to scrub and has not answered: {status}; it is told again");
+                log::info!("cannot start a scrub on {server}: {status}; retrying");
                 self.soft.scrubs.owed.insert(server, Order::Owed);
             }
         }
@@ -88,7 +88,8 @@ impl Core {
 
     /// Blocks that are damaged on some server, and those of which no member has a good copy.
     pub(super) fn damaged_blocks(&self) -> (u64, u64) {
-        let each = self.soft.servers.iter().map(|(_, live)| (live.scrub.damaged, live.scrub.hopeless));
+        let listed = self.soft.servers.iter().filter(|(server, _)| !self.is_unlisted(*server));
+        let each = listed.map(|(_, live)| (live.scrub.damaged, live.scrub.hopeless));
         each.fold((0, 0), |(damaged, hopeless), (more, lost)| (damaged + more, hopeless + lost))
     }
 }

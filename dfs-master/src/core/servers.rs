@@ -6,6 +6,7 @@
 mod care;
 pub mod events;
 pub mod live;
+mod removal;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,6 +71,8 @@ pub struct Registry {
     list: BTreeMap<ServerNum, Arc<Server>>,
     by_id: BTreeMap<ServerId, ServerNum>,
     maintained: BTreeMap<ServerNum, Maintenance>,
+    /// Removed servers, and whether each stays drained if it returns. All of them are draining.
+    removed: BTreeMap<ServerNum, bool>,
     last: ServerNum,
     /// Raised by every change.
     epoch: u64,
@@ -141,6 +144,10 @@ impl Registry {
 
     /// Whether there is such a server.
     pub fn drain(&mut self, num: ServerNum, drain: bool) -> bool {
+        if let Some(stays_drained) = self.removed.get_mut(&num) {
+            *stays_drained = drain;
+            return true;
+        }
         if drain {
             // What it has goes elsewhere now: nothing is kept for its return.
             self.maintained.remove(&num);
@@ -152,6 +159,31 @@ impl Registry {
     #[must_use]
     pub fn is_draining(&self, num: ServerNum) -> bool {
         self.get(num).is_some_and(|server| server.draining)
+    }
+
+    /// Removes or readmits a server. It is idempotent.
+    pub fn set_removed(&mut self, num: ServerNum, removed: bool) {
+        let was_draining = self.is_draining(num);
+        if removed {
+            if !self.is_removed(num) && self.drain(num, true) {
+                self.removed.insert(num, was_draining);
+            }
+        } else if let Some(stays_drained) = self.removed.remove(&num) {
+            self.drain(num, stays_drained);
+        }
+    }
+
+    #[must_use]
+    pub fn is_removed(&self, num: ServerNum) -> bool {
+        self.removed.contains_key(&num)
+    }
+
+    pub(super) fn removed(&self) -> impl Iterator<Item = (ServerNum, bool)> + '_ {
+        self.removed.iter().map(|(num, stays_drained)| (*num, *stays_drained))
+    }
+
+    pub(super) fn restore_removed(&mut self, num: ServerNum, stays_drained: bool) {
+        self.removed.insert(num, stays_drained);
     }
 
     /// Begins, changes or ends a maintenance. Whether there is such a server.

@@ -13,6 +13,7 @@ use super::chunks::confirm::Confirmed;
 use super::close::Closing;
 use super::damage::Damage;
 use super::dispatch::Doubts;
+use super::events::Recorder;
 use super::fsck::Checks;
 use super::gc::Gc;
 use super::goal::ChangedGoals;
@@ -35,6 +36,7 @@ use super::sessions::live::LiveSessions;
 use super::state::State;
 use super::table::CowTable;
 use super::truncate::Truncates;
+use super::unknown::Unknown;
 use super::unsettled::Unsettled;
 use super::unshare::Unsharing;
 use super::watched::Watched;
@@ -141,6 +143,10 @@ pub struct Soft {
     pub(super) gc: Gc,
     pub(super) scan: Scan,
     pub(super) checks: Checks,
+    pub(super) events: Recorder,
+    pub(super) unknown: Unknown,
+    /// Servers whose replacement or readmission is proposed and not applied.
+    pub(super) removals: BTreeSet<ServerNum>,
     /// Inodes below this may be held by sessions that have not come back yet.
     pub(super) grace_floor: Ino,
     /// When this leader began.
@@ -205,6 +211,9 @@ impl Soft {
             gc: Gc::new(&state.tombstones),
             scan: Scan::default(),
             checks: Checks::default(),
+            events: Recorder::default(),
+            unknown: Unknown::default(),
+            removals: BTreeSet::new(),
             grace_floor: state.ns.next_ino(),
             elected,
         }

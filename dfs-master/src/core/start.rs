@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::ids::{Ino, Term};
+use dfs_proto::meta::Severity;
 
 use super::Core;
 use super::command::{Command, Record};
@@ -102,6 +103,9 @@ impl Core {
         let (elected, lease_ms) = (self.now.mono, self.config.server_lease_ms);
         self.soft = Soft::new(&self.state, elected, lease_ms, self.term(), self.config.seed);
         self.leading = true;
+        let (version, term, index) = (&self.config.version, self.term(), self.state.applied);
+        let message = format!("master {version} started, leading in term {term} from record {index}");
+        self.event(Severity::Info, "master-started", &message);
         self.hold_if_it_differs();
         if self.state.cluster.is_none() {
             let CoreConfig { cluster, generation, chunk_size, goal, .. } = self.config;
@@ -115,7 +119,6 @@ impl Core {
         for early in std::mem::take(&mut self.early) {
             self.request(early.caller, early.rid, early.done, &early.body);
         }
-        log::info!("leading in term {} from record {}", self.term(), self.state.applied);
     }
 
     /// Reserves chunk ids ahead of their use.

@@ -5,10 +5,11 @@ mod apply;
 mod membership;
 mod trail;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, ClusterId, Generation, Ino, LogIndex, ServerNum};
+use dfs_proto::meta::ClusterEvent;
 use dfs_proto::units::{ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +56,8 @@ pub struct State {
     /// Chunks that have or get replicas above their goal because they are read much. What others have above theirs is
     /// left over, and goes.
     pub for_load: Arc<BTreeSet<ChunkId>>,
+    /// The newest events, oldest first.
+    pub events: Arc<VecDeque<ClusterEvent>>,
     /// The last record applied.
     pub applied: LogIndex,
     /// What all of them came to.
@@ -75,6 +78,7 @@ impl State {
             cuts: Arc::default(),
             policy: Thresholds::default(),
             for_load: Arc::default(),
+            events: Arc::default(),
             given_up: Arc::default(),
             applied: LogIndex(0),
             trail: Trail::default(),

@@ -241,7 +241,7 @@ impl Core {
             // older epoch makes the file, and the primary then knows the chunk and can zero it.
             Err(Status::NoChunk) => self.recover_anyway(boundary.chunk, &meta),
             Err(status) => {
-                log::debug!("inode {ino}: the chunk it is cut in is not zeroed yet: {status}");
+                log::debug!("inode {ino}: truncation cannot zero the end of the last chunk yet: {status}");
                 self.recover_on_demand(boundary.chunk, &meta);
             }
         }

@@ -185,7 +185,7 @@ impl Core {
             return;
         }
         if let Err(status) = result {
-            log::warn!(chunk:%, server:%, ino:% = place.ino; "no copy is made for a write: {status}");
+            log::warn!(chunk:%, server:%, ino:% = place.ino; "copy-on-write failed: {status}");
             let is_final = status == Status::NoSpace && !self.awaits_space_for_clone(server);
             let told = if is_final { status } else { Status::Recovering };
             return self.not_unshared(place, chunk, told);

@@ -68,7 +68,7 @@ impl Driver {
     pub(super) fn copy_request(self: &Arc<Driver>, conn: &Conn, frame: &Frame, reply: Responder) {
         let PeerSaid::Hello(hello) = &conn.peer().said else { return };
         if !matches!(hello.role, Role::ChunkServer | Role::Tool) {
-            reply.fail(Status::WrongRole, "only chunk servers and tools copy the log");
+            reply.fail(Status::WrongRole, "only chunk servers and tools may read the log");
             return;
         }
         let header = frame.header;
@@ -80,7 +80,7 @@ impl Driver {
             return;
         }
         match frame.decode::<ReadLog>() {
-            Ok(read) if read.len > LOG_READ_MAX => reply.fail(Status::TooLarge, "at most a megabyte at once"),
+            Ok(read) if read.len > LOG_READ_MAX => reply.fail(Status::TooLarge, "log read exceeds 1 MiB"),
             Ok(read) => {
                 let mut budget = self.copies.budget.lock().unwrap_or_else(PoisonError::into_inner);
                 let given = budget.take(clock::now().mono, u64::from(read.len));
@@ -88,7 +88,7 @@ impl Driver {
                 if given {
                     self.on_thread(reply, move |driver, reply| driver.read_log(&header, &read, reply));
                 } else {
-                    reply.fail(Status::Overloaded, "others are being given the log");
+                    reply.fail(Status::Overloaded, "log transfer limit reached");
                 }
             }
             Err(error) => reply.fail(Status::Malformed, &error.to_string()),
@@ -103,7 +103,7 @@ impl Driver {
         let before = self.copies.running.fetch_add(1, Ordering::Relaxed);
         let running = Running(Arc::clone(self));
         if before >= AT_ONCE {
-            reply.fail(Status::Overloaded, "others are being given the log");
+            reply.fail(Status::Overloaded, "log transfer limit reached");
             return;
         }
         self.runtime.spawn_blocking(move || work(&running.0, reply));
@@ -141,7 +141,7 @@ impl Driver {
                 Some(now) if now.generation == read.generation => inner.log.durable_files().1,
                 Some(_) => {
                     drop(inner);
-                    return reply.fail(Status::Invalid, "the cluster is in another generation");
+                    return reply.fail(Status::Invalid, "cluster generation mismatch");
                 }
                 None => {
                     drop(inner);
@@ -169,7 +169,7 @@ fn copyable(inner: &Inner) -> Option<Copyable> {
 }
 
 fn on_hold(reply: Responder) {
-    reply.fail(Status::Hold, "a copy does not follow a log that may be the wrong one");
+    reply.fail(Status::Hold, "log transfers are suspended; run `dfs recover`");
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ impl LoadLog {
             // The thread is gone only with a panic, which ends the process.
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
                 if self.lost.fetch_add(1, Ordering::Relaxed) == 0 {
-                    log::warn!("the log of loads is behind: its disk is slow; seconds of it are lost");
+                    log::warn!("dropping load log samples: the disk is too slow");
                 }
             }
         }
@@ -68,14 +68,14 @@ impl Writer {
             match self.write(&second, lost) {
                 Ok(()) => {
                     if std::mem::take(&mut self.failing) {
-                        log::info!("the log of loads goes on; {lost} seconds of it are lost");
+                        log::info!("load log resumed; {lost} s of samples were dropped");
                     }
                 }
                 Err(error) => {
                     self.lost.fetch_add(lost + 1, Ordering::Relaxed);
                     self.files.open = None;
                     if !std::mem::replace(&mut self.failing, true) {
-                        log::warn!("the log of loads: {error}; it goes on when it can be written again");
+                        log::warn!("cannot write the load log: {error}; will retry");
                     }
                 }
             }

@@ -50,7 +50,7 @@ async fn gather(asked: Ops, peers: Vec<(String, Conn)>) -> OpsReport {
             let at = match conn.call(&asked, PATIENCE).await {
                 Ok(reply) => Some(reply.body),
                 Err(error) => {
-                    log::debug!("{name} does not say what it is at: {error}");
+                    log::debug!("cannot list the requests in flight on {name}: {error}");
                     None
                 }
             };

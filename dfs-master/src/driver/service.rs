@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dfs_master::core::{ConnId, Input, Peer};
-use dfs_proto::conn::{Conn, Handler, PeerSaid, Responder};
+use dfs_proto::conn::{Conn, Handler, PeerAddr, PeerSaid, Responder, Role};
 use dfs_proto::frame::Frame;
 use dfs_proto::ids::RequestId;
 use dfs_proto::request::Op;
@@ -25,7 +25,7 @@ impl Handler for Service {
             return;
         }
         if self.driver.failure().is_some() {
-            reply.fail(Status::Io, "the master's log failed");
+            reply.fail(Status::Io, "the master cannot write its metadata log");
             return;
         }
         if matches!(frame.header.op, Op::ListLog | Op::ReadLog) {
@@ -47,8 +47,13 @@ impl Handler for Service {
 
     fn opened(&self, conn: &Conn) {
         let PeerSaid::Hello(hello) = &conn.peer().said else { return };
-        let peer =
-            Peer { role: hello.role, name: hello.name.clone(), server: hello.server, boot: hello.boot };
+        // A tool's name appears in the event log as the caller.
+        let name = match (hello.role, &conn.peer().addr) {
+            (Role::Tool, PeerAddr::Tcp(addr)) => format!("{} ({})", hello.name, addr.ip().to_canonical()),
+            (Role::Tool, PeerAddr::Unix(_)) => format!("{} (local)", hello.name),
+            _ => hello.name.clone(),
+        };
+        let peer = Peer { role: hello.role, name, server: hello.server, boot: hello.boot };
         let id = ConnId(conn.id());
         self.driver.lock().conns.insert(id, conn.clone());
         self.driver.input(Input::Connected { conn: id, peer });

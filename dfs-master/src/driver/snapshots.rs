@@ -47,7 +47,7 @@ impl Driver {
                 Err(error) => {
                     let pause = driver.pause_after_failure();
                     log::error!(
-                        "snapshot at {index}: {error}; the log is kept and grows, the next one is tried in {} s",
+                        "snapshot at {index} failed: {error}; the log keeps growing; retrying in {} s",
                         pause.as_secs()
                     );
                     std::thread::sleep(pause);
@@ -63,7 +63,7 @@ impl Driver {
             driver.drive(&mut inner);
         });
         if let Err(error) = thread {
-            log::error!("snapshot at {index}: no thread: {error}");
+            log::error!("snapshot at {index} failed: cannot start a thread: {error}");
             inner.snapshot_running = false;
             inner.inputs.push_back(Input::SnapshotFailed { index });
         }
@@ -88,8 +88,8 @@ impl Driver {
             let prune = self.lock().log.prune(older);
             match prune.run() {
                 Ok(0) => {}
-                Ok(segments) => log::info!("snapshot at {}; {segments} log segments removed", id.index),
-                Err(error) => log::warn!("old log segments: {error}; they are tried again later"),
+                Ok(segments) => log::info!("wrote snapshot at {}; {segments} log segments removed", id.index),
+                Err(error) => log::warn!("cannot remove old log segments: {error}; will retry"),
             }
         }
         Ok(())

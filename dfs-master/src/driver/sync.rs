@@ -99,9 +99,7 @@ impl Driver {
             }
             Err(error) => {
                 // An append tries once more when it needs it, and the master ends if that fails too.
-                log::warn!(
-                    "the next segment of the log can't be made: {error}; free space on the master's disk"
-                );
+                log::warn!("cannot create the next log segment: {error}; free space on the master's disk");
                 false
             }
         }

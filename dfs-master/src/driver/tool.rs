@@ -60,10 +60,10 @@ impl Driver {
         match told.await {
             Ok(Ok(body)) => rmp_serde::from_slice(&body).map_err(|error| error.to_string()),
             Ok(Err((Status::NotLeader, _))) => {
-                Err("this master does not lead: it still takes over".to_owned())
+                Err("the master is starting and is not the leader yet".to_owned())
             }
-            Ok(Err((status, detail))) => Err(format!("{status}: {detail}").trim_end_matches(": ").to_owned()),
-            Err(_dropped) => Err("the master stops".to_owned()),
+            Ok(Err((status, detail))) => Err(status.describe(&detail)),
+            Err(_dropped) => Err("the master is shutting down".to_owned()),
         }
     }
 

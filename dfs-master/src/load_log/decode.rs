@@ -19,29 +19,29 @@ const CHUNKS_MAX: usize = 4_000_000;
 /// Why a line is none of the log.
 #[derive(Debug, thiserror::Error)]
 pub enum BadLine {
-    #[error("it is no JSON of a line: {0}")]
+    #[error("invalid JSON record: {0}")]
     Json(#[from] serde_json::Error),
-    #[error("its version is {0}, and this build reads {VERSION}")]
+    #[error("unsupported version {0}; this build reads version {VERSION}")]
     Version(u32),
-    #[error("it is the first, and begins no log: it leaves out what the lines before it said")]
+    #[error("the start of the log is missing: this record depends on earlier ones")]
     NoBegin,
-    #[error("it begins a log, and says nothing of {0}")]
+    #[error("the first record lacks {0}")]
     Missing(&'static str),
-    #[error("time goes back: {now_us} us after {before_us} us")]
+    #[error("time goes backwards: {now_us} us after {before_us} us")]
     TimeGoesBack { before_us: u64, now_us: u64 },
-    #[error("the thresholds can't be: {0}")]
+    #[error("invalid thresholds: {0}")]
     Policy(String),
-    #[error("{0} of it says not whose it is")]
+    #[error("a {0} entry has no valid ID")]
     Nameless(&'static str),
-    #[error("the {what} {name} is not whole: {why}")]
+    #[error("incomplete entry for {what} {name}: {why}")]
     Entry { what: &'static str, name: String, why: serde_json::Error },
-    #[error("chunk {chunk} is on server {server}, of which nothing is said")]
+    #[error("chunk {chunk} refers to unknown server {server}")]
     NoServer { chunk: ChunkId, server: ServerNum },
-    #[error("chunk {0} has no replicas, or one twice")]
+    #[error("chunk {0} has an empty replica list or a duplicate replica")]
     Replicas(ChunkId),
-    #[error("the decision on chunk {0} is neither to raise nor to lower it, or both")]
+    #[error("the decision for chunk {0} must be exactly one of raise and lower")]
     NoDecision(ChunkId),
-    #[error("it names more than {CHUNKS_MAX} chunks")]
+    #[error("the record has more than {CHUNKS_MAX} chunks")]
     TooMany,
 }
 

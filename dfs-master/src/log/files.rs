@@ -27,7 +27,7 @@ pub struct Files {
 /// Why nothing is read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    #[error("{0} is not there, or no longer")]
+    #[error("{0} does not exist")]
     Gone(String),
     #[error("{0}")]
     Io(#[from] io::Error),

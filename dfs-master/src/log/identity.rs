@@ -34,15 +34,15 @@ pub enum IdentityError {
     #[error("{PATH}: {0}")]
     Io(#[from] io::Error),
     #[error(
-        "{PATH} is missing: this directory was never initialised, or it was emptied. `dfs-master init` makes a new \
-         cluster; one that was here comes back with `dfs restore` or `dfs recover --from-servers`"
+        "{PATH} is missing. Create a new cluster with `dfs-master init`, or recover an existing one with \
+         `dfs restore` or `dfs recover --from-servers`"
     )]
     Missing,
-    #[error("{PATH} is already there: this directory belongs to a cluster")]
+    #[error("{PATH} exists: the directory is already initialised")]
     Exists,
-    #[error("{PATH} is not a cluster identity: {0}")]
+    #[error("{PATH} is invalid: {0}")]
     Invalid(serde_json::Error),
-    #[error("{PATH} has format {found}, this version knows {FORMAT}")]
+    #[error("{PATH} has unsupported format {found}; this version reads format {FORMAT}")]
     Newer { found: u32 },
 }
 
@@ -116,7 +116,7 @@ mod hex {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u128, D::Error> {
         let text = String::deserialize(from)?;
         if text.len() != 32 {
-            return Err(D::Error::custom("a cluster id has 32 hex digits"));
+            return Err(D::Error::custom("the cluster ID must have 32 hex digits"));
         }
         u128::from_str_radix(&text, 16).map_err(D::Error::custom)
     }

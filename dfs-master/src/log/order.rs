@@ -12,19 +12,19 @@ use super::record::{Marker, Record};
 /// A record that cannot be where it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Disorder {
-    #[error("entry {found} where at most {due} is due")]
+    #[error("found entry {found}, expected at most {due}")]
     Gap { found: LogIndex, due: LogIndex },
-    #[error("entry {0} a second time in one term")]
+    #[error("duplicate entry {0} in one term")]
     Repeated(LogIndex),
-    #[error("entry {found} replaces one that was committed (up to {commit})")]
+    #[error("entry {found} overwrites a committed entry (commit index {commit})")]
     Committed { found: LogIndex, commit: LogIndex },
-    #[error("entry {index} of term {found} outside {from}..={to}")]
+    #[error("entry {index} has term {found}, expected {from} to {to}")]
     Term { index: LogIndex, found: Term, from: Term, to: Term },
-    #[error("a hard state that goes back or votes twice: term {term}")]
+    #[error("the Raft hard state regresses or votes twice in term {term}")]
     HardState { term: Term },
-    #[error("an election entry with contents at {0}")]
+    #[error("election entry {0} is not empty")]
     Election(LogIndex),
-    #[error("a snapshot installed at {found}, behind entry {last}")]
+    #[error("the snapshot installed at {found} is older than entry {last}")]
     Installed { found: LogIndex, last: LogIndex },
 }
 

@@ -145,7 +145,7 @@ pub(super) struct Cut {
 pub enum ReplayError {
     #[error("log/{:016x}.seg at {offset}: {source}", segment.0)]
     Io { segment: RecordNum, offset: u64, source: io::Error },
-    #[error("log/{:016x}.seg at {offset}: record {} was whole a moment ago: {fault}", segment.0, record.0)]
+    #[error("log/{:016x}.seg at {offset}: record {} is corrupt on re-read: {fault}", segment.0, record.0)]
     Changed { segment: RecordNum, offset: u64, record: RecordNum, fault: Fault },
 }
 

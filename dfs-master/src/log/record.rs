@@ -76,19 +76,19 @@ pub struct Stored {
 /// Why bytes are no record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Fault {
-    #[error("its length runs past the end of the segment")]
+    #[error("the record extends past the end of the segment")]
     Length,
-    #[error("its checksum does not match")]
+    #[error("checksum mismatch")]
     Checksum,
-    #[error("it is record {} where {} is due", found.0, due.0)]
+    #[error("found record {}, expected {}", found.0, due.0)]
     Misplaced { found: RecordNum, due: RecordNum },
-    #[error("the segment's header is damaged")]
+    #[error("corrupt segment header")]
     SegmentHeader,
-    #[error("nothing is there")]
+    #[error("the record is missing")]
     Missing,
-    #[error("its checksum matches but its type {kind} or format {format} is not known to this version")]
+    #[error("unsupported record type {kind} or format {format}")]
     Newer { kind: u8, format: u8 },
-    #[error("its checksum matches but its contents are not valid")]
+    #[error("invalid record with a valid checksum")]
     Contents,
 }
 

@@ -74,7 +74,7 @@ pub fn recover<D: Disk>(disk: &D, options: Options) -> Result<Recovered<D>, Reco
         if source.kind() == io::ErrorKind::WouldBlock {
             RecoverError::InUse
         } else {
-            RecoverError::Io { what: "the lock".to_owned(), source }
+            RecoverError::Io { what: "cannot lock the directory".to_owned(), source }
         }
     })?;
     let identity = Identity::load(disk)?;
@@ -125,7 +125,7 @@ fn newest_usable<D: Disk>(
     skipped: &mut Vec<(LogIndex, SnapshotError)>,
 ) -> Result<Option<SnapshotMeta>, RecoverError> {
     let store = SnapshotStore::new(disk.clone(), identity);
-    let io = |source| RecoverError::Io { what: "the snapshots".to_owned(), source };
+    let io = |source| RecoverError::Io { what: "cannot access the snapshots".to_owned(), source };
     for index in store.list().map_err(io)?.into_iter().rev() {
         if skipped.iter().any(|(bad, _)| *bad == index) {
             continue;
@@ -313,7 +313,7 @@ impl<D: Disk> Recovered<D> {
     /// # Errors
     /// As [`LogWriter::append`].
     pub fn into_writer(self, config: LogConfig) -> Result<LogWriter<D>, RecoverError> {
-        let io = |source| RecoverError::Io { what: "the log".to_owned(), source };
+        let io = |source| RecoverError::Io { what: "cannot access the log".to_owned(), source };
         remove_temps(&self.disk).map_err(io)?;
         let (hard, last, base) = (self.hard_state(), self.last().entry, self.base());
         let Recovered { disk, identity, scan, at, len, .. } = self;

@@ -49,11 +49,11 @@ pub struct SnapshotMeta {
 pub enum SnapshotError {
     #[error("{path}: {source}")]
     Io { path: String, source: io::Error },
-    #[error("{path} is damaged at offset {offset}: {what}")]
+    #[error("{path} is corrupt at offset {offset}: {what}")]
     Damaged { path: String, offset: u64, what: &'static str },
     #[error("{path} belongs to cluster {found}, not to {ours}")]
     Foreign { path: String, found: ClusterId, ours: ClusterId },
-    #[error("{path} has format {format}, which this version does not know")]
+    #[error("{path} has unsupported format {format}; upgrade dfs-master")]
     Newer { path: String, format: u32 },
 }
 
@@ -114,8 +114,8 @@ impl<D: Disk> SnapshotStore<D> {
         }
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
         let why = format!(
-            "the disk has {} MiB free, and a snapshot with the log beside it needs {}: free space there, or move the \
-             master's directory to a larger disk",
+            "the disk has {} MiB free, but the snapshot and the log need {} MiB; free space, or move the \
+             data directory to a larger disk",
             mib(free),
             mib(need)
         );

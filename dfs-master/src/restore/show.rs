@@ -4,17 +4,18 @@ use dfs_proto::ids::Generation;
 
 use super::{Found, Report, State};
 use crate::config::Restore;
+use crate::output::print_escaped;
 
 pub(super) fn show(args: &Restore, report: &Report) -> anyhow::Result<()> {
     if args.json {
         println!("{}", serde_json::to_string_pretty(report)?);
         return Ok(());
     }
-    println!("cluster {}", report.cluster);
-    report.copies.iter().for_each(|found| println!("{}", line(found)));
+    print_escaped!("cluster {}", report.cluster);
+    report.copies.iter().for_each(|found| print_escaped!("{}", line(found)));
     let Some(best) = &report.best else { return Ok(()) };
-    println!("best: {best}");
-    println!("{}", lacks(report));
+    print_escaped!("selected: {best}");
+    print_escaped!("{}", lacks(report));
     Ok(())
 }
 
@@ -24,26 +25,26 @@ fn line(found: &Found) -> String {
         State::Usable { index, snapshot, .. } => {
             let snapshot =
                 if snapshot.0 == 0 { "no snapshot".into() } else { format!("snapshot at {snapshot}") };
-            let early = if about.whole { "" } else { ", never complete" };
-            format!("to record {index}, {snapshot}, last written {}{early}", utc(found.copy.written))
+            let early = if about.whole { "" } else { ", initial sync incomplete" };
+            format!("up to record {index}, {snapshot}, last written {}{early}", utc(found.copy.written))
         }
-        State::Unusable { why } => format!("can't be used: {why}"),
+        State::Unusable { why } => format!("unusable: {why}"),
     };
     let of = found.server.map_or_else(String::new, |server| format!(" of server {server}"));
     format!("{}{of}, generation {}: {what}", found.copy.path, about.generation)
 }
 
 fn lacks(report: &Report) -> String {
-    let on_hold = "a master that starts with it will be on hold: see `dfs recover` then";
+    let on_hold = "the restored master will be on hold (run `dfs recover` after starting it)";
     let Some(remembered) = report.remembered else {
-        return format!("if a server has heard of later records, {on_hold}");
+        return format!("if a chunk server has seen later records, {on_hold}");
     };
     let (Generation(generation), index) = (remembered.generation, remembered.index);
-    let heard = format!("these disks remember record {index} of generation {generation}");
+    let heard = format!("these servers have seen record {index} of generation {generation}");
     match report.missing {
-        Some(0) => "no disk here remembers a later record".to_owned(),
+        Some(0) => "none of these servers has seen a later record".to_owned(),
         Some(missing) => format!("{heard}: {missing} records are missing; {on_hold}"),
-        None => format!("{heard}, of which no copy is here; {on_hold}"),
+        None => format!("{heard}, but have no usable mirror of that generation; {on_hold}"),
     }
 }
 

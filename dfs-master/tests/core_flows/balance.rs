@@ -108,7 +108,7 @@ fn an_empty_server_gets_its_share_and_then_nothing_moves() {
     // What it left behind is deleted, and the reason told.
     let tool = full.cluster.connect(Role::Tool);
     let past = full.cluster.ask(tool, &ExplainChunk::Chunk(moved[0])).unwrap().past;
-    assert!(past[0].1.starts_with("move, from server") && past[0].1.contains("this one 0.0 %"), "{past:?}");
+    assert!(past[0].1.starts_with("move, from server") && past[0].1.contains("the target 0.0 %"), "{past:?}");
     assert!(past.last().unwrap().1.starts_with("moved: "), "{past:?}");
     for server in &full.cluster.servers {
         let counted = full.on(server.num);
@@ -136,7 +136,7 @@ fn the_one_that_leaves_is_the_one_whose_place_was_taken() {
         for chunk in full.chunks.clone() {
             let past = full.cluster.ask(tool, &ExplainChunk::Chunk(chunk)).unwrap().past;
             for (_, what) in past {
-                assert!(!what.starts_with("lower") && !what.contains("given up"), "{chunk}: {what}");
+                assert!(!what.starts_with("lower") && !what.contains("abandoned"), "{chunk}: {what}");
                 moves += u64::from(what.starts_with("moved: "));
             }
         }

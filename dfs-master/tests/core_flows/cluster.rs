@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use dfs_master::core::command::{Command, Record};
 use dfs_master::core::image::ImageReader;
 use dfs_master::core::{
     After, ConnId, Core, CoreConfig, Effect, Input, LoadSecond, Now, Peer, Recovered, RecoveredSnapshot,
@@ -662,6 +663,12 @@ impl Cluster {
         let base = snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.index);
         let entries = self.entries.iter().filter(|entry| entry.index > base).cloned().collect();
         Recovered { snapshot, entries, hard_state: self.hard_state }
+    }
+
+    /// Counts the logged commands other than events.
+    pub(crate) fn changes_logged(&self) -> usize {
+        let records = self.entries.iter().filter_map(|entry| Record::decode(&entry.data).ok());
+        records.filter(|record| !matches!(record.command, Command::LogEvents { .. })).count()
     }
 
     pub(crate) fn rejoin_all(&mut self) {

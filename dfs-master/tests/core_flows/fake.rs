@@ -53,6 +53,8 @@ pub(crate) struct Replica {
 pub(crate) struct FakeServer {
     pub(crate) num: ServerNum,
     pub(crate) id: ServerId,
+    pub(crate) name: String,
+    pub(crate) tcp: String,
     pub(crate) boot: BootId,
     pub(crate) conn: ConnId,
     pub(crate) alive: bool,
@@ -121,6 +123,8 @@ impl FakeServer {
         FakeServer {
             num: ServerNum(0),
             id: ServerId(id),
+            name: format!("server{id}"),
+            tcp: format!("10.0.0.{id}:7000"),
             boot: BootId(u64::try_from(id).unwrap() * 1000),
             conn,
             alive: true,
@@ -181,9 +185,9 @@ impl FakeServer {
             boot: self.boot,
             os_boot: OsBootId(1),
             hb_ctr: self.starts,
-            name: format!("server{}", self.id.0),
+            name: self.name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
-            tcp: format!("10.0.0.{}:7000", self.id.0),
+            tcp: self.tcp.clone(),
             unix: None,
             labels: self.labels.clone(),
             disks: self.disks(),
@@ -203,6 +207,7 @@ impl FakeServer {
             failed: self.read_only.then(|| "a sync failed".to_owned()),
             errors: 0,
             stalled: self.stalled,
+            device: None,
         }]
     }
 

@@ -15,7 +15,7 @@ use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, OpenNum, OsBootId,
     RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
 };
-use dfs_proto::meta::Goal;
+use dfs_proto::meta::{ClusterEvent, Goal, Severity};
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 
 fn set_while_making(now: Timespec, by: dfs_master::core::namespace::Caller) -> ops::Setattr {
@@ -155,6 +155,18 @@ fn version_3_samples() -> Vec<Command> {
             min: "7req/s".parse().unwrap(),
             ..Thresholds::default()
         }),
+        Command::LogEvents {
+            events: vec![ClusterEvent {
+                time_ms: 5,
+                severity: Severity::Warning,
+                kind: "k".into(),
+                message: "m".into(),
+                caller: Some("c".into()),
+            }],
+        },
+        Command::RemoveServer { server: ServerNum(2), removed: true },
+        Command::DeleteUnknown { chunks: vec![(ChunkId(77), vec![ServerNum(2)])] },
+        Command::PassSessions { last: SessionId(9) },
     ]
 }
 

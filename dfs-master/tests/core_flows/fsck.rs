@@ -112,10 +112,10 @@ fn what_servers_have_is_compared_with_the_map() {
     let (found, replicas) = look(&mut cluster, tool, one);
     assert_eq!((found.len(), replicas), (4, 5), "{found:#?}");
     for (chunk, says) in [
-        (chunks[1], "has no replica, and is a member"),
+        (chunks[1], "is missing from the server"),
         (chunks[2], "above the map's"),
         (chunks[3], "below the map's"),
-        (stranger, "no file and no tombstone names it"),
+        (stranger, "belongs to no file"),
     ] {
         let kind = if chunk == stranger { FindingKind::Unknown } else { FindingKind::Replica };
         let named = |f: &&Finding| f.object.contains(&chunk.to_string()) && f.kind == kind;

@@ -131,7 +131,7 @@ fn a_raised_goal_brings_replicas_and_a_lowered_one_takes_them_at_once() {
     run_filling(&mut cluster, SOON_MS, chunk, 1);
     assert_eq!((members(&cluster, chunk), members(&cluster, other)), (1, 2));
     let past = explained(&mut cluster, chunk).past;
-    let why = "its goal is 1 now: of 4 replicas those above it go";
+    let why = "its goal is 1 now and it has 4 replicas; removing the surplus";
     assert!(past.iter().any(|(_, what)| what == why), "{past:?}");
     // Back to the cluster's.
     assert_eq!(ask(&mut cluster, attr.ino, Goal::default()).files, 1);
@@ -300,19 +300,19 @@ fn what_is_refused_says_what_would_work() {
     let mut cluster = Cluster::new(3, 2);
     let client = cluster.client();
     let (attr, _) = file_in(&mut cluster, client, Ino::ROOT, "f");
-    let records = cluster.entries.len();
+    let records = cluster.changes_logged();
     let why = |cluster: &mut Cluster, goal, max| {
         let set = ask(cluster, attr.ino, Goal { goal, max });
         assert_eq!((set.files, set.dirs), (0, 0));
         set.refused.unwrap()
     };
-    assert_eq!(why(&mut cluster, Some(0), None), "a goal of 0 keeps nothing: 1 to 3 works");
-    let many = "a goal of 4 is more than the 3 servers that take replicas now, of 3 known: 1 to 3 works";
+    assert_eq!(why(&mut cluster, Some(0), None), "the goal cannot be 0; use 1 to 3");
+    let many = "a goal of 4 needs more servers: 3 of 3 accept replicas; use 1 to 3";
     assert_eq!(why(&mut cluster, Some(4), None), many);
-    let low = "a bound of 1 replicas with a goal of 2: 2 to 16 works";
+    let low = "a maximum of 1 replicas is invalid with a goal of 2; use 2 to 16";
     assert_eq!(why(&mut cluster, Some(2), Some(1)), low);
     assert_eq!(why(&mut cluster, None, Some(1)), low, "the cluster's goal counts");
-    assert!(why(&mut cluster, Some(2), Some(17)).ends_with("2 to 16 works"));
+    assert!(why(&mut cluster, Some(2), Some(17)).ends_with("use 2 to 16"));
     let fifo = Mknod {
         parent: Ino::ROOT,
         name: b"fifo".to_vec().into(),
@@ -322,8 +322,7 @@ fn what_is_refused_says_what_would_work() {
         rdev: 0,
         creds: Creds::default(),
     };
-    let logged = cluster.entries.len();
-    assert_eq!(logged, records, "nothing was logged");
+    assert_eq!(cluster.changes_logged(), records, "nothing was logged");
     let fifo = cluster.ask(client.conn, &fifo).unwrap().ino;
     let set = ask(&mut cluster, fifo, Goal { goal: Some(2), max: None });
     assert_eq!(set.refused.as_deref(), Some("only files and directories have goals"));
@@ -335,9 +334,7 @@ fn what_is_refused_says_what_would_work() {
     assert_eq!(cluster.ask(tool, &inside).err(), Some(Status::NotDir));
     // A drained server takes none.
     cluster.ask(tool, &DrainServer { server: ServerNum(1), drain: true, force: false }).unwrap();
-    assert!(
-        why(&mut cluster, Some(3), None).contains("2 servers that take replicas now, of 3 known: 1 to 2")
-    );
+    assert!(why(&mut cluster, Some(3), None).contains("2 of 3 accept replicas; use 1 to 2"));
 }
 
 #[test]

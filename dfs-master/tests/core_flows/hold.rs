@@ -34,6 +34,7 @@ fn a_session_outlives_a_hold_of_any_length() {
     let last = cluster.ask(tool, &Recover { accept: None }).unwrap().last_index;
     cluster.ask(tool, &Recover { accept: Some(last) }).unwrap();
     cluster.run(1_000);
+    assert!(cluster.client().session > SessionId(99), "an id of the lost log may be reused");
     let client = cluster.resume(client, Vec::new());
     assert!(cluster.ask(client.conn, &Getattr { ino: attr.ino }).is_ok());
     let conn = cluster.connect(Role::Client);
@@ -109,6 +110,8 @@ fn a_term_that_a_snapshot_covers_is_none_that_the_log_lacks() {
         cluster.rejoin_all();
         cluster.run(1_000);
     }
+    // Log a record after the last snapshot.
+    cluster.client();
     let (index, ..) = cluster.snapshot.as_ref().unwrap();
     assert!(cluster.entries.iter().any(|entry| entry.index > *index));
     cluster.restart(0);

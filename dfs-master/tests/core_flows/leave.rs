@@ -222,7 +222,7 @@ fn what_has_no_other_place_stays() {
 fn a_drain_that_the_cluster_has_no_place_for_is_refused_in_words() {
     let mut cluster = Cluster::new(3, 3);
     let why = refused(&mut cluster, ServerNum(1)).unwrap();
-    assert!(why.contains("2 other servers take replicas") && why.contains("the goal is 3"), "{why}");
+    assert!(why.contains("2 other servers accept replicas") && why.contains("the goal is 3"), "{why}");
     // A fourth one, in the only other rack.
     let mut cluster = Cluster::new(0, 2);
     for (id, rack) in [(1, "a"), (2, "a"), (3, "b")] {
@@ -230,7 +230,7 @@ fn a_drain_that_the_cluster_has_no_place_for_is_refused_in_words() {
     }
     cluster.run(1_000);
     let why = refused(&mut cluster, ServerNum(3)).unwrap();
-    assert!(why.contains("the other servers are of 1 racks") && why.contains("--force"), "{why}");
+    assert!(why.contains("the other servers span only 1 racks") && why.contains("--force"), "{why}");
     assert!(!report(&mut cluster, ServerNum(3)).draining);
     assert_eq!(refused(&mut cluster, ServerNum(1)), None);
     assert!(report(&mut cluster, ServerNum(1)).draining);

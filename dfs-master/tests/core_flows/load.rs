@@ -247,13 +247,13 @@ fn the_policy_is_checked_logged_and_kept() {
     let mut cluster = Cluster::new(3, 2);
     let usual = set(&mut cluster, Policy::default());
     assert_eq!(usual.set.max_threshold.as_deref(), Some("auto"));
-    let records = cluster.entries.len();
+    let records = cluster.changes_logged();
     let high = Policy { min_threshold: Some("200".to_owned()), ..numbers() };
     let refused = set(&mut cluster, high).refused.unwrap();
     assert!(refused.contains("above a third"), "{refused}");
     let bad = Policy { max_threshold: Some("much".to_owned()), ..Policy::default() };
     assert!(set(&mut cluster, bad).refused.unwrap().contains("invalid threshold"), "said in words");
-    assert_eq!(cluster.entries.len(), records, "nothing was logged");
+    assert_eq!(cluster.changes_logged(), records, "nothing was logged");
     let changed = set(&mut cluster, numbers());
     assert_eq!((changed.refused.as_ref(), changed.max_milli, changed.min_milli), (None, 300_000, 100_000));
     cluster.restart(0);

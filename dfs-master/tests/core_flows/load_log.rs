@@ -111,10 +111,12 @@ fn a_log_that_begins_in_the_middle_is_replayed_and_said_to() {
 fn a_bad_line_is_refused_with_its_reason() {
     let lines = lines(&raised_and_lowered());
     let said = |line: &[u8]| Decoder::default().line(line).unwrap_err().to_string();
-    assert!(said(b"{\"version\":1").contains("no JSON of a line"));
-    assert!(said(&lines[1]).contains("begins no log"), "{}", said(&lines[1]));
+    assert!(said(b"{\"version\":1").contains("invalid JSON record"));
+    assert!(said(&lines[1]).contains("start of the log is missing"), "{}", said(&lines[1]));
     let text = String::from_utf8(lines[0].clone()).unwrap();
-    assert!(said(text.replace("\"version\":1", "\"version\":2").as_bytes()).contains("its version is 2"));
+    assert!(
+        said(text.replace("\"version\":1", "\"version\":2").as_bytes()).contains("unsupported version 2")
+    );
     let mut decoder = Decoder::default();
     decoder.line(&lines[0]).unwrap();
     decoder.line(&lines[3]).unwrap();

@@ -34,6 +34,7 @@ mod reclaim;
 mod recovery;
 mod repair;
 mod restart;
+mod routine;
 mod scrub;
 mod servers;
 mod sessions;

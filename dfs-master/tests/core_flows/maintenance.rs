@@ -185,12 +185,12 @@ fn what_nobody_else_has_is_not_put_at_risk_unasked() {
     cluster.run(15_000);
     let why = order(&mut cluster, away, Some(AWAY_MS), false).refused.unwrap();
     assert!(
-        why.contains("only good replica is there") && why.contains("drain") && why.contains("--force"),
+        why.contains("only available replica") && why.contains("drain") && why.contains("--force"),
         "{why}"
     );
     assert_eq!(report(&mut cluster, away).maintenance_ms, None);
     let forced = order(&mut cluster, away, Some(AWAY_MS), true);
-    assert!(forced.refused.is_none() && forced.notes[0].contains("can't be read"), "{forced:?}");
+    assert!(forced.refused.is_none() && forced.notes[0].contains("unreadable"), "{forced:?}");
 }
 
 #[test]
@@ -213,8 +213,8 @@ fn orders_that_make_no_sense_are_refused_in_words() {
     let Still { mut cluster, away, .. } = still();
     let refused = |cluster: &mut Cluster, for_ms| order(cluster, away, for_ms, false).refused.unwrap();
     assert!(refused(&mut cluster, None).contains("not in maintenance"));
-    assert!(refused(&mut cluster, Some(0)).contains("a second at least"));
-    assert!(refused(&mut cluster, Some(u64::MAX)).contains("a week at most"));
+    assert!(refused(&mut cluster, Some(0)).contains("between a second and a week"));
+    assert!(refused(&mut cluster, Some(u64::MAX)).contains("between a second and a week"));
     let tool = cluster.connect(Role::Tool);
     let unknown = MaintainServer { server: ServerNum(99), for_ms: Some(1000), force: false };
     assert_eq!(cluster.ask(tool, &unknown), Err(Status::NotFound));

@@ -66,7 +66,7 @@ fn a_log_that_comes_to_something_else_is_not_gone_on_with() {
     entry.data = record.encode().into();
     cluster.restart(0);
     let why = cluster.core.hold().unwrap().to_owned();
-    assert!(why.contains("another state"), "{why}");
+    assert!(why.contains("state hash mismatch"), "{why}");
     let tool = cluster.connect(Role::Tool);
     let report = cluster.ask(tool, &Recover { accept: None }).unwrap();
     assert_eq!(report.hold.as_deref(), Some(&*why));

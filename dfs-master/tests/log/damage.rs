@@ -72,7 +72,7 @@ fn every_byte_of_a_durable_record() {
             assert_eq!(damage.last, LogIndex((num as u64).saturating_sub(4)));
             let text = damage.to_string();
             let give_up = format!("`dfs-master run --accept-metadata-loss {}`", damage.last);
-            for part in [path, "offset", "Repair", "`dfs recover --from-servers`", &give_up] {
+            for part in [path, "offset", "Restore", "`dfs recover --from-servers`", &give_up] {
                 assert!(text.contains(part), "{text}");
             }
         }
@@ -250,13 +250,13 @@ fn whole_records_out_of_order() {
     let committed =
         |index| Record::HardState(HardState { term: Term(3), vote: None, commit: LogIndex(index) });
     let cases: [(&[Record], &str); 7] = [
-        (&[hard_state(1), entry(1, 1), entry(3, 1)], "entry 3 where at most 2 is due"),
-        (&[hard_state(1), entry(1, 1), entry(1, 1)], "a second time"),
-        (&[hard_state(1), entry(1, 2)], "of term 2 outside"),
-        (&[hard_state(2), entry(1, 2), entry(2, 1)], "of term 1 outside"),
-        (&[hard_state(2), hard_state(1)], "goes back"),
+        (&[hard_state(1), entry(1, 1), entry(3, 1)], "found entry 3, expected at most 2"),
+        (&[hard_state(1), entry(1, 1), entry(1, 1)], "duplicate entry"),
+        (&[hard_state(1), entry(1, 2)], "has term 2, expected"),
+        (&[hard_state(2), entry(1, 2), entry(2, 1)], "has term 1, expected"),
+        (&[hard_state(2), hard_state(1)], "regresses"),
         (&[voted(1), voted(2)], "votes twice"),
-        (&[hard_state(2), entry(1, 2), committed(1), entry(1, 3)], "replaces one that was committed"),
+        (&[hard_state(2), entry(1, 2), committed(1), entry(1, 3)], "overwrites a committed entry"),
     ];
     for (records, part) in cases {
         let error = handmade(records, |_| ());
@@ -348,7 +348,7 @@ fn no_good_snapshot_and_no_log_behind_it() {
     }
     let error = fails(&disk);
     assert!(matches!(error, RecoverError::Missing { need: LogIndex(1), .. }), "{error}");
-    assert!(error.to_string().contains("000000000000001e.snap is damaged"), "{error}");
+    assert!(error.to_string().contains("000000000000001e.snap is corrupt"), "{error}");
 }
 
 #[test]

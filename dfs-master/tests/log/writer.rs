@@ -262,14 +262,14 @@ fn a_later_term_replaces_a_tail() {
 }
 
 #[test]
-#[should_panic(expected = "second time")]
+#[should_panic(expected = "duplicate entry")]
 fn the_same_term_replaces_nothing() {
     let mut writer = begun(&fresh(1));
     writer.append(&[entry(1, 1), entry(1, 1)]).unwrap();
 }
 
 #[test]
-#[should_panic(expected = "at most 2 is due")]
+#[should_panic(expected = "expected at most 2")]
 fn a_gap_is_a_fault_of_the_program() {
     let mut writer = begun(&fresh(1));
     writer.append(&[entry(1, 1), entry(3, 1)]).unwrap();

@@ -22,7 +22,7 @@ pub enum PeerAddr {
 
 /// Text that is no [`PeerAddr`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0:?} is no address: expected IP:PORT or unix:/PATH")]
+#[error("{0:?} is not an address: expected IP:PORT or unix:/PATH")]
 pub struct BadPeerAddr(pub String);
 
 impl FromStr for PeerAddr {

@@ -150,7 +150,7 @@ impl Table {
                 self.slots.len() - 1
             }
             None => {
-                let detail = format!("{CALLS_MAX} calls wait on this connection");
+                let detail = format!("{CALLS_MAX} requests are already in flight on this connection");
                 return Err(CallError::Status(Status::Overloaded, detail));
             }
         };

@@ -27,6 +27,8 @@ pub mod port {
     pub const MOUNT_ADMIN: u16 = 9731;
 }
 
+/// Length of the accept queue. When it overflows, callers wait a second for a retransmission.
+const BACKLOG: i32 = 4096;
 /// Deadline of one lookup. It leaves glibc time to skip two dead name servers, at 5 s each.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Head start of a connection attempt over the attempt at the next address (the "Happy Eyeballs" delay).
@@ -61,6 +63,7 @@ impl Endpoint {
     /// Parses one address without resolving it.
     pub fn parse(text: &str, default_port: u16) -> Result<Endpoint, BadEndpoint> {
         let bad = || BadEndpoint(text.to_owned());
+        let text = if text.starts_with("unix:") { text } else { text.trim().trim_end_matches('/') };
         if let Ok(addr) = text.parse() {
             return Ok(Endpoint::Literal(addr));
         }
@@ -168,6 +171,7 @@ impl Endpoint {
             match TcpListener::bind(addr) {
                 Ok(listener) => {
                     listener.set_nonblocking(true)?;
+                    rustix::net::listen(&listener, BACKLOG)?;
                     listeners.push(listener);
                 }
                 Err(error) => match Errno::from_io_error(&error) {
@@ -233,6 +237,7 @@ mod tests {
         for (text, full) in [
             ("node-1.example.", "node-1.example.:7"),
             ("node_1:9", "node_1:9"),
+            (" node:9/", "node:9"),
             ("127.0.0.1", "127.0.0.1:7"),
             ("[::1]", "[::1]:7"),
             ("[::1]:9", "[::1]:9"),

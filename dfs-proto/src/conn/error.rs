@@ -15,13 +15,13 @@ use crate::status::Status;
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The peer answered that it failed, with a detail for people (may be empty).
-    #[error("{0}{sep}{1}", sep = if .1.is_empty() { "" } else { ": " })]
+    #[error("{}", .0.describe(.1))]
     Status(Status, String),
     /// No reply came in time.
-    #[error("no reply before the deadline")]
+    #[error("request timed out")]
     Deadline,
     /// The connection broke or was closed before the reply came.
-    #[error("connection closed before the reply came")]
+    #[error("connection closed before the reply")]
     Closed,
     /// The connection could not be made, where making it is part of the call.
     #[error(transparent)]
@@ -72,13 +72,13 @@ pub enum ConnError {
         source: Arc<io::Error>,
     },
     /// Connection and handshake took too long.
-    #[error("{addr}: no connection within the time allowed")]
+    #[error("{addr}: connection timed out")]
     TimedOut {
         /// What was dialled.
         addr: PeerAddr,
     },
     /// The peer refused the handshake.
-    #[error("{addr} refused: {status}{sep}{detail}", sep = if .detail.is_empty() { "" } else { ": " })]
+    #[error("{addr} refused: {}", .status.describe(.detail))]
     Handshake {
         /// Who refused.
         addr: PeerAddr,
@@ -122,7 +122,7 @@ pub enum ConnError {
         addr: PeerAddr,
     },
     /// Dialling failed a moment ago and is not tried again so soon.
-    #[error("{last} (next try in {retry_in:?})")]
+    #[error("{last} (retrying in {retry_in:?})")]
     BackedOff {
         /// When a call will dial again.
         retry_in: Duration,
@@ -146,7 +146,7 @@ pub enum BindError {
     #[error("{0} is in use by another process")]
     InUse(PeerAddr),
     /// The path of a Unix socket names something else, which is left alone.
-    #[error("{0} exists and is no socket")]
+    #[error("{0} exists and is not a socket")]
     NotASocket(PeerAddr),
     /// The system refused.
     #[error("cannot listen at {addr}: {source}")]

@@ -132,7 +132,7 @@ fn check_welcome(addr: &PeerAddr, hello: &Hello, frame: &Frame) -> Result<Welcom
         return Err(refused(frame.header.status, frame.detail()));
     }
     if frame.header.op != Op::Hello || !frame.header.is_reply() {
-        return Err(refused(Status::Malformed, "the answer to HELLO is something else".into()));
+        return Err(refused(Status::Malformed, "unexpected reply to HELLO".into()));
     }
     let welcome: Welcome =
         frame.decode().map_err(|error| refused(Status::Malformed, error.source.to_string()))?;
@@ -234,11 +234,11 @@ fn admit(frame: &Frame, acceptor: &Acceptor) -> Result<(Hello, Outgoing), Refusa
     if let Some(theirs) = hello.cluster
         && theirs != ours
     {
-        let detail = format!("this is cluster {ours}, you belong to {theirs}");
+        let detail = format!("the server is in cluster {ours}, but the caller is in cluster {theirs}");
         return Err(Refusal::new(Status::WrongCluster, detail));
     }
     if !acceptor.roles.contains(hello.role) {
-        let detail = format!("a {:?} is not let in at this address", hello.role);
+        let detail = format!("role {:?} is not accepted at this address", hello.role);
         return Err(Refusal::new(Status::WrongRole, detail));
     }
     let mut welcome = acceptor.welcome.clone();

@@ -7,20 +7,41 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use crate::conn::{Acceptor, BindError, Conn, Endpoint, PeerAddr, Stream};
+use crate::conn::{
+    Acceptor, Activity, Admission, BindError, CallError, Conn, ConnError, ConnLimit, Endpoint, PeerAddr,
+    PeerSaid, Role, Stream, descriptor_limit,
+};
+use crate::frame::Outgoing;
+use crate::request::Op;
+use crate::status::Status;
 
-/// Handshakes at once: more strangers than that wait in the system's queue.
-const HANDSHAKES: usize = 1024;
+/// Accepted RPC connections per process. They also get at most a quarter of its descriptors.
+const CONNECTIONS_MAX: usize = 16_384;
+/// Protection from eviction after a request. It exceeds the heartbeat and keepalive intervals.
+const KEEP_USED: Duration = Duration::from_secs(15);
+/// Idle time after which a peer must reply to a ping. Closing unconditionally would race with its next write.
+const IDLE_MAX: Duration = Duration::from_secs(120);
+/// The same for command-line tools, which do not reply while they wait for their user or read a disk.
+const TOOL_IDLE_MAX: Duration = Duration::from_hours(12);
+const PING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause after a failed accept, which mostly means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Shared by all listeners, as the descriptors are.
+static ACCEPTED: LazyLock<Arc<ConnLimit>> =
+    LazyLock::new(|| ConnLimit::new("RPC", (descriptor_limit() / 4).clamp(1, CONNECTIONS_MAX), KEEP_USED));
+
+/// Closes one idle RPC connection, if there is one, to free its descriptor.
+pub fn evict_idle_connection() {
+    ACCEPTED.evict_one();
+}
 
 /// A bound address.
 #[derive(Debug)]
@@ -94,26 +115,23 @@ impl Listener {
     /// Accepts until dropped. Each connection runs in tasks of its own and outlives the listener.
     pub async fn serve(self, acceptor: Acceptor) {
         let acceptor = Arc::new(acceptor);
-        let handshakes = Arc::new(Semaphore::new(HANDSHAKES));
+        let mut failing = false;
         loop {
-            let Ok(permit) = Arc::clone(&handshakes).acquire_owned().await else { return };
             let stream = match self.accept().await {
                 Ok(stream) => stream,
                 // The peer gave up while it stood in the queue.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(error) => {
-                    log::warn!(at:% = self.addr; "no connection taken: {error}; trying on");
+                    if !std::mem::replace(&mut failing, true) {
+                        log::warn!(at:% = self.addr; "cannot accept connections: {error}; retrying");
+                    }
+                    evict_idle_connection();
                     sleep(ACCEPT_PAUSE).await;
                     continue;
                 }
             };
-            let acceptor = Arc::clone(&acceptor);
-            tokio::spawn(async move {
-                if let Err(error) = Conn::accept(stream, &acceptor).await {
-                    log::info!("{error}");
-                }
-                drop(permit);
-            });
+            failing = false;
+            tokio::spawn(supervise(stream, Arc::clone(&acceptor), ACCEPTED.admit().await));
         }
     }
 
@@ -121,6 +139,43 @@ impl Listener {
         match &self.socket {
             Socket::Tcp(socket) => Ok(Stream::Tcp(socket.accept().await?.0)),
             Socket::Unix(socket, _file) => Ok(Stream::Unix(socket.accept().await?.0)),
+        }
+    }
+}
+
+/// Runs the handshake, then closes the connection when it is evicted or expires.
+async fn supervise(stream: Stream, acceptor: Arc<Acceptor>, admission: Admission) {
+    let activity = &admission.activity;
+    // Boxed so that its buffers are freed after the handshake.
+    let handshake = Box::pin(Conn::accept_tracked(stream, &acceptor, Some(Arc::clone(activity))));
+    let accepted = tokio::select! {
+        accepted = handshake => accepted,
+        () = activity.evicted() => return,
+    };
+    let conn = match accepted {
+        Ok(conn) => conn,
+        // TCP health checks and idle sockets would flood the log.
+        Err(error @ (ConnError::Closed { .. } | ConnError::Stranger { status: Status::NoHello, .. })) => {
+            return log::debug!("{error}");
+        }
+        Err(error) => return log::info!("{error}"),
+    };
+    tokio::select! {
+        () = conn.wait_closed() => return,
+        () = activity.evicted() => {}
+        () = expired(&conn, activity) => {}
+    }
+    log::debug!(peer:% = conn.peer().addr; "closing an idle connection");
+    conn.close();
+}
+
+/// Returns once the peer is idle and does not reply to a ping.
+async fn expired(conn: &Conn, activity: &Activity) {
+    let is_tool = matches!(&conn.peer().said, PeerSaid::Hello(hello) if hello.role == Role::Tool);
+    loop {
+        activity.idle_for(if is_tool { TOOL_IDLE_MAX } else { IDLE_MAX }).await;
+        if let Err(CallError::Deadline) = conn.call_frame(Outgoing::new(Op::Ping), PING_TIMEOUT).await {
+            return;
         }
     }
 }

@@ -107,7 +107,12 @@ impl Reader {
     fn take(&self, frame: Frame) {
         let header = &frame.header;
         if header.flags.contains(Flags::CLOSING) {
-            log::info!("{} closes: {}: {:?}", self.conn.peer().addr, header.status, frame.detail());
+            log::info!(
+                "{} closed the connection: {}: {:?}",
+                self.conn.peer().addr,
+                header.status,
+                frame.detail()
+            );
             self.conn.close();
         } else if header.is_reply() {
             self.conn.inner.calls.complete(frame);
@@ -124,7 +129,7 @@ impl Reader {
         if !admitted {
             reply.fail(Status::Overloaded, "too many requests in flight on this connection");
         } else if header.op == Op::Hello {
-            reply.fail(Status::Malformed, "the handshake is done");
+            reply.fail(Status::Malformed, "duplicate HELLO");
         } else if header.op == Op::Ping {
             reply.send(Outgoing::reply_to(header));
         } else if header.op == Op::InFlight {
@@ -199,7 +204,7 @@ pub(crate) async fn flush(conn: Conn, handler: Arc<dyn Handler>) {
                 Err(_elapsed) => {
                     log::warn!(
                         peer:% = inner.peer.addr;
-                        "a peer took nothing for {STALL_MAX:?}; its connection is closed"
+                        "closing the connection: the peer has read nothing for {STALL_MAX:?}"
                     );
                     return inner.close();
                 }

@@ -62,10 +62,10 @@ impl Drop for Responder {
             if !open.one_way {
                 log::warn!(
                     op:? = open.op, peer:% = open.conn.peer().addr;
-                    "a request was dropped without an answer"
+                    "a request was dropped without a reply"
                 );
             }
-            let out = Outgoing::failure(open.op, Status::Io, "the request was dropped without an answer");
+            let out = Outgoing::failure(open.op, Status::Io, "the request was dropped without a reply");
             open.answer(out);
         }
     }

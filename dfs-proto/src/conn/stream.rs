@@ -203,7 +203,7 @@ impl WriteHalf {
                     Ok(full) => register(full, Interest::WRITABLE)?.writable().await.map(drop),
                     // No descriptor is left. The connection does not break for that: it is tried again.
                     Err(error) => {
-                        log::debug!("a full socket: {error}");
+                        log::debug!("cannot poll a full socket: {error}");
                         tokio::time::sleep(NO_DESCRIPTOR_PAUSE).await;
                         Ok(())
                     }

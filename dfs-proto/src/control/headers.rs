@@ -91,7 +91,7 @@ pub struct CopyName(String);
 const COPY_NAME_MAX: usize = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not the name of a file of a copy")]
+#[error("invalid log mirror file name")]
 pub struct BadCopyName;
 
 impl CopyName {

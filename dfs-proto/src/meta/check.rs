@@ -69,13 +69,11 @@ impl FindingKind {
     pub fn advice(self) -> &'static str {
         match self {
             FindingKind::BelowGoal => {
-                "wait for the repair; if it does not come, `dfs server list` shows which servers are down or full"
+                "wait for repair; if it does not start, check `dfs server list` for down or full servers"
             }
-            FindingKind::Replica => {
-                "nothing is deleted for it; if the file is named by `dfs damaged`, see `dfs repair-file`"
-            }
+            FindingKind::Replica => "if `dfs damaged` lists the file, see `dfs discard-damaged`",
             FindingKind::Unknown => {
-                "it is left alone; a master's lost power can explain it, and so can a log that is not the newest"
+                "expected after a restore or a power loss on the master; see `dfs recover --list-unknown`"
             }
             FindingKind::Names
             | FindingKind::File
@@ -84,7 +82,7 @@ impl FindingKind {
             | FindingKind::Id
             | FindingKind::Session
             | FindingKind::Counter => {
-                "a defect of the master: keep a copy of its directory, and report it with this line"
+                "this is a bug in the master; keep a copy of its data directory and report this line"
             }
         }
     }

@@ -77,6 +77,27 @@ pub struct ClusterReport {
     /// Old replicas that wait because very many were deleted within the hour.
     #[serde(default)]
     pub deletions_held: u64,
+    /// Servers that are running but cannot register during a hold. They are neither up nor down.
+    #[serde(default)]
+    pub servers_waiting: u32,
+    /// Release 0.2.0 sends none.
+    #[serde(default)]
+    pub data: Option<DataUsage>,
+}
+
+/// Estimates of the data in the cluster. The stored figures come from the last chunk scan.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct DataUsage {
+    /// File data, counting each chunk once.
+    pub stored_bytes: u64,
+    /// File data, counting every replica.
+    pub replica_bytes: u64,
+    /// Deleted chunks that still have replicas.
+    pub deleting_chunks: u64,
+    /// The disk usage of those replicas, where it is known.
+    pub deleting_bytes: u64,
+    /// Replicas missing from `deleting_bytes`: unknown replicas, and those deleted before the master started.
+    pub deleting_unsized: u64,
 }
 
 /// A server in maintenance.
@@ -220,6 +241,12 @@ pub struct ServerReport {
     /// As it last said.
     #[serde(default)]
     pub traffic: Traffic,
+    /// It is running but cannot register during a hold.
+    #[serde(default)]
+    pub waiting: bool,
+    /// It was removed or replaced, and is listed until no chunk depends on it.
+    #[serde(default)]
+    pub removed: bool,
 }
 
 impl ServerReport {
@@ -251,6 +278,15 @@ pub struct DrainServer {
     pub force: bool,
 }
 request!(DrainServer => OrderReport);
+
+/// Removes a stopped server from the cluster and re-replicates its chunks without delay.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RemoveServer {
+    pub server: ServerNum,
+    /// Proceed even if some chunks have no available replica elsewhere.
+    pub force: bool,
+}
+request!(RemoveServer => OrderReport);
 
 /// A server will be away for a while on purpose: meanwhile its chunks are not made anew elsewhere, and it gets none.
 /// Answered when that is durable.

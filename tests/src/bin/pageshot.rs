@@ -15,8 +15,8 @@ fn main() -> anyhow::Result<()> {
         bail!("usage: pageshot URL WIDTH HEIGHT [WHEN]");
     };
     let size = Size {
-        width: width.parse().context("WIDTH is no number")?,
-        height: height.parse().context("HEIGHT is no number")?,
+        width: width.parse().context("WIDTH is not a number")?,
+        height: height.parse().context("HEIGHT is not a number")?,
     };
     let mut browser = Browser::start(size)?;
     browser.open(url)?;

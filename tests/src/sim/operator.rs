@@ -1,4 +1,5 @@
-//! An operator who empties servers, has them away on purpose and stops them, evicts mounts, sets goals and how replicas follow the load, and
+//! An operator who drains and removes servers, deletes unknown replicas,
+//! has servers away on purpose and stops them, evicts mounts, sets goals and how replicas follow the load, and
 //! changes their mind, while faults strike.
 
 use std::sync::Arc;
@@ -6,9 +7,10 @@ use std::sync::Arc;
 use dfs_client::net::{LinkId, Net, NetError};
 use dfs_disk::sim::Rng;
 use dfs_proto::conn::Role;
-use dfs_proto::ids::{Ino, ServerNum};
+use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::meta::{
-    DrainServer, EvictSession, Goal, MaintainServer, Policy, ServerList, SessionList, SessionReports, SetGoal,
+    DeleteUnknown, DrainServer, EvictSession, Goal, ListUnknown, MaintainServer, Policy, RemoveServer,
+    ServerList, SessionList, SessionReports, SetGoal,
 };
 use dfs_proto::request::Request;
 use tokio::sync::mpsc;
@@ -87,6 +89,12 @@ async fn give_orders(shared: &Arc<Shared>, mut operator: Operator, duties: Dutie
         if !sets {
             shared.sleep_us(100_000 + rng.below(2_500_000)).await;
         }
+        if !sets && rng.coin() {
+            delete_unknown(shared, &mut operator, &mut rng).await;
+        }
+        if duties.drains && rng.coin() {
+            remove_server(shared, &mut operator, &mut rng).await;
+        }
         if duties.evicts && rng.coin() {
             evict(shared, &mut operator, &mut rng).await;
             continue;
@@ -118,6 +126,26 @@ async fn give_orders(shared: &Arc<Shared>, mut operator: Operator, duties: Dutie
             world.note([80, u64::from(server.0), u64::from(order.drain)], || format!("{order:?}: {done:?}"));
         });
     }
+}
+
+/// Removes a server that is down. It returns later and must be readmitted without data loss.
+async fn remove_server(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng) {
+    let Ok(list) = operator.ask(&ServerList {}).await else { return };
+    let Some(down) = list.servers.iter().find(|server| !server.up && !server.removed) else { return };
+    let order = RemoveServer { server: down.addr.num, force: rng.below(4) > 0 };
+    let done = operator.ask(&order).await;
+    shared.act(|world| world.note([85, u64::from(order.server.0), 0], || format!("{order:?}: {done:?}")));
+}
+
+/// Deletes the unknown replicas. The request also lists live and future chunks, which the master must ignore.
+async fn delete_unknown(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng) {
+    let Ok(list) = operator.ask(&ListUnknown { from: ChunkId(0) }).await else { return };
+    let newest = shared.act(|world| Some(world.master.state()?.chunks.iter_from(ChunkId(0)).last()?.0));
+    let others = newest.into_iter().flat_map(|chunk| [chunk, ChunkId(chunk.0 + 1)]);
+    let chunks = list.chunks.iter().map(|entry| entry.chunk).chain(others).collect();
+    let order = DeleteUnknown { chunks, force: rng.coin() };
+    let done = operator.ask(&order).await;
+    shared.act(|world| world.note([86, list.chunks.len() as u64, 0], || format!("{order:?}: {done:?}")));
 }
 
 /// Any session, at most one in three looks.
@@ -204,7 +232,12 @@ pub(super) async fn settle(shared: &Arc<Shared>, drained: Option<ServerNum>) {
     let mut operator = Operator { net: SimNet::new(Arc::clone(shared), new.node), link: None };
     let goals = shared.act(|world| world.shape.goals);
     loop {
-        if orders(&mut operator, drained, goals).await.is_ok() {
+        // Removed servers are not listed until they are readmitted.
+        let all_listed = shared.act(|world| {
+            let registry = world.master.state().map(|state| &state.servers);
+            registry.is_some_and(|registry| registry.iter().all(|server| !registry.is_removed(server.num)))
+        });
+        if all_listed && orders(&mut operator, drained, goals).await.is_ok() {
             return;
         }
         shared.sleep_us(AGAIN_US).await;

@@ -47,7 +47,7 @@ impl Call {
         {
             let program = procfs::name(self.pid);
             log::warn!(op = kind.label(), ino:%, pid = self.pid, program;
-                "a program's call failed: {error}; lines of the same request, here and on servers, say more{more}");
+                "system call failed: {error}; search the client and server logs for this request ID{more}");
         }
         code
     }
@@ -76,7 +76,7 @@ fn may_log(now: Instant) -> Option<&'static str> {
     *pace = Some(Pace { since, lines: lines.saturating_add(1) });
     match lines + 1 {
         ..LINES => Some(""),
-        LINES => Some("; more of the next seconds are not logged"),
+        LINES => Some("; suppressing further failures for up to 10 s"),
         _ => None,
     }
 }

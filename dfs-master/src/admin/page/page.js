@@ -1,26 +1,52 @@
-// Shows what /api/v1/events says, each second. Whatever comes from the cluster is put in as text, never as markup: names
-// of files, servers and mounts are any text that somebody chose.
+// Renders the updates from /api/v1/events. Names are untrusted, so all cluster data is inserted as text.
 "use strict";
 
-const byId = (id) => document.getElementById(id);
-// As many samples as the master keeps.
-const HISTORY = 900;
+const SAMPLE_MS = 2000;
+const HISTORY_MS = 30 * 60000;
+const HEAT_SAMPLES = 60;
+const STALE_MS = 5000;
+// Characters that stay visible at the end of a shortened name.
+const NAME_TAIL = 8;
 
-function make(tag, text, name) {
+// Load samples, oldest first.
+let samples = [];
+let staleTimer;
+
+const byId = (id) => document.getElementById(id);
+
+// Escapes control characters and bidirectional overrides, which could disguise a name.
+function printable(text) {
+  return String(text).replace(/[\p{Cc}\u2028-\u202e\u2066-\u2069]/gu, (char) =>
+    ({ "\n": "\\n", "\r": "\\r", "\t": "\\t" })[char] ?? `\\u{${char.codePointAt(0).toString(16)}}`);
+}
+
+function make(tag, content = [], className = "") {
   const element = document.createElement(tag);
-  if (text !== undefined) element.textContent = text;
-  if (name) element.className = name;
+  element.append(...[content].flat().map((part) => part instanceof Node ? part : printable(part)));
+  if (className) element.className = className;
   return element;
+}
+
+// Replaces only the nodes that changed, so that selections and tooltips survive an update.
+function update(parent, children) {
+  children.forEach((child, index) => {
+    const old = parent.childNodes[index];
+    if (!old) parent.append(child);
+    else if (old.cloneNode().isEqualNode(child.cloneNode())) update(old, [...child.childNodes]);
+    else old.replaceWith(child);
+  });
+  while (parent.childNodes.length > children.length) parent.lastChild.remove();
 }
 
 function bytes(count) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
   let unit = 0;
   while (count >= 1024 && unit + 1 < units.length) { count /= 1024; unit += 1; }
-  return `${unit > 0 && count < 100 ? count.toFixed(1) : Math.round(count)} ${units[unit]}`;
+  // Rounds down, as `dfs status` does.
+  return `${unit > 0 && count < 100 ? (Math.floor(count * 10) / 10).toFixed(1) : Math.floor(count)} ${units[unit]}`;
 }
 
-function span(ms) {
+function duration(ms) {
   const s = Math.floor(ms / 1000);
   if (s < 1) return `${ms} ms`;
   if (s < 60) return `${s} s`;
@@ -29,248 +55,302 @@ function span(ms) {
   return `${Math.floor(s / 86400)} d ${Math.floor(s % 86400 / 3600)} h`;
 }
 
-const took = (us) => us < 1000 ? `${us} us` : us < 1e6 ? `${(us / 1000).toFixed(1)} ms` : `${(us / 1e6).toFixed(1)} s`;
-const cost = (milli) => `${(milli / 1000).toFixed(milli < 10000 ? 1 : 0)}/s`;
-const sum = (list, of) => list.reduce((all, one) => all + of(one), 0);
+const rounded = (value) => value >= 100 ? Math.round(value) : Number(value.toPrecision(3));
+const latency = (us) => us < 1e6 ? `${rounded(us / 1000)} ms` : `${rounded(us / 1e6)} s`;
+const rate = (perSecond) => `${rounded(Math.round(perSecond / 1e4) / 100)} MB/s`;
+const count = (value) => value.toLocaleString("en-US");
+const prose = (text, tone = "") => make("span", text, `prose ${tone}`);
 
-// A list of [label, text, class].
-function tiles(id, rows) {
-  byId(id).replaceChildren(...rows.map(([label, text, name]) => {
-    const tile = make("div");
-    tile.append(make("dt", label), make("dd", text, name));
-    return tile;
-  }));
+// Formats local time as YYYY-MM-DD HH:MM:SS.
+function time(ms) {
+  return make("time", new Date(ms).toLocaleString("sv-SE"), "faint");
 }
 
-function fill(id, rows) {
-  document.querySelector(`#${id} tbody`).replaceChildren(...rows);
+// Shortens a name in the middle if it does not fit. The tooltip has the full name.
+function shortened(text, tone = "") {
+  const chars = [...printable(text)];
+  const parts = chars.length > NAME_TAIL + 4 ? [chars.slice(0, -NAME_TAIL), chars.slice(-NAME_TAIL)] : [chars];
+  const element = make("span", parts.map((part) => make("span", part.join(""))), `name ${tone}`);
+  element.title = chars.join("");
+  return element;
 }
 
-function row(head, cells) {
-  const line = make("tr");
-  const first = make("th");
-  first.scope = "row";
-  first.append(head);
-  line.append(first);
-  for (const cell of cells) {
-    const at = make("td");
-    if (cell instanceof Node) at.append(cell); else at.textContent = cell;
-    line.append(at);
-  }
-  return line;
+function tile(label, value, { tone, note = "" } = {}) {
+  return make("div", [make("dt", label), make("dd", [value, make("small", note, "faint")], tone)]);
 }
 
-function alerts(list) {
-  if (list.length === 0) {
-    byId("alerts").replaceChildren(make("li", "Nothing.", "none"));
-    return;
-  }
-  byId("alerts").replaceChildren(...list.map((alert) => {
-    const item = make("li", undefined, alert.level);
-    item.append(make("strong", alert.what), make("small", alert.todo));
-    return item;
-  }));
+function fill(id, rows, emptyText) {
+  const table = byId(id);
+  const columns = table.tHead.rows[0].cells;
+  const cell = (content, index) => index === 0
+    ? Object.assign(make("th", content), { scope: "row" })
+    : make("td", content, columns[index].className);
+  const empty = Object.assign(make("td", emptyText, "faint"), { colSpan: columns.length });
+  update(table.tBodies[0], rows.length > 0 ? rows.map((row) => make("tr", row.map(cell))) : [make("tr", empty)]);
 }
 
-function serverState(server) {
-  if (server.maintenance_ms !== null) return make("span", `${server.up ? "up" : "down"}, maintenance for ${span(server.maintenance_ms)}`, "warn");
-  const heard = server.silent_ms === null ? "never heard" : `heard ${span(server.silent_ms)} ago`;
-  if (!server.up && server.removable && server.given_up === 0) return make("span", "drained, gone");
-  if (!server.up) return make("span", `down, ${heard}`, "bad");
-  if (server.draining) return make("span", server.removable ? "drained" : "draining", "warn");
-  return make("span", "up", "good");
+function showAlerts(alerts) {
+  const advice = (text) => text.split("`").map((part, index) => index % 2 ? make("code", part) : part);
+  const items = alerts.map((alert) =>
+    make("li", [make("strong", alert.what), make("small", advice(alert.todo))], alert.level));
+  update(byId("alerts"), items.length > 0 ? items : [make("li", "No alerts.", "none")]);
+  document.title = alerts.length > 0 ? `(${alerts.length}) dfs` : "dfs";
 }
 
-function disks(list) {
-  const all = make("span");
-  for (const disk of list) {
-    const used = disk.total_bytes - disk.free_bytes;
-    const line = make("span", undefined, "disk");
-    const meter = make("meter");
-    meter.max = Math.max(disk.total_bytes, 1);
-    meter.high = meter.max * 0.9;
-    meter.value = used;
-    meter.textContent = `${bytes(used)} used`;
-    line.append(meter, ` ${bytes(disk.free_bytes)} free of ${bytes(disk.total_bytes)} `, make("span", disk.path, "faint"));
-    if (disk.failed !== null) line.append(make("span", ` failed: ${disk.failed}`, "bad"));
-    all.append(line);
-  }
-  return all;
-}
-
-function servers(list) {
-  fill("server-table", list.map((server) => {
-    const name = make("span", server.name);
-    name.append(make("span", ` ${server.addr.tcp}`, "faint"));
-    const up = server.up;
-    return row(name, [
-      serverState(server),
-      !up ? "" : server.utilisation_unknown ? "unknown" : `${Math.round(server.utilisation_permille / 10)} %`,
-      up ? server.queue : "",
-      up ? `${bytes(server.traffic.bytes_in_per_s)}/s` : "",
-      up ? `${bytes(server.traffic.bytes_out_per_s)}/s` : "",
-      up ? took(server.traffic.service_p50_us) : "",
-      up ? took(server.traffic.service_p99_us) : "",
-      server.replicas,
-      disks(server.disks),
-    ]);
-  }));
-}
-
-function chunkTiles(status) {
-  const trouble = (label, count) => [label, String(count), count > 0 ? "bad" : ""];
-  tiles("chunk-tiles", [
-    ["Chunks", String(status.chunks)],
-    ["Goal", `${status.goal} replicas`],
-    trouble("Below goal", status.chunks_below_goal),
-    trouble("Recovering", status.chunks_recovering),
-    trouble("Unavailable", status.chunks_unavailable),
-    trouble("Damaged blocks", status.blocks_damaged),
-    trouble("Without a good copy", status.blocks_hopeless),
-    trouble("Quarantined replicas", status.replicas_unknown),
-    trouble("Replicas that differed", status.replicas_diverged),
-    ["Open for writing", String(status.chunks_open)],
-    ["Moving", String(status.moving)],
-    ["To be deleted", String(status.tombstones)],
+function showSummary(status, onHold) {
+  const { data, servers_up: up, servers_known: known } = status;
+  const unsized = data.deleting_unsized > 0 ? `plus ${count(data.deleting_unsized)} replicas of unknown size` : "";
+  update(byId("tiles"), [
+    onHold
+      ? tile("Servers running", `${up + status.servers_waiting} of ${known}`, { tone: "warn", note: "master on hold" })
+      : tile("Servers up", `${up} of ${known}`, { tone: up === known ? "good" : "bad" }),
+    onHold
+      ? tile("Stored", "unknown")
+      : tile("Stored", bytes(data.stored_bytes), { note: `${bytes(data.replica_bytes)} with replicas` }),
+    tile("Awaiting deletion", bytes(data.deleting_bytes), { note: unsized }),
+    onHold || up === 0
+      ? tile("Free space", "unknown")
+      : tile("Free space", bytes(status.free_bytes), { note: `of ${bytes(status.total_bytes)}` }),
+    tile("Inodes", count(status.inodes)),
+    tile("Clients", count(status.sessions)),
   ]);
 }
 
-function masterTiles(status, master) {
-  tiles("master-tiles", [
-    ["On hold", status.hold === null ? "no" : status.hold, status.hold === null ? "good" : "bad"],
-    ["Up", span(status.uptime_ms)],
-    ["Term", String(status.term)],
-    ["Log", `record ${status.last_index}`],
-    ["Not on the disk yet", `${status.last_index - status.durable_index} records`],
-    ["Since the snapshot", `${status.last_index - status.snapshot_index} records, ${span(master.snapshot_age_ms)}`],
-    ["Answers, p50 and p99", `${took(master.answer_p50_us)}, ${took(master.answer_p99_us)}`],
-    ["Log syncs, p50 and p99", `${took(master.sync_p50_us)}, ${took(master.sync_p99_us)}`],
-    ["Waiting requests", String(master.queue)],
-  ]);
-  fill("copy-table", status.copies.map((copy) =>
-    row(copy.server, [`record ${copy.index}`, `${copy.behind} records`, make("span", copy.trouble ?? "", "bad")])));
-}
-
-function mounts(sessions) {
-  fill("mount-table", sessions.map((session) => row(session.name, [
-    session.connected ? make("span", "connected", "good") : make("span", "no connection", "bad"),
-    `${span(session.silent_ms)} ago`,
-    session.open_files,
-  ])));
-}
-
-function changes(list) {
-  if (list.length === 0) {
-    byId("change-list").replaceChildren(make("li", "Nothing was raised or lowered since this master leads.", "faint"));
-    return;
+function serverState(server, onHold) {
+  const state = (text, tone, note = "") => [make("span", text, tone), make("div", note, "faint")];
+  if (server.removed) return state("removed");
+  if (server.waiting) return state("waiting", "warn", "master on hold");
+  if (!server.up && server.removable && server.given_up === 0) return state("drained", "", "stopped");
+  if (!server.up && onHold) return state("no contact", "warn", "master on hold");
+  if (server.maintenance_ms !== null) {
+    return state("maintenance", "warn", `${server.up ? "up" : "down"}, ${duration(server.maintenance_ms)} left`);
   }
-  byId("change-list").replaceChildren(...list.map((change) => {
-    const item = make("li");
-    const when = make("time", new Date(change.unix_s * 1000).toLocaleTimeString());
-    item.append(when, " ", make("strong", change.path === "" ? `chunk ${change.chunk}` : change.path), ` ${change.what}`);
-    return item;
-  }));
+  if (!server.up) return state("down", "bad", server.silent_ms === null ? "" : `for ${duration(server.silent_ms)}`);
+  if (server.draining) return state(server.removable ? "drained" : "draining", "warn");
+  return state("up", "good");
 }
 
-// What was sampled each few seconds, the oldest first.
-let history = [];
-
-function polyline(values, most, name) {
-  const line = document.createElementNS("http://www.w3.org/2000/svg", "polyline");
-  // The newest is at the right end, and a young master's few samples don't fill the width.
-  const room = Math.max(values.length, 60);
-  const step = 600 / (room - 1);
-  const from = room - values.length;
-  line.setAttribute("points", values.map((value, at) => `${((from + at) * step).toFixed(1)},${(118 - 114 * value / most).toFixed(1)}`).join(" "));
-  line.setAttribute("class", name);
-  return line;
+function diskUsage(disk) {
+  const max = Math.max(disk.total_bytes, 1);
+  const meter = Object.assign(make("meter"), { max, high: max * 0.9, value: disk.total_bytes - disk.free_bytes });
+  meter.setAttribute("aria-label", "Used space");
+  const free = ` ${bytes(disk.free_bytes)} free of ${bytes(disk.total_bytes)}`;
+  const element = make("div", [meter, free, shortened(disk.path, "faint")]);
+  if (disk.failed !== null) element.append(prose(`failed: ${disk.failed}`, "bad"));
+  else if (disk.stalled) element.append(prose("not responding", "warn"));
+  return element;
 }
 
-function charts() {
-  const out = history.map((sample) => sample.bytes_out_per_s);
-  const into = history.map((sample) => sample.bytes_in_per_s);
-  const most = Math.max(1, ...out, ...into);
-  byId("throughput").replaceChildren(polyline(out, most, "line-a"), polyline(into, most, "line-b"));
-  const slow = history.map((sample) => sample.p99_us);
-  byId("latency").replaceChildren(polyline(slow, Math.max(1, ...slow), "line-a"));
+function showServers(servers, onHold) {
+  fill("server-table", servers.map((server) => [
+    [shortened(server.name), shortened(server.addr.tcp, "faint")],
+    serverState(server, onHold),
+    ...[
+      server.utilisation_unknown ? "unknown" : `${Math.round(server.utilisation_permille / 10)}%`,
+      count(server.queue),
+      rate(server.traffic.bytes_in_per_s),
+      rate(server.traffic.bytes_out_per_s),
+      latency(server.traffic.service_p50_us),
+      latency(server.traffic.service_p99_us),
+    ].map((value) => server.up ? value : "–"),
+    count(server.replicas),
+    server.disks.map(diskUsage),
+  ]), "No chunk server has registered.");
 }
 
-function chartWords(servers) {
-  const up = servers.filter((server) => server.up);
-  const into = sum(up, (server) => server.traffic.bytes_in_per_s);
-  const out = sum(up, (server) => server.traffic.bytes_out_per_s);
-  byId("throughput-now").replaceChildren(make("span", `${bytes(out)}/s out`, "key-a"), ", ", make("span", `${bytes(into)}/s in`, "key-b"));
-  byId("latency-now").textContent = took(Math.max(0, ...up.map((server) => server.traffic.service_p99_us)));
+function svg(tag, attributes, text = "") {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value);
+  element.textContent = text;
+  return element;
 }
 
-function heat(report) {
-  byId("heat-note").textContent = report.chunks.length === 0
-    ? "Nothing is read or written."
-    : `A replica is hot from a cost of ${cost(report.max_milli)} on: one a request, and one for each 64 KiB.`;
-  const most = Math.max(report.max_milli, 1);
-  fill("heat-table", report.chunks.map((chunk) => {
-    const name = make("span", `${chunk.path}, chunk ${chunk.index}`);
-    const replicas = `${chunk.replicas.length} of goal ${chunk.goal}${chunk.to_come > 0 ? `, ${chunk.to_come} to come` : ""}: ${chunk.replicas.join(", ")}`;
-    const cells = make("span", undefined, "cells");
-    const past = history.slice(-60).map((sample) => sample.hot.find((hot) => hot.chunk === chunk.chunk)?.milli ?? 0);
-    cells.setAttribute("role", "img");
-    cells.setAttribute("aria-label", `from ${cost(past[0] ?? 0)} to ${cost(past[past.length - 1] ?? 0)}`);
-    for (const milli of past) {
-      const cell = make("i");
-      cell.style.setProperty("--share", Math.min(1, milli / most / Math.max(chunk.replicas.length, 1)).toFixed(2));
-      cells.append(cell);
-    }
-    const line = row(name, [cost(chunk.read_milli), cost(chunk.write_milli), replicas, cells]);
-    return line;
-  }));
+// Returns round axis values from 0 to at least `peak`.
+function ticks(peak) {
+  const power = 10 ** Math.floor(Math.log10(peak / 4));
+  const step = [1, 2, 5, 10].find((factor) => factor * power * 4 >= peak) * power;
+  return Array.from({ length: Math.ceil(peak / step) + 1 }, (_, index) => index * step);
+}
+
+// Plots sample fields over time. `minPeak` keeps idle noise from filling the chart.
+function chart(element, fields, format, minPeak) {
+  const [left, right, top, bottom] = [80, element.clientWidth - 16, 12, element.clientHeight - 22];
+  const now = samples.at(-1)?.at_ms ?? 0;
+  const range = [60000, 180000, 360000, 900000].find((ms) => ms >= now - (samples[0]?.at_ms ?? 0)) ?? HISTORY_MS;
+  const levels = ticks(Math.max(minPeak, ...samples.flatMap((sample) => fields.map((field) => sample[field]))));
+  const x = (age) => right - (right - left) * age / range;
+  const y = (value) => bottom - (bottom - top) * value / levels.at(-1);
+  const ago = (ms) => ms === 0 ? "now" : ms < 60000 ? `−${ms / 1000} s` : `−${ms / 60000} min`;
+  const path = (field) => samples.map((sample, index) => {
+    const afterGap = index === 0 || sample.at_ms - samples[index - 1].at_ms > 3 * SAMPLE_MS;
+    return `${afterGap ? "M" : "L"}${x(now - sample.at_ms).toFixed(1)},${y(sample[field]).toFixed(1)}`;
+  }).join("");
+  element.replaceChildren(
+    ...levels.flatMap((value) => [
+      svg("line", { x1: left, x2: right, y1: y(value), y2: y(value) }),
+      svg("text", { x: left - 6, y: y(value) + 4, "text-anchor": "end" }, format(value)),
+    ]),
+    ...[3, 2, 1, 0].map((thirds) => range * thirds / 3).flatMap((age) => [
+      svg("line", { x1: x(age), x2: x(age), y1: top, y2: bottom + 4 }),
+      svg("text", { x: x(age), y: bottom + 18, "text-anchor": "middle" }, ago(age)),
+    ]),
+    ...fields.map((field, index) => svg("path", { d: path(field), class: ["line-a", "line-b"][index] })),
+  );
+}
+
+function showCharts() {
+  chart(byId("throughput"), ["bytes_out_per_s", "bytes_in_per_s"], rate, 1e6);
+  chart(byId("latency"), ["p99_us"], latency, 1000);
+  const last = samples.at(-1);
+  if (!last) return;
+  update(byId("throughput-now"), [
+    make("span", `■ out ${rate(last.bytes_out_per_s)} `, "key-a"),
+    make("span", `■ in ${rate(last.bytes_in_per_s)}`, "key-b"),
+  ]);
+  update(byId("latency-now"), [make("span", `■ ${latency(last.p99_us)}`, "key-a")]);
+}
+
+function heatStrip(chunk, recent, peak) {
+  const rates = recent.map((sample) => sample.hot.find((hot) => hot.chunk === chunk)?.read_bytes_per_s ?? 0);
+  const strip = make("span", [...Array(HEAT_SAMPLES - rates.length).fill(0), ...rates].map((value) => {
+    const cell = make("i");
+    if (value > 0) cell.style.setProperty("--share", (value / peak).toFixed(2));
+    return cell;
+  }), "cells");
+  strip.setAttribute("role", "img");
+  strip.title = `peak ${rate(Math.max(0, ...rates))}`;
+  return strip;
+}
+
+function showHeat(chunks, policy) {
+  const recent = samples.slice(-HEAT_SAMPLES);
+  const peak = Math.max(1e6, ...recent.flatMap((sample) => sample.hot.map((hot) => hot.read_bytes_per_s)));
+  const [max, min] = policy.effective;
+  byId("heat-note").textContent = chunks.length === 0 ? "" : `Thresholds per replica: max ${max}, min ${min}. `
+    + `Full colour is ${rate(peak)}. Load counts one unit per request and one per 64 KiB.`;
+  fill("heat-table", chunks.map((chunk) => [
+    shortened(chunk.path),
+    chunk.index,
+    rate(chunk.read_bytes_per_s),
+    `${count(chunk.read_requests_per_s)}/s`,
+    `${count(Math.round(chunk.write_milli / 1000))} units/s`,
+    `${chunk.replicas.length}${chunk.to_come > 0 ? ` (+${chunk.to_come})` : ""}`,
+    chunk.goal,
+    shortened(chunk.replicas.join(", ")),
+    heatStrip(chunk.chunk, recent, peak),
+  ]), "No recent reads or writes.");
+}
+
+function showChanges(changes) {
+  fill("change-list", changes.map((change) => [
+    time(change.unix_s * 1000),
+    shortened(change.path || `chunk ${change.chunk}`),
+    prose(change.what),
+  ]), "No changes since the master started.");
+}
+
+function showEvents(events) {
+  fill("event-table", events.map((event) => [
+    time(event.time_ms),
+    make("span", event.severity, { warning: "warn", error: "bad" }[event.severity]),
+    prose(event.message),
+    prose(event.caller ?? ""),
+  ]).reverse(), "No events.");
+}
+
+function showChunks(status, policy, onHold) {
+  // These counts depend on reports from registered servers.
+  const health = (label, value) =>
+    onHold ? tile(label, "unknown") : tile(label, count(value), { tone: value > 0 ? "bad" : "" });
+  update(byId("chunk-tiles"), [
+    tile("Chunks", count(status.chunks), { note: `default goal ${status.goal}` }),
+    health("Below goal", status.chunks_below_goal),
+    health("Recovering", status.chunks_recovering),
+    health("Unavailable", status.chunks_unavailable),
+    health("Corrupt blocks", status.blocks_damaged),
+    health("Unrecoverable blocks", status.blocks_hopeless),
+    health("Unknown replicas", status.replicas_unknown),
+    health("Diverged replicas", status.replicas_diverged),
+    tile("Open for writing", count(status.chunks_open)),
+    tile("Rebalancing", count(status.moving)),
+    tile("Surplus replicas", `+${policy.raising} / −${policy.lowering}`, { note: "in progress" }),
+    tile("Awaiting deletion", count(status.data.deleting_chunks)),
+  ]);
+}
+
+function showClients(sessions, onHold) {
+  const absent = () => onHold ? make("span", "master on hold", "warn") : make("span", "disconnected", "bad");
+  fill("mount-table", sessions.map((session) => [
+    shortened(session.name),
+    session.connected ? make("span", "connected", "good") : absent(),
+    `${duration(session.silent_ms)} ago`,
+    count(session.open_files),
+    count(session.locks),
+  ]), "No clients.");
+}
+
+function showMaster(status, master, onHold) {
+  const percentiles = (label, p50, p99) => tile(label, `p50 ${latency(p50)}`, { note: `p99 ${latency(p99)}` });
+  const since = (index) => count(status.last_index - index);
+  update(byId("master-tiles"), [
+    tile("State", onHold ? "on hold" : "active", { tone: onHold ? "bad" : "good", note: `term ${status.term}` }),
+    tile("Uptime", duration(status.uptime_ms)),
+    tile("Last log record", count(status.last_index), { note: `${since(status.durable_index)} not yet synced` }),
+    tile("Snapshot age", duration(master.snapshot_age_ms), { note: `${since(status.snapshot_index)} records` }),
+    percentiles("Request latency", master.answer_p50_us, master.answer_p99_us),
+    percentiles("Log sync latency", master.sync_p50_us, master.sync_p99_us),
+    tile("Requests in flight", count(master.queue)),
+  ]);
+  fill("copy-table", status.copies.map((copy) => [
+    shortened(copy.server),
+    copy.trouble ? prose(copy.trouble, "bad") : onHold ? "paused" : copy.up ? "active" : "offline",
+    ...[copy.index, copy.behind].map((value) => copy.up || copy.index > 0 ? count(value) : "–"),
+  ]), "No log mirrors.");
 }
 
 function show(view) {
-  const { status, servers: reports } = view;
-  byId("about").textContent = `cluster ${status.cluster}, version ${status.version}`;
-  document.title = view.alerts.length === 0 ? "dfs" : `(${view.alerts.length}) dfs`;
-  alerts(view.alerts);
-  const used = status.total_bytes - status.free_bytes;
-  tiles("tiles", [
-    ["Servers up", `${status.servers_up} of ${status.servers_known}`, status.servers_up === status.servers_known ? "good" : "bad"],
-    ["Used", `${bytes(used)} of ${bytes(status.total_bytes)}`],
-    ["Free", bytes(status.free_bytes)],
-    ["Files and directories", String(status.inodes)],
-    ["Mounts", String(status.sessions)],
-    ["Replicas raised, lowered", `${view.policy.raising} to come, ${view.policy.lowering} to go`],
-  ]);
-  servers(reports.servers);
-  chunkTiles(status);
-  chartWords(reports.servers);
-  if (view.sample !== null) {
-    history = [...history.filter((sample) => sample.at_ms < view.sample.at_ms), view.sample].slice(-HISTORY);
-    charts();
+  const { status, sample, policy } = view;
+  const onHold = status.hold !== null;
+  if (sample !== null) {
+    samples = [...samples.filter(({ at_ms }) => at_ms < sample.at_ms && sample.at_ms - at_ms <= HISTORY_MS), sample];
   }
-  heat(view.heat);
-  changes(view.changes.changes);
-  mounts(view.sessions.sessions);
-  masterTiles(status, view.master);
+  update(byId("about"), [make("span", `cluster ${status.cluster}, version ${status.version}`)]);
+  showAlerts(view.alerts);
+  showSummary(status, onHold);
+  showServers(view.servers.servers, onHold);
+  showCharts();
+  showHeat(view.heat.chunks, policy);
+  showChanges(view.changes.changes);
+  showEvents(view.event_log.events);
+  showChunks(status, policy, onHold);
+  showClients(view.sessions.sessions, onHold);
+  showMaster(status, view.master, onHold);
 }
 
-function live(text, lost) {
-  byId("live").textContent = text;
-  byId("live").className = lost ? "lost" : "";
+function showConnection(problem) {
+  byId("live").textContent = problem ? `Not updating: ${problem}` : "live";
+  byId("live").className = problem ? "lost" : "";
+  document.body.classList.toggle("stale", Boolean(problem));
+  // A frozen master or a network partition leaves the stream open.
+  clearTimeout(staleTimer);
+  if (!problem) staleTimer = setTimeout(showConnection, STALE_MS, "the master is not responding");
 }
 
 async function start() {
   try {
-    const past = await fetch("/api/v1/history");
-    if (past.ok) history = (await past.json()).samples;
-  } catch { /* What is to come is shown without it. */ }
-  charts();
-  const events = new EventSource("/api/v1/events");
-  events.addEventListener("view", (event) => {
+    const response = await fetch("/api/v1/history");
+    if (response.ok) samples = (await response.json()).samples;
+  } catch { /* The charts fill up from live samples. */ }
+  showCharts();
+  addEventListener("resize", showCharts);
+  const stream = new EventSource("/api/v1/events");
+  stream.addEventListener("view", (event) => {
     show(JSON.parse(event.data));
-    live(`live, ${new Date().toLocaleTimeString()}`, false);
+    showConnection(null);
     document.body.dataset.ready = "yes";
   });
-  events.addEventListener("refused", (event) => live(`the master does not answer: ${JSON.parse(event.data)}`, true));
-  events.onerror = () => live("no connection to the master; what is shown is old", true);
+  stream.addEventListener("refused", (event) => showConnection(JSON.parse(event.data)));
+  stream.onerror = () => showConnection("cannot reach the master");
 }
 
 start();

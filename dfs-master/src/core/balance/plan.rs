@@ -71,7 +71,7 @@ impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let points = |permille: u64| format!("{}.{}", permille / 10, permille % 10);
         let (from, to) = (points(self.from_permille), points(self.to_permille));
-        write!(f, "that one is {from} % full and this one {to} %")
+        write!(f, "the source is {from} % full and the target {to} %")
     }
 }
 

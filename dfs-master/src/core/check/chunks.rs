@@ -33,13 +33,16 @@ fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
     let pointers = book.pointers.get(chunk.0).copied().unwrap_or(0);
     if usize::try_from(pointers) != Ok(meta.refs()) {
         let what = match pointers {
-            0 => format!("no file points to it, it counts {}, and it has no tombstone (I18)", meta.refs()),
-            _ => format!("{pointers} pointers, and it counts {} (I18)", meta.refs()),
+            0 => format!(
+                "no file points to it, but its reference count is {} and it has no tombstone (I18)",
+                meta.refs()
+            ),
+            _ => format!("has {pointers} references, but its reference count is {} (I18)", meta.refs()),
         };
         book.find_chunk(FindingKind::Chunk, chunk, what);
     }
     if !state.knows_id(chunk) {
-        let what = "its id lies outside those that were given out (I1)".to_owned();
+        let what = "its id was never allocated (I1)".to_owned();
         book.find_chunk(FindingKind::Id, chunk, what);
     }
     if state.tombstones.get(chunk).is_some() {
@@ -50,7 +53,7 @@ fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
     }
     if !meta.members.is_empty() && meta.members.len() < state.goal_of(meta) {
         let what =
-            format!("{} members of {}, of inode {}", meta.members.len(), state.goal_of(meta), meta.ino);
+            format!("has {} of {} replicas; inode {}", meta.members.len(), state.goal_of(meta), meta.ino);
         book.find_chunk(FindingKind::BelowGoal, chunk, what);
     }
 }
@@ -61,7 +64,7 @@ fn versions(meta: &ChunkMeta) -> Vec<String> {
     let zero = meta.version == ChunkVersion(0) || meta.config == ConfigNum(0) || meta.open_num == OpenNum(0);
     if zero {
         let (v, c, o) = (meta.version, meta.config, meta.open_num);
-        wrong.push(format!("its numbers {v} {c} {o} do not all count from 1 (I2)"));
+        wrong.push(format!("its version, configuration or write epoch is zero: {v} {c} {o} (I2)"));
     }
     if let ChunkState::Recovering(fence) = meta.state
         && fence <= meta.version
@@ -75,10 +78,10 @@ fn versions(meta: &ChunkMeta) -> Vec<String> {
         wrong.push("was synced, and never written".to_owned());
     }
     if meta.open && meta.digest != 0 {
-        wrong.push("is open for writing, and the log says what it hashes to (I10)".to_owned());
+        wrong.push("is open for writing but has a digest (I10)".to_owned());
     }
     if !meta.open && !meta.is_active() {
-        wrong.push("is closed while it is being recovered (I10)".to_owned());
+        wrong.push("is finalized but in recovery (I10)".to_owned());
     }
     wrong
 }
@@ -87,35 +90,35 @@ fn versions(meta: &ChunkMeta) -> Vec<String> {
 fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
     let mut wrong = Vec::new();
     if meta.members.is_empty() {
-        wrong.push("has no members".to_owned());
+        wrong.push("has no replicas".to_owned());
     }
     if meta.members.len() + meta.learners.len() > MEMBERS_MAX {
-        wrong.push(format!("has more than {MEMBERS_MAX} members and learners"));
+        wrong.push(format!("has more than {MEMBERS_MAX} replicas and backfills"));
     }
     let mut all = BTreeSet::new();
     let unknown = |server: &ServerNum| server.0 == 0 || state.servers.get(*server).is_none();
     for server in meta.members.iter() {
         if !all.insert(server) {
-            wrong.push(format!("has {server} for a member twice"));
+            wrong.push(format!("lists {server} twice as a replica"));
         }
     }
     for server in &meta.learners {
         if !all.insert(*server) {
-            wrong.push(format!("fills {server}, which it has already"));
+            wrong.push(format!("has a backfill to {server}, which is already listed"));
         }
     }
     for server in all.into_iter().filter(unknown) {
         wrong.push(format!("is on {server}, which never registered"));
     }
     if !meta.is_active() && !meta.learners.is_empty() {
-        wrong.push("fills a learner while it is being recovered (I16)".to_owned());
+        wrong.push("has a backfill during recovery (I16)".to_owned());
     }
     if let Some(server) = meta.leaving {
         if !meta.members.contains(server) || meta.members.primary() == Some(server) {
-            wrong.push(format!("lets {server} go, which is no member that can"));
+            wrong.push(format!("is removing {server}, which is not a secondary"));
         }
         if !meta.is_active() || !meta.learners.is_empty() {
-            wrong.push(format!("lets {server} go while another change is under way (I16)"));
+            wrong.push(format!("is removing {server} while another change is in progress (I16)"));
         }
     }
     wrong
@@ -130,15 +133,16 @@ pub(super) fn tombstones(state: &State, book: &mut Book, at: &mut u64, left: &mu
         *left -= 1;
         book.looked.tombstones += 1;
         let mut find = |kind, what| book.find_chunk(kind, chunk, what);
-        if !state.knows_id(chunk) {
-            find(
-                FindingKind::Id,
-                "its tombstone's id lies outside those that were given out (I1)".to_owned(),
-            );
+        // Deleted unknown chunks can have ids that only the lost log of an earlier generation reserved.
+        let is_older = state.cluster.is_some_and(|cluster| chunk.generation() < cluster.generation);
+        if !state.knows_id(chunk) && !is_older {
+            find(FindingKind::Id, "its tombstone's id was never allocated (I1)".to_owned());
         }
         if tombstone.index > state.applied {
-            let what =
-                format!("its tombstone is of record {}, after the last, {}", tombstone.index, state.applied);
+            let what = format!(
+                "its tombstone refers to record {}, but the log ends at {}",
+                tombstone.index, state.applied
+            );
             find(FindingKind::Tombstone, what);
         }
         if tombstone.version == ChunkVersion(0) {

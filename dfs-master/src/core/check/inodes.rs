@@ -19,7 +19,9 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usiz
         book.looked.inodes += 1;
         match Inode::decode(record) {
             Some(inode) => one(state, book, ino, &inode),
-            None => book.find(FindingKind::Names, format!("inode {ino}"), "its record is not one".to_owned()),
+            None => {
+                book.find(FindingKind::Names, format!("inode {ino}"), "its record is malformed".to_owned())
+            }
         }
         let Some(next) = ino.0.checked_add(1) else { return true };
         *at = next;
@@ -32,7 +34,7 @@ fn one(state: &State, book: &mut Book, ino: Ino, inode: &Inode) {
     let seen = book.seen(ino);
     let mut wrong = Vec::new();
     if ino.0 == 0 || ino.0 >= ns.next_ino {
-        let what = format!("its number is not below {}, the next to be given", ns.next_ino);
+        let what = format!("its number is not below {}, the next free inode number", ns.next_ino);
         book.find_ino(ns, FindingKind::Id, ino, what);
     }
     if inode.kind == FileKind::Dir {
@@ -63,7 +65,7 @@ fn directory(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String>
     let links = if orphan { 0 } else { seen.subdirs.saturating_add(2) };
     if inode.nlink != links {
         wrong.push(format!(
-            "{} directories in it make {links} links, and it counts {}",
+            "its {} subdirectories imply {links} links, but its link count is {}",
             seen.subdirs, inode.nlink
         ));
     }
@@ -77,14 +79,14 @@ fn directory(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String>
 fn links(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
     let mut wrong = Vec::new();
     if seen.names != inode.nlink {
-        wrong.push(format!("has {} names, and counts {}", seen.names, inode.nlink));
+        wrong.push(format!("has {} names, but its link count is {}", seen.names, inode.nlink));
     }
     if (inode.nlink == 0) != ns.is_orphan(ino) {
-        let what = if inode.nlink == 0 { "no link, and is no orphan" } else { "links, and is an orphan" };
+        let what = if inode.nlink == 0 { "no links but is not an orphan" } else { "links but is an orphan" };
         wrong.push(format!("has {what}"));
     }
     if ino == Ino::ROOT {
-        wrong.push("the root is no directory".to_owned());
+        wrong.push("the root is not a directory".to_owned());
     }
     wrong
 }
@@ -102,17 +104,17 @@ fn parts(ns: &Namespace, ino: Ino, inode: &Inode) -> Vec<String> {
         wrong.push(format!("a {:?} holds {:?}", inode.kind, inode.payload));
     }
     if (inode.payload == Payload::List) != ns.chunk_lists.contains(ino.0) {
-        wrong.push("its list of chunks is missing, or too much".to_owned());
+        wrong.push("its chunk list is missing or unexpected".to_owned());
     }
     if inode.xattrs != ns.xattrs.contains(ino.0) {
-        wrong.push("its attributes are missing, or too many".to_owned());
+        wrong.push("its extended attributes are missing or unexpected".to_owned());
     }
     match (inode.kind == FileKind::Symlink, ns.symlinks.get(ino.0)) {
         (true, Some(target)) if target.len() as u64 == inode.size => {}
         (false, None) => {}
-        (true, Some(_)) => wrong.push(format!("a link whose target is not {} bytes long", inode.size)),
-        (true, None) => wrong.push("a link without a target".to_owned()),
-        (false, Some(_)) => wrong.push("a target, and is no link".to_owned()),
+        (true, Some(_)) => wrong.push(format!("a symlink whose target is not {} bytes long", inode.size)),
+        (true, None) => wrong.push("a symlink without a target".to_owned()),
+        (false, Some(_)) => wrong.push("has a target but is not a symlink".to_owned()),
     }
     wrong
 }
@@ -133,7 +135,7 @@ pub(super) fn pointer(
     };
     if !meta.pointers().any(|place| place == Pointer { ino, index }) {
         find(format!(
-            "at index {} it points to chunk {chunk}, which is of inode {} at {} (I18)",
+            "at index {} it points to chunk {chunk}, which belongs to inode {} at {} (I18)",
             index.0, meta.ino, meta.index.0
         ));
     }

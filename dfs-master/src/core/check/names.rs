@@ -26,7 +26,7 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize
         let ended = entries(state, book, at, directory, left);
         if ended {
             if at.entries != directory.len() {
-                let what = format!("has {} entries and counts {}", at.entries, directory.len());
+                let what = format!("has {} entries, but its entry count is {}", at.entries, directory.len());
                 book.find_ino(&state.ns, FindingKind::Names, Ino(dir), what);
             }
             let Some(next) = dir.checked_add(1) else { return true };
@@ -39,10 +39,10 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize
 fn begin(state: &State, book: &mut Book, dir: Ino, directory: &Directory) {
     book.looked.directories += 1;
     let what = match state.ns.inode(dir) {
-        Err(_) => "has entries, and there is no such inode",
-        Ok(inode) if inode.kind != FileKind::Dir => "has entries, and is no directory",
+        Err(_) => "has entries but does not exist",
+        Ok(inode) if inode.kind != FileKind::Dir => "has entries but is not a directory",
         Ok(inode) if inode.nlink == 0 => "has entries, and was removed",
-        Ok(_) if directory.is_empty() => "has a list of entries without any",
+        Ok(_) if directory.is_empty() => "has an empty entry list",
         Ok(_) => return,
     };
     book.find_ino(&state.ns, FindingKind::Names, dir, what.to_owned());
@@ -70,15 +70,15 @@ fn one(state: &State, book: &mut Book, dir: Ino, directory: &Directory, entry: &
     let name = String::from_utf8_lossy(entry.name);
     let mut find = |what: String| book.find_ino(&state.ns, FindingKind::Names, dir, what);
     if check_name(entry.name).is_err() {
-        find(format!("its entry {name:?} is no name"));
+        find(format!("its entry {name:?} is not a valid name"));
     } else if directory.find(entry.name).is_none_or(|found| found.cookie != entry.cookie) {
         find(format!("its entry {name:?} is not found by its name"));
     }
     match state.ns.inode(entry.ino) {
-        Err(_) => find(format!("its entry {name:?} names inode {}, which is not there", entry.ino)),
+        Err(_) => find(format!("its entry {name:?} names inode {}, which does not exist", entry.ino)),
         Ok(inode) if inode.kind != entry.kind => {
             find(format!(
-                "its entry {name:?} says {:?}, and inode {} is {:?}",
+                "its entry {name:?} has type {:?}, but inode {} is {:?}",
                 entry.kind, entry.ino, inode.kind
             ));
         }

@@ -40,7 +40,7 @@ fn follow(state: &State, book: &mut Book, at: &mut At, ino: Ino) {
         Reached::Yes => Some(Reached::Yes),
         Reached::No => Some(Reached::No),
         Reached::OnWay => {
-            let what = "a directory that lies in itself".to_owned();
+            let what = "a directory that is its own ancestor".to_owned();
             book.find(FindingKind::Names, format!("inode {ino}"), what);
             Some(Reached::No)
         }
@@ -57,7 +57,7 @@ fn follow(state: &State, book: &mut Book, at: &mut At, ino: Ino) {
             }
             Ok(_) | Err(_) => {
                 let from = at.way.last().copied().unwrap_or(ino);
-                let what = format!("the way to the root ends at inode {ino}, which is no directory in use");
+                let what = format!("the path to the root ends at inode {ino}, which is not a live directory");
                 book.find(FindingKind::Names, format!("inode {from}"), what);
                 Some(Reached::No)
             }

@@ -54,7 +54,7 @@ impl Held<'_> {
                 None => find(
                     FindingKind::Unknown,
                     *chunk,
-                    format!("no file and no tombstone names it; its header says inode {}", replica.ino),
+                    format!("belongs to no file and has no tombstone; its header says inode {}", replica.ino),
                 ),
             }
         }
@@ -62,7 +62,7 @@ impl Held<'_> {
             // A chunk that was never written has no file anywhere.
             let expected = meta.is_active() && meta.written && meta.members.contains(self.server);
             if expected && !here.contains_key(&chunk) {
-                let what = format!("the server has no replica, and is a member{}", of(&meta));
+                let what = format!("the replica is missing from the server{}", of(&meta));
                 find(FindingKind::Replica, chunk, what);
             }
         }
@@ -80,11 +80,11 @@ impl Held<'_> {
             return None;
         }
         match replica.state {
-            HeldState::Failed => Some(format!("its disk failed it{}", of(meta))),
+            HeldState::Failed => Some(format!("the replica had a disk error{}", of(meta))),
             HeldState::Gone => Some(format!("its file is gone from the disk{}", of(meta))),
             HeldState::Present | HeldState::Empty => {
                 (replica.learner || (v, c) < (meta.version, meta.config)).then(|| {
-                    let filling = if replica.learner { " and not filled" } else { "" };
+                    let filling = if replica.learner { " and incomplete" } else { "" };
                     format!("is at {v} {c}{filling}, below the map's {} {}", meta.version, meta.config)
                 })
             }

@@ -23,17 +23,17 @@ fn cluster(state: &State, book: &mut Book) {
         find(FindingKind::Names, "has no root directory".to_owned());
     }
     if state.ns.next_ino > INO_END {
-        find(FindingKind::Id, format!("inode numbers have passed their end, {INO_END}"));
+        find(FindingKind::Id, format!("inode numbers exceed the limit of {INO_END}"));
     }
     let Some(cluster) = state.cluster else {
         if state.applied.0 > 0 || !state.chunks.is_empty() || !state.tombstones.is_empty() {
-            find(FindingKind::Id, "has records, and was never made".to_owned());
+            find(FindingKind::Id, "has records but was never initialized".to_owned());
         }
         return;
     };
     if cluster.chunk_size != state.ns.chunk_size {
         let (one, other) = (cluster.chunk_size.bytes(), state.ns.chunk_size.bytes());
-        find(FindingKind::Id, format!("has two sizes of chunks, {one} and {other} bytes"));
+        find(FindingKind::Id, format!("has two chunk sizes, {one} and {other} bytes"));
     }
     if cluster.goal == 0 || usize::from(cluster.goal) > MEMBERS_MAX {
         find(FindingKind::Id, format!("has a goal of {} replicas", cluster.goal));
@@ -47,14 +47,17 @@ fn sessions(state: &State, book: &mut Book) {
         if id > state.sessions.last() {
             find(
                 FindingKind::Id,
-                format!("its number is above the last one given, {}", state.sessions.last()),
+                format!("its number is above the last one allocated, {}", state.sessions.last()),
             );
         }
         if session.kept_len() as u64 > KEPT_MAX {
-            find(FindingKind::Session, format!("keeps {} answers, over {KEPT_MAX}", session.kept_len()));
+            find(
+                FindingKind::Session,
+                format!("caches {} replies, over the limit of {KEPT_MAX}", session.kept_len()),
+            );
         }
         if session.keeps_arrived() {
-            find(FindingKind::Session, "keeps an answer that has arrived".to_owned());
+            find(FindingKind::Session, "caches a reply that the client has acknowledged".to_owned());
         }
     }
 }
@@ -66,7 +69,7 @@ fn servers(state: &State, book: &mut Book) {
         if server.num == ServerNum(0) || server.num > state.servers.last() {
             find(
                 FindingKind::Id,
-                format!("its number is above the last one given, {}", state.servers.last()),
+                format!("its number is above the last one allocated, {}", state.servers.last()),
             );
         }
         let same = state.servers.by_id(server.info.id).is_some_and(|found| found.num == server.num);
@@ -80,15 +83,15 @@ fn servers(state: &State, book: &mut Book) {
 /// back looks like a lost log's.
 fn named_besides(state: &State, book: &mut Book) {
     for chunk in state.for_load.iter().filter(|chunk| !state.chunks.contains(**chunk)) {
-        book.find_chunk(FindingKind::Chunk, *chunk, "has replicas for its load, and is not there".to_owned());
+        book.find_chunk(FindingKind::Chunk, *chunk, "is marked as hot but does not exist".to_owned());
     }
     for (chunk, servers) in state.given_up.iter() {
         let mut find = |what: String| book.find_chunk(FindingKind::Chunk, *chunk, what);
         if !state.chunks.contains(*chunk) && state.tombstones.get(*chunk).is_none() {
-            find("was given up, and neither a file nor a tombstone names it".to_owned());
+            find("was discarded but has neither a file nor a tombstone".to_owned());
         }
         for server in servers.iter().filter(|server| state.servers.get(**server).is_none()) {
-            find(format!("was given up on {server}, which never registered"));
+            find(format!("was discarded on {server}, which never registered"));
         }
     }
 }
@@ -112,7 +115,7 @@ fn counters(state: &State, book: &mut Book) {
         book.find(FindingKind::Counter, "goals".to_owned(), what);
     }
     if let Some(index) = state.trail.differs() {
-        let what = format!("came to another state up to record {index} before than now");
+        let what = format!("state hash mismatch at record {index}");
         book.find(FindingKind::Counter, "the log".to_owned(), what);
     }
     let mut servers: Vec<ServerNum> = book.replicas.keys().copied().collect();

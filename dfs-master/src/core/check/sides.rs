@@ -28,13 +28,13 @@ pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut 
         let inode = state.ns.inode(Ino(ino)).ok();
         if at.index == 0 {
             let what = match inode {
-                None => Some("has a list of chunks, and there is no such inode"),
+                None => Some("has a chunk list but does not exist"),
                 Some(inode) if inode.payload != Payload::List => {
-                    Some("has a list of chunks, and says that it has none")
+                    Some("has a chunk list but is marked as having none")
                 }
                 // One chunk at index 0 belongs into the inode.
                 Some(_) if list.is_empty() || (list.len() == 1 && list.contains(0)) => {
-                    Some("has a list of chunks for what needs none")
+                    Some("has an unnecessary chunk list")
                 }
                 Some(_) => None,
             };
@@ -52,7 +52,7 @@ pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut 
             at.index = index.saturating_add(1);
             // One that is being made for a place waits behind all of them.
             if ChunkIndex(index).awaited() > last {
-                let what = format!("has a chunk at index {index}, beyond every file's end");
+                let what = format!("has a chunk at index {index}, beyond the maximum file size");
                 book.find_ino(&state.ns, FindingKind::File, Ino(ino), what);
             }
             match &inode {
@@ -99,7 +99,7 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize
                         ns,
                         FindingKind::Names,
                         ino,
-                        "a link's target without its inode".to_owned(),
+                        "a symlink target without its inode".to_owned(),
                     );
                 }
             })
@@ -123,10 +123,15 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize
             walk(book, ids, &mut at.ino, left, |book, ino| match ns.inode(ino) {
                 Ok(inode) if inode.nlink == 0 => {}
                 Ok(_) => {
-                    book.find_ino(ns, FindingKind::Names, ino, "an orphan that counts links".to_owned());
+                    book.find_ino(
+                        ns,
+                        FindingKind::Names,
+                        ino,
+                        "an orphan with a nonzero link count".to_owned(),
+                    );
                 }
                 Err(_) => {
-                    book.find_ino(ns, FindingKind::Names, ino, "an orphan that is not there".to_owned());
+                    book.find_ino(ns, FindingKind::Names, ino, "an orphan that does not exist".to_owned());
                 }
             })
             .then_some(Table::Cuts)
@@ -149,10 +154,10 @@ fn goal(state: &State, book: &mut Book, ino: Ino) {
         *goals += 1;
     }
     let what = match state.ns.inode(ino) {
-        Err(_) => "has a goal, and there is no such inode".to_owned(),
+        Err(_) => "has a goal but does not exist".to_owned(),
         Ok(inode) if !has_goal(inode.kind) => format!("has a goal, and is {:?}", inode.kind),
-        Ok(_) if goal.is_empty() => "has a goal that asks for nothing".to_owned(),
-        Ok(_) if !goal.is_sound() => format!("has a goal that can't be: {goal:?}"),
+        Ok(_) if goal.is_empty() => "has an empty goal".to_owned(),
+        Ok(_) if !goal.is_sound() => format!("has an invalid goal: {goal:?}"),
         Ok(_) => return,
     };
     book.find_ino(&state.ns, FindingKind::File, ino, what);
@@ -183,14 +188,17 @@ fn cuts(state: &State, book: &mut Book) {
     for (ino, intent) in ns.intents() {
         let boundary = intent.boundary;
         let what = match ns.inode(ino) {
-            Err(_) => "is being cut, and there is no such inode".to_owned(),
-            Ok(inode) if inode.kind != FileKind::File => "is being cut, and is no file".to_owned(),
+            Err(_) => "is being truncated but does not exist".to_owned(),
+            Ok(inode) if inode.kind != FileKind::File => "is being truncated but is not a file".to_owned(),
             Ok(inode) if inode.size_epoch != boundary.size_epoch => {
-                format!("is being cut at epoch {}, and is at {}", boundary.size_epoch, inode.size_epoch)
+                format!(
+                    "is being truncated at epoch {}, but its epoch is {}",
+                    boundary.size_epoch, inode.size_epoch
+                )
             }
             Ok(_) if ns.chunk_at(ino, boundary.index) != Ok(Some(boundary.chunk)) => {
                 format!(
-                    "is being cut in chunk {}, which is not at index {}",
+                    "is being truncated in chunk {}, which is not at index {}",
                     boundary.chunk, boundary.index.0
                 )
             }
@@ -200,7 +208,7 @@ fn cuts(state: &State, book: &mut Book) {
     }
     for ino in state.cuts.keys() {
         if ns.intent(*ino).is_none() {
-            let what = "somebody waits for its cut, and it is not being cut".to_owned();
+            let what = "a client waits for a truncation that is not in progress".to_owned();
             book.find_ino(ns, FindingKind::File, *ino, what);
         }
     }

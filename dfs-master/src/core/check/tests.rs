@@ -210,7 +210,7 @@ fn a_finding_says_what_to_do() {
     let line = found[0].to_string();
     assert_eq!(
         line,
-        "counter: directories: counter 4, counted 3: a defect of the master: keep a copy of its directory, and \
-         report it with this line"
+        "counter: directories: counter 4, counted 3: this is a bug in the master; keep a copy of its data directory and \
+         report this line"
     );
 }

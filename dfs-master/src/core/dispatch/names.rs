@@ -1,5 +1,7 @@
 //! Names and attributes: requests become commands of the namespace, or are read from it.
 
+use std::collections::BTreeSet;
+
 use dfs_proto::meta::{self, FsStats};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -169,11 +171,23 @@ impl Core {
         }
     }
 
-    /// Bytes of all servers that are up: all, free.
+    /// Returns the total and free bytes of the servers that are up. A shared filesystem counts once.
     pub(in crate::core) fn space(&self) -> (u64, u64) {
-        let up =
-            self.soft.servers.iter().filter(|(server, _)| self.soft.servers.is_up(*server, self.now.mono));
-        up.map(|(_, live)| live.space())
-            .fold((0, 0), |(total, free), space| (total + space.0, free + space.1))
+        let (mut total, mut free, mut seen) = (0, 0, BTreeSet::new());
+        for server in self.state.servers.iter() {
+            let live =
+                self.soft.servers.get(server.num).filter(|live| live.standing(self.now.mono) == Standing::Up);
+            for disk in live.iter().flat_map(|live| &live.disks).filter(|disk| disk.failed.is_none()) {
+                // Directories with project quotas have one device but report their own sizes.
+                if disk
+                    .device
+                    .is_none_or(|device| seen.insert((server.info.os_boot, device, disk.total_bytes)))
+                {
+                    total += disk.total_bytes;
+                    free += disk.free_bytes;
+                }
+            }
+        }
+        (total, free)
     }
 }

@@ -167,7 +167,7 @@ impl Core {
         let dropped = self.propose_own(Command::DropUnused { chunks: vec![unused] });
         if dropped {
             let members = meta.members;
-            log::warn!(chunk:%, members:?; "the servers of a new chunk are gone, and nothing was written: another is made");
+            log::warn!(chunk:%, members:?; "the servers of an unwritten chunk are down; allocating a replacement");
             self.soft.dropping.extend([chunk]);
         }
         Ok(dropped)

@@ -45,7 +45,13 @@ pub(in crate::core) struct Promotion {
 impl Core {
     pub(super) fn server_request(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
         if caller.op == Op::Register {
-            return self.register(caller, decode(body)?);
+            let request: Register = decode(body)?;
+            let known = self.state.servers.by_id(request.server).map(|server| server.num);
+            let result = self.register(caller, request);
+            if let Some(server) = known {
+                self.hold.note_attempt(server, self.now.mono);
+            }
+            return result;
         }
         let server = self.links.get(&caller.conn).and_then(|link| link.server).ok_or(Status::NotServing)?;
         if self.soft.servers.get(server).is_some_and(|live| live.last_conn > caller.conn) {
@@ -66,9 +72,12 @@ impl Core {
             Op::GracefulStop => {
                 let GracefulStop { boot } = decode(body)?;
                 if let Some(live) = self.soft.servers.get_mut(server) {
-                    log::info!("{server} stops and gives its lease back");
+                    let is_running = live.boot == Some(boot) && !live.dead_boots.contains(&boot);
                     live.bury(boot);
                     self.soft.scan.wake();
+                    if is_running {
+                        self.observe_stop(server);
+                    }
                 }
                 self.reply(caller, &Done {});
                 Ok(())
@@ -82,6 +91,7 @@ impl Core {
             return Err(Status::WrongCluster);
         }
         if let Some(why) = self.is_behind(&request) {
+            self.enter_hold(format!("server {} {why}", request.name));
             self.hold.ahead(&request, why);
             return Err(Status::Behind);
         }
@@ -116,7 +126,7 @@ impl Core {
         if is_restored {
             log::warn!(
                 server = request.name.as_str();
-                "a server's start counter went back: its disks are of an older image"
+                "the server's start counter decreased: its disks were restored from an older image"
             );
         }
         let Register { server: id, boot, os_boot, hb_ctr, name, version, tcp, unix, labels, disks, .. } =
@@ -159,26 +169,26 @@ impl Core {
             // What an older generation's master told it was given up.
             None
         } else if request.generation > generation {
-            Some(format!("is of generation {}, this master of {generation}", request.generation))
+            Some(format!("is at generation {}, but this master is at {generation}", request.generation))
         } else if request.max_term > term {
-            Some(format!("has seen term {}, this master is at {term}", request.max_term))
+            Some(format!("has seen term {}, but this master is at term {term}", request.max_term))
         } else if !self.log.may_have_had(request.max_term) {
             // Nobody hears of a term before the record that begins it is on the disk.
-            Some(format!("has seen term {}, which this log never had", request.max_term))
+            Some(format!("has seen term {}, which is missing from the master's log", request.max_term))
         } else if request.max_meta_index > last {
-            Some(format!("has seen record {}, this log ends at {last}", request.max_meta_index))
+            Some(format!("has seen record {}, but the master's log ends at {last}", request.max_meta_index))
         } else if let Some(term) =
             self.log.known_term_at(request.max_meta_index).filter(|at| *at > request.max_term)
         {
             // A start adds records, so a log that lost a few is soon as long as it was.
             Some(format!(
-                "has seen record {} in term {}, this log has another of term {term} there",
+                "has seen record {} in term {}, but the master's log has it in term {term}",
                 request.max_meta_index, request.max_term
             ))
         } else {
             let strange = |chunk: &ChunkId| chunk.generation() >= generation && !self.state.knows_id(*chunk);
             let unknown = request.max_chunk.filter(strange)?;
-            Some(format!("has chunk {unknown}, which this log never gave out"))
+            Some(format!("has chunk {unknown}, which is missing from the master's log"))
         }
     }
 
@@ -186,8 +196,13 @@ impl Core {
     pub(super) fn server_logged(&mut self, registration: Registration, answer: &Answer, index: LogIndex) {
         let Registration { caller, boot, boot_is_new, is_restored, disks, .. } = registration;
         let Answer::Server(num) = *answer else { return self.fail(caller, Status::TooBig) };
+        if self.soft.servers.get(num).is_none() {
+            self.soft.servers.expect(num);
+            self.observe_join(num);
+        }
         let Some(link) = self.links.get_mut(&caller.conn) else { return };
         link.server = Some(num);
+        self.soft.unknown.clear_server(num);
         let key = self.key_of(num);
         let live = self.soft.servers.expect(num);
         live.key = Some(key);
@@ -195,6 +210,7 @@ impl Core {
         live.registered(caller.conn, boot, boot_is_new);
         if !same {
             live.is_restored = is_restored;
+            live.boot_registered = self.now.mono;
         }
         live.heard = self.now.mono;
         live.disks = disks;
@@ -254,8 +270,12 @@ impl Core {
             if let Some(batch) = live.events.after(request.applied) {
                 (reply.events, index) = (batch.events, batch.index);
             }
+            self.hold.note_heartbeat(server);
+            self.observe_heartbeat(server);
             if first {
                 self.soft.scan.wake();
+                // Do not wait for the tick: the server's name must be unambiguous once it reports that it is ready.
+                self.update_removals();
             }
         }
         self.reply_heartbeat(caller, &reply, index);
@@ -273,6 +293,7 @@ impl Core {
             self.inventoried(server, replica);
         }
         if request.last {
+            self.report_unknown(server);
             if let Some(live) = self.soft.servers.get_mut(server) {
                 live.inventory = live::Inventory::Complete;
             }
@@ -285,7 +306,7 @@ impl Core {
     fn inventoried(&mut self, server: ServerNum, replica: &ReplicaInfo) {
         let chunk = replica.chunk;
         let Some(meta) = self.state.chunks.get(chunk) else {
-            return self.inventoried_unknown(server, chunk);
+            return self.inventoried_unknown(server, replica);
         };
         self.soft.seen.insert(chunk.0, ());
         if let Some(at) = meta.members.iter().position(|member| member == server) {
@@ -348,20 +369,25 @@ impl Core {
     }
 
     /// A replica of a chunk that is not in the map.
-    fn inventoried_unknown(&mut self, server: ServerNum, chunk: ChunkId) {
+    fn inventoried_unknown(&mut self, server: ServerNum, replica: &ReplicaInfo) {
+        let chunk = replica.chunk;
         if self.state.tombstones.get(chunk).is_some() || planted!(DeleteFromInventory) {
             self.soft.gc.stale(server, chunk, self.state.applied, self.now.mono);
         } else {
             // D4: kept where it is until an operator decides.
-            self.hold.left_alone(server, chunk);
-            let known = chunk.generation() < self.generation()
-                || self.is_of_leaders_before(chunk)
-                || self.soft.gc.may_have_forgotten(chunk);
-            if known {
+            self.soft.unknown.add(server, replica);
+            if self.is_retired_id(chunk) {
                 return;
             }
-            self.hold.set(format!("{server} has chunk {chunk}, which this log never gave out"));
+            self.enter_hold(format!("{server} has chunk {chunk}, which is missing from the master's log"));
         }
+    }
+
+    /// Returns whether the id belongs to a range from which no more chunks are allocated.
+    pub(in crate::core) fn is_retired_id(&self, chunk: ChunkId) -> bool {
+        chunk.generation() < self.generation()
+            || self.is_of_leaders_before(chunk)
+            || self.soft.gc.may_have_forgotten(chunk)
     }
 
     /// An id of a range that a leader before this one reserved: it may have been given out by a record that a power

@@ -209,7 +209,7 @@ impl Core {
         let session = request.session;
         let live = self.soft.sessions.get_mut(session).ok_or(Status::NotFound)?;
         live.evicted = true;
-        log::info!("session {session} is evicted by an operator, and ends with its lease");
+        log::info!("session {session} was evicted and ends when its lease expires");
         self.reply(caller, &Done {});
         Ok(())
     }
@@ -227,7 +227,7 @@ impl Core {
             if !self.propose_own(Command::EndSession { session }) {
                 return;
             }
-            log::info!("session {session} was silent for its whole lease and ends");
+            log::info!("session {session} expired: the client did not renew its lease");
             if let Some(live) = self.soft.sessions.get_mut(session) {
                 live.ending = true;
             }

@@ -87,14 +87,14 @@ impl Core {
                     let chunk = report.chunk.unwrap_or_default();
                     log::warn!(
                         chunk:%, block, server:% = report.server;
-                        "a block is damaged; it is mended from another member"
+                        "corrupt block reported; repairing it from another replica"
                     );
                 }
                 Suspicion::Diverged => {
                     if let Some(chunk) = report.chunk {
                         log::error!(
                             chunk:%, server:% = report.server;
-                            "a replica is not what the others are, and is made anew"
+                            "a replica differs from the others and will be rebuilt"
                         );
                         self.exclude(chunk, report.server);
                     }
@@ -185,8 +185,9 @@ impl Core {
         let excludes = doubted_ms >= enough_ms && !blame_elsewhere && meta.members.len() > 1;
         if excludes {
             let is_full = self.is_full(server);
-            let why = if is_full { "has had no room for a write" } else { "has not answered" };
-            log::warn!(chunk:%, server:%; "a member lives but {why} for {doubted_ms} ms and is excluded");
+            let why = if is_full { "out of space" } else { "unresponsive" };
+            log::warn!(chunk:%, server:%; "excluding a replica: its server sends heartbeats but was reported {why} (first report \
+             {doubted_ms} ms ago)");
             self.soft.doubts.forget(chunk);
             if is_full && meta.members.len() > self.state.min_write(&meta) {
                 self.exclude_full(chunk, server);
@@ -203,7 +204,7 @@ impl Core {
         if live.boot != Some(report.boot) || live.dead_boots.contains(&report.boot) {
             return;
         }
-        log::info!("{}'s process {} is dead", report.server, report.boot);
+        log::info!("server {}: process {} has exited", report.server, report.boot);
         live.bury(report.boot);
         if let Some(conn) = live.conn.take() {
             self.effects.push(Effect::CloseConn { conn });

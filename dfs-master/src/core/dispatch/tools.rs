@@ -10,11 +10,14 @@ use crate::core::reply::Caller;
 
 impl Core {
     pub(super) fn tool_request(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
+        let result = self.serve_tool(caller, body);
+        self.record_command(caller, body, result);
+        result
+    }
+
+    fn serve_tool(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
         match caller.op {
-            Op::ClusterStatus => {
-                let report = self.cluster_report();
-                self.reply(caller, &report);
-            }
+            Op::ClusterStatus => self.reply(caller, &self.cluster_report()),
             Op::ServerList => {
                 let report = self.server_reports();
                 // Who is told that a server can go must not find, after a power cut, that it can't.
@@ -27,10 +30,7 @@ impl Core {
                 let report = self.file_report(ino, from)?;
                 self.reply(caller, &report);
             }
-            Op::ScrubStatus => {
-                let report = self.scrub_reports();
-                self.reply(caller, &report);
-            }
+            Op::ScrubStatus => self.reply(caller, &self.scrub_reports()),
             Op::ScrubNow => {
                 let ScrubNow { server } = decode(body)?;
                 let started = self.scrub_now(server)?;
@@ -54,10 +54,7 @@ impl Core {
                 let report = self.explain_chunk(&decode(body)?)?;
                 self.reply(caller, &report);
             }
-            Op::SessionList => {
-                let report = self.session_reports();
-                self.reply(caller, &report);
-            }
+            Op::SessionList => self.reply(caller, &self.session_reports()),
             Op::EvictSession => return self.evict_session(caller, decode(body)?),
             Op::ChunkChanges => {
                 let report = self.chunk_changes(&decode(body)?);
@@ -70,6 +67,10 @@ impl Core {
                 self.reply(caller, &report);
             }
             Op::DrainServer => return self.drain_server(caller, decode(body)?),
+            Op::RemoveServer => return self.remove_server(caller, decode(body)?),
+            Op::Events => self.reply(caller, &self.list_events(decode(body)?)),
+            Op::ListUnknown => self.reply(caller, &self.soft.unknown.list(decode(body)?)),
+            Op::DeleteUnknown => return self.delete_unknown(caller, &decode(body)?),
             _ => return Err(Status::UnknownOp),
         }
         Ok(())

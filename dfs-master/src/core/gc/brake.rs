@@ -80,8 +80,9 @@ impl Brake {
         let held = std::mem::take(&mut self.holding);
         if held > 0 && self.held == 0 {
             log::error!(
-                "{} old replicas were deleted within an hour, {PERCENT} % of all chunks or bytes; {held} more wait for the \
-                 next hour. A server that was away for long brings that many back; if none was, find out why",
+                "deletion limit reached: {} stale replicas were deleted within an hour ({PERCENT}% of all \
+                 chunks or bytes), and {held} more are deferred to the next hour. This is expected after \
+                 a long server outage; otherwise check `dfs events`",
                 self.gone.chunks
             );
         }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::meta::DataUsage;
 use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Micros};
 
@@ -194,16 +195,31 @@ impl Core {
         totals
     }
 
+    /// Returns the amounts of data that are stored and that await deletion.
+    pub(in crate::core) fn data_usage(&self) -> DataUsage {
+        let listed = self.soft.gc.reclaim.servers.iter().filter(|(server, _)| !self.is_unlisted(**server));
+        let pending = listed.fold(Size::default(), |size, (_, state)| size.plus(state.backlog.pending()));
+        let counts = self.soft.scan.counts();
+        DataUsage {
+            stored_bytes: counts.stored_bytes,
+            replica_bytes: counts.replica_bytes,
+            deleting_chunks: self.soft.gc.unfinished.len() as u64,
+            deleting_bytes: pending.bytes,
+            deleting_unsized: pending.unknown,
+        }
+    }
+
     /// Returns the bytes that are free or await deletion on all servers that are up.
     pub(in crate::core) fn available_bytes(&self) -> u64 {
         let (now, orphans, none) = (self.now.mono, self.orphan_bytes(), Backlog::default());
         let chunk_size = u64::from(self.state.ns.chunk_size().bytes());
-        let mut sum = 0;
+        let (mut sum, mut reported_sum) = (0_u64, 0_u64);
         for (server, live) in
             self.soft.servers.iter().filter(|(server, _)| self.soft.servers.is_up(*server, now))
         {
             let backlog = self.soft.gc.reclaim.servers.get(&server).map_or(&none, |state| &state.backlog);
             let (total, reported) = live.space();
+            reported_sum += reported;
             let capacity = (total - total / RESERVE_PARTS).max(reported);
             let known =
                 backlog.free(reported, now) + backlog.pending().bytes + orphans.get(&server).unwrap_or(&0);
@@ -213,7 +229,9 @@ impl Core {
             let unknown = backlog.pending().plus(backlog.unreported(now)).unknown.saturating_mul(chunk_size);
             sum += (known + unknown.min(capacity.saturating_sub(known + in_files))).min(capacity);
         }
-        sum
+        // The sum includes the free space of a shared filesystem once per disk.
+        let (total, free) = self.space();
+        sum.saturating_sub(reported_sum.saturating_sub(free)).min(total)
     }
 
     /// Returns the smallest deficit among the server's working disks that lack space, or `None` if none does.

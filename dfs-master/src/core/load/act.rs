@@ -134,10 +134,10 @@ impl Core {
             self.soft.load.above.insert(*chunk);
             let members = meta.members.len();
             let what = if self.soft.goals.is_lower(meta.ino) {
-                format!("its goal is {goal} now: of {members} replicas those above it go")
+                format!("its goal is {goal} now and it has {members} replicas; removing the surplus")
             } else {
                 format!(
-                    "of {members} replicas those above its goal of {goal} were not made for its load: they go"
+                    "it has {members} replicas and a goal of {goal}, and is not hot; removing the surplus"
                 )
             };
             self.soft.load.past.add(*chunk, self.now.wall, what);

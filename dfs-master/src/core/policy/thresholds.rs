@@ -68,15 +68,15 @@ pub enum BadThresholds {
         "the min threshold {min} and the max threshold {max} have different units; set both in one unit, or one to auto"
     )]
     MixedUnits { min: Threshold, max: Threshold },
-    #[error("max replicas {0} is not from 1 to {MEMBERS_MAX}")]
+    #[error("max replicas must be from 1 to {MEMBERS_MAX}, not {0}")]
     MaxReplicas(usize),
-    #[error("raising after {raise_after_ms} ms is not faster than lowering after {lower_after_ms} ms")]
+    #[error("--raise-after ({raise_after_ms} ms) must be shorter than --lower-after ({lower_after_ms} ms)")]
     LowerTooSoon { raise_after_ms: u64, lower_after_ms: u64 },
     #[error(
-        "a replication budget of 0 bytes a second copies nothing; to copy nothing, set max replicas to 1"
+        "the replication budget cannot be 0; to disable load-adaptive replication, set max replicas to 1"
     )]
     NoBudget,
-    #[error("surplus replicas can't take {0} permille of what is free: at most 1000")]
+    #[error("surplus replicas can use at most 100% of the free space, not {0} permille")]
     Surplus(u64),
 }
 

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use bytesize::ByteSize;
+use dfs_proto::values;
 use serde::{Deserialize, Serialize};
 
 use super::{BYTES_PER_UNIT, CostRate};
@@ -136,14 +136,6 @@ pub enum BadThreshold {
     Budget(String),
 }
 
-/// Parses `50MB/s` or `1.5 GiB`. Rejects `50Mb/s`, which usually means bits.
-fn byte_rate(text: &str) -> Option<u64> {
-    let size = text.strip_suffix("/s").unwrap_or(text);
-    let means_bits = size.ends_with('b') && size.contains(char::is_uppercase);
-    let has_unit = size.ends_with(char::is_alphabetic);
-    size.parse::<ByteSize>().ok().filter(|_| has_unit && !means_bits).map(|size| size.as_u64())
-}
-
 impl FromStr for Threshold {
     type Err = BadThreshold;
 
@@ -152,13 +144,18 @@ impl FromStr for Threshold {
         let number = |suffixes: &[&str]| {
             suffixes.iter().find_map(|unit| lower.strip_suffix(unit)?.trim().parse().ok())
         };
-        (lower == "auto")
+        values::is_auto(text)
             .then_some(Threshold::Auto)
             .or_else(|| {
                 number(&["", "units/s"]).map(|units| Threshold::PerSecond(CostRate::per_second(units)))
             })
             .or_else(|| number(&["req/s", "requests/s", "rps", "iops"]).map(Threshold::RequestsPerSecond))
-            .or_else(|| byte_rate(text.trim()).map(Threshold::BytesPerSecond))
+            .or_else(|| {
+                values::rate(text, 1)
+                    .ok()
+                    .filter(|_| text.contains(char::is_alphabetic))
+                    .map(Threshold::BytesPerSecond)
+            })
             .ok_or_else(|| BadThreshold::Threshold(text.to_owned()))
     }
 }
@@ -184,12 +181,10 @@ impl FromStr for CopyBudget {
     type Err = BadThreshold;
 
     fn from_str(text: &str) -> Result<CopyBudget, BadThreshold> {
-        let text = text.trim();
-        if text.eq_ignore_ascii_case("auto") {
+        if values::is_auto(text) {
             return Ok(CopyBudget::Auto);
         }
-        let bytes = text.parse().ok().or_else(|| byte_rate(text));
-        bytes.map(CopyBudget::PerSecond).ok_or_else(|| BadThreshold::Budget(text.to_owned()))
+        values::rate(text, 1).map(CopyBudget::PerSecond).map_err(|_| BadThreshold::Budget(text.to_owned()))
     }
 }
 

@@ -23,11 +23,11 @@ pub enum BadConf {
     Empty,
     #[error("it has too many members")]
     TooMany,
-    #[error("member 0 is nobody")]
+    #[error("member id 0 is invalid")]
     Nobody,
-    #[error("member {0:?} has two parts")]
+    #[error("member {0:?} has two roles")]
     Twice(NodeId),
-    #[error("it is half in the middle of a change")]
+    #[error("its joint configuration is incomplete")]
     HalfJoint,
 }
 

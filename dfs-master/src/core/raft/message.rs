@@ -70,27 +70,27 @@ const NUMBER_MAX: u64 = 1 << 62;
 pub enum BadMessage {
     #[error("it is for {0:?}")]
     NotForUs(NodeId),
-    #[error("it is from {0:?}, which cannot be")]
+    #[error("invalid sender {0:?}")]
     Sender(NodeId),
-    #[error("a number in it is zero or beyond any log")]
+    #[error("a term or index is out of range")]
     Number,
-    #[error("a field is set that this kind does not have")]
+    #[error("it has an unexpected field")]
     StrayField,
     #[error("its entries are not in order")]
     Entries,
     #[error("its snapshot: {0}")]
     Snapshot(#[from] BadConf),
     /// The leader must take one after the change that added this node.
-    #[error("its snapshot is of a group without this node")]
+    #[error("its snapshot does not include this node")]
     NotInSnapshot,
     /// A leader says that this node has acknowledged entries that it does not have: its log was rolled
     /// back. It must not vote; empty its directory and let it be refilled.
-    #[error("it counts on entry {said}, and our log ends at {ours}: our log has lost its end")]
+    #[error("it requires entry {said}, but the local log is truncated at {ours}")]
     BehindItself { said: LogIndex, ours: LogIndex },
     /// A follower says that it has entries that we never wrote.
     #[error("the peer says it has entry {said}, and our log ends at {ours}")]
     AheadOfLeader { said: LogIndex, ours: LogIndex },
-    #[error("raft refuses it")]
+    #[error("raft rejected it")]
     Refused,
 }
 

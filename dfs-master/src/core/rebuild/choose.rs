@@ -85,11 +85,11 @@ fn one<'a>(id: ChunkId, held: &[Held<'a>], remarks: &mut Remarks) -> Option<Chun
     let mut usable: Vec<Held<'a>> = Vec::with_capacity(held.len());
     for held in &newest_first {
         if held.replica.failed {
-            aside(remarks, held, "its disk failed it");
+            aside(remarks, held, "it had a disk error");
         } else if held.replica.learner {
-            aside(remarks, held, "it was not filled to the end");
+            aside(remarks, held, "its backfill was incomplete");
         } else if usable.iter().any(|other| other.server == held.server) {
-            aside(remarks, held, "its server has another one");
+            aside(remarks, held, "its server has a duplicate");
         } else {
             usable.push(*held);
         }
@@ -103,7 +103,7 @@ fn one<'a>(id: ChunkId, held: &[Held<'a>], remarks: &mut Remarks) -> Option<Chun
     };
     let (mut members, older): (Vec<_>, Vec<_>) = usable.into_iter().partition(is_member);
     for held in &older {
-        aside(remarks, held, "it is older than another one");
+        aside(remarks, held, "a newer replica exists");
     }
     members.truncate(MEMBERS_MAX);
     let named = members.iter().filter(|held| held.replica.config == best.config);

@@ -62,7 +62,7 @@ pub(super) fn gather<'a>(chosen: Chosen<'a>, chunk_size: ChunkSize, remarks: &mu
         let parts = by_ino.entry(chunk.ino).or_default();
         // By rising id: the last one at an index stays.
         if let Some(old) = parts.chunks.insert(chunk.index, chunk) {
-            left(remarks, &old, "a newer one is in its place");
+            left(remarks, &old, "a newer chunk replaced it");
         }
     }
     let last = by_ino.keys().next_back().copied().unwrap_or_default();
@@ -88,7 +88,7 @@ impl<'a> Parts<'a> {
             if self.chunks.get(&lost.index).is_some_and(|chunk| chunk.id < lost.id)
                 && let Some(old) = self.chunks.remove(&lost.index)
             {
-                left(remarks, &old, "a newer one was in its place, which is lost");
+                left(remarks, &old, "a newer chunk replaced it and is lost");
             }
         }
         let notes: Vec<(Timespec, &'a ListedFile)> =
@@ -101,7 +101,7 @@ impl<'a> Parts<'a> {
             self.chunks.values().filter(|chunk| is_cut(chunk)).map(|chunk| chunk.index).collect();
         for index in cut {
             if let Some(old) = self.chunks.remove(&index) {
-                left(remarks, &old, "a truncation cut it off");
+                left(remarks, &old, "a truncation removed it");
             }
         }
         let epochs = self.chunks.values().map(|chunk| chunk.size_epoch);
@@ -112,7 +112,7 @@ impl<'a> Parts<'a> {
             self.chunks.keys().copied().filter(|index| start(*index) >= size).collect();
         for index in empty {
             if let Some(old) = self.chunks.remove(&index) {
-                left(remarks, &old, "it has no bytes");
+                left(remarks, &old, "it is empty");
             }
         }
         if self.chunks.is_empty() && self.lost.is_empty() {

@@ -51,7 +51,7 @@ pub(super) fn place(files: &Files<'_>, remarks: &mut Remarks) -> Vec<Path> {
             remarks.add(RemarkKind::Hole, shown(&path), what);
         }
         for index in &file.lost {
-            let what = format!("no replica of chunk {} that can be used: it reads as zeros", index.0);
+            let what = format!("no usable replica of chunk {}: it reads as zeros", index.0);
             remarks.add(RemarkKind::Lost, shown(&path), what);
         }
         for chunk in file.chunks.iter().filter(|chunk| chunk.members.len() < usize::from(chunk.named)) {

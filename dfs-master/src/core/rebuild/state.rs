@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::ids::{BootId, ChunkVersion, ClusterId, Ino, OsBootId, ServerId, ServerNum, SessionId};
+use dfs_proto::ids::{BootId, ChunkVersion, ClusterId, Ino, OsBootId, ServerId, ServerNum};
 use dfs_proto::meta::{FileKind, Goal};
 use dfs_proto::units::Timespec;
 
@@ -12,6 +12,7 @@ use super::names::Path;
 use super::{Disk, Frame, RebuildError};
 use crate::core::chunks::{ChunkMeta, ChunkState, Members};
 use crate::core::config::CoreConfig;
+use crate::core::hold::session_base;
 use crate::core::image::StateImage;
 use crate::core::namespace::{INO_END, Inode, Namespace, RootSpec};
 use crate::core::servers::{Server, ServerInfo};
@@ -24,8 +25,6 @@ const FILE_MODE: u16 = 0o600;
 /// Directories, links and empty files had inodes too, above those that headers name. New ones begin so far above, for
 /// programs that remember numbers.
 const INO_GAP: u64 = 1 << 20;
-/// Sessions of a generation are numbered from here on, so that none is taken for one of before.
-const SESSION_SHIFT: u32 = 32;
 
 pub(super) fn build(
     frame: &Frame,
@@ -43,7 +42,7 @@ pub(super) fn build(
         goal: frame.goal,
         ids_below: frame.ids_below,
     });
-    state.sessions.restore_last(SessionId(u64::from(frame.generation.0) << SESSION_SHIFT));
+    state.sessions.restore_last(session_base(frame.generation));
     for (id, num) in servers {
         state.servers.restore(server(*id, *num, disks));
     }

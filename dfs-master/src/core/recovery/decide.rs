@@ -282,7 +282,7 @@ impl Core {
         // kernel; while a member is away that may still have it, it is waited for.
         let may_be_elsewhere = (meta.written && tally.absent > 0) || (tally.missed && !tally.untouched);
         if meta.synced || may_be_elsewhere {
-            log::debug!("chunk {chunk}: no reachable member has its file; waiting for the others");
+            log::debug!("chunk {chunk}: no reachable server has its replica; waiting for the other servers");
             return Verdict::Wait;
         }
         self.put_drained_last(chunk, meta, &mut members);
@@ -329,7 +329,8 @@ impl Core {
                 asking.synced = Some(process);
                 state.digest = digest;
                 if settle != Settle::Keep {
-                    let how = if settle == Settle::Zeros { "made zeros" } else { "taken as they are" };
+                    let how =
+                        if settle == Settle::Zeros { "replaced with zeros" } else { "accepted unchanged" };
                     log::info!("chunk {chunk}: {torn_resolved} bad blocks {how} on {server}");
                     state.bad_blocks = 0;
                 }

@@ -44,7 +44,7 @@ impl Core {
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == Answer::Done) else { return };
         log::warn!(
             chunk:%, server:%;
-            "a replica is of an older image of its disk: the chunk waits for its other members; see `dfs damaged`"
+            "a replica comes from an older disk image; waiting for the chunk's other replicas; see `dfs damaged`"
         );
         self.soft.confirmed.leave(chunk, &meta.members, at);
         let (version, config) = (meta.version, meta.config);

@@ -39,6 +39,8 @@ pub struct LiveServer {
     pub incarnation: Incarnation,
     /// The first incarnation of this boot.
     pub boot_since: Incarnation,
+    /// When this boot first registered with this leader.
+    pub boot_registered: Micros,
     pub lease: Lease,
     /// The last heartbeat or registration; else when this leader began.
     pub heard: Micros,
@@ -83,6 +85,7 @@ impl LiveServer {
             is_restored: false,
             incarnation: Incarnation(0),
             boot_since: Incarnation(0),
+            boot_registered: elected,
             lease: Lease::unknown(elected, lease_ms),
             heard: elected,
             spoke: false,

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dfs_proto::checksum::is_of_nothing;
-use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, LogIndex, OpenNum};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, LogIndex, OpenNum, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
@@ -126,6 +126,10 @@ impl State {
                 }
                 Outcome::of(Answer::Done)
             }
+            Command::PassSessions { last } => {
+                self.sessions.restore_last(self.sessions.last().max(*last));
+                Outcome::of(Answer::Done)
+            }
             Command::PassInodes { below } => {
                 self.ns.pass_inodes(*below);
                 Outcome::of(Answer::Done)
@@ -150,6 +154,15 @@ impl State {
                 let known = self.servers.maintain(*server, maintenance);
                 Outcome::of(if known { Answer::Done } else { Answer::Failed(Status::NotFound) })
             }
+            Command::RemoveServer { server, removed } => {
+                self.servers.set_removed(*server, *removed);
+                Outcome::of(Answer::Done)
+            }
+            Command::LogEvents { events } => {
+                events.iter().for_each(|event| self.add_event(event.clone()));
+                Outcome::of(Answer::Done)
+            }
+            Command::DeleteUnknown { chunks } => self.delete_unknown(at, chunks),
             Command::SetPolicy(policy) => {
                 self.policy = *policy;
                 Outcome::of(Answer::Done)
@@ -348,6 +361,23 @@ impl State {
             self.tombstones.insert(*chunk, Tombstone { index, sec, version, servers, done: false });
         }
         chunks
+    }
+
+    /// Creates tombstones for the chunks that have neither a map entry nor a tombstone.
+    fn delete_unknown(&mut self, at: At, chunks: &[(ChunkId, Vec<ServerNum>)]) -> Outcome {
+        let mut dropped = Vec::new();
+        for (chunk, servers) in chunks {
+            if !self.chunks.contains(*chunk) && self.tombstones.get(*chunk).is_none() {
+                // A tombstone deletes replicas of any version.
+                let (version, servers) = (ChunkVersion(1), servers.as_slice().into());
+                self.tombstones.insert(
+                    *chunk,
+                    Tombstone { index: at.index, sec: at.wall.sec, version, servers, done: false },
+                );
+                dropped.push(*chunk);
+            }
+        }
+        Outcome { answer: Answer::Done, dropped }
     }
 
     /// What the chunk map has against a change of the namespace.

@@ -12,7 +12,8 @@ use super::super::record::Fault;
 use super::super::snapshot::SnapshotError;
 
 /// What helps when this directory's own files don't: in every text that is about lost ones.
-const FROM_SERVERS: &str = "make a new directory of the copy that chunk servers keep, `dfs recover --from-servers` (docs/recovery.md)";
+const FROM_SERVERS: &str = "restore from the chunk servers' log mirrors with `dfs recover --from-servers` \
+     (docs/guide/disaster-recovery.md)";
 
 /// Who says that a damaged record was durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,11 +44,11 @@ impl fmt::Display for Damage {
         let Damage { segment, offset, record, fault, last, witness, later_records, .. } = self;
         write!(
             f,
-            "the log is damaged: {segment} at offset {offset}, record {} (after entry {last}): {fault}; \
-             it was durable, says {} at offset {} (all up to record {}); {later_records} whole records \
-             follow. Not starting. Repair: put back {segment} from a copy of this directory or its disk; or \
-             {FROM_SERVERS}; or give up every change after entry {last}: start once with \
-             `dfs-master run --accept-metadata-loss {last}`",
+            "the metadata log is corrupt: {segment} at offset {offset}, record {} (after entry {last}): \
+             {fault}. {} at offset {} proves that records up to {} were durable, and {later_records} \
+             intact records follow. Restore {segment} from a copy of this directory; or {FROM_SERVERS}; \
+             or discard every change after entry {last} by starting once with `dfs-master run \
+             --accept-metadata-loss {last}`",
             record.0, witness.segment, witness.offset, witness.durable.0
         )
     }
@@ -56,7 +57,7 @@ impl fmt::Display for Damage {
 /// Why there is no starting from this log.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    #[error("another process has this directory in use")]
+    #[error("the directory is in use by another process")]
     InUse,
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -64,43 +65,40 @@ pub enum RecoverError {
     Io { what: String, source: io::Error },
     #[error("{0}")]
     Damage(Box<Damage>),
-    #[error(
-        "{file} belongs to cluster {found}, this directory to {ours}: a file of another cluster was put here"
-    )]
+    #[error("{file} belongs to cluster {found}, but this directory to cluster {ours}; move the file away")]
     Foreign { file: String, found: ClusterId, ours: ClusterId },
-    #[error("{file} is the segment that begins with record {:016x}: it was renamed or copied", found.0)]
+    #[error("{file} starts at record {:016x}, which does not match its name", found.0)]
     Misnamed { file: String, found: RecordNum },
-    #[error("{file} at offset {offset} was written by a newer version ({what}): start that version")]
+    #[error("{file} at offset {offset} was written by a newer version ({what}); upgrade dfs-master")]
     Newer { file: String, offset: u64, what: String },
     #[error(
-        "{segment} at offset {offset}, record {}: {disorder}. The record is whole, so this is a fault of the \
-         program or of a copied file: keep the directory and report it",
+        "{segment} at offset {offset}, record {}: {disorder}. The checksum is valid, so the cause is a \
+         bug or a misplaced file; keep the directory and report this error",
         record.0
     )]
     OutOfOrder { segment: String, offset: u64, record: RecordNum, disorder: Disorder },
-    #[error("log/{:016x}.seg begins inside the segment before it: a copied file", .0.0)]
+    #[error("log/{:016x}.seg overlaps the previous segment; check for a misplaced file", .0.0)]
     Overlap(RecordNum),
     #[error(
-        "entries from {need} on are needed, and the log has them from {have} on; snapshots passed over: \
-         {skipped}. Not starting. Repair: put the missing segments back, or {FROM_SERVERS}"
+        "the log starts at entry {have}, but entry {need} is required (skipped snapshots: {skipped}). \
+         Restore the missing segments, or {FROM_SERVERS}"
     )]
     Missing { need: LogIndex, have: LogIndex, skipped: String },
     #[error(
-        "the header of {segment} is damaged, and no earlier segment says what came before it. Not starting. \
-         Repair: put back {segment} from a copy of this directory or its disk, or {FROM_SERVERS}"
+        "the header of the first log segment, {segment}, is corrupt. Restore the file from a copy of \
+         this directory, or {FROM_SERVERS}"
     )]
     Header { segment: String },
     #[error(
-        "there is no log segment, but {} is there: the directory was emptied. Not starting. Repair: put the log back, or \
-         {FROM_SERVERS}",
+        "{} exists, but all log segments are missing. Restore the log directory, or {FROM_SERVERS}",
         super::super::identity::PATH
     )]
     Empty,
     #[error(transparent)]
     Snapshot(SnapshotError),
     #[error(
-        "the snapshot at {} is of term {}, the log's entry of term {}: one of the two was copied here. Not starting. \
-         Repair: take the wrong one away, or {FROM_SERVERS}",
+        "the snapshot at entry {} has term {}, but the log has term {}. Remove the file that does not \
+         belong here, or {FROM_SERVERS}",
         snapshot.index,
         snapshot.term,
         log.term

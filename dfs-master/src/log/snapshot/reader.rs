@@ -42,20 +42,20 @@ impl<D: Disk> SnapshotReader<D> {
         let len = file.len().map_err(io)?;
         let mut header = vec![0; PREFIX_LEN];
         if file.read_at(&mut header, 0).map_err(io)? < PREFIX_LEN {
-            return Err(damaged("it ends within its header"));
+            return Err(damaged("truncated header"));
         }
-        let body = format::body_len(&header).ok_or_else(|| damaged("its header"))?;
+        let body = format::body_len(&header).ok_or_else(|| damaged("invalid header"))?;
         header.resize(PREFIX_LEN + body, 0);
         if file.read_at(&mut header, 0).map_err(io)? < header.len() {
-            return Err(damaged("it ends within its header"));
+            return Err(damaged("truncated header"));
         }
         let (meta, seed) = format::decode_header(&header, cluster).map_err(|bad| match bad {
-            BadHeader::Damaged => damaged("its header"),
+            BadHeader::Damaged => damaged("invalid header"),
             BadHeader::Foreign(found) => SnapshotError::Foreign { path: path.clone(), found, ours: cluster },
             BadHeader::Newer(format) => SnapshotError::Newer { path: path.clone(), format },
         })?;
         if named.is_some_and(|index| index != meta.id.index) {
-            return Err(damaged("it is of another index than its name says"));
+            return Err(damaged("the index does not match the file name"));
         }
         let at = header.len() as u64;
         Ok(SnapshotReader { path, file, len, at, seed, meta, totals: Totals::default(), ended: false })
@@ -82,13 +82,13 @@ impl<D: Disk> SnapshotReader<D> {
         let after = self.at + (HEAD_LEN + head.len) as u64;
         if head.footer {
             if payload != self.totals.encode()[..] || after != self.len {
-                return Err(self.damaged(self.at, "its footer does not fit its blocks"));
+                return Err(self.damaged(self.at, "the footer does not match the blocks"));
             }
             self.ended = true;
             return Ok(None);
         }
         if !self.meta.sections.iter().any(|section| section.id == head.section) {
-            return Err(self.damaged(self.at, "a block of an undeclared section"));
+            return Err(self.damaged(self.at, "block in an undeclared section"));
         }
         self.totals.add(head.len, head.crc);
         self.at = after;
@@ -99,22 +99,22 @@ impl<D: Disk> SnapshotReader<D> {
     pub(super) fn check_footer(&self) -> Result<(), SnapshotError> {
         let from = self.len.saturating_sub((HEAD_LEN + FOOTER_LEN) as u64);
         let (head, _) = self.read_part(from.max(self.at))?;
-        if head.footer { Ok(()) } else { Err(self.damaged(from, "it does not end with a footer")) }
+        if head.footer { Ok(()) } else { Err(self.damaged(from, "missing footer")) }
     }
 
     fn read_part(&self, at: u64) -> Result<(Head, Bytes), SnapshotError> {
         let io = |source: io::Error| SnapshotError::Io { path: self.path.clone(), source };
         let mut bytes = [0; HEAD_LEN];
         if self.file.read_at(&mut bytes, at).map_err(io)? < HEAD_LEN {
-            return Err(self.damaged(at, "it ends before its footer"));
+            return Err(self.damaged(at, "truncated before the footer"));
         }
-        let head = Head::decode(&bytes).ok_or_else(|| self.damaged(at, "a block's head"))?;
+        let head = Head::decode(&bytes).ok_or_else(|| self.damaged(at, "invalid block header"))?;
         let mut payload = vec![0; head.len];
         if self.file.read_at(&mut payload, at + HEAD_LEN as u64).map_err(io)? < head.len {
-            return Err(self.damaged(at, "it ends within a block"));
+            return Err(self.damaged(at, "truncated block"));
         }
         if !head.covers(self.seed, &bytes, &payload) {
-            return Err(self.damaged(at, "a block's checksum does not match"));
+            return Err(self.damaged(at, "block checksum mismatch"));
         }
         Ok((head, Bytes::from(payload)))
     }

@@ -143,6 +143,7 @@ impl Running {
             failed: self.store.suspect().then(|| "a sync failed".to_owned()),
             errors: 0,
             stalled: fabric.now_us() < self.hangs_until,
+            device: None,
         }
     }
 

@@ -122,7 +122,7 @@ fn by_the_table() {
 #[test]
 fn a_move_says_why() {
     let plan = plan(shelves(&[634, 120]), &[movable(1, &[1])], false, 1);
-    assert_eq!(plan.moves[0].why.to_string(), "that one is 63.4 % full and this one 12.0 %");
+    assert_eq!(plan.moves[0].why.to_string(), "the source is 63.4 % full and the target 12.0 %");
 }
 
 #[test]

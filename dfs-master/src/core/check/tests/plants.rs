@@ -49,7 +49,7 @@ const NAMES: &[Plant] = &[
             entry(s, dir, |d| d.insert(b"nobody", Ino(3000), FileKind::File));
         },
         kind: FindingKind::Names,
-        says: &["/dir", "nobody", "inode 3000", "not there"],
+        says: &["/dir", "nobody", "inode 3000", "does not exist"],
     },
     Plant {
         what: "an inode without an entry",
@@ -58,7 +58,7 @@ const NAMES: &[Plant] = &[
             entry(s, sub, |d| d.remove(b"small"));
         },
         kind: FindingKind::Names,
-        says: &["has 0 names, and counts 1"],
+        says: &["has 0 names, but its link count is 1"],
     },
     Plant {
         what: "an entry of another kind",
@@ -67,19 +67,19 @@ const NAMES: &[Plant] = &[
             entry(s, sub, |d| d.replace(b"small", small, FileKind::Fifo));
         },
         kind: FindingKind::Names,
-        says: &["small", "says Fifo", "is File"],
+        says: &["small", "has type Fifo", "is File"],
     },
     Plant {
         what: "a link count too high",
         plant: |s| s.state.ns.update(s.linked, |inode| inode.nlink = 3),
         kind: FindingKind::Names,
-        says: &["has 2 names, and counts 3"],
+        says: &["has 2 names, but its link count is 3"],
     },
     Plant {
         what: "a directory's links do not count its directories",
         plant: |s| s.state.ns.update(s.dir, |inode| inode.nlink = 2),
         kind: FindingKind::Names,
-        says: &["/dir", "1 directories in it make 3 links, and it counts 2"],
+        says: &["/dir", "1 subdirectories imply 3 links, but its link count is 2"],
     },
     Plant {
         what: "a directory's parent is another one",
@@ -107,7 +107,7 @@ const NAMES: &[Plant] = &[
             s.state.ns.update(Ino::ROOT, |inode| inode.nlink = 2);
         },
         kind: FindingKind::Names,
-        says: &["a directory that lies in itself"],
+        says: &["a directory that is its own ancestor"],
     },
     Plant {
         what: "a way up that ends",
@@ -117,7 +117,7 @@ const NAMES: &[Plant] = &[
             s.state.ns.update(dir, |inode| inode.parent = Ino(3000));
         },
         kind: FindingKind::Names,
-        says: &["the way to the root ends at inode 3000"],
+        says: &["the path to the root ends at inode 3000"],
     },
     Plant {
         what: "entries of what is no directory",
@@ -126,13 +126,13 @@ const NAMES: &[Plant] = &[
             entry(s, big, |d| d.insert(b"in a file", Ino(3000), FileKind::File));
         },
         kind: FindingKind::Names,
-        says: &["has entries, and is no directory"],
+        says: &["has entries but is not a directory"],
     },
     Plant {
         what: "entries of nobody",
         plant: |s| entry(s, Ino(3000), |d| d.insert(b"lost", Ino(3001), FileKind::File)),
         kind: FindingKind::Names,
-        says: &["inode 3000", "has entries, and there is no such inode"],
+        says: &["inode 3000", "has entries but does not exist"],
     },
     Plant {
         what: "a nameless inode that is no orphan",
@@ -140,7 +140,7 @@ const NAMES: &[Plant] = &[
             s.state.ns.orphans.remove(s.orphan.0);
         },
         kind: FindingKind::Names,
-        says: &["has no link, and is no orphan"],
+        says: &["has no links but is not an orphan"],
     },
     Plant {
         what: "an orphan with a name",
@@ -148,15 +148,15 @@ const NAMES: &[Plant] = &[
             s.state.ns.orphans.insert(s.small.0, ());
         },
         kind: FindingKind::Names,
-        says: &["an orphan that counts links"],
+        says: &["an orphan with a nonzero link count"],
     },
     Plant {
-        what: "an orphan that is not there",
+        what: "an orphan that does not exist",
         plant: |s| {
             s.state.ns.orphans.insert(3000, ());
         },
         kind: FindingKind::Names,
-        says: &["inode 3000", "an orphan that is not there"],
+        says: &["inode 3000", "an orphan that does not exist"],
     },
     Plant {
         what: "a symlink without a target",
@@ -164,13 +164,13 @@ const NAMES: &[Plant] = &[
             s.state.ns.symlinks.remove(s.symlink.0);
         },
         kind: FindingKind::Names,
-        says: &["a link without a target"],
+        says: &["a symlink without a target"],
     },
     Plant {
         what: "a symlink of another length",
         plant: |s| s.state.ns.update(s.symlink, |inode| inode.size = 3),
         kind: FindingKind::Names,
-        says: &["a link whose target is not 3 bytes long"],
+        says: &["a symlink whose target is not 3 bytes long"],
     },
     Plant {
         what: "attributes that an inode does not know of",
@@ -178,13 +178,13 @@ const NAMES: &[Plant] = &[
             s.state.ns.xattrs.insert(s.small.0, Default::default());
         },
         kind: FindingKind::Names,
-        says: &["its attributes are missing, or too many"],
+        says: &["extended attributes are missing or unexpected"],
     },
     Plant {
         what: "a goal of nobody",
         plant: |s| s.state.ns.goals.set(Ino(3000), goal(2)),
         kind: FindingKind::File,
-        says: &["inode 3000", "has a goal, and there is no such inode"],
+        says: &["inode 3000", "has a goal but does not exist"],
     },
     Plant {
         what: "a goal of a link",
@@ -196,7 +196,7 @@ const NAMES: &[Plant] = &[
         what: "a goal that can't be",
         plant: |s| s.state.ns.goals.set(s.small, goal(0)),
         kind: FindingKind::File,
-        says: &["/dir/sub/small", "has a goal that can't be"],
+        says: &["/dir/sub/small", "has an invalid goal"],
     },
     Plant {
         what: "a goal that was not counted",
@@ -229,7 +229,7 @@ const FILES: &[Plant] = &[
         what: "a pointer to another file's chunk",
         plant: |s| s.state.ns.update(s.small, |inode| inode.payload = Payload::First(chunk(2))),
         kind: FindingKind::File,
-        says: &["which is of inode"],
+        says: &["which belongs to inode"],
     },
     Plant {
         what: "a committed chunk beyond the size",
@@ -241,7 +241,7 @@ const FILES: &[Plant] = &[
         what: "a list of chunks that the inode does not know of",
         plant: |s| s.state.ns.update(s.big, |inode| inode.payload = Payload::Nothing),
         kind: FindingKind::File,
-        says: &["has a list of chunks, and says that it has none"],
+        says: &["has a chunk list but is marked as having none"],
     },
     Plant {
         what: "a list of chunks of nobody",
@@ -249,7 +249,7 @@ const FILES: &[Plant] = &[
             s.state.ns.chunk_lists.insert(3000, [(1, chunk(2))].into_iter().collect());
         },
         kind: FindingKind::File,
-        says: &["has a list of chunks, and there is no such inode"],
+        says: &["has a chunk list but does not exist"],
     },
     Plant {
         what: "a truncation of a chunk that is not there",
@@ -259,7 +259,7 @@ const FILES: &[Plant] = &[
             s.state.ns.intents.insert(s.small, Intent { size: 5, boundary });
         },
         kind: FindingKind::File,
-        says: &["is being cut in chunk"],
+        says: &["is being truncated in chunk"],
     },
     Plant {
         what: "a truncation of another epoch",
@@ -269,7 +269,7 @@ const FILES: &[Plant] = &[
             s.state.ns.intents.insert(s.small, Intent { size: 5, boundary });
         },
         kind: FindingKind::File,
-        says: &["is being cut at epoch e9"],
+        says: &["is being truncated at epoch e9"],
     },
 ];
 
@@ -278,7 +278,7 @@ const CHUNKS: &[Plant] = &[
         what: "a count of pointers too high",
         plant: |s| meta(s, 1, |meta| meta.others = vec![Pointer { ino: Ino(2), index: ChunkIndex(9) }]),
         kind: FindingKind::Chunk,
-        says: &["1 pointers, and it counts 2 (I18)"],
+        says: &["1 references, but its reference count is 2 (I18)"],
     },
     Plant {
         what: "a chunk that nobody points to",
@@ -296,7 +296,7 @@ const CHUNKS: &[Plant] = &[
         what: "the same member twice",
         plant: |s| meta(s, 1, |meta| meta.members = Members::of(&[ServerNum(1), ServerNum(1)])),
         kind: FindingKind::Chunk,
-        says: &["has s1 for a member twice"],
+        says: &["lists s1 twice"],
     },
     Plant {
         what: "a member that never registered",
@@ -308,13 +308,13 @@ const CHUNKS: &[Plant] = &[
         what: "no members",
         plant: |s| meta(s, 1, |meta| meta.members = Members::default()),
         kind: FindingKind::Chunk,
-        says: &["has no members"],
+        says: &["has no replicas"],
     },
     Plant {
         what: "a learner that is a member",
         plant: |s| meta(s, 1, |meta| meta.learners = vec![ServerNum(2)]),
         kind: FindingKind::Chunk,
-        says: &["fills s2, which it has already"],
+        says: &["backfill to s2, which is already listed"],
     },
     Plant {
         what: "a learner during a recovery",
@@ -325,13 +325,13 @@ const CHUNKS: &[Plant] = &[
             });
         },
         kind: FindingKind::Chunk,
-        says: &["fills a learner while it is being recovered (I16)"],
+        says: &["has a backfill during recovery (I16)"],
     },
     Plant {
         what: "a primary that leaves",
         plant: |s| meta(s, 1, |meta| meta.leaving = Some(ServerNum(1))),
         kind: FindingKind::Chunk,
-        says: &["lets s1 go, which is no member that can"],
+        says: &["is removing s1, which is not a secondary"],
     },
     Plant {
         what: "a member that leaves during a recovery",
@@ -342,7 +342,7 @@ const CHUNKS: &[Plant] = &[
             });
         },
         kind: FindingKind::Chunk,
-        says: &["lets s2 go while another change is under way (I16)"],
+        says: &["is removing s2 while another change is in progress (I16)"],
     },
     Plant {
         what: "a fence at the version",
@@ -360,13 +360,13 @@ const CHUNKS: &[Plant] = &[
         what: "a configuration 0",
         plant: |s| meta(s, 1, |meta| meta.config = ConfigNum(0)),
         kind: FindingKind::Chunk,
-        says: &["do not all count from 1"],
+        says: &["is zero"],
     },
     Plant {
         what: "an opening 0",
         plant: |s| meta(s, 1, |meta| meta.open_num = OpenNum(0)),
         kind: FindingKind::Chunk,
-        says: &["o0 do not all count from 1"],
+        says: &["o0 (I2)"],
     },
     Plant {
         what: "synced without being written",
@@ -381,7 +381,7 @@ const CLOSED: &[Plant] = &[
         what: "an open chunk with a digest",
         plant: |s| meta(s, 1, |meta| meta.digest = 7),
         kind: FindingKind::Chunk,
-        says: &["is open for writing, and the log says what it hashes to"],
+        says: &["is open for writing but has a digest"],
     },
     Plant {
         what: "a recovery of a closed chunk",
@@ -392,7 +392,7 @@ const CLOSED: &[Plant] = &[
             });
         },
         kind: FindingKind::Chunk,
-        says: &["is closed while it is being recovered"],
+        says: &["is finalized but in recovery"],
     },
 ];
 
@@ -401,13 +401,13 @@ const REST: &[Plant] = &[
         what: "a given-up replica of a server that never registered",
         plant: |s| s.state.given_up = Arc::new([(chunk(1), vec![ServerNum(9)])].into_iter().collect()),
         kind: FindingKind::Chunk,
-        says: &["chunk 0001000000000001", "was given up on s9, which never registered"],
+        says: &["chunk 0001000000000001", "was discarded on s9, which never registered"],
     },
     Plant {
         what: "a given-up chunk that nothing names",
         plant: |s| s.state.given_up = Arc::new([(chunk(70), vec![ServerNum(1)])].into_iter().collect()),
         kind: FindingKind::Chunk,
-        says: &["was given up, and neither a file nor a tombstone names it"],
+        says: &["was discarded but has neither a file nor a tombstone"],
     },
     Plant {
         what: "a chunk id that was never given out",
@@ -419,13 +419,13 @@ const REST: &[Plant] = &[
             list.insert(index.0, chunk(5000));
         },
         kind: FindingKind::Id,
-        says: &["lies outside those that were given out"],
+        says: &["its id was never allocated"],
     },
     Plant {
         what: "a tombstone of a record to come",
         plant: |s| s.state.tombstones.insert(chunk(6), Tombstone { index: LogIndex(999), ..tombstone() }),
         kind: FindingKind::Tombstone,
-        says: &["is of record 999, after the last"],
+        says: &["refers to record 999, but the log ends"],
     },
     Plant {
         what: "a tombstone for a server that never registered",
@@ -440,7 +440,7 @@ const REST: &[Plant] = &[
         what: "a tombstone outside the ids given out",
         plant: |s| s.state.tombstones.insert(chunk(5000), tombstone()),
         kind: FindingKind::Id,
-        says: &["its tombstone's id lies outside"],
+        says: &["its tombstone's id was never allocated"],
     },
     Plant {
         what: "an inode number that is still to be given",
@@ -452,7 +452,7 @@ const REST: &[Plant] = &[
         what: "a session number that is still to be given",
         plant: |s| s.state.sessions.restore_last(SessionId(0)),
         kind: FindingKind::Id,
-        says: &["session 1", "above the last one given"],
+        says: &["session 1", "above the last one allocated"],
     },
     Plant {
         what: "two servers of one identity",
@@ -468,10 +468,10 @@ const REST: &[Plant] = &[
         says: &["server s1", "is not found by its identity"],
     },
     Plant {
-        what: "two sizes of chunks",
+        what: "two chunk sizes",
         plant: |s| s.state.ns.chunk_size = ChunkSize::DEFAULT,
         kind: FindingKind::Id,
-        says: &["has two sizes of chunks"],
+        says: &["has two chunk sizes"],
     },
     Plant {
         what: "a count of directories",
@@ -492,16 +492,16 @@ const REST: &[Plant] = &[
         says: &["replicas on s9", "counter 1, counted 0"],
     },
     Plant {
-        what: "records of a cluster that was never made",
+        what: "records of a cluster that was never initialized",
         plant: |s| s.state = State { cluster: None, ..s.state.clone() },
         kind: FindingKind::Id,
-        says: &["was never made"],
+        says: &["was never initialized"],
     },
     Plant {
         what: "a log that came to another state before",
         plant: |s| s.state.trail.plant(LogIndex(10_000)),
         kind: FindingKind::Counter,
-        says: &["the log", "another state up to record 10000"],
+        says: &["the log", "state hash mismatch at record 10000"],
     },
 ];
 

@@ -47,18 +47,18 @@ fn every_plant_is_found() {
     let table: [(Change, &str); 8] = [
         (
             |list| list.retain(|held| held.chunk != chunk(3)),
-            "0003 on s1: the server has no replica, and is a member",
+            "0003 on s1: the replica is missing from the server",
         ),
         (|list| list[0].state = HeldState::Gone, "0001 on s1: its file is gone from the disk"),
-        (|list| list[0].state = HeldState::Failed, "0001 on s1: its disk failed it"),
+        (|list| list[0].state = HeldState::Failed, "0001 on s1: the replica had a disk error"),
         (
             |list| list.push(held(50)),
-            "0032 on s1: no file and no tombstone names it; its header says inode 5",
+            "0032 on s1: belongs to no file and has no tombstone; its header says inode 5",
         ),
         (|list| list[0].version = ChunkVersion(3), "0001 on s1: is at v3 c1, above the map's v1 c1"),
         (|list| list[0].config = ConfigNum(2), "0001 on s1: is at v1 c2, above the map's v1 c1"),
         (|list| list[0].config = ConfigNum(0), "0001 on s1: is at v1 c0, below the map's v1 c1"),
-        (|list| list[0].learner = true, "0001 on s1: is at v1 c1 and not filled, below the map's v1 c1"),
+        (|list| list[0].learner = true, "0001 on s1: is at v1 c1 and incomplete, below the map's v1 c1"),
     ];
     for (change, says) in table {
         let mut list = right();

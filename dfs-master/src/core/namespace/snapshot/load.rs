@@ -18,7 +18,7 @@ use crate::core::table::CowTable;
 /// Why blocks are no namespace.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LoadError {
-    #[error("the namespace's encoding has version {0}, which this build does not know")]
+    #[error("the namespace has format version {0}, which this build does not support")]
     Version(u8),
     #[error("block {block} of the namespace is damaged: {what}")]
     Damaged { block: u64, what: &'static str },
@@ -42,7 +42,7 @@ enum Fault {
 }
 
 /// An item cut short, or a number out of range.
-const TORN: Fault = Fault::Damaged("an item does not decode");
+const TORN: Fault = Fault::Damaged("an item cannot be decoded");
 
 impl NamespaceReader {
     #[must_use]
@@ -76,9 +76,9 @@ impl NamespaceReader {
     fn take(&mut self, block: &[u8]) -> Result<(), Fault> {
         let mut from = Reader(block);
         let [code] = from.take().ok_or(TORN)?;
-        let section = Section::from_code(code).ok_or(Fault::Damaged("its kind is not known"))?;
+        let section = Section::from_code(code).ok_or(Fault::Damaged("unknown block type"))?;
         if self.complete {
-            return Err(Fault::Damaged("nothing may follow the end"));
+            return Err(Fault::Damaged("data follows the end marker"));
         }
         let Some(namespace) = &mut self.namespace else {
             return match section {
@@ -87,7 +87,7 @@ impl NamespaceReader {
             };
         };
         match section {
-            Section::Header => return Err(Fault::Damaged("a second header")),
+            Section::Header => return Err(Fault::Damaged("duplicate header")),
             Section::End => return self.end(from),
             Section::Inodes => each_item(&mut from, |ino, from| load_inode(namespace, ino, from))?,
             Section::Entries => each_item(&mut from, |ino, from| {
@@ -146,7 +146,7 @@ fn each_item<'a>(
 fn load_inode(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let record = from.string().ok_or(TORN)?;
     if ino.0 >= namespace.next_ino || namespace.inodes.contains(ino) {
-        return Err(Fault::Damaged("an inode number is not one of its time"));
+        return Err(Fault::Damaged("an inode number is out of range"));
     }
     let inode = namespace.inodes.load(ino, record).ok_or(TORN)?;
     if inode.nlink == 0 {
@@ -159,7 +159,7 @@ fn load_inode(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Res
 fn load_entries(namespace: &mut Namespace, dir: Ino, from: &mut Reader<'_>) -> Result<u64, Fault> {
     let run = from.u64().ok_or(TORN)?;
     if namespace.dir(dir).is_err() {
-        return Err(Fault::Damaged("entries of what is no directory"));
+        return Err(Fault::Damaged("a non-directory has entries"));
     }
     if !namespace.directories.contains(dir.0) {
         namespace.directories.insert(dir.0, Directory::default());
@@ -168,7 +168,7 @@ fn load_entries(namespace: &mut Namespace, dir: Ino, from: &mut Reader<'_>) -> R
     for _ in 0..run {
         let cookie = u64::from_le_bytes(from.take().ok_or(TORN)?);
         let record = from.string().ok_or(TORN)?;
-        let entry = directory.load(cookie, record).ok_or(Fault::Damaged("an entry is not in its place"))?;
+        let entry = directory.load(cookie, record).ok_or(Fault::Damaged("a directory entry is misplaced"))?;
         if check_name(entry.name).is_err() || !namespace.inodes.contains(entry.ino) {
             return Err(Fault::Damaged("an entry has no name or no inode"));
         }
@@ -179,7 +179,7 @@ fn load_entries(namespace: &mut Namespace, dir: Ino, from: &mut Reader<'_>) -> R
 fn load_chunks(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let run = from.u64().ok_or(TORN)?;
     if !namespace.file(ino).is_ok_and(|inode| inode.payload == Payload::List) {
-        return Err(Fault::Damaged("chunks of what is no file of several"));
+        return Err(Fault::Damaged("unexpected chunk list"));
     }
     if !namespace.chunk_lists.contains(ino.0) {
         namespace.chunk_lists.insert(ino.0, CowTable::new());
@@ -199,7 +199,7 @@ fn load_chunks(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Re
 fn load_symlink(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let target = from.string().ok_or(TORN)?;
     if !namespace.inode(ino).is_ok_and(|inode| inode.kind == FileKind::Symlink) {
-        return Err(Fault::Damaged("a target of what is no symlink"));
+        return Err(Fault::Damaged("a non-symlink has a target"));
     }
     namespace.symlinks.insert(ino.0, Arc::from(target));
     Ok(())
@@ -208,7 +208,7 @@ fn load_symlink(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> R
 fn load_xattr(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let (name, value) = from.string().zip(from.string()).ok_or(TORN)?;
     if !namespace.inode(ino).is_ok_and(|inode| inode.xattrs) {
-        return Err(Fault::Damaged("an attribute of an inode that has none"));
+        return Err(Fault::Damaged("unexpected extended attribute"));
     }
     namespace.keep_xattr(ino, name, value);
     Ok(())
@@ -218,7 +218,7 @@ fn load_goal(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Resu
     let [goal, max] = from.take().ok_or(TORN)?.map(|number: u8| (number > 0).then_some(number));
     let goal = Goal { goal, max };
     if goal.is_empty() || !goal.is_sound() || !namespace.inode(ino).is_ok_and(|inode| has_goal(inode.kind)) {
-        return Err(Fault::Damaged("a goal that can't be"));
+        return Err(Fault::Damaged("invalid goal"));
     }
     namespace.goals.set(ino, goal);
     Ok(())
@@ -227,7 +227,7 @@ fn load_goal(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Resu
 fn load_filled(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let (index, blocks) = from.u64().map(ChunkIndex).zip(from.u32()).ok_or(TORN)?;
     if blocks > namespace.chunk_size.blocks() || !matches!(namespace.chunk_at(ino, index), Ok(Some(_))) {
-        return Err(Fault::Damaged("blocks that no chunk has"));
+        return Err(Fault::Damaged("invalid block count"));
     }
     namespace.filled.set(ino, index, Some(blocks));
     Ok(())
@@ -238,7 +238,7 @@ fn load_intent(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Re
         from.u64().zip(from.u64()).zip(from.u64()).map(|((a, b), c)| (a, b, c)).ok_or(TORN)?;
     let (cut, epoch) = from.u32().zip(from.u32()).ok_or(TORN)?;
     if namespace.file(ino).is_err() {
-        return Err(Fault::Damaged("a truncation of what is no file"));
+        return Err(Fault::Damaged("a truncation refers to a non-file"));
     }
     let boundary =
         Boundary { chunk: ChunkId(chunk), index: ChunkIndex(index), from: cut, size_epoch: SizeEpoch(epoch) };

@@ -51,10 +51,12 @@ fn what_contradicts_itself_is_refused_in_words() {
     thresholds(300, 100).check().unwrap();
     assert!(said(thresholds(0, 0)).contains("max threshold is 0"));
     let with = Thresholds::default();
-    assert_eq!(said(Thresholds { max_replicas: 17, ..with }), "max replicas 17 is not from 1 to 16");
-    assert!(said(Thresholds { lower_after_ms: 3_000, ..with }).contains("not faster than lowering"));
-    assert!(said(Thresholds { budget: CopyBudget::PerSecond(0), ..with }).contains("budget of 0"));
-    assert!(said(Thresholds { surplus_permille: 1001, ..with }).contains("at most 1000"));
+    assert_eq!(said(Thresholds { max_replicas: 17, ..with }), "max replicas must be from 1 to 16, not 17");
+    assert!(
+        said(Thresholds { lower_after_ms: 3_000, ..with }).contains("must be shorter than --lower-after")
+    );
+    assert!(said(Thresholds { budget: CopyBudget::PerSecond(0), ..with }).contains("budget cannot be 0"));
+    assert!(said(Thresholds { surplus_permille: 1001, ..with }).contains("at most 100%"));
 }
 
 #[test]

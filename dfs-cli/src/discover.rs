@@ -1,0 +1,96 @@
+//! Finds master addresses when the command line gives none, from this machine's mounts and running daemons.
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use dfs_proto::conn::{Endpoint, PeerAddr, port};
+
+use crate::doctor::processes::{listening_socket, processes};
+use crate::mounts::{self, Mount};
+
+/// Returns the addresses from the first source that has any: mounts, masters, chunk servers, the default port.
+pub(crate) fn masters() -> anyhow::Result<BTreeSet<String>> {
+    let mut found: BTreeSet<String> = mounts::of_dfs()?.iter().map(Mount::master).collect();
+    if found.is_empty() {
+        found.extend(running("dfs-master").filter_map(|master| master.listen_address()));
+    }
+    if found.is_empty() {
+        found.extend(
+            running("dfs-chunkserver").filter_map(|server| server.option("master")?.into_string().ok()),
+        );
+    }
+    // The master's process is invisible with `hidepid`, or from another container.
+    if found.is_empty() && listening_socket(port::MASTER).is_some() {
+        found.insert(SocketAddr::from((Ipv4Addr::LOCALHOST, port::MASTER)).to_string());
+    }
+    Ok(found)
+}
+
+/// A running daemon.
+struct Process {
+    /// Its directory under `/proc`.
+    dir: PathBuf,
+    command_line: Vec<u8>,
+}
+
+/// Returns the processes of `program` in this network namespace. Addresses from another would lead elsewhere.
+fn running(program: &str) -> impl Iterator<Item = Process> {
+    // Each namespace has its own inode for this file. Unlike `ns/net`, it is visible to other users.
+    let namespace = |dir: &Path| dir.join("net/tcp").metadata().ok().map(|file| file.ino());
+    let ours = namespace(Path::new("/proc/self"));
+    processes()
+        .filter(move |(_, name)| name == program)
+        .map(|(pid, _)| PathBuf::from(format!("/proc/{pid}")))
+        .filter(move |dir| namespace(dir) == ours)
+        .filter_map(|dir| Some(Process { command_line: std::fs::read(dir.join("cmdline")).ok()?, dir }))
+}
+
+impl Process {
+    fn args(&self) -> impl Iterator<Item = &[u8]> {
+        self.command_line.split(|byte| *byte == 0).skip(1)
+    }
+
+    /// Returns the value of `--NAME VALUE` or `--NAME=VALUE`.
+    fn flag(&self, name: &str) -> Option<OsString> {
+        let flag = format!("--{name}");
+        let value = self.args().zip(self.args().skip(1)).find_map(|(arg, next)| {
+            let rest = arg.strip_prefix(flag.as_bytes())?;
+            if rest.is_empty() { Some(next) } else { rest.strip_prefix(b"=") }
+        })?;
+        Some(OsStr::from_bytes(value).to_owned())
+    }
+
+    /// Returns an option from the command line, or else from the configuration file.
+    fn option(&self, name: &str) -> Option<OsString> {
+        self.flag(name).or_else(|| {
+            let config: toml::Table = toml::from_str(&self.read(&self.flag("config")?)?).ok()?;
+            Some(config.get(name)?.as_str()?.into())
+        })
+    }
+
+    /// Reads a regular file, relative to the daemon's working directory.
+    fn read(&self, path: &OsStr) -> Option<String> {
+        let path = Some(self.dir.join("cwd").join(path)).filter(|path| path.is_file())?;
+        std::fs::read_to_string(path).ok()
+    }
+
+    /// Returns the address at which this master accepts local connections.
+    fn listen_address(&self) -> Option<String> {
+        self.args().next().filter(|command| *command == b"run")?;
+        let listen = self.option("listen").unwrap_or_else(|| "0.0.0.0".into());
+        let mut endpoint = Endpoint::parse(listen.to_str()?, port::MASTER).ok()?;
+        if endpoint.port() == Some(0) {
+            endpoint = Endpoint::parse(self.read(&self.option("port-file")?)?.trim(), port::MASTER).ok()?;
+        }
+        if let Endpoint::Literal(PeerAddr::Tcp(addr)) = &mut endpoint
+            && addr.ip().is_unspecified()
+        {
+            addr.set_ip(if addr.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+        }
+        Some(endpoint.to_string())
+    }
+}

@@ -1,0 +1,99 @@
+//! `dfs events`: prints the master's event log.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use dfs_proto::meta::{ClusterEvent, EVENTS_MAX, EventList, Events, Severity};
+use dfs_proto::values;
+use dfs_proto::words::printable;
+
+use crate::connect::Target;
+use crate::output::{Tone, colour, escape_json, paint, print_json};
+use crate::status::require_upgraded_master;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const DEFAULT_COUNT: usize = 50;
+/// The end of the year 9999, the last time that RFC 3339 can express.
+const TIME_MAX_MS: u64 = 253_402_300_799_000;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Show the newest N events (default: 50, or all with --since). The master keeps 1000
+    #[arg(short, long, value_name = "N")]
+    number: Option<usize>,
+    /// Show only events newer than this, such as 90s or 1h30m
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| values::duration(text, None))]
+    since: Option<Duration>,
+    /// Show only events whose kind starts with this, such as server, repair or command
+    #[arg(long, value_name = "PREFIX")]
+    kind: Option<String>,
+    /// Keep printing new events. With --json, print one object per line
+    #[arg(short, long)]
+    follow: bool,
+}
+
+pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
+    require_upgraded_master(target, "dfs events")?;
+    let all = fetch(target)?;
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let oldest = args.since.map(|since| now.saturating_sub(since)).unwrap_or_default();
+    let is_wanted = |event: &ClusterEvent| {
+        Duration::from_millis(event.time_ms) >= oldest
+            && event.kind.starts_with(args.kind.as_deref().unwrap_or(""))
+    };
+    let mut events: Vec<_> = all.iter().filter(|event| is_wanted(event)).cloned().collect();
+    let count = args.number.unwrap_or(if args.since.is_some() { usize::MAX } else { DEFAULT_COUNT });
+    events.drain(..events.len().saturating_sub(count));
+    if target.json && !args.follow {
+        print_json(&EventList { events })?;
+        return Ok(());
+    }
+    events.iter().try_for_each(|event| print(target, event))?;
+    if args.follow { follow(target, all, is_wanted) } else { Ok(()) }
+}
+
+fn fetch(target: &Target) -> anyhow::Result<Vec<ClusterEvent>> {
+    Ok(target.ask(&Events { most: EVENTS_MAX }, None)?.events)
+}
+
+/// Polls until interrupted. It compares whole lists, because a crash or a restore can roll the log back.
+fn follow(
+    target: &Target,
+    mut seen: Vec<ClusterEvent>,
+    is_wanted: impl Fn(&ClusterEvent) -> bool,
+) -> anyhow::Result<()> {
+    let mut is_connected = true;
+    loop {
+        std::thread::sleep(POLL_INTERVAL);
+        match fetch(target) {
+            Ok(events) => {
+                for event in events.iter().filter(|event| is_wanted(event) && !seen.contains(event)) {
+                    print(target, event)?;
+                }
+                (seen, is_connected) = (events, true);
+            }
+            Err(error) if is_connected => {
+                eprintln!("dfs: {}; retrying", printable(&error.to_string()));
+                is_connected = false;
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+fn print(target: &Target, event: &ClusterEvent) -> anyhow::Result<()> {
+    if target.json {
+        println!("{}", escape_json(&serde_json::to_string(event)?));
+        return Ok(());
+    }
+    let time =
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(event.time_ms.min(TIME_MAX_MS)));
+    let (severity, tone) = match event.severity {
+        Severity::Info => ("info", Tone::Plain),
+        Severity::Warning => ("warning", Tone::Bad),
+        Severity::Error => ("error", Tone::Bad),
+    };
+    let caller = event.caller.as_ref().map(|caller| format!(" [by {caller}]")).unwrap_or_default();
+    let line = format!("{time}  {severity:<7}  {:<16}  {}{caller}", event.kind, event.message);
+    println!("{}", paint(&printable(&line), tone, colour()));
+    Ok(())
+}

@@ -1,0 +1,114 @@
+//! This machine's mounts. The table is parsed as bytes, because a mount point need not be UTF-8.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+
+use crate::output::shown;
+
+/// A client answers this extended attribute with its master addresses.
+const MASTER_XATTR: &str = "system.dfs.master";
+const XATTR_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One entry of the mount table.
+#[derive(Debug)]
+pub(crate) struct Mount {
+    pub(crate) at: PathBuf,
+    /// The `st_dev` of its files.
+    pub(crate) device: u64,
+    pub(crate) fs_type: String,
+    source: String,
+}
+
+impl Mount {
+    /// Returns the comma-separated master addresses of a dfs mount.
+    pub(crate) fn master(&self) -> String {
+        let source = without_subdirectory(&self.source);
+        if source.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) {
+            return source.to_owned();
+        }
+        // The `fsname` option may have replaced the source. A hung client must not block the command.
+        let (at, (sender, receiver)) = (self.at.clone(), std::sync::mpsc::channel());
+        std::thread::spawn(move || {
+            let mut value = [0; 4096];
+            let len = rustix::fs::getxattr(at, MASTER_XATTR, &mut value[..]).ok()?;
+            sender.send(String::from_utf8_lossy(&value[..len]).into_owned()).ok()
+        });
+        receiver.recv_timeout(XATTR_TIMEOUT).unwrap_or_else(|_| source.to_owned())
+    }
+}
+
+/// Removes `:/SUBDIRECTORY` or a trailing slash from a mount source.
+pub(crate) fn without_subdirectory(source: &str) -> &str {
+    if source.starts_with("unix:/") || source.contains(",unix:/") || source.contains("://") {
+        return source;
+    }
+    source.split_once(":/").map_or(source, |(masters, _)| masters).trim_end_matches('/')
+}
+
+/// Returns the mounts of all filesystems.
+pub(crate) fn all() -> anyhow::Result<Vec<Mount>> {
+    let table = std::fs::read("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
+    Ok(table.split(|byte| *byte == b'\n').filter_map(parse).collect())
+}
+
+/// Returns the dfs mounts.
+pub(crate) fn of_dfs() -> anyhow::Result<Vec<Mount>> {
+    Ok(all()?.into_iter().filter(|mount| mount.fs_type == "fuse.dfs").collect())
+}
+
+/// Returns the innermost dfs mount that contains `path`.
+pub(crate) fn containing(path: &Path) -> anyhow::Result<Mount> {
+    let innermost = |path: &Path| {
+        let above = of_dfs()?.into_iter().filter(|mount| path.starts_with(&mount.at));
+        anyhow::Ok(above.max_by_key(|mount| mount.at.as_os_str().len()))
+    };
+    // Compare the text first: resolving a path blocks while its master is down.
+    let absolute = std::path::absolute(path).with_context(|| shown(path))?;
+    if !absolute.components().any(|part| part == Component::ParentDir)
+        && let Some(mount) = innermost(&absolute)?
+    {
+        return Ok(mount);
+    }
+    let resolved = std::fs::canonicalize(path).with_context(|| shown(path))?;
+    innermost(&resolved)?.with_context(|| format!("{} is not on a dfs mount", shown(path)))
+}
+
+/// Parses `ID PARENT MAJOR:MINOR ROOT POINT OPTIONS... - TYPE SOURCE OPTIONS`.
+fn parse(line: &[u8]) -> Option<Mount> {
+    let mut fields = line.split(|byte| *byte == b' ');
+    let (major, minor) = std::str::from_utf8(fields.nth(2)?).ok()?.split_once(':')?;
+    let device = rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?);
+    let at = OsString::from_vec(unescape(fields.nth(1)?)).into();
+    fields.find(|field| *field == b"-")?;
+    let mut texts = fields.map(|field| String::from_utf8_lossy(&unescape(field)).into_owned());
+    Some(Mount { at, device, fs_type: texts.next()?, source: texts.next()? })
+}
+
+/// Decodes the octal escapes that the kernel uses for whitespace and backslashes.
+fn unescape(field: &[u8]) -> Vec<u8> {
+    let mut parts = field.split(|byte| *byte == b'\\');
+    let mut bytes = parts.next().unwrap_or_default().to_vec();
+    for part in parts {
+        let code =
+            part.get(..3).and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
+        bytes.push(code.unwrap_or(b'\\'));
+        bytes.extend(if code.is_some() { &part[3..] } else { part });
+    }
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_points_are_bytes() {
+        let mount = parse(b"9 1 0:52 / /a\\040b\\012\xff rw shared:1 - fuse.dfs m:1:/x:/y rw").unwrap();
+        assert_eq!(shown(&mount.at), r"/a b\n\xff");
+        assert_eq!((mount.master().as_str(), mount.fs_type.as_str(), mount.device), ("m:1", "fuse.dfs", 52));
+    }
+}

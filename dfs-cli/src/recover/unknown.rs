@@ -1,0 +1,94 @@
+//! `dfs recover --list-unknown` and `--delete-unknown`: replicas that the metadata does not refer to.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::meta::{ClusterStatus, DeleteUnknown, ListUnknown, ServerList, UNKNOWN_BATCH, UnknownChunk};
+use dfs_proto::words::printable;
+use serde_json::json;
+
+use crate::clock::Deadline;
+use crate::connect::{Line, Target};
+use crate::output::{Table, Tone, confirm, print_json};
+use crate::status::require_upgraded_master;
+
+/// Servers register again after a hold ends. The list is incomplete until they have.
+const REGISTER_WITHIN: Duration = Duration::from_secs(10);
+
+fn fetch(line: &Line) -> anyhow::Result<Vec<UnknownChunk>> {
+    Deadline::after(REGISTER_WITHIN).poll(|| {
+        let status = line.ask(&ClusterStatus {})?;
+        if status.hold.is_some() {
+            bail!("the master is on hold, so its metadata may be out of date; run `dfs recover` first");
+        }
+        Ok((status.servers_up == status.servers_known && status.chunks_unavailable == 0).then_some(()))
+    })?;
+    let (mut chunks, mut next) = (Vec::new(), Some(ChunkId(0)));
+    while let Some(from) = next {
+        let batch = line.ask(&ListUnknown { from })?;
+        chunks.extend(batch.chunks);
+        next = batch.next;
+    }
+    Ok(chunks)
+}
+
+pub(super) fn list(target: &Target) -> anyhow::Result<()> {
+    require_upgraded_master(target, "dfs recover --list-unknown")?;
+    let line = target.line(None)?;
+    let chunks = fetch(&line)?;
+    let servers = line.ask(&ServerList {})?.servers;
+    for server in servers.iter().filter(|server| !server.up && !server.is_gone()) {
+        eprintln!("dfs: server {} is down, so the list may be incomplete", printable(&server.name));
+    }
+    if target.json {
+        print_json(&json!({ "chunks": chunks }))?;
+    } else if chunks.is_empty() {
+        println!("There are no unknown replicas.");
+    } else {
+        let name = |num: &ServerNum| {
+            let server = servers.iter().find(|server| server.addr.num == *num);
+            server.map_or_else(|| num.to_string(), |server| server.name.clone())
+        };
+        let mut table = Table::new(&["CHUNK", "INODE", "INDEX", "SERVERS"]);
+        for UnknownChunk { chunk, ino, index, servers } in chunks {
+            let names = servers.iter().map(name).collect::<Vec<_>>().join(", ");
+            let cells = [chunk.to_string(), ino.to_string(), index.0.to_string(), names];
+            table.row(cells.map(|cell| (cell, Tone::Plain)).into());
+        }
+        table.print();
+    }
+    Ok(())
+}
+
+pub(super) fn delete(target: &Target, yes: bool, force: bool) -> anyhow::Result<()> {
+    require_upgraded_master(target, "dfs recover --delete-unknown")?;
+    let chunks = fetch(&target.line(None)?)?;
+    let (count, replicas) = (chunks.len(), chunks.iter().map(|chunk| chunk.servers.len()).sum::<usize>());
+    if !yes && count > 0 {
+        println!("{count} unknown chunks have {replicas} replicas; `dfs recover --list-unknown` lists them.");
+        println!(
+            "They may be the only copy of data written after the restored metadata. Deletion is permanent."
+        );
+        confirm("the number of chunks", &count.to_string())?;
+    }
+    let mut notes = Vec::new();
+    for (at, batch) in chunks.chunks(UNKNOWN_BATCH).enumerate() {
+        let failed = || format!("cannot delete {} of {count} unknown chunks", count - at * UNKNOWN_BATCH);
+        let request = DeleteUnknown { chunks: batch.iter().map(|entry| entry.chunk).collect(), force };
+        let report = target.ask(&request, None).with_context(failed)?;
+        if let Some(why) = report.refused {
+            bail!("{}: {why}", failed());
+        }
+        notes = report.notes;
+    }
+    if target.json {
+        println!("{}", json!({ "chunks": count, "replicas": replicas }));
+    } else if count == 0 {
+        println!("There are no unknown replicas.");
+    } else {
+        println!("Scheduled {replicas} unknown replicas for deletion.");
+        notes.iter().for_each(|note| println!("{}", printable(note)));
+    }
+    Ok(())
+}

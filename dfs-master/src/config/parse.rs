@@ -1,0 +1,58 @@
+//! Units and ranges of the master's options. The syntax is that of [`dfs_proto::values`].
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use dfs_proto::units::ChunkSize;
+use dfs_proto::values;
+
+const MIB: u64 = 1 << 20;
+
+fn milliseconds(text: &str, bare_unit: Duration) -> Result<u64> {
+    let time = values::duration(text, Some(bare_unit))?;
+    // Rounding down to zero would turn the delay off.
+    ensure!(time.is_zero() || time.as_millis() > 0, "the resolution is 1ms; use a value such as 30s");
+    Ok(u64::try_from(time.as_millis())?)
+}
+
+pub(super) fn delay_ms(text: &str) -> Result<u64> {
+    milliseconds(text, Duration::from_secs(1))
+}
+
+pub(super) fn server_lease_ms(text: &str) -> Result<u64> {
+    let ms = milliseconds(text, Duration::from_millis(1))?;
+    ensure!((500..=60_000).contains(&ms), "{ms}ms is out of range; use 500ms to 60s, such as 6s");
+    Ok(ms)
+}
+
+pub(super) fn session_lease_ms(text: &str) -> Result<u64> {
+    let ms = milliseconds(text, Duration::from_millis(1))?;
+    ensure!((2000..=100_000).contains(&ms), "{ms}ms is out of range; use 2s to 100s, such as 30s");
+    Ok(ms)
+}
+
+pub(super) fn chunk_size(text: &str) -> Result<ChunkSize> {
+    let bytes = values::size(text, 1)?;
+    let size = u32::try_from(bytes).ok().and_then(|bytes| ChunkSize::try_from(bytes).ok());
+    size.with_context(|| format!("{bytes} bytes is not a power of two from 64KiB to 64MiB, such as 16MiB"))
+}
+
+pub(super) fn snapshot_bytes(text: &str) -> Result<u64> {
+    let bytes = values::size(text, 1)?;
+    ensure!(bytes >= 4096, "use at least 4KiB, such as 64MiB");
+    Ok(bytes)
+}
+
+pub(super) fn load_log_bytes(text: &str) -> Result<u64> {
+    let bytes = values::size(text, MIB)?;
+    ensure!(bytes == 0 || (MIB..=MIB << 20).contains(&bytes), "use 0, or 1MiB to 1TiB, such as 256MiB");
+    Ok(bytes)
+}
+
+pub(super) fn snapshot_records(text: &str) -> Result<u64> {
+    text.parse().ok().filter(|count| *count >= 10).context("use an integer of at least 10, such as 400000")
+}
+
+pub(super) fn replicas(text: &str) -> Result<u8> {
+    text.parse().ok().filter(|count| (1..=16).contains(count)).context("use 1 to 16 replicas, such as 3")
+}

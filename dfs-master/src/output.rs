@@ -1,0 +1,10 @@
+//! Terminal output for lines that contain names or paths.
+
+/// Like `println!`, but escapes control characters, so that the output is exactly one line of text.
+macro_rules! print_escaped {
+    ($($format:tt)*) => {
+        println!("{}", dfs_proto::words::printable(&format!($($format)*)))
+    };
+}
+
+pub(crate) use print_escaped;

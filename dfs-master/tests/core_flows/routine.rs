@@ -1,0 +1,129 @@
+//! The event log, server removal and replacement, and the deletion of unknown replicas.
+
+use dfs_master::core::ConnId;
+use dfs_proto::conn::Role;
+use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
+use dfs_proto::meta::{ClusterStatus, DeleteUnknown, EVENTS_MAX, Events, Policy, RemoveServer, ServerList};
+use dfs_proto::request::Request;
+use dfs_proto::status::Status;
+
+use crate::cluster::Cluster;
+use crate::fake::FakeServer;
+
+fn ask<R: Request>(cluster: &mut Cluster, request: &R) -> R::Reply {
+    let tool = cluster.connect(Role::Tool);
+    cluster.ask(tool, request).unwrap()
+}
+
+fn count(cluster: &mut Cluster, kind: &str) -> usize {
+    ask(cluster, &Events { most: u32::MAX }).events.iter().filter(|event| event.kind == kind).count()
+}
+
+/// Starts a new server with the first server's name.
+fn add_namesake(cluster: &mut Cluster, tcp: &str) -> ServerNum {
+    let at = cluster.servers.len();
+    cluster.servers.push(FakeServer {
+        name: "server1".into(),
+        tcp: tcp.into(),
+        ..FakeServer::new(9, ConnId(0))
+    });
+    cluster.join(at).unwrap();
+    cluster.servers[at].num
+}
+
+#[test]
+fn events_are_bounded_escaped_and_survive_a_snapshot() {
+    let mut cluster = Cluster::new(1, 1);
+    cluster.servers[0].name = "é\n\x1b".repeat(500);
+    for _ in 0..EVENTS_MAX {
+        ask(&mut cluster, &Policy { max_replicas: Some(99), ..Policy::default() });
+    }
+    cluster.restart_from_snapshot();
+    let events = &cluster.core.state().events;
+    assert_eq!(events.len(), EVENTS_MAX as usize);
+    assert!(events[0].message.starts_with("policy set max-replicas=99: refused"), "{:?}", events[0]);
+    assert!(events.iter().any(|event| event.message.contains('é')));
+    assert!(
+        events.iter().all(|event| event.message.len() < 700 && !event.message.contains(char::is_control))
+    );
+}
+
+#[test]
+fn hold_distinguishes_waiting_from_down_and_logs_nothing() {
+    let mut cluster = Cluster::new(2, 1);
+    cluster.restart(0);
+    cluster.servers[0].max_meta_index = LogIndex(1_000_000);
+    let logged = cluster.entries.len();
+    cluster.servers.iter_mut().for_each(|server| server.alive = false);
+    for _ in 0..20 {
+        assert_eq!(cluster.join(0), Err(Status::Behind));
+        cluster.run(1_000);
+    }
+    let servers = ask(&mut cluster, &ServerList {}).servers;
+    assert!(servers[0].waiting && !servers[1].waiting);
+    assert_eq!((count(&mut cluster, "hold"), count(&mut cluster, "server-down")), (1, 1));
+    assert_eq!(cluster.entries.len(), logged);
+}
+
+#[test]
+fn mistaken_replacement_loses_nothing() {
+    let (mut cluster, old) = (Cluster::new(1, 1), ServerNum(1));
+    let client = cluster.client();
+    let (attr, place) = cluster.written_file(client, "f");
+    cluster.commit_synced(client, &attr, &place, 4096);
+    cluster.kill(old);
+    cluster.run(10_000);
+    let refused = ask(&mut cluster, &RemoveServer { server: old, force: false }).refused;
+    assert!(refused.unwrap().contains("no other server has"));
+    let new = add_namesake(&mut cluster, "10.0.0.1:7000");
+    cluster.run(60_000);
+    cluster.kill(new);
+    cluster.restart_from_snapshot();
+    assert!(ask(&mut cluster, &ServerList {}).servers[0].removed);
+    cluster.revive(old, false);
+    cluster.run(20_000);
+    let servers = ask(&mut cluster, &ServerList {}).servers;
+    assert!(servers.len() == 1 && servers[0].addr.num == old && !servers[0].draining, "{servers:?}");
+    assert!(cluster.server(old).replicas[&place.chunk()].active);
+}
+
+#[test]
+fn second_server_on_a_host_is_not_a_replacement() {
+    let mut cluster = Cluster::new(1, 1);
+    add_namesake(&mut cluster, "10.0.0.1:7001");
+    cluster.run(3_000);
+    cluster.kill(ServerNum(1));
+    cluster.run(30_000);
+    cluster.restart(0);
+    cluster.rejoin_all();
+    cluster.run(30_000);
+    assert_eq!(count(&mut cluster, "server-replaced"), 0);
+}
+
+#[test]
+fn only_listed_unknown_chunks_are_deleted() {
+    let mut cluster = Cluster::new(2, 2);
+    let client = cluster.client();
+    let live = cluster.written_file(client, "live").1.chunk();
+    let logged = cluster.entries.len();
+    let [listed, _unlisted] = ["a", "b"].map(|name| cluster.written_file(client, name).1.chunk());
+    cluster.kill(ServerNum(2));
+    cluster.restart(cluster.entries.len() - logged);
+    cluster.rejoin_all();
+    let request =
+        DeleteUnknown { chunks: vec![live, listed, listed, ChunkId(live.0 + 70_000)], force: false };
+    assert!(ask(&mut cluster, &request).refused.unwrap().contains("server2 (s2) is not up"));
+    cluster.revive(ServerNum(2), false);
+    cluster.run(10_000);
+    for _ in 0..2 {
+        assert_eq!(ask(&mut cluster, &request).refused, None);
+    }
+    cluster.restart(0);
+    cluster.rejoin_all();
+    cluster.run(15_000);
+    assert!(
+        cluster.servers.iter().all(|server| server.deleted.contains(&listed) && server.replicas.len() == 2)
+    );
+    let status = ask(&mut cluster, &ClusterStatus {});
+    assert_eq!((status.tombstones, status.replicas_unknown, status.data.unwrap().deleting_chunks), (1, 2, 0));
+}

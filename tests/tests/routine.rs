@@ -1,0 +1,126 @@
+//! Routine operations with real processes: events, disk replacement, server removal, unknown replicas and space figures.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+use dfs_tests::cluster::{Cluster, refusal, sh};
+
+const MIB: u64 = 1 << 20;
+
+fn with_files(args: &[&str]) -> Cluster {
+    let cluster = Cluster::up(args);
+    sh(
+        &cluster.mount(),
+        "for n in 1 2 3 4; do head -c 1M /dev/urandom >f$n; done; sync f?; md5sum f? >../sums",
+    );
+    cluster
+}
+
+fn assert_intact(cluster: &Cluster) {
+    sh(&cluster.mount_again().0, "timeout -s KILL 50 md5sum -c ../sums");
+    assert!(cluster.dfs(&["fsck"]).contains("clean"));
+}
+
+fn events(cluster: &Cluster, kind: &str) -> String {
+    cluster.dfs(&["events", "--since", "1h30m", "--kind", kind])
+}
+
+fn wait_for_event(cluster: &Cluster, kind: &str) {
+    cluster.wait_for(kind, |_| !events(cluster, kind).is_empty());
+}
+
+#[test]
+fn only_disk_is_replaced_during_maintenance() {
+    let cluster = with_files(&[]);
+    let name = cluster.holders(&cluster.path("f1")).remove(0);
+    let _ = cluster.dfs(&["server", "maintenance", &name, "--for", "1h30m"]);
+    cluster.dev("stop", &[&name]);
+    sh(&cluster.local("cluster").join(&name), "rm -r disk; mkdir disk");
+    cluster.dev("start", &[&name]);
+    let _ = cluster.dfs(&["server", "maintenance", &name, "--end"]);
+    for kind in ["server-stopped", "server-replaced", "repair-started", "repair-finished"] {
+        wait_for_event(&cluster, kind);
+    }
+    assert_eq!(cluster.server_addrs().len(), 3);
+    assert_intact(&cluster);
+}
+
+#[test]
+fn dead_server_is_logged_removed_and_readmitted() {
+    let cluster = with_files(&[]);
+    let name = cluster.holders(&cluster.path("f1")).remove(0);
+    assert!(refusal(&cluster.try_dfs(&["server", "remove", &name])).contains("it is running"));
+    cluster.dev("kill", &[&name]);
+    wait_for_event(&cluster, "server-down");
+    sh(&cluster.local("cluster/log"), "grep -q 'is down: connection lost' master*");
+    let _ = cluster.dfs(&["server", "remove", &name]);
+    wait_for_event(&cluster, "repair-finished");
+    cluster.dev("kill", &["master"]);
+    cluster.dev("start", &["master"]);
+    cluster.wait_for("two servers", |status| status["servers_up"] == 2 && status["servers_known"] == 2);
+    assert_eq!(cluster.server_addrs().len(), 2);
+    assert_eq!(events(&cluster, "server-joined").lines().count(), 3);
+    let commands = events(&cluster, "command");
+    assert!(commands.matches('@').count() == 2 && commands.matches("refused").count() == 1, "{commands}");
+    assert_intact(&cluster);
+    cluster.dev("start", &[&name]);
+    wait_for_event(&cluster, "server-readmitted");
+    assert_eq!(cluster.server_addrs().len(), 3);
+}
+
+#[test]
+fn unknown_replicas_are_deleted_after_a_restore() {
+    let cluster = with_files(&["--", "master", "--gc-delay", "1"]);
+    let backup = cluster.local("backup").display().to_string();
+    let _ = cluster.dfs(&["backup", &backup]);
+    // The servers remember that this session ended, so its id must not be reused after the restore.
+    drop(cluster.mount_again());
+    sh(&cluster.mount(), "echo data >later; sync later; sleep 2");
+    cluster.dev("stop", &["mount"]);
+    cluster.dev("stop", &["master"]);
+    std::fs::remove_dir_all(cluster.master_dir()).unwrap();
+    let _ = cluster.dfs(&["restore", &backup, "--to", cluster.master_dir().to_str().unwrap()]);
+    cluster.dev("start", &["master"]);
+    cluster.wait_for("a long hold", |status| {
+        status["uptime_ms"].as_u64() > Some(10_000) && status["servers_waiting"] == 3
+    });
+    assert!(!cluster.dfs(&["server", "list"]).contains("down") && !cluster.dfs(&["status"]).contains("down"));
+    assert!(
+        refusal(&cluster.try_dfs(&["recover", "--delete-unknown", "--yes", "--force"])).contains("on hold")
+    );
+    let last = cluster.json(&["recover"])["last_index"].to_string();
+    let _ = cluster.dfs(&["recover", "--accept-metadata-loss", &last]);
+    assert_eq!(cluster.json(&["recover", "--list-unknown"])["chunks"].as_array().unwrap().len(), 1);
+    assert!(!cluster.try_dfs(&["recover", "--delete-unknown"]).status.success(), "not confirmed");
+    assert_eq!(cluster.json(&["recover", "--delete-unknown", "--yes"])["replicas"], 2);
+    cluster.wait_for("the deletion", |status| {
+        status["replicas_unknown"] == 0 && status["data"]["deleting_chunks"] == 0
+    });
+    assert_eq!(
+        sh(&cluster.local("cluster"), "find cs?/disk/chunks -type f -printf '%f\\n' | sort -u | wc -l")
+            .trim(),
+        "4"
+    );
+    assert_eq!(events(&cluster, "server-down"), "");
+    assert_intact(&cluster);
+}
+
+#[test]
+fn status_shows_bytes_and_counts_a_shared_filesystem_once() {
+    let cluster = with_files(&[]);
+    sh(&cluster.mount(), "rm f4");
+    cluster.wait_for("the scan", |status| {
+        status["data"]["stored_bytes"] == 3 * MIB && status["data"]["deleting_chunks"] == 1
+    });
+    let text = cluster.dfs(&["status"]);
+    assert!(
+        text.contains("3.0 MiB of file data, 6.0 MiB with replicas") && text.contains("2.0 MiB with"),
+        "{text}"
+    );
+    let size = |path| rustix::fs::statvfs(path).map(|stats| stats.f_blocks * stats.f_frsize).unwrap();
+    let local = size(cluster.local("cluster"));
+    assert_eq!(cluster.json(&["status"])["total_bytes"], local);
+    assert!(size(cluster.mount()).abs_diff(local / 2) < MIB);
+    for command in ["discard-damaged", "repair-file"] {
+        assert!(cluster.dfs(&[command, cluster.path("f1").to_str().unwrap()]).contains("nothing to discard"));
+    }
+}
