@@ -1,0 +1,53 @@
+#!/usr/bin/env bash
+# Runs the shell examples of the README and the guide in containers that boot systemd on a private network, and checks the links of
+# all pages. Needs root, /dev/fuse and loop devices. DFS_BIN selects the binaries. CONTRIBUTING.md describes the examples' notation.
+# Usage: scripts/test-manual.sh
+#        scripts/test-manual.sh check            only check links and that every example is covered
+#        scripts/test-manual.sh update PAGE...   also replace the sample output on these pages
+# shellcheck source=scripts/lib.sh
+. "$(dirname "$0")/lib.sh"
+# shellcheck source=scripts/machines.sh
+. "$(dirname "$0")/machines.sh"
+[[ ${1:-} =~ ^(|check|update)$ ]] || die "usage: scripts/test-manual.sh [check | update PAGE...]"
+need_packages python3
+runner=$root/scripts/test-manual.py
+[ "${1:-}" != check ] || exec python3 "$runner"
+[ "$(id -u)" = 0 ] || die "run as root: the test boots containers"
+need_packages curl jq e2fsprogs util-linux
+need_fuse
+build_daemons
+make_tree
+mkdir -p "$root/target/packages"
+
+# add_disk HOST DEVICE: gives the host a block device with an empty ext4.
+add_disk() {
+  local image=$work/$1/${2##*/}.img loop held
+  truncate -s 4G "$image"
+  mkfs.ext4 -q -F -m 0 "$image"
+  loop=$(losetup --find --show "$image")
+  # Detaching an open device is deferred, so it disappears however this script ends.
+  # shellcheck disable=SC2034
+  exec {held}<"$loop"
+  losetup --detach "$loop"
+  on "$1" mknod "$2" b "$(stat -c %Hr "$loop")" "$(stat -c %Lr "$loop")"
+}
+
+start_machines master1 chunk{1..4} client{1,2} laptop
+for host in chunk{1..4}; do
+  add_disk "$host" /dev/sdb1
+  on "$host" sh -ec 'umount /srv/dfs/disk1; mount /dev/sdb1 /srv/dfs/disk1'
+done
+add_disk chunk2 /dev/sdc1
+add_disk laptop /dev/sdb1
+on laptop mount /dev/sdb1 /var/tmp
+install -t "$work/laptop/root/usr/bin" "$bin"/dfs{,-master,-chunkserver,-fuse}
+
+# The minimal Debian tree lacks curl, jq and the name localhost.
+mapfile -t libraries < <(ldd /usr/bin/{curl,jq} | awk '$2 == "=>" { sub("^/lib", "/usr/lib", $3); print $3 }' | sort -u)
+hosts=()
+for host in "${machines[@]}"; do
+  tar -chP /usr/bin/{curl,jq} "${libraries[@]}" | on "$host" tar -xP --skip-old-files
+  echo "127.0.0.1 localhost" >>"$work/$host/root/etc/hosts"
+  hosts+=("$host=${leader[$host]}")
+done
+python3 "$runner" --bin "$bin" --hosts "${hosts[@]}" --update "${@:2}"
