@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Subcommand;
+use dfs_proto::admin::{ChunkExplained, ExplainChunk, ExplainedRates};
 use dfs_proto::ids::ChunkId;
-use dfs_proto::meta::{ChunkExplained, ExplainChunk, ExplainedRates};
 use dfs_proto::units::ChunkIndex;
 use dfs_proto::words::path_in_words;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use dfs_proto::admin::{Damaged, DamagedChunk, DamagedReplica, FileInfo, ReplicaFault};
 use dfs_proto::control::runs_of;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Damaged, DamagedChunk, DamagedReplica, FileInfo, ReplicaFault};
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, ChunkSize};
 use dfs_proto::words::path_in_words;
 

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use dfs_proto::admin::{ServerList, ServerReport, ShowGoal};
 use dfs_proto::control::DiskReport;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{ServerList, ServerReport, ShowGoal};
 use dfs_proto::units::ChunkSize;
 
 use crate::clock::Deadline;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use dfs_proto::meta::{ClusterEvent, EVENTS_MAX, EventList, Events, Severity};
+use dfs_proto::admin::{ClusterEvent, EVENTS_MAX, EventList, Events, Severity};
 use dfs_proto::values;
 use dfs_proto::words::printable;
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use dfs_proto::meta::{FileInfo, FileReport, ReplicaReport};
+use dfs_proto::admin::{FileInfo, FileReport, ReplicaReport};
 use dfs_proto::units::ChunkIndex;
 
 use crate::connect::Target;

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use dfs_proto::admin::{Finding, FindingKind, Fsck, FsckServer, Looked, ServerList, ServerReport};
 use dfs_proto::ids::{ChunkId, LogIndex};
-use dfs_proto::meta::{Finding, FindingKind, Fsck, FsckServer, Looked, ServerList, ServerReport};
 use dfs_proto::words::printable;
 
 use crate::connect::{Line, Target};

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
+use dfs_proto::admin::{GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, ShowGoal};
 use dfs_proto::conn::CallError;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, ShowGoal};
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
-use dfs_proto::meta::{Heat, HeatReport};
+use dfs_proto::admin::{Heat, HeatReport};
 
 use crate::connect::Target;
 use crate::output::{Table, Tone, cost, from_root, on_terminal, print_json, throughput};

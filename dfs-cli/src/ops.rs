@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_proto::meta::{DaemonOps, Flight, Ops, OpsReport, Side};
+use dfs_proto::admin::{DaemonOps, Flight, Ops, OpsReport, Side};
 
 use crate::connect::Target;
 use crate::output::{Table, Tone, micros, print_json, say, span};

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
-use dfs_proto::meta::{Policy, PolicyReport};
+use dfs_proto::admin::{Policy, PolicyReport};
 
 use crate::connect::Target;
 use crate::output::{Tone, cost, pairs, print_json, throughput};

@@ -5,8 +5,8 @@ mod unknown;
 use std::path::PathBuf;
 
 use anyhow::bail;
+use dfs_proto::admin::{Recover, RecoverReport};
 use dfs_proto::ids::LogIndex;
-use dfs_proto::meta::{Recover, RecoverReport};
 
 use crate::connect::Target;
 use crate::output::{Table, Tone, pairs, print_json};

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use dfs_proto::control::{HeldReplica, HeldState};
-use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     ClusterStatus, ExamineChunk, FileInfo, RepairChunk, RepairWay, ReplicaFault, ServerList,
 };
+use dfs_proto::control::{HeldReplica, HeldState};
+use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::words::printable;
 
 use crate::clock::Deadline;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Subcommand;
+use dfs_proto::admin::{ScrubNow, ScrubReports, ScrubStatus, ServerList, ServerScrub};
 use dfs_proto::control::DiskScrub;
 use dfs_proto::ids::{DiskId, ServerNum};
-use dfs_proto::meta::{ScrubNow, ScrubReports, ScrubStatus, ServerList, ServerScrub};
 
 use crate::clock::Stopwatch;
 use crate::connect::Target;

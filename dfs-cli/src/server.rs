@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
+use dfs_proto::admin::{RemoveServer, ServerList, ServerReport, ServerReports};
 use dfs_proto::control::DiskReport;
-use dfs_proto::meta::{RemoveServer, ServerList, ServerReport, ServerReports};
 use dfs_proto::values::{self, BadValue};
 use dfs_proto::words::printable;
 
@@ -295,7 +295,7 @@ mod tests {
                 stake: None,
                 removable: false,
                 given_up: 0,
-                traffic: dfs_proto::meta::Traffic::default(),
+                traffic: dfs_proto::admin::Traffic::default(),
             })
         };
         assert_eq!(said(1_250_000_000, false), "1250 MB/s");

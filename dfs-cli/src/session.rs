@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
-use dfs_proto::meta::{EvictSession, SessionList, SessionReport, SessionReports};
+use dfs_proto::admin::{EvictSession, SessionList, SessionReport, SessionReports};
 use dfs_proto::words::printable;
 
 use crate::clock::Deadline;

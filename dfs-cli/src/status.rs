@@ -1,7 +1,7 @@
 //! `dfs status`: the cluster on one page.
 
 use anyhow::ensure;
-use dfs_proto::meta::{ClusterReport, ClusterStatus, LogCopy};
+use dfs_proto::admin::{ClusterReport, ClusterStatus, LogCopy};
 
 use crate::connect::Target;
 use crate::output::{Tone, bytes, pairs, print_json, span};

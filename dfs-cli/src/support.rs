@@ -10,10 +10,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use dfs_proto::conn::{Endpoint, port};
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     ChunkChanges, ClusterStatus, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
 };
+use dfs_proto::conn::{Endpoint, port};
 use dfs_proto::request::Request;
 use dfs_proto::words::printable;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_proto::meta::{ClusterReport, ClusterStatus, Heat, HeatReport, ServerList, ServerReport, Traffic};
+use dfs_proto::admin::{ClusterReport, ClusterStatus, Heat, HeatReport, ServerList, ServerReport, Traffic};
 
 use crate::connect::{Line, Target};
 use crate::heat;

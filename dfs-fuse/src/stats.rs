@@ -10,8 +10,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use dfs_admin::Histogram;
+use dfs_proto::admin::{Flight, Side};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Flight, Side};
 use dfs_proto::trace::{self, Entered, Trace};
 
 use crate::{clock, procfs};

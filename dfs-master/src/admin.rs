@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use dfs_admin::{Answer, Bound, Daemon, Figures, Inside};
-use dfs_proto::meta::ClusterStatus;
+use dfs_proto::admin::ClusterStatus;
 use dfs_proto::words::printable;
 use tokio::runtime::Handle;
 

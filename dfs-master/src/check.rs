@@ -11,7 +11,7 @@ use dfs_disk::read_only::ReadOnly;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::check::Checker;
 use dfs_master::core::{Core, CoreConfig};
-use dfs_proto::meta::{Finding, FindingKind};
+use dfs_proto::admin::{Finding, FindingKind};
 use dfs_proto::words::in_words;
 
 use crate::clock;

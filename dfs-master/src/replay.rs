@@ -12,8 +12,8 @@ mod servers;
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::Policy;
 use dfs_proto::ids::ChunkId;
-use dfs_proto::meta::Policy;
 use dfs_proto::units::Micros;
 
 use crate::core::LoadSecond;

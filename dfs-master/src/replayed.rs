@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use dfs_master::load_log::Decoder;
 use dfs_master::replay::{Counts, Point, Replay, Report};
-use dfs_proto::meta::Policy;
+use dfs_proto::admin::Policy;
 
 use crate::config::ReplayArgs;
 

@@ -50,6 +50,7 @@ pub use responder::Responder;
 pub use stream::Stream;
 pub use together::together;
 
+use crate::admin::Side;
 use crate::conn::calls::Calls;
 use crate::conn::flight::{Entry, Serving};
 use crate::conn::outbox::{Left, Outbox, Waiter};
@@ -58,7 +59,6 @@ use crate::frame::wire::WireFrame;
 use crate::frame::{Frame, Outgoing};
 use crate::header::{CallId, Flags, Header, Load, Words};
 use crate::ids::BootId;
-use crate::meta::Side;
 use crate::request::{Op, Request};
 use crate::status::Status;
 use crate::trace;

@@ -1,13 +1,17 @@
-//! What crosses the network between dfs processes: ids, units, statuses, checksums, the frame, the
-//! messages, and the one connection type that carries them. It takes no decisions and does no file I/O.
+//! The dfs wire protocol and the types that all crates share. It makes no decisions and does no file I/O.
 //!
-//! Reading order: [`ids`] and [`units`] (the words), [`status`] (what can go wrong), [`checksum`],
-//! [`header`] and [`frame`] (the bytes), [`request`] (how a message is bound to its reply), [`meta`]
-//! (client to master), [`chunk`] (client to chunk server, chunk server to chunk server), [`control`]
-//! (chunk server to master and tools to master), [`locks`] (ranges of a file that are locked), [`acl`] (who may use a file),
-//! [`note`] (what a replica keeps of its file), [`listing`]
-//! (headers of servers that do not run), [`conn`] (the connection), [`words`] (errors for people),
-//! [`trace`] (for which program's request), [`mod@planted`] (mistakes for tests).
+//! | Modules | Contents |
+//! |---|---|
+//! | [`ids`], [`units`], [`status`], [`checksum`] | Basic types |
+//! | [`header`], [`frame`], [`request`], [`conn`], [`trace`] | Framing, operation numbers and connections |
+//! | [`meta`] | Messages between a client and the master |
+//! | [`admin`] | Messages from an operator to the master |
+//! | [`chunk`], [`key`], [`note`] | The data path, its capabilities and a chunk's back-reference |
+//! | [`control`] | Messages between the master and a chunk server |
+//! | [`locks`], [`acl`] | POSIX rules that the master and the client share |
+//! | [`listing`] | Chunk headers dumped from an offline server |
+//! | [`values`], [`words`] | Parsing of sizes and durations; formatting of names and errors |
+//! | [`mod@planted`] | Mutations that test the tests |
 
 pub mod ids;
 pub mod units;
@@ -17,6 +21,7 @@ pub mod header;
 pub mod frame;
 pub mod request;
 pub mod meta;
+pub mod admin;
 pub mod chunk;
 pub mod note;
 pub mod listing;

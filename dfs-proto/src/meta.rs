@@ -13,39 +13,25 @@
 
 mod attr;
 mod flags;
-mod flight;
 mod session;
 mod name;
 mod names;
 mod files;
-mod scrub;
-mod load;
-mod goal;
 mod lock;
-mod promise;
-mod tools;
-mod check;
-mod damage;
-mod events;
-mod unknown;
+mod lease;
 
 pub use attr::*;
-pub use check::*;
-pub use damage::*;
-pub use events::*;
 pub use files::*;
 pub use flags::InodeFlags;
-pub use flight::*;
-pub use goal::*;
-pub use load::*;
+pub use lease::*;
 pub use lock::*;
 pub use name::Name;
 pub use names::*;
-pub use promise::*;
-pub use scrub::*;
 pub use session::*;
-pub use tools::*;
-pub use unknown::*;
+
+// Release 0.2.0 had the operator's messages here.
+#[doc(hidden)]
+pub use crate::admin::*;
 
 use serde::{Deserialize, Serialize};
 

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use zerocopy::byteorder::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use crate::admin::Goal;
 use crate::ids::SizeEpoch;
-use crate::meta::Goal;
 use crate::units::ChunkSize;
 
 /// Most bytes of a path that a replica keeps: what is left of its header's sector.
@@ -42,7 +42,7 @@ pub struct NotedGoals {
     pub dir: Goal,
 }
 
-/// Bits that each of the four numbers takes: up to [`GOAL_MAX`](crate::meta::GOAL_MAX), and 0 for none.
+/// Bits that each of the four numbers takes: up to [`GOAL_MAX`](crate::admin::GOAL_MAX), and 0 for none.
 const NUMBER_BITS: u32 = 5;
 
 impl NotedGoals {

@@ -379,7 +379,7 @@ mod tests {
 
     #[test]
     fn goals_of_the_file_lie_above_the_flags() {
-        let goal = |goal, max| dfs_proto::meta::Goal { goal: Some(goal), max: Some(max) };
+        let goal = |goal, max| dfs_proto::admin::Goal { goal: Some(goal), max: Some(max) };
         let goals = NotedGoals { file: goal(2, 3), dir: goal(15, 16) };
         let note = sample().note.map(|note| FileNote { goals, ..note });
         let header = Header { note, ..sample() };

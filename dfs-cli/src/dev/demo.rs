@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use dfs_proto::admin::{ChunkExplained, ExplainChunk, Goal, Policy, SetGoal, ShowGoal};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{ChunkExplained, ExplainChunk, Goal, Policy, SetGoal, ShowGoal};
 use dfs_proto::units::ChunkIndex;
 use dfs_proto::words::printable;
 use tokio::signal::unix::{SignalKind, signal};

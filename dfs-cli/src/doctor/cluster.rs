@@ -1,7 +1,7 @@
 //! What the master says of itself and of its servers.
 
+use dfs_proto::admin::{ClusterReport, ClusterStatus, ServerList, ServerReports};
 use dfs_proto::ids::ClusterId;
-use dfs_proto::meta::{ClusterReport, ClusterStatus, ServerList, ServerReports};
 
 use super::{Findings, network};
 use crate::connect::Target;

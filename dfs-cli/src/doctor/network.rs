@@ -2,10 +2,10 @@
 
 use std::thread;
 
+use dfs_proto::admin::ServerReport;
 use dfs_proto::conn::CallError;
 use dfs_proto::control::{PROBES_MAX, ProbePeers};
 use dfs_proto::ids::{BootId, ClusterId};
-use dfs_proto::meta::ServerReport;
 use dfs_proto::status::Status;
 
 use super::Findings;

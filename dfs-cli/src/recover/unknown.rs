@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use dfs_proto::admin::{ClusterStatus, DeleteUnknown, ListUnknown, ServerList, UNKNOWN_BATCH, UnknownChunk};
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::{ClusterStatus, DeleteUnknown, ListUnknown, ServerList, UNKNOWN_BATCH, UnknownChunk};
 use dfs_proto::words::printable;
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use dfs_proto::meta::{DrainServer, ServerList, ServerReport, ServerStake};
+use dfs_proto::admin::{DrainServer, ServerList, ServerReport, ServerStake};
 use dfs_proto::words::printable;
 
 use super::LOOK_EVERY;

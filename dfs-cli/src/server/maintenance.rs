@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use dfs_proto::meta::{MaintainServer, OrderReport, ServerList, ServerReport};
+use dfs_proto::admin::{MaintainServer, OrderReport, ServerList, ServerReport};
 use dfs_proto::words::printable;
 
 use super::{LOOK_EVERY, find};

@@ -1,6 +1,6 @@
 //! What needs a person, in words: from the same reports as everything else on the port.
 
-use dfs_proto::meta::{ClusterReport, ServerReport, ServerReports, SessionReports};
+use dfs_proto::admin::{ClusterReport, ServerReport, ServerReports, SessionReports};
 use dfs_proto::words::printable;
 use serde::Serialize;
 
@@ -162,11 +162,12 @@ fn of_server(server: &ServerReport, say: &mut impl FnMut(Level, String, &str)) {
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::admin::{SessionReport, Traffic};
     use dfs_proto::control::DiskReport;
     use dfs_proto::ids::{
         ClusterId, DiskId, Generation, LogIndex, OsBootId, ServerId, ServerNum, SessionId, Term,
     };
-    use dfs_proto::meta::{ServerAddr, SessionReport, Traffic};
+    use dfs_proto::meta::ServerAddr;
     use dfs_proto::units::{ChunkSize, MasterMs};
 
     use super::*;

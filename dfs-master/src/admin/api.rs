@@ -12,10 +12,10 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use dfs_admin::Inside;
-use dfs_proto::ids::Ino;
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     ChunkChanges, ClusterStatus, Damaged, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
 };
+use dfs_proto::ids::Ino;
 use dfs_proto::request::Request;
 use serde::{Deserialize, Serialize};
 

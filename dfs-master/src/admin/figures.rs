@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use dfs_admin::{Figures, Page, number, op_name, state};
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     ClusterReport, ClusterStatus, Policy, PolicyReport, ServerList, ServerReport, ServerReports, SessionList,
     SessionReports,
 };

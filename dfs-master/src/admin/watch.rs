@@ -15,11 +15,11 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use dfs_admin::Tally;
-use dfs_proto::ids::ChunkId;
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     ChangeReport, ChunkChanges, ChunkHeatShown, ClusterReport, ClusterStatus, EventList, Events, Heat,
     HeatShown, Policy, PolicyReport, ServerList, ServerReports, SessionList, SessionReports,
 };
+use dfs_proto::ids::ChunkId;
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio_stream::StreamExt;

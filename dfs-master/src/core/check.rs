@@ -19,8 +19,8 @@ mod replicas;
 #[cfg(test)]
 mod tests;
 
+use dfs_proto::admin::{Finding, FindingKind, Looked};
 use dfs_proto::ids::LogIndex;
-use dfs_proto::meta::{Finding, FindingKind, Looked};
 
 use super::state::State;
 use book::Book;

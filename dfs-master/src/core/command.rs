@@ -3,11 +3,12 @@
 //! A command carries everything that its effect depends on, so applying the same log gives the same
 //! state. Variants and fields are only ever appended; `tests/fixtures/record.v1` pins the bytes.
 
+use dfs_proto::admin::ClusterEvent;
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, OpenNum, OsBootId, RequestId,
     ServerNum, SessionId,
 };
-use dfs_proto::meta::{Attr, ClusterEvent, Removed, Renamed};
+use dfs_proto::meta::{Attr, Removed, Renamed};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::{
+    Damaged, DamagedChunk, DamagedPart, DamagedReplica, ExamineChunk, RepairChunk, RepairWay, ReplicaFault,
+};
 use dfs_proto::control::{Examine, Examined, FenceAnswer, ServerEvent};
 use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, ServerNum, SessionId};
-use dfs_proto::meta::{
-    Damaged, DamagedChunk, DamagedPart, DamagedReplica, Done, ExamineChunk, RepairChunk, RepairWay,
-    ReplicaFault,
-};
+use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 

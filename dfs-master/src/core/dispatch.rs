@@ -12,9 +12,11 @@ mod sessions;
 mod suspect;
 mod tools;
 
+use dfs_proto::admin;
+use dfs_proto::admin::OrderReport;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, RequestId, SessionId};
-use dfs_proto::meta::{self, Done, OrderReport};
+use dfs_proto::meta::{self, Done};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -60,7 +62,7 @@ pub(super) enum Then {
     /// An order about a server, which means this for chunks.
     Ordered(Caller, Vec<String>),
     /// Goals are set: what that came to.
-    Goal(Caller, Box<meta::GoalSet>),
+    Goal(Caller, Box<admin::GoalSet>),
     Register(Box<Registration>),
     Promote(Promotion),
     /// The next step of a truncation.

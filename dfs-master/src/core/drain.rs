@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use dfs_proto::admin::{DrainServer, OrderReport, ServerStake};
 use dfs_proto::ids::ServerNum;
-use dfs_proto::meta::{DrainServer, OrderReport, ServerStake};
 use dfs_proto::status::Status;
 
 use super::Core;

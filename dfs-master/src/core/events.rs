@@ -10,8 +10,8 @@ mod servers;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use dfs_proto::admin::{ClusterEvent, EVENTS_MAX, EventList, Events, Severity};
 use dfs_proto::ids::ServerNum;
-use dfs_proto::meta::{ClusterEvent, EVENTS_MAX, EventList, Events, Severity};
 use dfs_proto::words::printable;
 
 use super::Core;

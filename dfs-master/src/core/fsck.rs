@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::admin::{FINDINGS_MAX, Finding, FindingKind, Fsck, FsckHeld, FsckPart, FsckServer};
 use dfs_proto::control::{Holdings, Look};
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::{FINDINGS_MAX, Finding, FindingKind, Fsck, FsckHeld, FsckPart, FsckServer};
 use dfs_proto::status::Status;
 
 use super::Core;

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::{GOAL_BATCH, GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, ShowGoal};
 use dfs_proto::ids::{ChunkId, Ino};
-use dfs_proto::meta::{GOAL_BATCH, GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, ShowGoal};
 use dfs_proto::status::Status;
 use serde_bytes::ByteBuf;
 

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::{Recover, RecoverReport, ServerAhead, Severity};
 use dfs_proto::control::Register;
 use dfs_proto::ids::{Generation, GrantId, Ino, LogIndex, ServerId, ServerNum, SessionId};
-use dfs_proto::meta::{Grant, GrantKind, Opened, Recover, RecoverReport, ServerAhead, Severity};
+use dfs_proto::meta::{Grant, GrantKind, Opened};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::admin::{MaintainServer, Maintained, OrderReport, ServerStake, Severity};
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::{MaintainServer, Maintained, OrderReport, ServerStake, Severity};
 use dfs_proto::status::Status;
 use dfs_proto::units::{Micros, Timespec};
 

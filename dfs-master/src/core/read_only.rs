@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::ReplicaFault;
 use dfs_proto::ids::{BootId, ChunkId, ServerNum};
-use dfs_proto::meta::{FailedPlace, ReplicaFault};
+use dfs_proto::meta::FailedPlace;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 

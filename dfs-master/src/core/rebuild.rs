@@ -15,9 +15,9 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::Finding;
 use dfs_proto::ids::{ChunkId, ClusterId, Generation, Ino, LogIndex, ServerId, ServerNum, Term};
 use dfs_proto::listing::{ListedDisk, ListedReplica, ListedUnfit};
-use dfs_proto::meta::Finding;
 use dfs_proto::units::{ChunkSize, Timespec};
 
 use super::chunks::MEMBERS_MAX;

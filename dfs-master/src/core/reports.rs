@@ -1,10 +1,10 @@
 //! The master's own view of itself, for people and tools. It changes nothing.
 
-use dfs_proto::ids::{Ino, LogIndex, ServerNum};
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     ChunkReport, ClusterReport, FileReport, LogCopy, ReplicaReport, ServerReport, ServerReports,
     SessionReport, SessionReports, Traffic,
 };
+use dfs_proto::ids::{Ino, LogIndex, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use dfs_proto::admin::ServerStake;
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::ServerStake;
 use dfs_proto::units::{BLOCK_SIZE, Micros};
 
 use super::Core;

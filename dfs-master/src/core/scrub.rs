@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::{ScrubReports, ScrubStarted, ServerScrub};
 use dfs_proto::control::StartScrub;
 use dfs_proto::ids::ServerNum;
-use dfs_proto::meta::{Done, ScrubReports, ScrubStarted, ServerScrub};
+use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
 
 use super::Core;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::Severity;
 use dfs_proto::ids::{Ino, Term};
-use dfs_proto::meta::Severity;
 
 use super::Core;
 use super::command::{Command, Record};

@@ -8,8 +8,8 @@ mod trail;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use dfs_proto::admin::ClusterEvent;
 use dfs_proto::ids::{ChunkId, ClusterId, Generation, Ino, LogIndex, ServerNum};
-use dfs_proto::meta::ClusterEvent;
 use dfs_proto::units::{ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
 

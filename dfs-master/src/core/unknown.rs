@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::control::ReplicaInfo;
-use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     DeleteUnknown, ListUnknown, OrderReport, Severity, UNKNOWN_BATCH, UnknownChunk, UnknownChunks,
 };
+use dfs_proto::control::ReplicaInfo;
+use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
 use dfs_proto::status::Status;
 
 use super::Core;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_proto::admin::{DaemonOps, InFlight, Ops, OpsReport};
 use dfs_proto::conn::{Conn, PeerSaid, Responder, Role, in_flight};
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::meta::{DaemonOps, InFlight, Ops, OpsReport};
 use dfs_proto::status::Status;
 use tokio::task::JoinSet;
 

@@ -1,8 +1,8 @@
 //! A line, field by field. What is left out of one is as it was in the lines before it, but for reads and writes, which are
 //! then none.
 
+use dfs_proto::admin::Policy;
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
-use dfs_proto::meta::Policy;
 use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::Policy;
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::Policy;
 use serde::Serialize;
 
 use super::Tracked;

@@ -1,9 +1,10 @@
 //! Space evens out: from an empty server that joins to the last replica that moves.
 
+use dfs_proto::admin::{ExplainChunk, Policy};
 use dfs_proto::conn::Role;
 use dfs_proto::control::ChunkHeat;
 use dfs_proto::ids::{ChunkId, Handle, ServerNum};
-use dfs_proto::meta::{ExplainChunk, Policy, Release};
+use dfs_proto::meta::Release;
 
 use crate::cluster::{Client, Cluster, RW};
 

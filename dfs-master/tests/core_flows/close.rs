@@ -2,9 +2,10 @@
 
 use dfs_master::core::After;
 use dfs_master::core::namespace::NamespaceReader;
+use dfs_proto::admin::{ClusterStatus, ServerList};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkVersion, Handle, OpenNum, ServerNum};
-use dfs_proto::meta::{Attr, ChunkPlace, ClusterStatus, Commit, MapRead, MapWrite, Release, ServerList};
+use dfs_proto::meta::{Attr, ChunkPlace, Commit, MapRead, MapWrite, Release};
 use dfs_proto::units::ChunkIndex;
 
 use crate::cluster::{Client, Cluster, RW, commit, set_size};

@@ -2,13 +2,13 @@
 //! usable again, with the old replicas kept.
 
 use dfs_master::core::ConnId;
+use dfs_proto::admin::{
+    Damaged, DamagedChunk, DamagedPart, ExamineChunk, RepairChunk, RepairWay, ReplicaFault,
+};
 use dfs_proto::conn::Role;
 use dfs_proto::control::{ReportTrouble, Settle};
 use dfs_proto::ids::{ChunkId, ChunkVersion, Handle, Seq, ServerNum};
-use dfs_proto::meta::{
-    Attr, ChunkPlace, Damaged, DamagedChunk, DamagedPart, ExamineChunk, MapRead, RepairChunk, RepairWay,
-    ReplicaFault,
-};
+use dfs_proto::meta::{Attr, ChunkPlace, MapRead};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 

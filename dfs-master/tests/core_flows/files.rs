@@ -1,9 +1,9 @@
 //! Files: opening, mapping, committing.
 
+use dfs_proto::admin::FileInfo;
 use dfs_proto::ids::{Handle, Ino, LogIndex};
 use dfs_proto::meta::{
-    Access, Commit, CommitSet, Create, Creds, FileInfo, GrantBack, GrantKind, MapRead, Open, Release,
-    SetTime, Statfs,
+    Access, Commit, CommitSet, Create, Creds, GrantBack, GrantKind, MapRead, Open, Release, SetTime, Statfs,
 };
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
@@ -264,10 +264,10 @@ fn reports_tell_what_is_there() {
     assert_eq!(report.chunks[0].chunk, place.chunk());
     assert!(report.chunks[0].members.iter().all(|member| member.up));
     cluster.run(3000);
-    let status = cluster.ask(client.conn, &dfs_proto::meta::ClusterStatus {}).unwrap();
+    let status = cluster.ask(client.conn, &dfs_proto::admin::ClusterStatus {}).unwrap();
     assert_eq!((status.servers_up, status.servers_known, status.chunks), (3, 3, 1));
     assert_eq!((status.chunks_below_goal, status.chunks_unavailable), (0, 0));
-    let servers = cluster.ask(client.conn, &dfs_proto::meta::ServerList {}).unwrap();
+    let servers = cluster.ask(client.conn, &dfs_proto::admin::ServerList {}).unwrap();
     assert_eq!(servers.servers.iter().map(|server| server.replicas).sum::<u64>(), 3);
     let stats = cluster.ask(client.conn, &Statfs {}).unwrap();
     assert_eq!(stats.free_bytes, 1 << 39);
@@ -280,7 +280,7 @@ fn status_tells_of_a_dead_servers_replicas_before_its_lease_is_over() {
     let (_, place) = cluster.written_file(client, "f");
     cluster.written_file(client, "g");
     let told = |cluster: &mut Cluster| {
-        let status = cluster.ask(client.conn, &dfs_proto::meta::ClusterStatus {}).unwrap();
+        let status = cluster.ask(client.conn, &dfs_proto::admin::ClusterStatus {}).unwrap();
         (status.servers_up, status.replicas_away)
     };
     assert_eq!(told(&mut cluster), (3, 0));

@@ -11,11 +11,11 @@ use dfs_master::core::ops;
 use dfs_master::core::policy::Thresholds;
 use dfs_master::core::servers::ServerInfo;
 use dfs_master::core::state::Mark;
+use dfs_proto::admin::{ClusterEvent, Goal, Severity};
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, OpenNum, OsBootId,
     RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
 };
-use dfs_proto::meta::{ClusterEvent, Goal, Severity};
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 
 fn set_while_making(now: Timespec, by: dfs_master::core::namespace::Caller) -> ops::Setattr {

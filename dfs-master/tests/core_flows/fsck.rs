@@ -1,9 +1,9 @@
 //! What `dfs fsck` is told: of the state in slices, while it goes on changing; of servers, part by part.
 
 use dfs_master::core::ConnId;
+use dfs_proto::admin::{Finding, FindingKind, Fsck, FsckHeld, FsckPart, FsckServer};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Generation, LogIndex, ServerNum};
-use dfs_proto::meta::{Finding, FindingKind, Fsck, FsckHeld, FsckPart, FsckServer};
 use dfs_proto::status::Status;
 
 use crate::cluster::{Client, Cluster};

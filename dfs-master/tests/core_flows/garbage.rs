@@ -1,10 +1,11 @@
 //! What goes away, and when.
 
+use dfs_proto::admin::ClusterStatus;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum};
 use dfs_proto::meta::{
-    Attr, ChunkPlace, CloseSession, ClusterStatus, Commit, Creds, Getattr, OpenClaim, Release, Removed,
-    ResumeSession, Unlink,
+    Attr, ChunkPlace, CloseSession, Commit, Creds, Getattr, OpenClaim, Release, Removed, ResumeSession,
+    Unlink,
 };
 use dfs_proto::status::Status;
 

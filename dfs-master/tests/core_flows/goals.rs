@@ -1,11 +1,11 @@
 //! Goals of files and directories: who begins with which, and replicas that follow when one is raised or lowered.
 
+use dfs_proto::admin::{
+    ClusterStatus, DrainServer, ExplainChunk, GOAL_BATCH, Goal, GoalReport, GoalSet, SetGoal, ShowGoal,
+};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum};
-use dfs_proto::meta::{
-    Attr, ChunkPlace, ClusterStatus, Create, Creds, DrainServer, ExplainChunk, GOAL_BATCH, Goal, GoalReport,
-    GoalSet, Mkdir, Mknod, Release, SetGoal, ShowGoal,
-};
+use dfs_proto::meta::{Attr, ChunkPlace, Create, Creds, Mkdir, Mknod, Release};
 use dfs_proto::note::NotedGoals;
 use dfs_proto::status::Status;
 
@@ -76,7 +76,7 @@ fn run_filling(cluster: &mut Cluster, ms: u64, chunk: ChunkId, least: usize) {
     }
 }
 
-fn explained(cluster: &mut Cluster, chunk: ChunkId) -> dfs_proto::meta::ChunkExplained {
+fn explained(cluster: &mut Cluster, chunk: ChunkId) -> dfs_proto::admin::ChunkExplained {
     let tool = cluster.connect(Role::Tool);
     cluster.ask(tool, &ExplainChunk::Chunk(chunk)).unwrap()
 }

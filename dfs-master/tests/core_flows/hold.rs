@@ -1,9 +1,10 @@
 //! A master that was started from an old copy of its log, and what mounts and servers do meanwhile.
 
 use dfs_master::core::Input;
+use dfs_proto::admin::Recover;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{LogIndex, SessionId, Term};
-use dfs_proto::meta::{Getattr, Recover, ResumeSession};
+use dfs_proto::meta::{Getattr, ResumeSession};
 use dfs_proto::status::Status;
 
 use crate::cluster::{Cluster, resume_of};

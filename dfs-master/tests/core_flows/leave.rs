@@ -1,9 +1,10 @@
 //! Members that leave while reads and writes go on.
 
 use dfs_master::core::Input;
+use dfs_proto::admin::{ClusterStatus, DrainServer, ServerList, ServerReport};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, ConfigNum, Ino, ServerNum};
-use dfs_proto::meta::{ChunkPlace, ClusterStatus, DrainServer, MapRead, MapWrite, ServerList, ServerReport};
+use dfs_proto::meta::{ChunkPlace, MapRead, MapWrite};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 

@@ -1,10 +1,11 @@
 //! A master that takes over in the middle of a change of replicas ends it: no chunk is below its goal meanwhile, and none
 //! keeps a replica that nobody needs. By default what is cold waits for ten minutes; nothing here may.
 
+use dfs_proto::admin::{Goal, Policy, SetGoal};
 use dfs_proto::conn::Role;
 use dfs_proto::control::ChunkHeat;
 use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum};
-use dfs_proto::meta::{Goal, Policy, Release, SetGoal};
+use dfs_proto::meta::Release;
 
 use crate::cluster::{Client, Cluster, RW};
 use crate::load::{hot, numbers, set};

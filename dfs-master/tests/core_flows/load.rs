@@ -1,11 +1,10 @@
 //! Replicas follow the load: from what heartbeats say to the copies that are made, and back.
 
+use dfs_proto::admin::{ChunkExplained, DrainServer, ExplainChunk, Heat, Policy, PolicyReport};
 use dfs_proto::conn::Role;
 use dfs_proto::control::{ChunkHeat, HeatDetail, ServerLoad};
 use dfs_proto::ids::{ChunkId, Handle, ServerNum};
-use dfs_proto::meta::{
-    Attr, ChunkExplained, DrainServer, ExplainChunk, Heat, LocationsChanged, Policy, PolicyReport, Release,
-};
+use dfs_proto::meta::{Attr, LocationsChanged, Release};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 

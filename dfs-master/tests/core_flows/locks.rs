@@ -1,11 +1,12 @@
 //! Locks over the wire: who is called, what ends with a session, and what comes back after a restart.
 
+use dfs_proto::admin::SessionList;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::locks::{LockClass, LockKind, Range};
 use dfs_proto::meta::{
     CancelLock, CloseSession, GrantBack, GrantKind, LockClaim, LockGiven, LockSet, OpenClaim, Release,
-    ResumeSession, SessionList, SetLock,
+    ResumeSession, SetLock,
 };
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;

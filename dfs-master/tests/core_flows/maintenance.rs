@@ -1,10 +1,9 @@
 //! Servers that are away for a while on purpose.
 
+use dfs_proto::admin::{DrainServer, MaintainServer, OrderReport, ServerList, ServerReport};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Handle, ServerNum};
-use dfs_proto::meta::{
-    ChunkPlace, DrainServer, MaintainServer, OrderReport, Release, ServerList, ServerReport,
-};
+use dfs_proto::meta::{ChunkPlace, Release};
 use dfs_proto::status::Status;
 
 use crate::cluster::{Client, Cluster};

@@ -1,8 +1,8 @@
 //! Disks that come back from an older image: what they hold never takes the place of what was synced since.
 
+use dfs_proto::admin::{Damaged, RepairChunk, RepairWay, ReplicaFault};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, ServerNum};
-use dfs_proto::meta::{Damaged, RepairChunk, RepairWay, ReplicaFault};
 
 use crate::cluster::Cluster;
 

@@ -1,9 +1,9 @@
 //! The event log, server removal and replacement, and the deletion of unknown replicas.
 
 use dfs_master::core::ConnId;
+use dfs_proto::admin::{ClusterStatus, DeleteUnknown, EVENTS_MAX, Events, Policy, RemoveServer, ServerList};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
-use dfs_proto::meta::{ClusterStatus, DeleteUnknown, EVENTS_MAX, Events, Policy, RemoveServer, ServerList};
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 

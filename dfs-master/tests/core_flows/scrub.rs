@@ -1,9 +1,10 @@
 //! What servers say of damaged blocks, and what the master makes of it.
 
+use dfs_proto::admin::{ClusterStatus, ScrubNow, ScrubStatus};
 use dfs_proto::conn::Role;
 use dfs_proto::control::{DiskScrub, ReportTrouble, ScrubReport};
 use dfs_proto::ids::{ChunkVersion, ServerNum};
-use dfs_proto::meta::{ClusterStatus, ScrubNow, ScrubStatus, SuspectReport, Suspicion};
+use dfs_proto::meta::{SuspectReport, Suspicion};
 use dfs_proto::status::Status;
 
 use crate::cluster::Cluster;

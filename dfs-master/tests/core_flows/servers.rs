@@ -2,6 +2,7 @@
 
 use dfs_master::core::Input;
 use dfs_master::core::chunks::ChunkMeta;
+use dfs_proto::admin::{ClusterStatus, Recover};
 use dfs_proto::conn::Role;
 use dfs_proto::control::{CopyReport, GracefulStop, Heartbeat, ScrubReport, ServerLoad};
 use dfs_proto::ids::{
@@ -9,8 +10,8 @@ use dfs_proto::ids::{
     ServerNum,
 };
 use dfs_proto::meta::{
-    Access, Attr, ClusterStatus, Commit, Creds, GetServers, Getattr, GrantKind, KeepAlive, MapRead, MapWrite,
-    Mkdir, Open, OpenSession, Recover,
+    Access, Attr, Commit, Creds, GetServers, Getattr, GrantKind, KeepAlive, MapRead, MapWrite, Mkdir, Open,
+    OpenSession,
 };
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Micros};

@@ -2,11 +2,12 @@
 
 use dfs_master::core::sessions::KEPT_MAX;
 use dfs_master::core::{After, Input};
+use dfs_proto::admin::{EvictSession, SessionList};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{Handle, Ino, LogIndex, OsBootId, SessionId, Term};
 use dfs_proto::meta::{
-    Attr, CloseSession, Commit, Creds, EvictSession, Getattr, GrantKind, KeepAlive, Lookup, MadeDir, Mkdir,
-    Open, OpenClaim, OpenSession, Opened, Release, Removed, ResumeSession, SessionList, Unlink,
+    Attr, CloseSession, Commit, Creds, Getattr, GrantKind, KeepAlive, Lookup, MadeDir, Mkdir, Open,
+    OpenClaim, OpenSession, Opened, Release, Removed, ResumeSession, Unlink,
 };
 use dfs_proto::status::Status;
 

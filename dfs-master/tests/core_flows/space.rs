@@ -1,9 +1,10 @@
 //! Disks that are full: whom a chunk goes on without, and when a program is told that there is no room.
 
+use dfs_proto::admin::MaintainServer;
 use dfs_proto::conn::Role;
 use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::{ChunkVersion, ServerNum};
-use dfs_proto::meta::{ChunkPlace, FailedPlace, MaintainServer, MapWrite, SuspectReport, Suspicion};
+use dfs_proto::meta::{ChunkPlace, FailedPlace, MapWrite, SuspectReport, Suspicion};
 use dfs_proto::status::Status;
 
 use crate::cluster::{Client, Cluster};

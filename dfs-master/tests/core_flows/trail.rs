@@ -3,9 +3,10 @@
 use dfs_master::core::command::{Command, Record};
 use dfs_master::core::ops::NsCommand;
 use dfs_master::core::state::HASH_EVERY;
+use dfs_proto::admin::Recover;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Creds, MadeDir, Mkdir, Recover};
+use dfs_proto::meta::{Creds, MadeDir, Mkdir};
 use dfs_proto::status::Status;
 
 use crate::cluster::{Client, Cluster};

@@ -251,9 +251,9 @@ fn it_has_as_many_replicas_as_the_highest_goal_of_its_files() {
     let client = cluster.client();
     let (_, to, place) = shared(&mut cluster, client);
     assert_eq!(cluster.core.state().goal_of(&cluster.meta(place.chunk())), 2);
-    let goal = dfs_proto::meta::Goal { goal: Some(3), max: None };
+    let goal = dfs_proto::admin::Goal { goal: Some(3), max: None };
     let tool = cluster.connect(dfs_proto::conn::Role::Tool);
-    cluster.ask(tool, &dfs_proto::meta::SetGoal { ino: to.ino, goal, below: None }).unwrap();
+    cluster.ask(tool, &dfs_proto::admin::SetGoal { ino: to.ino, goal, below: None }).unwrap();
     assert_eq!(cluster.core.state().goal_of(&cluster.meta(place.chunk())), 3);
 }
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Inner, PeerAddr, PeerInfo, PeerSaid};
+use crate::admin::{Flight, Flights, InFlight, Side};
 use crate::ids::{ChunkId, Ino};
-use crate::meta::{Flight, Flights, InFlight, Side};
 use crate::request::Op;
 use crate::trace::Trace;
 

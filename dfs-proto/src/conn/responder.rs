@@ -2,11 +2,11 @@
 
 use tokio::time::Instant;
 
+use crate::admin::Side;
 use crate::conn::Conn;
 use crate::conn::flight::Entry;
 use crate::frame::{Frame, Outgoing};
 use crate::header::{CallId, Flags};
-use crate::meta::Side;
 use crate::request::Op;
 use crate::status::Status;
 

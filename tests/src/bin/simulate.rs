@@ -54,6 +54,8 @@ struct Sums {
     simulated_us: u64,
     copies: u64,
     copies_met: u64,
+    /// Combines the traces of all seeds. A change that keeps behaviour keeps it.
+    hash: u64,
     failed: Vec<u64>,
 }
 
@@ -67,6 +69,7 @@ impl Sums {
         self.simulated_us += outcome.simulated_us;
         self.copies += outcome.copies;
         self.copies_met += outcome.copies_met;
+        self.hash = self.hash.rotate_left(1) ^ outcome.hash;
         if !outcome.violations.is_empty() {
             self.failed.push(outcome.seed);
         }
@@ -110,7 +113,7 @@ fn main() -> ExitCode {
     let took = started.elapsed().as_secs_f64().max(0.001);
     println!(
         "seeds {} faults {} power-cuts {} operations {} events {} simulated-s {} raises {} reads-meanwhile {} \
-         violations {} seeds/s {:.1}",
+         hash {:016x} violations {} seeds/s {:.1}",
         sums.seeds,
         sums.faults.values().sum::<u64>(),
         sums.power_cuts,
@@ -119,6 +122,7 @@ fn main() -> ExitCode {
         sums.simulated_us / 1_000_000,
         sums.copies,
         sums.copies_met,
+        sums.hash,
         sums.failed.len(),
         std::time::Duration::from_secs(sums.seeds).as_secs_f64() / took,
     );

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use dfs_client::net::{LinkId, Net, NetError};
 use dfs_disk::sim::Rng;
-use dfs_proto::conn::Role;
-use dfs_proto::ids::{ChunkId, Ino, ServerNum};
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     DeleteUnknown, DrainServer, EvictSession, Goal, ListUnknown, MaintainServer, Policy, RemoveServer,
     ServerList, SessionList, SessionReports, SetGoal,
 };
+use dfs_proto::conn::Role;
+use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::request::Request;
 use tokio::sync::mpsc;
 

@@ -2,8 +2,8 @@
 //! each chunk on one member at most. A scrub and the last reading have to find and mend them all.
 
 use dfs_chunkserver::store::Scrubbed;
+use dfs_proto::admin::{ChunkReport, FileReport};
 use dfs_proto::ids::ChunkId;
-use dfs_proto::meta::{ChunkReport, FileReport};
 
 use super::fabric::Node;
 use super::world::World;

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use dfs_client::Client;
 use dfs_client::net::{LinkId, Net, NetError};
 use dfs_disk::sim::Rng;
-use dfs_proto::checksum::digest_of;
-use dfs_proto::conn::Role;
-use dfs_proto::ids::{ChunkId, Ino, ServerNum};
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     ChunkReport, ClusterReport, ClusterStatus, FileInfo, FileReport, Finding, FindingKind, Fsck, FsckServer,
     ScrubNow, ScrubStatus, ServerList, ServerScrub,
 };
+use dfs_proto::checksum::digest_of;
+use dfs_proto::conn::Role;
+use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use tokio::sync::mpsc;
 
 use super::Shared;

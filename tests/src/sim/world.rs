@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use dfs_disk::sim::SimDisk;
 use dfs_master::core::{CoreConfig, MetadataSync};
+use dfs_proto::admin::ClusterReport;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ClusterId, Ino, LogIndex, OsBootId, ServerNum};
-use dfs_proto::meta::ClusterReport;
 use tokio::sync::oneshot;
 
 use super::client::ClientNode;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::{Finding, FindingKind, GOAL_MAX, Looked};
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
-use dfs_proto::meta::{Finding, FindingKind, GOAL_MAX, Looked};
 
 use crate::core::namespace::Namespace;
 use crate::core::table::CowTable;

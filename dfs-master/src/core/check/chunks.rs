@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpenNum, ServerNum};
-use dfs_proto::meta::FindingKind;
 
 use super::book::Book;
 use crate::core::chunks::{ChunkMeta, ChunkState, MEMBERS_MAX};

@@ -1,7 +1,8 @@
 //! Every inode against what names it, and against the tables that hold the rest of it.
 
+use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::{ChunkId, Ino};
-use dfs_proto::meta::{FileKind, FindingKind};
+use dfs_proto::meta::FileKind;
 use dfs_proto::units::ChunkIndex;
 
 use super::book::{Book, Seen};

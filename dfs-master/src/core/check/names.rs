@@ -1,7 +1,8 @@
 //! Directories' entries: each names an inode that is there and of its kind, and is found by its name.
 
+use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{FileKind, FindingKind};
+use dfs_proto::meta::FileKind;
 
 use super::book::Book;
 use crate::core::namespace::{Directory, NameEntry, check_name};

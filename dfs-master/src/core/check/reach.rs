@@ -1,8 +1,8 @@
 //! Every directory that has a name is reached from the root, and none from itself: from each one the way up
 //! is followed to what is known already.
 
+use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::FindingKind;
 
 use super::book::{Book, Reached};
 use crate::core::state::State;

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::{Finding, FindingKind};
 use dfs_proto::control::{HeldReplica, HeldState};
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::{Finding, FindingKind};
 
 use crate::core::chunks::ChunkMeta;
 use crate::core::state::State;

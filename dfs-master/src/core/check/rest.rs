@@ -1,7 +1,7 @@
 //! What is small, and what needs all the rest: the cluster's own record, sessions, servers, and the counters.
 
+use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::{Ino, ServerNum};
-use dfs_proto::meta::FindingKind;
 
 use super::book::Book;
 use crate::core::chunks::MEMBERS_MAX;

@@ -1,8 +1,9 @@
 //! The tables beside the inodes: chunk lists, link targets, attributes, goals, orphans, truncations under way. What
 //! is in them has an inode that says so.
 
+use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{FileKind, FindingKind};
+use dfs_proto::meta::FileKind;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
 
 use super::book::Book;

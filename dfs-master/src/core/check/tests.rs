@@ -3,10 +3,10 @@
 mod plants;
 mod replicas;
 
+use dfs_proto::admin::{Finding, FindingKind};
 use dfs_proto::ids::{
     BootId, ChunkId, ClusterId, Generation, Ino, LogIndex, OsBootId, RequestId, ServerId, ServerNum,
 };
-use dfs_proto::meta::{Finding, FindingKind};
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 
 use super::Checker;

@@ -1,11 +1,12 @@
 //! A session's life: opened, taken up again, kept alive, closed, expired.
 
+use dfs_proto::admin::EvictSession;
 use dfs_proto::control::ServerEvent;
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, SessionId, Term};
 use dfs_proto::meta::Done;
 use dfs_proto::meta::{
-    Alive, CloseSession, EvictSession, Grant, GrantBack, GrantKind, KeepAlive, OpenSession, Release,
-    ResumeSession, SessionOpened, SessionResumed,
+    Alive, CloseSession, Grant, GrantBack, GrantKind, KeepAlive, OpenSession, Release, ResumeSession,
+    SessionOpened, SessionResumed,
 };
 use dfs_proto::status::Status;
 

@@ -1,6 +1,6 @@
 //! What the operator's tools ask.
 
-use dfs_proto::meta::{FileInfo, ScrubNow};
+use dfs_proto::admin::{FileInfo, ScrubNow};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 

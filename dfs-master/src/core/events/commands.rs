@@ -1,10 +1,10 @@
 //! Events for administrative commands. Requests that only read are not recorded.
 
-use dfs_proto::ids::Ino;
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     DeleteUnknown, DrainServer, EvictSession, MaintainServer, OrderReport, Policy, Recover, RemoveServer,
     RepairChunk, RepairWay, ScrubNow, SetGoal, Severity,
 };
+use dfs_proto::ids::Ino;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;

@@ -1,6 +1,6 @@
 //! Events for the start and end of re-replication. One pair covers all chunks that are repaired together.
 
-use dfs_proto::meta::Severity;
+use dfs_proto::admin::Severity;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;

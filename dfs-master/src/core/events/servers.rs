@@ -1,7 +1,7 @@
 //! Events for chunk servers that join, fail, stop or return, and for failed disks.
 
+use dfs_proto::admin::Severity;
 use dfs_proto::ids::{BootId, ServerNum};
-use dfs_proto::meta::Severity;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;

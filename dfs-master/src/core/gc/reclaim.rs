@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::admin::DataUsage;
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
-use dfs_proto::meta::DataUsage;
 use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Micros};
 

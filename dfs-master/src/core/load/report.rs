@@ -1,10 +1,10 @@
 //! What tools are told of load, and tell the policy.
 
-use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::{
+use dfs_proto::admin::{
     ChangeReport, ChunkChange, ChunkChanges, ChunkExplained, ChunkHeatReport, ExplainChunk, ExplainedRates,
     Heat, HeatReport, Policy, PolicyReport,
 };
+use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 use serde_bytes::ByteBuf;

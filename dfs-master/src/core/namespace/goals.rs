@@ -3,8 +3,9 @@
 //!
 //! Invariant: no entry asks for nothing, and `asked` counts the entries of each goal.
 
+use dfs_proto::admin::{GOAL_MAX, Goal};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{FileKind, GOAL_MAX, Goal};
+use dfs_proto::meta::FileKind;
 
 use crate::core::table::CowTable;
 

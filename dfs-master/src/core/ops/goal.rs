@@ -1,7 +1,7 @@
 //! Gives files and directories a goal of their own, or takes it from them.
 
+use dfs_proto::admin::Goal;
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::Goal;
 use dfs_proto::status::Status;
 use serde::{Deserialize, Serialize};
 

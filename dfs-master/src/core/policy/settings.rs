@@ -1,6 +1,6 @@
 //! The options as an operator writes them, and back.
 
-use dfs_proto::meta::Policy;
+use dfs_proto::admin::Policy;
 
 use super::{CopyBudget, Threshold, Thresholds};
 

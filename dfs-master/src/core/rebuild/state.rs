@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::Goal;
 use dfs_proto::ids::{BootId, ChunkVersion, ClusterId, Ino, OsBootId, ServerId, ServerNum};
-use dfs_proto::meta::{FileKind, Goal};
+use dfs_proto::meta::FileKind;
 use dfs_proto::units::Timespec;
 
 use super::choose::Chunk;

@@ -1,9 +1,9 @@
 //! Headers in, namespace out.
 
+use dfs_proto::admin::Goal;
 use dfs_proto::checksum::Digest;
 use dfs_proto::ids::{ChunkVersion, ConfigNum, DiskId, OpenNum, Seq, SizeEpoch};
 use dfs_proto::listing::{ListedFile, Text};
-use dfs_proto::meta::Goal;
 use dfs_proto::note::NotedGoals;
 use dfs_proto::units::ChunkIndex;
 

@@ -4,8 +4,8 @@
 //! lease. The registry keeps the identity, so a server that returns is readmitted with its replicas. A mistaken
 //! replacement, such as a start on an unmounted disk, therefore costs only copies.
 
+use dfs_proto::admin::{OrderReport, RemoveServer, Severity};
 use dfs_proto::ids::ServerNum;
-use dfs_proto::meta::{OrderReport, RemoveServer, Severity};
 use dfs_proto::status::Status;
 
 use super::Server;

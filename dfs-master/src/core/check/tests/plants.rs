@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use dfs_proto::admin::{FindingKind, Goal};
 use dfs_proto::ids::{ChunkVersion, ConfigNum, Ino, LogIndex, OpenNum, ServerNum, SessionId, SizeEpoch};
-use dfs_proto::meta::{FileKind, FindingKind, Goal};
+use dfs_proto::meta::FileKind;
 use dfs_proto::units::{ChunkIndex, ChunkSize};
 
 use super::{Sample, chunk, findings, sample, server};

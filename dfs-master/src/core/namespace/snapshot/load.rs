@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
+use dfs_proto::admin::Goal;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
-use dfs_proto::meta::{FileKind, Goal};
+use dfs_proto::meta::FileKind;
 use dfs_proto::units::{ChunkIndex, ChunkSize};
 
 use super::super::varint::Reader;

@@ -1,4 +1,4 @@
-//! Chunks that no server can serve: which they are, and what an operator may decide about them.
+//! Lists unavailable chunks and carries the operator's decision about them.
 
 use serde::{Deserialize, Serialize};
 

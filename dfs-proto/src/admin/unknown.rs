@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::admin::OrderReport;
 use crate::ids::{ChunkId, Ino, ServerNum};
-use crate::meta::{OrderReport, request};
+use crate::meta::request;
 use crate::request::{Op, Request};
 use crate::units::ChunkIndex;
 

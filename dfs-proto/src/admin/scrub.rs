@@ -1,4 +1,4 @@
-//! What `dfs scrub` asks.
+//! Shows and starts scrubs.
 
 use serde::{Deserialize, Serialize};
 

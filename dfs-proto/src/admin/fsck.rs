@@ -1,4 +1,4 @@
-//! What `dfs fsck` asks, and the findings that it and `dfs-master check` print.
+//! The requests of `dfs fsck`, and the findings that it and `dfs-master check` print.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! What tools ask of the policy that makes the number of replicas follow the load, and tell it.
+//! Settings, load figures and explanations of load-adaptive replication.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! How many replicas files are to have, each its own number or the cluster's: set and shown by tools.
+//! Sets and shows the replication goals of files and directories.
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;

@@ -1,4 +1,4 @@
-//! What operators' tools ask.
+//! Cluster status, the server list, file information and commands for servers.
 
 use serde::{Deserialize, Serialize};
 

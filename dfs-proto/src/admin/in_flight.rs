@@ -1,4 +1,4 @@
-//! What is under way: asked of one process, and by operators' tools of the whole cluster.
+//! Requests in flight, in one process or in the whole cluster (`dfs ops`).
 
 use serde::{Deserialize, Serialize};
 

@@ -1,0 +1,26 @@
+//! Operator to master: status, policy, checks and administrative commands.
+//!
+//! These types are also the schema of `dfs --json` and `/api/v1`, so their field names are a released interface.
+//! [`InFlight`] is the exception to the direction: every process answers it.
+
+mod cluster;
+mod damage;
+mod events;
+mod fsck;
+mod goal;
+mod in_flight;
+mod policy;
+mod scrub;
+mod sessions;
+mod unknown;
+
+pub use cluster::*;
+pub use damage::*;
+pub use events::*;
+pub use fsck::*;
+pub use goal::*;
+pub use in_flight::*;
+pub use policy::*;
+pub use scrub::*;
+pub use sessions::*;
+pub use unknown::*;
