@@ -19,8 +19,8 @@ use super::servers::ServerInfo;
 use super::state::Mark;
 
 /// The first byte of every new record. All versions share one layout. Each adds commands or meanings that an older master
-/// would replay wrongly; `docs/on-disk-master.md` lists them.
-const VERSION: u8 = 3;
+/// would replay wrongly; `docs/design/on-disk-master.md` lists them.
+const VERSION: u8 = 4;
 
 /// One record of the log.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]

@@ -155,6 +155,11 @@ fn version_3_samples() -> Vec<Command> {
             min: "7req/s".parse().unwrap(),
             ..Thresholds::default()
         }),
+    ]
+}
+
+fn version_4_samples() -> Vec<Command> {
+    vec![
         Command::LogEvents {
             events: vec![ClusterEvent {
                 time_ms: 5,
@@ -173,12 +178,12 @@ fn version_3_samples() -> Vec<Command> {
 #[test]
 fn records_are_the_ones_of_the_fixture() {
     let mut now = String::new();
-    for (at, command) in samples().into_iter().chain(version_3_samples()).enumerate() {
+    for (at, command) in samples().into_iter().chain(version_3_samples()).chain(version_4_samples()).enumerate() {
         let origin =
             (at % 2 == 0).then_some(Origin { session: SessionId(4), rid: RequestId(10), done: RequestId(9) });
         let record = Record { origin, wall: Timespec { sec: 1_700_000_001, nsec: 6 }, command };
         let mut bytes = record.encode();
-        assert_eq!((bytes[0], Record::decode(&bytes).as_ref()), (3, Ok(&record)));
+        assert_eq!((bytes[0], Record::decode(&bytes).as_ref()), (4, Ok(&record)));
         // Version 1 differs only in this byte, and stays readable.
         bytes[0] = 1;
         assert_eq!(Record::decode(&bytes).as_ref(), Ok(&record));
