@@ -33,8 +33,8 @@ declare -A tests=(
 everywhere=(PiecesByChunk)
 layers=(
   "dfs-client --test client like_an_array"
-  "dfs-tests --test differential bytes_of_files_on_two_mounts"
-  "dfs-tests --test differential data_matches_ext4_at_defaults_on_two_mounts"
+  "dfs-tests --test clients bytes_of_files_on_two_mounts"
+  "dfs-tests --test clients data_matches_ext4_at_defaults_on_two_mounts"
 )
 mapfile -t all < <(sed -n '/mistakes! {$/,/^    }$/s/^        \([A-Z][A-Za-z]*\),$/\1/p' $source)
 what() { grep -B1 "^        $1,$" $source | sed -n 's|^ */// ||p'; }

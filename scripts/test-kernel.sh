@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the mounted tests of scripts/kernel/tests.txt under the oldest supported kernel, Debian 12's Linux 6.1, in qemu. Needs root.
-# Usage: scripts/test-kernel.sh [PROGRAM [FILTER...]]     With arguments, runs that line instead of the list.
+# Usage: scripts/test-kernel.sh [MODULE [FILTER...]]     With arguments, runs that line instead of the list.
 # DFS_BIN names the dfs programs; without it they are built.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -10,17 +10,19 @@ need_packages acl attr e2fsprogs fuse3 git jq libcap2-bin procps python3 xfsprog
 [ -n "${DFS_BIN:-}" ] || build_for_tests
 
 list=${*:-$(sed -E '/^(#|$)/d' scripts/kernel/tests.txt)}
-mapfile -t targets < <(awk '{ print "--test=" $1 }' <<<"$list" | sort -u)
-built=$(cargo test --workspace --locked --quiet --no-run --message-format=json-render-diagnostics "${targets[@]}")
 runs=()
-while read -r name filters; do
-  program=$(jq -ers --arg name "$name" '.[] | select(.target.name == $name and .target.kind == ["test"]) | .executable' <<<"$built")
+while read -r module filters; do
+  file=$(compgen -G "tests/tests/*/$module.rs") || die "there is no test module $module"
+  program=$(cargo test --workspace --locked --quiet --no-run --message-format=json-render-diagnostics \
+    --test "$(basename "${file%/*}")" | jq -ers '.[] | select(.target.kind == ["test"]) | .executable')
+  read -ra words <<<"$filters"
+  tests=$("$program" --list --format terse "${words[@]}" | sed -n "s/^\($module::.*\): test$/\1/p")
   # A renamed test must not drop out silently.
-  tests=$("$program" --list)
-  for filter in $filters; do
-    [[ $tests = *"${filter#--skip=}"* ]] || die "no test of $name matches $filter"
+  all=$("$program" --list | grep "^$module::")
+  for filter in "${words[@]}"; do
+    [[ $all = *"${filter#--skip=}"* ]] || die "no test of $module matches $filter"
   done
-  runs+=("$program" "$filters")
+  runs+=("$program" "${tests//$'\n'/ }")
 done <<<"$list"
 
 # A guest has one processor, so two guests take the lines in turn.

@@ -56,18 +56,26 @@ simulate() {
   [ $failed = 0 ] || die "the simulator found violations"
 }
 mounted() { scripts/posix.sh && scripts/databases.sh 6 && scripts/stress.sh; }
-# Each with the directory of its package. Those that start clusters come first: they take the longest.
+# Prints a line of arguments for run_program per job. Programs that start clusters take the longest, so they come first, with a job
+# for each module.
 test_programs() (
   set -o pipefail
   cargo test --workspace --locked --quiet --no-run --message-format=json-render-diagnostics |
     jq -r 'select(.profile.test? and .executable) | (.manifest_path | rtrimstr("/Cargo.toml")), .executable' |
-    paste - - | sort -r
+    paste - - | sort -r | while read -r dir program; do
+      if [ "${dir##*/}" = tests ] && [ -e "$dir/tests/$(basename "${program%-*}")/main.rs" ]; then
+        "$program" --list --format terse | cut -d: -f1 | sort -u | sed "s|^|$dir $program |"
+      else
+        echo "$dir $program all"
+      fi
+    done
 )
-# run_program DIR PROGRAM. Each test of real processes has a limit of its own; this one is for what was not thought of.
+# run_program DIR PROGRAM MODULE|all. Tests have their own timeouts; this one is a backstop.
 run_program() {
-  local name=${2##*/} out=$said/${2##*/}.out code=0
-  (cd "$1" && timeout --kill-after=10 1200 "$2" --quiet) >"$out" 2>&1 || code=$?
-  printf '%s\n%s\n' "${name%-*}" "$(grep '^test result' "$out" || echo "exit $code")"
+  local name=${2##*/}.$3 out=$said/${2##*/}.$3.out code=0 only=()
+  [ "$3" = all ] || only=(--exact $("$2" --list --format terse | grep "^$3:" | sed 's/: test$//'))
+  (cd "$1" && timeout --kill-after=10 1200 "$2" --quiet "${only[@]}") >"$out" 2>&1 || code=$?
+  printf '%s %s\n%s\n' "${name%-*}" "$3" "$(grep '^test result' "$out" || echo "exit $code")"
   [ $code = 0 ] || mv "$out" "$said/failed.$name"
 }
 export -f run_program
@@ -80,7 +88,7 @@ beside packages scripts/test-systemd.sh prepare
 beside simulated-clusters idly simulate
 beside posix-and-databases mounted
 say "tests"
-xargs -P "${LANES:-2}" -n 2 bash -c 'run_program "$@"' - <"$said/programs"
+xargs -P "${LANES:-2}" -n 3 bash -c 'run_program "$@"' - <"$said/programs"
 failed=$(compgen -G "$said/failed.*" || true)
 for program in $failed; do
   say "${program##*/failed.}"

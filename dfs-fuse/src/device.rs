@@ -69,7 +69,7 @@ impl Device {
     ///
     /// No message says just that. A store makes the file reach to the end of its bytes, of which there has to be one; but a byte
     /// would go over what a program may have put into that page. The kernel sets the size before it fetches the byte
-    /// (`fuse_notify_store`), so it is given one that can't be fetched. The test of that is in `tests/tests/coherence.rs`.
+    /// (`fuse_notify_store`), so it is given one that can't be fetched. The test of that is in `tests/tests/clients/coherence.rs`.
     pub(crate) fn raise_size(&self, number: u64, size: u64) -> io::Result<()> {
         let (offset, len, padding) = (size.saturating_sub(1), 1_u32, [0; 4]);
         let body = [&number.to_ne_bytes()[..], &offset.to_ne_bytes(), &len.to_ne_bytes(), &padding].concat();

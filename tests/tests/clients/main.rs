@@ -1,0 +1,7 @@
+//! Coherence between several clients.
+
+mod coherence;
+mod differential;
+mod locks;
+mod page_cache;
+mod races;

@@ -1,0 +1,8 @@
+//! Command lines, configuration, addresses and service integration.
+
+mod addresses;
+mod cli;
+mod daemons;
+mod master_options;
+mod mount_helper;
+mod service;

@@ -1,0 +1,15 @@
+//! Crashes, outages, full disks and corruption.
+
+mod close;
+mod crash;
+mod damage;
+mod failed_filesystem;
+mod full_disks;
+mod kills;
+mod matrix;
+mod outage;
+mod power;
+mod read_only;
+mod remount;
+mod scrub;
+mod sim;

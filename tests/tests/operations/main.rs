@@ -1,0 +1,11 @@
+//! Operator tasks, replication policy and monitoring.
+
+mod admin;
+mod doctor;
+mod drain;
+mod goals;
+mod load;
+mod maintenance;
+mod rebalance;
+mod routine;
+mod status_page;

@@ -1,0 +1,6 @@
+//! Backup, and recovery from a loss of metadata.
+
+mod backup;
+mod from_servers;
+mod hold;
+mod rebuild;
