@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Checks that the stored data and the commands of release 0.2.0 still work. Needs root and /dev/fuse. See docs/compatibility.md.
+# Checks that the stored data and the commands of release 0.2.0 still work. Needs root and /dev/fuse.
+# See docs/reference/compatibility.md.
 # DFS_BIN names the dfs programs; without it they are built.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"

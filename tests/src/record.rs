@@ -1,5 +1,5 @@
 //! One line of JSON for each run of a tool: when, of which commit, by which command, what was done and found. The tables of
-//! docs/reliability.md are made of such lines (`scripts/reliability.sh`).
+//! docs/evidence/reliability.md are made of such lines (`scripts/reliability.sh`).
 
 use std::fs::OpenOptions;
 use std::io::Write;

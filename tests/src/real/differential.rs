@@ -347,7 +347,7 @@ impl Programs {
         self.agree()
     }
 
-    /// A kernel that has a file open in a directory which another mount moved can't follow that within a rename: docs/semantics.md.
+    /// A kernel that has a file open in a directory which another mount moved can't follow that within a rename: docs/reference/semantics.md.
     /// Such a rename is done again after a look at the directory.
     fn perform_on(&self, mount: usize, step: &Step) -> Answer {
         let root = &self.mounts[mount];
@@ -407,7 +407,7 @@ impl Programs {
     fn agree_on(&mut self, path: &Path) -> anyhow::Result<()> {
         let mut there: Vec<usize> = (0..self.mounts.len()).collect();
         there.retain(|mount| self.away != Some(*mount));
-        // Last: another's look has it commit what it set, which moves the ctime: docs/semantics.md.
+        // Last: another's look has it commit what it set, which moves the ctime: docs/reference/semantics.md.
         let maker = self.maker(path);
         there.sort_by_key(|mount| Some(*mount) == maker);
         let said: Vec<Answer> = there.iter().map(|mount| whole(&self.mounts[*mount], path)).collect();

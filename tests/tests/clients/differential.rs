@@ -1,4 +1,4 @@
-//! Random steps on mounts of one cluster answer as a local directory does: a few thousand; `scripts/show/semantics-2.sh` does more.
+//! Compares a few thousand random calls on several mounts with a local directory. The `differential` program runs more.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 

@@ -1,5 +1,4 @@
-//! A few images that a power cut may leave; `scripts/show/replication-2.sh` looks at thousands. As root, with loop
-//! devices and FUSE.
+//! Recovery from a few crash images; `scripts/reliability.sh` checks thousands. Needs root, loop devices and FUSE.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 

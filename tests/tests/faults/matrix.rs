@@ -1,5 +1,5 @@
-//! The quickest rows of the matrix of real faults; `scripts/show/replication-2.sh` runs all. As root, with network
-//! namespaces, FUSE and nftables.
+//! The quickest rows of the fault matrix; `scripts/reliability.sh` runs all. Needs root, network namespaces, FUSE and
+//! nftables.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 

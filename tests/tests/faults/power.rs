@@ -1,5 +1,4 @@
-//! A few power cuts of a cluster on real filesystems; `scripts/show/replication-2.sh` does hundreds. As root, with
-//! loop devices.
+//! A few power cuts of a cluster on real filesystems; `scripts/reliability.sh` runs hundreds. Needs root and loop devices.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 

@@ -1,5 +1,4 @@
-//! What docs/operations.md says of disks, machines and mounts that are in trouble, done as it says, and what `dfs doctor`
-//! finds: with real processes.
+//! The documented procedures for failing disks, machines and mounts, and the findings of `dfs doctor`.
 //! spread.rs adds a server.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]

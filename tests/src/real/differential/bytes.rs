@@ -77,7 +77,7 @@ pub(super) fn map(file: &File, at: u64, len: u64, salt: Option<u8>) -> io::Resul
 
 /// Copies with copy_file_range(2) until `len` bytes are done or the source ends. Returns the number of bytes.
 pub(super) fn copy(from: &File, to: &File, [mut from_at, mut to_at]: [u64; 2], len: u64) -> io::Result<u64> {
-    // The kernel stops at its cached size of the source, which fstat refreshes: docs/semantics.md.
+    // The kernel stops at its cached size of the source, which fstat refreshes: docs/reference/semantics.md.
     from.metadata()?;
     let mut left = len;
     while left > 0 {

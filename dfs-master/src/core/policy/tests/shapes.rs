@@ -1,5 +1,5 @@
-//! The policy's properties under loads of every shape, each drawn from a seed. A few seeds of each by default; as many as
-//! `LOAD_SEEDS` says for `scripts/show/load-3.sh`, which prints the table.
+//! Checks the policy's properties under seeded loads of every shape. `LOAD_SEEDS` sets the number of seeds per shape, and
+//! `--nocapture` prints the worst value of each property.
 
 mod loads;
 
