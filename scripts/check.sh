@@ -7,7 +7,8 @@ say "format"; cargo fmt --all --check
 say "scripts"
 for s in scripts/*.sh scripts/*/*.sh .ci/run; do bash -n "$s"; done
 say "linters"; scripts/lint.sh
-say "tables of docs/reliability.md"; scripts/reliability.sh --check
+say "tables of docs/evidence/reliability.md"; scripts/reliability.sh --check
+say "invariants"; python3 scripts/check-invariants.py
 # Every source file says what it is for.
 bad=$(git ls-files '*/src/*.rs' | while read -r f; do head -n 1 "$f" | grep -q '^//!' || echo "$f"; done)
 [ -z "$bad" ] || die "no //! header: $bad"
