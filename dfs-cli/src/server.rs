@@ -73,7 +73,10 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     match command {
         Command::List => list(target),
         Command::Drain { server, wait, force } => {
-            let server = find(&target.ask(&ServerList {}, None)?, server)?;
+            let server = match find(&target.ask(&ServerList {}, None)?, server) {
+                Err(_) if drain::accept_unlisted(target, server) => return Ok(()),
+                found => found?,
+            };
             drain::begin(target, &server, *force)?;
             if *wait { drain::follow(target, &server) } else { Ok(()) }
         }

@@ -44,7 +44,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         (
             "log",
             format!(
-                "record {}, synced to {}, snapshot at {}",
+                "record {}, synced to {}, checkpoint at {}",
                 report.last_index, report.durable_index, report.snapshot_index
             ),
             Tone::Plain,

@@ -130,7 +130,7 @@ pub(super) fn limits(findings: &mut Findings) {
         if open.saturating_mul(10) >= limit.saturating_mul(NEARLY_ALL) {
             findings.wrong(&what, found, todo);
         } else if limit < *wanted {
-            findings.advice(&what, found, todo);
+            findings.advice(&what, format!("{found}; a limit of {wanted} is recommended"), todo);
         } else {
             findings.good(&what, found);
         }

@@ -178,7 +178,9 @@ fn version_4_samples() -> Vec<Command> {
 #[test]
 fn records_are_the_ones_of_the_fixture() {
     let mut now = String::new();
-    for (at, command) in samples().into_iter().chain(version_3_samples()).chain(version_4_samples()).enumerate() {
+    for (at, command) in
+        samples().into_iter().chain(version_3_samples()).chain(version_4_samples()).enumerate()
+    {
         let origin =
             (at % 2 == 0).then_some(Origin { session: SessionId(4), rid: RequestId(10), done: RequestId(9) });
         let record = Record { origin, wall: Timespec { sec: 1_700_000_001, nsec: 6 }, command };

@@ -55,10 +55,10 @@ fn every_option_takes_a_name_without_a_port() {
         .sh(r#"mkdir -p etc/dfs; printf 'data = "%s/master"\nlisten = "boss"\n' $PWD > etc/dfs/master.toml"#);
     let report = doctor(&sandbox);
     for line in [
-        "port boss: is dfs-master's",
-        "node1:9720 is reached",
-        "good    peers of cs1",
-        "good    peers of cs2",
+        "port boss: is in use by dfs-master",
+        "node1:9720 is reachable",
+        "ok       peers of cs1",
+        "ok       peers of cs2",
     ] {
         assert!(report.contains(line), "{line}: {report}");
     }
@@ -91,7 +91,7 @@ fn daemons_are_found_again_at_new_addresses() {
     sandbox.stop("cs2");
     sandbox.server("cs1", "--master boss --listen 127.0.0.12 --advertise node1");
     sandbox.server("cs2", "--master boss --listen 127.0.0.11 --advertise node2");
-    assert!(doctor(&sandbox).contains("wrong   port of cs1"));
+    assert!(doctor(&sandbox).contains("error    port of cs1"));
     sandbox.set_hosts("127.0.0.2 boss\n127.0.0.12 node1\n127.0.0.11 node2");
     assert_replicates(&sandbox, "b");
 
@@ -111,14 +111,14 @@ fn doctor_reports_a_server_that_cannot_reach_its_peer() {
     sandbox.sh("grep -v node2 hosts > cs1.hosts");
     start_by_name(&mut sandbox);
     let report = doctor(&sandbox);
-    let fault = "wrong   peers of cs1: cannot reach cs2 at node2:9720: cannot resolve node2";
-    for line in ["good    port of cs2", "good    peers of cs2", fault] {
+    let fault = "error    peers of cs1: cannot reach cs2 at node2:9720: cannot resolve node2";
+    for line in ["ok       port of cs2", "ok       peers of cs2", fault] {
         assert!(report.contains(line), "{line}: {report}");
     }
     for (address, line) in [
         ("127.0.0.99", "127.0.0.99:9720: connection refused"),
         ("127.0.0.11", "a different process replies there"),
-        ("127.0.0.12", "good    peers of cs1"),
+        ("127.0.0.12", "ok       peers of cs1"),
     ] {
         sandbox.sh(&format!("sed s/127.0.0.12/{address}/ hosts > cs1.hosts"));
         sandbox.wait_for(&format!("(dfs --master boss doctor || true) | grep '{line}'"));

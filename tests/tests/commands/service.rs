@@ -198,8 +198,8 @@ fn a_hangup_takes_what_can_change_and_names_what_cannot() {
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, format!("{text}log-level = 'debug'\ngc-delay = 7\n")).unwrap();
     master.signal(Signal::HUP);
-    master.logs("log-level = \"debug\" holds now; it was \"info\"");
-    master.logs("gc-delay = 7 needs a restart; until then it is 3600");
+    master.logs("log-level = \"debug\" applied; it was \"info\"");
+    master.logs("gc-delay = 7 needs a restart; the current value is 3600");
     fs::write(&file, format!("{text}gc_delay = 7\n")).unwrap();
     master.signal(Signal::HUP);
     master.logs("unknown key \"gc_delay\"");
@@ -214,7 +214,7 @@ fn wrong_options_end_it_with_code_2() {
     let file = dir.path().join("x.toml");
     for (program, before) in [("dfs-master", Some("run")), ("dfs-chunkserver", None), ("dfs-fuse", None)] {
         for (text, word) in
-            [("daat = 1\n", "known are"), ("log-level = 'loud'\n", "log-level"), ("x\n", "TOML")]
+            [("daat = 1\n", "valid keys"), ("log-level = 'loud'\n", "log-level"), ("x\n", "TOML")]
         {
             fs::write(&file, text).unwrap();
             let mut run = Command::new(binaries().join(program));

@@ -153,7 +153,7 @@ fn what_lost_servers_held_is_named_and_given_up_by_name_only() {
         (0, "no damage: every chunk has a good replica\n".to_owned())
     );
     let (code, text) = dfs(&cluster, &["repair-file", &name], "");
-    assert!(code == 0 && text.contains("needs no repair"), "{text}");
+    assert!(code == 0 && text.contains("nothing to discard"), "{text}");
     let holders = members(&cluster, &path);
     let (a, b) = (holders[0][0].clone(), holders[0][1].clone());
     let is_lost = |chunk: &Vec<String>| chunk.iter().all(|name| *name == a || *name == b);
@@ -224,7 +224,7 @@ fn a_rotten_block_of_the_only_replica_costs_that_block() {
     cluster.dev("start", &["mount"]);
     read_at(&path, CHUNK + 5 * BLOCK, BLOCK).unwrap_err();
     // The mount says what the program was told, and the server why, under one number.
-    let told = line_with(&cluster, "mount", &["a program's call failed", "op=read", "pid=", " ino="]);
+    let told = line_with(&cluster, "mount", &["system call failed", "op=read", "pid=", " ino="]);
     let request = told.split(' ').find(|word| word.starts_with("request=")).unwrap();
     line_with(
         &cluster,
@@ -294,7 +294,7 @@ fn fsck_finds_a_file_that_somebody_removed_and_changes_nothing() {
     assert!(code == 0 && text.contains("clean: "), "{code}: {text}");
     assert_eq!(sh(Path::new(&data), sums), before);
     let (code, text) = dfs(&cluster, &["fsck", "--master-dir", "/nowhere"], "");
-    assert!(code == 2 && text.contains("no master's directory"), "{code}: {text}");
+    assert!(code == 2 && text.contains("is not a master data directory"), "{code}: {text}");
     // Nobody to ask is no clean cluster.
     assert_eq!(dfs(&cluster, &["fsck"], "").0, 2);
 }

@@ -75,7 +75,7 @@ fn a_block_that_no_member_has_is_told_of_and_not_made_up() {
     cluster.wait_for("the block is told of", |status| status["blocks_hopeless"] == 1);
     let text = cluster.dfs(&["scrub", "status"]);
     assert!(text.contains(&format!("chunk {:016x} block 3", held.chunk)), "{text}");
-    assert!(cluster.dfs(&["status"]).contains("1 without a good copy"));
+    assert!(cluster.dfs(&["status"]).contains("1 unrecoverable"));
     for server in &held.holders {
         assert_eq!(evidence(&cluster, server), 0, "nothing was replaced");
     }

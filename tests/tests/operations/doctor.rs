@@ -84,21 +84,19 @@ fn a_disk_is_replaced() {
 fn a_server_is_replaced() {
     let cluster = up();
     cluster.wait_for("closed chunks", |status| status["chunks_open"] == 0);
+    let old = servers(&cluster).into_iter().find(|server| server["name"] == "cs3").unwrap();
     cluster.dev("kill", &["cs3"]);
     for name in ["cs3/disk", "cs3/disk2"] {
         empty(&disk(&cluster, name));
     }
     cluster.dev("start", &["cs3"]);
-    cluster.wait_for("the new one beside the old", |status| {
-        status["servers_up"] == 3 && status["servers_known"] == 4
-    });
-    let list = servers(&cluster);
-    let old = list.iter().find(|server| server["name"] == "cs3" && server["up"] == false).unwrap();
-    let number = format!("s{}", old["addr"]["num"]);
-    let _ = cluster.dfs(&["server", "drain", &number]);
-    cluster.wait_for("nobody to miss", |status| status["servers_up"] == 3 && status["servers_known"] == 3);
+    cluster.wait_for("the replacement", |status| status["servers_up"] == 3 && status["servers_known"] == 3);
     wait_whole(&cluster);
-    assert!(cluster.dfs(&["server", "list"]).contains("drained, gone"));
+    assert_eq!(servers(&cluster).iter().filter(|server| server["name"] == "cs3").count(), 1);
+    // Release 0.2.0 required this step.
+    let drained = cluster.dfs(&["server", "drain", &format!("s{}", old["addr"]["num"]), "--wait"]);
+    assert!(drained.contains("safe to remove"), "{drained}");
+    assert!(refusal(&cluster.try_dfs(&["server", "drain", "s99"])).contains("no server \"s99\""));
     assert_eq!(cluster.json(&["status"])["copies"].as_array().unwrap().len(), 3);
     assert_whole(&cluster);
 }
@@ -137,10 +135,10 @@ fn the_doctor_says_what_is_wrong() {
 
     names(&format!("disk = [\"{disk}\"]"));
     assert!(level(&of_file) == "good" && level("server cs1") == "good" && level(&of_mount) == "good");
-    assert_eq!(said(&of_disk), ("wrong".to_owned(), "its unit must not write there".to_owned()));
+    assert_eq!(said(&of_disk), ("wrong".to_owned(), "is read-only for the systemd unit".to_owned()));
     write(drop_ins.join("disks.conf"), &format!("[Service]\nReadWritePaths={disk}\n"));
     // On the machine's own file system, which works.
-    assert_eq!(said(&of_disk), ("advice".to_owned(), "is no mount of its own".to_owned()));
+    assert_eq!(said(&of_disk), ("advice".to_owned(), "is not a mount point".to_owned()));
     write(etc.join("passwd"), "root:x:0:0::/:/bin/sh\ndfs-chunkserver:x:4711:4711::/:/bin/false\n");
     assert!(said(&of_disk).1.contains("belongs to user 0, not 4711"));
     fs::remove_file(etc.join("passwd")).unwrap();
@@ -156,7 +154,7 @@ fn the_doctor_says_what_is_wrong() {
     assert!(said(&format!("port {port}")).1.contains(&format!("process {}", std::process::id())));
     let port = cluster.server_addrs()[0].clone();
     names(&format!("disk = [\"{disk}\"]\nlisten = \"{port}\""));
-    assert_eq!(said(&format!("port {port}")), ("good".to_owned(), "is dfs-chunkserver's".to_owned()));
+    assert_eq!(said(&format!("port {port}")), ("good".to_owned(), "is in use by dfs-chunkserver".to_owned()));
     assert_eq!(level("port of cs1"), "good");
     // One that has hardly a descriptor left.
     let pid = fs::read_to_string(cluster.local("cluster/run/cs3.pid")).unwrap().trim().to_owned();
@@ -258,8 +256,8 @@ fn what_a_helper_needs_is_in_one_file() {
     cluster.dev("kill", &["master"]);
     let (_, said) = bundle("two.tar.gz");
     let words = String::from_utf8(said.stdout).unwrap();
-    assert!(said.status.success() && words.contains("not in it: what the master says"), "{words}");
-    assert!(words.contains("not in it: daemons/master/metrics.txt"), "{words}");
+    assert!(said.status.success() && words.contains("not collected: cluster status"), "{words}");
+    assert!(words.contains("not collected: daemons/master/metrics.txt"), "{words}");
     cluster.dev("start", &["master"]);
 }
 
@@ -338,7 +336,10 @@ fn ops_shows_who_waits_for_whom() {
         seen.iter().filter(|(_, at)| at.is_none()).map(|(name, _)| name.as_str()).collect();
     assert_eq!(silent, ["chunk server cs1", "chunk server cs2"]);
     let words = cluster.dfs(&["ops"]);
-    assert!(words.contains("chunk server cs1 does not say") && words.contains("under way: "), "{words}");
+    assert!(
+        words.contains("chunk server cs1 is not responding") && words.contains("in progress: "),
+        "{words}"
+    );
     for server in ["cs1", "cs2"] {
         cluster.resume(server);
     }

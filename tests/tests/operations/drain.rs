@@ -80,7 +80,7 @@ fn a_drained_server_can_be_turned_off() {
     cluster.dev("start", &[&name]);
     cluster.wait_for("the server is back", |status| status["servers_up"] == 4);
     let text = cluster.dfs(&["server", "undrain", &name]);
-    assert!(text.contains("takes replicas again"), "{text}");
+    assert!(text.contains("accepts replicas again"), "{text}");
     assert!(!cluster.dfs(&["fsck"]).is_empty());
 }
 
@@ -99,11 +99,11 @@ fn the_last_that_take_replicas_are_not_drained() {
         refusal(&drain.output().unwrap())
     };
     let said = refused(one);
-    assert!(said.contains("1 other servers take replicas, and the goal is 2"), "{said}");
+    assert!(said.contains("only 1 other server accepts replicas, and the goal is 2"), "{said}");
     let said = cluster.dfs(&["server", "drain", one, "--force"]);
     assert!(said.contains("is being drained: 1 replicas left"), "{said}");
     let said = refused(other);
-    assert!(said.contains("is not drained: 0 other servers"), "nobody would be left to write to: {said}");
+    assert!(said.contains("no other server accepts replicas"), "nobody would be left to write to: {said}");
     let list = cluster.json(&["server", "list"]);
     assert_eq!(
         (&server(&list, one)["draining"], &server(&list, other)["draining"]),

@@ -79,7 +79,7 @@ fn replicas_follow_the_goal_of_a_directory() {
         (&shown["goal"], &shown["own_max"], &shown["cluster_goal"]),
         (&3.into(), &4.into(), &2.into())
     );
-    assert!(cluster.dfs(&["goal", "show", &text(&outside)]).contains("2 (the cluster's)"));
+    assert!(cluster.dfs(&["goal", "show", &text(&outside)]).contains("2 (cluster default)"));
 
     // All that is there, and a second time nothing.
     let report = cluster.json(&["goal", "set", &text(&dir), "4", "--recursive"]);
@@ -93,7 +93,7 @@ fn replicas_follow_the_goal_of_a_directory() {
     comes_to(&cluster, &old, 1);
     comes_to(&cluster, &new, 1);
     let why = cluster.dfs(&["chunk", "explain", &text(&new)]);
-    assert!(why.contains("its goal is 1 now: of 4 replicas those above it go"), "{why}");
+    assert!(why.contains("its goal is 1 now and it has 4 replicas; removing the surplus"), "{why}");
 
     // It is in the master's log.
     cluster.dev("kill", &["master"]);
@@ -125,15 +125,15 @@ fn what_can_not_be_is_refused_in_words() {
     let mut why = String::new();
     let both = (0..400).any(|_| {
         why = refused(&[&path, "3"]);
-        let both = why.contains("2 servers that take replicas now, of 2 known: 1 to 2 works");
+        let both = why.contains("2 of 2 accept replicas; use 1 to 2");
         if !both {
             thread::sleep(Duration::from_millis(50));
         }
         both
     });
     assert!(both, "{why}");
-    assert!(refused(&[&path, "0"]).contains("1 to 2 works"));
-    assert!(refused(&[&path, "2", "--max", "1"]).contains("2 to 16 works"));
+    assert!(refused(&[&path, "0"]).contains("use 1 to 2"));
+    assert!(refused(&[&path, "2", "--max", "1"]).contains("use 2 to 16"));
     assert!(refused(&[&path, "many"]).contains("from 1 to 16, or cluster"));
     let nobody = text(&cluster.path("nobody"));
     assert!(refused(&[&nobody, "2"]).contains("No such file"));

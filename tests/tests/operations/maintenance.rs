@@ -87,7 +87,7 @@ fn the_only_replica_is_not_let_go_unasked() {
     let mut order = Command::new(binaries().join("dfs"));
     order.args(["server", "maintenance", &name]).env("DFS_MASTER", cluster.dev("addr", &[]).trim());
     let said = refusal(&order.output().unwrap());
-    assert!(said.contains("only good replica is there"), "{said}");
+    assert!(said.contains("holds the only available replica"), "{said}");
     let text = cluster.dfs(&["server", "maintenance", &name, "--force"]);
-    assert!(text.contains("can't be read while it is away"), "{text}");
+    assert!(text.contains("will be unreadable while the server is down"), "{text}");
 }

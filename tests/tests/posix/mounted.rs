@@ -358,7 +358,7 @@ fn errors_say_what_to_do() {
     fails("dfs-fuse", &["--master", "127.0.0.1:1", &path, "-o", "nonsense"], "nonsense");
     fails("dfs-master", &["run", "--data", &missing, "--listen", "127.0.0.1:0"], "init");
     fails("dfs", &["dev", "down", "--dir", &missing], "no dev cluster");
-    fails("dfs", &["--master", "127.0.0.1:1", "status"], "no answer from the master");
+    fails("dfs", &["--master", "127.0.0.1:1", "status"], "cannot connect to the master");
     for binary in ["dfs-fuse", "dfs-master", "dfs-chunkserver", "dfs"] {
         fails(
             binary,

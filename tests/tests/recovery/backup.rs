@@ -75,7 +75,7 @@ fn a_master_whose_directory_is_lost_comes_back_from_a_backup() {
     assert!(!cluster.master_dir().exists(), "looking writes nothing");
     let master = cluster.master_dir().display().to_string();
     let said = cluster.dfs(&["restore", &to, "--to", &master]);
-    assert!(said.contains("is a master's directory"), "{said}");
+    assert!(said.contains("metadata restored to"), "{said}");
     assert!(refusal(&cluster.try_dfs(&["restore", &to, "--to", &master])).contains("not empty"));
     for member in ["master", "mount"] {
         cluster.dev("start", &[member]);
@@ -126,7 +126,7 @@ fn a_backup_that_is_damaged_or_not_finished_is_refused() {
     let to = dir.display().to_string();
     let _ = cluster.dfs(&["backup", &to]);
     fs::rename(dir.join("backup.json"), dir.join("away")).unwrap();
-    assert!(refusal(&cluster.try_dfs(&["restore", &to])).contains("no backup, or one that was not finished"));
+    assert!(refusal(&cluster.try_dfs(&["restore", &to])).contains("is not a complete backup"));
     fs::rename(dir.join("away"), dir.join("backup.json")).unwrap();
     let _ = cluster.dfs(&["restore", &to]);
     for path in [files(&dir.join("log")), files(&dir.join("snapshot"))].concat() {
@@ -135,12 +135,12 @@ fn a_backup_that_is_damaged_or_not_finished_is_refused() {
     let master = cluster.local("new").display().to_string();
     let refused = cluster.try_dfs(&["restore", &to, "--to", &master]);
     let said = String::from_utf8_lossy(&refused.stdout);
-    assert!(!refused.status.success() && said.contains("can't be used"), "{refused:?}");
+    assert!(!refused.status.success() && said.contains("unusable: "), "{refused:?}");
     assert!(!Path::new(&master).exists(), "nothing was to be written");
     // A master that is away: one line, and no directory that looks like a backup.
     cluster.dev("kill", &["master"]);
     let other = cluster.local("other").display().to_string();
-    assert!(refusal(&cluster.try_dfs(&["backup", &other])).contains("no answer from the master"));
+    assert!(refusal(&cluster.try_dfs(&["backup", &other])).contains("cannot connect to the master"));
     assert!(!Path::new(&other).join("backup.json").exists());
     cluster.dev("start", &["master"]);
 }

@@ -168,8 +168,8 @@ fn a_lost_master_comes_back_as_it_was() {
     let to = cluster.master_dir().display().to_string();
     let made = recover(&cluster, &SERVERS, &["--to", &to]);
     let screen = String::from_utf8(made.stdout.clone()).unwrap();
-    assert!(made.status.success() && screen.contains("can't be used"), "{made:?}");
-    assert!(screen.contains("no disk here remembers a later record"), "{screen}");
+    assert!(made.status.success() && screen.contains("unusable: "), "{made:?}");
+    assert!(screen.contains("none of these servers has seen a later record"), "{screen}");
     assert!(refusal(&recover(&cluster, &SERVERS, &["--to", &to])).contains("not empty"));
 
     start(&cluster, &["master", "cs1", "cs2", "cs3", "mount"]);
@@ -295,7 +295,7 @@ fn running_servers_that_have_lost_their_master_give_their_copies() {
     let nobody = [addrs.clone(), vec!["127.0.0.1:9".to_owned()]].concat();
     let to = cluster.master_dir().display().to_string();
     let said = refusal(&ask(&nobody, &["--to", &to]));
-    assert!(said.contains("127.0.0.1:9") && said.contains("leave it out"), "{said}");
+    assert!(said.contains("127.0.0.1:9") && said.contains("omit this server"), "{said}");
     assert!(!cluster.master_dir().exists(), "nothing was to be written");
     let made = ask(&addrs, &["--to", &to, "--scratch", &scratch_arg]);
     assert!(made.status.success(), "{made:?}");
