@@ -29,12 +29,12 @@ report() {
   json_keys | note "json dfs $1:"
 }
 
-# flags PROGRAM [SUBCOMMAND...]. A renamed flag passes if its old name is a visible alias.
+# flags PROGRAM [SUBCOMMAND...]. A renamed flag or subcommand passes if its old name is a visible alias.
 flags() {
   local help subcommand
   help=$("$@" -h)
   sed -n '/^Options:/,$p' <<<"$help" | grep -oP '^ {2,6}(-\w, )?-[-\w]+|\[alias(es)?: [^]]*' | grep -oP -- '-[-\w]+' | note "flag $*:"
-  sed -nE '/^Commands:/,/^$/s/^  ([a-z-]+).*/\1/p' <<<"$help" | while read -r subcommand; do
+  sed -nE '/^Commands:/,/^$/p' <<<"$help" | { grep -oP '^  \K[a-z-]+|\[alias: \K[a-z-]+' || true; } | while read -r subcommand; do
     [ "$subcommand" = help ] || flags "$@" "$subcommand"
   done
 }
