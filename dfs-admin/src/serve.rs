@@ -128,7 +128,8 @@ pub fn secured(routes: Router) -> Router {
 }
 
 async fn only_this_machine(State(name): State<Option<String>>, request: Request, next: Next) -> Response {
-    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    // Load balancers probe without the header. Browsers, which this check is for, always send it.
+    let host = request.headers().get(HOST).map_or("localhost", |host| host.to_str().unwrap_or_default());
     let is_configured =
         name.zip(host.split(':').next()).is_some_and(|(name, host)| name.eq_ignore_ascii_case(host));
     if is_configured || is_of_this_machine(host) {

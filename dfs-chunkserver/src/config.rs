@@ -142,7 +142,7 @@ impl Args {
             unix: self.unix,
             disks: self.disks,
             labels,
-            name: self.name.unwrap_or_else(host_name),
+            name: self.name.filter(|name| !name.is_empty()).unwrap_or_else(host_name),
             port_file: self.port_file,
             io_threads: self.io_threads,
             capacity_bytes_per_s: self.capacity.filter(|rate| *rate > 0),

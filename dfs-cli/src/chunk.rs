@@ -4,10 +4,12 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use clap::Subcommand;
 use dfs_proto::admin::{ChunkExplained, ExplainChunk, ExplainedRates};
+use dfs_proto::conn::CallError;
 use dfs_proto::ids::ChunkId;
+use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 use dfs_proto::words::path_in_words;
 
@@ -87,7 +89,12 @@ fn ask(target: &Target, arg: &Path, index: Option<u64>) -> anyhow::Result<ChunkE
         (ino, ..) => (arg, ino?, index.unwrap_or(0)),
     };
     let request = ExplainChunk::At(ino, ChunkIndex(index));
-    target.ask(&request, Some(path)).with_context(|| format!("chunk {index} of {}", shown(path)))
+    target.ask(&request, Some(path)).map_err(|error| match error.downcast_ref() {
+        Some(CallError::Status(Status::NoChunk, _)) => {
+            anyhow!("{} has no chunk {index}; `dfs file info` lists its chunks", shown(path))
+        }
+        _ => error.context(format!("chunk {index} of {}", shown(path))),
+    })
 }
 
 /// Splits `PATH:INDEX`.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use dfs_proto::admin::{ClusterEvent, EVENTS_MAX, EventList, Events, Severity};
+use dfs_proto::admin::{ClusterEvent, EVENT_KINDS, EVENTS_MAX, EventList, Events, Severity};
 use dfs_proto::values;
 use dfs_proto::words::printable;
 
@@ -34,11 +34,18 @@ pub(crate) struct Args {
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     require_upgraded_master(target, "dfs events")?;
     let all = fetch(target)?;
+    let kind = args.kind.as_deref().unwrap_or_default().to_ascii_lowercase().replace('_', "-");
+    // A newer master can log kinds that this build does not list.
+    let mut known = EVENT_KINDS.into_iter().chain(all.iter().map(|event| event.kind.as_str()));
+    anyhow::ensure!(
+        known.any(|known| known.starts_with(&kind)),
+        "no event kind starts with {kind:?}; the kinds are {}",
+        EVENT_KINDS.join(", ")
+    );
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     let oldest = args.since.map(|since| now.saturating_sub(since)).unwrap_or_default();
     let is_wanted = |event: &ClusterEvent| {
-        Duration::from_millis(event.time_ms) >= oldest
-            && event.kind.starts_with(args.kind.as_deref().unwrap_or(""))
+        Duration::from_millis(event.time_ms) >= oldest && event.kind.starts_with(&kind)
     };
     let mut events: Vec<_> = all.iter().filter(|event| is_wanted(event)).cloned().collect();
     let count = args.number.unwrap_or(if args.since.is_some() { usize::MAX } else { DEFAULT_COUNT });

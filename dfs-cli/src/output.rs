@@ -164,9 +164,13 @@ pub(crate) fn cost(milli: u64) -> String {
     }
 }
 
-/// Formats a throughput in MB/s, the unit of load thresholds.
+/// Formats a throughput in MB/s, the unit of load thresholds, unless that would round it to zero.
 pub(crate) fn throughput(bytes_per_s: u64) -> String {
-    format!("{:.1} MB/s", bytes_per_s as f64 / 1e6)
+    match bytes_per_s {
+        1..1_000 => format!("{bytes_per_s} B/s"),
+        1_000..100_000 => format!("{} kB/s", bytes_per_s / 1_000),
+        _ => format!("{:.1} MB/s", bytes_per_s as f64 / 1e6),
+    }
 }
 
 pub(crate) fn utilisation(permille: u16, is_unknown: bool) -> String {

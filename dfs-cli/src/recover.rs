@@ -77,6 +77,11 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Formats a lower bound on a loss. A bound of zero must not read as "nothing is lost".
+fn at_least(count: u64) -> (String, Tone) {
+    if count == 0 { ("unknown".to_owned(), Tone::Plain) } else { (format!("at least {count}"), Tone::Bad) }
+}
+
 fn show(target: &Target, report: &RecoverReport) -> anyhow::Result<()> {
     if target.json {
         print_json(report)?;
@@ -97,7 +102,7 @@ fn show(target: &Target, report: &RecoverReport) -> anyhow::Result<()> {
     let mut table = Table::new(&["SERVER", "RECORD", "RECORDS LOST", "CHUNK IDS LOST", "REPLICAS", "REASON"]);
     for server in &report.ahead {
         let records = server.index.0.saturating_sub(report.last_index.0);
-        // Ids are given out in ranges: this is the most it can be.
+        // IDs are reserved in ranges, so only those beyond the last logged range are known to be lost.
         let chunks = server
             .max_chunk
             .filter(|chunk| chunk.generation() >= report.generation)
@@ -105,14 +110,16 @@ fn show(target: &Target, report: &RecoverReport) -> anyhow::Result<()> {
         table.row(vec![
             (server.name.clone(), Tone::Plain),
             (server.index.to_string(), Tone::Plain),
-            (records.to_string(), if records == 0 { Tone::Plain } else { Tone::Bad }),
-            (chunks.to_string(), if chunks == 0 { Tone::Plain } else { Tone::Bad }),
+            at_least(records),
+            at_least(chunks),
             (server.replicas.to_string(), Tone::Plain),
             (server.why.clone(), Tone::Plain),
         ]);
     }
     table.print();
-    println!("The losses shown are lower bounds.");
+    println!(
+        "The real loss can be much larger: compare the time of this log's backup with the last use of the cluster."
+    );
     println!();
     println!(
         "If a newer backup or log mirror exists, stop the master and restore it (`dfs recover --from-servers`)."

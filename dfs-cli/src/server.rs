@@ -132,7 +132,7 @@ pub(crate) fn find(reports: &ServerReports, text: &str) -> anyhow::Result<Server
         [] => bail!("no server {text:?}: `dfs server list` shows names and numbers"),
         _ => {
             let choices: Vec<_> =
-                found.iter().map(|server| format!("{} ({})", server.addr.num, server.addr.tcp)).collect();
+                found.iter().map(|server| format!("{} ({})", server.addr.num.0, server.addr.tcp)).collect();
             bail!("{text:?} matches several servers; use a number: {}", choices.join(", "))
         }
     }

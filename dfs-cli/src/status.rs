@@ -75,7 +75,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         ),
         ("  below goal", below, below_tone),
         ("  recovering", recovering, recovering_tone),
-        ("  open for writing", report.chunks_open.to_string(), Tone::Plain),
+        ("  not finalized", report.chunks_open.to_string(), Tone::Plain),
         ("  diverged replicas", diverged, diverged_tone),
         ("  unavailable", gone, gone_tone),
         ("  unknown replicas", unknown, unknown_tone),

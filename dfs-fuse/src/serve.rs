@@ -22,6 +22,7 @@ use dfs_client::net::NetError;
 use dfs_client::net::tcp::{TcpConfig, TcpNet};
 use dfs_client::{Caller, Client, Error};
 use dfs_daemon::{logging, memory, notify as manager, reload};
+use dfs_proto::conn::{DialError, Endpoint, port};
 use dfs_proto::ids::{Ino, OsBootId, SessionId};
 use dfs_proto::meta::FileKind;
 use dfs_proto::status::Status;
@@ -277,7 +278,23 @@ async fn connect(config: &Config, point: &MountPoint, recalls: &Recalls) -> anyh
         settings.memory_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
     }
     let client = Client::connect(settings, net, Arc::new(recalls.clone())).await;
-    client.map_err(|error| anyhow!(explain(&config.spec.masters, &error)))
+    match client {
+        Ok(client) => Ok(client),
+        Err(error) => match lookup_failure(&config.spec.masters).await {
+            Some(why) => bail!("cannot reach the master: {why}"),
+            None => bail!(explain(&config.spec.masters, &error)),
+        },
+    }
+}
+
+/// Returns the resolver's error if none of the names resolves. [`NetError`] cannot carry it.
+async fn lookup_failure(masters: &[String]) -> Option<DialError> {
+    let mut failure = None;
+    for master in masters {
+        let endpoint = Endpoint::parse(master, port::MASTER).ok()?;
+        failure = Some(tokio::time::timeout(DIAL_LIMIT, endpoint.resolve()).await.ok()?.err()?);
+    }
+    failure
 }
 
 /// One line that says what to do.

@@ -8,6 +8,25 @@ use crate::request::{Op, Request};
 /// The master keeps this many events.
 pub const EVENTS_MAX: u32 = 1_000;
 
+/// Every value of [`ClusterEvent::kind`] that this build logs.
+pub const EVENT_KINDS: [&str; 15] = [
+    "command",
+    "disk-failed",
+    "hold",
+    "maintenance-expired",
+    "master-started",
+    "repair-finished",
+    "repair-stalled",
+    "repair-started",
+    "server-down",
+    "server-joined",
+    "server-readmitted",
+    "server-replaced",
+    "server-stopped",
+    "server-up",
+    "unknown-replicas",
+];
+
 /// Requests the newest `most` events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Events {

@@ -75,6 +75,7 @@ fn flags_take_units_and_bare_numbers() {
          jq -c '[(.set | .raise_after_ms, .lower_after_ms, .cooldown_ms, .surplus_permille), .budget_bytes_per_s]'"
     ));
     assert_eq!(values.trim(), "[2500,5400000,45000,25,1250000000]");
+    sandbox.sh("dfs policy set --replication-budget 200 | grep '200 B/s'");
     sandbox
         .sh("dfs top -n 2 --delay 1.5s; dfs ops --min 2s; dfs backup saved/; dfs restore saved/ --to new/");
     for command in [
@@ -111,6 +112,7 @@ fn any_file_name_is_accepted_and_escaped() {
     for arg in ["mnt/at:30", "mnt/at:30:0", "mnt/at:30 --index 0", "link"] {
         assert!(sandbox.sh(&format!("dfs chunk explain {arg}")).contains("/at:30, chunk 0"), "{arg}");
     }
+    assert_fails(&sandbox, "dfs chunk explain mnt/at:9", "has no chunk 9");
     assert_fails(&sandbox, "dfs --master boss goal set hosts 1", "not on a dfs mount");
 }
 

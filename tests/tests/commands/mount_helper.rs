@@ -126,6 +126,7 @@ fn failures_exit_with_32_only_through_the_helper() {
         both 'not supported' node m -o noacl
         both 'such as 64MiB' node m -o cache=64Mb
         fails 32 'cannot reach the master' mount -t dfs node:1 m
+        fails 32 'cannot resolve unknown' mount -t dfs unknown m
         fails 32 SELinux /sbin/mount.dfs node m -o 'context="no:such:label:s0:c1,c2"'
         echo 'options = ["soft", "timeo=5M"]' > fuse.toml
         fails 1 'such as 90s' dfs-fuse --master node m --config fuse.toml --print-config

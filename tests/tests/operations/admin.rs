@@ -346,6 +346,10 @@ fn the_port_changes_nothing_and_is_for_this_machine() {
         assert_eq!(got.header("x-content-type-options"), Some("nosniff"));
         let foreign = ask(&at, "GET", "/metrics", "evil.example").unwrap();
         assert_eq!(foreign.status, 421, "{foreign:?}");
+        let mut probe = std::net::TcpStream::connect(at.as_str()).unwrap();
+        std::io::Write::write_all(&mut probe, b"GET /healthz HTTP/1.0\r\n\r\n").unwrap();
+        let reply = std::io::read_to_string(probe).unwrap();
+        assert!(reply.starts_with("HTTP/1.0 200"), "{reply}");
         for method in ["POST", "PUT", "DELETE", "PATCH"] {
             assert_eq!(ask(&at, method, "/readyz", &at).unwrap().status, 405, "{method}");
         }

@@ -51,6 +51,8 @@ fn dead_server_is_logged_removed_and_readmitted() {
     assert!(refusal(&cluster.try_dfs(&["server", "remove", &name])).contains("it is running"));
     cluster.dev("kill", &[&name]);
     wait_for_event(&cluster, "server-down");
+    assert_eq!(events(&cluster, "SERVER_DOWN"), events(&cluster, "server-down"));
+    assert!(refusal(&cluster.try_dfs(&["events", "--kind", "crash"])).contains("server-down, server-joined"));
     sh(&cluster.local("cluster/log"), "grep -q 'is down: connection lost' master*");
     let _ = cluster.dfs(&["server", "remove", &name]);
     wait_for_event(&cluster, "repair-finished");
