@@ -9,20 +9,18 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-pub use crate::attrs::SetAttrs;
-pub use crate::dirs::{DirHandle, DirPage, FRESH};
-pub use crate::handle::FileHandle;
+pub use crate::inode::FileHandle;
+pub use crate::namespace::SetAttrs;
+pub use crate::namespace::{DirHandle, DirPage, FRESH};
 
-use crate::attrs::AttrCache;
 use crate::config::{Config, Upcalls};
-use crate::core::retry::Backoff;
-use crate::core::returns::Returns;
-use crate::core::rng::Rng;
-use crate::counts::{Counters, Counts};
 use crate::error::{Error, Result};
-use crate::files::Releases;
+use crate::file::{Releases, Returns};
+use crate::metrics::{Counters, Counts};
+use crate::namespace::AttrCache;
 use crate::net::{NOTICES_MAX, Net, NetError};
-use crate::servers::Directory;
+use crate::rng::Rng;
+use crate::rpc::{Backoff, Directory};
 use crate::session::Session;
 use crate::shared::{Memory, Shared, lock};
 

@@ -4,6 +4,13 @@
 //! open of the same number makes a new one. Invariant: `places`, `size` and `ahead` are used without
 //! asking the master only while `grant` is held, `dead` is false and the session's lease stands.
 
+mod acked;
+mod errseq;
+mod handle;
+mod op_ids;
+mod read_pattern;
+mod write_buffer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
@@ -13,19 +20,21 @@ use dfs_proto::meta::{Access, Attr, ChunkPlace, Grant, GrantKind};
 use dfs_proto::units::{ChunkIndex, ChunkSize, Micros};
 use tokio::sync::Notify;
 
-use crate::ahead::Slot;
-use crate::call::Answer;
-use crate::core::acked::Acked;
-use crate::core::dirty::Dirty;
-use crate::core::latch::Latch;
-use crate::core::opids::OpIds;
-use crate::crowd::Crowd;
+pub use self::handle::FileHandle;
+pub(crate) use self::handle::{OpenFile, Pages, Phase};
+pub(crate) use self::op_ids::OpIds;
+pub(crate) use self::read_pattern::{FARTHEST, Plan};
+pub(crate) use self::write_buffer::{Batch, Held};
+
+use self::acked::Acked;
+use self::errseq::Latch;
+use self::handle::Descriptor;
+use self::write_buffer::Dirty;
 use crate::error::Error;
-use crate::handle::Descriptor;
-use crate::locks::Closing;
-use crate::making::Pending;
-use crate::owed::Debt;
-use crate::promises::ToldAttr;
+use crate::io::{Crowd, Debt, Pending, Slot};
+use crate::lease::ToldAttr;
+use crate::lock::Closing;
+use crate::rpc::Answer;
 use crate::shared::lock;
 
 /// See the module.
@@ -421,7 +430,7 @@ mod tests {
     use dfs_proto::meta::FileKind;
 
     use super::*;
-    use crate::promises::Told;
+    use crate::lease::Told;
 
     #[tokio::test]
     async fn a_file_that_is_cut_and_written_for_months_stays_small_and_gives_no_id_twice() {

@@ -4,8 +4,11 @@
 //! *incarnation* of the past: every inode that was open belongs to it and is dead, and what it had
 //! buffered is lost and reported. [`crate::reopen`] moves the handles to the next session.
 
-use std::sync::Arc;
-use std::sync::Mutex;
+mod link_state;
+mod master_clock;
+mod request_ids;
+
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dfs_proto::chunk::FreshLease;
@@ -22,12 +25,16 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkSize, MasterMs, Micros};
 use tokio::sync::Notify;
 
-use crate::core::clock::{MasterClock, Stamp, lease_until};
-use crate::core::requests::RequestIds;
-use crate::core::retry::Backoff;
+pub(crate) use self::link_state::View;
+pub(crate) use self::master_clock::Stamp;
+
+use self::link_state::Watched;
+use self::master_clock::{MasterClock, lease_until};
+use self::request_ids::RequestIds;
+use crate::error::Result;
 use crate::net::{LinkId, Net, NetError, Notices, Peer};
+use crate::rpc::Backoff;
 use crate::shared::{Shared, lock};
-use crate::view::{View, Watched};
 
 /// How long a probe may take before the link counts as dead: far above a loaded master's answer, well
 /// below the session's lease.

@@ -13,28 +13,20 @@ use dfs_proto::ids::Ino;
 use dfs_proto::units::Micros;
 use tokio::sync::Notify;
 
-use crate::absent::Absent;
-use crate::attrs::AttrCache;
-use crate::changes::DirChanges;
+use crate::cache::{Absent, Listings};
 use crate::config::{Config, Patience, SharedUpcalls};
-use crate::core::retry::Backoff;
-use crate::core::returns::Returns;
-use crate::core::rng::Rng;
-use crate::counts::Counters;
-use crate::early::Early;
 use crate::error::{Error, Result};
-use crate::files::Releases;
+use crate::file::{Kept, Releases, Returns, Suspended};
 use crate::inode::Inode;
-use crate::kept::Kept;
-use crate::listings::Listings;
+use crate::io::Owed;
+use crate::lease::Promises;
+use crate::metrics::Counters;
+use crate::namespace::{AttrCache, DirChanges};
 use crate::net::Net;
-use crate::owed::Owed;
-use crate::promises::Promises;
-use crate::reopen::Suspended;
-use crate::servers::Directory;
+use crate::prefetch::{Early, Walks};
+use crate::rng::Rng;
+use crate::rpc::{Backoff, Directory, Timed};
 use crate::session::Session;
-use crate::silence::Timed;
-use crate::walk::Walks;
 
 /// See the module.
 pub(crate) struct Shared<N: Net> {

@@ -1,0 +1,100 @@
+//! Whole listings, kept while they are promised, so that a directory is listed again without a message. The kernel keeps its
+//! own, but can't use them once files were read: it has to ask for their times of access.
+//!
+//! Invariant: one is shown only if the master would answer the same. Nobody has changed the directory or any inode in it since it
+//! was asked for, and this mount writes none of them. But for counts of blocks, which the master changes without a callback.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::DirEntry;
+use dfs_proto::units::Micros;
+
+use crate::namespace::Page;
+use crate::net::Net;
+use crate::shared::{Shared, lock};
+
+/// How much longer a listing must be promised to be shown again: enough for a program to go through the directory.
+pub const LISTING_LEFT: Duration = Duration::from_secs(2);
+/// Entries in all, some 16 MiB; beyond, the oldest listings go.
+const ENTRIES_MAX: usize = 64 << 10;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Listings {
+    pages: BTreeMap<Ino, Page>,
+    /// The oldest first; also those that were replaced since.
+    order: VecDeque<Added>,
+    /// Of all in `order`.
+    entries: usize,
+}
+
+#[derive(Debug)]
+struct Added {
+    dir: Ino,
+    asked: Micros,
+    entries: usize,
+}
+
+impl Listings {
+    fn add(&mut self, dir: Ino, page: Page) {
+        // An empty directory takes room too.
+        let entries = page.entries.len() + 1;
+        self.order.push_back(Added { dir, asked: page.asked, entries });
+        self.entries += entries;
+        self.pages.insert(dir, page);
+        while self.entries > ENTRIES_MAX {
+            self.drop_oldest();
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        let Some(Added { dir, asked, entries }) = self.order.pop_front() else { return };
+        self.entries -= entries;
+        if self.pages.get(&dir).is_some_and(|page| page.asked == asked) {
+            self.pages.remove(&dir);
+        }
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// The first page of the directory came from the master.
+    pub(crate) fn keep_listing(&self, dir: Ino, page: &Page) {
+        let is_whole = page.end && page.entries.iter().all(|entry| entry.attr.is_some());
+        if is_whole && self.trust(dir, page.told) >= LISTING_LEFT {
+            lock(&self.listings).add(dir, page.clone());
+        }
+    }
+
+    /// What [`Shared::kept_listing`] is likely to have; without a look at the entries.
+    pub(crate) fn kept_entries(&self, dir: Ino) -> Option<Arc<[DirEntry]>> {
+        let page = lock(&self.listings).pages.get(&dir)?.clone();
+        (self.trust(dir, page.told) >= LISTING_LEFT).then_some(page.entries)
+    }
+
+    /// The directory's listing, if the master would give the same now.
+    pub(crate) fn kept_listing(&self, dir: Ino) -> Option<Page> {
+        let page = lock(&self.listings).pages.get(&dir)?.clone();
+        let now = self.now();
+        let inos = || page.entries.iter().map(|entry| entry.ino);
+        // First: who stops writing is noted among the promises before he is gone here.
+        if inos().any(|ino| self.inode(ino).is_some_and(|inode| inode.lock().is_written())) {
+            return None;
+        }
+        let promises = lock(&self.promises);
+        let stands = inos().chain([dir]).all(|ino| promises.unwritten(ino, page.told, now) >= LISTING_LEFT);
+        stands.then_some(Page { asked: now, ..page })
+    }
+
+    /// Frees those that are promised no more.
+    pub(crate) fn sweep_listings(&self) {
+        let (now, life) = (self.now(), lock(&self.promises).life());
+        let is_over = |added: &Added| Duration::from_micros(now.0.saturating_sub(added.asked.0)) > life;
+        let mut listings = lock(&self.listings);
+        while listings.order.front().is_some_and(is_over) {
+            listings.drop_oldest();
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! One READ, from whichever member answers with bytes that are whole and provably not old (R1 to R5).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dfs_proto::chunk::{self, Member, ReadRequest, bytes_read, zeros};
+use dfs_proto::frame::Frame;
+use dfs_proto::ids::{ChunkId, GrantId, ServerNum, SizeEpoch};
+use dfs_proto::meta::{ChunkPlace, Suspicion};
+use dfs_proto::planted;
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+
+use crate::chunk::locate::MapView;
+use crate::error::{Error, Result};
+use crate::inode::{Inode, Mapped, OpIds};
+use crate::net::{Net, NetError};
+use crate::rpc::{Admission, Assignment, Backoff, ChunkNext, Refused, after_chunk};
+use crate::session::Stamp;
+use crate::shared::{Shared, Until};
+use crate::split::Piece;
+
+/// How often every member may say that it has no good copy before the program is told: the pauses in between come
+/// to some five seconds, and members mend each other's blocks in less than one.
+const ROTTEN_ROUNDS: u32 = 12;
+
+/// What is asked of a chunk's members.
+#[derive(Clone, Copy, Debug)]
+struct Wanted {
+    /// `Read` or `DataMap`.
+    op: Op,
+    piece: Piece,
+}
+
+impl Wanted {
+    /// The answer where there is no chunk.
+    fn nothing(self) -> Bytes {
+        if self.op == Op::Read { zeros(self.piece.range.len) } else { Bytes::new() }
+    }
+}
+
+/// Where a read learns what an index stands for.
+#[derive(Clone, Debug)]
+pub(crate) enum Source {
+    /// From what is remembered under a grant. The read took the file's size under this epoch.
+    Grant(SizeEpoch),
+    /// From a map that the master gave for this read.
+    Map(MapView),
+}
+
+impl Source {
+    fn size_epoch(&self) -> SizeEpoch {
+        match self {
+            Source::Grant(size_epoch) => *size_epoch,
+            Source::Map(view) => view.size_epoch,
+        }
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Where the piece of a read that took the file's size under this epoch is; `None` for a hole.
+    pub(crate) async fn place_of(
+        &self,
+        inode: &Inode,
+        (piece, size_epoch): (Piece, SizeEpoch),
+        source: &Source,
+        until: Until,
+    ) -> Result<Option<Arc<ChunkPlace>>, Refused> {
+        let (mapped, mapped_in) = match source {
+            Source::Grant(_) => self.read_place(inode, piece.index, until).await?,
+            Source::Map(view) => (view.at(piece.index), view.size_epoch),
+        };
+        match mapped {
+            // A hole, too: it may be what is left of a chunk, whose place an answer from before is about to bring.
+            _ if mapped_in > size_epoch => Err(Refused::OldEpoch),
+            Mapped::Hole => Ok(None),
+            Mapped::Place(place) if place.capability.size_epoch > size_epoch => Err(Refused::OldEpoch),
+            Mapped::Place(place) => Ok(Some(place)),
+        }
+    }
+
+    /// The piece's bytes, all of them: what no chunk holds is zeros.
+    ///
+    /// # Errors
+    /// `OldEpoch` when the file was truncated since the read took its size: what is written there now may lie
+    /// beyond a size that nobody has committed, and who reads after somebody was shown the cut must be shown it too. The
+    /// read begins again.
+    pub(crate) async fn get(
+        self: &Arc<Self>,
+        inode: &Inode,
+        piece: Piece,
+        source: Source,
+        until: Until,
+    ) -> Result<Bytes, Refused> {
+        self.ask_members(inode, Wanted { op: Op::Read, piece }, source, until).await
+    }
+
+    /// Which blocks of the chunk that the piece lies in are no holes: a bit for each, the lowest first, as far as there
+    /// are any.
+    ///
+    /// # Errors
+    /// As of [`Shared::get`].
+    pub(crate) async fn data_map(
+        self: &Arc<Self>,
+        inode: &Inode,
+        piece: Piece,
+        source: Source,
+        until: Until,
+    ) -> Result<Bytes, Refused> {
+        self.ask_members(inode, Wanted { op: Op::DataMap, piece }, source, until).await
+    }
+
+    async fn ask_members(
+        self: &Arc<Self>,
+        inode: &Inode,
+        wanted: Wanted,
+        mut source: Source,
+        until: Until,
+    ) -> Result<Bytes, Refused> {
+        let piece = wanted.piece;
+        let mut tried: Vec<ServerNum> = Vec::new();
+        let mut primary = false;
+        // Who sent the read to a primary that failed it, or that the place does not name.
+        let mut pending: Option<Member> = None;
+        let size_epoch = source.size_epoch();
+        let mut backoff = Backoff::default();
+        let (mut rotten, mut rotten_rounds) = (0, 0);
+        let mut admission = Admission::new(self, if wanted.op == Op::Read { piece.range.len } else { 0 });
+        loop {
+            let Some(place) = self.place_of(inode, (piece, size_epoch), &source, until).await? else {
+                return Ok(wanted.nothing());
+            };
+            let first = if std::mem::take(&mut primary) {
+                place.members.first().copied()
+            } else {
+                match admission.assign(&place.members, &tried).await {
+                    Assignment::Member(member) => Some(member),
+                    Assignment::Exhausted => None,
+                    Assignment::Retry => {
+                        until.check()?;
+                        continue;
+                    }
+                }
+            };
+            let (member, next) = match first {
+                Some(first) => match self
+                    .ask_member(inode, &place, (first, &tried, &mut admission), wanted, until)
+                    .await?
+                {
+                    Ok(bytes) => return Ok(bytes),
+                    Err((member, next)) => (Some(member), next),
+                },
+                None => (None, ChunkNext::NewPlace),
+            };
+            match next {
+                ChunkNext::Fail(error) => return Err(error.into()),
+                ChunkNext::Primary if is_left(place.members.first(), member, &tried) => primary = true,
+                ChunkNext::Primary
+                | ChunkNext::Elsewhere
+                | ChunkNext::Suspect { .. }
+                | ChunkNext::Corrupt => {
+                    pending = member.filter(|_| next == ChunkNext::Primary).or(pending);
+                    rotten += usize::from(next == ChunkNext::Corrupt);
+                    tried.extend(member.map(|member| member.server));
+                }
+                ChunkNext::Again => self.pause(&mut backoff, until).await?,
+                ChunkNext::NewPlace | ChunkNext::OldEpoch => {
+                    rotten_rounds += u32::from(rotten >= place.members.len());
+                    check_recoverable(rotten_rounds, &place, piece)?;
+                    if let Some(member) = pending.take() {
+                        self.tell(member, place.chunk(), Suspicion::Pending);
+                    }
+                    rotten = 0;
+                    tried.clear();
+                    inode.forget_place(&place);
+                    self.pause(&mut backoff, until).await?;
+                    if let Source::Map(view) = &mut source {
+                        *view = MapView::new(&self.ask_map(inode, piece.index, 1, until).await?);
+                    }
+                }
+            }
+            if inode.lock().dead {
+                return Err(Error::Stale.into());
+            }
+            until.check()?;
+        }
+    }
+
+    /// Asks `first`, and if that is slow one that was not `tried`. The bytes; or who answered without, and what follows.
+    async fn ask_member(
+        self: &Arc<Self>,
+        inode: &Inode,
+        place: &ChunkPlace,
+        (first, tried, admission): (Member, &[ServerNum], &mut Admission<'_, N>),
+        wanted: Wanted,
+        until: Until,
+    ) -> Result<Result<Bytes, (Member, ChunkNext)>, Refused> {
+        let (range, grant) = (wanted.piece.range, self.at_rest(inode, place.chunk()));
+        let ask = |server| {
+            let (capability, at_rest) = (place.capability_for(server), grant.is_some());
+            ReadRequest { capability, range, at_rest }.to_message(wanted.op)
+        };
+        let deadline = until.cap(self.config.chunk_deadline);
+        let (from, answer) = self.call_either((place, tried), first, range.len, ask, deadline).await;
+        admission.release(answer.is_ok().then_some(from.server));
+        if let Ok(frame) = &answer {
+            self.note_crowd(inode, frame.header.load.queue, place.members.len());
+        }
+        let on_our_word = |frame: &Frame| chunk::Stamp::from_words(&frame.header.words).pending;
+        Ok(match answer {
+            Ok(frame) if on_our_word(&frame) && self.at_rest(inode, place.chunk()) != grant => {
+                Err((from, ChunkNext::Again))
+            }
+            Ok(frame) => self.accept(&frame, wanted, until).await?.ok_or((from, ChunkNext::Elsewhere)),
+            // Never written as far as the master knows, and as far as a member knows.
+            Err(NetError::Status(Status::NoChunk, _)) if place.new => Ok(wanted.nothing()),
+            Err(NetError::Status(Status::Overloaded, _)) if tried.len() + 1 < place.members.len() => {
+                Err((from, ChunkNext::Elsewhere))
+            }
+            Err(error) => Err((from, self.after_read(place, from, &error))),
+        })
+    }
+
+    /// The grant by which every write to the chunk so far was acknowledged, if there is one: others' were before it was given,
+    /// or the master would have had the chunk closed first. What a secondary has pending is then on all members, and is read
+    /// there although the primary died before it said so. That holds for a read if it is the same grant before and after.
+    fn at_rest(&self, inode: &Inode, chunk: ChunkId) -> Option<GrantId> {
+        let lease_stands = self.lease_stands();
+        let state = inode.lock();
+        let answered = state.given_up == 0 && state.ops.get(&chunk).is_none_or(OpIds::are_answered);
+        (lease_stands && state.may_cache() && answered).then_some(state.grant.id)
+    }
+
+    fn after_read(self: &Arc<Self>, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {
+        log::debug!("cannot read chunk {} from server {}: {error}", place.chunk(), member.server);
+        if matches!(error, NetError::Status(Status::NoChunk, _)) {
+            self.report(member, place.chunk(), Suspicion::Missing);
+        }
+        let next = after_chunk(error);
+        match next {
+            ChunkNext::Suspect { dead: true } => self.report(member, place.chunk(), Suspicion::RefusedUnix),
+            // Not told: to exclude a silent member all are fenced until its lease is over, and a read can go to the others.
+            ChunkNext::Suspect { dead: false } => {}
+            ChunkNext::Corrupt => {
+                // The server tells the master which block; that it was seen here is worth a word.
+                log::warn!(
+                    chunk:% = place.chunk(), server:% = member.server;
+                    "corrupt block; reading another replica"
+                );
+            }
+            ChunkNext::Again
+            | ChunkNext::Elsewhere
+            | ChunkNext::Primary
+            | ChunkNext::NewPlace
+            | ChunkNext::OldEpoch
+            | ChunkNext::Fail(_) => {}
+        }
+        next
+    }
+
+    /// The piece's bytes, if the answer is whole and its server's lease had not ended.
+    async fn accept(&self, frame: &Frame, wanted: Wanted, until: Until) -> Result<Option<Bytes>, Refused> {
+        let chunk::Stamp { term, granted, .. } = chunk::Stamp::from_words(&frame.header.words);
+        let stamp = || self.session.stamp(term, granted, self.now());
+        let mut verdict = stamp();
+        if verdict == Stamp::OtherTerm {
+            self.renew(until).await?;
+            verdict = stamp();
+        }
+        if verdict != Stamp::Live && !planted!(SkipReadBound) {
+            log::info!("discarding a read reply: the server's lease may have expired");
+            return Ok(None);
+        }
+        if wanted.op == Op::DataMap {
+            return Ok(Some(frame.meta.clone()));
+        }
+        let bytes = bytes_read(frame, wanted.piece.range);
+        if bytes.is_none() {
+            log::warn!("discarding a read reply: checksum mismatch");
+        }
+        Ok(bytes)
+    }
+}
+
+/// Fails a read once every replica has reported corruption in too many rounds.
+fn check_recoverable(corrupt_rounds: u32, place: &ChunkPlace, piece: Piece) -> Result<(), Error> {
+    if corrupt_rounds < ROTTEN_ROUNDS {
+        return Ok(());
+    }
+    log::error!(chunk:% = place.chunk(), range:? = piece.range; "read failed: no replica has an intact block; see `dfs damaged`");
+    Err(Error::Io)
+}
+
+/// Whether the primary is yet to be asked, now that `answered` has.
+fn is_left(primary: Option<&Member>, answered: Option<Member>, tried: &[ServerNum]) -> bool {
+    primary.is_some_and(|primary| Some(*primary) != answered && !tried.contains(&primary.server))
+}

@@ -1,0 +1,254 @@
+//! One WRITE, repeated under the same operation id until it has a definite answer (I23).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dfs_proto::checksum::part_crcs;
+use dfs_proto::chunk::{Range, WriteMeta, cut_of, version_word};
+use dfs_proto::frame::{Outgoing, Payload};
+use dfs_proto::header::Words;
+use dfs_proto::ids::{ChunkId, OpId, ServerNum, SizeEpoch};
+use dfs_proto::meta::{ChunkPlace, FailedPlace, Suspicion};
+use dfs_proto::request::Op;
+use dfs_proto::units::ChunkIndex;
+
+use crate::error::{Error, Result};
+use crate::inode::Inode;
+use crate::net::{Net, NetError};
+use crate::rpc::{Backoff, ChunkNext, Refused, after_chunk};
+use crate::shared::{Shared, Until};
+
+/// How often a primary may say that no member has a good copy of a block before the program is told.
+const ROTTEN_TRIES: u32 = 8;
+
+/// How often a write asks for other members because the primary's disk is full: each time one goes, and a chunk has
+/// three as a rule.
+const FULL_TRIES: u32 = 4;
+
+/// How often a write returns to the same full primary. The master sends it back while deletions free space there.
+const RECLAIM_TRIES: u32 = 40;
+
+/// Bytes, or zeros, for one chunk.
+#[derive(Clone, Debug)]
+pub(crate) struct Put {
+    pub(crate) index: ChunkIndex,
+    pub(crate) ranges: Vec<Range>,
+    pub(crate) crcs: Vec<u32>,
+    pub(crate) parts: Vec<Bytes>,
+    /// Zeros, without checksums and parts, for no other chunk than this: one in its place has them but for what was
+    /// written since.
+    pub(crate) zeros_in: Option<ChunkId>,
+    /// The only size epoch in which the offset is valid. Set for appends, which fail with `OldEpoch` after a truncation.
+    pub(crate) epoch: Option<SizeEpoch>,
+}
+
+impl Put {
+    /// One range of bytes.
+    pub(crate) fn of(index: ChunkIndex, range: Range, bytes: Bytes) -> Put {
+        let (parts, mut crcs) = (vec![bytes], Vec::new());
+        part_crcs(range.offset, &parts, &mut crcs);
+        Put { index, ranges: vec![range], crcs, parts, zeros_in: None, epoch: None }
+    }
+}
+
+/// What the master was told of primaries without room.
+struct Full {
+    told: Option<FailedPlace>,
+    tries: u32,
+    reclaim_tries: u32,
+}
+
+impl Full {
+    /// Zeros take no room.
+    fn of(put: &Put) -> Full {
+        Full {
+            told: None,
+            tries: if put.zeros_in.is_some() { 0 } else { FULL_TRIES },
+            reclaim_tries: RECLAIM_TRIES,
+        }
+    }
+
+    /// Refers a refusal for lack of space to the master, which can expedite deletions or choose other servers.
+    fn look(&mut self, next: ChunkNext, place: &ChunkPlace, server: ServerNum) -> (ChunkNext, FailedPlace) {
+        let (chunk, version) = (place.chunk(), place.capability.version);
+        let this = FailedPlace { chunk, version, server, full: false };
+        let tries = if self.told == Some(this) { &mut self.reclaim_tries } else { &mut self.tries };
+        if next != ChunkNext::Fail(Error::NoSpace) || *tries == 0 {
+            return (next, this);
+        }
+        *tries -= 1;
+        self.told = Some(this);
+        (ChunkNext::NewPlace, FailedPlace { full: true, ..this })
+    }
+}
+
+/// An operation id that was taken. Dropped, it will never be sent again, which makes the members drop a
+/// copy that is still under way once they hear from this mount.
+pub(crate) struct Taken<'a> {
+    inode: &'a Inode,
+    chunk: ChunkId,
+    pub(crate) op: OpId,
+    /// It was sent, and not acknowledged.
+    pub(crate) sent: bool,
+}
+
+impl Taken<'_> {
+    /// See [`WriteMeta::done`].
+    pub(crate) fn done(&self) -> OpId {
+        self.inode.lock().ops.get(&self.chunk).map_or(self.op, |ops| ops.done())
+    }
+}
+
+impl Drop for Taken<'_> {
+    fn drop(&mut self) {
+        self.inode.op_is_over(self.chunk, self.op, !self.sent);
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Writes on all members. Returns the place at which it was acknowledged, with the size epoch of the try that was
+    /// applied. Zeros are `Stale` where their chunk is no more.
+    pub(crate) async fn put(
+        self: &Arc<Self>,
+        inode: &Inode,
+        put: &Put,
+        until: Until,
+    ) -> Result<Arc<ChunkPlace>, Refused> {
+        self.put_as(inode, put, None, until).await
+    }
+
+    /// An id for the next operation on the chunk.
+    pub(crate) async fn take_op<'a>(
+        &self,
+        inode: &'a Inode,
+        chunk: ChunkId,
+        until: Until,
+    ) -> Result<Taken<'a>, Refused> {
+        let op = until.bound(inode.take_op(chunk, self.session.op_floor())).await?;
+        Ok(Taken { inode, chunk, op: op.ok_or(Refused::SessionLost)?, sent: false })
+    }
+
+    /// [`Shared::put`], of an operation that may have been tried before.
+    pub(crate) async fn put_as<'a>(
+        self: &Arc<Self>,
+        inode: &'a Inode,
+        put: &Put,
+        mut taken: Option<Taken<'a>>,
+        until: Until,
+    ) -> Result<Arc<ChunkPlace>, Refused> {
+        let mut failed = None;
+        let mut backoff = Backoff::default();
+        let (mut tries, mut rotten) = (0u32, 0u32);
+        let mut full = Full::of(put);
+        loop {
+            let place = self.write_place(inode, put.index, failed.take(), put.zeros_in, until).await?;
+            if put.epoch.is_some_and(|epoch| epoch != place.capability.size_epoch) {
+                return Err(Refused::OldEpoch);
+            }
+            let chunk = place.chunk();
+            // Another chunk took the index's place: the old one is not written any more.
+            let op = match taken.take().filter(|taken| taken.chunk == chunk) {
+                Some(op) => op,
+                None => self.take_op(inode, chunk, until).await?,
+            };
+            let op = taken.insert(op);
+            let Some(primary) = place.members.first().copied() else { return Err(Error::Io.into()) };
+            let deadline = until.cap(self.config.chunk_deadline);
+            op.sent = true;
+            let call = self.call_server(primary.server, message(&place, primary.server, put, op), deadline);
+            let error = match self.unless_moved(inode, std::slice::from_ref(&place), call, until).await {
+                Some(Ok(_)) if !inode.acknowledged(&place) => {
+                    inode.forget_place(&place);
+                    continue;
+                }
+                Some(Ok(answer)) => {
+                    op.sent = false;
+                    return Ok(written_at(place, cut_of(&answer.header.words)));
+                }
+                Some(Err(error)) => error,
+                // The new members know the operation if one of the old ones took it.
+                None => continue,
+            };
+            log::debug!("cannot write chunk {chunk} on server {}: {error}", primary.server);
+            let (next, this) = full.look(self.after_write(inode, &place, &error), &place, primary.server);
+            match next {
+                ChunkNext::Again => {}
+                ChunkNext::OldEpoch => {
+                    // A chunk that says so has been cut since; what is to be written is not what was cut.
+                    inode.forget_place(&place);
+                }
+                ChunkNext::Fail(error) => return Err(error.into()),
+                // It is to be merged with bytes that no member has; where one had them, the primary would have waited.
+                ChunkNext::Corrupt => {
+                    rotten += 1;
+                    if rotten >= ROTTEN_TRIES {
+                        log::error!(
+                            chunk:%;
+                            "write failed: it overlaps an unrecoverable block; see `dfs damaged`"
+                        );
+                        return Err(Error::Io.into());
+                    }
+                    inode.forget_place(&place);
+                }
+                ChunkNext::Elsewhere
+                | ChunkNext::Primary
+                | ChunkNext::Suspect { .. }
+                | ChunkNext::NewPlace => {
+                    inode.forget_place(&place);
+                    failed = Some(this);
+                }
+            }
+            until.check()?;
+            tries += 1;
+            // The first question to the master waits for nothing: after a change of config that is all it takes.
+            if tries > 1 {
+                self.pause(&mut backoff, until).await?;
+            }
+        }
+    }
+
+    fn after_write(self: &Arc<Self>, inode: &Inode, place: &ChunkPlace, error: &NetError) -> ChunkNext {
+        let next = after_chunk(error);
+        if inode.lock().dead {
+            return ChunkNext::Fail(Error::Io);
+        }
+        if let ChunkNext::Suspect { dead } = next
+            && let Some(primary) = place.members.first()
+        {
+            let what = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
+            self.report(*primary, place.chunk(), what);
+        }
+        next
+    }
+}
+
+/// An earlier try can have been applied, and cut by a truncation since: then it was before that truncation.
+pub(crate) fn written_at(place: Arc<ChunkPlace>, cut: Option<SizeEpoch>) -> Arc<ChunkPlace> {
+    let Some(size_epoch) = cut else { return place };
+    let mut place = ChunkPlace::clone(&place);
+    place.capability.size_epoch = size_epoch;
+    Arc::new(place)
+}
+
+fn message(place: &ChunkPlace, primary: ServerNum, put: &Put, taken: &Taken<'_>) -> Outgoing {
+    let cap = place.capability_for(primary);
+    let meta = WriteMeta {
+        capability: cap,
+        op: taken.op,
+        done: taken.done(),
+        ranges: put.ranges.clone(),
+        crcs: put.crcs.clone(),
+        zeros: put.zeros_in.is_some(),
+        create: if place.new { place.members.clone() } else { Vec::new() },
+        note: if place.new { place.note.clone() } else { None },
+    };
+    let words = Words {
+        word0: cap.chunk.0,
+        word1: version_word(cap.version, cap.config),
+        word2: put.ranges.first().map_or(0, |range| range.offset),
+        word3: 0,
+    };
+    let mut out = Outgoing::new(Op::Write).with_words(words).with_meta(Bytes::from(meta.to_bytes()));
+    out.payload = Payload::Many(put.parts.clone());
+    out
+}

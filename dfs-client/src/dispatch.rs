@@ -1,0 +1,3 @@
+//! The `dispatch` folder.
+
+mod takeover;

@@ -1,0 +1,121 @@
+//! Deferred close: the handle of a file that was only read stays open at the master while its grant and its attributes hold, so
+//! that the next open for reading costs no message. Compilers and interpreters open the same files again and again.
+//!
+//! To the master it is a handle like any other, so a file that is opened by it outlives its last name. It keeps nobody from a
+//! grant: a recall closes it first.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::meta::{Access, Attr};
+
+use crate::config::Caller;
+use crate::inode::{FileHandle, Gate, Inode, OpenFile, Pages, State};
+use crate::net::Net;
+use crate::shared::{Shared, lock};
+
+/// Most handles that are kept: the headers of a large build. Each is looked at four times a second, for as long as a promise
+/// holds.
+const KEPT_MAX: usize = 2048;
+
+/// The inodes that have [`State::kept`], by that handle: the oldest first. Changed under the inode's lock.
+pub(crate) type Kept = BTreeMap<Handle, Arc<Inode>>;
+
+/// Whether the master would let the caller read, whatever its other groups are.
+fn surely_reads(attr: &Attr, caller: Caller) -> bool {
+    let needed = match caller.uid {
+        0 => 0,
+        uid if uid == attr.uid => 0o400,
+        // It may have an access control list.
+        _ if attr.xattrs => return false,
+        _ if caller.gid == attr.gid => 0o040,
+        _ => 0o044,
+    };
+    attr.mode & needed == needed
+}
+
+impl<N: Net> Shared<N> {
+    /// Keeps a handle that its program has closed. False: it is to be closed.
+    pub(crate) fn keep(self: &Arc<Self>, open: &OpenFile) -> bool {
+        let inode = &open.inode;
+        let mut state = inode.lock();
+        if open.access.write || state.kept.is_some() || self.unchanged(&state).is_none() {
+            return false;
+        }
+        state.kept = Some(open.id);
+        if state.handles.len() == 1 {
+            self.memory.free(state.drop_ahead());
+        }
+        let oldest = {
+            let mut kept = lock(&self.kept);
+            kept.insert(open.id, Arc::clone(inode));
+            kept.values().next().filter(|_| kept.len() > KEPT_MAX).cloned()
+        };
+        drop(state);
+        if let Some(oldest) = oldest {
+            self.close_kept(&oldest);
+        }
+        true
+    }
+
+    /// The file open for reading, if that takes no question.
+    pub(crate) fn open_kept(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
+        let inode = self.inode(ino)?;
+        let mut state = inode.lock();
+        let attr = self.unchanged(&state).filter(|attr| surely_reads(attr, caller))?;
+        let id = self.take_kept(&mut state)?;
+        Some(FileHandle::new(&inode, &mut state, &attr, id, access, Pages::Kept))
+    }
+
+    /// The attributes of a file that has a name, while nobody can have changed it or them.
+    fn unchanged(&self, state: &State) -> Option<Attr> {
+        let known =
+            state.attr.filter(|attr| attr.nlink > 0 && state.may_cache() && state.gate == Gate::Open)?;
+        let left = self.trust(known.ino, known.told).min(self.session.lease_left(self.now()));
+        (!left.is_zero()).then_some(known.attr)
+    }
+
+    fn take_kept(&self, state: &mut State) -> Option<Handle> {
+        let id = state.kept.take()?;
+        lock(&self.kept).remove(&id);
+        Some(id)
+    }
+
+    pub(crate) fn close_kept(self: &Arc<Self>, inode: &Arc<Inode>) {
+        let id = self.take_kept(&mut inode.lock());
+        if let Some(id) = id {
+            self.closed(inode, id);
+        }
+    }
+
+    /// Closes those that no open could use any more.
+    pub(crate) fn sweep_kept(self: &Arc<Self>) {
+        let inodes: Vec<_> = lock(&self.kept).values().cloned().collect();
+        for inode in inodes {
+            let is_over = self.unchanged(&inode.lock()).is_none();
+            if is_over {
+                self.close_kept(&inode);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::meta::FileKind;
+
+    use super::*;
+
+    #[test]
+    fn what_may_depend_on_groups_or_a_list_is_the_masters_to_say() {
+        let reads = |mode, xattrs, uid, gid| {
+            let attr = Attr { mode, uid: 5, gid: 6, xattrs, ..Attr::new(Ino(2), FileKind::File) };
+            surely_reads(&attr, Caller { uid, gid, pid: 1 })
+        };
+        assert!(reads(0o000, true, 0, 0) && reads(0o400, true, 5, 9));
+        assert!(reads(0o040, false, 7, 6) && reads(0o044, false, 7, 9));
+        assert!(!reads(0o044, false, 5, 6) && !reads(0o404, false, 7, 6));
+        assert!(!reads(0o404, false, 7, 9) && !reads(0o440, false, 7, 9) && !reads(0o444, true, 7, 6));
+    }
+}

@@ -1,0 +1,264 @@
+//! Reopens files in a new session after the previous one expired or was evicted.
+//!
+//! When a session ends, a handle that loses unflushed writes or a lock fails permanently. Every other handle is *suspended* and
+//! then reopened: by the first call that needs it, or in the background, so that the master keeps idle files alive and
+//! invalidates their pages again. No cached data survives. Unsynced chunks carry over through [`crate::owed`], and unreported
+//! errors carry over with the handle.
+//!
+//! A call that fails because of the session's end is repeated on the reopened file.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::planted;
+use tokio::task::JoinSet;
+
+use crate::config::{Ack, Caller, Changed};
+use crate::error::{Error, Result};
+use crate::file::open::{OpenMode, OpenTurn};
+use crate::inode::{FileHandle, Inode, OpIds, OpenFile, Phase, State};
+use crate::net::Net;
+use crate::shared::{Shared, Until, lock};
+
+/// Background reopens in flight at once.
+const REOPENS_MAX: usize = 32;
+/// Permissions were checked at the original open, and later changes do not affect an open file.
+const ROOT: Caller = Caller { uid: 0, gid: 0, pid: 0 };
+
+/// Handles that are suspended or being reopened.
+#[derive(Debug, Default)]
+pub(crate) struct Suspended(BTreeMap<(Ino, Handle), FileHandle>);
+
+impl Suspended {
+    fn insert(&mut self, file: &FileHandle) {
+        self.0.insert((file.ino(), file.0.first_id), file.clone());
+    }
+
+    fn remove(&mut self, file: &FileHandle) {
+        self.0.remove(&(file.ino(), file.0.first_id));
+    }
+
+    fn all(&self) -> Vec<FileHandle> {
+        self.0.values().cloned().collect()
+    }
+
+    fn of(&self, ino: Ino) -> impl Iterator<Item = &FileHandle> {
+        self.0.range((ino, Handle(0))..=(ino, Handle(u64::MAX))).map(|(_, file)| file)
+    }
+
+    pub(crate) fn contains(&self, ino: Ino) -> bool {
+        self.of(ino).next().is_some()
+    }
+}
+
+impl Inode {
+    /// Returns whether the end of this inode's session explains `error`.
+    pub(crate) fn ended_with(&self, error: Error) -> bool {
+        matches!(error, Error::Io | Error::Stale) && self.lock().dead
+    }
+}
+
+impl FileHandle {
+    /// Returns whether the caller must now run [`Shared::reopen`].
+    fn begin_reopen(&self) -> bool {
+        let mut binding = self.binding();
+        let begins = matches!(binding.phase, Phase::Suspended(_));
+        if begins {
+            binding.phase = Phase::Reopening;
+        }
+        begins
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Suspends or fails each handle of an inode whose session has ended. Must run before its dirty data is dropped.
+    pub(crate) fn suspend_handles(&self, ino: Ino, state: &mut State) {
+        self.pass_errors_to_suspended(ino, state);
+        let descriptors = std::mem::take(&mut state.descriptors);
+        for file in descriptors.values().filter_map(|weak| weak.upgrade().map(FileHandle)) {
+            let mut binding = file.binding();
+            if binding.phase != Phase::Open {
+                continue;
+            }
+            let lost = if binding.open.has_unflushed_writes(state) {
+                "unflushed writes"
+            } else if state.holds_lock_through(binding.open.id) && !planted!(ReopenWithoutLock) {
+                "a lock"
+            } else {
+                binding.phase = Phase::Suspended(None);
+                lock(&self.suspended).insert(&file);
+                continue;
+            };
+            log::error!(ino:%; "a descriptor lost {lost} with the session; the application must open the file again");
+            binding.phase = Phase::Failed;
+        }
+    }
+
+    /// Passes the errors of an inode that leaves the table to handles that are still suspended from an earlier session. The
+    /// inode had taken over their unsynced chunks, so its errors can concern their writes.
+    pub(crate) fn pass_errors_to_suspended(&self, ino: Ino, state: &State) {
+        let Some(error) = state.latch.last() else { return };
+        let files: Vec<_> = lock(&self.suspended).of(ino).cloned().collect();
+        for file in files {
+            lock(&file.open().seen).inherit(error);
+        }
+    }
+
+    /// Marks a handle as released, so that it is not reopened, and returns its last open.
+    pub(crate) fn unbind(&self, file: &FileHandle) -> Arc<OpenFile> {
+        let mut binding = file.binding();
+        if std::mem::replace(&mut binding.phase, Phase::Released) != Phase::Open {
+            lock(&self.suspended).remove(file);
+        }
+        Arc::clone(&binding.open)
+    }
+
+    /// Runs `call`, and repeats it on the reopened file whenever it fails because the session has ended.
+    pub(crate) async fn across_sessions<T, F: Future<Output = Result<T>>>(
+        self: &Arc<Self>,
+        file: &FileHandle,
+        until: Until,
+        call: impl Fn(Arc<OpenFile>) -> F,
+    ) -> Result<T> {
+        loop {
+            let open = file.open();
+            let error = match call(Arc::clone(&open)).await {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            Box::pin(self.recover(file, &open, error, until)).await?;
+        }
+    }
+
+    /// Waits until a call that failed on `open` may be repeated. Returns `error` if it may not.
+    pub(crate) async fn recover(
+        self: &Arc<Self>,
+        file: &FileHandle,
+        open: &OpenFile,
+        error: Error,
+        until: Until,
+    ) -> Result<()> {
+        if open.inode.ended_with(error) && self.ensure_open(file, until).await? { Ok(()) } else { Err(error) }
+    }
+
+    /// Reopens the handle if it is suspended. Returns false if it has failed permanently.
+    pub(crate) async fn ensure_open(self: &Arc<Self>, file: &FileHandle, until: Until) -> Result<bool> {
+        loop {
+            let open = file.open();
+            let mut changed = std::pin::pin!(open.inode.changed.notified());
+            changed.as_mut().enable();
+            if file.begin_reopen() {
+                // In its own task: a cancelled open would leak a handle at the master.
+                self.spawn(Arc::clone(self).reopen(file.clone()));
+            }
+            let waits = {
+                let binding = file.binding();
+                binding.phase == Phase::Reopening && Arc::ptr_eq(&binding.open, &open)
+            };
+            if waits {
+                until.bound(changed).await?;
+            }
+            match file.binding().phase {
+                Phase::Open => return Ok(true),
+                Phase::Failed | Phase::Released => return Ok(false),
+                Phase::Suspended(Some(error)) => return Err(error),
+                Phase::Suspended(None) | Phase::Reopening => {}
+            }
+        }
+    }
+
+    /// Reopens all suspended handles.
+    pub(crate) async fn reopen_suspended(self: Arc<Self>) {
+        let files = lock(&self.suspended).all();
+        let mut tasks = JoinSet::new();
+        for file in files {
+            if tasks.len() >= REOPENS_MAX {
+                tasks.join_next().await;
+            }
+            if file.begin_reopen() {
+                tasks.spawn_on(Arc::clone(&self).reopen(file), &self.runtime);
+            }
+        }
+        tasks.detach_all();
+    }
+
+    /// Takes a handle out of [`Phase::Reopening`] and wakes the calls that wait for it.
+    async fn reopen(self: Arc<Self>, file: FileHandle) {
+        let (ino, old) = (file.ino(), file.open());
+        if old.access.write {
+            self.outwait_writes_in_doubt(&old.inode).await;
+        }
+        while file.binding().phase == Phase::Reopening {
+            let _turn = OpenTurn::begin(&self);
+            match self.open_file(ino, old.access, OpenMode::Reopen, ROOT, Until::NEVER).await {
+                Ok((attr, new)) if attr.btime != file.0.btime => {
+                    self.client().release(new);
+                    self.reopen_failed(&file, Error::Stale);
+                }
+                Ok((attr, new)) if self.rebind(&file, &old, &new.open()) => {
+                    if old.access.read {
+                        // Page faults and sendfile use the kernel's size without revalidating it.
+                        let changed = Changed { files: vec![(ino, attr.size)], ..Changed::default() };
+                        self.upcalls.changed(changed, Ack::new().0);
+                    }
+                    break;
+                }
+                Ok((_, new)) => self.client().release(new),
+                Err(error) => {
+                    self.reopen_failed(&file, error);
+                    break;
+                }
+            }
+        }
+        old.inode.changed.notify_waiters();
+    }
+
+    /// Waits until chunk servers reject the old session's unanswered writes, which could otherwise overwrite later ones. After an
+    /// outage they already do. After an eviction this takes about one lease.
+    async fn outwait_writes_in_doubt(&self, inode: &Inode) {
+        let expiry = {
+            let state = inode.lock();
+            if state.given_up == 0 && state.ops.values().all(OpIds::are_answered) {
+                return;
+            }
+            state.capabilities_expire
+        };
+        tokio::time::sleep(Duration::from_micros(expiry.0.saturating_sub(self.now().0))).await;
+    }
+
+    /// Points the handle to `new`. Returns false if the handle was released or the new session has ended too.
+    fn rebind(&self, file: &FileHandle, old: &OpenFile, new: &Arc<OpenFile>) -> bool {
+        let old_errors = old.inode.lock().latch;
+        let mut state = new.inode.lock();
+        let mut binding = file.binding();
+        // Only a live inode has descriptors.
+        let Some(slot) = state.descriptors.get_mut(&new.id).filter(|_| binding.phase == Phase::Reopening)
+        else {
+            return false;
+        };
+        *slot = Arc::downgrade(&file.0);
+        let seen = old_errors.carry_over(*lock(&old.seen));
+        *lock(&new.seen) = seen;
+        (binding.open, binding.phase) = (Arc::clone(new), Phase::Open);
+        lock(&self.suspended).remove(file);
+        true
+    }
+
+    fn reopen_failed(&self, file: &FileHandle, error: Error) {
+        let mut binding = file.binding();
+        if binding.phase != Phase::Reopening {
+            return;
+        }
+        // The last three mean that the inode number is no longer a regular file's.
+        if matches!(error, Error::Stale | Error::NotFound | Error::IsDir | Error::Loop | Error::Invalid) {
+            log::warn!(ino:% = file.ino(); "cannot reopen the file: it was deleted");
+            binding.phase = Phase::Failed;
+            lock(&self.suspended).remove(file);
+        } else {
+            log::warn!(ino:% = file.ino(); "cannot reopen the file: {error}; the next call on it retries");
+            binding.phase = Phase::Suspended(Some(error));
+        }
+    }
+}

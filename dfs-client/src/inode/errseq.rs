@@ -1,0 +1,144 @@
+//! Errors of writes that were already answered: each is reported once by the fsync of every handle that was open.
+//!
+//! A close says it too, and takes it from nobody: a program that starts another has it close its copies of the
+//! descriptors, of which it hears nothing, and its own fsync has to say it still. So does the next write, once: where
+//! that is a later part of a long write(2) or copy, its program hears of a short one and no error.
+//!
+//! As the kernel's errseq: the file counts its errors, a handle remembers how many it has reported. One that is
+//! opened while nobody has heard of the last error reports that one too: else a program that closes and opens
+//! between the loss and its report would take the next fsync for the word on what it wrote before.
+
+use dfs_proto::planted;
+
+use crate::error::{Error, Result};
+
+/// A file's errors so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Latch {
+    count: u64,
+    last: Option<Error>,
+    /// Some handle has reported the last one, or was released after its close had.
+    heard: bool,
+}
+
+/// How many of the file's errors a handle has reported.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Seen {
+    reported: u64,
+    /// As of its last close: of one copy of the descriptor, and not necessarily the last.
+    at_close: u64,
+    /// As of its last write.
+    at_write: u64,
+    /// An unreported error from an earlier session.
+    inherited: Option<Error>,
+}
+
+impl Seen {
+    /// Adds an error that is not in the latch of the handle's inode.
+    pub(crate) fn inherit(&mut self, error: Error) {
+        self.inherited = Some(error);
+    }
+}
+
+impl Latch {
+    pub(crate) fn set(&mut self, error: Error) {
+        self.count += 1;
+        self.last = Some(error);
+        self.heard = false;
+    }
+
+    /// Whether an error was set that no handle has reported.
+    pub(crate) fn is_unheard(&self) -> bool {
+        self.last.is_some() && !self.heard
+    }
+
+    /// What a handle opened now has to do with: nothing that was reported before.
+    pub(crate) fn now(&self) -> Seen {
+        let before = self.count - u64::from(self.is_unheard());
+        Seen { reported: before, at_close: before, at_write: before, inherited: None }
+    }
+
+    /// Returns the most recent error, whether or not it was reported.
+    pub(crate) fn last(&self) -> Option<Error> {
+        self.last
+    }
+
+    /// Returns the state of a reopened handle. It reports any error still due here, and every error of its new inode.
+    pub(crate) fn carry_over(&self, seen: Seen) -> Seen {
+        Seen { inherited: self.due(seen).err(), ..Seen::default() }
+    }
+
+    /// What the handle has not reported yet.
+    fn due(&self, seen: Seen) -> Result<(), Error> {
+        self.last.filter(|_| seen.reported < self.count).or(seen.inherited).map_or(Ok(()), Err)
+    }
+
+    /// Reports an error that the handle has not reported yet.
+    pub(crate) fn check(&mut self, seen: &mut Seen) -> Result<(), Error> {
+        let due = self.due(*seen);
+        self.heard |= due.is_err();
+        (seen.reported, seen.inherited) = (self.count, None);
+        due
+    }
+
+    /// What a write says, once: an error that the handle has not reported yet, which it still has to.
+    pub(crate) fn at_write(&self, seen: &mut Seen) -> Result<(), Error> {
+        let said = std::mem::replace(&mut seen.at_write, self.count) == self.count;
+        if said { Ok(()) } else { self.due(*seen) }
+    }
+
+    /// What a close says: an error that the handle has not reported yet, which it still has to.
+    pub(crate) fn at_close(&self, seen: &mut Seen) -> Result<(), Error> {
+        let due = self.due(*seen);
+        seen.at_close = self.count;
+        if planted!(CloseTakesError) {
+            seen.reported = self.count;
+        }
+        due
+    }
+
+    /// There is no copy of the descriptor any more: what its last close said was heard.
+    pub(crate) fn released(&mut self, seen: Seen) {
+        self.heard |= seen.at_close == self.count;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn once_per_handle() {
+        let mut latch = Latch::default();
+        let (mut a, mut b) = (latch.now(), latch.now());
+        latch.set(Error::NoSpace);
+        latch.set(Error::Io);
+        let mut unheard = latch.now();
+        assert_eq!(latch.check(&mut a), Err(Error::Io));
+        assert_eq!(latch.check(&mut a), Ok(()));
+        let mut late = latch.now();
+        assert_eq!(latch.check(&mut b), Err(Error::Io));
+        assert_eq!(latch.check(&mut late), Ok(()));
+        assert_eq!(latch.check(&mut unheard), Err(Error::Io));
+        assert_eq!(latch.check(&mut unheard), Ok(()));
+    }
+
+    #[test]
+    fn a_close_takes_it_from_nobody() {
+        let mut latch = Latch::default();
+        let (mut first, mut second) = (latch.now(), latch.now());
+        latch.set(Error::Io);
+        assert_eq!(latch.at_close(&mut first), Err(Error::Io));
+        assert_eq!(latch.at_close(&mut first), Err(Error::Io), "another copy's");
+        assert_eq!(latch.check(&mut latch.now()), Err(Error::Io), "it may not have been the last");
+        assert_eq!(latch.check(&mut first), Err(Error::Io));
+        assert_eq!(latch.at_close(&mut first), Ok(()));
+        latch.set(Error::NoSpace);
+        latch.released(first);
+        assert!(latch.is_unheard(), "it came after the close");
+        assert_eq!(latch.at_close(&mut second), Err(Error::NoSpace));
+        latch.released(second);
+        assert!(!latch.is_unheard());
+        assert_eq!(latch.check(&mut latch.now()), Ok(()));
+    }
+}

@@ -1,0 +1,182 @@
+//! File handles. A [`FileHandle`] belongs to the application and can outlive sessions. It points to an [`OpenFile`], which
+//! belongs to one session and is replaced by [`crate::reopen`].
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::meta::{Access, Attr};
+use dfs_proto::units::Timespec;
+
+use crate::error::Error;
+use crate::inode::errseq::Seen;
+use crate::inode::read_pattern::Stream;
+use crate::inode::{Inode, State};
+use crate::shared::lock;
+
+/// An open file. Clones are the same open file.
+///
+/// If the session expires, the client reopens the file in the next one. See [`FileHandle::is_stale`] for the exceptions.
+#[derive(Clone, Debug)]
+pub struct FileHandle(pub(crate) Arc<Descriptor>);
+
+/// The part of an open file that is independent of the session.
+#[derive(Debug)]
+pub(crate) struct Descriptor {
+    ino: Ino,
+    /// Identifies the file together with `ino`: a master that was restored from an old backup can reuse inode numbers.
+    pub(crate) btime: Timespec,
+    /// The handle number of the original open.
+    pub(crate) first_id: Handle,
+    access: Access,
+    pages: Pages,
+    /// Locked after the inode's state and before the client's leaf locks.
+    binding: Mutex<Binding>,
+}
+
+/// A descriptor's most recent open at the master.
+#[derive(Debug)]
+pub(crate) struct Binding {
+    pub(crate) open: Arc<OpenFile>,
+    pub(crate) phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Phase {
+    Open,
+    /// The session has ended. Holds the error of the last attempt to reopen, if there was one.
+    Suspended(Option<Error>),
+    Reopening,
+    /// It lost data, a lock or its file, and is never reopened.
+    Failed,
+    Released,
+}
+
+/// An open of a file in one session.
+#[derive(Debug)]
+pub(crate) struct OpenFile {
+    pub(crate) inode: Arc<Inode>,
+    pub(crate) id: Handle,
+    /// [`State::opens`] including this open.
+    pub(crate) serial: u64,
+    pub(crate) access: Access,
+    /// Locked after the inode's state.
+    pub(crate) seen: Mutex<Seen>,
+    /// Locked after the inode's state.
+    pub(crate) stream: Mutex<Stream>,
+    /// [`State::writes`] after the last write through this handle that returned before it was committed.
+    last_write: AtomicU64,
+}
+
+impl OpenFile {
+    /// Records that the inode's latest uncommitted write came through this handle.
+    pub(crate) fn note_write(&self, state: &State) {
+        self.last_write.store(state.writes, Ordering::Relaxed);
+    }
+
+    /// Returns whether a write through this handle is still buffered or uncommitted.
+    pub(crate) fn has_unflushed_writes(&self, state: &State) -> bool {
+        !state.is_settled() && self.last_write.load(Ordering::Relaxed) > state.flushed_writes
+    }
+}
+
+/// How a kernel may cache the pages of a newly opened file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Pages {
+    /// Not at all: there is no grant.
+    Uncached,
+    /// The grant is new, so pages from earlier opens are invalid.
+    Fresh,
+    /// The grant was held all along.
+    Kept,
+}
+
+impl FileHandle {
+    /// Creates a handle and registers it with its inode.
+    pub(crate) fn new(
+        inode: &Arc<Inode>,
+        state: &mut State,
+        attr: &Attr,
+        id: Handle,
+        access: Access,
+        pages: Pages,
+    ) -> FileHandle {
+        state.opens += 1;
+        let open = Arc::new(OpenFile {
+            inode: Arc::clone(inode),
+            id,
+            access,
+            serial: state.opens,
+            seen: Mutex::new(state.latch.now()),
+            stream: Mutex::default(),
+            last_write: AtomicU64::new(0),
+        });
+        let binding = Mutex::new(Binding { open, phase: Phase::Open });
+        let descriptor =
+            Arc::new(Descriptor { ino: inode.ino, btime: attr.btime, first_id: id, access, pages, binding });
+        state.descriptors.insert(id, Arc::downgrade(&descriptor));
+        FileHandle(descriptor)
+    }
+
+    pub(crate) fn binding(&self) -> MutexGuard<'_, Binding> {
+        lock(&self.0.binding)
+    }
+
+    /// Returns the most recent open. Its session may have ended.
+    pub(crate) fn open(&self) -> Arc<OpenFile> {
+        Arc::clone(&self.binding().open)
+    }
+
+    #[must_use]
+    pub fn ino(&self) -> Ino {
+        self.0.ino
+    }
+
+    /// Returns the handle's number, which is unique in the session. It changes when the file is reopened.
+    #[must_use]
+    pub fn id(&self) -> Handle {
+        self.binding().open.id
+    }
+
+    #[must_use]
+    pub fn access(&self) -> Access {
+        self.0.access
+    }
+
+    /// Returns the size that the master last reported, extended by buffered writes.
+    #[must_use]
+    pub fn known_size(&self) -> u64 {
+        self.open().inode.lock().size
+    }
+
+    /// Returns whether the handle has failed permanently: it lost unflushed writes or a lock when its session ended, or its file
+    /// was deleted before it could be reopened.
+    #[must_use]
+    pub fn is_stale(&self) -> bool {
+        let phase = self.binding().phase;
+        phase == Phase::Failed || (phase == Phase::Released && self.open().inode.lock().dead)
+    }
+
+    /// Returns whether all of this client's writes and attribute changes to the file are committed.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.open().inode.lock().is_settled()
+    }
+
+    /// Returns whether the file was opened under a grant, so that the kernel may cache pages.
+    #[must_use]
+    pub fn cached(&self) -> bool {
+        self.0.pages != Pages::Uncached
+    }
+
+    /// Returns whether the kernel's pages from earlier opens are valid: the grant was held since it last dropped them.
+    #[must_use]
+    pub fn keeps_pages(&self) -> bool {
+        self.0.pages == Pages::Kept && self.open().inode.lock().in_kernel
+    }
+
+    /// Records that a kernel receives this open, and so drops its pages unless [`FileHandle::keeps_pages`].
+    pub fn reaches_kernel(&self) {
+        self.open().inode.lock().in_kernel = true;
+    }
+}

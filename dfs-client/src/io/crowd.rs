@@ -1,0 +1,159 @@
+//! Prefetches from the following chunks while many clients stream the same file.
+//!
+//! Ordinary read-ahead keeps a crowd queued at the replicas of one chunk while the file's other servers are idle.
+//! Servers report how many clients stream a chunk. If these outnumber its replicas, the client also fetches from later
+//! chunks on other servers, until it uses about one server per reader. The memory budget bounds how far it gets ahead.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::ids::Handle;
+use dfs_proto::units::{ChunkIndex, Micros};
+
+use crate::inode::{Gate, Inode, Mapped, Plan, State};
+use crate::io::readahead::Slot;
+use crate::net::Net;
+use crate::shared::Shared;
+use crate::split::window;
+
+/// A reported crowd size is valid for this long.
+const CROWD_MS: u64 = 5_000;
+/// A stream that has not read for this long gives up its prefetched data.
+const IDLE: Duration = Duration::from_secs(10);
+/// Most chunks that are considered, including the current one.
+const CHUNKS_MAX: u64 = 12;
+
+/// The state of one file's prefetch from later chunks. It serves one stream at a time.
+#[derive(Debug, Default)]
+pub(crate) struct Crowd {
+    readers: u16,
+    reported: Micros,
+    /// The stream's handle and file offset.
+    stream: Option<(Handle, u64)>,
+    /// A task is watching for the stream to become idle.
+    is_watched: bool,
+}
+
+impl Crowd {
+    /// Stops the prefetch until the next sequential read.
+    pub(crate) fn stop(&mut self) {
+        self.stream = None;
+    }
+
+    fn readers(&self, now: Micros) -> usize {
+        if now.ms_since(self.reported) < CROWD_MS { self.readers.into() } else { 0 }
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Records the number of readers that a server reported for a chunk with `replicas` replicas.
+    pub(crate) fn note_crowd(&self, inode: &Inode, readers: u16, replicas: usize) {
+        if usize::from(readers) > replicas {
+            let now = self.now();
+            let crowd = &mut inode.lock().crowd;
+            if usize::from(readers) >= crowd.readers(now) {
+                (crowd.readers, crowd.reported) = (readers, now);
+            }
+        }
+    }
+
+    /// Advances the prefetch after a sequential read at `offset`.
+    pub(crate) fn follow_crowd(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        state: &mut State,
+        owner: Handle,
+        offset: u64,
+        plan: Plan,
+    ) {
+        let is_ours = match state.crowd.stream {
+            Some((handle, _)) => handle == owner || !state.handles.contains_key(&handle),
+            None => state.crowd.readers > 0 && plan.ahead_to < state.size,
+        };
+        if !is_ours {
+            return;
+        }
+        state.crowd.stream = Some((owner, offset));
+        self.prefetch_later_chunks(inode, state);
+        if !std::mem::replace(&mut state.crowd.is_watched, true) {
+            self.spawn(Arc::clone(self).evict_when_idle(Arc::clone(inode)));
+        }
+    }
+
+    fn prefetch_later_chunks(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
+        let Some((owner, offset)) = state.crowd.stream else { return };
+        if !state.may_cache() || state.gate != Gate::Open || !state.handles.contains_key(&owner) {
+            return;
+        }
+        let chunk_size = self.session.facts().chunk_size;
+        let step = window(chunk_size);
+        let per_chunk = u64::from(chunk_size.bytes()) / step;
+        let (current, _) = chunk_size.locate(offset);
+        let (readers, mut servers) = (state.crowd.readers(self.now()), BTreeSet::new());
+        for index in current.0..current.0 + CHUNKS_MAX {
+            if servers.len() >= readers {
+                return;
+            }
+
+            let windows = (index * per_chunk).max(offset / step)
+                ..((index + 1) * per_chunk).min(state.size.div_ceil(step));
+            let pending = windows
+                .clone()
+                .filter(|at| state.ahead.get(at).is_some_and(|slot| slot.is_pending()))
+                .count();
+            let missing: Vec<u64> = windows.filter(|at| !state.ahead.contains_key(at)).collect();
+            if missing.is_empty() {
+                continue;
+            }
+            let unused = match state.places.get(&ChunkIndex(index)) {
+                Some(Mapped::Place(place)) => {
+                    place.members.iter().filter(|member| servers.insert(member.server)).count()
+                }
+                Some(Mapped::Hole) => continue,
+                // The first fetch also looks up the locations of the chunks after it.
+                None if pending == 0 => return self.prefetch_window(inode, state, owner, missing[0], step),
+                None => return,
+            };
+            if index == current.0 {
+                continue;
+            }
+            for at in missing.into_iter().take(unused.saturating_sub(pending)) {
+                self.prefetch_window(inode, state, owner, at, step);
+            }
+        }
+    }
+
+    /// Fetches window number `at` if memory allows, and continues the prefetch when it has arrived.
+    fn prefetch_window(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        state: &mut State,
+        owner: Handle,
+        at: u64,
+        step: u64,
+    ) {
+        let (start, len) = (at * step, step.min(state.size - at * step));
+        let Some(far) = self.memory.reserve_far(len).filter(|_| !state.dirty.overlaps(start, len)) else {
+            return;
+        };
+        let fetch = self.add_slot(inode, state, at, Slot::new(start, len, owner, Some(far)));
+        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+        self.spawn(async move {
+            fetch.await;
+            shared.prefetch_later_chunks(&inode, &mut inode.lock());
+        });
+    }
+
+    async fn evict_when_idle(self: Arc<Self>, inode: Arc<Inode>) {
+        loop {
+            let before = inode.lock().crowd.stream;
+            tokio::time::sleep(IDLE).await;
+            let mut state = inode.lock();
+            if state.crowd.stream == before {
+                state.crowd = Crowd::default();
+                return self.memory.free(state.evict_ahead(|_, slot| slot.far.is_some()));
+            }
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Where a file has data, and where holes: SEEK_DATA and SEEK_HOLE of lseek(2). Holes are chunks that the file's map lacks, and
+//! blocks that its replicas have no bytes of.
+
+use std::sync::Arc;
+
+use dfs_proto::chunk::Range;
+use dfs_proto::meta::MAP_MAX;
+use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
+
+use crate::chunk::{MapView, Source};
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::inode::{FileHandle, Inode, Mapped, OpenFile};
+use crate::net::Net;
+use crate::rpc::Refused;
+use crate::shared::{Shared, Until};
+use crate::split::Piece;
+
+/// What is looked for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Seek {
+    Data,
+    /// The file's end is one.
+    Hole,
+}
+
+impl<N: Net> Client<N> {
+    /// The first offset from `offset` on that is what is looked for; none behind the last, or behind the file's end.
+    pub async fn seek(&self, handle: &FileHandle, offset: u64, what: Seek) -> Result<Option<u64>> {
+        let until = self.shared.patience();
+        self.shared
+            .across_sessions(handle, until, |open| self.seek_in_session(open, offset, what, until))
+            .await
+    }
+
+    async fn seek_in_session(
+        &self,
+        open: Arc<OpenFile>,
+        offset: u64,
+        what: Seek,
+        until: Until,
+    ) -> Result<Option<u64>> {
+        let shared = &self.shared;
+        let inode = &open.inode;
+        if let Some(size) = shared.size_if_all_data(inode, offset) {
+            return Ok(Some(if what == Seek::Data { offset } else { size }));
+        }
+        loop {
+            if inode.lock().dead {
+                return Err(Error::Stale);
+            }
+            // What is buffered is data that no replica has yet, and a size that the master does not know.
+            shared.settle(inode, until).await?;
+            match shared.seek(inode, offset, what, until).await {
+                Err(Refused::OldEpoch) => until.check()?,
+                found => return Ok(found?),
+            }
+        }
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// The file's size, if what was fetched ahead shows that it has no hole from `offset` on: grep and cp ask that of each
+    /// file but the smallest.
+    fn size_if_all_data(&self, inode: &Inode, offset: u64) -> Option<u64> {
+        let (lease_stands, chunk) = (self.lease_stands(), self.session.facts().chunk_size);
+        let state = inode.lock();
+        if !lease_stands || !state.may_cache() || offset >= state.size {
+            return None;
+        }
+        let from = offset - offset % u64::from(BLOCK_SIZE);
+        let len = state.size - from;
+        let bytes = state.slot_over(chunk, from, len)?.ready(from, len)?;
+        let is_data = |block: &[u8]| block.iter().any(|byte| *byte != 0);
+        (bytes.len() as u64 == len && bytes.chunks(BLOCK_SIZE as usize).all(is_data)).then_some(state.size)
+    }
+
+    async fn seek(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        offset: u64,
+        what: Seek,
+        until: Until,
+    ) -> Result<Option<u64>, Refused> {
+        let chunk = self.session.facts().chunk_size;
+        let (mut index, _) = chunk.locate(offset);
+        loop {
+            let map = self.ask_map(inode, index, MAP_MAX, until).await?;
+            if offset >= map.size {
+                return Ok(None);
+            }
+            let view = MapView::new(&map);
+            let end = ChunkIndex(chunk.chunks_for(map.size).min(index.0 + u64::from(MAP_MAX)));
+            while index < end {
+                let start = index.0 * u64::from(chunk.bytes());
+                let from = offset.max(start);
+                let found = match view.at(index) {
+                    Mapped::Hole => (what == Seek::Hole).then_some(from),
+                    Mapped::Place(_) => {
+                        // Which blocks, is nothing that the range says.
+                        let piece =
+                            Piece { index, range: Range { offset: 0, len: BLOCK_SIZE }, offset: start };
+                        let bits = self.data_map(inode, piece, Source::Map(view.clone()), until).await?;
+                        first_block(&bits, from - start, chunk.bytes(), what).map(|at| start + at)
+                    }
+                };
+                if let Some(at) = found {
+                    return Ok(if at < map.size { Some(at) } else { end_of(what, map.size) });
+                }
+                index = ChunkIndex(index.0 + 1);
+            }
+            if index.0 >= chunk.chunks_for(map.size) {
+                return Ok(end_of(what, map.size));
+            }
+        }
+    }
+}
+
+fn end_of(what: Seek, size: u64) -> Option<u64> {
+    (what == Seek::Hole).then_some(size)
+}
+
+/// Where in a chunk, from `from` on, the first data or hole is.
+fn first_block(bits: &[u8], from: u64, chunk: u32, what: Seek) -> Option<u64> {
+    let is_data = |block: u64| {
+        let byte = usize::try_from(block / 8).ok().and_then(|at| bits.get(at));
+        byte.is_some_and(|byte| byte >> (block % 8) & 1 == 1)
+    };
+    let step = u64::from(BLOCK_SIZE);
+    let mut blocks = from / step..u64::from(chunk) / step;
+    let block = blocks.find(|block| is_data(*block) == (what == Seek::Data))?;
+    Some(from.max(block * step))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_are_data_or_holes() {
+        let bits = [0b0000_0110, 1];
+        let at = |from, what| first_block(&bits, from, 16 * 4096, what);
+        assert_eq!((at(0, Seek::Data), at(5000, Seek::Data)), (Some(4096), Some(5000)));
+        assert_eq!((at(100, Seek::Hole), at(4096, Seek::Hole)), (Some(100), Some(3 * 4096)));
+        assert_eq!((at(3 * 4096, Seek::Data), at(9 * 4096, Seek::Data)), (Some(8 * 4096), None));
+        assert_eq!(first_block(&[255], 0, 8 * 4096, Seek::Hole), None);
+    }
+}

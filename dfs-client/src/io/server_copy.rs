@@ -1,0 +1,233 @@
+//! Copies whose bytes go from server to server: the primary that is written to reads them (COPY_RANGE).
+//!
+//! Like zeros they go while nothing else of this mount is under way for the file, and once acknowledged they are what buffered
+//! bytes are then. Each is tried once. If that does not tell what became of it, this mount reads the bytes and repeats the
+//! operation as a WRITE, so that it takes effect once (I23).
+
+use std::sync::Arc;
+
+use dfs_proto::chunk::{CopyRange, CopySource, Range, cut_of};
+use dfs_proto::frame::Outgoing;
+use dfs_proto::ids::SizeEpoch;
+use dfs_proto::meta::ChunkPlace;
+use dfs_proto::status::Status;
+use dfs_proto::trace;
+use tokio::task::JoinSet;
+
+use crate::chunk::{Put, Source, Taken, written_at};
+use crate::error::{Error, Result};
+use crate::inode::{Inode, OpenFile};
+use crate::io::sync::Extra;
+use crate::io::write::{FLIGHTS_MAX, note_ack};
+use crate::namespace::Cut;
+use crate::net::{Net, NetError};
+use crate::ops::{OpenPlace, PARTS};
+use crate::rpc::Refused;
+use crate::shared::{Shared, Until};
+use crate::split::{Piece, pieces};
+
+/// Whether servers can copy what comes next.
+pub(crate) enum Prepared<N: Net> {
+    Ready(Relay<N>),
+    /// When the chunk was written to from here. One that was made for a copy which then gets no bytes would stay without a file.
+    AfterAWrite,
+    No,
+}
+
+/// Some megabytes from one chunk to another; writes to the file wait until it is dropped.
+pub(crate) struct Relay<N: Net> {
+    ends: Arc<Ends>,
+    /// Of the source, in order.
+    pieces: Vec<Piece>,
+    /// Where the first goes, in the file.
+    to_at: u64,
+    _cut: Cut<N>,
+}
+
+struct Ends {
+    from: Arc<Inode>,
+    /// Under which the source's size was taken.
+    size_epoch: SizeEpoch,
+    source: Arc<ChunkPlace>,
+    to: Arc<Inode>,
+    writer: Arc<OpenFile>,
+    target: Arc<ChunkPlace>,
+    until: Until,
+}
+
+/// What came of a [`Relay`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Relayed {
+    /// From its beginning on. Pieces behind one that was not copied may have been.
+    pub(crate) bytes: u64,
+    /// The servers needed no help.
+    pub(crate) smoothly: bool,
+}
+
+/// A piece that all members have.
+struct Landed {
+    place: Arc<ChunkPlace>,
+    smoothly: bool,
+}
+
+impl<N: Net> Shared<N> {
+    /// Waits for all that a copy needs. Nothing is written, and it may be dropped.
+    pub(crate) async fn prepare_relay(
+        self: &Arc<Self>,
+        (from, from_at): OpenPlace<'_>,
+        (to, to_at): OpenPlace<'_>,
+        len: u64,
+    ) -> Result<Prepared<N>> {
+        let (until, chunk_size) = (self.patience(), self.session.facts().chunk_size);
+        let whole = u64::from(chunk_size.bytes());
+        let ((_, from_off), (index, to_off)) = (chunk_size.locate(from_at), chunk_size.locate(to_at));
+        if !from.access.read || !self.lease_stands() || !to.inode.lock().may_buffer() {
+            return Ok(Prepared::No);
+        }
+        let (mut pieces, size_epoch) = {
+            let state = from.inode.lock();
+            let len = len.min(state.size.saturating_sub(from_at));
+            if !state.may_cache() || len < whole / u64::from(PARTS) {
+                return Ok(Prepared::No);
+            }
+            let len = len.min(whole - u64::from(from_off.max(to_off)));
+            if state.dirty.has_any(from_at, len) {
+                return Ok(Prepared::No);
+            }
+            (pieces(chunk_size, from_at, len), state.size_epoch)
+        };
+        pieces.truncate(FLIGHTS_MAX);
+        let len = pieces.iter().map(|piece| u64::from(piece.range.len)).sum();
+        self.check_writer(to, to_at, len, false)?;
+        let writer = Arc::clone(to);
+        let (from, to) = (Arc::clone(&from.inode), Arc::clone(&to.inode));
+        let source =
+            match self.place_of(&from, (pieces[0], size_epoch), &Source::Grant(size_epoch), until).await {
+                Ok(Some(place)) => place,
+                Ok(None) | Err(Refused::OldEpoch) => return Ok(Prepared::No),
+                Err(refused) => return Err(refused.into()),
+            };
+        self.pump_all(&to, &mut to.lock());
+        let cut = self.close_gate(&to, until).await?;
+        let target = {
+            let state = to.lock();
+            if !state.may_buffer() || state.dirty.has_any(to_at, len) {
+                return Ok(Prepared::No);
+            }
+            self.known_write_place(&state, index, None).filter(|place| !place.new)
+        };
+        let Some(target) = target else { return Ok(Prepared::AfterAWrite) };
+        if !self.lease_stands() {
+            return Ok(Prepared::No);
+        }
+        let ends = Arc::new(Ends { from, size_epoch, source, to, writer, target, until });
+        Ok(Prepared::Ready(Relay { ends, pieces, to_at, _cut: cut }))
+    }
+
+    /// Brings all pieces to their end. Must not be dropped before.
+    ///
+    /// # Errors
+    /// That of the first piece.
+    pub(crate) async fn relay(self: &Arc<Self>, relay: Relay<N>) -> Result<Relayed> {
+        let Relay { ends, pieces, to_at, _cut } = relay;
+        let mut tasks = JoinSet::new();
+        for &piece in &pieces {
+            let (shared, ends) = (Arc::clone(self), Arc::clone(&ends));
+            let at = piece.offset - pieces[0].offset;
+            let task = async move {
+                let (landed, end) =
+                    (shared.relay_piece(&ends, piece, to_at + at).await, at + u64::from(piece.range.len));
+                (
+                    end,
+                    landed
+                        .map(|landed| landed.map(|landed| shared.landed(&ends.writer, &landed, to_at + end))),
+                )
+            };
+            tasks.spawn_on(trace::carry(task), &self.runtime);
+        }
+        let mut done = Vec::new();
+        while let Some(next) = tasks.join_next().await {
+            // A task that panicked may have done anything.
+            done.push(next.unwrap_or((0, Err(Error::Io.into()))));
+        }
+        if ends.to.lock().dead {
+            return Err(Error::Io);
+        }
+        if !ends.to.lock().may_buffer() {
+            self.commit(&ends.to, Extra::default(), ends.until).await?;
+        }
+        done.sort_by_key(|(end, _)| *end);
+        let mut relayed = Relayed { bytes: 0, smoothly: true };
+        for (end, outcome) in done {
+            match outcome {
+                Ok(Some(smoothly)) => {
+                    relayed = Relayed { bytes: end, smoothly: relayed.smoothly && smoothly }
+                }
+                Err(refused) if relayed.bytes == 0 => return Err(refused.into()),
+                Ok(None) | Err(_) => return Ok(Relayed { smoothly: false, ..relayed }),
+            }
+        }
+        Ok(relayed)
+    }
+
+    /// The file reaches to `end`, and owes a commit and a sync. Returns [`Landed::smoothly`].
+    fn landed(&self, writer: &OpenFile, landed: &Landed, end: u64) -> bool {
+        let inode = &writer.inode;
+        let mut state = inode.lock();
+        if !state.dead {
+            note_ack(&mut state, &landed.place, end);
+            state.size = state.size.max(state.acked_end);
+            self.wrote(&mut state);
+            writer.note_write(&state);
+            self.write_back_later(inode, &mut state);
+        }
+        landed.smoothly
+    }
+
+    /// `None`: nothing was written, nor will be.
+    async fn relay_piece(
+        self: &Arc<Self>,
+        ends: &Ends,
+        piece: Piece,
+        to_at: u64,
+    ) -> Result<Option<Landed>, Refused> {
+        let Ends { to, target, until, .. } = ends;
+        let (index, offset) = self.session.facts().chunk_size.locate(to_at);
+        let range = Range { offset, len: piece.range.len };
+        let Some(primary) = target.members.first().map(|member| member.server) else { return Ok(None) };
+        let mut taken = self.take_op(to, target.chunk(), *until).await?;
+        let Some(out) = self.copy_message(ends, &taken, piece, range) else { return Ok(None) };
+        taken.sent = true;
+        let call = self.call_server(primary, out, until.cap(self.config.chunk_deadline));
+        match self.unless_moved(to, std::slice::from_ref(target), call, *until).await {
+            Some(Ok(answer)) if to.acknowledged(target) => {
+                taken.sent = false;
+                let place = written_at(Arc::clone(target), cut_of(&answer.header.words));
+                return Ok(Some(Landed { place, smoothly: true }));
+            }
+            Some(Err(NetError::Status(Status::NoSource, _))) => {
+                taken.sent = false;
+                return Ok(None);
+            }
+            Some(Err(error)) => {
+                log::debug!("cannot copy to chunk {} on server {primary}: {error}", target.chunk())
+            }
+            Some(Ok(_)) | None => {}
+        }
+        let bytes = self.get(&ends.from, piece, Source::Grant(ends.size_epoch), *until).await?;
+        let place = self.put_as(to, &Put::of(index, range, bytes), Some(taken), *until).await?;
+        Ok(Some(Landed { place, smoothly: false }))
+    }
+
+    fn copy_message(&self, ends: &Ends, taken: &Taken<'_>, piece: Piece, range: Range) -> Option<Outgoing> {
+        let Ends { source, target, .. } = ends;
+        let primary = target.members.first()?.server;
+        // What it has itself needs no network.
+        let own = source.members.iter().copied().find(|member| member.server == primary);
+        let server = own.or_else(|| self.choose(&source.members, &[]))?.server;
+        let (capability, lease) = (source.capability_for(server), self.session.fresh_lease(self.now())?);
+        let from = CopySource { server, capability, offset: piece.range.offset, lease };
+        let (capability, op, done) = (target.capability_for(primary), taken.op, taken.done());
+        Outgoing::request(&CopyRange { capability, op, done, range, from }).ok()
+    }
+}

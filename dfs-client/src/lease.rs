@@ -1,0 +1,454 @@
+//! What was told of names and attributes, and may be believed: the master has promised to call before anybody else's
+//! change of it is answered.
+//!
+//! Callbacks, answers and our own changes pass each other on their way through this process. So each answer knows how many of
+//! them there had been when it was asked for, and one that came since about the same inode ends what it says.
+//!
+//! Invariant: a callback is confirmed when nothing here and nothing in the kernel that was told before it is believed any
+//! more; and a session is taken up again, or followed by another, only then, too.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Attr, Callback, CalledBack};
+use dfs_proto::planted;
+use dfs_proto::units::Micros;
+
+use crate::client::Client;
+use crate::config::{Ack, Changed};
+use crate::namespace::AttrCache;
+use crate::net::Net;
+use crate::rpc::{Answer, Refused, Scope};
+use crate::shared::{Shared, Until, lock};
+
+/// What is asked for so soon after a change of our own is believed for so long at most: the kernel may take in an answer of
+/// before the change after it, when its programs run in that order.
+const OWN_CHANGE: Duration = Duration::from_secs(1);
+
+/// A change of our own.
+#[derive(Clone, Copy, Debug)]
+struct Own {
+    count: u64,
+    at: Micros,
+}
+
+/// For how long an answer may be believed, unless it is called back.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Told {
+    /// The count when it was asked for.
+    count: u64,
+    until: Micros,
+}
+
+impl Told {
+    fn left(self, now: Micros) -> Duration {
+        Duration::from_micros(self.until.0.saturating_sub(now.0))
+    }
+}
+
+/// An inode's attributes, and what was promised with them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ToldAttr {
+    pub attr: Attr,
+    pub told: Told,
+}
+
+impl Deref for ToldAttr {
+    type Target = Attr;
+
+    fn deref(&self) -> &Attr {
+        &self.attr
+    }
+}
+
+/// What a name was found to stand for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Found {
+    Inode(ToldAttr),
+    /// Nothing, and what was promised of the directory.
+    Nothing(Told),
+}
+
+/// Something of inodes, in two generations: what is forgotten is older than all that is young.
+#[derive(Debug)]
+pub(crate) struct Marks<T> {
+    young: BTreeMap<Ino, T>,
+    old: BTreeMap<Ino, T>,
+}
+
+impl<T> Default for Marks<T> {
+    fn default() -> Marks<T> {
+        Marks { young: BTreeMap::new(), old: BTreeMap::new() }
+    }
+}
+
+impl<T: Copy> Marks<T> {
+    pub(crate) fn last(&self, ino: Ino) -> Option<T> {
+        self.young.get(&ino).or_else(|| self.old.get(&ino)).copied()
+    }
+
+    /// For what is bounded by number: a generation has at most so many.
+    pub(crate) fn insert_within(&mut self, most: usize, ino: Ino, mark: T) {
+        if self.young.len() >= most {
+            self.turn();
+        }
+        self.young.insert(ino, mark);
+    }
+
+    pub(crate) fn remove(&mut self, ino: Ino) {
+        self.young.remove(&ino);
+        self.old.remove(&ino);
+    }
+
+    fn turn(&mut self) {
+        self.old = std::mem::take(&mut self.young);
+    }
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Promises {
+    /// How long one holds from the request on.
+    life_us: u64,
+    /// Callbacks, connections that ended, and changes of our own.
+    count: u64,
+    /// What was asked for before this count is void.
+    floor: u64,
+    /// The count at an inode's last callback.
+    called: Marks<u64>,
+    /// The count at the callback with which a directory's promise ended last.
+    ended: Marks<u64>,
+    /// Our last change of an inode.
+    changed: Marks<Own>,
+    /// The count when we were last done with writing a file. No change as the others: while it is open its attributes are
+    /// known better than by any promise.
+    written: Marks<u64>,
+    /// The last promise of each directory.
+    dirs: Marks<Told>,
+    turned: Micros,
+    /// Something may have been told since all was forgotten last.
+    believed: bool,
+    /// Callbacks to confirm.
+    done: Vec<u64>,
+    confirming: bool,
+}
+
+impl Promises {
+    /// A session was opened whose master promises for so long.
+    pub(crate) fn hold_for(&mut self, life_ms: u64) {
+        self.life_us = life_ms * 1000;
+    }
+
+    pub(crate) fn life(&self) -> Duration {
+        Duration::from_micros(self.life_us)
+    }
+
+    /// To be taken before a question is sent.
+    pub(crate) fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// What an answer is worth.
+    pub(crate) fn told(&mut self, count: u64, sent: Micros, promised: bool) -> Told {
+        if !promised {
+            return Told::default();
+        }
+        self.believed = true;
+        Told { count, until: Micros(sent.0 + self.life_us) }
+    }
+
+    fn is_called_back(&self, ino: Ino, told: Told) -> bool {
+        self.is_overtaken(&self.called, ino, told)
+    }
+
+    /// Whether one of these callbacks, or the end of all promises, came after it was asked for.
+    fn is_overtaken(&self, by: &Marks<u64>, ino: Ino, told: Told) -> bool {
+        told.count < self.floor || by.last(ino).is_some_and(|last| last > told.count)
+    }
+
+    pub(crate) fn trust(&self, ino: Ino, told: Told, now: Micros) -> Duration {
+        if self.is_called_back(ino, told) { Duration::ZERO } else { self.left(ino, told, now) }
+    }
+
+    /// See [`Client::trust_name`].
+    pub(crate) fn trust_name(&self, dir: Ino, told: Told, now: Micros) -> Duration {
+        if self.trust(dir, told, now).is_zero() { Duration::ZERO } else { told.left(now) }
+    }
+
+    /// See [`Client::trust_listed`].
+    pub(crate) fn trust_listed(&self, dir: Ino, told: Told, now: Micros) -> Duration {
+        if self.is_overtaken(&self.ended, dir, told) { Duration::ZERO } else { self.left(dir, told, now) }
+    }
+
+    /// Of a promise, whatever others have done.
+    fn left(&self, ino: Ino, told: Told, now: Micros) -> Duration {
+        let own = self.changed.last(ino);
+        if own.is_some_and(|own| own.count > told.count) {
+            return Duration::ZERO;
+        }
+        let left = told.left(now);
+        let asked = Micros(told.until.0.saturating_sub(self.life_us));
+        let lately =
+            own.is_some_and(|own| Duration::from_micros(asked.0.saturating_sub(own.at.0)) < OWN_CHANGE);
+        if lately { left.min(OWN_CHANGE) } else { left }
+    }
+
+    /// The same of a file that is not open for writing here, but may have been.
+    pub(crate) fn unwritten(&self, ino: Ino, told: Told, now: Micros) -> Duration {
+        let written = self.written.last(ino).is_some_and(|last| last > told.count);
+        if written { Duration::ZERO } else { self.trust(ino, told, now) }
+    }
+
+    /// What is forgotten is older than anything that can still be believed.
+    fn age(&mut self, now: Micros) {
+        if now.0.saturating_sub(self.turned.0) > self.life_us {
+            self.called.turn();
+            self.ended.turn();
+            self.changed.turn();
+            self.written.turn();
+            self.dirs.turn();
+            self.turned = now;
+        }
+    }
+
+    /// The next count.
+    fn next(&mut self, now: Micros) -> u64 {
+        self.age(now);
+        self.count += 1;
+        self.count
+    }
+
+    /// Nothing was found in the directory, by a question that was asked at `count`: that is promised if the directory is.
+    pub(crate) fn nothing_found(&self, dir: Ino, count: u64) -> Told {
+        // One that was called back ended then, whatever was asked since.
+        let lives = |told: &Told| !self.is_called_back(dir, *told);
+        self.dirs.last(dir).filter(lives).map_or(Told::default(), |told| Told { count, ..told })
+    }
+
+    /// An answer was a promise of the directory, too.
+    pub(crate) fn told_of_dir(&mut self, dir: Ino, told: Told, now: Micros) {
+        // A mount that only looks around changes nothing and may not be called for days.
+        self.age(now);
+        if told != Told::default() && self.dirs.last(dir).is_none_or(|last| last.until < told.until) {
+            self.dirs.young.insert(dir, told);
+        }
+    }
+
+    /// `ended`: directories of which nothing is promised any more.
+    fn call(&mut self, inos: impl Iterator<Item = Ino>, ended: &[Ino], now: Micros) {
+        let count = self.next(now);
+        self.ended.young.extend(ended.iter().map(|dir| (*dir, count)));
+        self.called.young.extend(inos.map(|ino| (ino, count)));
+    }
+
+    /// We have changed the inode, and `told` is what was said of it with the answer. What it is worth: answers to our own
+    /// changes are told apart by their log index.
+    pub(crate) fn change(&mut self, ino: Ino, told: Told, now: Micros) -> Told {
+        let count = self.next(now);
+        self.changed.young.insert(ino, Own { count, at: now });
+        if self.is_called_back(ino, told) { Told::default() } else { Told { count, ..told } }
+    }
+
+    /// The count at our last change of the inode.
+    pub(crate) fn last_change(&self, ino: Ino) -> Option<u64> {
+        self.changed.last(ino).map(|own| own.count)
+    }
+
+    /// Nothing that was asked for so far is believed.
+    fn end_all(&mut self) {
+        self.count += 1;
+        self.floor = self.count;
+    }
+}
+
+impl<N: Net> Client<N> {
+    /// For how long it may still be believed what was told of this inode: of a directory, of its names as well.
+    #[must_use]
+    pub fn trust(&self, ino: Ino, told: Told) -> Duration {
+        self.shared.trust(ino, told)
+    }
+
+    /// The same of one name that was found or made. A change of our own just before does not shorten that: the kernel makes our
+    /// changes of names in its own cache as well, and an answer of before does not undo them.
+    #[must_use]
+    pub fn trust_name(&self, dir: Ino, told: Told) -> Duration {
+        let now = self.shared.now();
+        lock(&self.shared.promises).trust_name(dir, told, now)
+    }
+
+    /// The same of those names of a listing that came with attributes, while these are believed: also when other mounts have changed other
+    /// names there. Whoever takes a name from an inode changes that inode.
+    #[must_use]
+    pub fn trust_listed(&self, dir: Ino, told: Told) -> Duration {
+        let now = self.shared.now();
+        lock(&self.shared.promises).trust_listed(dir, told, now)
+    }
+}
+
+impl<N: Net> Shared<N> {
+    pub(crate) fn trust(&self, ino: Ino, told: Told) -> Duration {
+        if told.until == Micros(0) {
+            return Duration::ZERO;
+        }
+        let now = self.now();
+        lock(&self.promises).trust(ino, told, now)
+    }
+
+    /// For how long an inode that was just made, and its name, may be believed. The answer may have waited for one mount
+    /// while another found the inode, and changed it.
+    pub(crate) fn told_of_new<T>(&self, answer: &Answer<T>, attr: Attr) -> ToldAttr {
+        let is_changed = lock(&self.promises).is_called_back(attr.ino, answer.told);
+        let told = if is_changed { Told::default() } else { answer.dirs_told.unwrap_or(answer.told) };
+        ToldAttr { attr, told }
+    }
+
+    /// The master knows of writes of ours, or of a truncation, that a listing from before does not show.
+    pub(crate) fn note_written(&self, ino: Ino) {
+        let now = self.now();
+        let mut promises = lock(&self.promises);
+        let count = promises.next(now);
+        promises.written.young.insert(ino, count);
+    }
+
+    /// The master calls back: somebody has changed these.
+    pub(crate) fn called_back(self: &Arc<Self>, callback: Callback) {
+        let Callback { number, inos, names, dirs, files } = callback;
+        let parents = names.iter().map(|(dir, _)| *dir);
+        lock(&self.promises).call(inos.iter().copied().chain(parents.clone()), &dirs, self.now());
+        parents.clone().for_each(|dir| self.dir_changed(dir));
+        inos.iter().copied().chain(parents).for_each(|ino| self.forget_attrs(ino));
+        let (ack, done) = Ack::new();
+        if !planted!(KernelNotCalled) {
+            let names = names.into_iter().map(|(dir, name)| (dir, name.into_vec())).collect();
+            self.upcalls.changed(Changed { inos, names, dirs, files }, ack);
+        }
+        let shared = Arc::clone(self);
+        let incarnation = self.session.incarnation();
+        self.spawn(async move {
+            // However it ended: the kernel is there no more, or holds nothing of it.
+            let _ = done.await;
+            shared.confirm(number, incarnation).await;
+        });
+    }
+
+    /// Tells the master that a callback was taken in. One message is under way; what is done meanwhile goes with the next.
+    async fn confirm(&self, number: u64, incarnation: u64) {
+        {
+            let mut promises = lock(&self.promises);
+            promises.done.push(number);
+            if std::mem::replace(&mut promises.confirming, true) {
+                return;
+            }
+        }
+        loop {
+            let numbers = {
+                let mut promises = lock(&self.promises);
+                let numbers = std::mem::take(&mut promises.done);
+                promises.confirming = !numbers.is_empty();
+                numbers
+            };
+            if numbers.is_empty() {
+                return;
+            }
+            match self.ask_in(&CalledBack { numbers }, Scope::Session(incarnation), Until::NEVER).await {
+                Ok(_) | Err(Refused::SessionLost) => {}
+                Err(error) => log::warn!("cannot acknowledge cache invalidations: {error}"),
+            }
+        }
+    }
+
+    /// Nothing new is answered by what was told: as when the connection is gone, and with it the master's way to call.
+    pub(crate) fn end_promises(&self) {
+        lock(&self.promises).end_all();
+        *lock(&self.attrs) = AttrCache::default();
+    }
+
+    /// The same, and the kernel forgets all as soon as it can.
+    pub(crate) fn doubt_all(&self) {
+        self.end_promises();
+        self.upcalls.forget_all(Ack::new().0);
+    }
+
+    /// Has the kernel forget all that it was told. Before a master hears of the session again: it takes it for one that
+    /// believes nothing.
+    pub(crate) async fn disbelieve(&self) {
+        self.end_promises();
+        if !std::mem::take(&mut lock(&self.promises).believed) {
+            return;
+        }
+        let (ack, done) = Ack::new();
+        self.upcalls.forget_all(ack);
+        let _ = done.await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INO: Ino = Ino(7);
+
+    #[test]
+    fn a_callback_ends_what_was_asked_for_before_it() {
+        let mut promises = Promises::default();
+        promises.hold_for(8_000);
+        let at = |s: u64| Micros(s * 1_000_000);
+        let before = promises.count();
+        assert_eq!(promises.told(before, at(1), false), Told::default());
+        let told = promises.told(before, at(1), true);
+        assert_eq!(promises.trust(INO, told, at(3)), Duration::from_secs(6));
+        assert_eq!(promises.trust(INO, told, at(9)), Duration::ZERO);
+        promises.call([INO].into_iter(), &[], at(3));
+        assert_eq!(promises.trust(INO, told, at(3)), Duration::ZERO);
+        assert_eq!(promises.trust(Ino(8), told, at(3)), Duration::from_secs(6));
+        let after = promises.told(promises.count(), at(3), true);
+        assert_eq!(promises.trust(INO, after, at(4)), Duration::from_secs(7));
+        // An answer that was under way for as long as a promise holds is worth nothing by itself.
+        promises.call([Ino(9)].into_iter(), &[], at(12));
+        promises.call([Ino(9)].into_iter(), &[], at(21));
+        assert_eq!(promises.called.last(INO), None, "it would be kept for ever");
+        promises.end_all();
+        assert_eq!(promises.trust(INO, after, at(4)), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_mount_that_only_looks_at_directories_forgets_them() {
+        let mut promises = Promises::default();
+        promises.hold_for(8_000);
+        for n in 1..1000 {
+            let now = Micros(n * 1_000_000);
+            let told = promises.told(promises.count(), now, true);
+            promises.told_of_dir(Ino(n), told, now);
+            assert!(promises.dirs.last(Ino(n.saturating_sub(7).max(1))).is_some(), "while it is promised");
+        }
+        assert!(promises.dirs.young.len() + promises.dirs.old.len() < 20);
+    }
+
+    #[test]
+    fn our_own_change_ends_what_was_asked_for_before_it_but_what_came_with_it() {
+        let mut promises = Promises::default();
+        promises.hold_for(8_000);
+        let now = Micros(1_000_000);
+        let before = promises.told(promises.count(), now, true);
+        let with = promises.change(INO, before, now);
+        assert_eq!(promises.trust(INO, before, now), Duration::ZERO);
+        assert_eq!(promises.trust(INO, with, now), OWN_CHANGE);
+        assert_eq!(promises.trust_name(INO, before, now), Duration::ZERO);
+        assert_eq!(promises.trust_name(INO, with, now), Duration::from_secs(8));
+        let mut asked = |at: Micros| {
+            let told = promises.told(promises.count(), at, true);
+            promises.trust(INO, told, at)
+        };
+        assert_eq!(
+            asked(Micros(1_999_999)),
+            OWN_CHANGE,
+            "an answer of before the change may still be on its way"
+        );
+        assert_eq!(asked(Micros(2_000_000)), Duration::from_secs(8));
+        promises.call([INO].into_iter(), &[], now);
+        assert_eq!(promises.change(INO, with, now), Told::default(), "somebody else has changed it since");
+    }
+}

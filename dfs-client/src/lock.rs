@@ -1,0 +1,488 @@
+//! Locks of files, which the master keeps for all mounts. What this mount's programs hold is known here as well: for a
+//! master that restarts, which learns it from us, and so that the close of a file without locks asks nobody.
+//!
+//! Order of changes. What a program gives up is given up here first, then at the master; what it gets is here last. So
+//! what we present when the session is taken up on another connection is never more than the master had given, and of
+//! a request whose answer was lost then, it takes effect once it is asked again. One request about an inode's locks is
+//! under way at a time; those that wait for others' locks are not under way, the master calls them.
+
+mod closing;
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::ids::Handle;
+use dfs_proto::locks::{LockClass, LockKind, Range};
+use dfs_proto::meta::{CancelLock, LockClaim, LockGiven, LockHeld, LockSet, SetLock, TestLock};
+use tokio::sync::OwnedMutexGuard;
+
+pub(crate) use self::closing::Closing;
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::inode::{FileHandle, Inode, OpenFile, State};
+use crate::net::Net;
+use crate::rpc::{Refused, Scope};
+use crate::shared::{Shared, Until};
+
+/// The master's call may be lost with a connection; so often it is asked whether the lock has come.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// How long a program that had a signal waits for the word that it waits no more: it may hold the lock by then.
+const CANCEL_WAIT: Duration = Duration::from_millis(50);
+
+/// A lock that a program wants.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LockAsk {
+    /// Whoever the mount's kernel takes for one: a process's table of files, or an open file.
+    pub owner: u64,
+    /// Reported by F_GETLK. Tag it with [`LockClass::Fcntl`] to make the lock independent of [`Client::flock`].
+    pub pid: u32,
+    pub range: Range,
+    pub kind: LockKind,
+}
+
+impl<N: Net> Client<N> {
+    /// F_SETLK, F_SETLKW: locks, in place of what the owner has of the range. With `interrupted` it waits for others' locks
+    /// to go, until that is over; without, they are [`Error::Locked`].
+    ///
+    /// Locks end with the session. A handle that held one then fails permanently; a request that only waited is repeated.
+    ///
+    /// Dropping the future withdraws the request. Locks that the owner already held stay, but a downgrade may have taken effect.
+    pub async fn lock(
+        &self,
+        file: &FileHandle,
+        ask: LockAsk,
+        interrupted: Option<impl Future<Output = ()>>,
+    ) -> Result<()> {
+        let shared = &self.shared;
+        let mut interrupted = std::pin::pin!(interrupted);
+        loop {
+            let open = file.open();
+            let Err(error) = shared.lock(&open, ask, interrupted.as_mut().as_pin_mut()).await else {
+                return Ok(());
+            };
+            let recovered = Box::pin(shared.recover(file, &open, error, shared.patience()));
+            match interrupted.as_mut().as_pin_mut() {
+                Some(signal) => tokio::select! {
+                    biased;
+                    result = recovered => result?,
+                    () = signal => return Err(Error::Interrupted),
+                },
+                None => recovered.await?,
+            }
+        }
+    }
+
+    /// Locks the whole file as flock(2) does. The lock belongs to the handle. `interrupted` is as in [`Client::lock`].
+    ///
+    /// As on Linux, an upgrade that meets a conflict releases the shared lock, even if it then fails.
+    pub async fn flock(
+        &self,
+        file: &FileHandle,
+        pid: u32,
+        kind: LockKind,
+        interrupted: Option<impl Future<Output = ()>>,
+    ) -> Result<()> {
+        let ask =
+            LockAsk { owner: flock_owner(file), pid: LockClass::Flock.tag(pid), range: Range::ALL, kind };
+        if self.has_locked(file, ask.owner) {
+            match self.lock(file, ask, None::<std::future::Pending<()>>).await {
+                Err(Error::Locked) => self.funlock(file).await?,
+                converted => return converted,
+            }
+        }
+        self.lock(file, ask, interrupted).await
+    }
+
+    /// Releases the lock of [`Client::flock`].
+    pub async fn funlock(&self, file: &FileHandle) -> Result<()> {
+        self.unlock(file, flock_owner(file), Range::ALL).await
+    }
+
+    /// F_UNLCK; costs a message where the owner has locked some of it.
+    pub async fn unlock(&self, file: &FileHandle, owner: u64, range: Range) -> Result<()> {
+        let (shared, until) = (&self.shared, self.shared.patience());
+        shared
+            .across_sessions(
+                file,
+                until,
+                |open| async move { shared.unlock(&open, owner, range, until).await },
+            )
+            .await
+    }
+
+    /// F_GETLK: a lock that keeps the owner from locking like this.
+    pub async fn test_lock(&self, file: &FileHandle, ask: LockAsk) -> Result<Option<LockHeld>> {
+        let (shared, until) = (&self.shared, self.shared.patience());
+        let LockAsk { owner, range, kind, .. } = ask;
+        let request = TestLock { ino: file.ino(), owner, range, kind };
+        let test = |open: Arc<OpenFile>| async move {
+            let inode = &open.inode;
+            open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..ask }, false).await;
+            if inode.lock().closing.has_unlocks_due() {
+                let _turn = until.bound(inode.lock_turn.lock()).await?;
+                shared.send_due_unlocks(inode, until).await?;
+            }
+            let held = shared.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
+            Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
+        };
+        shared.across_sessions(file, until, test).await
+    }
+
+    /// Whether the owner has locked any of the file through this mount.
+    #[must_use]
+    pub fn has_locked(&self, file: &FileHandle, owner: u64) -> bool {
+        file.open().inode.lock().locks.has_any(owner, Range::ALL)
+    }
+
+    /// A process closes a descriptor of the file: with that, all that it has locked of it is over. Whether there was any; then
+    /// the master has to hear of it, by [`Client::unlock_ended`].
+    pub fn end_locks(&self, file: &FileHandle, owner: u64) -> bool {
+        file.open().inode.lock().unlock(owner, Range::ALL)
+    }
+
+    /// Others may have what the owner has not locked anew since: it, or another program to whom the kernel gives its number.
+    pub async fn unlock_ended(&self, file: &FileHandle, owner: u64) -> Result<()> {
+        let shared = &self.shared;
+        let file = &file.open();
+        let request = all_unlocked(file, owner);
+        let told = shared.patience().bound(shared.tell_parts(&file.inode, request)).await;
+        if told == Err(Error::TimedOut) {
+            shared.withdraw(file, request);
+        }
+        // The end of the session has released the locks too.
+        told?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// See [`Client::lock`].
+    async fn lock(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        ask: LockAsk,
+        interrupted: Option<impl Future<Output = ()>>,
+    ) -> Result<()> {
+        let inode = &file.inode;
+        let LockAsk { owner, pid, range, kind } = ask;
+        file.await_closes(ask, interrupted.is_some()).await;
+        let wait = interrupted.is_some().then(|| self.number());
+        let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
+        // Before it is asked for: the call may come before the answer is taken in.
+        let _line = wait.map(|number| Line::stand(inode, number));
+        let mut unanswered = Unanswered { shared: self, file, request: Some(request) };
+        let result = self.acquire(file, request, interrupted).await;
+        if result != Err(Error::TimedOut) {
+            unanswered.request = None;
+        }
+        result
+    }
+
+    async fn acquire(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        request: SetLock,
+        interrupted: Option<impl Future<Output = ()>>,
+    ) -> Result<()> {
+        let inode = &file.inode;
+        let SetLock { owner, range, kind, wait, .. } = request;
+        let (Some(number), Some(interrupted)) = (wait, interrupted) else {
+            return self.set_lock(file, &request, self.patience()).await?.then_some(()).ok_or(Error::Locked);
+        };
+        // A downgrade takes effect locally before it is sent, so it must not be reported as interrupted.
+        let downgrades = kind == Some(LockKind::Read) && inode.lock().locks.has_any(owner, range);
+        if downgrades && self.set_lock(file, &request, self.patience()).await? {
+            return Ok(());
+        }
+        let acquire = async {
+            // Each attempt has its own timeout: on a soft mount, contention is not a server failure.
+            while !self.set_lock(file, &request, self.patience()).await? {
+                let granted =
+                    inode.until(|state| (state.dead || state.locks_given.remove(&number)).then_some(()));
+                let _ = tokio::time::timeout(ASK_AGAIN, granted).await;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            result = acquire => result,
+            () = interrupted => self.leave_line(file, &request, number).await,
+        }
+    }
+
+    /// Waits until no other program of any mount appends to the file.
+    pub(crate) async fn begin_append(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        until: Until,
+    ) -> Result<Appending<N>> {
+        let turn = until.bound(Arc::clone(&file.inode.append_turn).lock_owned()).await?;
+        // Each has an owner of its own: it waits for nobody else, and an unlock that comes late ends no other's.
+        let owner = self.number();
+        let ask = LockAsk { owner, pid: 0, range: Range::APPEND, kind: LockKind::Write };
+        let over = async {
+            // Its error is the answer.
+            let _ = until.bound(std::future::pending::<()>()).await;
+        };
+        let append = Appending { shared: Arc::clone(self), file: Arc::clone(file), owner, turn: Some(turn) };
+        match self.lock(file, ask, Some(over)).await {
+            Ok(()) => Ok(append),
+            Err(Error::Interrupted) => Err(Error::TimedOut),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether it is held now, or else waited for.
+    async fn set_lock(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        request: &SetLock,
+        until: Until,
+    ) -> Result<bool> {
+        let inode = &file.inode;
+        let _turn = inode.lock_turn.lock().await;
+        let SetLock { owner, pid, range, kind, .. } = *request;
+        {
+            let mut state = inode.lock();
+            match kind {
+                _ if state.dead => return Err(Error::Stale),
+                Some(kind) => state.locks.weaken(owner, range, kind),
+                None => state.unlock(owner, range),
+            };
+        }
+        if kind.is_some() {
+            Box::pin(self.send_due_unlocks(inode, until)).await?;
+        }
+        loop {
+            let answer = match self.ask_in(request, Scope::Session(inode.incarnation), until).await {
+                Ok(answer) => answer,
+                Err(refused) => {
+                    if kind.is_none() && refused == Refused::Final(Error::TimedOut) {
+                        // The unlock has taken effect locally and must still reach the master.
+                        self.withdraw(file, *request);
+                    }
+                    return Err(if refused == Refused::SessionLost { Error::Stale } else { refused.into() });
+                }
+            };
+            let mut state = inode.lock();
+            if state.dead {
+                return Err(Error::Stale);
+            }
+            // Under the inode's lock, as the session is taken up: the master may have learned since that we don't hold it.
+            if self.session.view.get().link != Some(answer.link) {
+                continue;
+            }
+            let LockSet { held } = answer.body;
+            if held && let Some(kind) = kind {
+                state.locks.lock(owner, pid, range, kind);
+                state.lock_handles.insert((file.id, owner));
+            }
+            return Ok(held);
+        }
+    }
+
+    async fn unlock(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        owner: u64,
+        range: Range,
+        until: Until,
+    ) -> Result<()> {
+        let inode = &file.inode;
+        {
+            let state = inode.lock();
+            // What another thread of the owner is asking for just now is not what it unlocks.
+            if !state.locks.has_any(owner, range) && state.lock_line.is_empty() {
+                return Ok(());
+            }
+        }
+        let request = SetLock { ino: inode.ino, owner, pid: 0, range, kind: None, wait: None };
+        self.set_lock(file, &request, until).await.map(|_held| ())
+    }
+
+    /// The one who waits had a signal.
+    async fn leave_line(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        request: &SetLock,
+        number: u64,
+    ) -> Result<()> {
+        let SetLock { ino, owner, range, kind, .. } = *request;
+        let Some(kind) = kind else { return Err(Error::Invalid) };
+        let cancel = CancelLock { ino, owner, range, kind, wait: number };
+        let inode = &file.inode;
+        let until = Until::within(CANCEL_WAIT);
+        let asked = async {
+            let _turn = until.bound(inode.lock_turn.lock()).await?;
+            self.ask_in(&cancel, Scope::Session(inode.incarnation), until).await
+        };
+        match asked.await {
+            Ok(answer) if !answer.body.held => {}
+            // It came with the signal. To ask once more makes it ours here too.
+            Ok(_) => {
+                let confirm = SetLock { wait: None, ..*request };
+                if until.bound(self.set_lock(file, &confirm, until)).await == Ok(Ok(true)) {
+                    return Ok(());
+                }
+                self.withdraw(file, confirm);
+            }
+            Err(Refused::SessionLost) => {}
+            Err(_) => self.withdraw(file, *request),
+        }
+        Err(Error::Interrupted)
+    }
+
+    /// Withdraws an abandoned request in the background: removes it from the master's queue, and resets the owner's locks in its
+    /// range to those recorded here.
+    fn withdraw(self: &Arc<Self>, file: &Arc<OpenFile>, request: SetLock) {
+        let (shared, inode) = (Arc::clone(self), Arc::clone(&file.inode));
+        let withdraw = async move {
+            if let SetLock { ino, owner, range, kind: Some(kind), wait: Some(wait), .. } = request {
+                let cancel = CancelLock { ino, owner, range, kind, wait };
+                shared.ask_in(&cancel, Scope::Session(inode.incarnation), Until::NEVER).await?;
+            }
+            shared.tell_parts(&inode, request).await
+        };
+        self.spawn(async move {
+            if let Err(error) = withdraw.await {
+                log::debug!(ino:% = request.ino; "cannot withdraw a lock request: {error}");
+            }
+        });
+    }
+
+    /// Tells the master what the owner of the request has of its range here, for as long as it takes. After an unlock that is only
+    /// what it does not have: what it has locked since, the master knows.
+    async fn tell_parts(&self, inode: &Inode, request: SetLock) -> Result<()> {
+        let _turn = inode.lock_turn.lock().await;
+        let parts = inode.lock().locks.parts(request.owner, request.range);
+        for (range, kind) in parts.into_iter().filter(|(_, kind)| request.kind.is_some() || kind.is_none()) {
+            let part = SetLock { range, kind, wait: None, ..request };
+            self.ask_in(&part, Scope::Session(inode.incarnation), Until::NEVER).await?;
+        }
+        Ok(())
+    }
+
+    /// The master gave a lock to one who waits.
+    pub(crate) fn lock_given(&self, given: &LockGiven) {
+        let Some(inode) = self.inode(given.ino) else { return };
+        let mut state = inode.lock();
+        if state.lock_line.contains(&given.wait) {
+            state.locks_given.insert(given.wait);
+            drop(state);
+            inode.changed.notify_waiters();
+        }
+    }
+}
+
+/// Nobody else appends to the file until this is dropped.
+pub(crate) struct Appending<N: Net> {
+    shared: Arc<Shared<N>>,
+    file: Arc<OpenFile>,
+    owner: u64,
+    /// The next append of this mount begins when the master knows that this one is over.
+    turn: Option<OwnedMutexGuard<()>>,
+}
+
+impl<N: Net> Drop for Appending<N> {
+    fn drop(&mut self) {
+        let (shared, file, owner, turn) =
+            (Arc::clone(&self.shared), Arc::clone(&self.file), self.owner, self.turn.take());
+        self.shared.spawn(async move {
+            file.inode.lock().lock_handles.remove(&(file.id, owner));
+            if let Err(error) = shared.unlock(&file, owner, Range::APPEND, Until::NEVER).await {
+                log::debug!("inode {}: cannot report a completed append: {error}", file.inode.ino);
+            }
+            drop(turn);
+        });
+    }
+}
+
+/// Withdraws a request that is dropped or times out. The master may have granted or queued it.
+struct Unanswered<'a, N: Net> {
+    shared: &'a Arc<Shared<N>>,
+    file: &'a Arc<OpenFile>,
+    request: Option<SetLock>,
+}
+
+impl<N: Net> Drop for Unanswered<'_, N> {
+    fn drop(&mut self) {
+        if let Some(request) = self.request {
+            self.shared.withdraw(self.file, request);
+        }
+    }
+}
+
+/// Waits in the master's line under a number.
+struct Line<'a> {
+    inode: &'a Inode,
+    number: u64,
+}
+
+impl<'a> Line<'a> {
+    fn stand(inode: &'a Inode, number: u64) -> Line<'a> {
+        inode.lock().lock_line.insert(number);
+        Line { inode, number }
+    }
+}
+
+impl Drop for Line<'_> {
+    fn drop(&mut self) {
+        let mut state = self.inode.lock();
+        state.lock_line.remove(&self.number);
+        state.locks_given.remove(&self.number);
+    }
+}
+
+/// Returns the owner of a handle's flock. The kernel's number is not used, because it also owns the handle's OFD locks.
+fn flock_owner(file: &FileHandle) -> u64 {
+    0xf10c << 48 | file.0.first_id.0
+}
+
+fn all_unlocked(file: &Arc<OpenFile>, owner: u64) -> SetLock {
+    SetLock { ino: file.inode.ino, owner, pid: 0, range: Range::ALL, kind: None, wait: None }
+}
+
+impl State {
+    /// Whether the owner had any of it.
+    fn unlock(&mut self, owner: u64, range: Range) -> bool {
+        let had = self.locks.unlock(owner, range);
+        if !self.locks.has_any(owner, Range::ALL) {
+            // Its number is used again.
+            self.lock_handles.retain(|(_, other)| *other != owner);
+        }
+        had
+    }
+
+    /// The handle is closed. What its owners had locked ends, but for those that locked through another one as well: they
+    /// are gone, or have closed the file. Returns whose locks the master has to hear of.
+    pub(crate) fn close_handle(&mut self, handle: Handle) -> Vec<u64> {
+        let mut owners: Vec<u64> = self.owners_through(handle).collect();
+        self.lock_handles.retain(|(other, _)| *other != handle);
+        let elsewhere = |owner: &u64| self.lock_handles.iter().any(|(_, other)| other == owner);
+        let locks = &mut self.locks;
+        owners.retain(|owner| !elsewhere(owner) && locks.unlock(*owner, Range::ALL));
+        self.closing.released(handle, &owners);
+        owners
+    }
+
+    fn owners_through(&self, handle: Handle) -> impl Iterator<Item = u64> {
+        self.lock_handles.range((handle, 0)..=(handle, u64::MAX)).map(|(_, owner)| *owner)
+    }
+
+    /// Returns whether an application holds a lock that it took through this handle.
+    pub(crate) fn holds_lock_through(&self, handle: Handle) -> bool {
+        self.owners_through(handle).any(|owner| self.locks.has_any(owner, Range::ALL))
+    }
+
+    pub(crate) fn lock_claims(&self, inode: &Inode) -> impl Iterator<Item = LockClaim> {
+        let ino = inode.ino;
+        self.locks.iter().map(move |held| LockClaim {
+            ino,
+            owner: held.owner,
+            pid: held.pid,
+            range: held.range,
+            kind: held.kind,
+        })
+    }
+}

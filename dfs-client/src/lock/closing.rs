@@ -1,0 +1,137 @@
+//! Orders lock requests after the closes that precede them.
+//!
+//! flock and open file description locks end at a file's last close. FUSE reports that close (RELEASE) after close(2) has
+//! returned. It reports every close synchronously (FLUSH), but does not say whether it is the last. After each close of a handle
+//! with locks, conflicting non-blocking requests therefore wait for the release, for at most [`CancelLock::CLOSING_MS`]. This
+//! client's requests wait here, and other clients' requests wait at the master.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use dfs_proto::ids::Handle;
+use dfs_proto::locks::{LockKind, Locked, Range};
+use dfs_proto::meta::{CancelLock, SetLock};
+use tokio::time::Instant;
+
+use crate::client::Client;
+use crate::error::Result;
+use crate::inode::{FileHandle, Inode, OpenFile, State};
+use crate::lock::LockAsk;
+use crate::net::Net;
+use crate::rpc::{Refused, Scope};
+use crate::shared::{Shared, Until};
+
+/// How long a close waits for the master to acknowledge its announcement.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An inode's closes in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Closing {
+    announced: BTreeMap<Handle, Announced>,
+    /// Owners whose locks ended with a release that the master has not acknowledged yet.
+    unlocks_due: BTreeSet<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Announced {
+    expires: Instant,
+    /// [`State::opens`] at the time.
+    opens: u64,
+}
+
+impl Closing {
+    /// Records that releasing `handle` has ended the locks of `owners`.
+    pub(super) fn released(&mut self, handle: Handle, owners: &[u64]) {
+        self.announced.remove(&handle);
+        self.unlocks_due.extend(owners);
+    }
+
+    pub(super) fn has_unlocks_due(&self) -> bool {
+        !self.unlocks_due.is_empty()
+    }
+}
+
+impl<N: Net> Client<N> {
+    /// Returns whether a lock that was taken through this handle is held.
+    #[must_use]
+    pub fn holds_locks(&self, file: &FileHandle) -> bool {
+        let open = file.open();
+        let state = open.inode.lock();
+        !state.dead && state.holds_lock_through(open.id)
+    }
+
+    /// Announces that [`Client::release`] may follow shortly. Non-blocking requests of any client that conflict with the
+    /// handle's locks wait briefly for that release.
+    pub async fn announce_close(&self, file: &FileHandle) {
+        if !self.holds_locks(file) {
+            return;
+        }
+        let open = file.open();
+        let (inode, until) = (&open.inode, Until::within(ANNOUNCE_TIMEOUT));
+        let owners: Vec<u64> = inode.lock().owners_through(open.id).collect();
+        for owner in owners {
+            let (range, kind, wait) = (Range::ALL, LockKind::Read, CancelLock::CLOSING);
+            let request = CancelLock { ino: inode.ino, owner, range, kind, wait };
+            if let Err(error) = self.shared.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+                log::debug!(ino:% = inode.ino; "cannot announce a close to the master: {error}");
+                break;
+            }
+        }
+        let expires = Instant::now() + Duration::from_millis(CancelLock::CLOSING_MS);
+        let mut state = inode.lock();
+        if state.holds_lock_through(open.id) {
+            let opens = state.opens;
+            state.closing.announced.insert(open.id, Announced { expires, opens });
+        }
+    }
+}
+
+impl OpenFile {
+    /// Waits for announced closes whose release would change the outcome of `ask`.
+    pub(super) async fn await_closes(&self, ask: LockAsk, blocking: bool) {
+        let Some(expires) = self.awaited_close(&self.inode.lock(), ask, blocking) else { return };
+        let released =
+            self.inode.until(|state| self.awaited_close(state, ask, blocking).is_none().then_some(()));
+        // A timeout means that the close was not the last one.
+        let _ = tokio::time::timeout_at(expires, released).await;
+    }
+
+    fn awaited_close(&self, state: &State, ask: LockAsk, blocking: bool) -> Option<Instant> {
+        let LockAsk { owner, pid, range, kind } = ask;
+        let matters = |handle: Handle, close: &Announced| {
+            let closes = |owner| state.lock_handles.contains(&(handle, owner));
+            // The kernel can give a closed file's owner number to the next file, which must not inherit its locks.
+            let reuses_owner = self.serial > close.opens && closes(owner);
+            let mut blockers = state.locks.blockers(Locked { owner, pid, range, kind });
+            reuses_owner || (!blocking && blockers.any(|held| closes(held.owner)))
+        };
+        let now = Instant::now();
+        let current = state.closing.announced.iter().filter(|(_, close)| now < close.expires);
+        current.filter(|(handle, close)| matters(**handle, close)).map(|(_, close)| close.expires).max()
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Sends the unlocks of released handles. The caller holds the inode's `lock_turn`.
+    pub(super) async fn send_due_unlocks(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
+        let owners = inode.lock().closing.unlocks_due.clone();
+        for owner in owners {
+            let parts = inode.lock().locks.parts(owner, Range::ALL);
+            for (range, _) in parts.into_iter().filter(|(_, kind)| kind.is_none()) {
+                let request = SetLock { ino: inode.ino, owner, pid: 0, range, kind: None, wait: None };
+                self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+            }
+            inode.lock().closing.unlocks_due.remove(&owner);
+        }
+        Ok(())
+    }
+
+    /// Wakes the requests that wait for a release, and reports it to the master.
+    pub(crate) async fn unlock_released(&self, inode: &Inode) {
+        inode.changed.notify_waiters();
+        let _turn = inode.lock_turn.lock().await;
+        if let Err(error) = self.send_due_unlocks(inode, Until::NEVER).await {
+            log::debug!(ino:% = inode.ino; "cannot unlock a closed file: {error}");
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! Operations on names. Each is one request; what they change of cached attributes is forgotten.
+
+use dfs_proto::ids::{Ino, LogIndex};
+use dfs_proto::meta::{
+    Attr, Creds, FileKind, FsStats, Getxattr, InodeFlags, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name,
+    NewMode, Readdir, Readlink, Removed, Rename, RenameMode, RenameWhiteout, Renamed, Rmdir, Statfs, Symlink,
+    Unlink,
+};
+use dfs_proto::request::Request;
+
+use crate::client::Client;
+use crate::config::Caller;
+use crate::error::{Error, Result};
+use crate::lease::{Found, ToldAttr};
+use crate::net::Net;
+use crate::rpc::{Answer, Scope};
+use crate::shared::{Shared, lock};
+
+impl<N: Net> Shared<N> {
+    /// Asks for a change of names. The answer tells what became of the directories, or nothing is believed of
+    /// them any more.
+    async fn change_names<R: Request>(
+        &self,
+        caller: Caller,
+        dirs: &[Ino],
+        make: impl Fn(Creds) -> R + Send,
+    ) -> Result<Answer<R::Reply>> {
+        let answer = self.ask_as(caller, Scope::Any, self.patience(), make).await;
+        if let Ok(answer) = &answer {
+            dirs.iter().for_each(|dir| self.dir_was_changed(*dir, answer.index));
+        }
+        if !answer.as_ref().is_ok_and(|answer| answer.dirs_told.is_some()) {
+            dirs.iter().for_each(|dir| self.changed_attrs(*dir));
+        }
+        answer
+    }
+
+    /// Fails with `NotSupported` if the master predates unnamed files and whiteouts. Such a master closes the connection
+    /// on an unknown operation, so the client probes for the inode flags, which arrived in the same version.
+    pub(crate) async fn require_format_2(&self) -> Result<()> {
+        match self
+            .ask(&Getxattr { ino: Ino::ROOT, name: Name::from(InodeFlags::XATTR) })
+            .await
+            .map_err(Error::from)
+        {
+            Ok(_) | Err(Error::NoData) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The directory was changed by the record at this index.
+    pub(crate) fn dir_was_changed(&self, dir: Ino, index: LogIndex) {
+        let durable = self.session.log_seen().1;
+        if index > durable {
+            lock(&self.dir_changes).note(dir, index, durable);
+        }
+    }
+}
+
+impl<N: Net> Client<N> {
+    pub async fn lookup(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
+        match self.find(parent, name, caller).await? {
+            Found::Inode(attr) => Ok(attr),
+            Found::Nothing(_) => Err(Error::NotFound),
+        }
+    }
+
+    /// [`Client::lookup`] for who remembers names that are not there, too.
+    pub async fn find(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Found> {
+        let shared = &self.shared;
+        if let Some(told) = self.told_absent(parent, name) {
+            return Ok(Found::Nothing(told));
+        }
+        let count = lock(&shared.promises).count();
+        let make = |creds| Lookup { parent, name: Name::from(name), creds };
+        let answer = match shared.ask_as(caller, Scope::Any, shared.patience(), make).await {
+            Ok(answer) => answer,
+            Err(Error::NotFound) => {
+                return Ok(Found::Nothing(lock(&shared.promises).nothing_found(parent, count)));
+            }
+            Err(error) => return Err(error),
+        };
+        let Answer { body: attr, told, .. } = answer;
+        {
+            let mut promises = lock(&shared.promises);
+            let now = shared.now();
+            promises.told_of_dir(parent, told, now);
+            if attr.kind == FileKind::Dir {
+                promises.told_of_dir(attr.ino, told, now);
+            }
+        }
+        let Some(inode) = shared.inode(attr.ino) else {
+            lock(&shared.attrs).note(&attr, told);
+            return Ok(Found::Inode(ToldAttr { attr, told }));
+        };
+        let waits = inode.lock().attrs_wait();
+        if waits {
+            return self.getattr(attr.ino).await.map(Found::Inode);
+        }
+        lock(&shared.attrs).note(&attr, told);
+        let attr = inode.lock().show(attr);
+        Ok(Found::Inode(ToldAttr { attr, told }))
+    }
+
+    pub async fn mkdir(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        mode: impl Into<NewMode>,
+        caller: Caller,
+    ) -> Result<ToldAttr> {
+        let shared = &self.shared;
+        shared.may_come(parent, name);
+        let (name, mode) = (Name::from(name), mode.into());
+        let (mode, umasked) = (mode.masked(), mode.taken());
+        let make = |creds| Mkdir { parent, name: name.clone(), mode, umasked, creds };
+        let _making = shared.make_dir();
+        let made = shared.change_names(caller, &[parent], make).await?;
+        if made.body.watched {
+            shared.made_dir(made.body.attr.ino, made.link);
+        }
+        let new = shared.told_of_new(&made, made.body.attr);
+        lock(&shared.attrs).note(&new.attr, new.told);
+        Ok(new)
+    }
+
+    /// Makes a node of any kind but directory and symlink.
+    pub async fn mknod(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        kind: FileKind,
+        mode: impl Into<NewMode>,
+        rdev: u32,
+        caller: Caller,
+    ) -> Result<ToldAttr> {
+        let shared = &self.shared;
+        shared.may_come(parent, name);
+        let (name, mode) = (Name::from(name), mode.into());
+        shared
+            .change_names(caller, &[parent], |creds| Mknod {
+                parent,
+                name: name.clone(),
+                kind,
+                mode: mode.masked(),
+                umasked: mode.taken(),
+                rdev,
+                creds,
+            })
+            .await
+            .map(|made| shared.told_of_new(&made, made.body))
+    }
+
+    pub async fn symlink(&self, parent: Ino, name: &[u8], target: &[u8], caller: Caller) -> Result<ToldAttr> {
+        let shared = &self.shared;
+        shared.may_come(parent, name);
+        let (name, target) = (Name::from(name), Name::from(target));
+        shared
+            .change_names(caller, &[parent], |creds| Symlink {
+                parent,
+                name: name.clone(),
+                target: target.clone(),
+                creds,
+            })
+            .await
+            .map(|made| shared.told_of_new(&made, made.body))
+    }
+
+    pub async fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
+        Ok(self.shared.ask(&Readlink { ino }).await?.target.into_vec())
+    }
+
+    /// Returns the directory that contains `dir`. The root is its own parent.
+    pub async fn parent(&self, dir: Ino) -> Result<Ino> {
+        Ok(self.shared.ask(&Readdir { dir, cookie: u64::MAX, max: 1, plus: false }).await?.parent)
+    }
+
+    pub async fn link(&self, ino: Ino, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
+        self.send_link(ino, (parent, name), caller, |link| link).await
+    }
+
+    /// Gives a name to an open file from [`Client::create_unnamed`].
+    pub async fn link_unnamed(&self, ino: Ino, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
+        self.shared.require_format_2().await?;
+        self.send_link(ino, (parent, name), caller, LinkUnnamed).await
+    }
+
+    async fn send_link<R: Request<Reply = Attr>>(
+        &self,
+        ino: Ino,
+        (parent, name): (Ino, &[u8]),
+        caller: Caller,
+        request: fn(Link) -> R,
+    ) -> Result<ToldAttr> {
+        let shared = &self.shared;
+        shared.may_come(parent, name);
+        let name = Name::from(name);
+        let Answer { body: attr, told, .. } = shared
+            .change_names(caller, &[parent], |creds| request(Link { ino, parent, name: name.clone(), creds }))
+            .await?;
+        shared.changed_attrs(ino);
+        let shown = shared.inode(ino).map(|inode| inode.lock().show(attr));
+        Ok(ToldAttr { attr: shown.unwrap_or(attr), told })
+    }
+
+    pub async fn unlink(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
+        let shared = &self.shared;
+        let name = Name::from(name);
+        let removed = shared
+            .change_names(caller, &[parent], |creds| Unlink { parent, name: name.clone(), creds })
+            .await?
+            .body;
+        shared.changed_attrs(removed.ino);
+        if removed.nlink == 0 {
+            lock(&shared.owed).forget(removed.ino);
+            shared.was_removed(removed.ino);
+        }
+        Ok(removed)
+    }
+
+    pub async fn rmdir(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
+        let shared = &self.shared;
+        let name = Name::from(name);
+        let removed = shared
+            .change_names(caller, &[parent], |creds| Rmdir { parent, name: name.clone(), creds })
+            .await?
+            .body;
+        shared.dir_gone(removed.ino);
+        Ok(removed)
+    }
+
+    pub async fn rename(
+        &self,
+        from: (Ino, &[u8]),
+        to: (Ino, &[u8]),
+        mode: RenameMode,
+        caller: Caller,
+    ) -> Result<Renamed> {
+        self.send_rename(from, to, mode, caller, |rename| rename).await
+    }
+
+    /// Renames and atomically leaves a whiteout (character device 0:0) under the old name.
+    pub async fn rename_whiteout(
+        &self,
+        from: (Ino, &[u8]),
+        to: (Ino, &[u8]),
+        mode: RenameMode,
+        caller: Caller,
+    ) -> Result<Renamed> {
+        self.shared.require_format_2().await?;
+        self.send_rename(from, to, mode, caller, RenameWhiteout).await
+    }
+
+    async fn send_rename<R: Request<Reply = Renamed>>(
+        &self,
+        from: (Ino, &[u8]),
+        to: (Ino, &[u8]),
+        mode: RenameMode,
+        caller: Caller,
+        request: fn(Rename) -> R,
+    ) -> Result<Renamed> {
+        let shared = &self.shared;
+        shared.may_come(to.0, to.1);
+        let (parent, name) = (from.0, Name::from(from.1));
+        let (new_parent, new_name) = (to.0, Name::from(to.1));
+        let make = |creds| {
+            let (name, new_name) = (name.clone(), new_name.clone());
+            request(Rename { parent, name, new_parent, new_name, mode, creds })
+        };
+        let mut renamed = shared.change_names(caller, &[parent, new_parent], make).await?.body;
+        shared.changed_attrs(renamed.ino);
+        if mode == RenameMode::Exchange {
+            // The answer does not name the other one, whose ctime has moved as well. It has our name now.
+            let other = self.lookup(from.0, from.1, Caller::default()).await.ok();
+            renamed.replaced = other.map(|other| Removed { ino: other.attr.ino, nlink: other.attr.nlink });
+        }
+        if let Some(replaced) = renamed.replaced {
+            shared.changed_attrs(replaced.ino);
+        }
+        Ok(renamed)
+    }
+
+    pub async fn statfs(&self) -> Result<FsStats> {
+        Ok(self.shared.ask(&Statfs {}).await?)
+    }
+}

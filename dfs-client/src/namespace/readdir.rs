@@ -1,0 +1,308 @@
+//! Listing directories: pages of the largest size from the master, the next fetched while one is read.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use dfs_proto::ids::{Ino, SizeEpoch};
+use dfs_proto::meta::{Commit, DirEntry, READDIR_MAX, Readdir};
+use dfs_proto::units::Micros;
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::lease::Told;
+use crate::net::Net;
+use crate::rpc::{Answer, Refused, Scope};
+use crate::shared::{Shared, lock};
+
+/// Entries of one answer to the caller: what a kernel's buffer holds, with attributes.
+const SERVE_MAX: usize = 256;
+/// For so long after it was asked for a page may be shown with its attributes: beyond, they are asked for anew, all in one.
+pub const FRESH: Duration = Duration::from_millis(250);
+/// Between two looks at how far the master's disk has come.
+const DURABLE_PAUSE: Duration = Duration::from_millis(5);
+
+/// An open directory: a listing under way, with what was fetched ahead.
+#[derive(Clone, Debug)]
+pub struct DirHandle {
+    inner: Arc<Dir>,
+}
+
+#[derive(Debug)]
+struct Dir {
+    ino: Ino,
+    /// Held for look-ups and copies of entries.
+    pages: Mutex<Pages>,
+    /// Held while the next page is being fetched.
+    fetching: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Debug, Default)]
+struct Pages {
+    current: Option<Arc<Page>>,
+    next: Option<Arc<Page>>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Page {
+    /// The cookie that it was asked for with.
+    pub(crate) after: u64,
+    /// When that was, or it was last found to be what the master would say.
+    pub(crate) asked: Micros,
+    pub(crate) told: Told,
+    pub(crate) parent: Ino,
+    pub(crate) entries: Arc<[DirEntry]>,
+    pub(crate) end: bool,
+}
+
+impl Page {
+    /// Where the entries behind `cookie` begin, if they are here.
+    fn position(&self, cookie: u64) -> Option<usize> {
+        if cookie == self.after {
+            return Some(0);
+        }
+        let at = self.entries.iter().position(|entry| entry.cookie == cookie)? + 1;
+        // Behind the last entry only the end is here.
+        (at < self.entries.len() || self.end).then_some(at)
+    }
+
+    /// The entries of one answer to the caller.
+    fn part(&self, at: usize) -> &[DirEntry] {
+        &self.entries[at..self.entries.len().min(at + SERVE_MAX)]
+    }
+
+    /// How long before the call it was asked for.
+    pub(crate) fn age(&self, called: Micros) -> Duration {
+        Duration::from_micros(called.0.saturating_sub(self.asked.0))
+    }
+
+    fn last_cookie(&self) -> u64 {
+        self.entries.last().map_or(self.after, |entry| entry.cookie)
+    }
+}
+
+impl DirHandle {
+    #[must_use]
+    pub fn ino(&self) -> Ino {
+        self.inner.ino
+    }
+}
+
+/// Some entries of a directory, in order. `.` and `..` are not among them.
+#[derive(Clone, Debug)]
+pub struct DirPage {
+    /// For `..`.
+    pub parent: Ino,
+    /// Not empty unless `end`.
+    pub entries: Vec<DirEntry>,
+    /// Nothing follows these.
+    pub end: bool,
+    /// What was promised of the directory and of the entries that have attributes.
+    pub told: Told,
+    /// How long before the call the master was asked for it.
+    pub age: Duration,
+}
+
+impl<N: Net> Client<N> {
+    /// Starts a listing; no round trip.
+    #[must_use]
+    pub fn opendir(&self, ino: Ino) -> DirHandle {
+        DirHandle { inner: Arc::new(Dir { ino, pages: Mutex::default(), fetching: Arc::default() }) }
+    }
+
+    /// Entries from behind `cookie` (0: from the start); the next page's cookie is the last entry's.
+    pub async fn readdir(&self, dir: &DirHandle, cookie: u64) -> Result<DirPage> {
+        if let Some(page) = self.try_readdir(dir, cookie) {
+            return Ok(page);
+        }
+        let is_next =
+            lock(&dir.inner.pages).current.as_ref().is_some_and(|page| page.last_cookie() == cookie);
+        if cookie != 0 && is_next {
+            // What is on its way is not asked for twice.
+            drop(dir.inner.fetching.lock().await);
+            if let Some(page) = self.try_readdir(dir, cookie) {
+                return Ok(page);
+            }
+        }
+        let shared = &self.shared;
+        let called = shared.now();
+        let (ino, starts) = (dir.inner.ino, cookie == 0);
+        let page = if starts { shared.first_page(ino).await? } else { shared.ask_page(ino, cookie).await? };
+        shared.listed(ino, starts, &page.entries, page.end);
+        if starts {
+            shared.list_next(ino, &page.entries);
+        }
+        let page = Arc::new(page);
+        {
+            let mut pages = lock(&dir.inner.pages);
+            pages.current = Some(Arc::clone(&page));
+            pages.next = None;
+        }
+        let at = page.position(cookie).unwrap_or(0);
+        Ok(shared.serve(&page, at, called))
+    }
+
+    /// [`Client::readdir`] when the entries were fetched already.
+    #[must_use]
+    pub fn try_readdir(&self, dir: &DirHandle, cookie: u64) -> Option<DirPage> {
+        if cookie == 0 {
+            // A listing that begins, or begins again, shows what is there now.
+            return None;
+        }
+        let called = self.shared.now();
+        let usable = |page: &Arc<Page>| {
+            let at = page.position(cookie).filter(|_| page.age(called) <= FRESH)?;
+            self.shared.is_promised(dir.inner.ino, page, at, called).then(|| (Arc::clone(page), at))
+        };
+        let found = {
+            let mut pages = lock(&dir.inner.pages);
+            if let Some(next) = pages.next.as_ref().and_then(usable) {
+                pages.current = pages.next.take();
+                Some(next)
+            } else {
+                pages.current.as_ref().and_then(usable)
+            }
+        };
+        let (page, at) = found?;
+        // Not for a page that just came from the master: who stops after it, or finds it changed, has no use for the next.
+        self.shared.look_ahead(dir, &page);
+        Some(self.shared.serve(&page, at, called))
+    }
+
+    /// Makes what was done to the directory's names durable.
+    pub async fn fsyncdir(&self, dir: &DirHandle) -> Result<()> {
+        let shared = &self.shared;
+        let synced = self.sync_dir(dir.inner.ino).await;
+        if lock(&shared.dir_changes).report(dir.inner.ino) {
+            return Err(Error::Io);
+        }
+        synced
+    }
+
+    /// Makes this client's changes to an inode's attributes durable. The inode need not be open.
+    ///
+    /// # Errors
+    /// If the master cannot be reached in time or refuses a deferred change.
+    pub async fn sync_attrs(&self, ino: Ino) -> Result<()> {
+        self.shared.settle_pending(ino, self.shared.patience()).await?;
+        self.sync_dir(Ino::ROOT).await
+    }
+
+    async fn sync_dir(&self, dir: Ino) -> Result<()> {
+        let shared = &self.shared;
+        let incarnation = shared.session.incarnation();
+        let (seen, durable) = shared.session.log_seen();
+        if seen <= durable {
+            return Ok(());
+        }
+        let until = shared.patience();
+        let request = Commit { durable: true, ..Commit::nothing(dir, SizeEpoch(0)) };
+        match shared.ask_in(&request, Scope::Any, until).await {
+            Ok(_) => return Ok(()),
+            // Opening the new session made every earlier record durable, or marked it as lost.
+            Err(Refused::Final(Error::Io)) if shared.session.incarnation() != incarnation => return Ok(()),
+            // A master that commits files only: its log reaches the disk by itself soon.
+            Err(Refused::OldEpoch | Refused::Final(Error::IsDir | Error::Invalid | Error::NotSupported)) => {}
+            // It was removed, which is to be on the disk as well.
+            Err(Refused::Final(Error::Stale)) => {}
+            Err(refused) => return Err(refused.into()),
+        }
+        while shared.session.incarnation() == incarnation && shared.session.log_seen().1 < seen {
+            until.check()?;
+            tokio::time::sleep(DURABLE_PAUSE).await;
+            shared.renew(until).await?;
+        }
+        Ok(())
+    }
+}
+
+impl<N: Net> Shared<N> {
+    async fn first_page(&self, dir: Ino) -> Result<Page> {
+        if let Some(page) = self.kept_listing(dir) {
+            return Ok(page);
+        }
+        let page = match self.listed_early(dir).await {
+            Some(page) => page,
+            None => self.ask_page(dir, 0).await?,
+        };
+        self.keep_listing(dir, &page);
+        Ok(page)
+    }
+
+    pub(crate) async fn ask_page(&self, dir: Ino, cookie: u64) -> Result<Page> {
+        let request = Readdir { dir, cookie, max: READDIR_MAX, plus: true };
+        let asked = self.now();
+        let Answer { body: listing, told, .. } = self.ask_in(&request, Scope::Any, self.patience()).await?;
+        {
+            let mut attrs = lock(&self.attrs);
+            for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
+                attrs.note(attr, told);
+            }
+        }
+        Ok(Page {
+            after: cookie,
+            asked,
+            told,
+            parent: listing.parent,
+            // An empty page that is not the end would have the caller ask for ever.
+            end: listing.end || listing.entries.is_empty(),
+            entries: listing.entries.into(),
+        })
+    }
+
+    /// Fetches the page behind this one.
+    fn look_ahead(self: &Arc<Self>, dir: &DirHandle, page: &Arc<Page>) {
+        if page.end {
+            return;
+        }
+        let Ok(fetching) = Arc::clone(&dir.inner.fetching).try_lock_owned() else { return };
+        if lock(&dir.inner.pages).next.is_some() {
+            return;
+        }
+        let (shared, dir, page) = (Arc::clone(self), dir.clone(), Arc::clone(page));
+        self.spawn(async move {
+            let next = shared.ask_page(dir.inner.ino, page.last_cookie()).await;
+            if let Ok(next) = &next {
+                shared.listed(dir.inner.ino, false, &next.entries, next.end);
+            }
+            let mut pages = lock(&dir.inner.pages);
+            // Not for a listing that has begun again since: it would lack what was made before that.
+            if pages.current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &page)) {
+                // A failure shows when the page is asked for.
+                pages.next = next.ok().map(Arc::new);
+            }
+            drop((pages, fetching));
+        });
+    }
+
+    /// Whether the names of the part at `at` are still so; else they and their attributes would have to be asked for one by one. It
+    /// may lack names that other mounts have made since the listing began, as POSIX allows.
+    fn is_promised(&self, dir: Ino, page: &Page, at: usize, now: Micros) -> bool {
+        let promises = lock(&self.promises);
+        let is_trusted = |ino| !promises.trust(ino, page.told, now).is_zero();
+        let stands = |entry: &DirEntry| entry.attr.is_some() && is_trusted(entry.ino);
+        is_trusted(dir)
+            || !promises.trust_listed(dir, page.told, now).is_zero() && page.part(at).iter().all(stands)
+    }
+
+    fn serve(&self, page: &Page, at: usize, called: Micros) -> DirPage {
+        let mut entries = page.part(at).to_vec();
+        let age = page.age(called);
+        // What came just now may be shown, if not believed.
+        if !age.is_zero() {
+            let (promises, now) = (lock(&self.promises), self.now());
+            for entry in &mut entries {
+                // Changed since: asked for by name.
+                entry.attr.take_if(|_| promises.trust(entry.ino, page.told, now).is_zero());
+            }
+        }
+        for entry in entries.iter_mut().filter(|entry| entry.attr.is_some()) {
+            if let Some(inode) = self.inode(entry.ino) {
+                let state = inode.lock();
+                // A time that the master has yet to give is asked for by name.
+                entry.attr = entry.attr.filter(|_| !state.attrs_wait()).map(|attr| state.show(attr));
+            }
+        }
+        let end = page.end && at + entries.len() == page.entries.len();
+        DirPage { parent: page.parent, entries, end, told: page.told, age }
+    }
+}

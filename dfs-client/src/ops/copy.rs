@@ -1,0 +1,232 @@
+//! copy_file_range(2). What is not shared is copied by the servers (`relay`), and what they can't copy is read and written.
+//!
+//! Shared is without a byte moved: a chunk that one file has comes to be another's as well, which whoever writes to one of the
+//! two first does not notice.
+//!
+//! What the other file had there is overwritten, so this goes as a truncation does: nothing of this mount is under way for the
+//! file meanwhile, and the new size epoch makes an end of all that was sent before.
+
+use std::sync::Arc;
+
+use dfs_proto::meta::ShareChunk;
+use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, IO_MAX};
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::inode::{FileHandle, OpenFile};
+use crate::io::Prepared;
+use crate::net::Net;
+use crate::rpc::{Refused, Scope};
+use crate::shared::Shared;
+
+/// Less than such a part of a chunk (1 MiB at the default size) is copied: a write to one of the two would cost more later than
+/// sharing saves now. And by this mount, with fewer round trips than the servers would need.
+pub(crate) const PARTS: u32 = 64;
+
+/// An open file, and a byte in it.
+pub type Place<'a> = (&'a FileHandle, u64);
+
+/// A [`Place`] within one session.
+pub(crate) type OpenPlace<'a> = (&'a Arc<OpenFile>, u64);
+
+/// What a copy moves of one chunk.
+#[derive(Clone, Copy, Debug)]
+struct Piece {
+    from_index: ChunkIndex,
+    index: ChunkIndex,
+    /// In the file that is written.
+    start: u64,
+    end: u64,
+}
+
+/// Who moves the next bytes of a copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Mover {
+    Servers,
+    /// This mount has just written a block so that they can.
+    ServersAtLast,
+    /// They failed, and are not asked again in this call.
+    Mount,
+}
+
+/// The result of trying to copy without moving data through the client.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Copied(u64),
+    /// The client must copy at most this many bytes itself.
+    ReadAndWrite(u64),
+}
+
+impl<N: Net> Client<N> {
+    /// copy_file_range(2), of two open files. Returns how many bytes were copied; 0 only at the end of `from`. No byte is written
+    /// any more once `stop` resolves.
+    ///
+    /// # Errors
+    /// Only if none was: the next call meets again what ended this one, and close and fsync report bytes that were lost.
+    pub async fn copy(
+        &self,
+        (from, from_at): Place<'_>,
+        (to, to_at): Place<'_>,
+        len: u64,
+        stop: &mut (impl Future + Unpin + Send),
+    ) -> Result<u64> {
+        let (mut copied, mut mover) = (0, Mover::Servers);
+        while copied < len {
+            tokio::select! {
+                biased;
+                _ = &mut *stop => break,
+                () = std::future::ready(()) => {}
+            }
+            let (from, to, len) = ((from, from_at + copied), (to, to_at + copied), len - copied);
+            let (source, target) = (from.0.open(), to.0.open());
+            let ends = ((&source, from.1), (&target, to.1));
+            // Not cancelled by `stop`: the file's next writer waits for the outcome.
+            let step = match self.share(ends.0, ends.1, len).await {
+                Ok(0) => self.offload(ends.0, ends.1, len, &mut mover, stop).await,
+                shared => shared.map(Step::Copied),
+            };
+            // After a session's end, the read and the write reopen the files.
+            let ended = |error| source.inode.ended_with(error) || target.inode.ended_with(error);
+            let step = if step.is_err_and(ended) { Ok(Step::ReadAndWrite(len)) } else { step };
+            let some = match step {
+                Ok(Step::Copied(bytes)) => Ok(bytes),
+                Ok(Step::ReadAndWrite(len)) => tokio::select! {
+                    biased;
+                    _ = &mut *stop => Ok(0),
+                    some = self.copy_bytes(from, to, len) => some,
+                },
+                Err(error) => Err(error),
+            };
+            match some {
+                Ok(0) => break,
+                Ok(more) => copied += more,
+                Err(error) if copied == 0 => return Err(error),
+                Err(_) => break,
+            }
+        }
+        Ok(copied)
+    }
+
+    /// Lets the chunk servers copy the next bytes if they can. Copies 0 bytes once `stop` resolves.
+    async fn offload(
+        &self,
+        from: OpenPlace<'_>,
+        to: OpenPlace<'_>,
+        mut len: u64,
+        mover: &mut Mover,
+        stop: &mut (impl Future + Unpin + Send),
+    ) -> Result<Step> {
+        let before = *mover;
+        if before != Mover::Mount {
+            let prepared = tokio::select! {
+                biased;
+                _ = &mut *stop => return Ok(Step::Copied(0)),
+                prepared = Box::pin(self.shared.prepare_relay(from, to, len)) => prepared?,
+            };
+            *mover = Mover::Servers;
+            match prepared {
+                Prepared::Ready(relay) => {
+                    // As a chunk that is shared, this goes to its end.
+                    let relayed = Box::pin(self.shared.relay(relay)).await?;
+                    if !relayed.smoothly {
+                        *mover = Mover::Mount;
+                    }
+                    if relayed.bytes > 0 {
+                        return Ok(Step::Copied(relayed.bytes));
+                    }
+                }
+                Prepared::AfterAWrite if before == Mover::Servers => {
+                    *mover = Mover::ServersAtLast;
+                    len = len.min(u64::from(BLOCK_SIZE) - to.1 % u64::from(BLOCK_SIZE));
+                }
+                Prepared::AfterAWrite | Prepared::No => {}
+            }
+        }
+        Ok(Step::ReadAndWrite(len))
+    }
+
+    async fn copy_bytes(&self, (from, from_at): Place<'_>, (to, to_at): Place<'_>, len: u64) -> Result<u64> {
+        let step = u32::try_from(len).unwrap_or(IO_MAX).min(IO_MAX);
+        let data = self.read(from, from_at, step).await?;
+        if data.is_empty() {
+            return Ok(0);
+        }
+        let written = match self.try_write(to, to_at, &data, false) {
+            Some(written) => written?,
+            None => Box::pin(self.write(to, to_at, data, false)).await?,
+        };
+        u64::try_from(written).map_err(|_| Error::TooBig)
+    }
+
+    /// Lets `to` have the chunk that `from` has, if that is what the copy begins with. Returns how many bytes that were: 0
+    /// where they have to be read and written.
+    async fn share(
+        &self,
+        (from, from_at): OpenPlace<'_>,
+        (to, to_at): OpenPlace<'_>,
+        len: u64,
+    ) -> Result<u64> {
+        let shared = &self.shared;
+        let until = shared.patience();
+        let inode = &to.inode;
+        let Some(piece) = shared.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
+        shared.check_writer(to, to_at, piece.end - piece.start, false)?;
+        shared.settle_pending(to.inode.ino, until).await?;
+        let cut = shared.begin_cut(inode, until).await?;
+        let _turn = inode.turn.lock().await;
+        // Both may have been written to before the gate was closed.
+        let Some(piece) = shared.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
+        let request = ShareChunk {
+            ino: to.inode.ino,
+            index: piece.index,
+            size_epoch: inode.size_epoch(),
+            size_at_least: piece.end,
+            from: from.inode.ino,
+            from_index: piece.from_index,
+        };
+        let answer = match shared.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+            Ok(answer) => answer,
+            // It is not so simple now, or the master is of a time before this.
+            Err(Refused::OldEpoch | Refused::Final(Error::Busy | Error::NotSupported)) => return Ok(0),
+            Err(refused) => return Err(refused.into()),
+        };
+        let mut state = inode.lock();
+        shared.memory.free(state.dirty.punch(piece.start, piece.end) + state.drop_ahead());
+        state.chunks_went(|index| index == piece.index);
+        state.last_change = state.last_change.max(answer.index);
+        state.take_answer(&answer);
+        drop(state);
+        drop(cut);
+        Ok(piece.end - piece.start)
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// The chunk that the copy begins with, if both files have it at a border, all that the first has of it is copied, and
+    /// nothing that the second has behind it is lost.
+    fn shareable(
+        &self,
+        (from, from_at): OpenPlace<'_>,
+        (to, to_at): OpenPlace<'_>,
+        len: u64,
+    ) -> Option<Piece> {
+        let chunk_size = self.session.facts().chunk_size;
+        let ((from_index, from_off), (index, off)) = (chunk_size.locate(from_at), chunk_size.locate(to_at));
+        if from.inode.ino == to.inode.ino || from_off != 0 || off != 0 || !from.access.read {
+            return None;
+        }
+        let whole = u64::from(chunk_size.bytes());
+        let bytes = {
+            let state = from.inode.lock();
+            let known = state.may_cache() && state.is_settled();
+            if known { state.size.saturating_sub(from_at).min(whole) } else { 0 }
+        };
+        let end = to_at.checked_add(bytes)?;
+        if bytes < whole / u64::from(PARTS) || bytes > len {
+            return None;
+        }
+        let state = to.inode.lock();
+        let fits = bytes == whole || state.size <= end;
+        (state.may_buffer() && fits).then_some(Piece { from_index, index, start: to_at, end })
+    }
+}

@@ -1,0 +1,242 @@
+//! Files that are opened before their program asks, and read if they are small: it opens the files of a directory that it has
+//! listed one after the other, and each would cost it a way to the master and one to a chunk server.
+//!
+//! They are open like any others. So whatever ends a grant or what was told of attributes ends this too, and the file is
+//! opened anew when its program comes. What no program comes for is closed after a second.
+
+pub(super) mod predict;
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Access, DirEntry, FileKind};
+use dfs_proto::units::Micros;
+use tokio::sync::oneshot;
+
+use crate::client::Client;
+use crate::config::Caller;
+use crate::file::{OpenMode, OpenTurn};
+use crate::inode::{FileHandle, Gate, Plan};
+use crate::lease::Told;
+use crate::net::Net;
+use crate::prefetch::open::predict::Reader;
+use crate::shared::{Shared, Until, lock};
+
+const READ: Access = Access { read: true, write: false };
+/// How long a file waits for its program.
+const LIFE_US: u64 = 1_000_000;
+const LIFE: Duration = Duration::from_micros(LIFE_US);
+/// A larger one is opened only: its program may want a part.
+const SMALL: u64 = 1 << 20;
+/// Files that wait for their program: those of a few directories, each in the one before.
+const WAITING_MAX: usize = 512;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Early {
+    reader: Reader,
+    /// Who opened a file last.
+    caller: Caller,
+    files: BTreeMap<Ino, Opening>,
+    /// Somebody closes what is not asked for.
+    swept: bool,
+}
+
+/// A file that is being opened, or was.
+#[derive(Debug)]
+struct Opening {
+    caller: Caller,
+    since: Micros,
+    /// It was named a second time, and waits from then on.
+    is_renewed: bool,
+    file: oneshot::Receiver<(FileHandle, Told)>,
+}
+
+/// Whether what one may open the other may: a user's groups are those of his process.
+fn is_like(a: Caller, b: Caller) -> bool {
+    (a.uid, a.gid) == (b.uid, b.gid) && (a.uid == 0 || a.pid == b.pid)
+}
+
+/// Runs all of them as one: what they ask one server for at a time leaves together.
+async fn together<N: Net>(net: N, mut tasks: Vec<Pin<Box<impl Future<Output = ()>>>>) {
+    poll_fn(|context| {
+        net.together(|| tasks.retain_mut(|task| task.as_mut().poll(context).is_pending()));
+        if tasks.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}
+
+impl<N: Net> Shared<N> {
+    /// The file, if it was opened for this program already. Says what it opens, too.
+    pub(crate) async fn opened_early(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<FileHandle> {
+        let (opening, mut next, is_fast) = {
+            let mut early = lock(&self.early_opens);
+            early.caller = caller;
+            (early.files.remove(&ino), early.reader.opened(ino), early.reader.is_fast())
+        };
+        if is_fast && opening.as_ref().is_some_and(|opening| is_like(opening.caller, caller)) {
+            next.extend(self.coming_files());
+        }
+        self.open_early(next, caller);
+        let opening = opening?;
+        if !is_like(opening.caller, caller) {
+            self.close_early([opening]);
+            return None;
+        }
+        let (file, told) = opening.file.await.ok()?;
+        if self.is_as_opened(&file, told) {
+            // Its program opens it now, and has nothing to do with what was reported before.
+            let now = file.open().inode.lock().latch.now();
+            *lock(&file.open().seen) = now;
+            return Some(file);
+        }
+        self.client().release(file);
+        None
+    }
+
+    /// Entries of a directory came, from its start or going on, and perhaps its last ones.
+    pub(crate) fn listed(self: &Arc<Self>, dir: Ino, starts: bool, entries: &[DirEntry], ends: bool) {
+        let (next, caller) = {
+            let mut early = lock(&self.early_opens);
+            (early.reader.listed(dir, starts, entries, ends), early.caller)
+        };
+        self.open_early(next, caller);
+    }
+
+    /// See [`Reader::in_order`].
+    pub(crate) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
+        lock(&self.early_opens).reader.in_order(entries, kind)
+    }
+
+    /// The file is gone, and its program reads no directory.
+    pub(crate) fn was_removed(self: &Arc<Self>, ino: Ino) {
+        let opening = {
+            let mut early = lock(&self.early_opens);
+            let opening = early.files.remove(&ino);
+            if opening.is_some() {
+                early.reader.was_wrong();
+            }
+            opening
+        };
+        self.close_early(opening);
+    }
+
+    /// Nobody has changed the file or who may read it, and nobody could.
+    fn is_as_opened(&self, file: &FileHandle, told: Told) -> bool {
+        let lease_stands = self.lease_stands();
+        let open = file.open();
+        let state = open.inode.lock();
+        let as_opened = file.cached() && state.may_cache() && state.gate == Gate::Open;
+        lease_stands && as_opened && !self.trust(file.ino(), told).is_zero()
+    }
+
+    fn open_early(self: &Arc<Self>, files: Vec<Ino>, caller: Caller) {
+        let mut opens = Vec::with_capacity(files.len());
+        let now = self.now();
+        for ino in files {
+            if let Some(opening) = lock(&self.early_opens).files.get_mut(&ino)
+                && is_like(opening.caller, caller)
+            {
+                // It was named from afar, and its program is near now.
+                if !std::mem::replace(&mut opening.is_renewed, true) {
+                    opening.since = now;
+                }
+                continue;
+            }
+            if lock(&self.early_opens).files.len() >= WAITING_MAX {
+                break;
+            }
+            // What is open here, its program has.
+            if self.inode(ino).is_some_and(|inode| !inode.lock().handles.is_empty()) {
+                continue;
+            }
+            let (opened, file) = oneshot::channel();
+            let opening = Opening { caller, since: now, is_renewed: false, file };
+            let (replaced, first) = {
+                let mut early = lock(&self.early_opens);
+                (early.files.insert(ino, opening), !std::mem::replace(&mut early.swept, true))
+            };
+            self.close_early(replaced);
+            if first {
+                self.spawn(Arc::clone(self).close_unasked());
+            }
+            let shared = Arc::clone(self);
+            opens.push(Box::pin(async move {
+                if let Some(found) = shared.open_and_fetch(ino, caller).await
+                    && let Err((file, _)) = opened.send(found)
+                {
+                    shared.client().release(file);
+                }
+            }));
+        }
+        if !opens.is_empty() {
+            self.spawn(together(self.net.clone(), opens));
+        }
+    }
+
+    async fn open_and_fetch(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<(FileHandle, Told)> {
+        let _turn = OpenTurn::begin(self);
+        let (attr, file) =
+            self.open_file(ino, READ, OpenMode::Plain, caller, Until::within(LIFE)).await.ok()?;
+        let open = file.open();
+        let inode = &open.inode;
+        let fetches = {
+            let mut state = inode.lock();
+            let all = Plan { ahead_to: state.size, behind: 0 };
+            let is_wanted = state.may_cache() && (1..=SMALL).contains(&state.size);
+            is_wanted.then(|| self.plan_ahead(inode, &mut state, (0, 0), (open.id, all)))
+        };
+        for mut fetch in fetches.into_iter().flatten().map(Box::pin) {
+            // Its first step here, so that its request leaves with the other files'.
+            if fetch.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                self.spawn(fetch);
+            }
+        }
+        Some((file, attr.told))
+    }
+
+    fn close_early(self: &Arc<Self>, files: impl IntoIterator<Item = Opening>) {
+        for mut opening in files {
+            // From here on whoever opens it closes it.
+            opening.file.close();
+            if let Ok((file, _)) = opening.file.try_recv() {
+                let inode = Arc::clone(&file.open().inode);
+                self.client().release(file);
+                // No program has read it, so none will again.
+                self.close_kept(&inode);
+            }
+        }
+    }
+
+    /// Until there is none left.
+    async fn close_unasked(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(LIFE / 2).await;
+            let now = self.now();
+            let (old, over) = {
+                let mut early = lock(&self.early_opens);
+                let is_old = |opening: &Opening| now.0.saturating_sub(opening.since.0) > LIFE_US;
+                let old: Vec<_> = early.files.extract_if(.., |_, opening| is_old(opening)).collect();
+                early.swept = !early.files.is_empty();
+                early.reader.aged(old.len());
+                if !early.swept {
+                    early.reader.rests();
+                }
+                (old, !early.swept)
+            };
+            self.close_early(old.into_iter().map(|(_, opening)| opening));
+            if over || self.session.view.get().closed {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn client(self: &Arc<Self>) -> Client<N> {
+        Client { shared: Arc::clone(self) }
+    }
+}

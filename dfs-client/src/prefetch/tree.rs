@@ -1,0 +1,112 @@
+//! Directories that are listed before their program asks: one that goes through a tree would wait for the master at each.
+//!
+//! What came is shown while it is promised: then nobody has changed the directory since.
+
+pub(super) mod predict;
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{DirEntry, FileKind};
+use dfs_proto::units::Micros;
+use tokio::sync::oneshot;
+
+use crate::namespace::{FRESH, Page};
+use crate::net::Net;
+use crate::prefetch::tree::predict::Walk;
+use crate::shared::{Shared, lock};
+
+/// How long a listing waits for its program. It has to be fresh still when that has it.
+const LIFE: Duration = Duration::from_millis(200);
+const _: () = assert!(LIFE.as_millis() < FRESH.as_millis());
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Walks {
+    walk: Walk,
+    /// The first pages of some directories: few, and old ones go when the next come.
+    pages: BTreeMap<Ino, Fetching>,
+}
+
+/// A page that is being fetched, or was.
+#[derive(Debug)]
+struct Fetching {
+    since: Micros,
+    /// `None`: its program waits for it.
+    page: Option<oneshot::Receiver<Page>>,
+}
+
+impl<N: Net> Shared<N> {
+    /// The first page of the directory, if it was asked for already and holds.
+    pub(crate) async fn listed_early(&self, dir: Ino) -> Option<Page> {
+        let called = self.now();
+        let fetching = lock(&self.walks).pages.get_mut(&dir)?.page.take()?;
+        let page = fetching.await.ok()?;
+        let fresh = page.age(called) < LIFE;
+        (fresh && !self.trust(dir, page.told).is_zero()).then_some(page)
+    }
+
+    /// A program lists the directory, whose first entries these are.
+    pub(crate) fn list_next(self: &Arc<Self>, dir: Ino, entries: &[DirEntry]) {
+        let dirs = self.in_order(entries, FileKind::Dir);
+        {
+            let Walks { walk, pages } = &mut *lock(&self.walks);
+            pages.remove(&dir);
+            walk.listed(dir, dirs);
+        }
+        self.list_coming();
+    }
+
+    /// See [`Walk::files`].
+    pub(crate) fn coming_files(&self) -> Vec<Ino> {
+        lock(&self.walks).walk.files()
+    }
+
+    fn list_coming(self: &Arc<Self>) {
+        let now = self.now();
+        let coming = {
+            let Walks { walk, pages } = &mut *lock(&self.walks);
+            pages.retain(|_, fetching| Duration::from_micros(now.0.saturating_sub(fetching.since.0)) < LIFE);
+            let lacking = walk.dirs().into_iter().filter(|dir| !pages.contains_key(dir));
+            lacking.map(|dir| (dir, walk.is_seen(dir))).collect::<Vec<_>>()
+        };
+        for (dir, is_seen) in coming {
+            match self.kept_entries(dir) {
+                Some(_) if is_seen => {}
+                Some(entries) => self.see(dir, &entries),
+                None => self.list_early(dir, now),
+            }
+        }
+    }
+
+    fn list_early(self: &Arc<Self>, dir: Ino, since: Micros) {
+        let (sender, page) = oneshot::channel();
+        match lock(&self.walks).pages.entry(dir) {
+            Entry::Vacant(place) => place.insert(Fetching { since, page: Some(page) }),
+            Entry::Occupied(_) => return,
+        };
+        let shared = Arc::clone(self);
+        self.spawn(async move {
+            // A failure shows when its program asks.
+            let Ok(first) = shared.ask_page(dir, 0).await else { return };
+            let entries = Arc::clone(&first.entries);
+            // Only what is news leads further, so that a walk without its program ends.
+            let is_news = {
+                let Walks { walk, pages } = &*lock(&shared.walks);
+                pages.get(&dir).is_some_and(|fetching| fetching.page.is_some()) && !walk.is_seen(dir)
+            };
+            if sender.send(first).is_ok() && is_news {
+                shared.see(dir, &entries);
+                shared.list_coming();
+            }
+        });
+    }
+
+    fn see(&self, dir: Ino, entries: &[DirEntry]) {
+        let (dirs, files) = (self.in_order(entries, FileKind::Dir), self.in_order(entries, FileKind::File));
+        lock(&self.walks).walk.seen(dir, dirs, files);
+    }
+}

@@ -1,0 +1,107 @@
+//! Assigns reads to replicas. A large read waits while the [windows](crate::core::window) of all good replicas are full.
+
+pub(super) mod window;
+
+use std::pin::pin;
+use std::time::Duration;
+
+use dfs_proto::chunk::Member;
+use dfs_proto::ids::ServerNum;
+use dfs_proto::units::Micros;
+
+use crate::net::Net;
+use crate::rng::Rng;
+use crate::rpc::admission::window::Sent;
+use crate::shared::{Shared, lock};
+
+/// Smaller reads bypass the windows.
+const LARGE_BYTES: u32 = 128 << 10;
+/// A waiting read looks for new replicas at this interval.
+const RECHECK: Duration = Duration::from_millis(100);
+/// After this wait, a read is sent regardless. Otherwise reads behind a hung server would time out one by one.
+const WAIT_MAX_MS: u64 = 10_000;
+
+pub(crate) enum Assignment {
+    Member(Member),
+    /// Every replica has been tried.
+    Exhausted,
+    /// The read has waited. The caller looks up the replicas again and retries.
+    Retry,
+}
+
+/// One read's position in the queue and its part of a window. Dropping it releases both.
+pub(crate) struct Admission<'a, N: Net> {
+    shared: &'a Shared<N>,
+    bytes: u32,
+    /// The read's number and arrival time.
+    ticket: Option<(u64, Micros)>,
+    is_queued: bool,
+    sent: Option<Sent>,
+}
+
+impl<'a, N: Net> Admission<'a, N> {
+    pub(crate) fn new(shared: &'a Shared<N>, bytes: u32) -> Admission<'a, N> {
+        Admission { shared, bytes, ticket: None, is_queued: false, sent: None }
+    }
+
+    /// Chooses one of `members` that is not in `tried`, or waits briefly for a window.
+    pub(crate) async fn assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Assignment {
+        let shared = self.shared;
+        if self.bytes < LARGE_BYTES || members.iter().all(|member| tried.contains(&member.server)) {
+            self.release(None);
+            return shared.choose(members, tried).map_or(Assignment::Exhausted, Assignment::Member);
+        }
+        let changed = pin!(shared.window_changed.notified());
+        if let Some(member) = self.try_assign(members, tried) {
+            if std::mem::take(&mut self.is_queued) {
+                shared.window_changed.notify_waiters();
+            }
+            return Assignment::Member(member);
+        }
+        self.is_queued = true;
+        _ = Box::pin(tokio::time::timeout(RECHECK, changed)).await;
+        Assignment::Retry
+    }
+
+    fn try_assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
+        let (shared, now) = (self.shared, self.shared.now());
+        let (ticket, since) = *self.ticket.get_or_insert_with(|| (shared.number(), now));
+        let mut rng = Rng::new(lock(&shared.rng).next());
+        let directory = &mut *lock(&shared.servers);
+        let good = directory.routes.acceptable(members, tried, now);
+        let is_overdue = now.ms_since(since) >= WAIT_MAX_MS;
+        let is_full = |server: &ServerNum| !is_overdue && !directory.windows.admits(*server, ticket);
+        let full: Vec<ServerNum> = good.iter().map(|member| member.server).filter(is_full).collect();
+        let Some(member) =
+            directory.routes.choose(&good, &full, |num| directory.is_local(num), now, &mut rng)
+        else {
+            directory.windows.enqueue(ticket, full);
+            return None;
+        };
+        directory.windows.dequeue(ticket);
+        self.sent = Some(directory.windows.start(member.server, self.bytes.into(), now));
+        Some(member)
+    }
+
+    /// Ends an attempt. `served_by` is the server that returned the data, if any did.
+    pub(crate) fn release(&mut self, served_by: Option<ServerNum>) {
+        let (sent, was_queued) = (self.sent.take(), std::mem::take(&mut self.is_queued));
+        let Some((ticket, _)) = self.ticket.filter(|_| sent.is_some() || was_queued) else { return };
+        let replied = served_by.map(|server| (server, self.shared.now()));
+        {
+            let windows = &mut lock(&self.shared.servers).windows;
+            windows.dequeue(ticket);
+            if let Some(sent) = sent {
+                windows
+                    .finish(sent, replied.filter(|(server, _)| *server == sent.server).map(|(_, now)| now));
+            }
+        }
+        self.shared.window_changed.notify_waiters();
+    }
+}
+
+impl<N: Net> Drop for Admission<'_, N> {
+    fn drop(&mut self) {
+        self.release(None);
+    }
+}
