@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 pub use crate::inode::FileHandle;
-pub use crate::namespace::SetAttrs;
+pub use crate::inode::SetAttrs;
 pub use crate::namespace::{DirHandle, DirPage, FRESH};
 
 use crate::config::{Config, Upcalls};

@@ -11,10 +11,7 @@ mod sync;
 mod unsynced_closed;
 mod write;
 
-pub(crate) use self::crowd::Crowd;
-pub(crate) use self::deferred_setattr::Pending;
-pub(crate) use self::readahead::Slot;
 pub use self::seek::Seek;
 pub(crate) use self::server_copy::Prepared;
 pub(crate) use self::sync::Extra;
-pub(crate) use self::unsynced_closed::{Debt, Owed};
+pub(crate) use self::unsynced_closed::Owed;

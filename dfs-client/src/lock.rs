@@ -12,16 +12,13 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::ids::Handle;
-use dfs_proto::locks::{LockClass, LockKind, Range};
-use dfs_proto::meta::{CancelLock, LockClaim, LockGiven, LockHeld, LockSet, SetLock, TestLock};
+use dfs_proto::locks::{LockClass, LockKind, Locked, Range};
+use dfs_proto::meta::{CancelLock, LockGiven, LockHeld, LockSet, SetLock, TestLock};
 use tokio::sync::OwnedMutexGuard;
-
-pub(crate) use self::closing::Closing;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Inode, OpenFile, State};
+use crate::inode::{FileHandle, Inode, OpenFile};
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 use crate::shared::{Shared, Until};
@@ -120,7 +117,7 @@ impl<N: Net> Client<N> {
         let test = |open: Arc<OpenFile>| async move {
             let inode = &open.inode;
             open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..ask }, false).await;
-            if inode.lock().closing.has_unlocks_due() {
+            if !inode.lock().locks.unlocks_due().is_empty() {
                 let _turn = until.bound(inode.lock_turn.lock()).await?;
                 shared.send_due_unlocks(inode, until).await?;
             }
@@ -139,7 +136,7 @@ impl<N: Net> Client<N> {
     /// A process closes a descriptor of the file: with that, all that it has locked of it is over. Whether there was any; then
     /// the master has to hear of it, by [`Client::unlock_ended`].
     pub fn end_locks(&self, file: &FileHandle, owner: u64) -> bool {
-        file.open().inode.lock().unlock(owner, Range::ALL)
+        file.open().inode.lock().locks.unlock(owner, Range::ALL)
     }
 
     /// Others may have what the owner has not locked anew since: it, or another program to whom the kernel gives its number.
@@ -199,7 +196,7 @@ impl<N: Net> Shared<N> {
             // Each attempt has its own timeout: on a soft mount, contention is not a server failure.
             while !self.set_lock(file, &request, self.patience()).await? {
                 let granted =
-                    inode.until(|state| (state.dead || state.locks_given.remove(&number)).then_some(()));
+                    inode.until(|state| (state.is_dead() || state.locks.take_granted(number)).then_some(()));
                 let _ = tokio::time::timeout(ASK_AGAIN, granted).await;
             }
             Ok(())
@@ -246,9 +243,9 @@ impl<N: Net> Shared<N> {
         {
             let mut state = inode.lock();
             match kind {
-                _ if state.dead => return Err(Error::Stale),
+                _ if state.is_dead() => return Err(Error::Stale),
                 Some(kind) => state.locks.weaken(owner, range, kind),
-                None => state.unlock(owner, range),
+                None => state.locks.unlock(owner, range),
             };
         }
         if kind.is_some() {
@@ -266,7 +263,7 @@ impl<N: Net> Shared<N> {
                 }
             };
             let mut state = inode.lock();
-            if state.dead {
+            if state.is_dead() {
                 return Err(Error::Stale);
             }
             // Under the inode's lock, as the session is taken up: the master may have learned since that we don't hold it.
@@ -275,8 +272,7 @@ impl<N: Net> Shared<N> {
             }
             let LockSet { held } = answer.body;
             if held && let Some(kind) = kind {
-                state.locks.lock(owner, pid, range, kind);
-                state.lock_handles.insert((file.id, owner));
+                state.locks.lock(file.id, Locked { owner, pid, range, kind });
             }
             return Ok(held);
         }
@@ -293,7 +289,7 @@ impl<N: Net> Shared<N> {
         {
             let state = inode.lock();
             // What another thread of the owner is asking for just now is not what it unlocks.
-            if !state.locks.has_any(owner, range) && state.lock_line.is_empty() {
+            if !state.locks.has_any(owner, range) && !state.locks.has_waiters() {
                 return Ok(());
             }
         }
@@ -367,8 +363,7 @@ impl<N: Net> Shared<N> {
     pub(crate) fn lock_given(&self, given: &LockGiven) {
         let Some(inode) = self.inode(given.ino) else { return };
         let mut state = inode.lock();
-        if state.lock_line.contains(&given.wait) {
-            state.locks_given.insert(given.wait);
+        if state.locks.note_granted(given.wait) {
             drop(state);
             inode.changed.notify_waiters();
         }
@@ -389,7 +384,7 @@ impl<N: Net> Drop for Appending<N> {
         let (shared, file, owner, turn) =
             (Arc::clone(&self.shared), Arc::clone(&self.file), self.owner, self.turn.take());
         self.shared.spawn(async move {
-            file.inode.lock().lock_handles.remove(&(file.id, owner));
+            file.inode.lock().locks.detach(file.id, owner);
             if let Err(error) = shared.unlock(&file, owner, Range::APPEND, Until::NEVER).await {
                 log::debug!("inode {}: cannot report a completed append: {error}", file.inode.ino);
             }
@@ -421,16 +416,14 @@ struct Line<'a> {
 
 impl<'a> Line<'a> {
     fn stand(inode: &'a Inode, number: u64) -> Line<'a> {
-        inode.lock().lock_line.insert(number);
+        inode.lock().locks.begin_wait(number);
         Line { inode, number }
     }
 }
 
 impl Drop for Line<'_> {
     fn drop(&mut self) {
-        let mut state = self.inode.lock();
-        state.lock_line.remove(&self.number);
-        state.locks_given.remove(&self.number);
+        self.inode.lock().locks.end_wait(self.number);
     }
 }
 
@@ -441,48 +434,4 @@ fn flock_owner(file: &FileHandle) -> u64 {
 
 fn all_unlocked(file: &Arc<OpenFile>, owner: u64) -> SetLock {
     SetLock { ino: file.inode.ino, owner, pid: 0, range: Range::ALL, kind: None, wait: None }
-}
-
-impl State {
-    /// Whether the owner had any of it.
-    fn unlock(&mut self, owner: u64, range: Range) -> bool {
-        let had = self.locks.unlock(owner, range);
-        if !self.locks.has_any(owner, Range::ALL) {
-            // Its number is used again.
-            self.lock_handles.retain(|(_, other)| *other != owner);
-        }
-        had
-    }
-
-    /// The handle is closed. What its owners had locked ends, but for those that locked through another one as well: they
-    /// are gone, or have closed the file. Returns whose locks the master has to hear of.
-    pub(crate) fn close_handle(&mut self, handle: Handle) -> Vec<u64> {
-        let mut owners: Vec<u64> = self.owners_through(handle).collect();
-        self.lock_handles.retain(|(other, _)| *other != handle);
-        let elsewhere = |owner: &u64| self.lock_handles.iter().any(|(_, other)| other == owner);
-        let locks = &mut self.locks;
-        owners.retain(|owner| !elsewhere(owner) && locks.unlock(*owner, Range::ALL));
-        self.closing.released(handle, &owners);
-        owners
-    }
-
-    fn owners_through(&self, handle: Handle) -> impl Iterator<Item = u64> {
-        self.lock_handles.range((handle, 0)..=(handle, u64::MAX)).map(|(_, owner)| *owner)
-    }
-
-    /// Returns whether an application holds a lock that it took through this handle.
-    pub(crate) fn holds_lock_through(&self, handle: Handle) -> bool {
-        self.owners_through(handle).any(|owner| self.locks.has_any(owner, Range::ALL))
-    }
-
-    pub(crate) fn lock_claims(&self, inode: &Inode) -> impl Iterator<Item = LockClaim> {
-        let ino = inode.ino;
-        self.locks.iter().map(move |held| LockClaim {
-            ino,
-            owner: held.owner,
-            pid: held.pid,
-            range: held.range,
-            kind: held.kind,
-        })
-    }
 }

@@ -504,10 +504,10 @@ impl<N: Net> Shared<N> {
                 handle: *handle,
                 write: access.write,
                 write_only: !access.read,
-                grant: state.grant.kind,
+                grant: state.grant.kind(),
             }));
             if !planted!(LockNotClaimed) {
-                locks.extend(state.lock_claims(&inode));
+                locks.extend(state.locks.claims(inode.ino));
             }
         }
         (claims, locks)
@@ -516,7 +516,7 @@ impl<N: Net> Shared<N> {
     /// Says goodbye, so that the master need not wait for the lease. `settled`: all that was buffered was written.
     pub(crate) async fn close_session(&self, settled: bool, deadline: Duration) {
         let settled =
-            settled && lock(&self.inodes).values().all(|inode| inode.lock().left_writes().is_none());
+            settled && lock(&self.inodes).values().all(|inode| inode.lock().ops.unreported().is_none());
         let link = self.session.view.get().link;
         self.session.close();
         if let Some(link) = link {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, FailedPlace, MAP_MAX, MapRead, MapWrite, ReadMap};
-use dfs_proto::planted;
 use dfs_proto::units::ChunkIndex;
 
 use crate::error::Result;
@@ -56,7 +55,7 @@ impl<N: Net> Shared<N> {
         if let Some(place) = known(&inode.lock()) {
             return Ok(place);
         }
-        if inode.lock().rewound {
+        if inode.lock().size.is_rewound() {
             // Under a lower size epoch than the one that is known, a write would be taken for one that was cut.
             self.take_epoch(inode, until).await?;
         }
@@ -71,7 +70,7 @@ impl<N: Net> Shared<N> {
             }
             if waited && only.is_none() {
                 // All its servers may have gone before they were sent anything.
-                request.acked = Some(inode.lock().acked.disown(index));
+                request.acked = Some(inode.lock().locations.disown(index));
             }
             let answer = self.ask_once(&request, Scope::Session(inode.incarnation), until).await?;
             if let Some(place) = answer {
@@ -79,7 +78,7 @@ impl<N: Net> Shared<N> {
                 let mut state = inode.lock();
                 if place.new {
                     // The record that put the chunk there may be lost, and with it what is written to it.
-                    state.last_change = state.last_change.max(self.session.log_seen().0);
+                    state.sync.note_change(self.session.log_seen().0);
                 }
                 if state.take_place(&place) {
                     return Ok(place);
@@ -97,7 +96,7 @@ impl<N: Net> Shared<N> {
         index: ChunkIndex,
         failed: Option<FailedPlace>,
     ) -> Option<Arc<ChunkPlace>> {
-        let Some(Mapped::Place(place)) = state.places.get(&index) else { return None };
+        let Some(Mapped::Place(place)) = state.locations.get(index) else { return None };
         let cap = &place.capability;
         let failed_here = failed.is_some_and(|f| f.chunk == cap.chunk && f.version >= cap.version);
         (cap.rights.write && !failed_here && self.is_fresh(place)).then(|| Arc::clone(place))
@@ -119,22 +118,22 @@ impl<N: Net> Shared<N> {
             if let Some(known) = self.known(&state, index) {
                 return Ok(known);
             }
-            let chunks = self.session.facts().chunk_size.chunks_for(state.size);
+            let chunks = self.session.facts().chunk_size.chunks_for(state.size.visible());
             let count = u32::try_from(chunks.saturating_sub(index.0)).unwrap_or(MAP_AHEAD);
-            (count.clamp(1, MAP_AHEAD), state.placed)
+            (count.clamp(1, MAP_AHEAD), state.locations.assigned())
         };
         let map = self.ask_map(inode, index, count, until).await?;
         let view = MapView::new(&map);
         let mut state = inode.lock();
-        if state.may_cache() && map.size_epoch == state.size_epoch && state.placed == placed {
+        if state.may_cache() && map.size_epoch == state.size.epoch() && state.locations.assigned() == placed {
             for at in index.0..index.0.saturating_add(u64::from(count)) {
                 let at = ChunkIndex(at);
-                let known = state.places.get(&at);
+                let known = state.locations.get(at);
                 // A right to write is worth more than the same place without.
                 let better = matches!(known, Some(Mapped::Place(old))
                     if old.capability.rights.write && self.is_fresh(old));
                 if !better {
-                    state.places.insert(at, view.at(at));
+                    state.locations.cache(at, view.at(at));
                 }
             }
         }
@@ -145,13 +144,13 @@ impl<N: Net> Shared<N> {
         if !state.may_cache() {
             return None;
         }
-        let mapped = match state.places.get(&index)? {
+        let mapped = match state.locations.get(index)? {
             Mapped::Hole => Some(Mapped::Hole),
             // Nobody served it when a map came by. Asked for by itself, it is waited for.
             Mapped::Place(place) if place.members.is_empty() => None,
             Mapped::Place(place) => self.is_fresh(place).then(|| Mapped::Place(Arc::clone(place))),
         };
-        mapped.map(|mapped| (mapped, state.size_epoch))
+        mapped.map(|mapped| (mapped, state.size.epoch()))
     }
 
     /// The master's map of now.
@@ -172,60 +171,5 @@ impl<N: Net> Shared<N> {
 impl MapView {
     pub(crate) fn new(map: &ReadMap) -> MapView {
         MapView { places: map.places.iter().cloned().map(Arc::new).collect(), size_epoch: map.size_epoch }
-    }
-}
-
-impl State {
-    /// Another mount's truncation shows in a map first: from now on nothing is written at places from before it.
-    fn see_cut(&mut self, map: &ReadMap) {
-        if map.size_epoch > self.size_epoch && !self.may_cache() {
-            self.places.clear();
-            (self.size_epoch, self.acked_end, self.committed) = (map.size_epoch, 0, map.size);
-        }
-    }
-
-    /// Remembers a place, but for one that was given before the file was cut: its chunk may be none of the file's any
-    /// more, and a server that has not heard of that takes writes to it.
-    pub(crate) fn take_place(&mut self, place: &Arc<ChunkPlace>) -> bool {
-        let holds =
-            place.capability.size_epoch >= self.size_epoch || self.rewound || planted!(PlaceFromBeforeCut);
-        if holds {
-            self.acked.named(place.index, place.chunk());
-            self.placed += 1;
-            self.places.insert(place.index, Mapped::Place(Arc::clone(place)));
-        }
-        holds
-    }
-}
-
-impl Inode {
-    /// This place is out of date: whoever needs the index asks the master.
-    pub(crate) fn forget_place(&self, place: &ChunkPlace) {
-        let mut state = self.lock();
-        let known = state.places.get(&place.index);
-        if matches!(known, Some(Mapped::Place(known)) if known.capability == place.capability) {
-            state.places.remove(&place.index);
-        }
-    }
-
-    /// A write at the place was acknowledged: the chunk has a file now, and later writes need not name its members. False if
-    /// that does not count.
-    pub(crate) fn acknowledged(&self, place: &ChunkPlace) -> bool {
-        let mut state = self.lock();
-        let counts = state.acked.acknowledged(place.index, place.chunk());
-        if counts
-            && place.new
-            && let Some(Mapped::Place(known)) = state.places.get_mut(&place.index)
-            && known.chunk() == place.chunk()
-            && known.new
-        {
-            Arc::make_mut(known).new = false;
-        }
-        counts
-    }
-
-    /// The epoch under which sizes are committed.
-    pub(crate) fn size_epoch(&self) -> SizeEpoch {
-        self.lock().size_epoch
     }
 }

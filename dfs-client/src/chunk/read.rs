@@ -13,7 +13,7 @@ use dfs_proto::status::Status;
 
 use crate::chunk::locate::MapView;
 use crate::error::{Error, Result};
-use crate::inode::{Inode, Mapped, OpIds};
+use crate::inode::{Inode, Mapped};
 use crate::net::{Net, NetError};
 use crate::rpc::{Admission, Assignment, Backoff, ChunkNext, Refused, after_chunk};
 use crate::session::Stamp;
@@ -179,7 +179,7 @@ impl<N: Net> Shared<N> {
                     }
                 }
             }
-            if inode.lock().dead {
+            if inode.lock().is_dead() {
                 return Err(Error::Stale.into());
             }
             until.check()?;
@@ -203,8 +203,11 @@ impl<N: Net> Shared<N> {
         let deadline = until.cap(self.config.chunk_deadline);
         let (from, answer) = self.call_either((place, tried), first, range.len, ask, deadline).await;
         admission.release(answer.is_ok().then_some(from.server));
-        if let Ok(frame) = &answer {
-            self.note_crowd(inode, frame.header.load.queue, place.members.len());
+        if let Ok(frame) = &answer
+            && usize::from(frame.header.load.queue) > place.members.len()
+        {
+            let now = self.now();
+            inode.lock().crowd.note_readers(frame.header.load.queue, now);
         }
         let on_our_word = |frame: &Frame| chunk::Stamp::from_words(&frame.header.words).pending;
         Ok(match answer {
@@ -227,8 +230,8 @@ impl<N: Net> Shared<N> {
     fn at_rest(&self, inode: &Inode, chunk: ChunkId) -> Option<GrantId> {
         let lease_stands = self.lease_stands();
         let state = inode.lock();
-        let answered = state.given_up == 0 && state.ops.get(&chunk).is_none_or(OpIds::are_answered);
-        (lease_stands && state.may_cache() && answered).then_some(state.grant.id)
+        let answered = !state.ops.has_abandoned() && state.ops.is_idle(chunk);
+        (lease_stands && state.may_cache() && answered).then_some(state.grant.id())
     }
 
     fn after_read(self: &Arc<Self>, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {

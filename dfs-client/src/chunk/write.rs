@@ -95,7 +95,7 @@ pub(crate) struct Taken<'a> {
 impl Taken<'_> {
     /// See [`WriteMeta::done`].
     pub(crate) fn done(&self) -> OpId {
-        self.inode.lock().ops.get(&self.chunk).map_or(self.op, |ops| ops.done())
+        self.inode.lock().ops.done(self.chunk).unwrap_or(self.op)
     }
 }
 
@@ -209,7 +209,7 @@ impl<N: Net> Shared<N> {
 
     fn after_write(self: &Arc<Self>, inode: &Inode, place: &ChunkPlace, error: &NetError) -> ChunkNext {
         let next = after_chunk(error);
-        if inode.lock().dead {
+        if inode.lock().is_dead() {
             return ChunkNext::Fail(Error::Io);
         }
         if let ChunkNext::Suspect { dead } = next

@@ -19,7 +19,7 @@ use crate::shared::{Shared, lock};
 /// holds.
 const KEPT_MAX: usize = 2048;
 
-/// The inodes that have [`State::kept`], by that handle: the oldest first. Changed under the inode's lock.
+/// The inodes with a deferred close, by handle and therefore oldest first. Changed under the inode's lock.
 pub(crate) type Kept = BTreeMap<Handle, Arc<Inode>>;
 
 /// Whether the master would let the caller read, whatever its other groups are.
@@ -40,10 +40,10 @@ impl<N: Net> Shared<N> {
     pub(crate) fn keep(self: &Arc<Self>, open: &OpenFile) -> bool {
         let inode = &open.inode;
         let mut state = inode.lock();
-        if open.access.write || state.kept.is_some() || self.unchanged(&state).is_none() {
+        if open.access.write || state.handles.has_kept() || self.unchanged(&state).is_none() {
             return false;
         }
-        state.kept = Some(open.id);
+        state.handles.keep(open.id);
         if state.handles.len() == 1 {
             self.memory.free(state.drop_ahead());
         }
@@ -70,14 +70,16 @@ impl<N: Net> Shared<N> {
 
     /// The attributes of a file that has a name, while nobody can have changed it or them.
     fn unchanged(&self, state: &State) -> Option<Attr> {
-        let known =
-            state.attr.filter(|attr| attr.nlink > 0 && state.may_cache() && state.gate == Gate::Open)?;
+        let known = state
+            .attrs
+            .cached()
+            .filter(|attr| attr.nlink > 0 && state.may_cache() && state.grant.gate() == Gate::Open)?;
         let left = self.trust(known.ino, known.told).min(self.session.lease_left(self.now()));
         (!left.is_zero()).then_some(known.attr)
     }
 
     fn take_kept(&self, state: &mut State) -> Option<Handle> {
-        let id = state.kept.take()?;
+        let id = state.handles.take_kept()?;
         lock(&self.kept).remove(&id);
         Some(id)
     }

@@ -15,9 +15,9 @@ use crate::client::Client;
 use crate::config::Caller;
 use crate::error::{Error, Result};
 use crate::file::recall::Back;
-use crate::inode::{FileHandle, Gate, Inode, Mapped, Pages, State};
+use crate::inode::{FileHandle, Gate, Inode, Pages, SetAttrs};
 use crate::lease::{Told, ToldAttr};
-use crate::namespace::{Cut, SetAttrs};
+use crate::namespace::Cut;
 use crate::net::Net;
 use crate::rpc::{Answer, Scope};
 use crate::session::View;
@@ -143,9 +143,10 @@ impl<N: Net> Client<N> {
             Installed::Open(attr, file) => {
                 let open = file.open();
                 let mut state = open.inode.lock();
-                state.making = made && access.write;
+                state.attrs.set_newly_created(made && access.write);
                 if made {
-                    state.alone = Some(state.grant.id);
+                    let grant = state.grant.id();
+                    state.sync.note_alone(grant);
                 }
                 drop(state);
                 return Ok((attr, file));
@@ -190,9 +191,9 @@ impl<N: Net> Client<N> {
         let inode = &open.inode;
         let (settled, lockers) = {
             let mut state = inode.lock();
-            state.descriptors.remove(&open.id);
-            state.latch.released(*lock(&open.seen));
-            (state.is_settled(), state.close_handle(open.id))
+            state.handles.unbind(open.id);
+            state.errors.released(*lock(&open.seen));
+            (state.is_settled(), state.locks.close_handle(open.id))
         };
         if settled && lockers.is_empty() {
             if !shared.keep(&open) {
@@ -208,7 +209,7 @@ impl<N: Net> Client<N> {
                 if let Err(error) = shared.settle(&inode, shared.patience()).await {
                     log::warn!(ino:% = inode.ino; "flush on close failed: {error}");
                     // Its writes may still be under way.
-                    inode.lock().given_up += 1;
+                    inode.lock().ops.note_abandoned();
                 }
                 shared.closed(&inode, id);
             });
@@ -292,42 +293,40 @@ impl<N: Net> Shared<N> {
         let inode = Arc::clone(inodes.entry(attr.ino).or_insert_with(new));
         let mut state = inode.lock();
         drop(inodes);
-        state.take_owed(lock(&self.owed).take(attr.ino));
-        let grant = self.grant_after(attr.ino, state.grant, grant);
-        let held = state.may_cache() && state.gate != Gate::Draining;
-        state.in_kernel &= held;
-        let lost = state.grant.kind == GrantKind::Write && grant.kind != GrantKind::Write;
+        lock(&self.owed).take(attr.ino).pass_to(&mut state);
+        let grant = self.grant_after(attr.ino, state.grant.current(), grant);
+        let held = state.grant.note_open();
+        let lost = state.grant.kind() == GrantKind::Write && grant.kind != GrantKind::Write;
         // An inode that was given up meanwhile took its closed gate with it.
-        let gated = truncate == Some(Truncate::Gated) && state.gate == Gate::Cutting;
-        let cut_again = truncate.is_some() && !gated && state.writes > 0;
+        let gated = truncate == Some(Truncate::Gated) && state.grant.gate() == Gate::Cutting;
+        let cut_again = truncate.is_some() && !gated && state.writeback.writes() > 0;
         if truncate.is_some() && !cut_again {
-            self.memory.free(state.dirty.truncate(0) + state.drop_ahead());
+            self.memory.free(state.buffer.truncate(0) + state.drop_ahead());
             state.cut_at(attr.size, chunk);
-            state.touched = false;
+            state.attrs.clear_touched();
         }
         // The write grant ended unnoticed, or is on its way back: what it let us buffer goes out as after a recall. Until
         // then it is held, and claimed should the master restart.
         let leaves = lost && !state.is_settled();
-        if leaves && (state.drains == 0 || state.returning.is_some_and(|id| id != state.grant.id)) {
+        if leaves && !state.grant.is_draining_current() {
             self.drain_grant(&inode, &mut state, None);
         }
-        let draining = lost && (leaves || state.gate == Gate::Draining);
+        let draining = lost && (leaves || state.grant.gate() == Gate::Draining);
         if !draining {
-            state.take_grant(grant);
+            state.grant.take(grant);
         }
-        state.handles.insert(handle, access);
-        if let Some(idle) = state.idle.take() {
+        if let Some(idle) = state.handles.insert(handle, access) {
             lock(&self.idle).remove(&idle);
         }
         if !held || !state.may_cache() {
             self.memory.free(state.drop_ahead());
-            state.places.clear();
+            state.locations.clear();
         }
-        state.last_change = state.last_change.max(answer.index);
-        state.attr_changes += 1;
+        state.sync.note_change(answer.index);
+        state.attrs.note_change();
         state.take_attr(&ToldAttr { attr, told }, answer.index);
         if let Some(place) = first
-            && !state.acked.may_be_gone(place.index, place.chunk())
+            && !state.locations.may_be_gone(&place)
         {
             state.take_place(&Arc::new(place));
         }
@@ -356,22 +355,22 @@ impl<N: Net> Shared<N> {
     /// The handle is gone, and nothing of it is left to write.
     pub(crate) fn closed(self: &Arc<Self>, inode: &Arc<Inode>, handle: Handle) {
         let mut state = inode.lock();
-        if state.handles.remove(&handle).is_some_and(|access| access.write) {
+        if state.handles.remove(handle).is_some_and(|access| access.write) {
             self.note_written(inode.ino);
         }
-        state.making = false;
-        let left = state.left_writes();
+        state.attrs.set_newly_created(false);
+        let left = state.ops.unreported();
         let last = state.handles.is_empty();
-        if state.dead {
+        if state.is_dead() {
             return;
         }
         if last {
             self.memory.free(state.drop_ahead());
             let number = self.number();
-            state.idle = Some(number);
+            state.handles.mark_idle(number);
             lock(&self.idle).insert(number, Arc::clone(inode));
         } else {
-            self.memory.free(state.evict_ahead(|_, slot| slot.owner == handle));
+            self.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
         }
         drop(state);
         let many = {
@@ -438,21 +437,21 @@ impl<N: Net> Shared<N> {
         let (grant, left, unused) = {
             let mut inodes = lock(&self.inodes);
             let mut state = inode.lock();
-            let reopened = !state.handles.is_empty() || state.idle != Some(number);
-            if reopened || state.dead || !state.is_settled() || state.gate != Gate::Open {
+            let reopened = !state.handles.is_idle_as(number);
+            if reopened || state.is_dead() || !state.is_settled() || state.grant.gate() != Gate::Open {
                 return None;
             }
             // Its handles, if any are still held by their owner, see a file that is not there any more.
-            state.dead = true;
+            state.grant.evict();
             inodes.remove(&inode.ino);
             self.pass_errors_to_suspended(inode.ino, &state);
             lock(&self.owed).keep(inode.ino, &mut state, self.session.log_seen().1);
-            self.session.raise_op_floor(state.forget_ops());
-            let grant = state.last_grant;
+            self.session.raise_op_floor(state.ops.forget_all());
+            let grant = state.grant.last_id();
             if grant != GrantId(0) {
-                self.note_given(inode.ino, grant, state.left_writes());
+                self.note_given(inode.ino, grant, state.ops.unreported());
             }
-            (grant, state.left_writes(), state.take_unused())
+            (grant, state.ops.unreported(), state.locations.take_unused())
         };
         self.drop_unused(inode, unused).await;
         (grant != GrantId(0)).then_some(Back { ino: inode.ino, grant, left })
@@ -474,8 +473,7 @@ impl<N: Net> Shared<N> {
     pub(crate) fn master_knows_of(&self, left: Vec<(Ino, u64)>) {
         for (ino, count) in left {
             if let Some(inode) = self.inode(ino) {
-                let told = &mut inode.lock().given_up_told;
-                *told = count.max(*told);
+                inode.lock().ops.note_reported(count);
             }
         }
     }
@@ -518,25 +516,5 @@ impl<N: Net> Shared<N> {
             Ok(_) => self.master_knows_of(left),
             Err(error) => log::debug!("cannot report closed handles: {error}"),
         }
-    }
-}
-
-impl State {
-    /// Chunks that exist only in the master's books; they are forgotten here.
-    pub(crate) fn take_unused(&mut self) -> Vec<(ChunkIndex, ChunkId)> {
-        let unused: Vec<_> = self
-            .places
-            .iter()
-            .filter_map(|(index, mapped)| match mapped {
-                Mapped::Place(place) if place.new && place.capability.rights.write => {
-                    Some((*index, place.chunk()))
-                }
-                Mapped::Place(_) | Mapped::Hole => None,
-            })
-            .collect();
-        for (index, _) in &unused {
-            self.places.remove(index);
-        }
-        unused
     }
 }

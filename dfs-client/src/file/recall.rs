@@ -18,8 +18,7 @@ use tokio::sync::mpsc;
 
 use crate::client::Client;
 use crate::config::Ack;
-use crate::error::Error;
-use crate::inode::{Gate, Inode, Mapped, State};
+use crate::inode::{Gate, Inode, State};
 use crate::net::{Net, Notice};
 use crate::rpc::{Refused, Scope};
 use crate::session::View;
@@ -33,8 +32,6 @@ pub(crate) struct Back {
     /// The count of writes given up, if the master has not heard of them all.
     pub(crate) left: Option<u64>,
 }
-
-const NO_GRANT: Grant = Grant { id: GrantId(0), kind: GrantKind::None };
 
 impl<N: Net> Client<N> {
     /// Has the kernel drop the pages that it has of the file, after something was written around them.
@@ -96,10 +93,7 @@ impl<N: Net> Shared<N> {
     fn relocated(&self, chunks: &[ChunkId]) {
         let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
         for inode in inodes {
-            inode.lock().places.retain(|_, mapped| match mapped {
-                Mapped::Place(place) => place.new || !chunks.contains(&place.chunk()),
-                Mapped::Hole => true,
-            });
+            inode.lock().locations.invalidate_moved(chunks);
         }
     }
 
@@ -110,13 +104,13 @@ impl<N: Net> Shared<N> {
             return;
         };
         let mut state = inode.lock();
-        if state.returning == Some(id) {
+        if !state.grant.begin_return(id) {
             return;
         }
-        if id > state.last_grant {
+        if id > state.grant.last_id() {
             lock(&self.returns).refuse(ino, id);
         }
-        state.returning = Some(id);
+
         self.drain_grant(&inode, &mut state, Some(id));
     }
 
@@ -137,18 +131,15 @@ impl<N: Net> Shared<N> {
 
     /// Gives a grant up, by its recall or because it ended by itself, as soon as no truncation is under way.
     pub(crate) fn drain_grant(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, id: Option<GrantId>) {
-        state.drains += 1;
-        if state.gate == Gate::Open {
-            state.gate = Gate::Draining;
-        }
+        state.grant.begin_drain();
         let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
         self.spawn(async move {
             inode
                 .until(|state| {
                     // A truncation under way may itself wait for this. There is nothing to write, also where another open
                     // of ours was answered meanwhile that no grant stands any more.
-                    let clean = state.grant.kind != GrantKind::Write && state.is_settled();
-                    (state.dead || state.gate != Gate::Cutting || clean).then_some(())
+                    let clean = state.grant.kind() != GrantKind::Write && state.is_settled();
+                    (state.is_dead() || state.grant.gate() != Gate::Cutting || clean).then_some(())
                 })
                 .await;
             shared.hand_back(&inode, id).await;
@@ -164,27 +155,16 @@ impl<N: Net> Shared<N> {
             self.memory.free(inode.lock().lose_dirty());
             inode.changed.notify_waiters();
             // Whoever has the file next writes over nothing that comes later.
-            inode.until(|state| (state.dead || state.dirty.flights() == 0).then_some(())).await;
+            inode.until(|state| (state.is_dead() || state.buffer.flights() == 0).then_some(())).await;
         }
         let (left, unused) = {
             let mut state = inode.lock();
-            let left = state.left_writes();
+            let left = state.ops.unreported();
             if let Some(id) = id {
                 self.note_given(inode.ino, id, left);
             }
-            let unused = state.take_unused();
-            // The master has nothing older than what it wants back.
-            if id.is_none_or(|id| state.grant.id <= id) {
-                state.grant = NO_GRANT;
-            }
-            self.memory.free(state.drop_ahead());
-            state.places.clear();
-            state.attr = None;
-            state.attr_changes += 1;
-            state.drains = state.drains.saturating_sub(1);
-            if state.gate == Gate::Draining && state.drains == 0 {
-                state.gate = Gate::Open;
-            }
+            let unused = state.locations.take_unused();
+            self.memory.free(state.end_drain(id));
             (left, unused)
         };
         inode.changed.notify_waiters();
@@ -193,13 +173,7 @@ impl<N: Net> Shared<N> {
         self.drop_unused(inode, unused).await;
         if let Some(id) = id {
             self.send_back(vec![Back { ino: inode.ino, grant: id, left }], inode.incarnation).await;
-            let mut state = inode.lock();
-            if state.returning == Some(id) {
-                state.returning = None;
-            }
-            if state.last_grant == id {
-                state.last_grant = GrantId(0);
-            }
+            inode.lock().grant.end_return(id);
         }
     }
 
@@ -248,27 +222,17 @@ impl<N: Net> Shared<N> {
         for inode in inodes {
             let mut state = inode.lock();
             if new_term || resumed.tail_lost {
-                // Capabilities end on a clock that is not the new master's.
-                state.places.clear();
-                state.attr = None;
+                state.change_master();
             }
             if resumed.tail_lost {
-                self.memory.free(state.drop_ahead());
-                state.synced.clear();
-                state.rewound = true;
-                state.tails_lost += 1;
-                if state.last_change > durable {
-                    state.latch.set(Error::Io);
-                }
+                self.memory.free(state.lose_tail(durable));
             }
             // The master answered before it had heard that a grant is given back.
             match grants.get(&inode.ino).filter(|grant| !self.is_on_its_way_back(inode.ino, grant.id)) {
-                Some(grant) if grant.kind >= state.grant.kind => state.take_grant(*grant),
-                Some(_) | None if state.grant.kind == GrantKind::None => {}
+                Some(grant) if grant.kind >= state.grant.kind() => state.grant.take(*grant),
+                Some(_) | None if state.grant.kind() == GrantKind::None => {}
                 Some(_) | None => {
-                    if state.gate == Gate::Open {
-                        state.grant = NO_GRANT;
-                    }
+                    state.grant.lapse();
                     // During a truncation what is buffered is cut, or leaves afterwards.
                     self.drain_grant(&inode, &mut state, None);
                 }
@@ -285,15 +249,9 @@ impl<N: Net> Shared<N> {
         lock(&self.returns).forget_all();
         for inode in inodes.values() {
             let mut state = inode.lock();
-            // After fdatasync, only the mtime is uncommitted. Its loss is not an error.
-            state.touched &= state.writes > state.flushed_writes;
+            state.drop_flushed_mtime();
             self.suspend_handles(inode.ino, &mut state);
-            state.capabilities_expire = self.session.capabilities_expire();
-            let freed = state.lose_dirty() + state.drop_ahead();
-            state.dead = true;
-            state.gate = Gate::Open;
-            state.grant = NO_GRANT;
-            state.places.clear();
+            let freed = state.end_session(self.session.capabilities_expire());
             lock(&self.owed).keep(inode.ino, &mut state, durable);
             drop(state);
             self.memory.free(freed);
@@ -301,39 +259,5 @@ impl<N: Net> Shared<N> {
             let (ack, _) = Ack::new();
             self.upcalls.invalidate(inode.ino, ack);
         }
-    }
-}
-
-impl State {
-    pub(crate) fn take_grant(&mut self, grant: Grant) {
-        self.grant = grant;
-        if grant.kind != GrantKind::None {
-            self.last_grant = self.last_grant.max(grant.id);
-        }
-    }
-
-    /// What is buffered or not committed is lost, and every handle will say so. Returns the bytes freed.
-    fn lose_dirty(&mut self) -> u64 {
-        if !self.is_settled() {
-            self.latch.set(Error::Io);
-        }
-        self.acked_end = 0;
-        self.touched = false;
-        self.pending = None;
-        self.dirty.drop_dirty()
-    }
-
-    /// The file is no more: nothing of it can be written or committed. Returns the bytes freed.
-    pub(crate) fn lose_file(&mut self) -> u64 {
-        self.unsynced.clear();
-        // Its time of change is missed by nobody.
-        self.touched = false;
-        let before = self.latch;
-        let freed = self.lose_dirty();
-        if self.handles.is_empty() {
-            // Nobody can open it again to hear of the rest.
-            self.latch = before;
-        }
-        freed
     }
 }

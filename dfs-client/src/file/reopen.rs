@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use crate::config::{Ack, Caller, Changed};
 use crate::error::{Error, Result};
 use crate::file::open::{OpenMode, OpenTurn};
-use crate::inode::{FileHandle, Inode, OpIds, OpenFile, Phase, State};
+use crate::inode::{FileHandle, Inode, OpenFile, Phase, State};
 use crate::net::Net;
 use crate::shared::{Shared, Until, lock};
 
@@ -56,7 +56,7 @@ impl Suspended {
 impl Inode {
     /// Returns whether the end of this inode's session explains `error`.
     pub(crate) fn ended_with(&self, error: Error) -> bool {
-        matches!(error, Error::Io | Error::Stale) && self.lock().dead
+        matches!(error, Error::Io | Error::Stale) && self.lock().is_dead()
     }
 }
 
@@ -76,15 +76,14 @@ impl<N: Net> Shared<N> {
     /// Suspends or fails each handle of an inode whose session has ended. Must run before its dirty data is dropped.
     pub(crate) fn suspend_handles(&self, ino: Ino, state: &mut State) {
         self.pass_errors_to_suspended(ino, state);
-        let descriptors = std::mem::take(&mut state.descriptors);
-        for file in descriptors.values().filter_map(|weak| weak.upgrade().map(FileHandle)) {
+        for file in state.handles.take_descriptors() {
             let mut binding = file.binding();
             if binding.phase != Phase::Open {
                 continue;
             }
             let lost = if binding.open.has_unflushed_writes(state) {
                 "unflushed writes"
-            } else if state.holds_lock_through(binding.open.id) && !planted!(ReopenWithoutLock) {
+            } else if state.locks.holds_through(binding.open.id) && !planted!(ReopenWithoutLock) {
                 "a lock"
             } else {
                 binding.phase = Phase::Suspended(None);
@@ -99,7 +98,7 @@ impl<N: Net> Shared<N> {
     /// Passes the errors of an inode that leaves the table to handles that are still suspended from an earlier session. The
     /// inode had taken over their unsynced chunks, so its errors can concern their writes.
     pub(crate) fn pass_errors_to_suspended(&self, ino: Ino, state: &State) {
-        let Some(error) = state.latch.last() else { return };
+        let Some(error) = state.errors.last() else { return };
         let files: Vec<_> = lock(&self.suspended).of(ino).cloned().collect();
         for file in files {
             lock(&file.open().seen).inherit(error);
@@ -220,25 +219,24 @@ impl<N: Net> Shared<N> {
     async fn outwait_writes_in_doubt(&self, inode: &Inode) {
         let expiry = {
             let state = inode.lock();
-            if state.given_up == 0 && state.ops.values().all(OpIds::are_answered) {
+            if !state.ops.any_in_doubt() {
                 return;
             }
-            state.capabilities_expire
+            state.grant.capabilities_expire()
         };
         tokio::time::sleep(Duration::from_micros(expiry.0.saturating_sub(self.now().0))).await;
     }
 
     /// Points the handle to `new`. Returns false if the handle was released or the new session has ended too.
     fn rebind(&self, file: &FileHandle, old: &OpenFile, new: &Arc<OpenFile>) -> bool {
-        let old_errors = old.inode.lock().latch;
+        let old_errors = old.inode.lock().errors;
         let mut state = new.inode.lock();
         let mut binding = file.binding();
         // Only a live inode has descriptors.
-        let Some(slot) = state.descriptors.get_mut(&new.id).filter(|_| binding.phase == Phase::Reopening)
-        else {
+        if !state.handles.is_bound(new.id) || binding.phase != Phase::Reopening {
             return false;
-        };
-        *slot = Arc::downgrade(&file.0);
+        }
+        state.handles.bind(new.id, &file.0);
         let seen = old_errors.carry_over(*lock(&old.seen));
         *lock(&new.seen) = seen;
         (binding.open, binding.phase) = (Arc::clone(new), Phase::Open);

@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 
 /// A file's errors so far.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Latch {
+pub(crate) struct ErrSeq {
     count: u64,
     last: Option<Error>,
     /// Some handle has reported the last one, or was released after its close had.
@@ -40,7 +40,7 @@ impl Seen {
     }
 }
 
-impl Latch {
+impl ErrSeq {
     pub(crate) fn set(&mut self, error: Error) {
         self.count += 1;
         self.last = Some(error);
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn once_per_handle() {
-        let mut latch = Latch::default();
+        let mut latch = ErrSeq::default();
         let (mut a, mut b) = (latch.now(), latch.now());
         latch.set(Error::NoSpace);
         latch.set(Error::Io);
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn a_close_takes_it_from_nobody() {
-        let mut latch = Latch::default();
+        let mut latch = ErrSeq::default();
         let (mut first, mut second) = (latch.now(), latch.now());
         latch.set(Error::Io);
         assert_eq!(latch.at_close(&mut first), Err(Error::Io));

@@ -9,9 +9,10 @@ use dfs_proto::meta::{Access, Attr};
 use dfs_proto::units::Timespec;
 
 use crate::error::Error;
+use crate::inode::Inode;
 use crate::inode::errseq::Seen;
 use crate::inode::read_pattern::Stream;
-use crate::inode::{Inode, State};
+use crate::inode::state::State;
 use crate::shared::lock;
 
 /// An open file. Clones are the same open file.
@@ -57,26 +58,26 @@ pub(crate) enum Phase {
 pub(crate) struct OpenFile {
     pub(crate) inode: Arc<Inode>,
     pub(crate) id: Handle,
-    /// [`State::opens`] including this open.
+    /// The inode's number of opens, including this one.
     pub(crate) serial: u64,
     pub(crate) access: Access,
     /// Locked after the inode's state.
     pub(crate) seen: Mutex<Seen>,
     /// Locked after the inode's state.
     pub(crate) stream: Mutex<Stream>,
-    /// [`State::writes`] after the last write through this handle that returned before it was committed.
+    /// The inode's write count after the last write through this handle that returned before it was committed.
     last_write: AtomicU64,
 }
 
 impl OpenFile {
     /// Records that the inode's latest uncommitted write came through this handle.
     pub(crate) fn note_write(&self, state: &State) {
-        self.last_write.store(state.writes, Ordering::Relaxed);
+        self.last_write.store(state.writeback.writes(), Ordering::Relaxed);
     }
 
     /// Returns whether a write through this handle is still buffered or uncommitted.
     pub(crate) fn has_unflushed_writes(&self, state: &State) -> bool {
-        !state.is_settled() && self.last_write.load(Ordering::Relaxed) > state.flushed_writes
+        !state.is_settled() && !state.writeback.has_flushed(self.last_write.load(Ordering::Relaxed))
     }
 }
 
@@ -101,20 +102,19 @@ impl FileHandle {
         access: Access,
         pages: Pages,
     ) -> FileHandle {
-        state.opens += 1;
         let open = Arc::new(OpenFile {
             inode: Arc::clone(inode),
             id,
             access,
-            serial: state.opens,
-            seen: Mutex::new(state.latch.now()),
+            serial: state.handles.count_open(),
+            seen: Mutex::new(state.errors.now()),
             stream: Mutex::default(),
             last_write: AtomicU64::new(0),
         });
         let binding = Mutex::new(Binding { open, phase: Phase::Open });
         let descriptor =
             Arc::new(Descriptor { ino: inode.ino, btime: attr.btime, first_id: id, access, pages, binding });
-        state.descriptors.insert(id, Arc::downgrade(&descriptor));
+        state.handles.bind(id, &descriptor);
         FileHandle(descriptor)
     }
 
@@ -146,7 +146,7 @@ impl FileHandle {
     /// Returns the size that the master last reported, extended by buffered writes.
     #[must_use]
     pub fn known_size(&self) -> u64 {
-        self.open().inode.lock().size
+        self.open().inode.lock().size.visible()
     }
 
     /// Returns whether the handle has failed permanently: it lost unflushed writes or a lock when its session ended, or its file
@@ -154,7 +154,7 @@ impl FileHandle {
     #[must_use]
     pub fn is_stale(&self) -> bool {
         let phase = self.binding().phase;
-        phase == Phase::Failed || (phase == Phase::Released && self.open().inode.lock().dead)
+        phase == Phase::Failed || (phase == Phase::Released && self.open().inode.lock().is_dead())
     }
 
     /// Returns whether all of this client's writes and attribute changes to the file are committed.
@@ -172,11 +172,11 @@ impl FileHandle {
     /// Returns whether the kernel's pages from earlier opens are valid: the grant was held since it last dropped them.
     #[must_use]
     pub fn keeps_pages(&self) -> bool {
-        self.0.pages == Pages::Kept && self.open().inode.lock().in_kernel
+        self.0.pages == Pages::Kept && self.open().inode.lock().grant.in_kernel()
     }
 
     /// Records that a kernel receives this open, and so drops its pages unless [`FileHandle::keeps_pages`].
     pub fn reaches_kernel(&self) {
-        self.open().inode.lock().in_kernel = true;
+        self.open().inode.lock().grant.note_in_kernel();
     }
 }

@@ -51,7 +51,7 @@ impl Batch {
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Dirty {
+pub(crate) struct WriteBuffer {
     chunk: ChunkSize,
     window: u64,
     extents: BTreeMap<u64, BytesMut>,
@@ -84,9 +84,9 @@ fn index_of(distance: u64) -> usize {
     usize::try_from(distance).unwrap_or(usize::MAX)
 }
 
-impl Dirty {
-    pub(crate) fn new(chunk: ChunkSize) -> Dirty {
-        Dirty {
+impl WriteBuffer {
+    pub(crate) fn new(chunk: ChunkSize) -> WriteBuffer {
+        WriteBuffer {
             chunk,
             window: window(chunk),
             extents: BTreeMap::new(),

@@ -9,55 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::Handle;
-use dfs_proto::units::{ChunkIndex, Micros};
+use dfs_proto::units::ChunkIndex;
 
-use crate::inode::{Gate, Inode, Mapped, Plan, State};
-use crate::io::readahead::Slot;
+use crate::inode::{Gate, Inode, Mapped, Plan, Slot, State};
 use crate::net::Net;
 use crate::shared::Shared;
 use crate::split::window;
 
-/// A reported crowd size is valid for this long.
-const CROWD_MS: u64 = 5_000;
 /// A stream that has not read for this long gives up its prefetched data.
 const IDLE: Duration = Duration::from_secs(10);
 /// Most chunks that are considered, including the current one.
 const CHUNKS_MAX: u64 = 12;
 
-/// The state of one file's prefetch from later chunks. It serves one stream at a time.
-#[derive(Debug, Default)]
-pub(crate) struct Crowd {
-    readers: u16,
-    reported: Micros,
-    /// The stream's handle and file offset.
-    stream: Option<(Handle, u64)>,
-    /// A task is watching for the stream to become idle.
-    is_watched: bool,
-}
-
-impl Crowd {
-    /// Stops the prefetch until the next sequential read.
-    pub(crate) fn stop(&mut self) {
-        self.stream = None;
-    }
-
-    fn readers(&self, now: Micros) -> usize {
-        if now.ms_since(self.reported) < CROWD_MS { self.readers.into() } else { 0 }
-    }
-}
-
 impl<N: Net> Shared<N> {
-    /// Records the number of readers that a server reported for a chunk with `replicas` replicas.
-    pub(crate) fn note_crowd(&self, inode: &Inode, readers: u16, replicas: usize) {
-        if usize::from(readers) > replicas {
-            let now = self.now();
-            let crowd = &mut inode.lock().crowd;
-            if usize::from(readers) >= crowd.readers(now) {
-                (crowd.readers, crowd.reported) = (readers, now);
-            }
-        }
-    }
-
     /// Advances the prefetch after a sequential read at `offset`.
     pub(crate) fn follow_crowd(
         self: &Arc<Self>,
@@ -67,23 +31,23 @@ impl<N: Net> Shared<N> {
         offset: u64,
         plan: Plan,
     ) {
-        let is_ours = match state.crowd.stream {
-            Some((handle, _)) => handle == owner || !state.handles.contains_key(&handle),
-            None => state.crowd.readers > 0 && plan.ahead_to < state.size,
+        let is_ours = match state.crowd.stream() {
+            Some((handle, _)) => handle == owner || !state.handles.contains(handle),
+            None => state.crowd.was_reported() && plan.ahead_to < state.size.visible(),
         };
         if !is_ours {
             return;
         }
-        state.crowd.stream = Some((owner, offset));
+        state.crowd.follow(owner, offset);
         self.prefetch_later_chunks(inode, state);
-        if !std::mem::replace(&mut state.crowd.is_watched, true) {
+        if state.crowd.begin_watch() {
             self.spawn(Arc::clone(self).evict_when_idle(Arc::clone(inode)));
         }
     }
 
     fn prefetch_later_chunks(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
-        let Some((owner, offset)) = state.crowd.stream else { return };
-        if !state.may_cache() || state.gate != Gate::Open || !state.handles.contains_key(&owner) {
+        let Some((owner, offset)) = state.crowd.stream() else { return };
+        if !state.may_cache() || state.grant.gate() != Gate::Open || !state.handles.contains(owner) {
             return;
         }
         let chunk_size = self.session.facts().chunk_size;
@@ -97,16 +61,13 @@ impl<N: Net> Shared<N> {
             }
 
             let windows = (index * per_chunk).max(offset / step)
-                ..((index + 1) * per_chunk).min(state.size.div_ceil(step));
-            let pending = windows
-                .clone()
-                .filter(|at| state.ahead.get(at).is_some_and(|slot| slot.is_pending()))
-                .count();
-            let missing: Vec<u64> = windows.filter(|at| !state.ahead.contains_key(at)).collect();
+                ..((index + 1) * per_chunk).min(state.size.visible().div_ceil(step));
+            let pending = windows.clone().filter(|at| state.ahead.is_pending(*at)).count();
+            let missing: Vec<u64> = windows.filter(|at| !state.ahead.contains(*at)).collect();
             if missing.is_empty() {
                 continue;
             }
-            let unused = match state.places.get(&ChunkIndex(index)) {
+            let unused = match state.locations.get(ChunkIndex(index)) {
                 Some(Mapped::Place(place)) => {
                     place.members.iter().filter(|member| servers.insert(member.server)).count()
                 }
@@ -133,8 +94,8 @@ impl<N: Net> Shared<N> {
         at: u64,
         step: u64,
     ) {
-        let (start, len) = (at * step, step.min(state.size - at * step));
-        let Some(far) = self.memory.reserve_far(len).filter(|_| !state.dirty.overlaps(start, len)) else {
+        let (start, len) = (at * step, step.min(state.size.visible() - at * step));
+        let Some(far) = self.memory.reserve_far(len).filter(|_| !state.buffer.overlaps(start, len)) else {
             return;
         };
         let fetch = self.add_slot(inode, state, at, Slot::new(start, len, owner, Some(far)));
@@ -147,12 +108,12 @@ impl<N: Net> Shared<N> {
 
     async fn evict_when_idle(self: Arc<Self>, inode: Arc<Inode>) {
         loop {
-            let before = inode.lock().crowd.stream;
+            let before = inode.lock().crowd.stream();
             tokio::time::sleep(IDLE).await;
             let mut state = inode.lock();
-            if state.crowd.stream == before {
-                state.crowd = Crowd::default();
-                return self.memory.free(state.evict_ahead(|_, slot| slot.far.is_some()));
+            if state.crowd.stream() == before {
+                state.crowd.end_watch();
+                return self.memory.free(state.ahead.evict(|_, slot| slot.is_far()));
             }
         }
     }

@@ -11,53 +11,17 @@ use std::sync::Arc;
 
 use dfs_proto::acl::{self, Acl};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, CommitSet, Creds, SetTime};
-use dfs_proto::units::Timespec;
+use dfs_proto::meta::{Attr, SetTime};
 
 use crate::config::Caller;
 use crate::error::Result;
-use crate::inode::{Gate, Inode, State};
+use crate::inode::{Gate, Inode, SetAttrs};
 use crate::io::sync::Extra;
-use crate::namespace::SetAttrs;
 use crate::net::Net;
 use crate::shared::{Shared, Until, lock};
 
 /// Set-user-id, set-group-id and sticky: who may give them depends on more than is known here.
 const SPECIAL: u16 = 0o7000;
-
-/// What waits.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Pending {
-    set: SetAttrs,
-    uid: u32,
-    gid: u32,
-}
-
-impl Pending {
-    /// As a commit carries it.
-    pub(crate) fn to_commit(self) -> CommitSet {
-        let SetAttrs { mode, uid, gid, atime, mtime, size: _ } = self.set;
-        let creds = Creds { uid: self.uid, gid: self.gid, groups: None };
-        CommitSet { mode, uid, gid, atime, mtime, creds }
-    }
-
-    /// A write came after the time that was set.
-    pub(crate) fn written(&mut self) {
-        self.set.mtime = None;
-    }
-
-    fn show(&self, attr: &mut Attr) {
-        let time = |set: Option<SetTime>, old: Timespec| match set {
-            Some(SetTime::At(time)) => time,
-            Some(SetTime::Now) | None => old,
-        };
-        attr.mode = self.set.mode.unwrap_or(attr.mode);
-        attr.uid = self.set.uid.unwrap_or(attr.uid);
-        attr.gid = self.set.gid.unwrap_or(attr.gid);
-        attr.atime = time(self.set.atime, attr.atime);
-        attr.mtime = time(self.set.mtime, attr.mtime);
-    }
-}
 
 /// Whether the master would grant the change to the caller, going by the attributes as they will be then.
 fn surely_granted(attr: &Attr, set: &SetAttrs, caller: Caller) -> bool {
@@ -83,7 +47,7 @@ impl<N: Net> Shared<N> {
     /// Has the master know what was set: it judges by that who may open the file.
     pub(crate) async fn settle_pending(&self, ino: Ino, until: Until) -> Result<()> {
         let Some(inode) = self.inode(ino) else { return Ok(()) };
-        let waits = inode.lock().pending.is_some();
+        let waits = inode.lock().attrs.pending().is_some();
         if waits { Box::pin(self.commit(&inode, Extra::default(), until)).await } else { Ok(()) }
     }
 
@@ -92,7 +56,7 @@ impl<N: Net> Shared<N> {
     pub(crate) fn set_acl_while_making(self: &Arc<Self>, ino: Ino, value: &[u8], caller: Caller) -> bool {
         let Some(acl) = Acl::read(value).ok().filter(Acl::is_mode) else { return false };
         let Some(inode) = self.inode(ino) else { return false };
-        let Some(attr) = inode.lock().attr.filter(|attr| !attr.xattrs) else { return false };
+        let Some(attr) = inode.lock().attrs.cached().filter(|attr| !attr.xattrs) else { return false };
         if self.trust(ino, attr.told).is_zero() {
             // Another mount may have given it one.
             return false;
@@ -115,40 +79,28 @@ impl<N: Net> Shared<N> {
             return None;
         }
         let mut state = inode.lock();
-        if !state.making || !state.may_buffer() || state.gate != Gate::Open {
+        if !state.attrs.is_newly_created() || !state.may_buffer() || state.grant.gate() != Gate::Open {
             return None;
         }
-        let attr = state.attr?.attr;
+        let attr = state.attrs.cached()?.attr;
         let shown = state.show(attr);
         if !surely_granted(&shown, set, caller) {
             return None;
         }
-        let before =
-            state.pending.unwrap_or(Pending { set: SetAttrs::default(), uid: caller.uid, gid: caller.gid });
-        if before.uid != caller.uid {
+        if !state.attrs.defer(set, caller) {
             return None;
         }
-        let merged = SetAttrs {
-            mode: set.mode.or(before.set.mode),
-            uid: set.uid.or(before.set.uid),
-            gid: set.gid.or(before.set.gid),
-            size: None,
-            atime: set.atime.or(before.set.atime),
-            mtime: set.mtime.or(before.set.mtime),
-        };
-        state.pending = Some(Pending { set: merged, ..before });
         let mut batch = None;
         if set.mtime.is_some() {
             // This time stands, also when bytes that were buffered before it go out after it.
-            state.touched = false;
+            state.attrs.clear_touched();
             // Who sets a time has written all: the close that comes next finds its bytes on their way.
             batch = state.next_batch(true);
             self.pump_all(inode, &mut state);
         }
-        state.attr_changes += 1;
+
         let shown = state.show(attr);
-        let first = state.dirty_since.is_none();
-        state.dirty_since.get_or_insert(now);
+        let first = state.writeback.start_timer(|| now);
         drop(state);
         if first {
             lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
@@ -158,23 +110,10 @@ impl<N: Net> Shared<N> {
     }
 }
 
-impl State {
-    /// Attributes wait here that the master has yet to give or to be told.
-    pub(crate) fn attrs_wait(&self) -> bool {
-        self.touched || self.pending.is_some()
-    }
-
-    /// Lays what waits over the attributes.
-    pub(crate) fn show_pending(&self, attr: &mut Attr) {
-        if let Some(pending) = &self.pending {
-            pending.show(attr);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use dfs_proto::meta::FileKind;
+    use dfs_proto::units::Timespec;
 
     use super::*;
 

@@ -15,8 +15,7 @@ use tokio::task::JoinSet;
 use crate::chunk::Put;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Inode, OpIds, OpenFile};
-use crate::io::write::{FLIGHTS_MAX, note_unsynced};
+use crate::inode::{FLIGHTS_MAX, FileHandle, Inode, OpenFile};
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
 use crate::shared::{Shared, Until};
@@ -41,15 +40,10 @@ impl<N: Net> Client<N> {
         let emptied = shared.put_zeros(inode, offset, end, until).await?;
         let buffers = {
             let mut state = inode.lock();
-            let reach = state.dirty.end();
-            shared.memory.free(state.dirty.punch(offset, end));
-            if reach > state.dirty.end() {
-                // The file is as long as it was, and nothing dirty says so any more.
-                state.acked_end = state.acked_end.max(reach.unwrap_or(0));
-            }
+            shared.memory.free(state.punch_buffer(offset, end));
             let buffers = state.may_buffer();
             if buffers {
-                shared.wrote(&mut state);
+                shared.memory.free(state.note_write());
                 open.note_write(&state);
                 shared.write_back_later(inode, &mut state);
             }
@@ -75,9 +69,7 @@ impl<N: Net> Client<N> {
         let inode = &open.inode;
         shared.check_writer(&open, 0, size, false)?;
         let cut = shared.close_gate(inode, until).await?;
-        if let Some(pending) = &mut inode.lock().pending {
-            pending.written();
-        }
+        inode.lock().attrs.drop_pending_mtime();
         shared.commit_size(inode, Some(size), until).await?;
         drop(cut);
         Ok(())
@@ -123,7 +115,7 @@ impl<N: Net> Shared<N> {
             let (size, reach) = {
                 let state = inode.lock();
                 if state.may_buffer() {
-                    let size = state.size.max(map.size);
+                    let size = state.size.visible().max(map.size);
                     // Nobody else has bytes in the rest of the file's last block: all of it becomes a hole.
                     (size, size.next_multiple_of(BLOCK_SIZE.into()))
                 } else {
@@ -174,7 +166,7 @@ impl<N: Net> Shared<N> {
         let mut backoff = Backoff::default();
         let place = loop {
             match self.put(inode, &put, until).await {
-                Err(Refused::Final(Error::Stale)) if !inode.lock().dead => {}
+                Err(Refused::Final(Error::Stale)) if !inode.lock().is_dead() => {}
                 place => break Some(place?),
             }
             // The chunk has left the file. If it was shared with a copy, a private clone now holds the same data.
@@ -187,9 +179,9 @@ impl<N: Net> Shared<N> {
         };
         let mut state = inode.lock();
         if let Some(place) = &place {
-            note_unsynced(&mut state, place);
+            state.sync.note_write(place);
         }
-        state.writes += 1;
+        state.writeback.count_write();
         Ok(place)
     }
 
@@ -198,7 +190,7 @@ impl<N: Net> Shared<N> {
         {
             // With a chunk goes the answer to a write that is still being repeated: it would take effect once more.
             let state = inode.lock();
-            emptied.retain(|hole| state.ops.get(&hole.chunk).is_none_or(OpIds::are_answered));
+            emptied.retain(|hole| state.ops.is_idle(hole.chunk));
         }
         for part in emptied.chunks(DROP_MAX) {
             let request = DropHoles { ino: inode.ino, chunks: part.to_vec() };
@@ -211,10 +203,10 @@ impl<N: Net> Shared<N> {
             };
             let mut state = inode.lock();
             for hole in part {
-                state.places.remove(&hole.index);
+                state.locations.remove(hole.index);
             }
-            state.forget_idle_ops();
-            state.attr_changes += 1;
+            state.ops.forget_idle();
+            state.attrs.note_change();
             state.take_answer(&answer);
         }
     }

@@ -9,8 +9,7 @@ use dfs_proto::units::ChunkSize;
 use crate::chunk::{MapView, Source};
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Held, Inode, OpenFile, State};
-use crate::io::readahead::Slot;
+use crate::inode::{FileHandle, Held, Inode, OpenFile, Slot, State};
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 use crate::shared::{Shared, Until, lock};
@@ -23,7 +22,7 @@ const THROUGH_MAX: u64 = 8 << 20;
 struct Start {
     len: u64,
     size_epoch: SizeEpoch,
-    /// [`State::cuts`] then.
+    /// The number of this client's truncations at the time.
     cuts: u64,
     held: Held,
     /// For each piece, the window that covers it, if one was fetched ahead.
@@ -53,7 +52,7 @@ impl<N: Net> Client<N> {
         let inode = &open.inode;
         let mut renewed = false;
         loop {
-            if inode.lock().dead {
+            if inode.lock().is_dead() {
                 return Err(Error::Stale);
             }
             if !inode.lock().may_cache() {
@@ -88,11 +87,12 @@ impl<N: Net> Client<N> {
         if !state.may_cache() {
             return None;
         }
-        let len = u64::from(len).min(state.size.saturating_sub(offset));
+        let len = u64::from(len).min(state.size.visible().saturating_sub(offset));
         if len == 0 {
             return Some(Ok(Bytes::new()));
         }
-        let bytes = state.slot_over(shared.session.facts().chunk_size, offset, len)?.ready(offset, len)?;
+        let bytes =
+            state.ahead.covering(shared.session.facts().chunk_size, offset, len)?.ready(offset, len)?;
         shared.follow(&open, &mut state, offset, len);
         Some(Ok(bytes))
     }
@@ -101,7 +101,7 @@ impl<N: Net> Client<N> {
 impl<N: Net> Shared<N> {
     /// Tells the handle's stream of a read, and fetches ahead as it says.
     fn follow(self: &Arc<Self>, open: &OpenFile, state: &mut State, offset: u64, len: u64) {
-        let plan = lock(&open.stream).read(offset, len, state.size);
+        let plan = lock(&open.stream).read(offset, len, state.size.visible());
         if let Some(plan) = plan {
             self.run_ahead(&open.inode, state, (offset, len), (open.id, plan));
         }
@@ -114,16 +114,16 @@ impl<N: Net> Shared<N> {
         if !state.may_cache() {
             return None;
         }
-        let len = len.min(state.size.saturating_sub(offset));
+        let len = len.min(state.size.visible().saturating_sub(offset));
         // Now: whatever is acknowledged later than this need not be seen.
-        let held = state.dirty.held(offset, len);
+        let held = state.buffer.held(offset, len);
         self.follow(open, &mut state, offset, len);
         let pieces = pieces(chunk, offset, len).into_iter().map(|piece| {
-            let slot = state.slot_over(chunk, piece.offset, u64::from(piece.range.len));
+            let slot = state.ahead.covering(chunk, piece.offset, u64::from(piece.range.len));
             (piece, slot.map(Arc::clone))
         });
         let pieces = pieces.collect();
-        Some(Start { len, size_epoch: state.size_epoch, cuts: state.cuts, held, pieces })
+        Some(Start { len, size_epoch: state.size.epoch(), cuts: state.size.cuts(), held, pieces })
     }
 
     async fn finish_read(
@@ -203,9 +203,9 @@ impl<N: Net> Shared<N> {
         // master knows.
         let (held, reach, under, cuts) = {
             let state = inode.lock();
-            let acked = if state.acked_end > state.committed { state.acked_end } else { 0 };
-            let reach = state.dirty.end().unwrap_or(0).max(acked);
-            (state.dirty.held(offset, len), reach, state.size_epoch, state.cuts)
+            let acked = state.size.uncommitted_end().unwrap_or(0);
+            let reach = state.buffer.end().unwrap_or(0).max(acked);
+            (state.buffer.held(offset, len), reach, state.size.epoch(), state.size.cuts())
         };
         let (first, count) = stretch(chunk, offset, len);
         let map = self.ask_map(inode, first, count, until).await?;
@@ -225,7 +225,7 @@ impl<N: Net> Shared<N> {
 /// How far a read may reach was looked up before: a cut by this mount of what only it had leaves the size epoch as it is, and
 /// what lies there on the replicas after it can be of another mount's write, beyond a size that nobody has committed.
 fn not_cut_since(inode: &Inode, cuts: u64) -> Result<(), Refused> {
-    if inode.lock().cuts == cuts { Ok(()) } else { Err(Refused::OldEpoch) }
+    if inode.lock().size.cuts() == cuts { Ok(()) } else { Err(Refused::OldEpoch) }
 }
 
 /// The chunks of a stretch: the first, and how many.

@@ -4,102 +4,18 @@
 //! being cut or zeroed there are none: the servers are done with parts of that before its caller has an answer, and who
 //! reads from them then must not be followed by somebody who reads what was fetched before.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use bytes::Bytes;
 use dfs_proto::ids::{Handle, SizeEpoch};
-use dfs_proto::units::ChunkSize;
-use tokio::sync::Notify;
 
 use crate::chunk::Source;
-use crate::inode::{FARTHEST, Gate, Inode, Plan, State};
+use crate::inode::{FARTHEST, Gate, Inode, Plan, Slot, State};
 use crate::net::Net;
-use crate::shared::{FarBytes, Shared, lock};
+use crate::shared::Shared;
 use crate::split::{pieces, window};
 
 /// Most windows that one stream holds ahead of its position. This only limits chunk sizes below 1 MiB.
 const SLOTS_MAX: u64 = 24;
-
-/// A window that is being fetched, or was.
-#[derive(Debug)]
-pub(crate) struct Slot {
-    start: u64,
-    len: u64,
-    /// The handle whose stream requested it. Other streams use it but do not evict it.
-    pub(crate) owner: Handle,
-    /// Set if it was prefetched from a later chunk.
-    pub(crate) far: Option<FarBytes>,
-    state: Mutex<Fetched>,
-    done: Notify,
-}
-
-#[derive(Clone, Debug)]
-enum Fetched {
-    Pending,
-    Ready(Bytes),
-    Failed,
-}
-
-impl Slot {
-    pub(crate) fn new(start: u64, len: u64, owner: Handle, far: Option<FarBytes>) -> Slot {
-        Slot { start, len, owner, far, state: Mutex::new(Fetched::Pending), done: Notify::new() }
-    }
-
-    pub(crate) fn is_pending(&self) -> bool {
-        matches!(*lock(&self.state), Fetched::Pending)
-    }
-
-    /// What it counts against the budget.
-    pub(crate) fn charged(&self) -> u64 {
-        self.len
-    }
-
-    /// The bytes from `offset`, at most `len`, if they are there.
-    pub(crate) fn ready(&self, offset: u64, len: u64) -> Option<Bytes> {
-        match &*lock(&self.state) {
-            Fetched::Ready(bytes) => Some(self.cut(bytes, offset, len)),
-            Fetched::Pending | Fetched::Failed => None,
-        }
-    }
-
-    /// The same, once they are there; none when the fetch failed.
-    pub(crate) async fn wait(&self, offset: u64, len: u64) -> Option<Bytes> {
-        loop {
-            let mut done = std::pin::pin!(self.done.notified());
-            done.as_mut().enable();
-            match &*lock(&self.state) {
-                Fetched::Ready(bytes) => return Some(self.cut(bytes, offset, len)),
-                Fetched::Failed => return None,
-                Fetched::Pending => {}
-            }
-            done.await;
-        }
-    }
-
-    fn cut(&self, bytes: &Bytes, offset: u64, len: u64) -> Bytes {
-        let from = usize::try_from(offset - self.start).unwrap_or(usize::MAX).min(bytes.len());
-        let to = usize::try_from(len).unwrap_or(usize::MAX).saturating_add(from).min(bytes.len());
-        bytes.slice(from..to)
-    }
-
-    fn set(&self, fetched: Fetched) {
-        *lock(&self.state) = fetched;
-        self.done.notify_waiters();
-    }
-}
-
-impl State {
-    /// Evicts the windows that `is_unwanted` selects by number. Returns the bytes freed.
-    pub(crate) fn evict_ahead(&mut self, is_unwanted: impl Fn(u64, &Slot) -> bool) -> u64 {
-        self.ahead.extract_if(.., |at, slot| is_unwanted(*at, slot)).map(|(_, slot)| slot.charged()).sum()
-    }
-
-    /// The window in which all of a stretch lies, as it is being fetched or was.
-    pub(crate) fn slot_over(&self, chunk: ChunkSize, offset: u64, len: u64) -> Option<&Arc<Slot>> {
-        let slot = self.ahead.get(&(offset / window(chunk)))?;
-        (offset >= slot.start && offset + len <= slot.start + slot.len).then_some(slot)
-    }
-}
 
 /// Marks the slot as failed if the fetch is dropped before its end.
 struct Fetching(Arc<Slot>);
@@ -107,7 +23,7 @@ struct Fetching(Arc<Slot>);
 impl Drop for Fetching {
     fn drop(&mut self) {
         if self.0.is_pending() {
-            self.0.set(Fetched::Failed);
+            self.0.complete(None);
         }
     }
 }
@@ -143,18 +59,18 @@ impl<N: Net> Shared<N> {
         let behind = plan.behind / step;
         // Windows out of reach are left over from before a backward seek.
         let reach = behind..=offset.saturating_add(FARTHEST + FARTHEST / 2) / step;
-        let is_left = |at, slot: &Slot| at < behind || (slot.far.is_none() && !reach.contains(&at));
-        self.memory.free(state.evict_ahead(|at, slot| slot.owner == owner && is_left(at, slot)));
-        if state.gate == Gate::Cutting {
+        let is_left = |at, slot: &Slot| at < behind || (!slot.is_far() && !reach.contains(&at));
+        self.memory.free(state.ahead.evict(|at, slot| slot.owner() == owner && is_left(at, slot)));
+        if state.grant.gate() == Gate::Cutting {
             return fetches;
         }
         let mut at = offset / step;
         while at * step < plan.ahead_to && at - offset / step < SLOTS_MAX {
             let start = at * step;
-            let len = step.min(state.size.saturating_sub(start));
+            let len = step.min(state.size.visible().saturating_sub(start));
             let read_now = start >= offset && start + len <= read_end;
             let wanted =
-                len > 0 && !read_now && !state.ahead.contains_key(&at) && !state.dirty.overlaps(start, len);
+                len > 0 && !read_now && !state.ahead.contains(at) && !state.buffer.overlaps(start, len);
             if wanted {
                 if !self.memory.has_spare(len) {
                     break;
@@ -178,17 +94,18 @@ impl<N: Net> Shared<N> {
         let slot = Arc::new(slot);
         state.ahead.insert(at, Arc::clone(&slot));
         let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
-        let (slot, size_epoch) = (Fetching(slot), state.size_epoch);
+        let (slot, size_epoch) = (Fetching(slot), state.size.epoch());
         async move { shared.fetch_slot(&inode, slot, size_epoch).await }
     }
 
     async fn fetch_slot(self: Arc<Self>, inode: &Inode, fetching: Fetching, size_epoch: SizeEpoch) {
         let slot = &fetching.0;
         let until = self.patience();
-        for piece in pieces(self.session.facts().chunk_size, slot.start, slot.len) {
+        let (start, len) = slot.range();
+        for piece in pieces(self.session.facts().chunk_size, start, len) {
             // A slot is one window, and that is one piece.
             match self.get(inode, piece, Source::Grant(size_epoch), until).await {
-                Ok(bytes) => slot.set(Fetched::Ready(bytes)),
+                Ok(bytes) => slot.complete(Some(bytes)),
                 Err(error) => log::debug!("inode {}: read-ahead failed: {error}", inode.ino),
             }
         }

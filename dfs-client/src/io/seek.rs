@@ -46,7 +46,7 @@ impl<N: Net> Client<N> {
             return Ok(Some(if what == Seek::Data { offset } else { size }));
         }
         loop {
-            if inode.lock().dead {
+            if inode.lock().is_dead() {
                 return Err(Error::Stale);
             }
             // What is buffered is data that no replica has yet, and a size that the master does not know.
@@ -65,14 +65,15 @@ impl<N: Net> Shared<N> {
     fn size_if_all_data(&self, inode: &Inode, offset: u64) -> Option<u64> {
         let (lease_stands, chunk) = (self.lease_stands(), self.session.facts().chunk_size);
         let state = inode.lock();
-        if !lease_stands || !state.may_cache() || offset >= state.size {
+        if !lease_stands || !state.may_cache() || offset >= state.size.visible() {
             return None;
         }
         let from = offset - offset % u64::from(BLOCK_SIZE);
-        let len = state.size - from;
-        let bytes = state.slot_over(chunk, from, len)?.ready(from, len)?;
+        let len = state.size.visible() - from;
+        let bytes = state.ahead.covering(chunk, from, len)?.ready(from, len)?;
         let is_data = |block: &[u8]| block.iter().any(|byte| *byte != 0);
-        (bytes.len() as u64 == len && bytes.chunks(BLOCK_SIZE as usize).all(is_data)).then_some(state.size)
+        (bytes.len() as u64 == len && bytes.chunks(BLOCK_SIZE as usize).all(is_data))
+            .then_some(state.size.visible())
     }
 
     async fn seek(

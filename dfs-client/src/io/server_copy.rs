@@ -16,9 +16,8 @@ use tokio::task::JoinSet;
 
 use crate::chunk::{Put, Source, Taken, written_at};
 use crate::error::{Error, Result};
-use crate::inode::{Inode, OpenFile};
+use crate::inode::{FLIGHTS_MAX, Inode, OpenFile};
 use crate::io::sync::Extra;
-use crate::io::write::{FLIGHTS_MAX, note_ack};
 use crate::namespace::Cut;
 use crate::net::{Net, NetError};
 use crate::ops::{OpenPlace, PARTS};
@@ -86,15 +85,15 @@ impl<N: Net> Shared<N> {
         }
         let (mut pieces, size_epoch) = {
             let state = from.inode.lock();
-            let len = len.min(state.size.saturating_sub(from_at));
+            let len = len.min(state.size.visible().saturating_sub(from_at));
             if !state.may_cache() || len < whole / u64::from(PARTS) {
                 return Ok(Prepared::No);
             }
             let len = len.min(whole - u64::from(from_off.max(to_off)));
-            if state.dirty.has_any(from_at, len) {
+            if state.buffer.has_any(from_at, len) {
                 return Ok(Prepared::No);
             }
-            (pieces(chunk_size, from_at, len), state.size_epoch)
+            (pieces(chunk_size, from_at, len), state.size.epoch())
         };
         pieces.truncate(FLIGHTS_MAX);
         let len = pieces.iter().map(|piece| u64::from(piece.range.len)).sum();
@@ -111,7 +110,7 @@ impl<N: Net> Shared<N> {
         let cut = self.close_gate(&to, until).await?;
         let target = {
             let state = to.lock();
-            if !state.may_buffer() || state.dirty.has_any(to_at, len) {
+            if !state.may_buffer() || state.buffer.has_any(to_at, len) {
                 return Ok(Prepared::No);
             }
             self.known_write_place(&state, index, None).filter(|place| !place.new)
@@ -150,7 +149,7 @@ impl<N: Net> Shared<N> {
             // A task that panicked may have done anything.
             done.push(next.unwrap_or((0, Err(Error::Io.into()))));
         }
-        if ends.to.lock().dead {
+        if ends.to.lock().is_dead() {
             return Err(Error::Io);
         }
         if !ends.to.lock().may_buffer() {
@@ -174,10 +173,10 @@ impl<N: Net> Shared<N> {
     fn landed(&self, writer: &OpenFile, landed: &Landed, end: u64) -> bool {
         let inode = &writer.inode;
         let mut state = inode.lock();
-        if !state.dead {
-            note_ack(&mut state, &landed.place, end);
-            state.size = state.size.max(state.acked_end);
-            self.wrote(&mut state);
+        if !state.is_dead() {
+            state.note_ack(&landed.place, end);
+            state.size.extend_to_acked();
+            self.memory.free(state.note_write());
             writer.note_write(&state);
             self.write_back_later(inode, &mut state);
         }

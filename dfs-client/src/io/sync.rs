@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use dfs_proto::chunk::{Sync, SyncChunk, Synced};
 use dfs_proto::frame::Outgoing;
-use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, ServerNum};
-use dfs_proto::meta::{ChunkPlace, Commit, FailedPlace, OpenChunkList, OpenChunks, SetTime, Suspicion};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
+use dfs_proto::meta::{ChunkPlace, FailedPlace, Getattr, OpenChunkList, OpenChunks, Suspicion};
 use dfs_proto::status::Status;
 use dfs_proto::trace;
 use dfs_proto::units::ChunkIndex;
@@ -15,8 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Inode, Mapped, OpenFile, State, Unsynced};
-use crate::io::deferred_setattr::Pending;
+use crate::inode::{FileHandle, Inode, Mapped, OpenFile, SyncedChunk, Unsynced};
 use crate::net::{Net, NetError};
 use crate::rpc::{Backoff, ChunkNext, Refused, Scope, after_chunk};
 use crate::shared::{Shared, Until, lock};
@@ -38,41 +37,22 @@ pub(crate) struct Extra {
     pub(crate) synced: Vec<SyncedChunk>,
 }
 
-/// A chunk that is on the disks of all its members, as of a version.
-type SyncedChunk = (ChunkIndex, (ChunkId, ChunkVersion));
-
 /// What became of a chunk's sync; `None` when the chunk went on to a newer version before there was an answer.
 type Outcome = (Unsynced, Arc<ChunkPlace>, Option<Result<(), NetError>>);
-
-/// The master has refused a commit. Attributes that went with it are refused for good: their program is told,
-/// and bytes that come later must not fail with them.
-fn not_committed(inode: &Inode, pending: Option<Pending>, refused: Refused) -> Error {
-    let error = Error::from(refused);
-    let mut state = inode.lock();
-    if pending.is_some() && state.pending == pending && error != Error::TimedOut {
-        state.pending = None;
-        state.latch.set(error);
-    }
-    error
-}
 
 /// Counts a flush as under way.
 struct Flushing<'a>(&'a Inode);
 
 impl<'a> Flushing<'a> {
     fn begin(inode: &'a Inode) -> Flushing<'a> {
-        let mut state = inode.lock();
-        if state.flushing == 0 {
-            (state.since_flush, state.flush_owes) = (0, state.dirty.bytes_held());
-        }
-        state.flushing += 1;
+        inode.lock().begin_flush();
         Flushing(inode)
     }
 }
 
 impl Drop for Flushing<'_> {
     fn drop(&mut self) {
-        self.0.lock().flushing -= 1;
+        self.0.lock().writeback.end_flush();
         self.0.changed.notify_waiters();
     }
 }
@@ -84,7 +64,7 @@ impl<N: Net> Client<N> {
         let until = self.shared.patience();
         let open = handle.open();
         let settled = self.shared.settle(&open.inode, until).await;
-        open.inode.lock().making = false;
+        open.inode.lock().attrs.set_newly_created(false);
         open.at_close()?;
         settled
     }
@@ -96,10 +76,10 @@ impl<N: Net> Client<N> {
         let settled = {
             let mut state = open.inode.lock();
             let settled = state.is_settled();
-            // Its program has closed it: whatever is set from now on is the master's to know.
-            state.making &= !settled;
             if settled {
-                state.flushed_writes = state.writes;
+                // After this close, attribute changes are no longer deferred.
+                state.attrs.set_newly_created(false);
+                state.writeback.note_all_flushed();
             }
             settled
         };
@@ -117,28 +97,20 @@ impl<N: Net> Client<N> {
     }
 }
 
-impl Inode {
-    /// Advances [`State::flushed_writes`].
-    fn note_flushed(&self, writes: u64) {
-        let mut state = self.lock();
-        state.flushed_writes = state.flushed_writes.max(writes);
-    }
-}
-
 impl OpenFile {
     fn report(&self) -> Result<()> {
-        self.inode.lock().latch.check(&mut lock(&self.seen))
+        self.inode.lock().errors.check(&mut lock(&self.seen))
     }
 
     fn at_close(&self) -> Result<()> {
-        self.inode.lock().latch.at_close(&mut lock(&self.seen))
+        self.inode.lock().errors.at_close(&mut lock(&self.seen))
     }
 }
 
 impl<N: Net> Shared<N> {
     /// Sends what is dirty and waits until all of it is on all replicas.
     pub(crate) async fn drain(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
-        if inode.lock().dirty.is_clean() {
+        if inode.lock().buffer.is_clean() {
             return Ok(());
         }
         let _flushing = Flushing::begin(inode);
@@ -153,31 +125,31 @@ impl<N: Net> Shared<N> {
         if let Some(batch) = own {
             Arc::clone(self).fly(inode, batch).await;
         }
-        until.bound(inode.until(|state| (state.dead || state.dirty.is_clean()).then_some(()))).await
+        until.bound(inode.until(|state| (state.is_dead() || state.buffer.is_clean()).then_some(()))).await
     }
 
     /// Drains, and commits what the master does not know yet.
     pub(crate) async fn settle(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
-        let writes = inode.lock().writes;
+        let writes = inode.lock().writeback.writes();
         self.drain(inode, until).await?;
         self.commit(inode, Extra::default(), until).await?;
-        inode.note_flushed(writes);
+        inode.lock().writeback.note_flushed(writes);
         Ok(())
     }
 
     /// Commits the size that is on the replicas, and the mtime of what was written.
     pub(crate) async fn commit(&self, inode: &Arc<Inode>, extra: Extra, until: Until) -> Result<()> {
         let _turn = inode.turn.lock().await;
-        let (answer, writes, pending) = loop {
-            let (request, writes, pending) = {
+        let (answer, scope) = loop {
+            let (request, scope) = {
                 let state = inode.lock();
-                if state.dead || !(state.must_commit() || extra.durable) {
+                if state.is_dead() || !(state.must_commit() || extra.durable) {
                     return Ok(());
                 }
-                (state.to_commit(inode.ino, &extra), state.writes, state.pending)
+                state.begin_commit(inode.ino, extra.durable, &extra.synced)
             };
             match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
-                Ok(answer) => break (answer, writes, pending),
+                Ok(answer) => break (answer, scope),
                 Err(Refused::OldEpoch) => self.take_epoch(inode, until).await?,
                 // Everything of the session is lost, and latched.
                 Err(Refused::SessionLost) => return Ok(()),
@@ -187,50 +159,29 @@ impl<N: Net> Shared<N> {
                     inode.changed.notify_waiters();
                     return Err(Error::Stale);
                 }
-                Err(refused) => return Err(not_committed(inode, pending, refused)),
+                Err(refused) => {
+                    let error = Error::from(refused);
+                    inode.lock().fail_commit(scope, error);
+                    return Err(error);
+                }
             }
         };
         self.note_written(inode.ino);
         let mut state = inode.lock();
-        state.last_change = state.last_change.max(answer.index);
-        state.attr_changes += 1;
-        if state.writes == writes {
-            state.touched = false;
-        }
-        if state.pending == pending {
-            state.pending = None;
-        }
-        state.making = false;
-        state.synced.extend(extra.synced);
-        state.take_answer(&answer);
+        state.end_commit(scope, extra.synced, &answer);
         if state.is_settled() {
-            state.flushed_writes = state.writes;
-            state.dirty_since = None;
+            state.writeback.mark_clean();
             lock(&self.dirty).remove(&inode.ino);
         }
         Ok(())
     }
 
-    /// Takes the master's size epoch for ours.
-    ///
-    /// A higher one: the file was truncated, by another mount after our grant ended or by an open of ours. What was to be
-    /// committed is cut with the rest. What was written after the cut, under its epoch, still is to be.
-    ///
-    /// A lower one: the truncation went with the master's last records, and the file is as the master has it.
+    /// Fetches the master's size epoch and adopts it. See [`State::take_epoch`].
     pub(crate) async fn take_epoch(&self, inode: &Inode, until: Until) -> Result<()> {
         let known = inode.size_epoch();
-        let request = dfs_proto::meta::Getattr { ino: inode.ino };
-        let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
-        let mut state = inode.lock();
-        if answer.body.size_epoch > state.size_epoch {
-            state.places.clear();
-            state.touched = false;
-        } else if answer.body.size_epoch < known {
-            state.places.clear();
-            // A late answer of before the loss may have been taken for the first word since.
-            state.rewound = true;
-        }
-        state.take_answer(&answer);
+        let answer =
+            self.ask_in(&Getattr { ino: inode.ino }, Scope::Session(inode.incarnation), until).await?;
+        inode.lock().take_epoch(&answer, known);
         Ok(())
     }
 
@@ -241,10 +192,13 @@ impl<N: Net> Shared<N> {
         datasync: bool,
         until: Until,
     ) -> Result<()> {
-        let writes = inode.lock().writes;
-        let synced = self.sync_open(inode, datasync, until).await.inspect(|()| inode.note_flushed(writes));
+        let writes = inode.lock().writeback.writes();
+        let synced = self
+            .sync_open(inode, datasync, until)
+            .await
+            .inspect(|()| inode.lock().writeback.note_flushed(writes));
         // With the session its capabilities ended: whatever was owed was not synced through this handle.
-        if inode.lock().dead { Err(Error::Io) } else { synced }
+        if inode.lock().is_dead() { Err(Error::Io) } else { synced }
     }
 
     async fn sync_open(self: &Arc<Self>, inode: &Arc<Inode>, datasync: bool, until: Until) -> Result<()> {
@@ -252,11 +206,11 @@ impl<N: Net> Shared<N> {
         let (seen_durable, chunks, known, grows, touched, shared) = {
             let state = inode.lock();
             let (_, durable) = self.session.log_seen();
-            let chunks: Vec<Unsynced> = state.unsynced.values().copied().collect();
-            let known = chunks.iter().all(|c| state.synced.get(&c.index) == Some(&(c.chunk, c.since)));
-            let grows = state.acked_end > state.committed;
+            let chunks = state.sync.unsynced();
+            let known = chunks.iter().all(|chunk| state.sync.is_recorded(chunk));
+            let grows = state.size.needs_commit();
             let shared = state.is_shared();
-            (state.last_change <= durable, chunks, known, grows, state.attrs_wait(), shared)
+            (state.sync.last_change() <= durable, chunks, known, grows, state.attrs.need_commit(), shared)
         };
         let own: BTreeSet<ChunkId> = chunks.iter().map(|owed| owed.chunk).collect();
         let others = async { if shared { self.sync_others(inode, own, until).await } else { Ok(()) } };
@@ -282,7 +236,7 @@ impl<N: Net> Shared<N> {
         own: BTreeSet<ChunkId>,
         until: Until,
     ) -> Result<()> {
-        let grant = inode.lock().grant.id;
+        let grant = inode.lock().grant.id();
         let mut chunks = Vec::new();
         let mut first = Some(ChunkIndex(0));
         while let Some(from) = first {
@@ -294,11 +248,9 @@ impl<N: Net> Shared<N> {
         }
         {
             // A place of before a truncation by another mount says nothing of the chunk that is there now.
-            let places = &mut inode.lock().places;
+            let locations = &mut inode.lock().locations;
             for (index, chunk) in &chunks {
-                if matches!(places.get(index), Some(Mapped::Place(place)) if place.chunk() != *chunk) {
-                    places.remove(index);
-                }
+                locations.invalidate_unless(*index, *chunk);
             }
         }
         // What was lost of theirs is not ours to report.
@@ -306,8 +258,8 @@ impl<N: Net> Shared<N> {
         let others = chunks.into_iter().map(owed).collect();
         self.sync_chunks(inode, others, until).await?;
         let mut state = inode.lock();
-        if state.may_buffer() && state.grant.id == grant {
-            state.alone = Some(grant);
+        if state.may_buffer() && state.grant.id() == grant {
+            state.sync.note_alone(grant);
         }
         Ok(())
     }
@@ -329,7 +281,7 @@ impl<N: Net> Shared<N> {
             for (unsynced, place) in self.sync_places(inode, asked, &mut failed, until).await? {
                 if place.chunk() != unsynced.chunk {
                     // Truncated away since: there is nothing left to keep.
-                    inode.lock().unsynced.remove(&unsynced.chunk);
+                    inode.lock().sync.forget_chunk(unsynced.chunk);
                     continue;
                 }
                 let primary = place.members.first().ok_or(Error::Io)?.server;
@@ -383,7 +335,7 @@ impl<N: Net> Shared<N> {
             let was = failed.remove(&unsynced.chunk);
             let (known, writes) = {
                 let state = inode.lock();
-                let writes = state.may_buffer() || state.handles.values().any(|access| access.write);
+                let writes = state.may_buffer() || state.handles.has_writer();
                 (self.known_write_place(&state, unsynced.index, was), writes)
             };
             if let Some(place) = known {
@@ -396,8 +348,8 @@ impl<N: Net> Shared<N> {
                     let only = Some(unsynced.chunk);
                     match shared.write_place(&inode, unsynced.index, was, only, until).await {
                         // Truncated away since: there is nothing left to keep.
-                        Err(Refused::Final(Error::Stale)) if !inode.lock().dead => {
-                            inode.lock().unsynced.remove(&unsynced.chunk);
+                        Err(Refused::Final(Error::Stale)) if !inode.lock().is_dead() => {
+                            inode.lock().sync.forget_chunk(unsynced.chunk);
                             return Ok(None);
                         }
                         // This mount's last writer has closed the file meanwhile.
@@ -415,7 +367,7 @@ impl<N: Net> Shared<N> {
                     Mapped::Place(place) => Some((unsynced, place)),
                     Mapped::Hole => {
                         // Truncated away, too.
-                        inode.lock().unsynced.remove(&unsynced.chunk);
+                        inode.lock().sync.forget_chunk(unsynced.chunk);
                         None
                     }
                 })
@@ -475,14 +427,14 @@ impl<N: Net> Shared<N> {
     ) -> Result<Option<Option<FailedPlace>>> {
         let version = place.capability.version;
         let Err(error) = result else {
-            inode.lock().sync_ended(unsynced, version);
+            inode.lock().sync.sync_ended(unsynced, version);
             return Ok(None);
         };
         log::debug!("cannot sync chunk {}: {error}", unsynced.chunk);
         if *error == NetError::Status(Status::Lost, String::new()) {
             let mut state = inode.lock();
-            state.sync_ended(unsynced, version);
-            state.latch.set(Error::Io);
+            state.sync.sync_ended(unsynced, version);
+            state.errors.set(Error::Io);
             return Ok(None);
         }
         if *error == NetError::Status(Status::NoChunk, String::new()) && place.new && unsynced.last == 0 {
@@ -523,17 +475,14 @@ impl<N: Net> Shared<N> {
             let inodes: Vec<_> = lock(&self.dirty).values().cloned().collect();
             for inode in inodes {
                 let mut state = inode.lock();
-                if state.dead || state.is_settled() {
-                    state.flushed_writes = state.writes;
-                    state.dirty_since = None;
+                if state.is_dead() || state.is_settled() {
+                    state.writeback.mark_clean();
                     lock(&self.dirty).remove(&inode.ino);
                     continue;
                 }
-                let since = *state.dirty_since.get_or_insert(now);
-                if now.0.saturating_sub(since.0) < WRITE_BACK_AFTER_US || state.flushing > 0 {
+                if !state.writeback.take_due(now, WRITE_BACK_AFTER_US) {
                     continue;
                 }
-                state.dirty_since = Some(now);
                 drop(state);
                 let shared = Arc::clone(&self);
                 self.spawn(async move {
@@ -547,23 +496,6 @@ impl<N: Net> Shared<N> {
                     }
                 });
             }
-        }
-    }
-}
-
-impl State {
-    fn to_commit(&self, ino: Ino, extra: &Extra) -> Commit {
-        Commit {
-            ino,
-            size_epoch: self.size_epoch,
-            size_at_least: (self.acked_end > self.committed).then_some(self.acked_end),
-            mtime: self.touched.then_some(SetTime::Now),
-            atime: None,
-            synced: extra.synced.iter().map(|(_, (chunk, _))| *chunk).collect(),
-            durable: extra.durable,
-            unused: Vec::new(),
-            set: self.pending.map(Pending::to_commit),
-            hole: false,
         }
     }
 }

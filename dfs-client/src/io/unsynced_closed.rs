@@ -31,9 +31,19 @@ type Chunks = Box<[Unsynced]>;
 /// What is owed for one inode.
 #[derive(Debug, Default)]
 pub(crate) struct Debt {
-    pub(crate) chunks: Chunks,
+    chunks: Chunks,
     /// Something of it was lost, and nobody has heard of it.
-    pub(crate) lost: bool,
+    lost: bool,
+}
+
+impl Debt {
+    /// Hands the unsynced chunks and the unreported loss to the inode that has replaced the evicted one.
+    pub(crate) fn pass_to(self, state: &mut State) {
+        if self.lost {
+            state.errors.set(Error::Io);
+        }
+        state.sync.adopt(&self.chunks);
+    }
 }
 
 /// What this mount changed of an inode.
@@ -80,14 +90,14 @@ pub(crate) struct Owed {
 impl Owed {
     /// The inode is forgotten. `durable`: the last record that is known to be on the master's disk.
     pub(crate) fn keep(&mut self, ino: Ino, state: &mut State, durable: LogIndex) {
-        let new = std::mem::take(&mut state.unsynced).into_values();
+        let new = state.sync.take_unsynced();
         if new.len() > 0 {
             let old = self.chunks.remove(&ino).unwrap_or_default();
             self.chunks.insert(ino, old.into_iter().chain(new).collect());
         }
         // Handles that are left see that the inode is dead, and say so themselves.
-        let lost = state.handles.is_empty() && state.latch.is_unheard();
-        self.add(ino, &Change { last: state.last_change, lost }, durable);
+        let lost = state.handles.is_empty() && state.errors.is_unheard();
+        self.add(ino, &Change { last: state.sync.last_change(), lost }, durable);
     }
 
     /// A record of this mount changed an inode that it does not know, or no longer.
@@ -197,15 +207,14 @@ impl<N: Net> Shared<N> {
         // places are asked for to be read, which opens no chunk that is closed.
         let inode = Arc::new(Inode::new(ino, self.session.incarnation(), self.session.facts().chunk_size));
         let asked = chunks.to_vec();
-        inode.lock().take_owed(Debt { chunks, lost: false });
+        inode.lock().sync.adopt(&chunks);
         let synced = self.sync_chunks(&inode, asked, Until::within(PAY_PATIENCE)).await;
         let left = {
             let mut state = inode.lock();
-            let left = std::mem::take(&mut state.unsynced);
+            let left = state.sync.take_unsynced();
             // Of a file that is gone nobody will ask.
-            let chunks =
-                if synced == Err(Error::Stale) { Chunks::default() } else { left.into_values().collect() };
-            Debt { chunks, lost: state.latch.is_unheard() }
+            let chunks = if synced == Err(Error::Stale) { Chunks::default() } else { left.collect() };
+            Debt { chunks, lost: state.errors.is_unheard() }
         };
         if !left.chunks.is_empty() {
             // One that is refused at once is not to have its turn again at once.
@@ -253,7 +262,7 @@ mod tests {
         let inode = Inode::new(ino, 1, ChunkSize::DEFAULT);
         let (chunk, since) = (ChunkId(ino.0), ChunkVersion(1));
         let unsynced = Unsynced { chunk, index: ChunkIndex(0), since, last };
-        inode.lock().unsynced.insert(chunk, unsynced);
+        inode.lock().sync.adopt(&[unsynced]);
         owed.keep(ino, &mut inode.lock(), LogIndex(0));
     }
 

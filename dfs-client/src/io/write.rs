@@ -1,12 +1,11 @@
 //! Writing: into the buffer under a write grant, through to all replicas without one.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_proto::ids::{ChunkId, SizeEpoch};
-use dfs_proto::meta::{ChunkPlace, Commit, ReadMap, SetTime};
+use dfs_proto::meta::{Commit, ReadMap, SetTime};
 use dfs_proto::planted;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
 
@@ -19,12 +18,8 @@ use crate::rpc::{Refused, Scope};
 use crate::shared::{Shared, Until, lock};
 use crate::split::pieces;
 
-/// Requests of one file under way at once: with the largest size, 8 MiB cover a gigabyte a second at 8 ms.
-pub(crate) const FLIGHTS_MAX: usize = 8;
 /// Dirty bytes of one file, scattered over windows that do not fill, that are sent without being asked for.
 const SCATTERED_MAX: u64 = 8 << 20;
-/// What may be buffered behind a flush before writers wait for it.
-const BEHIND_FLUSH_MAX: u64 = 32 << 20;
 
 /// What became of a write that may not wait.
 enum Buffered {
@@ -168,11 +163,11 @@ impl<N: Net> Shared<N> {
             return Err(Error::BadHandle);
         }
         let state = open.inode.lock();
-        state.latch.at_write(&mut lock(&open.seen))?;
-        if state.dead {
+        state.errors.at_write(&mut lock(&open.seen))?;
+        if state.is_dead() {
             return Err(Error::Stale);
         }
-        let at = if append { state.size } else { offset };
+        let at = if append { state.size.visible() } else { offset };
         match at.checked_add(len) {
             Some(end) if end <= FILE_SIZE_MAX => Ok(()),
             Some(_) | None => Err(Error::TooBig),
@@ -184,13 +179,13 @@ impl<N: Net> Shared<N> {
         let lease_stands = self.lease_stands();
         let len = len_of(data.len())?;
         let mut state = inode.lock();
-        if state.dead {
+        if state.is_dead() {
             return Err(Error::Stale);
         }
         if data.is_empty() {
             return Ok(Buffered::Done);
         }
-        if state.gate != Gate::Open {
+        if state.grant.gate() != Gate::Open {
             return Ok(Buffered::Wait);
         }
         if !state.may_buffer() {
@@ -201,20 +196,17 @@ impl<N: Net> Shared<N> {
         }
         // Prefetched data may keep half of the budget, so a call larger than the other half might never find room.
         let admitted = self.memory.has_room(len) || self.memory.has_spare(0);
-        if state.waits_for_flush() || !admitted {
+        if state.writeback.blocks_writers() || !admitted {
             self.pump(inode, &mut state);
             return Ok(Buffered::Wait);
         }
-        let at = if append { state.size } else { offset };
-        let grown = state.dirty.write(at, data);
-        self.memory.add(grown);
-        state.size = state.size.max(at + len);
-        state.since_flush += len;
-        self.wrote(&mut state);
+        let at = if append { state.size.visible() } else { offset };
+        self.memory.add(state.buffer_write(at, data));
+        self.memory.free(state.note_write());
         open.note_write(&state);
         // A flush whose bytes a cut has dropped has no request at whose end these would be sent, and would wait for them for ever.
-        let flush_idles = state.flushing > 0 && state.dirty.flights() == 0;
-        if flush_idles || state.dirty.full_windows() > 0 || state.dirty.bytes() > SCATTERED_MAX {
+        let flush_idles = state.writeback.is_flushing() && state.buffer.flights() == 0;
+        if flush_idles || state.buffer.full_windows() > 0 || state.buffer.bytes() > SCATTERED_MAX {
             self.pump(inode, &mut state);
         }
         self.write_back_later(inode, &mut state);
@@ -223,29 +215,17 @@ impl<N: Net> Shared<N> {
 
     /// Has what the inode owes the cluster written back in time.
     pub(crate) fn write_back_later(&self, inode: &Arc<Inode>, state: &mut State) {
-        if state.dirty_since.is_none() {
-            state.dirty_since = Some(self.now());
+        if state.writeback.start_timer(|| self.now()) {
             lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
-        }
-    }
-
-    /// What every write changes of the inode.
-    pub(crate) fn wrote(&self, state: &mut State) {
-        state.touched = true;
-        if let Some(pending) = &mut state.pending {
-            pending.written();
-        }
-        state.writes += 1;
-        state.attr_changes += 1;
-        if !state.ahead.is_empty() {
-            self.memory.free(state.drop_ahead());
         }
     }
 
     /// Sends what is due, as many requests as may be under way.
     pub(crate) fn pump(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
         loop {
-            let all = state.flushing > 0 || state.dirty.bytes() > SCATTERED_MAX || !self.memory.has_spare(0);
+            let all = state.writeback.is_flushing()
+                || state.buffer.bytes() > SCATTERED_MAX
+                || !self.memory.has_spare(0);
             let Some(batch) = state.next_batch(all) else { return };
             self.send(inode, batch);
         }
@@ -283,22 +263,21 @@ impl<N: Net> Shared<N> {
         let answer = tokio::select! {
             biased;
             answer = self.put(inode, &put, self.patience()) => answer,
-            () = inode.until(|state| state.dirty.is_given_up(flight).then_some(())) => Err(Error::Io.into()),
+            () = inode.until(|state| state.buffer.is_given_up(flight).then_some(())) => Err(Error::Io.into()),
         };
         drop(put);
         let mut state = inode.lock();
-        let freed = state.dirty.landed(flight);
-        state.flush_owes = state.flush_owes.saturating_sub(bytes);
+        let freed = state.complete_batch(flight, bytes);
         match answer {
-            Ok(place) => note_ack(&mut state, &place, end),
+            Ok(place) => state.note_ack(&place, end),
             Err(refused) => {
                 let error = Error::from(refused);
                 log::error!(
                     ino:% = inode.ino, bytes;
                     "buffered writes are lost: {error}; the next fsync or close returns the error"
                 );
-                if !state.dead && !planted!(LossNotLatched) {
-                    state.latch.set(error);
+                if !state.is_dead() && !planted!(LossNotLatched) {
+                    state.errors.set(error);
                 }
             }
         }
@@ -322,7 +301,7 @@ impl<N: Net> Shared<N> {
         let turn = if append { Some(self.begin_append(open, until).await?) } else { None };
         *done = Placed { at: offset, ..Placed::default() };
         loop {
-            let tails_lost = inode.lock().tails_lost;
+            let tails_lost = inode.lock().size.tails_lost();
             if append {
                 let map = self.ask_map(inode, ChunkIndex(0), 1, until).await?;
                 if done.precedes_truncation(len_of(data.len())?, &map) {
@@ -335,18 +314,18 @@ impl<N: Net> Shared<N> {
                 return Ok(false);
             }
             let Some(epoch) = self.put_pieces(inode, done, data, append, until).await? else {
-                inode.lock().places.clear();
+                inode.lock().locations.clear();
                 until.check()?;
                 continue;
             };
             match self.commit_through(inode, done.end(epoch), false, epoch, until).await {
-                Ok(()) if inode.lock().tails_lost == tails_lost => break,
+                Ok(()) if inode.lock().size.tails_lost() == tails_lost => break,
                 // What lies in chunks that the master knows nothing of any more is written again.
                 Ok(()) => {}
                 // Truncated by another mount in between: what lay in chunks that were dropped is written again.
                 Err(Refused::OldEpoch) => {
                     self.take_epoch(inode, until).await?;
-                    inode.lock().places.clear();
+                    inode.lock().locations.clear();
                 }
                 Err(refused) => return Err(refused.into()),
             }
@@ -409,9 +388,9 @@ impl<N: Net> Shared<N> {
                 }
             };
             let mut state = inode.lock();
-            note_unsynced(&mut state, &place);
+            state.sync.note_write(&place);
             // Under a grant that came meanwhile somebody may have fetched what was there before.
-            state.writes += 1;
+            state.writeback.count_write();
             self.memory.free(state.drop_ahead());
             let under = place.capability.size_epoch;
             if epoch.is_some_and(|before| before != under) {
@@ -439,8 +418,8 @@ impl<N: Net> Shared<N> {
         };
         let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
         let mut state = inode.lock();
-        state.last_change = state.last_change.max(answer.index);
-        state.attr_changes += 1;
+        state.sync.note_change(answer.index);
+        state.attrs.note_change();
         state.take_answer(&answer);
         Ok(())
     }
@@ -448,39 +427,4 @@ impl<N: Net> Shared<N> {
 
 fn len_of(len: usize) -> Result<u64> {
     u64::try_from(len).map_err(|_| Error::TooBig)
-}
-
-impl State {
-    /// A flush ends when nothing is dirty, which beside a steady writer is never: so writes wait for it once it has brought as much
-    /// to the servers as it found.
-    fn waits_for_flush(&self) -> bool {
-        self.flushing > 0 && (self.flush_owes == 0 || self.since_flush > BEHIND_FLUSH_MAX)
-    }
-
-    /// What is to be sent next, of all that is dirty or of what is due, if another request may be under way.
-    pub(crate) fn next_batch(&mut self, all: bool) -> Option<Batch> {
-        let may = self.gate != Gate::Cutting && self.dirty.flights() < FLIGHTS_MAX;
-        if may { self.dirty.take(all) } else { None }
-    }
-}
-
-/// A buffered write is on all members.
-pub(crate) fn note_ack(state: &mut State, place: &ChunkPlace, end: u64) {
-    note_end(state, place.capability.size_epoch, end);
-    note_unsynced(state, place);
-}
-
-/// What was written under `epoch` reaches to `end`.
-fn note_end(state: &mut State, epoch: SizeEpoch, end: u64) {
-    match epoch.cmp(&state.size_epoch) {
-        // It was cut with the rest before it got here.
-        Ordering::Less => {}
-        Ordering::Equal => state.acked_end = state.acked_end.max(end),
-        // What the master knew of the size is of before the cut.
-        Ordering::Greater => (state.size_epoch, state.acked_end, state.committed) = (epoch, end, 0),
-    }
-}
-
-pub(crate) fn note_unsynced(state: &mut State, place: &ChunkPlace) {
-    state.owe_sync(place.chunk(), place.index, place.capability.version);
 }

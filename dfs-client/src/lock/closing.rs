@@ -5,10 +5,8 @@
 //! with locks, conflicting non-blocking requests therefore wait for the release, for at most [`CancelLock::CLOSING_MS`]. This
 //! client's requests wait here, and other clients' requests wait at the master.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dfs_proto::ids::Handle;
 use dfs_proto::locks::{LockKind, Locked, Range};
 use dfs_proto::meta::{CancelLock, SetLock};
 use tokio::time::Instant;
@@ -24,40 +22,13 @@ use crate::shared::{Shared, Until};
 /// How long a close waits for the master to acknowledge its announcement.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An inode's closes in progress.
-#[derive(Debug, Default)]
-pub(crate) struct Closing {
-    announced: BTreeMap<Handle, Announced>,
-    /// Owners whose locks ended with a release that the master has not acknowledged yet.
-    unlocks_due: BTreeSet<u64>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Announced {
-    expires: Instant,
-    /// [`State::opens`] at the time.
-    opens: u64,
-}
-
-impl Closing {
-    /// Records that releasing `handle` has ended the locks of `owners`.
-    pub(super) fn released(&mut self, handle: Handle, owners: &[u64]) {
-        self.announced.remove(&handle);
-        self.unlocks_due.extend(owners);
-    }
-
-    pub(super) fn has_unlocks_due(&self) -> bool {
-        !self.unlocks_due.is_empty()
-    }
-}
-
 impl<N: Net> Client<N> {
     /// Returns whether a lock that was taken through this handle is held.
     #[must_use]
     pub fn holds_locks(&self, file: &FileHandle) -> bool {
         let open = file.open();
         let state = open.inode.lock();
-        !state.dead && state.holds_lock_through(open.id)
+        !state.is_dead() && state.locks.holds_through(open.id)
     }
 
     /// Announces that [`Client::release`] may follow shortly. Non-blocking requests of any client that conflict with the
@@ -68,7 +39,7 @@ impl<N: Net> Client<N> {
         }
         let open = file.open();
         let (inode, until) = (&open.inode, Until::within(ANNOUNCE_TIMEOUT));
-        let owners: Vec<u64> = inode.lock().owners_through(open.id).collect();
+        let owners: Vec<u64> = inode.lock().locks.owners_through(open.id).collect();
         for owner in owners {
             let (range, kind, wait) = (Range::ALL, LockKind::Read, CancelLock::CLOSING);
             let request = CancelLock { ino: inode.ino, owner, range, kind, wait };
@@ -79,49 +50,41 @@ impl<N: Net> Client<N> {
         }
         let expires = Instant::now() + Duration::from_millis(CancelLock::CLOSING_MS);
         let mut state = inode.lock();
-        if state.holds_lock_through(open.id) {
-            let opens = state.opens;
-            state.closing.announced.insert(open.id, Announced { expires, opens });
-        }
+        let opens = state.handles.opens();
+        state.locks.announce_close(open.id, expires, opens);
     }
 }
 
 impl OpenFile {
     /// Waits for announced closes whose release would change the outcome of `ask`.
     pub(super) async fn await_closes(&self, ask: LockAsk, blocking: bool) {
-        let Some(expires) = self.awaited_close(&self.inode.lock(), ask, blocking) else { return };
-        let released =
-            self.inode.until(|state| self.awaited_close(state, ask, blocking).is_none().then_some(()));
+        let LockAsk { owner, pid, range, kind } = ask;
+        let awaited = |state: &State| {
+            state.locks.awaited_close(
+                Locked { owner, pid, range, kind },
+                self.serial,
+                blocking,
+                Instant::now(),
+            )
+        };
+        let Some(expires) = awaited(&self.inode.lock()) else { return };
+        let released = self.inode.until(|state| awaited(state).is_none().then_some(()));
         // A timeout means that the close was not the last one.
         let _ = tokio::time::timeout_at(expires, released).await;
-    }
-
-    fn awaited_close(&self, state: &State, ask: LockAsk, blocking: bool) -> Option<Instant> {
-        let LockAsk { owner, pid, range, kind } = ask;
-        let matters = |handle: Handle, close: &Announced| {
-            let closes = |owner| state.lock_handles.contains(&(handle, owner));
-            // The kernel can give a closed file's owner number to the next file, which must not inherit its locks.
-            let reuses_owner = self.serial > close.opens && closes(owner);
-            let mut blockers = state.locks.blockers(Locked { owner, pid, range, kind });
-            reuses_owner || (!blocking && blockers.any(|held| closes(held.owner)))
-        };
-        let now = Instant::now();
-        let current = state.closing.announced.iter().filter(|(_, close)| now < close.expires);
-        current.filter(|(handle, close)| matters(**handle, close)).map(|(_, close)| close.expires).max()
     }
 }
 
 impl<N: Net> Shared<N> {
     /// Sends the unlocks of released handles. The caller holds the inode's `lock_turn`.
     pub(super) async fn send_due_unlocks(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
-        let owners = inode.lock().closing.unlocks_due.clone();
+        let owners = inode.lock().locks.unlocks_due().clone();
         for owner in owners {
             let parts = inode.lock().locks.parts(owner, Range::ALL);
             for (range, _) in parts.into_iter().filter(|(_, kind)| kind.is_none()) {
                 let request = SetLock { ino: inode.ino, owner, pid: 0, range, kind: None, wait: None };
                 self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
             }
-            inode.lock().closing.unlocks_due.remove(&owner);
+            inode.lock().locks.note_unlock_sent(owner);
         }
         Ok(())
     }

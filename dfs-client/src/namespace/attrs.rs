@@ -11,12 +11,11 @@ use dfs_proto::meta::{
     SetTime, Setattr, Setxattr, SetxattrMode, TellSize, changed_dirs,
 };
 use dfs_proto::request::Request;
-use dfs_proto::units::{ChunkIndex, ChunkSize};
 
 use crate::client::{CacheState, Client};
 use crate::config::Caller;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Gate, Inode, State};
+use crate::inode::{FileHandle, Gate, Inode, SetAttrs};
 use crate::io::Extra;
 use crate::lease::{Marks, Told, ToldAttr};
 use crate::net::Net;
@@ -32,17 +31,6 @@ const BARE_MAX: usize = 128 << 10;
 const DIRS_MAX: usize = 16 << 10;
 /// The kernel gets this less than what is left of the lease: it may look at its watch late.
 const LEASE_MARGIN: Duration = Duration::from_secs(2);
-
-/// What to change of an inode; `None` stays.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct SetAttrs {
-    pub mode: Option<u16>,
-    pub uid: Option<u32>,
-    pub gid: Option<u32>,
-    pub size: Option<u64>,
-    pub atime: Option<SetTime>,
-    pub mtime: Option<SetTime>,
-}
 
 /// Whether the attribute is one of the two that say who may use a file.
 fn is_acl(name: &[u8]) -> bool {
@@ -114,7 +102,7 @@ impl<N: Net> Client<N> {
         if let Some(inode) = &inode {
             shared.settle_times(inode).await?;
         }
-        let before = inode.as_ref().map_or(0, |inode| inode.lock().attr_changes);
+        let before = inode.as_ref().map_or(0, |inode| inode.lock().attrs.changes());
         let Answer { body: attr, index, told, .. } =
             shared.ask_in(&Getattr { ino }, Scope::Any, shared.patience()).await?;
         lock(&shared.attrs).note(&attr, told);
@@ -123,7 +111,7 @@ impl<N: Net> Client<N> {
         }
         let Some(inode) = inode else { return Ok(ToldAttr { attr, told }) };
         let mut state = inode.lock();
-        if state.attr_changes == before && !state.dead && state.gate != Gate::Cutting {
+        if state.attrs.changes() == before && !state.is_dead() && state.grant.gate() != Gate::Cutting {
             state.take_attr(&ToldAttr { attr, told }, index);
         }
         Ok(ToldAttr { attr: state.show(attr), told })
@@ -138,9 +126,9 @@ impl<N: Net> Client<N> {
         }
         let inode = shared.inode(ino)?;
         let state = inode.lock();
-        let ToldAttr { attr, told } = state.attr?;
+        let ToldAttr { attr, told } = state.attrs.cached()?;
         let true_still = !shared.trust(ino, told).is_zero();
-        (true_still && state.may_cache() && !state.attrs_wait())
+        (true_still && state.may_cache() && !state.attrs.need_commit())
             .then(|| ToldAttr { attr: state.show(attr), told })
     }
 
@@ -300,8 +288,8 @@ impl<N: Net> Client<N> {
         let no_handle = if is_suspended { CacheState::Shared } else { CacheState::Unopened };
         let Some(inode) = self.shared.inode(ino) else { return no_handle };
         let state = inode.lock();
-        if state.may_cache() && state.gate != Gate::Draining {
-            if state.pending.is_some() {
+        if state.grant.is_held() {
+            if state.attrs.pending().is_some() {
                 // The master will say another time of change.
                 return CacheState::Granted(Duration::ZERO);
             }
@@ -402,9 +390,7 @@ impl<N: Net> Shared<N> {
     pub(crate) fn forget_attrs(&self, ino: Ino) {
         lock(&self.attrs).forget(ino, self.session.log_seen().0);
         if let Some(inode) = self.inode(ino) {
-            let mut state = inode.lock();
-            state.attr_changes += 1;
-            state.attr = None;
+            inode.lock().attrs.invalidate();
         }
     }
 
@@ -413,7 +399,7 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn settle_times(&self, inode: &Arc<Inode>) -> Result<()> {
         let waits = {
             let state = inode.lock();
-            state.attrs_wait() && state.may_buffer()
+            state.attrs.need_commit() && state.may_buffer()
         };
         if waits { Box::pin(self.commit(inode, Extra::default(), self.patience())).await } else { Ok(()) }
     }
@@ -432,7 +418,7 @@ impl<N: Net> Shared<N> {
             // Once it was given back, the master knows.
             let buffered = |inode: &Arc<Inode>| {
                 let state = inode.lock();
-                if state.may_buffer() { state.size } else { 0 }
+                if state.may_buffer() { state.size.visible() } else { 0 }
             };
             let size = inode.as_ref().map_or(0, buffered);
             match shared
@@ -450,7 +436,7 @@ impl<N: Net> Shared<N> {
     async fn may_have_truncated(&self, inode: &Inode, until: Until) -> Result<bool> {
         let attr = self.ask_in(&Getattr { ino: inode.ino }, Scope::Any, until).await?.body;
         let state = inode.lock();
-        Ok((attr.size_epoch, attr.size) != (state.size_epoch, state.committed))
+        Ok((attr.size_epoch, attr.size) != (state.size.epoch(), state.size.committed()))
     }
 
     async fn setattr_plain(
@@ -468,8 +454,7 @@ impl<N: Net> Shared<N> {
         let answer = self.ask_as(caller, scope, until, make).await?;
         match self.inode(ino) {
             Some(inode) => {
-                let mut state = inode.lock();
-                state.last_change = state.last_change.max(answer.index);
+                inode.lock().sync.note_change(answer.index);
             }
             None => lock(&self.owed).note_change(ino, answer.index, self.session.log_seen().1),
         }
@@ -498,19 +483,19 @@ impl<N: Net> Shared<N> {
         };
         let _turn = inode.turn.lock().await;
         let scope = Scope::Session(inode.incarnation);
-        let writes = inode.lock().writes;
+        let writes = inode.lock().writeback.writes();
         let answer = self.setattr_plain(inode.ino, handle, set, caller, scope, until).await?;
         let mut state = inode.lock();
-        if (set.mtime.is_some() || set.size.is_some()) && state.writes == writes {
+        if (set.mtime.is_some() || set.size.is_some()) && state.writeback.writes() == writes {
             // This time stands, also when bytes that were buffered before it go out after it.
-            state.touched = false;
+            state.attrs.clear_touched();
         }
         if let Some(size) = set.size {
             // Not before: until the master cut the file, readers see what was written, and a refusal loses nothing.
-            self.memory.free(state.dirty.truncate(size) + state.drop_ahead());
+            self.memory.free(state.buffer.truncate(size) + state.drop_ahead());
             state.cut_at(size, self.session.facts().chunk_size);
         }
-        if !state.dead {
+        if !state.is_dead() {
             state.take_answer(&answer);
         }
         let shown = state.show(answer.body);
@@ -525,7 +510,7 @@ impl<N: Net> Shared<N> {
         let cut = self.close_gate(inode, until).await?;
         let behind = {
             let state = inode.lock();
-            state.may_buffer() && state.acked_end > state.committed
+            state.may_buffer() && state.size.needs_commit()
         };
         if behind {
             Box::pin(self.commit(inode, Extra::default(), until)).await?;
@@ -536,14 +521,11 @@ impl<N: Net> Shared<N> {
     /// Nothing is under way, what is dirty stays, writes wait, and nothing is fetched ahead, until the answer is
     /// dropped.
     pub(crate) async fn close_gate(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Cut<N>> {
-        until
-            .bound(inode.until(|state| {
-                let free = state.dead || state.gate == Gate::Open;
-                free.then(|| state.gate = Gate::Cutting)
-            }))
-            .await?;
+        until.bound(inode.until(|state| state.grant.try_begin_cut().then_some(()))).await?;
         let cut = Cut { shared: Arc::clone(self), inode: Arc::clone(inode) };
-        until.bound(inode.until(|state| (state.dead || state.dirty.flights() == 0).then_some(()))).await?;
+        until
+            .bound(inode.until(|state| (state.is_dead() || state.buffer.flights() == 0).then_some(())))
+            .await?;
         self.memory.free(inode.lock().drop_ahead());
         Ok(cut)
     }
@@ -558,31 +540,9 @@ pub(crate) struct Cut<N: Net> {
 impl<N: Net> Drop for Cut<N> {
     fn drop(&mut self) {
         let mut state = self.inode.lock();
-        if state.gate == Gate::Cutting {
-            state.gate = if state.drains == 0 { Gate::Open } else { Gate::Draining };
-        }
+        state.grant.end_cut();
         self.shared.pump(&self.inode, &mut state);
         drop(state);
         self.inode.changed.notify_waiters();
-    }
-}
-
-impl State {
-    /// The master cut the file, or grew it, to `size`.
-    pub(crate) fn cut_at(&mut self, size: u64, chunk: ChunkSize) {
-        self.acked_end = self.acked_end.min(size);
-        self.committed = size;
-        let chunks = chunk.chunks_for(size);
-        self.chunks_went(|index| index.0 >= chunks);
-    }
-
-    /// The file has other chunks, or none, at these indices.
-    pub(crate) fn chunks_went(&mut self, went: impl Fn(ChunkIndex) -> bool) {
-        self.places.clear();
-        self.unsynced.retain(|_, owed| !went(owed.index));
-        self.synced.retain(|index, _| !went(*index));
-        self.cuts += 1;
-        self.writes += 1;
-        self.attr_changes += 1;
     }
 }

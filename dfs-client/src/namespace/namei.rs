@@ -93,7 +93,7 @@ impl<N: Net> Client<N> {
             lock(&shared.attrs).note(&attr, told);
             return Ok(Found::Inode(ToldAttr { attr, told }));
         };
-        let waits = inode.lock().attrs_wait();
+        let waits = inode.lock().attrs.need_commit();
         if waits {
             return self.getattr(attr.ino).await.map(Found::Inode);
         }

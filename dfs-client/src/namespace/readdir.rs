@@ -299,7 +299,7 @@ impl<N: Net> Shared<N> {
             if let Some(inode) = self.inode(entry.ino) {
                 let state = inode.lock();
                 // A time that the master has yet to give is asked for by name.
-                entry.attr = entry.attr.filter(|_| !state.attrs_wait()).map(|attr| state.show(attr));
+                entry.attr = entry.attr.filter(|_| !state.attrs.need_commit()).map(|attr| state.show(attr));
             }
         }
         let end = page.end && at + entries.len() == page.entries.len();

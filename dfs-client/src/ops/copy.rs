@@ -191,9 +191,9 @@ impl<N: Net> Client<N> {
             Err(refused) => return Err(refused.into()),
         };
         let mut state = inode.lock();
-        shared.memory.free(state.dirty.punch(piece.start, piece.end) + state.drop_ahead());
-        state.chunks_went(|index| index == piece.index);
-        state.last_change = state.last_change.max(answer.index);
+        shared.memory.free(state.buffer.punch(piece.start, piece.end) + state.drop_ahead());
+        state.replace_chunks(|index| index == piece.index);
+        state.sync.note_change(answer.index);
         state.take_answer(&answer);
         drop(state);
         drop(cut);
@@ -219,14 +219,14 @@ impl<N: Net> Shared<N> {
         let bytes = {
             let state = from.inode.lock();
             let known = state.may_cache() && state.is_settled();
-            if known { state.size.saturating_sub(from_at).min(whole) } else { 0 }
+            if known { state.size.visible().saturating_sub(from_at).min(whole) } else { 0 }
         };
         let end = to_at.checked_add(bytes)?;
         if bytes < whole / u64::from(PARTS) || bytes > len {
             return None;
         }
         let state = to.inode.lock();
-        let fits = bytes == whole || state.size <= end;
+        let fits = bytes == whole || state.size.visible() <= end;
         (state.may_buffer() && fits).then_some(Piece { from_index, index, start: to_at, end })
     }
 }

@@ -91,7 +91,7 @@ impl<N: Net> Shared<N> {
         let (file, told) = opening.file.await.ok()?;
         if self.is_as_opened(&file, told) {
             // Its program opens it now, and has nothing to do with what was reported before.
-            let now = file.open().inode.lock().latch.now();
+            let now = file.open().inode.lock().errors.now();
             *lock(&file.open().seen) = now;
             return Some(file);
         }
@@ -131,7 +131,7 @@ impl<N: Net> Shared<N> {
         let lease_stands = self.lease_stands();
         let open = file.open();
         let state = open.inode.lock();
-        let as_opened = file.cached() && state.may_cache() && state.gate == Gate::Open;
+        let as_opened = file.cached() && state.may_cache() && state.grant.gate() == Gate::Open;
         lease_stands && as_opened && !self.trust(file.ino(), told).is_zero()
     }
 
@@ -187,8 +187,8 @@ impl<N: Net> Shared<N> {
         let inode = &open.inode;
         let fetches = {
             let mut state = inode.lock();
-            let all = Plan { ahead_to: state.size, behind: 0 };
-            let is_wanted = state.may_cache() && (1..=SMALL).contains(&state.size);
+            let all = Plan { ahead_to: state.size.visible(), behind: 0 };
+            let is_wanted = state.may_cache() && (1..=SMALL).contains(&state.size.visible());
             is_wanted.then(|| self.plan_ahead(inode, &mut state, (0, 0), (open.id, all)))
         };
         for mut fetch in fetches.into_iter().flatten().map(Box::pin) {

@@ -299,7 +299,7 @@ impl<N: Net> Shared<N> {
             (new.capability.chunk, new.capability.version) != (old.capability.chunk, old.capability.version)
         };
         let _turn = inode.map_turn(old.index).await;
-        if let Some(Mapped::Place(known)) = inode.lock().places.get(&old.index)
+        if let Some(Mapped::Place(known)) = inode.lock().locations.get(old.index)
             && known.capability.rights.write
             && differs(known)
         {

@@ -51,7 +51,7 @@ fn land(store: &mut [u8], batch: &Batch) {
 }
 
 fn run(steps: Vec<Step>) {
-    let mut dirty = Dirty::new(small());
+    let mut dirty = WriteBuffer::new(small());
     let (mut model, mut store) = (vec![0u8; FILE], vec![0u8; FILE]);
     let mut air: Vec<Batch> = Vec::new();
     let mut memory = 0;
@@ -121,7 +121,7 @@ proptest! {
 
 #[test]
 fn a_sequential_stream_goes_out_by_windows() {
-    let mut dirty = Dirty::new(ChunkSize::DEFAULT);
+    let mut dirty = WriteBuffer::new(ChunkSize::DEFAULT);
     let block = vec![1u8; 128 << 10];
     for i in 0..9u64 {
         assert!(i == 8 || dirty.take(false).is_none());
@@ -138,7 +138,7 @@ fn a_sequential_stream_goes_out_by_windows() {
 
 #[test]
 fn scattered_writes_share_a_request() {
-    let mut dirty = Dirty::new(ChunkSize::DEFAULT);
+    let mut dirty = WriteBuffer::new(ChunkSize::DEFAULT);
     for i in 0..300u64 {
         dirty.write(i * 3 * u64::from(BLOCK_SIZE), &[5; 4096]);
     }
@@ -149,7 +149,7 @@ fn scattered_writes_share_a_request() {
 
 #[test]
 fn scattered_writes_are_charged_for_what_they_take() {
-    let mut dirty = Dirty::new(ChunkSize::DEFAULT);
+    let mut dirty = WriteBuffer::new(ChunkSize::DEFAULT);
     let small: u64 = (0..100).map(|i| dirty.write(i * 4096, &[1; 16])).sum();
     assert_eq!(small, 100 * (16 + EXTENT_COST));
     assert_eq!(dirty.write(0, &[2; 16]), 0, "over what is there");
@@ -158,7 +158,7 @@ fn scattered_writes_are_charged_for_what_they_take() {
 
 #[test]
 fn a_byte_under_way_is_not_sent_twice() {
-    let mut dirty = Dirty::new(ChunkSize::DEFAULT);
+    let mut dirty = WriteBuffer::new(ChunkSize::DEFAULT);
     dirty.write(0, &[1; 100]);
     let first = dirty.take(true).unwrap();
     dirty.write(50, &[2; 100]);

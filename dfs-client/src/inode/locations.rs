@@ -1,0 +1,126 @@
+//! The cached locations of the file's chunks.
+//!
+//! Invariant: a location is stored under its own chunk index.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dfs_proto::ids::{ChunkId, SizeEpoch};
+use dfs_proto::meta::ChunkPlace;
+use dfs_proto::units::ChunkIndex;
+
+use crate::inode::acked::Acked;
+
+/// The content of one chunk slot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Mapped {
+    Place(Arc<ChunkPlace>),
+    Hole,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Locations {
+    places: BTreeMap<ChunkIndex, Mapped>,
+    /// Counts the locations that the master assigned. A map that was requested before one may still show a hole there.
+    assigned: u64,
+    acked: Acked,
+}
+
+impl Locations {
+    pub(crate) fn get(&self, index: ChunkIndex) -> Option<&Mapped> {
+        self.places.get(&index)
+    }
+
+    /// Returns a counter that changes whenever the master assigns a location.
+    pub(crate) fn assigned(&self) -> u64 {
+        self.assigned
+    }
+
+    /// Caches one slot of a chunk map.
+    pub(crate) fn cache(&mut self, index: ChunkIndex, mapped: Mapped) {
+        if let Mapped::Place(place) = &mapped {
+            assert_eq!(place.index, index, "a location was cached under another index");
+        }
+        self.places.insert(index, mapped);
+    }
+
+    pub(super) fn assign(&mut self, place: &Arc<ChunkPlace>) {
+        self.acked.named(place.index, place.chunk());
+        self.assigned += 1;
+        self.places.insert(place.index, Mapped::Place(Arc::clone(place)));
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.places.clear();
+    }
+
+    pub(crate) fn remove(&mut self, index: ChunkIndex) {
+        self.places.remove(&index);
+    }
+
+    /// Drops `place`, unless a newer location has replaced it.
+    pub(super) fn invalidate(&mut self, place: &ChunkPlace) {
+        if matches!(self.get(place.index), Some(Mapped::Place(known)) if known.capability == place.capability)
+        {
+            self.remove(place.index);
+        }
+    }
+
+    /// Drops the location at `index` if it names another chunk than `chunk`.
+    pub(crate) fn invalidate_unless(&mut self, index: ChunkIndex, chunk: ChunkId) {
+        if matches!(self.get(index), Some(Mapped::Place(place)) if place.chunk() != chunk) {
+            self.remove(index);
+        }
+    }
+
+    /// Drops the locations of chunks that have moved, except for chunks that are not yet written.
+    pub(crate) fn invalidate_moved(&mut self, chunks: &[ChunkId]) {
+        self.places.retain(|_, mapped| match mapped {
+            Mapped::Place(place) => place.new || !chunks.contains(&place.chunk()),
+            Mapped::Hole => true,
+        });
+    }
+
+    /// Drops all holes, and the locations from before a truncation: their chunks may have left the file.
+    pub(super) fn invalidate_before(&mut self, epoch: SizeEpoch) {
+        self.places.retain(|_, mapped| match mapped {
+            Mapped::Place(place) => place.capability.size_epoch >= epoch,
+            Mapped::Hole => false,
+        });
+    }
+
+    /// Removes and returns the chunks that were allocated for this client and never written.
+    pub(crate) fn take_unused(&mut self) -> Vec<(ChunkIndex, ChunkId)> {
+        let unused = |mapped: &Mapped| match mapped {
+            Mapped::Place(place) if place.new && place.capability.rights.write => Some(place.chunk()),
+            Mapped::Place(_) | Mapped::Hole => None,
+        };
+        let removed = self.places.extract_if(.., |_, mapped| unused(mapped).is_some());
+        removed.filter_map(|(index, mapped)| Some((index, unused(&mapped)?))).collect()
+    }
+
+    /// Records an acknowledged write: the replicas exist, so later writes need not name the members. Returns false if the
+    /// master may have abandoned the chunk, in which case the write must be repeated.
+    pub(super) fn acknowledge(&mut self, place: &ChunkPlace) -> bool {
+        let counts = self.acked.acknowledged(place.index, place.chunk());
+        if counts
+            && place.new
+            && let Some(Mapped::Place(known)) = self.places.get_mut(&place.index)
+            && known.chunk() == place.chunk()
+            && known.new
+        {
+            Arc::make_mut(known).new = false;
+        }
+        counts
+    }
+
+    /// See [`Acked::disown`].
+    pub(crate) fn disown(&mut self, index: ChunkIndex) -> ChunkId {
+        self.acked.disown(index)
+    }
+
+    /// See [`Acked::may_be_gone`].
+    pub(crate) fn may_be_gone(&self, place: &ChunkPlace) -> bool {
+        self.acked.may_be_gone(place.index, place.chunk())
+    }
+}

@@ -1,0 +1,163 @@
+//! The locks that this client's applications hold or wait for on the file.
+//!
+//! Invariants: the held locks are never more than the master has granted, and only a waiting request is marked as granted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::locks::{LockKind, Locked, Range, RecordLocks};
+use dfs_proto::meta::LockClaim;
+use tokio::time::Instant;
+
+/// A close that may be a handle's last.
+#[derive(Clone, Copy, Debug)]
+struct Announced {
+    expires: Instant,
+    /// The inode's number of opens at the time.
+    opens: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct LockState {
+    held: RecordLocks<u64>,
+    /// Which owners have locked through which handles.
+    by_handle: BTreeSet<(Handle, u64)>,
+    /// The numbers of the requests that wait in the master's queue.
+    waiting: BTreeSet<u64>,
+    /// The waiting requests that the master has granted.
+    granted: BTreeSet<u64>,
+    announced: BTreeMap<Handle, Announced>,
+    /// Owners whose locks ended with a release that the master has not acknowledged yet.
+    unlocks_due: BTreeSet<u64>,
+}
+
+impl LockState {
+    pub(crate) fn has_any(&self, owner: u64, range: Range) -> bool {
+        self.held.has_any(owner, range)
+    }
+
+    /// Splits `range` into the parts that `owner` has locked and the parts that it has not.
+    pub(crate) fn parts(&self, owner: u64, range: Range) -> Vec<(Range, Option<LockKind>)> {
+        self.held.parts(owner, range)
+    }
+
+    pub(crate) fn owners_through(&self, handle: Handle) -> impl Iterator<Item = u64> {
+        self.by_handle.range((handle, 0)..=(handle, u64::MAX)).map(|(_, owner)| *owner)
+    }
+
+    /// Returns whether an application holds a lock that it took through this handle.
+    pub(crate) fn holds_through(&self, handle: Handle) -> bool {
+        self.owners_through(handle).any(|owner| self.has_any(owner, Range::ALL))
+    }
+
+    /// Returns the held locks in the form that a session resume carries.
+    pub(crate) fn claims(&self, ino: Ino) -> impl Iterator<Item = LockClaim> {
+        self.held.iter().map(move |held| LockClaim {
+            ino,
+            owner: held.owner,
+            pid: held.pid,
+            range: held.range,
+            kind: held.kind,
+        })
+    }
+
+    /// Records a lock that the master has granted.
+    pub(crate) fn lock(&mut self, handle: Handle, Locked { owner, pid, range, kind }: Locked<u64>) {
+        self.held.lock(owner, pid, range, kind);
+        self.by_handle.insert((handle, owner));
+    }
+
+    /// Downgrades the owner's locks in `range` that are stricter than `kind`. Returns whether there were any.
+    pub(crate) fn weaken(&mut self, owner: u64, range: Range, kind: LockKind) -> bool {
+        self.held.weaken(owner, range, kind)
+    }
+
+    /// Releases the owner's locks in `range`. Returns whether there were any.
+    pub(crate) fn unlock(&mut self, owner: u64, range: Range) -> bool {
+        let had = self.held.unlock(owner, range);
+        if !self.has_any(owner, Range::ALL) {
+            // The kernel reuses owner numbers.
+            self.by_handle.retain(|(_, other)| *other != owner);
+        }
+        had
+    }
+
+    /// Makes the owner's locks independent of the handle's release.
+    pub(crate) fn detach(&mut self, handle: Handle, owner: u64) {
+        self.by_handle.remove(&(handle, owner));
+    }
+
+    /// Releases the locks of the owners that locked only through `handle`: they have exited or closed the file. Returns the
+    /// owners whose unlock the master must receive.
+    pub(crate) fn close_handle(&mut self, handle: Handle) -> Vec<u64> {
+        let mut owners: Vec<u64> = self.owners_through(handle).collect();
+        self.by_handle.retain(|(other, _)| *other != handle);
+        let elsewhere = |owner: &u64| self.by_handle.iter().any(|(_, other)| other == owner);
+        owners.retain(|owner| !elsewhere(owner) && self.held.unlock(*owner, Range::ALL));
+        self.announced.remove(&handle);
+        self.unlocks_due.extend(&owners);
+        owners
+    }
+
+    /// Returns the owners whose locks ended with a release that the master has not acknowledged yet.
+    pub(crate) fn unlocks_due(&self) -> &BTreeSet<u64> {
+        &self.unlocks_due
+    }
+
+    pub(crate) fn note_unlock_sent(&mut self, owner: u64) {
+        self.unlocks_due.remove(&owner);
+    }
+
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    pub(crate) fn begin_wait(&mut self, number: u64) {
+        assert!(self.waiting.insert(number), "two lock requests have the number {number}");
+    }
+
+    pub(crate) fn end_wait(&mut self, number: u64) {
+        assert!(self.waiting.remove(&number), "lock request {number} was not waiting");
+        self.granted.remove(&number);
+    }
+
+    /// Records the master's notice that a request was granted. Returns false if it no longer waits.
+    pub(crate) fn note_granted(&mut self, number: u64) -> bool {
+        let waits = self.waiting.contains(&number);
+        if waits {
+            self.granted.insert(number);
+        }
+        waits
+    }
+
+    /// Consumes the notice of [`LockState::note_granted`]. Returns whether there was one.
+    pub(crate) fn take_granted(&mut self, number: u64) -> bool {
+        self.granted.remove(&number)
+    }
+
+    /// Records a close of a handle with locks, whose release may follow until `expires`. `opens` is the inode's number of opens.
+    pub(crate) fn announce_close(&mut self, handle: Handle, expires: Instant, opens: u64) {
+        if self.holds_through(handle) {
+            self.announced.insert(handle, Announced { expires, opens });
+        }
+    }
+
+    /// Returns the latest expiry of the announced closes whose release would change the outcome of a request. `serial` is the
+    /// serial number of the open that makes the request.
+    pub(crate) fn awaited_close(
+        &self,
+        wanted: Locked<u64>,
+        serial: u64,
+        blocking: bool,
+        now: Instant,
+    ) -> Option<Instant> {
+        let matters = |handle: Handle, close: &Announced| {
+            let closes = |owner| self.by_handle.contains(&(handle, owner));
+            // The kernel can give a closed file's owner number to the next file, which must not inherit its locks.
+            let reuses_owner = serial > close.opens && closes(wanted.owner);
+            reuses_owner || (!blocking && self.held.blockers(wanted).any(|held| closes(held.owner)))
+        };
+        let current = self.announced.iter().filter(|(_, close)| now < close.expires);
+        current.filter(|(handle, close)| matters(**handle, close)).map(|(_, close)| close.expires).max()
+    }
+}

@@ -1,0 +1,111 @@
+//! The inode's open handles.
+//!
+//! Invariants: an idle inode has no handle, and at most one handle has a deferred close.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use dfs_proto::ids::Handle;
+use dfs_proto::meta::Access;
+
+use crate::inode::handle::{Descriptor, FileHandle};
+
+#[derive(Debug, Default)]
+pub(crate) struct Handles {
+    /// The handles that the master considers open.
+    open: BTreeMap<Handle, Access>,
+    /// The handle whose close is deferred. No application holds it.
+    kept: Option<Handle>,
+    /// The handles that an application holds. Empty once the session has ended.
+    descriptors: BTreeMap<Handle, Weak<Descriptor>>,
+    /// The inode's key in the idle list.
+    idle: Option<u64>,
+    /// Counts the opens of this inode.
+    opens: u64,
+}
+
+impl Handles {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.open.len()
+    }
+
+    pub(crate) fn contains(&self, handle: Handle) -> bool {
+        self.open.contains_key(&handle)
+    }
+
+    pub(crate) fn has_writer(&self) -> bool {
+        self.open.values().any(|access| access.write)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Handle, &Access)> {
+        self.open.iter()
+    }
+
+    /// Returns the number of opens so far.
+    pub(crate) fn opens(&self) -> u64 {
+        self.opens
+    }
+
+    /// Adds a handle. Returns the key that the caller must remove from the idle list, if the inode was idle.
+    #[must_use]
+    pub(crate) fn insert(&mut self, handle: Handle, access: Access) -> Option<u64> {
+        self.open.insert(handle, access);
+        self.idle.take()
+    }
+
+    pub(crate) fn remove(&mut self, handle: Handle) -> Option<Access> {
+        self.open.remove(&handle)
+    }
+
+    /// Records the inode's key in the idle list.
+    pub(crate) fn mark_idle(&mut self, key: u64) {
+        assert!(self.open.is_empty(), "an open inode was marked as idle");
+        self.idle = Some(key);
+    }
+
+    /// Returns whether the inode has not been opened since it became idle under `key`.
+    pub(crate) fn is_idle_as(&self, key: u64) -> bool {
+        self.idle == Some(key)
+    }
+
+    pub(crate) fn has_kept(&self) -> bool {
+        self.kept.is_some()
+    }
+
+    /// Defers the close of `handle`.
+    pub(crate) fn keep(&mut self, handle: Handle) {
+        assert!(self.kept.replace(handle).is_none(), "a second close was deferred");
+    }
+
+    pub(crate) fn take_kept(&mut self) -> Option<Handle> {
+        self.kept.take()
+    }
+
+    /// Counts an open by an application and returns its serial number.
+    pub(super) fn count_open(&mut self) -> u64 {
+        self.opens += 1;
+        self.opens
+    }
+
+    /// Records which descriptor owns `handle`.
+    pub(crate) fn bind(&mut self, handle: Handle, descriptor: &Arc<Descriptor>) {
+        self.descriptors.insert(handle, Arc::downgrade(descriptor));
+    }
+
+    pub(crate) fn is_bound(&self, handle: Handle) -> bool {
+        self.descriptors.contains_key(&handle)
+    }
+
+    pub(crate) fn unbind(&mut self, handle: Handle) {
+        self.descriptors.remove(&handle);
+    }
+
+    /// Unbinds all descriptors and returns those that still exist.
+    pub(crate) fn take_descriptors(&mut self) -> impl Iterator<Item = FileHandle> + use<> {
+        std::mem::take(&mut self.descriptors).into_values().filter_map(|weak| weak.upgrade().map(FileHandle))
+    }
+}

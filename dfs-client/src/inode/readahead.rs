@@ -1,0 +1,136 @@
+//! The file's read-ahead windows.
+//!
+//! Invariant: each window is charged to the memory budget once. The methods that remove windows return the bytes to free.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use dfs_proto::ids::Handle;
+use dfs_proto::units::ChunkSize;
+use tokio::sync::Notify;
+
+use crate::shared::{FarBytes, lock};
+use crate::split::window;
+
+/// One read-ahead window.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    start: u64,
+    len: u64,
+    /// The handle whose stream requested it. Other streams use it but do not evict it.
+    owner: Handle,
+    /// Set if it was prefetched from a later chunk.
+    far: Option<FarBytes>,
+    state: Mutex<Fetched>,
+    done: Notify,
+}
+
+#[derive(Clone, Debug)]
+enum Fetched {
+    Pending,
+    Ready(Bytes),
+    Failed,
+}
+
+impl Slot {
+    pub(crate) fn new(start: u64, len: u64, owner: Handle, far: Option<FarBytes>) -> Slot {
+        Slot { start, len, owner, far, state: Mutex::new(Fetched::Pending), done: Notify::new() }
+    }
+
+    pub(crate) fn is_pending(&self) -> bool {
+        matches!(*lock(&self.state), Fetched::Pending)
+    }
+
+    /// Returns the bytes that the window counts against the memory budget.
+    pub(crate) fn charged(&self) -> u64 {
+        self.len
+    }
+
+    /// Returns at most `len` bytes from `offset`, if the window has arrived.
+    pub(crate) fn ready(&self, offset: u64, len: u64) -> Option<Bytes> {
+        match &*lock(&self.state) {
+            Fetched::Ready(bytes) => Some(self.cut(bytes, offset, len)),
+            Fetched::Pending | Fetched::Failed => None,
+        }
+    }
+
+    /// Waits for the window and returns at most `len` bytes from `offset`, or `None` if the fetch failed.
+    pub(crate) async fn wait(&self, offset: u64, len: u64) -> Option<Bytes> {
+        loop {
+            let mut done = std::pin::pin!(self.done.notified());
+            done.as_mut().enable();
+            match &*lock(&self.state) {
+                Fetched::Ready(bytes) => return Some(self.cut(bytes, offset, len)),
+                Fetched::Failed => return None,
+                Fetched::Pending => {}
+            }
+            done.await;
+        }
+    }
+
+    fn cut(&self, bytes: &Bytes, offset: u64, len: u64) -> Bytes {
+        let from = usize::try_from(offset - self.start).unwrap_or(usize::MAX).min(bytes.len());
+        let to = usize::try_from(len).unwrap_or(usize::MAX).saturating_add(from).min(bytes.len());
+        bytes.slice(from..to)
+    }
+
+    pub(crate) fn owner(&self) -> Handle {
+        self.owner
+    }
+
+    /// Returns whether the window was prefetched from a later chunk.
+    pub(crate) fn is_far(&self) -> bool {
+        self.far.is_some()
+    }
+
+    /// Returns the window's file offset and length.
+    pub(crate) fn range(&self) -> (u64, u64) {
+        (self.start, self.len)
+    }
+
+    /// Ends the fetch and wakes its readers. `None` means that it failed.
+    pub(crate) fn complete(&self, bytes: Option<Bytes>) {
+        *lock(&self.state) = bytes.map_or(Fetched::Failed, Fetched::Ready);
+        self.done.notify_waiters();
+    }
+}
+
+/// The windows by number.
+#[derive(Debug, Default)]
+pub(crate) struct ReadAhead(BTreeMap<u64, Arc<Slot>>);
+
+impl ReadAhead {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn contains(&self, at: u64) -> bool {
+        self.0.contains_key(&at)
+    }
+
+    pub(crate) fn is_pending(&self, at: u64) -> bool {
+        self.0.get(&at).is_some_and(|slot| slot.is_pending())
+    }
+
+    /// Returns the window that contains the whole range, even if it is still being fetched.
+    pub(crate) fn covering(&self, chunk: ChunkSize, offset: u64, len: u64) -> Option<&Arc<Slot>> {
+        let slot = self.0.get(&(offset / window(chunk)))?;
+        (offset >= slot.start && offset + len <= slot.start + slot.len).then_some(slot)
+    }
+
+    /// Adds window number `at`, which must be absent.
+    pub(crate) fn insert(&mut self, at: u64, slot: Arc<Slot>) {
+        assert!(self.0.insert(at, slot).is_none(), "read-ahead window {at} was added twice");
+    }
+
+    /// Evicts the windows that `is_unwanted` selects. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn evict(&mut self, is_unwanted: impl Fn(u64, &Slot) -> bool) -> u64 {
+        self.0.extract_if(.., |at, slot| is_unwanted(*at, slot)).map(|(_, slot)| slot.charged()).sum()
+    }
+
+    pub(super) fn clear(&mut self) -> u64 {
+        std::mem::take(&mut self.0).values().map(|slot| slot.charged()).sum()
+    }
+}

@@ -1,0 +1,123 @@
+//! The file's size: as applications see it, as the replicas have acknowledged it, and as the master has committed it.
+//!
+//! The master raises the size epoch with each truncation. Invariant: an acknowledged end counts only in the epoch in which it
+//! was written. Sizes and epochs come from the network, so no relation between them is asserted.
+
+use std::cmp::Ordering;
+
+use dfs_proto::ids::SizeEpoch;
+use dfs_proto::meta::{Attr, ReadMap};
+
+#[derive(Debug, Default)]
+pub(crate) struct SizeState {
+    /// The size including buffered writes.
+    visible: u64,
+    epoch: SizeEpoch,
+    /// The end of the acknowledged writes.
+    acked_end: u64,
+    /// The size that the master knows.
+    committed: u64,
+    /// The master lost its log tail, so its next size epoch may be lower.
+    rewound: bool,
+    /// Counts lost log tails. Each invalidates all earlier chunk locations.
+    tails_lost: u64,
+    /// Counts truncations by this client.
+    cuts: u64,
+}
+
+impl SizeState {
+    /// Returns the size including buffered writes.
+    pub(crate) fn visible(&self) -> u64 {
+        self.visible
+    }
+
+    pub(crate) fn epoch(&self) -> SizeEpoch {
+        self.epoch
+    }
+
+    pub(crate) fn committed(&self) -> u64 {
+        self.committed
+    }
+
+    pub(crate) fn is_rewound(&self) -> bool {
+        self.rewound
+    }
+
+    pub(crate) fn tails_lost(&self) -> u64 {
+        self.tails_lost
+    }
+
+    /// Returns the number of truncations by this client.
+    pub(crate) fn cuts(&self) -> u64 {
+        self.cuts
+    }
+
+    /// Returns the end of the acknowledged writes if it is beyond the committed size.
+    pub(crate) fn uncommitted_end(&self) -> Option<u64> {
+        (self.acked_end > self.committed).then_some(self.acked_end)
+    }
+
+    /// Returns whether the next commit extends the file.
+    pub(crate) fn needs_commit(&self) -> bool {
+        self.uncommitted_end().is_some()
+    }
+
+    pub(super) fn extend_to(&mut self, end: u64) {
+        self.visible = self.visible.max(end);
+    }
+
+    /// Extends the visible size over data that reached the replicas without passing through the write buffer.
+    pub(crate) fn extend_to_acked(&mut self) {
+        self.extend_to(self.acked_end);
+    }
+
+    /// Records that the replicas have acknowledged a write up to `end` in `epoch`.
+    pub(super) fn note_acked(&mut self, epoch: SizeEpoch, end: u64) {
+        match epoch.cmp(&self.epoch) {
+            // A truncation has removed it since.
+            Ordering::Less => {}
+            Ordering::Equal => self.acked_end = self.acked_end.max(end),
+            // The committed size predates a truncation.
+            Ordering::Greater => (self.epoch, self.acked_end, self.committed) = (epoch, end, 0),
+        }
+    }
+
+    pub(super) fn forget_acked(&mut self) {
+        self.acked_end = 0;
+    }
+
+    /// Adopts the master's size. Under a write grant, `buffered_end` is the end of the write buffer.
+    pub(super) fn take_attr(&mut self, attr: &Attr, buffered_end: Option<u64>) {
+        if attr.size_epoch > self.epoch {
+            // An end from before the truncation would extend the file again, without data.
+            self.acked_end = 0;
+        }
+        (self.epoch, self.committed, self.rewound) = (attr.size_epoch, attr.size, false);
+        self.visible = attr.size.max(buffered_end.map_or(0, |end| end.max(self.acked_end)));
+    }
+
+    /// Adopts the epoch and committed size of a chunk map that shows another client's truncation.
+    pub(super) fn take_map(&mut self, map: &ReadMap) {
+        (self.epoch, self.acked_end, self.committed) = (map.size_epoch, 0, map.size);
+    }
+
+    /// Records that the master has set the size at this client's request.
+    pub(super) fn cut_at(&mut self, size: u64) {
+        self.acked_end = self.acked_end.min(size);
+        self.committed = size;
+    }
+
+    pub(super) fn count_cut(&mut self) {
+        self.cuts += 1;
+    }
+
+    /// Accepts a lower epoch in the next attributes.
+    pub(super) fn rewind(&mut self) {
+        self.rewound = true;
+    }
+
+    pub(super) fn lose_tail(&mut self) {
+        self.rewind();
+        self.tails_lost += 1;
+    }
+}

@@ -1,0 +1,366 @@
+//! [`State`]: the parts of an inode's state, and the transitions that change several parts together.
+//!
+//! Each part has private fields. A part's method that would leave another part inconsistent is visible only in this folder.
+//! Methods that drop buffered or prefetched data return the number of bytes to free from the memory budget.
+
+use std::sync::Arc;
+
+use dfs_proto::ids::{GrantId, Ino, LogIndex, SizeEpoch};
+use dfs_proto::meta::{Attr, ChunkPlace, Commit, GrantKind, ReadMap, SetTime};
+use dfs_proto::planted;
+use dfs_proto::units::{ChunkIndex, ChunkSize, Micros};
+
+use crate::error::Error;
+use crate::inode::attrs::{AttrState, Pending};
+use crate::inode::crowd::Crowd;
+use crate::inode::errseq::ErrSeq;
+use crate::inode::grant::{Gate, GrantState};
+use crate::inode::locations::Locations;
+use crate::inode::locks::LockState;
+use crate::inode::opens::Handles;
+use crate::inode::readahead::ReadAhead;
+use crate::inode::size::SizeState;
+use crate::inode::sync::{SyncState, SyncedChunk};
+use crate::inode::write_buffer::{Batch, FlightId, WriteBuffer};
+use crate::inode::write_ops::WriteOps;
+use crate::inode::writeback::WriteBack;
+use crate::lease::ToldAttr;
+use crate::rpc::Answer;
+
+/// Write requests in flight per file. At the largest request size, 8 MiB cover 1 GB/s at a latency of 8 ms.
+pub(crate) const FLIGHTS_MAX: usize = 8;
+
+/// The mutable state of an inode. One mutex protects all parts.
+#[derive(Debug)]
+pub(crate) struct State {
+    pub(crate) grant: GrantState,
+    pub(crate) handles: Handles,
+    pub(crate) attrs: AttrState,
+    pub(crate) size: SizeState,
+    pub(crate) locations: Locations,
+    pub(crate) ops: WriteOps,
+    pub(crate) buffer: WriteBuffer,
+    pub(crate) writeback: WriteBack,
+    pub(crate) sync: SyncState,
+    pub(crate) errors: ErrSeq,
+    pub(crate) ahead: ReadAhead,
+    pub(crate) crowd: Crowd,
+    pub(crate) locks: LockState,
+}
+
+/// The writes and the deferred change that a commit in flight covers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CommitScope {
+    writes: u64,
+    pending: Option<Pending>,
+}
+
+impl State {
+    pub(super) fn new(chunk: ChunkSize) -> State {
+        State {
+            grant: GrantState::new(),
+            handles: Handles::default(),
+            attrs: AttrState::default(),
+            size: SizeState::default(),
+            locations: Locations::default(),
+            ops: WriteOps::default(),
+            buffer: WriteBuffer::new(chunk),
+            writeback: WriteBack::default(),
+            sync: SyncState::default(),
+            errors: ErrSeq::default(),
+            ahead: ReadAhead::default(),
+            crowd: Crowd::default(),
+            locks: LockState::default(),
+        }
+    }
+
+    /// Returns whether the inode was evicted or its session has ended.
+    pub(crate) fn is_dead(&self) -> bool {
+        self.grant.is_dead()
+    }
+
+    /// Returns whether the grant allows reads from cached state.
+    pub(crate) fn may_cache(&self) -> bool {
+        !self.is_dead() && self.grant.kind() >= GrantKind::Read
+    }
+
+    /// Returns whether the grant allows buffered writes.
+    pub(crate) fn may_buffer(&self) -> bool {
+        !self.is_dead() && self.grant.kind() == GrantKind::Write
+    }
+
+    /// Returns whether other clients may have unsynced writes.
+    pub(crate) fn is_shared(&self) -> bool {
+        !self.may_buffer() || !self.sync.is_alone_under(self.grant.id())
+    }
+
+    /// Returns whether nothing is left to write or commit.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.buffer.is_clean() && !self.must_commit()
+    }
+
+    /// Returns whether this client's writes may change the attributes.
+    pub(crate) fn is_written(&self) -> bool {
+        self.handles.has_writer() || !self.is_settled()
+    }
+
+    pub(crate) fn must_commit(&self) -> bool {
+        self.attrs.need_commit() || self.size.needs_commit()
+    }
+
+    /// Returns `attr` with this client's deferred changes and buffered writes applied.
+    pub(crate) fn show(&self, mut attr: Attr) -> Attr {
+        self.attrs.overlay(&mut attr);
+        if self.may_buffer() {
+            attr.size = self.size.visible();
+            // Applications treat a file with fewer blocks than bytes as sparse.
+            attr.blocks = attr.blocks.saturating_add(self.buffer.bytes().div_ceil(512));
+        }
+        attr
+    }
+
+    /// Adopts the attributes in a reply. See [`State::take_attr`].
+    pub(crate) fn take_answer(&mut self, answer: &Answer<Attr>) {
+        self.take_attr(&ToldAttr { attr: answer.body, told: answer.told }, answer.index);
+    }
+
+    /// Adopts the master's attributes, unless newer ones are known. This client's writes may extend the size.
+    pub(crate) fn take_attr(&mut self, attr: &ToldAttr, as_of: LogIndex) {
+        // A truncation can first appear in a chunk map, which carries no attributes.
+        let overtaken = self.attrs.is_newer_than(as_of) || attr.size_epoch < self.size.epoch();
+        if overtaken && !self.size.is_rewound() {
+            return;
+        }
+        self.attrs.store(*attr, as_of);
+        if attr.size_epoch > self.size.epoch() {
+            self.locations.invalidate_before(attr.size_epoch);
+            self.ops.forget_idle();
+        }
+        let buffered_end = self.may_buffer().then(|| self.buffer.end().unwrap_or(0));
+        self.size.take_attr(attr, buffered_end);
+    }
+
+    /// Adopts the master's size epoch. `known` is the local epoch from before the request.
+    ///
+    /// - A higher epoch: the file was truncated, by another client after the grant ended or by an open of this client. That
+    ///   cancels the uncommitted changes from before it. Writes in the new epoch must still be committed.
+    /// - A lower epoch: the master lost the truncation with its log tail, and its view of the file is valid.
+    pub(crate) fn take_epoch(&mut self, answer: &Answer<Attr>, known: SizeEpoch) {
+        if answer.body.size_epoch > self.size.epoch() {
+            self.locations.clear();
+            self.attrs.clear_touched();
+        } else if answer.body.size_epoch < known {
+            self.locations.clear();
+            // A late reply from before the loss may have been mistaken for the first one after it.
+            self.size.rewind();
+        }
+        self.take_answer(answer);
+    }
+
+    /// Detects another client's truncation in a chunk map, so that no later write uses a location from before it.
+    pub(crate) fn see_cut(&mut self, map: &ReadMap) {
+        if map.size_epoch > self.size.epoch() && !self.may_cache() {
+            self.locations.clear();
+            self.size.take_map(map);
+        }
+    }
+
+    /// Caches a location that the master assigned. Returns false if it predates a truncation: its chunk may have left the
+    /// file, and a server that has not learned this still accepts writes to it.
+    pub(crate) fn take_place(&mut self, place: &Arc<ChunkPlace>) -> bool {
+        let holds = place.capability.size_epoch >= self.size.epoch()
+            || self.size.is_rewound()
+            || planted!(PlaceFromBeforeCut);
+        if holds {
+            self.locations.assign(place);
+        }
+        holds
+    }
+
+    /// Applies a truncation or extension that the master has carried out for this client.
+    pub(crate) fn cut_at(&mut self, size: u64, chunk: ChunkSize) {
+        self.size.cut_at(size);
+        let chunks = chunk.chunks_for(size);
+        self.replace_chunks(|index| index.0 >= chunks);
+    }
+
+    /// Records that the selected chunk slots now hold other chunks, or none.
+    pub(crate) fn replace_chunks(&mut self, replaced: impl Fn(ChunkIndex) -> bool) {
+        self.locations.clear();
+        self.sync.forget_slots(replaced);
+        self.size.count_cut();
+        self.writeback.count_write();
+        self.attrs.note_change();
+    }
+
+    /// Drops all read-ahead windows. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn drop_ahead(&mut self) -> u64 {
+        self.crowd.stop();
+        self.ahead.clear()
+    }
+
+    /// Copies `data` into the write buffer. Returns the bytes to charge to the memory budget.
+    #[must_use]
+    pub(crate) fn buffer_write(&mut self, at: u64, data: &[u8]) -> u64 {
+        assert!(
+            self.may_buffer() && self.grant.gate() == Gate::Open,
+            "a write was buffered without the right to: {:?}",
+            self.grant
+        );
+        let len = data.len() as u64;
+        self.size.extend_to(at + len);
+        self.writeback.note_buffered(len);
+        self.buffer.write(at, data)
+    }
+
+    /// Drops the buffered data in `offset..end` without changing the size. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn punch_buffer(&mut self, offset: u64, end: u64) -> u64 {
+        let reach = self.buffer.end();
+        let freed = self.buffer.punch(offset, end);
+        if reach > self.buffer.end() {
+            // The buffer no longer implies the file's size.
+            self.size.note_acked(self.size.epoch(), reach.unwrap_or(0));
+        }
+        freed
+    }
+
+    /// Records a write that needs a commit. Returns the bytes of read-ahead freed.
+    #[must_use]
+    pub(crate) fn note_write(&mut self) -> u64 {
+        self.attrs.note_write();
+        self.writeback.count_write();
+        if self.ahead.is_empty() { 0 } else { self.drop_ahead() }
+    }
+
+    pub(crate) fn begin_flush(&mut self) {
+        self.writeback.begin_flush(self.buffer.bytes_held());
+    }
+
+    /// Takes the next batch to send, if another request may be in flight. Without `all`, only data that is due is taken.
+    pub(crate) fn next_batch(&mut self, all: bool) -> Option<Batch> {
+        let may = self.grant.gate() != Gate::Cutting && self.buffer.flights() < FLIGHTS_MAX;
+        if may { self.buffer.take(all) } else { None }
+    }
+
+    /// Removes a batch of `bytes` bytes that has succeeded or failed. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn complete_batch(&mut self, flight: FlightId, bytes: u64) -> u64 {
+        self.writeback.note_completed(bytes);
+        self.buffer.landed(flight)
+    }
+
+    /// Records that all members of `place` have acknowledged a write that ends at file offset `end`.
+    pub(crate) fn note_ack(&mut self, place: &ChunkPlace, end: u64) {
+        self.size.note_acked(place.capability.size_epoch, end);
+        self.sync.note_write(place);
+    }
+
+    /// Builds the commit of the size, the mtime and the deferred change.
+    pub(crate) fn begin_commit(
+        &self,
+        ino: Ino,
+        durable: bool,
+        synced: &[SyncedChunk],
+    ) -> (Commit, CommitScope) {
+        let pending = self.attrs.pending();
+        let commit = Commit {
+            size_at_least: self.size.uncommitted_end(),
+            mtime: self.attrs.is_touched().then_some(SetTime::Now),
+            synced: synced.iter().map(|(_, (chunk, _))| *chunk).collect(),
+            durable,
+            set: pending.map(Pending::to_commit),
+            ..Commit::nothing(ino, self.size.epoch())
+        };
+        (commit, CommitScope { writes: self.writeback.writes(), pending })
+    }
+
+    /// Applies the reply to a commit. Changes that were made while it was in flight stay uncommitted.
+    pub(crate) fn end_commit(&mut self, scope: CommitScope, synced: Vec<SyncedChunk>, answer: &Answer<Attr>) {
+        self.sync.note_change(answer.index);
+        self.attrs.note_change();
+        if self.writeback.writes() == scope.writes {
+            self.attrs.clear_touched();
+        }
+        self.attrs.resolve_pending(scope.pending);
+        self.attrs.set_newly_created(false);
+        self.sync.note_recorded(synced);
+        self.take_answer(answer);
+    }
+
+    /// Handles a refused commit. Its deferred change is dropped and reported, so that later writes do not fail with it.
+    pub(crate) fn fail_commit(&mut self, scope: CommitScope, error: Error) {
+        if error != Error::TimedOut && self.attrs.resolve_pending(scope.pending) {
+            self.errors.set(error);
+        }
+    }
+
+    /// Ends a drain: drops the grant, unless it is newer than the `recalled` one, and all cached state. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn end_drain(&mut self, recalled: Option<GrantId>) -> u64 {
+        self.grant.end_drain(recalled);
+        self.locations.clear();
+        self.attrs.invalidate();
+        self.drop_ahead()
+    }
+
+    /// Drops the locations and attributes from an earlier master. Its capabilities expire on another clock.
+    pub(crate) fn change_master(&mut self) {
+        self.locations.clear();
+        self.attrs.drop_cached();
+    }
+
+    /// Handles the loss of the master's log after `durable`. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn lose_tail(&mut self, durable: LogIndex) -> u64 {
+        self.sync.forget_recorded();
+        self.size.lose_tail();
+        if self.sync.last_change() > durable {
+            self.errors.set(Error::Io);
+        }
+        self.drop_ahead()
+    }
+
+    /// Discards buffered and uncommitted changes, which every handle then reports. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn lose_dirty(&mut self) -> u64 {
+        if !self.is_settled() {
+            self.errors.set(Error::Io);
+        }
+        self.size.forget_acked();
+        self.attrs.discard_uncommitted();
+        self.buffer.drop_dirty()
+    }
+
+    /// Discards the changes to a file that was deleted. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn lose_file(&mut self) -> u64 {
+        self.sync.forget_unsynced();
+        // The loss of a deleted file's mtime is not an error.
+        self.attrs.clear_touched();
+        let before = self.errors;
+        let freed = self.lose_dirty();
+        if self.handles.is_empty() {
+            // The file cannot be opened again to report the error.
+            self.errors = before;
+        }
+        freed
+    }
+
+    /// Cancels the mtime update if all writes are flushed, as after fdatasync. Its loss is then not an error.
+    pub(crate) fn drop_flushed_mtime(&mut self) {
+        if self.writeback.has_flushed(self.writeback.writes()) {
+            self.attrs.clear_touched();
+        }
+    }
+
+    /// Kills the inode because its session has ended. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn end_session(&mut self, capabilities_expire: Micros) -> u64 {
+        let freed = self.lose_dirty() + self.drop_ahead();
+        self.grant.end_session(capabilities_expire);
+        self.locations.clear();
+        freed
+    }
+}

@@ -1,0 +1,148 @@
+//! The file's chunks and metadata changes that may not be on disk yet.
+//!
+//! Invariant: a chunk stays unsynced until a sync that began after its last acknowledged write has ended, or it leaves the file.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::{ChunkId, ChunkVersion, GrantId, LogIndex};
+use dfs_proto::meta::ChunkPlace;
+use dfs_proto::units::ChunkIndex;
+
+/// A chunk with acknowledged writes that may not be on disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Unsynced {
+    pub(crate) chunk: ChunkId,
+    pub(crate) index: ChunkIndex,
+    /// The lowest chunk version under which one of them was acknowledged.
+    pub(crate) since: ChunkVersion,
+    /// The inode's count of acknowledged writes at the last of them.
+    pub(crate) last: u64,
+}
+
+/// A chunk that is on the disks of all its members, as of a version.
+pub(crate) type SyncedChunk = (ChunkIndex, (ChunkId, ChunkVersion));
+
+#[derive(Debug, Default)]
+pub(crate) struct SyncState {
+    unsynced: BTreeMap<ChunkId, Unsynced>,
+    /// Counts acknowledged writes, so that a sync can detect those that came after it began.
+    acks: u64,
+    /// The chunks that the master has recorded as synced.
+    synced: BTreeMap<ChunkIndex, (ChunkId, ChunkVersion)>,
+    /// The write grant under which other clients' writes were synced. While it is held, there are no more of them.
+    alone: Option<GrantId>,
+    /// The log index of the last acknowledged change to this inode.
+    last_change: LogIndex,
+}
+
+impl SyncState {
+    pub(crate) fn last_change(&self) -> LogIndex {
+        self.last_change
+    }
+
+    /// Records that the log record at `index` changed the inode.
+    pub(crate) fn note_change(&mut self, index: LogIndex) {
+        self.last_change = self.last_change.max(index);
+    }
+
+    pub(crate) fn unsynced(&self) -> Vec<Unsynced> {
+        self.unsynced.values().copied().collect()
+    }
+
+    /// Returns whether the master has recorded an earlier sync of this chunk version.
+    pub(crate) fn is_recorded(&self, chunk: &Unsynced) -> bool {
+        self.synced.get(&chunk.index) == Some(&(chunk.chunk, chunk.since))
+    }
+
+    pub(super) fn is_alone_under(&self, grant: GrantId) -> bool {
+        self.alone == Some(grant)
+    }
+
+    /// Records that other clients have no unsynced writes while `grant` is held.
+    pub(crate) fn note_alone(&mut self, grant: GrantId) {
+        self.alone = Some(grant);
+    }
+
+    /// Records an acknowledged write at `place`.
+    pub(crate) fn note_write(&mut self, place: &ChunkPlace) {
+        self.owe_sync(place.chunk(), place.index, place.capability.version);
+    }
+
+    fn owe_sync(&mut self, chunk: ChunkId, index: ChunkIndex, version: ChunkVersion) {
+        self.acks += 1;
+        let entry = self.unsynced.entry(chunk).or_insert(Unsynced { chunk, index, since: version, last: 0 });
+        assert!(entry.last < self.acks, "a sync in flight could miss a write to chunk {chunk}");
+        (entry.since, entry.last) = (entry.since.min(version), self.acks);
+    }
+
+    /// Takes over the unsynced chunks of an evicted inode.
+    pub(crate) fn adopt(&mut self, chunks: &[Unsynced]) {
+        for old in chunks {
+            self.acks = self.acks.max(old.last);
+            let entry = self.unsynced.entry(old.chunk).or_insert(*old);
+            entry.since = entry.since.min(old.since);
+        }
+    }
+
+    pub(crate) fn take_unsynced(&mut self) -> impl ExactSizeIterator<Item = Unsynced> + use<> {
+        std::mem::take(&mut self.unsynced).into_values()
+    }
+
+    /// Records the end of a sync under `version`: the writes in `asked` are on disk, or known to be lost. Writes that were
+    /// acknowledged meanwhile stay unsynced.
+    pub(crate) fn sync_ended(&mut self, asked: &Unsynced, version: ChunkVersion) {
+        let Some(entry) = self.unsynced.get_mut(&asked.chunk) else { return };
+        if entry.last == asked.last {
+            self.unsynced.remove(&asked.chunk);
+        } else if asked.since <= entry.since {
+            entry.since = entry.since.max(version);
+        }
+        // Otherwise the sync was for another client's writes, and did not check whether ours were lost.
+    }
+
+    /// Drops a chunk that has left the file.
+    pub(crate) fn forget_chunk(&mut self, chunk: ChunkId) {
+        self.unsynced.remove(&chunk);
+    }
+
+    pub(super) fn forget_slots(&mut self, replaced: impl Fn(ChunkIndex) -> bool) {
+        self.unsynced.retain(|_, entry| !replaced(entry.index));
+        self.synced.retain(|index, _| !replaced(*index));
+    }
+
+    pub(super) fn forget_unsynced(&mut self) {
+        self.unsynced.clear();
+    }
+
+    pub(super) fn note_recorded(&mut self, chunks: Vec<SyncedChunk>) {
+        self.synced.extend(chunks);
+    }
+
+    pub(super) fn forget_recorded(&mut self) {
+        self.synced.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sync_for_another_mounts_sake_leaves_what_is_owed_as_it_was() {
+        let (chunk, index) = (ChunkId(1), ChunkIndex(0));
+        let mut state = SyncState::default();
+        let of_others = Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
+        // Our write is acknowledged while that sync is under way, and lost before the chunk's second version.
+        state.owe_sync(chunk, index, ChunkVersion(1));
+        state.sync_ended(&of_others, ChunkVersion(2));
+        let owed = state.unsynced[&chunk];
+        assert_eq!(owed.since, ChunkVersion(1));
+        // One of our own says what it found, and the next begins there.
+        state.owe_sync(chunk, index, ChunkVersion(2));
+        state.sync_ended(&owed, ChunkVersion(2));
+        assert_eq!(state.unsynced[&chunk].since, ChunkVersion(2));
+        let owed = state.unsynced[&chunk];
+        state.sync_ended(&owed, ChunkVersion(2));
+        assert!(state.unsynced.is_empty());
+    }
+}

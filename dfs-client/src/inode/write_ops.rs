@@ -1,0 +1,85 @@
+//! The file's chunk operations: their ids, and the writes that were abandoned and may still take effect.
+//!
+//! Invariant: an operation id is never used twice on one chunk, even after the chunk's counter was dropped.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::{ChunkId, OpId};
+
+use crate::inode::op_ids::OpIds;
+
+#[derive(Debug, Default)]
+pub(crate) struct WriteOps {
+    by_chunk: BTreeMap<ChunkId, OpIds>,
+    /// The ids of dropped counters are at or below this.
+    floor: u64,
+    /// Counts abandoned writes.
+    abandoned: u64,
+    /// How many of them were reported to the master.
+    reported: u64,
+}
+
+impl WriteOps {
+    /// Returns a new id above the session's floor, or `None` while the chunk's window is full.
+    pub(super) fn take(&mut self, chunk: ChunkId, session_floor: u64) -> Option<OpId> {
+        // The caller read the session's floor before it waited.
+        let floor = session_floor.max(self.floor);
+        self.by_chunk.entry(chunk).or_insert_with(|| OpIds::above(floor)).take()
+    }
+
+    /// Retires an id. An operation whose outcome is not `known` counts as abandoned.
+    pub(super) fn finish(&mut self, chunk: ChunkId, op: OpId, known: bool) {
+        if let Some(ops) = self.by_chunk.get_mut(&chunk) {
+            ops.answered(op);
+        }
+        self.abandoned += u64::from(!known);
+    }
+
+    /// See [`OpIds::done`].
+    pub(crate) fn done(&self, chunk: ChunkId) -> Option<OpId> {
+        self.by_chunk.get(&chunk).map(OpIds::done)
+    }
+
+    /// Returns whether no operation on `chunk` is in flight.
+    pub(crate) fn is_idle(&self, chunk: ChunkId) -> bool {
+        self.by_chunk.get(&chunk).is_none_or(OpIds::are_answered)
+    }
+
+    pub(crate) fn has_abandoned(&self) -> bool {
+        self.abandoned > 0
+    }
+
+    /// Returns whether any write is in flight or was abandoned.
+    pub(crate) fn any_in_doubt(&self) -> bool {
+        self.has_abandoned() || !self.by_chunk.values().all(OpIds::are_answered)
+    }
+
+    pub(crate) fn note_abandoned(&mut self) {
+        self.abandoned += 1;
+    }
+
+    /// Returns the number of abandoned writes, if some have not been reported to the master.
+    pub(crate) fn unreported(&self) -> Option<u64> {
+        (self.abandoned > self.reported).then_some(self.abandoned)
+    }
+
+    pub(crate) fn note_reported(&mut self, count: u64) {
+        self.reported = self.reported.max(count);
+    }
+
+    /// Drops all counters. Returns an upper bound of the ids that were used.
+    pub(crate) fn forget_all(&mut self) -> u64 {
+        std::mem::take(&mut self.by_chunk).values().map(OpIds::used).fold(self.floor, u64::max)
+    }
+
+    /// Drops the counters of idle chunks. A file that is truncated and rewritten for months would otherwise accumulate them.
+    pub(crate) fn forget_idle(&mut self) {
+        let idle = self.by_chunk.extract_if(.., |_, ops| ops.are_answered());
+        self.floor = idle.map(|(_, ops)| ops.used()).fold(self.floor, u64::max);
+    }
+
+    #[cfg(test)]
+    pub(super) fn chunks(&self) -> Vec<&ChunkId> {
+        self.by_chunk.keys().collect()
+    }
+}

@@ -1,0 +1,104 @@
+//! The progress of the file's writeback and flushes.
+//!
+//! Invariant: the number of flushed writes never exceeds the number of writes.
+
+use dfs_proto::units::Micros;
+
+/// Bytes that may be buffered behind a flush before writers wait for it.
+const BEHIND_FLUSH_MAX: u64 = 32 << 20;
+
+#[derive(Debug, Default)]
+pub(crate) struct WriteBack {
+    /// When the inode joined the dirty list, or its last background flush began.
+    dirty_since: Option<Micros>,
+    /// Flushes in progress. During one, all dirty data is sent at once.
+    flushes: usize,
+    /// Bytes buffered since the first of them began.
+    since_flush: u64,
+    /// Bytes that the buffer held then, less the bytes completed since.
+    flush_remaining: u64,
+    /// Counts writes. Data or attributes that were requested before a write are stale.
+    writes: u64,
+    /// Writes up to this count are on the replicas and committed.
+    flushed_writes: u64,
+}
+
+impl WriteBack {
+    /// Returns the number of writes so far.
+    pub(crate) fn writes(&self) -> u64 {
+        self.writes
+    }
+
+    /// Returns whether the first `writes` writes are on the replicas and committed.
+    pub(super) fn has_flushed(&self, writes: u64) -> bool {
+        writes <= self.flushed_writes
+    }
+
+    pub(crate) fn is_flushing(&self) -> bool {
+        self.flushes > 0
+    }
+
+    /// Returns whether new writes must wait for a flush. A flush ends when the buffer is clean, which a steady writer would
+    /// prevent. Writers therefore wait once the flush has written as many bytes as it found.
+    pub(crate) fn blocks_writers(&self) -> bool {
+        self.is_flushing() && (self.flush_remaining == 0 || self.since_flush > BEHIND_FLUSH_MAX)
+    }
+
+    pub(crate) fn count_write(&mut self) {
+        self.writes += 1;
+    }
+
+    pub(super) fn note_buffered(&mut self, bytes: u64) {
+        self.since_flush += bytes;
+    }
+
+    pub(super) fn note_completed(&mut self, bytes: u64) {
+        self.flush_remaining = self.flush_remaining.saturating_sub(bytes);
+    }
+
+    pub(super) fn begin_flush(&mut self, bytes_held: u64) {
+        if self.flushes == 0 {
+            (self.since_flush, self.flush_remaining) = (0, bytes_held);
+        }
+        self.flushes += 1;
+    }
+
+    pub(crate) fn end_flush(&mut self) {
+        assert!(self.flushes > 0, "a flush ended that had not begun");
+        self.flushes -= 1;
+    }
+
+    /// Records that the first `writes` writes are on the replicas and committed.
+    pub(crate) fn note_flushed(&mut self, writes: u64) {
+        assert!(writes <= self.writes, "{writes} of {} writes were flushed", self.writes);
+        self.flushed_writes = self.flushed_writes.max(writes);
+    }
+
+    pub(crate) fn note_all_flushed(&mut self) {
+        self.flushed_writes = self.writes;
+    }
+
+    /// Starts the writeback timer. Returns true if it was not running, in which case the caller adds the inode to the dirty list.
+    #[must_use]
+    pub(crate) fn start_timer(&mut self, now: impl FnOnce() -> Micros) -> bool {
+        let starts = self.dirty_since.is_none();
+        self.dirty_since.get_or_insert_with(now);
+        starts
+    }
+
+    /// Restarts the timer and returns true if it has run for `after_us` and no flush is in progress.
+    pub(crate) fn take_due(&mut self, now: Micros, after_us: u64) -> bool {
+        let since = *self.dirty_since.get_or_insert(now);
+        let is_due = now.0.saturating_sub(since.0) >= after_us && !self.is_flushing();
+        if is_due {
+            self.dirty_since = Some(now);
+        }
+        is_due
+    }
+
+    /// Stops the timer because nothing is left to write or commit.
+    pub(crate) fn mark_clean(&mut self) {
+        self.note_all_flushed();
+        self.dirty_since = None;
+    }
+}
