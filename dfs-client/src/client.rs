@@ -89,7 +89,7 @@ impl<N: Net> Client<N> {
             counter: AtomicU64::new(0),
             owed: Mutex::default(),
             absent: Mutex::default(),
-            promises: Mutex::default(),
+            leases: Mutex::default(),
             dir_changes: Mutex::default(),
             early_opens: Mutex::default(),
             kept: Mutex::default(),
@@ -97,6 +97,8 @@ impl<N: Net> Client<N> {
             listings: Mutex::default(),
             walks: Mutex::default(),
             window_changed: tokio::sync::Notify::new(),
+            acks: Mutex::default(),
+            moved: Mutex::default(),
             timed: Mutex::default(),
         });
         let mut backoff = Backoff::default();
@@ -110,7 +112,7 @@ impl<N: Net> Client<N> {
         }
         shared.spawn(Arc::clone(&shared).keep_session(notices));
         shared.spawn(Arc::clone(&shared).serve_notices(incoming));
-        shared.spawn(Arc::clone(&shared).write_back());
+        shared.spawn(Arc::clone(&shared).run_timers());
         shared.spawn(Arc::clone(&shared).send_releases());
         Ok(Client { shared })
     }
@@ -130,7 +132,7 @@ impl<N: Net> Client<N> {
     /// How much longer the session lives for sure; `None` while no master has it.
     #[must_use]
     pub fn session_left(&self) -> Option<Duration> {
-        let linked = self.shared.session.view.get().link.is_some();
+        let linked = self.shared.session.view().link.is_some();
         linked.then(|| self.lease_left())
     }
 

@@ -21,7 +21,7 @@ use crate::client::Client;
 use crate::config::{Ack, Changed};
 use crate::namespace::AttrCache;
 use crate::net::Net;
-use crate::rpc::{Answer, Refused, Scope};
+use crate::rpc::{Refused, Scope};
 use crate::shared::{Shared, Until, lock};
 
 /// What is asked for so soon after a change of our own is believed for so long at most: the kernel may take in an answer of
@@ -110,7 +110,7 @@ impl<T: Copy> Marks<T> {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Promises {
+pub(crate) struct Leases {
     /// How long one holds from the request on.
     life_us: u64,
     /// Callbacks, connections that ended, and changes of our own.
@@ -131,12 +131,9 @@ pub(crate) struct Promises {
     turned: Micros,
     /// Something may have been told since all was forgotten last.
     believed: bool,
-    /// Callbacks to confirm.
-    done: Vec<u64>,
-    confirming: bool,
 }
 
-impl Promises {
+impl Leases {
     /// A session was opened whose master promises for so long.
     pub(crate) fn hold_for(&mut self, life_ms: u64) {
         self.life_us = life_ms * 1000;
@@ -160,7 +157,7 @@ impl Promises {
         Told { count, until: Micros(sent.0 + self.life_us) }
     }
 
-    fn is_called_back(&self, ino: Ino, told: Told) -> bool {
+    pub(crate) fn is_called_back(&self, ino: Ino, told: Told) -> bool {
         self.is_overtaken(&self.called, ino, told)
     }
 
@@ -238,7 +235,7 @@ impl Promises {
     }
 
     /// `ended`: directories of which nothing is promised any more.
-    fn call(&mut self, inos: impl Iterator<Item = Ino>, ended: &[Ino], now: Micros) {
+    pub(crate) fn call(&mut self, inos: impl Iterator<Item = Ino>, ended: &[Ino], now: Micros) {
         let count = self.next(now);
         self.ended.young.extend(ended.iter().map(|dir| (*dir, count)));
         self.called.young.extend(inos.map(|ino| (ino, count)));
@@ -258,9 +255,14 @@ impl Promises {
     }
 
     /// Nothing that was asked for so far is believed.
-    fn end_all(&mut self) {
+    pub(crate) fn end_all(&mut self) {
         self.count += 1;
         self.floor = self.count;
+    }
+
+    /// Returns whether a lease was handed out since the last call.
+    pub(crate) fn take_believed(&mut self) -> bool {
+        std::mem::take(&mut self.believed)
     }
 }
 
@@ -276,7 +278,7 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn trust_name(&self, dir: Ino, told: Told) -> Duration {
         let now = self.shared.now();
-        lock(&self.shared.promises).trust_name(dir, told, now)
+        lock(&self.shared.leases).trust_name(dir, told, now)
     }
 
     /// The same of those names of a listing that came with attributes, while these are believed: also when other mounts have changed other
@@ -284,7 +286,7 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn trust_listed(&self, dir: Ino, told: Told) -> Duration {
         let now = self.shared.now();
-        lock(&self.shared.promises).trust_listed(dir, told, now)
+        lock(&self.shared.leases).trust_listed(dir, told, now)
     }
 }
 
@@ -294,30 +296,29 @@ impl<N: Net> Shared<N> {
             return Duration::ZERO;
         }
         let now = self.now();
-        lock(&self.promises).trust(ino, told, now)
+        lock(&self.leases).trust(ino, told, now)
     }
 
-    /// For how long an inode that was just made, and its name, may be believed. The answer may have waited for one mount
-    /// while another found the inode, and changed it.
-    pub(crate) fn told_of_new<T>(&self, answer: &Answer<T>, attr: Attr) -> ToldAttr {
-        let is_changed = lock(&self.promises).is_called_back(attr.ino, answer.told);
-        let told = if is_changed { Told::default() } else { answer.dirs_told.unwrap_or(answer.told) };
-        ToldAttr { attr, told }
+    /// Returns the lease of a new inode and its name, from the leases of the reply and of [`Shared::note_dirs`]. The reply may have
+    /// waited for one client while another found the inode and changed it.
+    pub(crate) fn told_of_new(&self, attr: Attr, told: Told, dirs_told: Option<Told>) -> ToldAttr {
+        let is_changed = lock(&self.leases).is_called_back(attr.ino, told);
+        ToldAttr { attr, told: if is_changed { Told::default() } else { dirs_told.unwrap_or(told) } }
     }
 
     /// The master knows of writes of ours, or of a truncation, that a listing from before does not show.
     pub(crate) fn note_written(&self, ino: Ino) {
         let now = self.now();
-        let mut promises = lock(&self.promises);
-        let count = promises.next(now);
-        promises.written.young.insert(ino, count);
+        let mut leases = lock(&self.leases);
+        let count = leases.next(now);
+        leases.written.young.insert(ino, count);
     }
 
     /// The master calls back: somebody has changed these.
     pub(crate) fn called_back(self: &Arc<Self>, callback: Callback) {
         let Callback { number, inos, names, dirs, files } = callback;
         let parents = names.iter().map(|(dir, _)| *dir);
-        lock(&self.promises).call(inos.iter().copied().chain(parents.clone()), &dirs, self.now());
+        lock(&self.leases).call(inos.iter().copied().chain(parents.clone()), &dirs, self.now());
         parents.clone().for_each(|dir| self.dir_changed(dir));
         inos.iter().copied().chain(parents).for_each(|ino| self.forget_attrs(ino));
         let (ack, done) = Ack::new();
@@ -334,21 +335,20 @@ impl<N: Net> Shared<N> {
         });
     }
 
-    /// Tells the master that a callback was taken in. One message is under way; what is done meanwhile goes with the next.
+    /// Acknowledges a callback. One message is in flight at a time, and the next carries all that finished meanwhile.
     async fn confirm(&self, number: u64, incarnation: u64) {
         {
-            let mut promises = lock(&self.promises);
-            promises.done.push(number);
-            if std::mem::replace(&mut promises.confirming, true) {
+            let mut acks = lock(&self.acks);
+            acks.done.push(number);
+            if std::mem::replace(&mut acks.is_sending, true) {
                 return;
             }
         }
         loop {
             let numbers = {
-                let mut promises = lock(&self.promises);
-                let numbers = std::mem::take(&mut promises.done);
-                promises.confirming = !numbers.is_empty();
-                numbers
+                let mut acks = lock(&self.acks);
+                acks.is_sending = !acks.done.is_empty();
+                std::mem::take(&mut acks.done)
             };
             if numbers.is_empty() {
                 return;
@@ -362,7 +362,7 @@ impl<N: Net> Shared<N> {
 
     /// Nothing new is answered by what was told: as when the connection is gone, and with it the master's way to call.
     pub(crate) fn end_promises(&self) {
-        lock(&self.promises).end_all();
+        lock(&self.leases).end_all();
         *lock(&self.attrs) = AttrCache::default();
     }
 
@@ -376,13 +376,20 @@ impl<N: Net> Shared<N> {
     /// believes nothing.
     pub(crate) async fn disbelieve(&self) {
         self.end_promises();
-        if !std::mem::take(&mut lock(&self.promises).believed) {
+        if !lock(&self.leases).take_believed() {
             return;
         }
         let (ack, done) = Ack::new();
         self.upcalls.forget_all(ack);
         let _ = done.await;
     }
+}
+
+/// The callbacks that are processed and not yet acknowledged.
+#[derive(Debug, Default)]
+pub(crate) struct CallbackAcks {
+    done: Vec<u64>,
+    is_sending: bool,
 }
 
 #[cfg(test)]
@@ -393,54 +400,54 @@ mod tests {
 
     #[test]
     fn a_callback_ends_what_was_asked_for_before_it() {
-        let mut promises = Promises::default();
-        promises.hold_for(8_000);
+        let mut leases = Leases::default();
+        leases.hold_for(8_000);
         let at = |s: u64| Micros(s * 1_000_000);
-        let before = promises.count();
-        assert_eq!(promises.told(before, at(1), false), Told::default());
-        let told = promises.told(before, at(1), true);
-        assert_eq!(promises.trust(INO, told, at(3)), Duration::from_secs(6));
-        assert_eq!(promises.trust(INO, told, at(9)), Duration::ZERO);
-        promises.call([INO].into_iter(), &[], at(3));
-        assert_eq!(promises.trust(INO, told, at(3)), Duration::ZERO);
-        assert_eq!(promises.trust(Ino(8), told, at(3)), Duration::from_secs(6));
-        let after = promises.told(promises.count(), at(3), true);
-        assert_eq!(promises.trust(INO, after, at(4)), Duration::from_secs(7));
+        let before = leases.count();
+        assert_eq!(leases.told(before, at(1), false), Told::default());
+        let told = leases.told(before, at(1), true);
+        assert_eq!(leases.trust(INO, told, at(3)), Duration::from_secs(6));
+        assert_eq!(leases.trust(INO, told, at(9)), Duration::ZERO);
+        leases.call([INO].into_iter(), &[], at(3));
+        assert_eq!(leases.trust(INO, told, at(3)), Duration::ZERO);
+        assert_eq!(leases.trust(Ino(8), told, at(3)), Duration::from_secs(6));
+        let after = leases.told(leases.count(), at(3), true);
+        assert_eq!(leases.trust(INO, after, at(4)), Duration::from_secs(7));
         // An answer that was under way for as long as a promise holds is worth nothing by itself.
-        promises.call([Ino(9)].into_iter(), &[], at(12));
-        promises.call([Ino(9)].into_iter(), &[], at(21));
-        assert_eq!(promises.called.last(INO), None, "it would be kept for ever");
-        promises.end_all();
-        assert_eq!(promises.trust(INO, after, at(4)), Duration::ZERO);
+        leases.call([Ino(9)].into_iter(), &[], at(12));
+        leases.call([Ino(9)].into_iter(), &[], at(21));
+        assert_eq!(leases.called.last(INO), None, "it would be kept for ever");
+        leases.end_all();
+        assert_eq!(leases.trust(INO, after, at(4)), Duration::ZERO);
     }
 
     #[test]
     fn a_mount_that_only_looks_at_directories_forgets_them() {
-        let mut promises = Promises::default();
-        promises.hold_for(8_000);
+        let mut leases = Leases::default();
+        leases.hold_for(8_000);
         for n in 1..1000 {
             let now = Micros(n * 1_000_000);
-            let told = promises.told(promises.count(), now, true);
-            promises.told_of_dir(Ino(n), told, now);
-            assert!(promises.dirs.last(Ino(n.saturating_sub(7).max(1))).is_some(), "while it is promised");
+            let told = leases.told(leases.count(), now, true);
+            leases.told_of_dir(Ino(n), told, now);
+            assert!(leases.dirs.last(Ino(n.saturating_sub(7).max(1))).is_some(), "while it is promised");
         }
-        assert!(promises.dirs.young.len() + promises.dirs.old.len() < 20);
+        assert!(leases.dirs.young.len() + leases.dirs.old.len() < 20);
     }
 
     #[test]
     fn our_own_change_ends_what_was_asked_for_before_it_but_what_came_with_it() {
-        let mut promises = Promises::default();
-        promises.hold_for(8_000);
+        let mut leases = Leases::default();
+        leases.hold_for(8_000);
         let now = Micros(1_000_000);
-        let before = promises.told(promises.count(), now, true);
-        let with = promises.change(INO, before, now);
-        assert_eq!(promises.trust(INO, before, now), Duration::ZERO);
-        assert_eq!(promises.trust(INO, with, now), OWN_CHANGE);
-        assert_eq!(promises.trust_name(INO, before, now), Duration::ZERO);
-        assert_eq!(promises.trust_name(INO, with, now), Duration::from_secs(8));
+        let before = leases.told(leases.count(), now, true);
+        let with = leases.change(INO, before, now);
+        assert_eq!(leases.trust(INO, before, now), Duration::ZERO);
+        assert_eq!(leases.trust(INO, with, now), OWN_CHANGE);
+        assert_eq!(leases.trust_name(INO, before, now), Duration::ZERO);
+        assert_eq!(leases.trust_name(INO, with, now), Duration::from_secs(8));
         let mut asked = |at: Micros| {
-            let told = promises.told(promises.count(), at, true);
-            promises.trust(INO, told, at)
+            let told = leases.told(leases.count(), at, true);
+            leases.trust(INO, told, at)
         };
         assert_eq!(
             asked(Micros(1_999_999)),
@@ -448,7 +455,7 @@ mod tests {
             "an answer of before the change may still be on its way"
         );
         assert_eq!(asked(Micros(2_000_000)), Duration::from_secs(8));
-        promises.call([INO].into_iter(), &[], now);
-        assert_eq!(promises.change(INO, with, now), Told::default(), "somebody else has changed it since");
+        leases.call([INO].into_iter(), &[], now);
+        assert_eq!(leases.change(INO, with, now), Told::default(), "somebody else has changed it since");
     }
 }

@@ -112,18 +112,7 @@ impl<N: Net> Client<N> {
     /// F_GETLK: a lock that keeps the owner from locking like this.
     pub async fn test_lock(&self, file: &FileHandle, ask: LockAsk) -> Result<Option<LockHeld>> {
         let (shared, until) = (&self.shared, self.shared.patience());
-        let LockAsk { owner, range, kind, .. } = ask;
-        let request = TestLock { ino: file.ino(), owner, range, kind };
-        let test = |open: Arc<OpenFile>| async move {
-            let inode = &open.inode;
-            open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..ask }, false).await;
-            if !inode.lock().locks.unlocks_due().is_empty() {
-                let _turn = until.bound(inode.lock_turn.lock()).await?;
-                shared.send_due_unlocks(inode, until).await?;
-            }
-            let held = shared.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
-            Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
-        };
+        let test = |open: Arc<OpenFile>| async move { shared.test_lock(&open, ask, until).await };
         shared.across_sessions(file, until, test).await
     }
 
@@ -141,21 +130,13 @@ impl<N: Net> Client<N> {
 
     /// Others may have what the owner has not locked anew since: it, or another program to whom the kernel gives its number.
     pub async fn unlock_ended(&self, file: &FileHandle, owner: u64) -> Result<()> {
-        let shared = &self.shared;
-        let file = &file.open();
-        let request = all_unlocked(file, owner);
-        let told = shared.patience().bound(shared.tell_parts(&file.inode, request)).await;
-        if told == Err(Error::TimedOut) {
-            shared.withdraw(file, request);
-        }
-        // The end of the session has released the locks too.
-        told?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
+        self.shared.unlock_ended(file, owner).await
     }
 }
 
 impl<N: Net> Shared<N> {
     /// See [`Client::lock`].
-    async fn lock(
+    pub(crate) async fn lock(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
         ask: LockAsk,
@@ -267,7 +248,7 @@ impl<N: Net> Shared<N> {
                 return Err(Error::Stale);
             }
             // Under the inode's lock, as the session is taken up: the master may have learned since that we don't hold it.
-            if self.session.view.get().link != Some(answer.link) {
+            if self.session.view().link != Some(answer.link) {
                 continue;
             }
             let LockSet { held } = answer.body;
@@ -367,6 +348,31 @@ impl<N: Net> Shared<N> {
             drop(state);
             inode.changed.notify_waiters();
         }
+    }
+
+    /// Tells the master that the owner has released all locks that it has not taken again since.
+    async fn unlock_ended(self: &Arc<Self>, file: &FileHandle, owner: u64) -> Result<()> {
+        let file = &file.open();
+        let request = all_unlocked(file, owner);
+        let told = self.patience().bound(self.tell_parts(&file.inode, request)).await;
+        if told == Err(Error::TimedOut) {
+            self.withdraw(file, request);
+        }
+        // The end of the session has released the locks too.
+        told?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
+    }
+
+    /// Asks the master for a lock that conflicts with `ask`.
+    async fn test_lock(&self, open: &OpenFile, ask: LockAsk, until: Until) -> Result<Option<LockHeld>> {
+        let (inode, LockAsk { owner, range, kind, .. }) = (&open.inode, ask);
+        open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..ask }, false).await;
+        if !inode.lock().locks.unlocks_due().is_empty() {
+            let _turn = until.bound(inode.lock_turn.lock()).await?;
+            self.send_due_unlocks(inode, until).await?;
+        }
+        let request = TestLock { ino: inode.ino, owner, range, kind };
+        let held = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
+        Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
     }
 }
 

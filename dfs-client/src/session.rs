@@ -33,7 +33,7 @@ use self::master_clock::{MasterClock, lease_until};
 use self::request_ids::RequestIds;
 use crate::error::Result;
 use crate::net::{LinkId, Net, NetError, Notices, Peer};
-use crate::rpc::Backoff;
+use crate::rpc::{Backoff, RpcEvents};
 use crate::shared::{Shared, lock};
 
 /// How long a probe may take before the link counts as dead: far above a loaded master's answer, well
@@ -51,7 +51,7 @@ const REQUESTS_MAX: u64 = 60_000;
 #[derive(Debug)]
 pub(crate) struct Session {
     state: Mutex<State>,
-    pub(crate) view: Watched,
+    view: Watched,
     /// The link went down, or is suspected.
     wake: Notify,
     answered: Notify,
@@ -147,8 +147,7 @@ impl Session {
 
     /// Whether an answer came to a question asked within this time.
     pub(crate) fn heard_within(&self, now: Micros, limit: Duration) -> bool {
-        let since = now.0.saturating_sub(lock(&self.state).last_sent.0);
-        Duration::from_micros(since) < limit
+        self.silent_for(now) < limit
     }
 
     /// Upper bound of the master's clock.
@@ -182,7 +181,7 @@ impl Session {
     }
 
     /// [`Session::log_seen`], after the highest term.
-    fn last_seen(&self) -> (Term, LogIndex, LogIndex) {
+    pub(crate) fn last_seen(&self) -> (Term, LogIndex, LogIndex) {
         let state = lock(&self.state);
         (state.term, state.seen, state.durable)
     }
@@ -253,11 +252,11 @@ impl Session {
 
     /// The session is over for good. Also when its master loses the record that says so, and would take it up again: what
     /// it had asked for would be asked for under the same numbers, and not be done.
-    fn ended(&self) {
+    pub(crate) fn ended(&self) {
         lock(&self.state).id = NO_SESSION;
     }
 
-    fn opened(&self, opened: &SessionOpened, sent: Micros) {
+    pub(crate) fn opened(&self, opened: &SessionOpened, sent: Micros) {
         let mut state = lock(&self.state);
         state.id = opened.session;
         state.facts = Facts {
@@ -273,7 +272,7 @@ impl Session {
         state.op_floor = 0;
     }
 
-    fn resumed(&self, resumed: &SessionResumed, sent: Micros) {
+    pub(crate) fn resumed(&self, resumed: &SessionResumed, sent: Micros) {
         let mut state = lock(&self.state);
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;
@@ -282,6 +281,49 @@ impl Session {
             state.seen = LogIndex(0);
             state.durable = LogIndex(0);
         }
+    }
+
+    /// Returns the session's id, unless the master has ended it.
+    pub(crate) fn resumable(&self) -> Option<SessionId> {
+        Some(self.id()).filter(|id| *id != NO_SESSION)
+    }
+
+    /// Returns the time since the last request that got a reply was sent.
+    pub(crate) fn silent_for(&self, now: Micros) -> Duration {
+        Duration::from_micros(now.0.saturating_sub(lock(&self.state).last_sent.0))
+    }
+
+    /// Returns the current state of the link.
+    pub(crate) fn view(&self) -> View {
+        self.view.get()
+    }
+
+    /// Waits until `pick` returns a value for the state of the link.
+    pub(crate) fn wait_for<T>(&self, pick: impl Fn(&View) -> Option<T>) -> impl Future<Output = T> {
+        self.view.wait(pick)
+    }
+
+    /// Makes the link of a resumed session available to requests.
+    pub(crate) fn publish(&self, link: LinkId) {
+        self.view.modify(|view| view.link = Some(link));
+    }
+
+    /// Makes the link of a new session available to requests, and begins its incarnation.
+    pub(crate) fn publish_new(&self, link: LinkId) {
+        self.view.modify(|view| {
+            view.link = Some(link);
+            view.incarnation += 1;
+        });
+    }
+
+    /// Returns whether the link came under suspicion since the last call.
+    pub(crate) fn take_suspected(&self) -> bool {
+        std::mem::take(&mut lock(&self.state).suspected)
+    }
+
+    /// Waits until the link goes down, comes under suspicion or is closed.
+    pub(crate) fn woken(&self) -> impl Future<Output = ()> {
+        self.wake.notified()
     }
 }
 
@@ -313,7 +355,7 @@ impl<N: Net> Shared<N> {
     /// Keeps the session until the client is shut down.
     pub(crate) async fn keep_session(self: Arc<Self>, notices: Notices) {
         loop {
-            let View { link, closed, .. } = self.session.view.get();
+            let View { link, closed, .. } = self.session.view();
             if closed {
                 return;
             }
@@ -321,16 +363,16 @@ impl<N: Net> Shared<N> {
                 self.new_link(&notices).await;
                 continue;
             };
-            let suspected = std::mem::take(&mut lock(&self.session.state).suspected);
+            let suspected = self.session.take_suspected();
             let keepalive = self.keepalive();
-            if suspected || self.silent_for() >= keepalive {
+            if suspected || self.session.silent_for(self.now()) >= keepalive {
                 self.probe(link).await;
                 continue;
             }
-            let idle = keepalive.saturating_sub(self.silent_for());
+            let idle = keepalive.saturating_sub(self.session.silent_for(self.now()));
             tokio::select! {
                 biased;
-                () = self.session.wake.notified() => {}
+                () = self.session.woken() => {}
                 () = tokio::time::sleep(idle) => {}
             }
         }
@@ -340,11 +382,6 @@ impl<N: Net> Shared<N> {
     fn keepalive(&self) -> Duration {
         let lease = Duration::from_millis(self.session.facts().lease_ms);
         self.config.keepalive.min(lease / 3)
-    }
-
-    fn silent_for(&self) -> Duration {
-        let last = lock(&self.session.state).last_sent;
-        Duration::from_micros(self.now().0.saturating_sub(last.0))
     }
 
     async fn probe(&self, link: LinkId) {
@@ -373,8 +410,7 @@ impl<N: Net> Shared<N> {
     /// Ends a link that is of no use.
     pub(crate) fn drop_link(&self, link: LinkId) {
         self.session.link_down(link);
-        self.forget_absent();
-        self.end_promises();
+        self.on_link_lost();
         self.net.hang_up(link);
     }
 
@@ -382,7 +418,7 @@ impl<N: Net> Shared<N> {
     async fn new_link(self: &Arc<Self>, notices: &Notices) {
         let mut backoff = Backoff::default();
         let mut told = false;
-        while !self.session.view.get().closed {
+        while !self.session.view().closed {
             match self.net.dial_master(notices.clone()).await {
                 Ok(link) => match self.resume_session(link).await {
                     Ok(()) => return,
@@ -433,21 +469,15 @@ impl<N: Net> Shared<N> {
         // The session before may have gone with the master's last records.
         self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
-        lock(&self.promises).hold_for(opened.promise_ms);
+        lock(&self.leases).hold_for(opened.promise_ms);
         lock(&self.servers).replace(opened.servers);
-        self.session.view.modify(|view| {
-            view.link = Some(link);
-            view.incarnation += 1;
-        });
+        self.session.publish_new(link);
         Ok(())
     }
 
     async fn resume_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
         self.disbelieve().await;
-        let session = self.session.id();
-        if session == NO_SESSION {
-            return self.open_session(link).await;
-        }
+        let Some(session) = self.session.resumable() else { return self.open_session(link).await };
         let (seen_term, seen_index, durable) = self.session.last_seen();
         let (opens, locks) = self.claims();
         let crate::Config { name, os_boot, recover, .. } = &self.config;
@@ -471,7 +501,7 @@ impl<N: Net> Shared<N> {
                 self.session.resumed(&resumed, sent);
                 self.take_up(&resumed, durable, resumed.term != seen_term);
                 lock(&self.servers).replace(resumed.servers);
-                self.session.view.modify(|view| view.link = Some(link));
+                self.session.publish(link);
                 Ok(())
             }
             Err(NetError::Status(Status::NoSession, _)) => {
@@ -517,7 +547,7 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn close_session(&self, settled: bool, deadline: Duration) {
         let settled =
             settled && lock(&self.inodes).values().all(|inode| inode.lock().ops.unreported().is_none());
-        let link = self.session.view.get().link;
+        let link = self.session.view().link;
         self.session.close();
         if let Some(link) = link {
             if let Err(error) = self.say(link, &CloseSession { settled }, deadline).await {

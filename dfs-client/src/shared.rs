@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::file::{Kept, Releases, Returns, Suspended};
 use crate::inode::Inode;
 use crate::io::Owed;
-use crate::lease::Promises;
+use crate::lease::{CallbackAcks, Leases};
 use crate::metrics::Counters;
 use crate::namespace::{AttrCache, DirChanges};
 use crate::net::Net;
@@ -57,12 +57,15 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) dir_changes: Mutex<DirChanges>,
     /// Names known not to be there. A leaf, but for a look at the link.
     pub(crate) absent: Mutex<Absent>,
-    pub(crate) promises: Mutex<Promises>,
+    pub(crate) leases: Mutex<Leases>,
     pub(crate) early_opens: Mutex<Early>,
     pub(crate) kept: Mutex<Kept>,
     pub(crate) suspended: Mutex<Suspended>,
     pub(crate) listings: Mutex<Listings>,
     pub(crate) walks: Mutex<Walks>,
+    pub(crate) acks: Mutex<CallbackAcks>,
+    /// When a chunk was last found to have moved off an unresponsive server.
+    pub(crate) moved: Mutex<Option<Micros>>,
     pub(crate) timed: Mutex<Timed>,
 }
 

@@ -83,14 +83,14 @@ impl<N: Net> Shared<N> {
         if inos().any(|ino| self.inode(ino).is_some_and(|inode| inode.lock().is_written())) {
             return None;
         }
-        let promises = lock(&self.promises);
-        let stands = inos().chain([dir]).all(|ino| promises.unwritten(ino, page.told, now) >= LISTING_LEFT);
+        let leases = lock(&self.leases);
+        let stands = inos().chain([dir]).all(|ino| leases.unwritten(ino, page.told, now) >= LISTING_LEFT);
         stands.then_some(Page { asked: now, ..page })
     }
 
     /// Frees those that are promised no more.
     pub(crate) fn sweep_listings(&self) {
-        let (now, life) = (self.now(), lock(&self.promises).life());
+        let (now, life) = (self.now(), lock(&self.leases).life());
         let is_over = |added: &Added| Duration::from_micros(now.0.saturating_sub(added.asked.0)) > life;
         let mut listings = lock(&self.listings);
         while listings.order.front().is_some_and(is_over) {

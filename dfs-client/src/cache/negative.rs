@@ -71,17 +71,7 @@ impl<N: Net> Client<N> {
     /// is known here ends with the first name that somebody else makes, and of the next ones only a promise has it hear.
     #[must_use]
     pub fn told_absent(&self, parent: Ino, name: &[u8]) -> Option<Told> {
-        // Names that can't be have an error of their own.
-        if name.len() > NAME_MAX {
-            return None;
-        }
-        let absent = lock(&self.shared.absent);
-        absent.dirs.get(&parent).filter(|names| !names.contains(&hash(name)))?;
-        let (life, told) = {
-            let promises = lock(&self.shared.promises);
-            (promises.life(), promises.nothing_found(parent, promises.count()))
-        };
-        self.shared.session.heard_within(self.shared.now(), life).then_some(told)
+        self.shared.told_absent(parent, name)
     }
 }
 
@@ -96,7 +86,7 @@ impl<N: Net> Shared<N> {
     pub(crate) fn made_dir(&self, dir: Ino, link: LinkId) {
         let mut absent = lock(&self.absent);
         // Under the lock: a link that goes later forgets what is put in now.
-        if self.session.view.get().link == Some(link) && !absent.changed.contains(&dir) {
+        if self.session.view().link == Some(link) && !absent.changed.contains(&dir) {
             absent.dirs.insert(dir, BTreeSet::new());
         }
     }
@@ -135,5 +125,20 @@ impl<N: Net> Shared<N> {
     /// The link is gone: nobody tells us of changes any more.
     pub(crate) fn forget_absent(&self) {
         lock(&self.absent).forget_all();
+    }
+
+    /// Returns the directory's lease if the name is known not to exist.
+    pub(crate) fn told_absent(&self, parent: Ino, name: &[u8]) -> Option<Told> {
+        // Names that can't be have an error of their own.
+        if name.len() > NAME_MAX {
+            return None;
+        }
+        let absent = lock(&self.absent);
+        absent.dirs.get(&parent).filter(|names| !names.contains(&hash(name)))?;
+        let (life, told) = {
+            let leases = lock(&self.leases);
+            (leases.life(), leases.nothing_found(parent, leases.count()))
+        };
+        self.session.heard_within(self.now(), life).then_some(told)
     }
 }

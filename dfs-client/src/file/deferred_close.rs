@@ -37,7 +37,7 @@ fn surely_reads(attr: &Attr, caller: Caller) -> bool {
 
 impl<N: Net> Shared<N> {
     /// Keeps a handle that its program has closed. False: it is to be closed.
-    pub(crate) fn keep(self: &Arc<Self>, open: &OpenFile) -> bool {
+    pub(super) fn keep(self: &Arc<Self>, open: &OpenFile) -> bool {
         let inode = &open.inode;
         let mut state = inode.lock();
         if open.access.write || state.handles.has_kept() || self.unchanged(&state).is_none() {
@@ -60,7 +60,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// The file open for reading, if that takes no question.
-    pub(crate) fn open_kept(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
+    pub(super) fn open_kept(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
         let inode = self.inode(ino)?;
         let mut state = inode.lock();
         let attr = self.unchanged(&state).filter(|attr| surely_reads(attr, caller))?;

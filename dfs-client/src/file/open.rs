@@ -124,11 +124,14 @@ impl<N: Net> Client<N> {
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
         };
         let answer = shared.ask_as(caller, Scope::Any, until, make).await?;
-        let made = answer.body.new;
+        let (made, dirs_told) = (answer.body.new, shared.note_dirs(&answer));
         // Of a file that was there the name is not promised.
-        let told =
-            if made { shared.told_of_new(&answer, answer.body.opened.attr).told } else { Told::default() };
-        let Answer { body: Created { opened, .. }, index, link, dirs_told, .. } = answer;
+        let told = if made {
+            shared.told_of_new(answer.body.opened.attr, answer.told, dirs_told).told
+        } else {
+            Told::default()
+        };
+        let Answer { body: Created { opened, .. }, index, link, .. } = answer;
         if made {
             shared.dir_was_changed(parent, index);
         }
@@ -136,10 +139,10 @@ impl<N: Net> Client<N> {
             shared.changed_attrs(parent);
         }
         let ino = opened.attr.ino;
-        lock(&shared.attrs).note(&opened.attr, told);
+        shared.note_attr(&opened.attr, told);
         let truncate = truncate.then_some(Truncate::Blind);
         let new = Opening { handle, access, truncate };
-        let cut = match shared.install(new, Answer { body: opened, index, link, dirs_told, told }) {
+        let cut = match shared.install(new, Answer { body: opened, index, link, dirs: None, told }) {
             Installed::Open(attr, file) => {
                 let open = file.open();
                 let mut state = open.inode.lock();
@@ -186,34 +189,7 @@ impl<N: Net> Client<N> {
 
     /// The last user of the handle is gone. Does not wait.
     pub fn release(&self, handle: FileHandle) {
-        let shared = Arc::clone(&self.shared);
-        let open = shared.unbind(&handle);
-        let inode = &open.inode;
-        let (settled, lockers) = {
-            let mut state = inode.lock();
-            state.handles.unbind(open.id);
-            state.errors.released(*lock(&open.seen));
-            (state.is_settled(), state.locks.close_handle(open.id))
-        };
-        if settled && lockers.is_empty() {
-            if !shared.keep(&open) {
-                shared.closed(inode, open.id);
-            }
-        } else {
-            let inode = Arc::clone(inode);
-            let id = open.id;
-            self.shared.spawn(async move {
-                if !lockers.is_empty() {
-                    shared.unlock_released(&inode).await;
-                }
-                if let Err(error) = shared.settle(&inode, shared.patience()).await {
-                    log::warn!(ino:% = inode.ino; "flush on close failed: {error}");
-                    // Its writes may still be under way.
-                    inode.lock().ops.note_abandoned();
-                }
-                shared.closed(&inode, id);
-            });
-        }
+        self.shared.release(handle);
     }
 }
 
@@ -245,7 +221,7 @@ impl<N: Net> Shared<N> {
                 Err(Error::Io) if truncate.is_none() && self.session.incarnation() != incarnation => continue,
                 answer => answer?,
             };
-            lock(&self.attrs).note(&answer.body.attr, answer.told);
+            self.note_attr(&answer.body.attr, answer.told);
             let new = Opening { handle, access, truncate };
             match self.install(new, answer) {
                 Installed::Open(attr, file) => return Ok((attr, file)),
@@ -267,7 +243,7 @@ impl<N: Net> Shared<N> {
             // What a change answers is shown, and not believed.
             Ok(attr) => Ok((ToldAttr { attr, told: Told::default() }, file)),
             Err(error) => {
-                self.client().release(file);
+                self.release(file);
                 Err(error)
             }
         }
@@ -285,7 +261,7 @@ impl<N: Net> Shared<N> {
         // Held until the inode is: nobody forgets it in between, and who takes the session up or loses it, after the link
         // is gone, finds it with its handle.
         let mut inodes = lock(&self.inodes);
-        let View { link, incarnation, .. } = self.session.view.get();
+        let View { link, incarnation, .. } = self.session.view();
         if link != Some(answer.link) {
             return Installed::Again;
         }
@@ -353,7 +329,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// The handle is gone, and nothing of it is left to write.
-    pub(crate) fn closed(self: &Arc<Self>, inode: &Arc<Inode>, handle: Handle) {
+    pub(super) fn closed(self: &Arc<Self>, inode: &Arc<Inode>, handle: Handle) {
         let mut state = inode.lock();
         if state.handles.remove(handle).is_some_and(|access| access.write) {
             self.note_written(inode.ino);
@@ -458,7 +434,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Gives back chunks that were allocated for us and never written.
-    pub(crate) async fn drop_unused(&self, inode: &Inode, unused: Vec<(ChunkIndex, ChunkId)>) {
+    pub(super) async fn drop_unused(&self, inode: &Inode, unused: Vec<(ChunkIndex, ChunkId)>) {
         if unused.is_empty() {
             return;
         }
@@ -470,7 +446,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// The master was told of so many writes that were given up.
-    pub(crate) fn master_knows_of(&self, left: Vec<(Ino, u64)>) {
+    pub(super) fn master_knows_of(&self, left: Vec<(Ino, u64)>) {
         for (ino, count) in left {
             if let Some(inode) = self.inode(ino) {
                 inode.lock().ops.note_reported(count);
@@ -482,7 +458,7 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn send_releases(self: Arc<Self>) {
         loop {
             self.releases.wake.notified().await;
-            if self.session.view.get().closed {
+            if self.session.view().closed {
                 return;
             }
             if lock(&self.releases.list).len() < RELEASE_BATCH {
@@ -493,7 +469,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Before a grant goes back: a handle that the master takes for open would keep whoever waits from a grant of his own.
-    pub(crate) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
+    pub(super) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
         self.close_kept(inode);
         let untold = lock(&self.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
         if untold {
@@ -515,6 +491,36 @@ impl<N: Net> Shared<N> {
         match self.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
             Ok(_) => self.master_knows_of(left),
             Err(error) => log::debug!("cannot report closed handles: {error}"),
+        }
+    }
+
+    /// Releases a handle. Its unlocks and its flush continue in the background.
+    pub(crate) fn release(self: &Arc<Self>, handle: FileHandle) {
+        let open = self.unbind(&handle);
+        let inode = &open.inode;
+        let (settled, lockers) = {
+            let mut state = inode.lock();
+            state.handles.unbind(open.id);
+            state.errors.released(*lock(&open.seen));
+            (state.is_settled(), state.locks.close_handle(open.id))
+        };
+        if settled && lockers.is_empty() {
+            if !self.keep(&open) {
+                self.closed(inode, open.id);
+            }
+        } else {
+            let (shared, inode, id) = (Arc::clone(self), Arc::clone(inode), open.id);
+            self.spawn(async move {
+                if !lockers.is_empty() {
+                    shared.unlock_released(&inode).await;
+                }
+                if let Err(error) = shared.settle(&inode, shared.patience()).await {
+                    log::warn!(ino:% = inode.ino; "flush on close failed: {error}");
+                    // Its writes may still be under way.
+                    inode.lock().ops.note_abandoned();
+                }
+                shared.closed(&inode, id);
+            });
         }
     }
 }

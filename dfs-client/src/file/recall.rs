@@ -52,12 +52,12 @@ impl<N: Net> Shared<N> {
                     // It can come right behind the answer that takes the session up, before that was taken in. A callback is sent
                     // once, and somebody's change waits for it.
                     let up = |view: &View| (view.closed || view.link.is_some()).then_some(view.link);
-                    if self.session.view.wait(up).await == Some(link) {
+                    if self.session.wait_for(up).await == Some(link) {
                         self.notice(&frame);
                     }
                 }
             }
-            if self.session.view.get().closed {
+            if self.session.view().closed {
                 return;
             }
         }
@@ -98,7 +98,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// The master wants a grant back.
-    pub(crate) fn recalled(self: &Arc<Self>, ino: Ino, id: GrantId) {
+    fn recalled(self: &Arc<Self>, ino: Ino, id: GrantId) {
         let Some(inode) = self.inode(ino) else {
             self.recalled_unknown(ino, id);
             return;
@@ -130,7 +130,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Gives a grant up, by its recall or because it ended by itself, as soon as no truncation is under way.
-    pub(crate) fn drain_grant(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, id: Option<GrantId>) {
+    pub(super) fn drain_grant(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, id: Option<GrantId>) {
         state.grant.begin_drain();
         let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
         self.spawn(async move {
@@ -189,17 +189,17 @@ impl<N: Net> Shared<N> {
     }
 
     /// An open may still be answered with this grant. One that was given up later stays noted.
-    pub(crate) fn note_given(&self, ino: Ino, id: GrantId, left: Option<u64>) {
+    pub(super) fn note_given(&self, ino: Ino, id: GrantId, left: Option<u64>) {
         lock(&self.returns).refuse(ino, id).left = left;
     }
 
     /// Whether this grant, or one that came after it, was given up.
-    pub(crate) fn is_on_its_way_back(&self, ino: Ino, id: GrantId) -> bool {
+    pub(super) fn is_on_its_way_back(&self, ino: Ino, id: GrantId) -> bool {
         lock(&self.returns).is_refused(ino, id)
     }
 
     /// Tells the master that grants are given up.
-    pub(crate) async fn send_back(&self, back: Vec<Back>, incarnation: u64) {
+    pub(super) async fn send_back(&self, back: Vec<Back>, incarnation: u64) {
         let left: Vec<_> = back.iter().filter_map(|back| back.left.map(|left| (back.ino, left))).collect();
         let request = GrantBack {
             grants: back.iter().map(|back| (back.ino, back.grant)).collect(),

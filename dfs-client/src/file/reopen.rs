@@ -74,7 +74,7 @@ impl FileHandle {
 
 impl<N: Net> Shared<N> {
     /// Suspends or fails each handle of an inode whose session has ended. Must run before its dirty data is dropped.
-    pub(crate) fn suspend_handles(&self, ino: Ino, state: &mut State) {
+    pub(super) fn suspend_handles(&self, ino: Ino, state: &mut State) {
         self.pass_errors_to_suspended(ino, state);
         for file in state.handles.take_descriptors() {
             let mut binding = file.binding();
@@ -97,7 +97,7 @@ impl<N: Net> Shared<N> {
 
     /// Passes the errors of an inode that leaves the table to handles that are still suspended from an earlier session. The
     /// inode had taken over their unsynced chunks, so its errors can concern their writes.
-    pub(crate) fn pass_errors_to_suspended(&self, ino: Ino, state: &State) {
+    pub(super) fn pass_errors_to_suspended(&self, ino: Ino, state: &State) {
         let Some(error) = state.errors.last() else { return };
         let files: Vec<_> = lock(&self.suspended).of(ino).cloned().collect();
         for file in files {
@@ -106,7 +106,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Marks a handle as released, so that it is not reopened, and returns its last open.
-    pub(crate) fn unbind(&self, file: &FileHandle) -> Arc<OpenFile> {
+    pub(super) fn unbind(&self, file: &FileHandle) -> Arc<OpenFile> {
         let mut binding = file.binding();
         if std::mem::replace(&mut binding.phase, Phase::Released) != Phase::Open {
             lock(&self.suspended).remove(file);
@@ -193,7 +193,7 @@ impl<N: Net> Shared<N> {
             let _turn = OpenTurn::begin(&self);
             match self.open_file(ino, old.access, OpenMode::Reopen, ROOT, Until::NEVER).await {
                 Ok((attr, new)) if attr.btime != file.0.btime => {
-                    self.client().release(new);
+                    self.release(new);
                     self.reopen_failed(&file, Error::Stale);
                 }
                 Ok((attr, new)) if self.rebind(&file, &old, &new.open()) => {
@@ -204,7 +204,7 @@ impl<N: Net> Shared<N> {
                     }
                     break;
                 }
-                Ok((_, new)) => self.client().release(new),
+                Ok((_, new)) => self.release(new),
                 Err(error) => {
                     self.reopen_failed(&file, error);
                     break;

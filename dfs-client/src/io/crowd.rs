@@ -23,7 +23,7 @@ const CHUNKS_MAX: u64 = 12;
 
 impl<N: Net> Shared<N> {
     /// Advances the prefetch after a sequential read at `offset`.
-    pub(crate) fn follow_crowd(
+    pub(super) fn follow_crowd(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
         state: &mut State,

@@ -27,52 +27,16 @@ impl<N: Net> Client<N> {
     pub async fn punch(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
         let until = self.shared.patience();
         self.shared
-            .across_sessions(handle, until, |open| self.punch_in_session(open, offset, len, until))
+            .across_sessions(handle, until, |open| self.shared.punch_in_session(open, offset, len, until))
             .await
-    }
-
-    async fn punch_in_session(&self, open: Arc<OpenFile>, offset: u64, len: u64, until: Until) -> Result<()> {
-        let shared = &self.shared;
-        let inode = &open.inode;
-        shared.check_writer(&open, offset, len, false)?;
-        let end = offset.saturating_add(len);
-        let cut = shared.close_gate(inode, until).await?;
-        let emptied = shared.put_zeros(inode, offset, end, until).await?;
-        let buffers = {
-            let mut state = inode.lock();
-            shared.memory.free(state.punch_buffer(offset, end));
-            let buffers = state.may_buffer();
-            if buffers {
-                shared.memory.free(state.note_write());
-                open.note_write(&state);
-                shared.write_back_later(inode, &mut state);
-            }
-            buffers
-        };
-        if buffers {
-            shared.drop_holes(inode, emptied, until).await;
-        } else {
-            shared.commit_size(inode, None, until).await?;
-        }
-        drop(cut);
-        Ok(())
     }
 
     /// The file is at least `size` bytes long when this returns; what it gains reads as zeros.
     pub async fn extend(&self, handle: &FileHandle, size: u64) -> Result<()> {
         let until = self.shared.patience();
-        self.shared.across_sessions(handle, until, |open| self.extend_in_session(open, size, until)).await
-    }
-
-    async fn extend_in_session(&self, open: Arc<OpenFile>, size: u64, until: Until) -> Result<()> {
-        let shared = &self.shared;
-        let inode = &open.inode;
-        shared.check_writer(&open, 0, size, false)?;
-        let cut = shared.close_gate(inode, until).await?;
-        inode.lock().attrs.drop_pending_mtime();
-        shared.commit_size(inode, Some(size), until).await?;
-        drop(cut);
-        Ok(())
+        self.shared
+            .across_sessions(handle, until, |open| self.shared.extend_in_session(open, size, until))
+            .await
     }
 
     /// Whether the cluster has room now for what `len` bytes from `offset` would add behind the file's end.
@@ -228,5 +192,47 @@ impl<N: Net> Shared<N> {
             }
             until.check()?;
         }
+    }
+
+    async fn punch_in_session(
+        self: &Arc<Self>,
+        open: Arc<OpenFile>,
+        offset: u64,
+        len: u64,
+        until: Until,
+    ) -> Result<()> {
+        let inode = &open.inode;
+        self.check_writer(&open, offset, len, false)?;
+        let end = offset.saturating_add(len);
+        let cut = self.close_gate(inode, until).await?;
+        let emptied = self.put_zeros(inode, offset, end, until).await?;
+        let buffers = {
+            let mut state = inode.lock();
+            self.memory.free(state.punch_buffer(offset, end));
+            let buffers = state.may_buffer();
+            if buffers {
+                self.memory.free(state.note_write());
+                open.note_write(&state);
+                self.write_back_later(inode, &mut state);
+            }
+            buffers
+        };
+        if buffers {
+            self.drop_holes(inode, emptied, until).await;
+        } else {
+            self.commit_size(inode, None, until).await?;
+        }
+        drop(cut);
+        Ok(())
+    }
+
+    async fn extend_in_session(self: &Arc<Self>, open: Arc<OpenFile>, size: u64, until: Until) -> Result<()> {
+        let inode = &open.inode;
+        self.check_writer(&open, 0, size, false)?;
+        let cut = self.close_gate(inode, until).await?;
+        inode.lock().attrs.drop_pending_mtime();
+        self.commit_size(inode, Some(size), until).await?;
+        drop(cut);
+        Ok(())
     }
 }

@@ -34,67 +34,14 @@ impl<N: Net> Client<N> {
     pub async fn read(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
         let until = self.shared.patience();
         self.shared
-            .across_sessions(handle, until, |open| self.read_in_session(open, offset, len, until))
+            .across_sessions(handle, until, |open| self.shared.read_in_session(open, offset, len, until))
             .await
-    }
-
-    async fn read_in_session(
-        &self,
-        open: Arc<OpenFile>,
-        offset: u64,
-        len: u32,
-        until: Until,
-    ) -> Result<Bytes> {
-        let shared = &self.shared;
-        if !open.access.read {
-            return Err(Error::BadHandle);
-        }
-        let inode = &open.inode;
-        let mut renewed = false;
-        loop {
-            if inode.lock().is_dead() {
-                return Err(Error::Stale);
-            }
-            if !inode.lock().may_cache() {
-                return shared.read_through(inode, offset, len, until).await;
-            }
-            if !renewed && !shared.lease_stands() {
-                shared.renew(until).await?;
-                renewed = true;
-                continue;
-            }
-            let Some(start) = shared.start_read(&open, offset, u64::from(len)) else { continue };
-            match shared.finish_read(inode, offset, start, until).await {
-                Err(Refused::OldEpoch) => {
-                    until.check()?;
-                    shared.learn_size(inode, until).await?;
-                }
-                read => return Ok(read?),
-            }
-        }
     }
 
     /// [`Client::read`] when all bytes are at hand.
     #[must_use]
     pub fn try_read(&self, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
-        let shared = &self.shared;
-        let open = handle.open();
-        if !open.access.read || !shared.lease_stands() {
-            return None;
-        }
-        let inode = &open.inode;
-        let mut state = inode.lock();
-        if !state.may_cache() {
-            return None;
-        }
-        let len = u64::from(len).min(state.size.visible().saturating_sub(offset));
-        if len == 0 {
-            return Some(Ok(Bytes::new()));
-        }
-        let bytes =
-            state.ahead.covering(shared.session.facts().chunk_size, offset, len)?.ready(offset, len)?;
-        shared.follow(&open, &mut state, offset, len);
-        Some(Ok(bytes))
+        self.shared.try_read(handle, offset, len)
     }
 }
 
@@ -219,6 +166,61 @@ impl<N: Net> Shared<N> {
         }
         not_cut_since(inode, cuts)?;
         Ok(assemble(parts, &held.below(offset + len), offset, len))
+    }
+
+    async fn read_in_session(
+        self: &Arc<Self>,
+        open: Arc<OpenFile>,
+        offset: u64,
+        len: u32,
+        until: Until,
+    ) -> Result<Bytes> {
+        if !open.access.read {
+            return Err(Error::BadHandle);
+        }
+        let inode = &open.inode;
+        let mut renewed = false;
+        loop {
+            if inode.lock().is_dead() {
+                return Err(Error::Stale);
+            }
+            if !inode.lock().may_cache() {
+                return self.read_through(inode, offset, len, until).await;
+            }
+            if !renewed && !self.lease_stands() {
+                self.renew(until).await?;
+                renewed = true;
+                continue;
+            }
+            let Some(start) = self.start_read(&open, offset, u64::from(len)) else { continue };
+            match self.finish_read(inode, offset, start, until).await {
+                Err(Refused::OldEpoch) => {
+                    until.check()?;
+                    self.learn_size(inode, until).await?;
+                }
+                read => return Ok(read?),
+            }
+        }
+    }
+
+    /// Serves a read from a read-ahead window that has arrived.
+    fn try_read(self: &Arc<Self>, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
+        let open = handle.open();
+        if !open.access.read || !self.lease_stands() {
+            return None;
+        }
+        let inode = &open.inode;
+        let mut state = inode.lock();
+        if !state.may_cache() {
+            return None;
+        }
+        let len = u64::from(len).min(state.size.visible().saturating_sub(offset));
+        if len == 0 {
+            return Some(Ok(Bytes::new()));
+        }
+        let bytes = state.ahead.covering(self.session.facts().chunk_size, offset, len)?.ready(offset, len)?;
+        self.follow(&open, &mut state, offset, len);
+        Some(Ok(bytes))
     }
 }
 

@@ -32,7 +32,7 @@ impl<N: Net> Shared<N> {
     /// Fetches what a stream will want after the `len` bytes that are read now, and drops what it has left
     /// behind. A window that the reader wants whole, a small file above all, it fetches itself: a task would
     /// only be one more thread to wake.
-    pub(crate) fn run_ahead(
+    pub(super) fn run_ahead(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
         state: &mut State,
@@ -83,7 +83,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Adds window number `at`, which must be absent, and returns its fetch.
-    pub(crate) fn add_slot(
+    pub(super) fn add_slot(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
         state: &mut State,

@@ -29,33 +29,8 @@ impl<N: Net> Client<N> {
     pub async fn seek(&self, handle: &FileHandle, offset: u64, what: Seek) -> Result<Option<u64>> {
         let until = self.shared.patience();
         self.shared
-            .across_sessions(handle, until, |open| self.seek_in_session(open, offset, what, until))
+            .across_sessions(handle, until, |open| self.shared.seek_in_session(open, offset, what, until))
             .await
-    }
-
-    async fn seek_in_session(
-        &self,
-        open: Arc<OpenFile>,
-        offset: u64,
-        what: Seek,
-        until: Until,
-    ) -> Result<Option<u64>> {
-        let shared = &self.shared;
-        let inode = &open.inode;
-        if let Some(size) = shared.size_if_all_data(inode, offset) {
-            return Ok(Some(if what == Seek::Data { offset } else { size }));
-        }
-        loop {
-            if inode.lock().is_dead() {
-                return Err(Error::Stale);
-            }
-            // What is buffered is data that no replica has yet, and a size that the master does not know.
-            shared.settle(inode, until).await?;
-            match shared.seek(inode, offset, what, until).await {
-                Err(Refused::OldEpoch) => until.check()?,
-                found => return Ok(found?),
-            }
-        }
     }
 }
 
@@ -112,6 +87,30 @@ impl<N: Net> Shared<N> {
             }
             if index.0 >= chunk.chunks_for(map.size) {
                 return Ok(end_of(what, map.size));
+            }
+        }
+    }
+
+    async fn seek_in_session(
+        self: &Arc<Self>,
+        open: Arc<OpenFile>,
+        offset: u64,
+        what: Seek,
+        until: Until,
+    ) -> Result<Option<u64>> {
+        let inode = &open.inode;
+        if let Some(size) = self.size_if_all_data(inode, offset) {
+            return Ok(Some(if what == Seek::Data { offset } else { size }));
+        }
+        loop {
+            if inode.lock().is_dead() {
+                return Err(Error::Stale);
+            }
+            // What is buffered is data that no replica has yet, and a size that the master does not know.
+            self.settle(inode, until).await?;
+            match self.seek(inode, offset, what, until).await {
+                Err(Refused::OldEpoch) => until.check()?,
+                found => return Ok(found?),
             }
         }
     }

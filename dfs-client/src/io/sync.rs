@@ -22,8 +22,8 @@ use crate::shared::{Shared, Until, lock};
 
 /// How long bytes may stay buffered, and a size uncommitted, when nobody asks.
 const WRITE_BACK_AFTER_US: u64 = 1_000_000;
-/// How often that is looked at.
-const WRITE_BACK_TICK: Duration = Duration::from_millis(250);
+/// The interval of writeback checks and cache sweeps.
+const TICK: Duration = Duration::from_millis(250);
 /// Chunks of one SYNC: an answer in time also where each costs the disk some ten milliseconds.
 const SYNC_BATCH: usize = 64;
 
@@ -98,18 +98,20 @@ impl<N: Net> Client<N> {
 }
 
 impl OpenFile {
-    fn report(&self) -> Result<()> {
+    /// Returns an error of an earlier write that this handle has not reported, once.
+    pub(crate) fn report(&self) -> Result<()> {
         self.inode.lock().errors.check(&mut lock(&self.seen))
     }
 
-    fn at_close(&self) -> Result<()> {
+    /// Returns the same error as [`OpenFile::report`], but leaves it for the next fsync to report again.
+    pub(crate) fn at_close(&self) -> Result<()> {
         self.inode.lock().errors.at_close(&mut lock(&self.seen))
     }
 }
 
 impl<N: Net> Shared<N> {
     /// Sends what is dirty and waits until all of it is on all replicas.
-    pub(crate) async fn drain(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+    async fn drain(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
         if inode.lock().buffer.is_clean() {
             return Ok(());
         }
@@ -186,12 +188,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// F1 to F4 of the specification.
-    pub(crate) async fn sync_inode(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        datasync: bool,
-        until: Until,
-    ) -> Result<()> {
+    async fn sync_inode(self: &Arc<Self>, inode: &Arc<Inode>, datasync: bool, until: Until) -> Result<()> {
         let writes = inode.lock().writeback.writes();
         let synced = self
             .sync_open(inode, datasync, until)
@@ -265,7 +262,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Syncs chunks on all their members, each primary asked once for all of its own.
-    pub(crate) async fn sync_chunks(
+    pub(super) async fn sync_chunks(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
         chunks: Vec<Unsynced>,
@@ -465,37 +462,42 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Writes back what nobody asked for in time, and closes what was kept in vain, until the client is shut down.
-    pub(crate) async fn write_back(self: Arc<Self>) {
-        while !self.session.view.get().closed {
-            tokio::time::sleep(WRITE_BACK_TICK).await;
+    /// Runs the periodic work of all folders until the client is shut down.
+    pub(crate) async fn run_timers(self: Arc<Self>) {
+        while !self.session.view().closed {
+            tokio::time::sleep(TICK).await;
             self.sweep_kept();
             self.sweep_listings();
-            let now = self.now();
-            let inodes: Vec<_> = lock(&self.dirty).values().cloned().collect();
-            for inode in inodes {
-                let mut state = inode.lock();
-                if state.is_dead() || state.is_settled() {
-                    state.writeback.mark_clean();
-                    lock(&self.dirty).remove(&inode.ino);
-                    continue;
-                }
-                if !state.writeback.take_due(now, WRITE_BACK_AFTER_US) {
-                    continue;
-                }
-                drop(state);
-                let shared = Arc::clone(&self);
-                self.spawn(async move {
-                    match shared.settle(&inode, shared.patience()).await {
-                        // Of a file that is gone nothing is left to write.
-                        Ok(()) | Err(Error::Stale) => {}
-                        // What stays unsettled is tried again, and close tells the program.
-                        Err(error) => {
-                            log::warn!(ino:% = inode.ino; "writeback failed: {error}; retrying");
-                        }
-                    }
-                });
+            self.write_back();
+        }
+    }
+
+    /// Starts a flush of each inode that has been dirty for too long.
+    fn write_back(self: &Arc<Self>) {
+        let now = self.now();
+        let inodes: Vec<_> = lock(&self.dirty).values().cloned().collect();
+        for inode in inodes {
+            let mut state = inode.lock();
+            if state.is_dead() || state.is_settled() {
+                state.writeback.mark_clean();
+                lock(&self.dirty).remove(&inode.ino);
+                continue;
             }
+            if !state.writeback.take_due(now, WRITE_BACK_AFTER_US) {
+                continue;
+            }
+            drop(state);
+            let shared = Arc::clone(self);
+            self.spawn(async move {
+                match shared.settle(&inode, shared.patience()).await {
+                    // Of a file that is gone nothing is left to write.
+                    Ok(()) | Err(Error::Stale) => {}
+                    // What stays unsettled is tried again, and close tells the program.
+                    Err(error) => {
+                        log::warn!(ino:% = inode.ino; "writeback failed: {error}; retrying");
+                    }
+                }
+            });
         }
     }
 }

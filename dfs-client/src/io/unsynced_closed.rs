@@ -189,7 +189,7 @@ impl<N: Net> Shared<N> {
     async fn pay(self: Arc<Self>) {
         let mut tasks = JoinSet::new();
         loop {
-            let more = tasks.len() < PAY_AT_ONCE && !self.session.view.get().closed;
+            let more = tasks.len() < PAY_AT_ONCE && !self.session.view().closed;
             let due = if more { lock(&self.owed).due(self.config.owed_files) } else { None };
             if let Some(due) = due {
                 tasks.spawn_on(trace::carry(Arc::clone(&self).pay_one(due)), &self.runtime);

@@ -34,7 +34,7 @@ enum Buffered {
 
 /// Progress of a write-through call across its retries.
 #[derive(Debug, Default)]
-struct Placed {
+pub(crate) struct Placed {
     at: u64,
     /// For an append, the size epoch in which `at` was the end of the file.
     append_epoch: Option<SizeEpoch>,
@@ -52,6 +52,11 @@ struct PutPiece {
 }
 
 impl Placed {
+    /// Returns whether no piece has reached the replicas.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pieces.is_empty()
+    }
+
     /// How long the file is at least, of what no cut up to `epoch` came after. A higher one is of records that the
     /// master has lost.
     fn end(&self, epoch: SizeEpoch) -> Option<u64> {
@@ -80,57 +85,12 @@ impl<N: Net> Client<N> {
         let until = self.shared.patience();
         loop {
             let (open, mut done) = (handle.open(), Placed::default());
-            match self.write_in_session(&open, offset, &data, append, &mut done, until).await {
+            match self.shared.write_in_session(&open, offset, &data, append, &mut done, until).await {
                 // An append that reached the replicas may have been committed. Repeating it could duplicate it.
-                Err(error) if !append || done.pieces.is_empty() => {
+                Err(error) if !append || done.is_empty() => {
                     Box::pin(self.shared.recover(handle, &open, error, until)).await?;
                 }
                 result => return result,
-            }
-        }
-    }
-
-    async fn write_in_session(
-        &self,
-        open: &Arc<OpenFile>,
-        offset: u64,
-        data: &Bytes,
-        append: bool,
-        done: &mut Placed,
-        until: Until,
-    ) -> Result<usize> {
-        let shared = &self.shared;
-        let inode = &open.inode;
-        shared.check_writer(open, offset, len_of(data.len())?, append)?;
-        loop {
-            let mut changed = std::pin::pin!(inode.changed.notified());
-            changed.as_mut().enable();
-            let mut freed = std::pin::pin!(shared.memory.freed.notified());
-            freed.as_mut().enable();
-            // A write grant can arrive during a write-through append. The cached size is behind until that append commits.
-            let turn = if append { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
-            let buffered = shared.buffer(open, offset, data, append)?;
-            drop(turn);
-            match buffered {
-                Buffered::Done => return Ok(data.len()),
-                Buffered::Renew => shared.renew(until).await?,
-                Buffered::Through => {
-                    if shared.write_through(open, offset, data, append, done, until).await? {
-                        return Ok(data.len());
-                    }
-                }
-                Buffered::Wait => {
-                    shared.relieve();
-                    until
-                        .bound(async {
-                            tokio::select! {
-                                biased;
-                                () = changed => {}
-                                () = freed => {}
-                            }
-                        })
-                        .await?;
-                }
             }
         }
     }
@@ -144,16 +104,7 @@ impl<N: Net> Client<N> {
         data: &[u8],
         append: bool,
     ) -> Option<Result<usize>> {
-        let shared = &self.shared;
-        let open = handle.open();
-        let _turn = if append { Some(open.inode.append_turn.try_lock().ok()?) } else { None };
-        let checked = len_of(data.len()).and_then(|len| shared.check_writer(&open, offset, len, append));
-        match checked.and_then(|()| shared.buffer(&open, offset, data, append)) {
-            Ok(Buffered::Done) => Some(Ok(data.len())),
-            Ok(Buffered::Wait | Buffered::Renew | Buffered::Through) => None,
-            Err(error) if open.inode.ended_with(error) && !handle.is_stale() => None,
-            Err(error) => Some(Err(error)),
-        }
+        self.shared.try_write(handle, offset, data, append)
     }
 }
 
@@ -214,7 +165,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Has what the inode owes the cluster written back in time.
-    pub(crate) fn write_back_later(&self, inode: &Arc<Inode>, state: &mut State) {
+    pub(super) fn write_back_later(&self, inode: &Arc<Inode>, state: &mut State) {
         if state.writeback.start_timer(|| self.now()) {
             lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
         }
@@ -232,7 +183,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Sends what is dirty although nobody asks for it yet, as many requests as may be under way.
-    pub(crate) fn pump_all(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
+    pub(super) fn pump_all(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
         while let Some(batch) = state.next_batch(true) {
             self.send(inode, batch);
         }
@@ -255,7 +206,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Brings one batch to its end. Must not be dropped before: the batch is nobody else's.
-    pub(crate) async fn fly(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
+    pub(super) async fn fly(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
         let Batch { flight, index, bytes, end, .. } = batch;
         let crcs = batch.crcs();
         let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
@@ -310,7 +261,7 @@ impl<N: Net> Shared<N> {
                 done.seek_end(&map);
             }
             // Stored pieces are never buffered again: another client may have read or overwritten them.
-            if done.pieces.is_empty() && inode.lock().may_buffer() {
+            if done.is_empty() && inode.lock().may_buffer() {
                 return Ok(false);
             }
             let Some(epoch) = self.put_pieces(inode, done, data, append, until).await? else {
@@ -402,7 +353,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// `hole`: up to `end` nothing was written.
-    pub(crate) async fn commit_through(
+    pub(super) async fn commit_through(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
         end: Option<u64>,
@@ -422,6 +373,69 @@ impl<N: Net> Shared<N> {
         state.attrs.note_change();
         state.take_answer(&answer);
         Ok(())
+    }
+
+    async fn write_in_session(
+        self: &Arc<Self>,
+        open: &Arc<OpenFile>,
+        offset: u64,
+        data: &Bytes,
+        append: bool,
+        done: &mut Placed,
+        until: Until,
+    ) -> Result<usize> {
+        let inode = &open.inode;
+        self.check_writer(open, offset, len_of(data.len())?, append)?;
+        loop {
+            let mut changed = std::pin::pin!(inode.changed.notified());
+            changed.as_mut().enable();
+            let mut freed = std::pin::pin!(self.memory.freed.notified());
+            freed.as_mut().enable();
+            // A write grant can arrive during a write-through append. The cached size is behind until that append commits.
+            let turn = if append { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
+            let buffered = self.buffer(open, offset, data, append)?;
+            drop(turn);
+            match buffered {
+                Buffered::Done => return Ok(data.len()),
+                Buffered::Renew => self.renew(until).await?,
+                Buffered::Through => {
+                    if self.write_through(open, offset, data, append, done, until).await? {
+                        return Ok(data.len());
+                    }
+                }
+                Buffered::Wait => {
+                    self.relieve();
+                    until
+                        .bound(async {
+                            tokio::select! {
+                                biased;
+                                () = changed => {}
+                                () = freed => {}
+                            }
+                        })
+                        .await?;
+                }
+            }
+        }
+    }
+
+    /// Buffers a write if that needs no waiting.
+    pub(crate) fn try_write(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        offset: u64,
+        data: &[u8],
+        append: bool,
+    ) -> Option<Result<usize>> {
+        let open = handle.open();
+        let _turn = if append { Some(open.inode.append_turn.try_lock().ok()?) } else { None };
+        let checked = len_of(data.len()).and_then(|len| self.check_writer(&open, offset, len, append));
+        match checked.and_then(|()| self.buffer(&open, offset, data, append)) {
+            Ok(Buffered::Done) => Some(Ok(data.len())),
+            Ok(Buffered::Wait | Buffered::Renew | Buffered::Through) => None,
+            Err(error) if open.inode.ended_with(error) && !handle.is_stale() => None,
+            Err(error) => Some(Err(error)),
+        }
     }
 }
 

@@ -26,32 +26,13 @@ impl<N: Net> Client<N> {
     /// Returns whether a lock that was taken through this handle is held.
     #[must_use]
     pub fn holds_locks(&self, file: &FileHandle) -> bool {
-        let open = file.open();
-        let state = open.inode.lock();
-        !state.is_dead() && state.locks.holds_through(open.id)
+        file.open().holds_locks()
     }
 
     /// Announces that [`Client::release`] may follow shortly. Non-blocking requests of any client that conflict with the
     /// handle's locks wait briefly for that release.
     pub async fn announce_close(&self, file: &FileHandle) {
-        if !self.holds_locks(file) {
-            return;
-        }
-        let open = file.open();
-        let (inode, until) = (&open.inode, Until::within(ANNOUNCE_TIMEOUT));
-        let owners: Vec<u64> = inode.lock().locks.owners_through(open.id).collect();
-        for owner in owners {
-            let (range, kind, wait) = (Range::ALL, LockKind::Read, CancelLock::CLOSING);
-            let request = CancelLock { ino: inode.ino, owner, range, kind, wait };
-            if let Err(error) = self.shared.ask_in(&request, Scope::Session(inode.incarnation), until).await {
-                log::debug!(ino:% = inode.ino; "cannot announce a close to the master: {error}");
-                break;
-            }
-        }
-        let expires = Instant::now() + Duration::from_millis(CancelLock::CLOSING_MS);
-        let mut state = inode.lock();
-        let opens = state.handles.opens();
-        state.locks.announce_close(open.id, expires, opens);
+        self.shared.announce_close(file).await;
     }
 }
 
@@ -71,6 +52,11 @@ impl OpenFile {
         let released = self.inode.until(|state| awaited(state).is_none().then_some(()));
         // A timeout means that the close was not the last one.
         let _ = tokio::time::timeout_at(expires, released).await;
+    }
+
+    pub(crate) fn holds_locks(&self) -> bool {
+        let state = self.inode.lock();
+        !state.is_dead() && state.locks.holds_through(self.id)
     }
 }
 
@@ -96,5 +82,27 @@ impl<N: Net> Shared<N> {
         if let Err(error) = self.send_due_unlocks(inode, Until::NEVER).await {
             log::debug!(ino:% = inode.ino; "cannot unlock a closed file: {error}");
         }
+    }
+
+    /// Announces to the master that the handle's release may follow shortly.
+    async fn announce_close(&self, file: &FileHandle) {
+        let open = file.open();
+        if !open.holds_locks() {
+            return;
+        }
+        let (inode, until) = (&open.inode, Until::within(ANNOUNCE_TIMEOUT));
+        let owners: Vec<u64> = inode.lock().locks.owners_through(open.id).collect();
+        for owner in owners {
+            let (range, kind, wait) = (Range::ALL, LockKind::Read, CancelLock::CLOSING);
+            let request = CancelLock { ino: inode.ino, owner, range, kind, wait };
+            if let Err(error) = self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+                log::debug!(ino:% = inode.ino; "cannot announce a close to the master: {error}");
+                break;
+            }
+        }
+        let expires = Instant::now() + Duration::from_millis(CancelLock::CLOSING_MS);
+        let mut state = inode.lock();
+        let opens = state.handles.opens();
+        state.locks.announce_close(open.id, expires, opens);
     }
 }

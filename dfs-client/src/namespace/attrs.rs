@@ -8,7 +8,7 @@ use dfs_proto::acl::{self, Acl};
 use dfs_proto::ids::{Handle, Ino, LogIndex, SizeEpoch};
 use dfs_proto::meta::{
     AskSize, Attr, Commit, Creds, FileKind, Getattr, Getxattr, InodeFlags, Listxattr, Name, Removexattr,
-    SetTime, Setattr, Setxattr, SetxattrMode, TellSize, changed_dirs,
+    SetTime, Setattr, Setxattr, SetxattrMode, TellSize,
 };
 use dfs_proto::request::Request;
 
@@ -38,7 +38,7 @@ fn is_acl(name: &[u8]) -> bool {
 }
 
 /// Whether there is nothing that a write takes away: an extended attribute, and of a file its setuid and setgid bits.
-fn has_nothing_to_lose(attr: &Attr) -> bool {
+pub(crate) fn has_nothing_to_lose(attr: &Attr) -> bool {
     const SETUID_SETGID: u16 = 0o6000;
     !attr.xattrs && (attr.kind != FileKind::File || attr.mode & SETUID_SETGID == 0)
 }
@@ -62,7 +62,7 @@ struct Dir {
 
 /// An inode is bare, and something else of it is being changed here.
 #[derive(Clone, Copy, Debug)]
-struct Bare {
+pub(crate) struct Bare {
     told: Told,
     last_change: Option<u64>,
 }
@@ -105,9 +105,9 @@ impl<N: Net> Client<N> {
         let before = inode.as_ref().map_or(0, |inode| inode.lock().attrs.changes());
         let Answer { body: attr, index, told, .. } =
             shared.ask_in(&Getattr { ino }, Scope::Any, shared.patience()).await?;
-        lock(&shared.attrs).note(&attr, told);
+        shared.note_attr(&attr, told);
         if attr.kind == FileKind::Dir {
-            lock(&shared.promises).told_of_dir(ino, told, shared.now());
+            lock(&shared.leases).told_of_dir(ino, told, shared.now());
         }
         let Some(inode) = inode else { return Ok(ToldAttr { attr, told }) };
         let mut state = inode.lock();
@@ -135,8 +135,7 @@ impl<N: Net> Client<N> {
     /// The attributes of a directory as this mount's last change has left them, if nobody has changed it since.
     #[must_use]
     pub fn try_dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
-        let seen = lock(&self.shared.attrs).dirs.get(&ino)?.seen;
-        (!self.shared.trust(ino, seen.told).is_zero()).then_some(seen)
+        self.shared.dir_attr(ino)
     }
 
     /// `handle`: the change comes through this descriptor.
@@ -201,7 +200,7 @@ impl<N: Net> Client<N> {
         if name == CAPABILITY {
             // Asked for before every write: that there is none of any name answers the next ones too.
             let answer = shared.ask_in(&Getattr { ino }, Scope::Any, shared.patience()).await?;
-            lock(&shared.attrs).note(&answer.body, answer.told);
+            shared.note_attr(&answer.body, answer.told);
             if !answer.body.xattrs {
                 return Err(Error::NoData);
             }
@@ -316,17 +315,17 @@ impl<N: Net> Shared<N> {
 
     /// Something else of the inode is about to be changed here. `told`: of [`Shared::told_bare`].
     fn stays_bare(&self, ino: Ino, told: Option<Told>) -> Option<Bare> {
-        told.map(|told| Bare { told, last_change: lock(&self.promises).last_change(ino) })
+        told.map(|told| Bare { told, last_change: lock(&self.leases).last_change(ino) })
     }
 
     /// [`Shared::changed_attrs`], but that the inode is bare is as true as before: programs that copy files
     /// change one thing after the other, and ask for these in between.
     fn changed_but_bare(&self, ino: Ino, bare: Option<Bare>) {
         // Another change of ours may have given it one.
-        let bare = bare.filter(|bare| lock(&self.promises).last_change(ino) == bare.last_change);
+        let bare = bare.filter(|bare| lock(&self.leases).last_change(ino) == bare.last_change);
         self.changed_attrs(ino);
         if let Some(bare) = bare {
-            let told = lock(&self.promises).change(ino, bare.told, self.now());
+            let told = lock(&self.leases).change(ino, bare.told, self.now());
             lock(&self.attrs).bare.insert_within(BARE_MAX, ino, told);
         }
     }
@@ -360,7 +359,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// [`Shared::ask_as`] in whatever session there is.
-    pub(crate) async fn ask_for<R: Request>(
+    async fn ask_for<R: Request>(
         &self,
         caller: Caller,
         make: impl Fn(Creds) -> R + Send,
@@ -368,21 +367,22 @@ impl<N: Net> Shared<N> {
         Ok(self.ask_as(caller, Scope::Any, self.patience(), make).await?.body)
     }
 
-    /// Takes in what an answer to a change of names says of the directories. What that is worth, if it says anything.
-    pub(crate) fn note_dirs(&self, payload: &[u8], told: Told, index: LogIndex) -> Option<Told> {
-        let dirs = changed_dirs(payload)?;
+    /// Caches the directory attributes in the reply to a name change. Returns their lease, if there are any. The change ends the
+    /// leases from before it.
+    pub(crate) fn note_dirs<T>(&self, answer: &Answer<T>) -> Option<Told> {
+        let dirs = answer.dirs.as_ref()?;
         let now = self.now();
-        let mut worth = told;
+        let mut lease = answer.told;
         for attr in dirs {
-            worth = lock(&self.promises).change(attr.ino, told, now);
-            lock(&self.attrs).note_dir(attr, worth, index);
+            lease = lock(&self.leases).change(attr.ino, answer.told, now);
+            lock(&self.attrs).note_dir(*attr, lease, answer.index);
         }
-        Some(worth)
+        Some(lease)
     }
 
     /// We have changed the inode: what is remembered of its attributes is old, and what was asked for before.
     pub(crate) fn changed_attrs(&self, ino: Ino) {
-        lock(&self.promises).change(ino, Told::default(), self.now());
+        lock(&self.leases).change(ino, Told::default(), self.now());
         self.forget_attrs(ino);
     }
 
@@ -396,7 +396,7 @@ impl<N: Net> Shared<N> {
 
     /// Lets the master give the mtime of what was written, and have what was set meanwhile: a program that
     /// looks at it twice must see one.
-    pub(crate) async fn settle_times(&self, inode: &Arc<Inode>) -> Result<()> {
+    async fn settle_times(&self, inode: &Arc<Inode>) -> Result<()> {
         let waits = {
             let state = inode.lock();
             state.attrs.need_commit() && state.may_buffer()
@@ -528,6 +528,17 @@ impl<N: Net> Shared<N> {
             .await?;
         self.memory.free(inode.lock().drop_ahead());
         Ok(cut)
+    }
+
+    /// Returns a directory's attributes as of this client's last change, while their lease holds.
+    fn dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
+        let seen = lock(&self.attrs).dirs.get(&ino)?.seen;
+        (!self.trust(ino, seen.told).is_zero()).then_some(seen)
+    }
+
+    /// Records whether an inode is bare, for as long as `told` holds.
+    pub(crate) fn note_attr(&self, attr: &Attr, told: Told) {
+        lock(&self.attrs).note(attr, told);
     }
 }
 

@@ -11,28 +11,37 @@ use dfs_proto::request::Request;
 use crate::client::Client;
 use crate::config::Caller;
 use crate::error::{Error, Result};
-use crate::lease::{Found, ToldAttr};
-use crate::net::Net;
+use crate::lease::{Found, Told, ToldAttr};
+use crate::net::{LinkId, Net};
 use crate::rpc::{Answer, Scope};
 use crate::shared::{Shared, lock};
 
+/// The reply to a name change.
+struct NameChange<T> {
+    body: T,
+    link: LinkId,
+    told: Told,
+    /// The lease of the changed directories, if the reply had their attributes.
+    dirs_told: Option<Told>,
+}
+
 impl<N: Net> Shared<N> {
-    /// Asks for a change of names. The answer tells what became of the directories, or nothing is believed of
-    /// them any more.
+    /// Sends a name change. Caches the new attributes of `dirs` if the reply has them, and invalidates the old ones otherwise.
     async fn change_names<R: Request>(
         &self,
         caller: Caller,
         dirs: &[Ino],
         make: impl Fn(Creds) -> R + Send,
-    ) -> Result<Answer<R::Reply>> {
-        let answer = self.ask_as(caller, Scope::Any, self.patience(), make).await;
-        if let Ok(answer) = &answer {
+    ) -> Result<NameChange<R::Reply>> {
+        let change = self.ask_as(caller, Scope::Any, self.patience(), make).await.map(|answer| {
+            let dirs_told = self.note_dirs(&answer);
             dirs.iter().for_each(|dir| self.dir_was_changed(*dir, answer.index));
-        }
-        if !answer.as_ref().is_ok_and(|answer| answer.dirs_told.is_some()) {
+            NameChange { body: answer.body, link: answer.link, told: answer.told, dirs_told }
+        });
+        if !change.as_ref().is_ok_and(|change| change.dirs_told.is_some()) {
             dirs.iter().for_each(|dir| self.changed_attrs(*dir));
         }
-        answer
+        change
     }
 
     /// Fails with `NotSupported` if the master predates unnamed files and whiteouts. Such a master closes the connection
@@ -71,33 +80,33 @@ impl<N: Net> Client<N> {
         if let Some(told) = self.told_absent(parent, name) {
             return Ok(Found::Nothing(told));
         }
-        let count = lock(&shared.promises).count();
+        let count = lock(&shared.leases).count();
         let make = |creds| Lookup { parent, name: Name::from(name), creds };
         let answer = match shared.ask_as(caller, Scope::Any, shared.patience(), make).await {
             Ok(answer) => answer,
             Err(Error::NotFound) => {
-                return Ok(Found::Nothing(lock(&shared.promises).nothing_found(parent, count)));
+                return Ok(Found::Nothing(lock(&shared.leases).nothing_found(parent, count)));
             }
             Err(error) => return Err(error),
         };
         let Answer { body: attr, told, .. } = answer;
         {
-            let mut promises = lock(&shared.promises);
+            let mut leases = lock(&shared.leases);
             let now = shared.now();
-            promises.told_of_dir(parent, told, now);
+            leases.told_of_dir(parent, told, now);
             if attr.kind == FileKind::Dir {
-                promises.told_of_dir(attr.ino, told, now);
+                leases.told_of_dir(attr.ino, told, now);
             }
         }
         let Some(inode) = shared.inode(attr.ino) else {
-            lock(&shared.attrs).note(&attr, told);
+            shared.note_attr(&attr, told);
             return Ok(Found::Inode(ToldAttr { attr, told }));
         };
         let waits = inode.lock().attrs.need_commit();
         if waits {
             return self.getattr(attr.ino).await.map(Found::Inode);
         }
-        lock(&shared.attrs).note(&attr, told);
+        shared.note_attr(&attr, told);
         let attr = inode.lock().show(attr);
         Ok(Found::Inode(ToldAttr { attr, told }))
     }
@@ -119,8 +128,8 @@ impl<N: Net> Client<N> {
         if made.body.watched {
             shared.made_dir(made.body.attr.ino, made.link);
         }
-        let new = shared.told_of_new(&made, made.body.attr);
-        lock(&shared.attrs).note(&new.attr, new.told);
+        let new = shared.told_of_new(made.body.attr, made.told, made.dirs_told);
+        shared.note_attr(&new.attr, new.told);
         Ok(new)
     }
 
@@ -148,7 +157,7 @@ impl<N: Net> Client<N> {
                 creds,
             })
             .await
-            .map(|made| shared.told_of_new(&made, made.body))
+            .map(|made| shared.told_of_new(made.body, made.told, made.dirs_told))
     }
 
     pub async fn symlink(&self, parent: Ino, name: &[u8], target: &[u8], caller: Caller) -> Result<ToldAttr> {
@@ -163,7 +172,7 @@ impl<N: Net> Client<N> {
                 creds,
             })
             .await
-            .map(|made| shared.told_of_new(&made, made.body))
+            .map(|made| shared.told_of_new(made.body, made.told, made.dirs_told))
     }
 
     pub async fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
@@ -195,7 +204,7 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         shared.may_come(parent, name);
         let name = Name::from(name);
-        let Answer { body: attr, told, .. } = shared
+        let NameChange { body: attr, told, .. } = shared
             .change_names(caller, &[parent], |creds| request(Link { ino, parent, name: name.clone(), creds }))
             .await?;
         shared.changed_attrs(ino);

@@ -56,7 +56,7 @@ pub(crate) struct Page {
 
 impl Page {
     /// Where the entries behind `cookie` begin, if they are here.
-    fn position(&self, cookie: u64) -> Option<usize> {
+    pub(crate) fn position(&self, cookie: u64) -> Option<usize> {
         if cookie == self.after {
             return Some(0);
         }
@@ -66,7 +66,7 @@ impl Page {
     }
 
     /// The entries of one answer to the caller.
-    fn part(&self, at: usize) -> &[DirEntry] {
+    pub(crate) fn part(&self, at: usize) -> &[DirEntry] {
         &self.entries[at..self.entries.len().min(at + SERVE_MAX)]
     }
 
@@ -75,7 +75,7 @@ impl Page {
         Duration::from_micros(called.0.saturating_sub(self.asked.0))
     }
 
-    fn last_cookie(&self) -> u64 {
+    pub(crate) fn last_cookie(&self) -> u64 {
         self.entries.last().map_or(self.after, |entry| entry.cookie)
     }
 }
@@ -277,11 +277,11 @@ impl<N: Net> Shared<N> {
     /// Whether the names of the part at `at` are still so; else they and their attributes would have to be asked for one by one. It
     /// may lack names that other mounts have made since the listing began, as POSIX allows.
     fn is_promised(&self, dir: Ino, page: &Page, at: usize, now: Micros) -> bool {
-        let promises = lock(&self.promises);
-        let is_trusted = |ino| !promises.trust(ino, page.told, now).is_zero();
+        let leases = lock(&self.leases);
+        let is_trusted = |ino| !leases.trust(ino, page.told, now).is_zero();
         let stands = |entry: &DirEntry| entry.attr.is_some() && is_trusted(entry.ino);
         is_trusted(dir)
-            || !promises.trust_listed(dir, page.told, now).is_zero() && page.part(at).iter().all(stands)
+            || !leases.trust_listed(dir, page.told, now).is_zero() && page.part(at).iter().all(stands)
     }
 
     fn serve(&self, page: &Page, at: usize, called: Micros) -> DirPage {
@@ -289,10 +289,10 @@ impl<N: Net> Shared<N> {
         let age = page.age(called);
         // What came just now may be shown, if not believed.
         if !age.is_zero() {
-            let (promises, now) = (lock(&self.promises), self.now());
+            let (leases, now) = (lock(&self.leases), self.now());
             for entry in &mut entries {
                 // Changed since: asked for by name.
-                entry.attr.take_if(|_| promises.trust(entry.ino, page.told, now).is_zero());
+                entry.attr.take_if(|_| leases.trust(entry.ino, page.told, now).is_zero());
             }
         }
         for entry in entries.iter_mut().filter(|entry| entry.attr.is_some()) {

@@ -31,7 +31,7 @@ pub(crate) type OpenPlace<'a> = (&'a Arc<OpenFile>, u64);
 
 /// What a copy moves of one chunk.
 #[derive(Clone, Copy, Debug)]
-struct Piece {
+struct SharedPiece {
     from_index: ChunkIndex,
     index: ChunkIndex,
     /// In the file that is written.
@@ -81,7 +81,7 @@ impl<N: Net> Client<N> {
             let (source, target) = (from.0.open(), to.0.open());
             let ends = ((&source, from.1), (&target, to.1));
             // Not cancelled by `stop`: the file's next writer waits for the outcome.
-            let step = match self.share(ends.0, ends.1, len).await {
+            let step = match self.shared.share(ends.0, ends.1, len).await {
                 Ok(0) => self.offload(ends.0, ends.1, len, &mut mover, stop).await,
                 shared => shared.map(Step::Copied),
             };
@@ -157,48 +157,6 @@ impl<N: Net> Client<N> {
         };
         u64::try_from(written).map_err(|_| Error::TooBig)
     }
-
-    /// Lets `to` have the chunk that `from` has, if that is what the copy begins with. Returns how many bytes that were: 0
-    /// where they have to be read and written.
-    async fn share(
-        &self,
-        (from, from_at): OpenPlace<'_>,
-        (to, to_at): OpenPlace<'_>,
-        len: u64,
-    ) -> Result<u64> {
-        let shared = &self.shared;
-        let until = shared.patience();
-        let inode = &to.inode;
-        let Some(piece) = shared.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
-        shared.check_writer(to, to_at, piece.end - piece.start, false)?;
-        shared.settle_pending(to.inode.ino, until).await?;
-        let cut = shared.begin_cut(inode, until).await?;
-        let _turn = inode.turn.lock().await;
-        // Both may have been written to before the gate was closed.
-        let Some(piece) = shared.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
-        let request = ShareChunk {
-            ino: to.inode.ino,
-            index: piece.index,
-            size_epoch: inode.size_epoch(),
-            size_at_least: piece.end,
-            from: from.inode.ino,
-            from_index: piece.from_index,
-        };
-        let answer = match shared.ask_in(&request, Scope::Session(inode.incarnation), until).await {
-            Ok(answer) => answer,
-            // It is not so simple now, or the master is of a time before this.
-            Err(Refused::OldEpoch | Refused::Final(Error::Busy | Error::NotSupported)) => return Ok(0),
-            Err(refused) => return Err(refused.into()),
-        };
-        let mut state = inode.lock();
-        shared.memory.free(state.buffer.punch(piece.start, piece.end) + state.drop_ahead());
-        state.replace_chunks(|index| index == piece.index);
-        state.sync.note_change(answer.index);
-        state.take_answer(&answer);
-        drop(state);
-        drop(cut);
-        Ok(piece.end - piece.start)
-    }
 }
 
 impl<N: Net> Shared<N> {
@@ -209,7 +167,7 @@ impl<N: Net> Shared<N> {
         (from, from_at): OpenPlace<'_>,
         (to, to_at): OpenPlace<'_>,
         len: u64,
-    ) -> Option<Piece> {
+    ) -> Option<SharedPiece> {
         let chunk_size = self.session.facts().chunk_size;
         let ((from_index, from_off), (index, off)) = (chunk_size.locate(from_at), chunk_size.locate(to_at));
         if from.inode.ino == to.inode.ino || from_off != 0 || off != 0 || !from.access.read {
@@ -227,6 +185,47 @@ impl<N: Net> Shared<N> {
         }
         let state = to.inode.lock();
         let fits = bytes == whole || state.size.visible() <= end;
-        (state.may_buffer() && fits).then_some(Piece { from_index, index, start: to_at, end })
+        (state.may_buffer() && fits).then_some(SharedPiece { from_index, index, start: to_at, end })
+    }
+
+    /// Lets `to` have the chunk that `from` has, if that is what the copy begins with. Returns how many bytes that were: 0
+    /// where they have to be read and written.
+    async fn share(
+        self: &Arc<Self>,
+        (from, from_at): OpenPlace<'_>,
+        (to, to_at): OpenPlace<'_>,
+        len: u64,
+    ) -> Result<u64> {
+        let until = self.patience();
+        let inode = &to.inode;
+        let Some(piece) = self.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
+        self.check_writer(to, to_at, piece.end - piece.start, false)?;
+        self.settle_pending(to.inode.ino, until).await?;
+        let cut = self.begin_cut(inode, until).await?;
+        let _turn = inode.turn.lock().await;
+        // Both may have been written to before the gate was closed.
+        let Some(piece) = self.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
+        let request = ShareChunk {
+            ino: to.inode.ino,
+            index: piece.index,
+            size_epoch: inode.size_epoch(),
+            size_at_least: piece.end,
+            from: from.inode.ino,
+            from_index: piece.from_index,
+        };
+        let answer = match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+            Ok(answer) => answer,
+            // It is not so simple now, or the master is of a time before this.
+            Err(Refused::OldEpoch | Refused::Final(Error::Busy | Error::NotSupported)) => return Ok(0),
+            Err(refused) => return Err(refused.into()),
+        };
+        let mut state = inode.lock();
+        self.memory.free(state.buffer.punch(piece.start, piece.end) + state.drop_ahead());
+        state.replace_chunks(|index| index == piece.index);
+        state.sync.note_change(answer.index);
+        state.take_answer(&answer);
+        drop(state);
+        drop(cut);
+        Ok(piece.end - piece.start)
     }
 }

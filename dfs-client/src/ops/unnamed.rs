@@ -11,7 +11,6 @@ use crate::inode::FileHandle;
 use crate::lease::ToldAttr;
 use crate::net::Net;
 use crate::rpc::Scope;
-use crate::shared::lock;
 
 impl<N: Net> Client<N> {
     /// Creates and opens a file that has no name and inherits from the directory `parent`. The file is freed at its
@@ -33,7 +32,7 @@ impl<N: Net> Client<N> {
             let make = |creds| CreateUnnamed { parent, mode, handle, access, creds };
             match shared.ask_as(caller, Scope::Any, until, make).await {
                 Ok(answer) => {
-                    lock(&shared.attrs).note(&answer.body.attr, answer.told);
+                    shared.note_attr(&answer.body.attr, answer.told);
                     let opening = Opening { handle, access, truncate: None };
                     if let Installed::Open(attr, file) = shared.install(opening, answer) {
                         return Ok((attr, file));

@@ -18,7 +18,6 @@ use dfs_proto::meta::{Access, DirEntry, FileKind};
 use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
 
-use crate::client::Client;
 use crate::config::Caller;
 use crate::file::{OpenMode, OpenTurn};
 use crate::inode::{FileHandle, Gate, Plan};
@@ -95,7 +94,7 @@ impl<N: Net> Shared<N> {
             *lock(&file.open().seen) = now;
             return Some(file);
         }
-        self.client().release(file);
+        self.release(file);
         None
     }
 
@@ -109,7 +108,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// See [`Reader::in_order`].
-    pub(crate) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
+    pub(super) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
         lock(&self.early_opens).reader.in_order(entries, kind)
     }
 
@@ -170,7 +169,7 @@ impl<N: Net> Shared<N> {
                 if let Some(found) = shared.open_and_fetch(ino, caller).await
                     && let Err((file, _)) = opened.send(found)
                 {
-                    shared.client().release(file);
+                    shared.release(file);
                 }
             }));
         }
@@ -206,7 +205,7 @@ impl<N: Net> Shared<N> {
             opening.file.close();
             if let Ok((file, _)) = opening.file.try_recv() {
                 let inode = Arc::clone(&file.open().inode);
-                self.client().release(file);
+                self.release(file);
                 // No program has read it, so none will again.
                 self.close_kept(&inode);
             }
@@ -230,13 +229,9 @@ impl<N: Net> Shared<N> {
                 (old, !early.swept)
             };
             self.close_early(old.into_iter().map(|(_, opening)| opening));
-            if over || self.session.view.get().closed {
+            if over || self.session.view().closed {
                 return;
             }
         }
-    }
-
-    pub(crate) fn client(self: &Arc<Self>) -> Client<N> {
-        Client { shared: Arc::clone(self) }
     }
 }

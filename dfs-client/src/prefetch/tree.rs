@@ -61,7 +61,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// See [`Walk::files`].
-    pub(crate) fn coming_files(&self) -> Vec<Ino> {
+    pub(super) fn coming_files(&self) -> Vec<Ino> {
         lock(&self.walks).walk.files()
     }
 

@@ -37,8 +37,7 @@ pub(crate) struct Directory {
     os_boot: OsBootId,
     /// What was last told to the master of each server, and when.
     reported: BTreeMap<ServerNum, (BootId, Suspicion, Micros)>,
-    /// When a chunk was last found to have gone on without a server that was silent.
-    pub(crate) moved: Option<Micros>,
+
     /// When the list was last doubted.
     doubted: Option<Micros>,
 }
@@ -53,7 +52,7 @@ impl Directory {
             windows: ReadWindows::default(),
             os_boot,
             reported: BTreeMap::new(),
-            moved: None,
+
             doubted: None,
         }
     }
@@ -121,7 +120,7 @@ impl<N: Net> Drop for Running<'_, N> {
 }
 
 impl<N: Net> Shared<N> {
-    pub(crate) async fn refresh_servers(&self) {
+    async fn refresh_servers(&self) {
         match self.ask(&GetServers {}).await {
             Ok(servers) => lock(&self.servers).replace(servers),
             Err(error) => log::warn!("cannot fetch the chunk server list: {error}"),

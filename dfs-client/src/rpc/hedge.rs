@@ -246,7 +246,7 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Option<T> {
         let mut call = pin!(call);
-        let moved = lock(&self.servers).moved;
+        let moved = *lock(&self.moved);
         let again = moved.is_some_and(|at| self.now().0.saturating_sub(at.0) < LEFT_OUT_US);
         let wait = if again { WRITE_SILENT_AGAIN } else { WRITE_SILENT };
         if let Ok(answer) = tokio::time::timeout(wait, &mut call).await {
@@ -277,7 +277,7 @@ impl<N: Net> Shared<N> {
             }
             let wait = match (moved, changing) {
                 (true, false) => {
-                    lock(&self.servers).moved = Some(self.now());
+                    *lock(&self.moved) = Some(self.now());
                     return;
                 }
                 // One that stays behind would be waited for again.

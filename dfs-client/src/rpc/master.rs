@@ -7,12 +7,13 @@
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Words;
 use dfs_proto::ids::{LogIndex, RequestId};
-use dfs_proto::meta::PROMISED;
+use dfs_proto::meta::{Attr, PROMISED, changed_dirs};
 use dfs_proto::request::Request;
 
 use crate::error::{Error, Result};
 use crate::lease::Told;
 use crate::net::{LinkId, Net, NetError, Peer};
+use crate::rpc::RpcEvents;
 use crate::rpc::retry::{Backoff, MasterNext, after_master};
 use crate::shared::{Shared, Until, lock};
 
@@ -59,9 +60,8 @@ pub(crate) struct Answer<T> {
     pub(crate) body: T,
     pub(crate) index: LogIndex,
     pub(crate) link: LinkId,
-    /// It brought the attributes of the directories that the request changed, and they may be believed as this says: the
-    /// change made old what was asked for before it.
-    pub(crate) dirs_told: Option<Told>,
+    /// The attributes of the directories that the request changed. The caller passes them to the cache.
+    pub(crate) dirs: Option<Vec<Attr>>,
     /// Whether what it tells may be believed.
     pub(crate) told: Told,
 }
@@ -72,7 +72,7 @@ struct Unanswered<'a, N: Net>(Option<&'a Shared<N>>);
 impl<N: Net> Drop for Unanswered<'_, N> {
     fn drop(&mut self) {
         if let Some(shared) = self.0 {
-            shared.doubt_all();
+            shared.on_outcome_unknown();
         }
     }
 }
@@ -109,7 +109,7 @@ impl<N: Net> Shared<N> {
             }
             let out = out.clone().with_words(self.words(ticket.as_ref().map(|ticket| ticket.id)));
             let sent = self.now();
-            let count = lock(&self.promises).count();
+            let count = lock(&self.leases).count();
             let deadline = until.cap(self.config.master_deadline);
             let error = match self.net.call(&Peer::Master(link), out, deadline).await {
                 Ok(frame) => {
@@ -118,9 +118,8 @@ impl<N: Net> Shared<N> {
                     let body = frame.decode().map_err(|_| Error::Io)?;
                     let index = LogIndex(frame.header.words.word0);
                     let promised = frame.header.flags.contains(PROMISED);
-                    let told = lock(&self.promises).told(count, sent, promised);
-                    let dirs_told = self.note_dirs(&frame.payload, told, index);
-                    return Ok(Answer { body, index, link, dirs_told, told });
+                    let told = lock(&self.leases).told(count, sent, promised);
+                    return Ok(Answer { body, index, link, dirs: changed_dirs(&frame.payload), told });
                 }
                 Err(error) => error,
             };
@@ -196,7 +195,7 @@ impl<N: Net> Shared<N> {
 
     /// The link, as soon as there is one.
     pub(crate) async fn link(&self, until: Until) -> Result<(LinkId, u64)> {
-        let found = self.session.view.wait(|view| match view.link {
+        let found = self.session.wait_for(|view| match view.link {
             _ if view.closed => Some(Err(Error::Io)),
             Some(link) => Some(Ok((link, view.incarnation))),
             None => None,
