@@ -1,7 +1,9 @@
 //! The `chunk` folder.
 
+mod failover;
 mod locate;
 mod read;
+mod sync;
 mod write;
 
 pub(crate) use self::locate::MapView;

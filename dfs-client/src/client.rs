@@ -9,20 +9,23 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+pub use crate::cache::FRESH;
 pub use crate::inode::FileHandle;
 pub use crate::inode::SetAttrs;
-pub use crate::namespace::{DirHandle, DirPage, FRESH};
+pub use crate::namespace::{DirHandle, DirPage};
 
+use crate::cache::AttrCache;
 use crate::config::{Config, Upcalls};
 use crate::error::{Error, Result};
 use crate::file::{Releases, Returns};
+use crate::memory::Memory;
 use crate::metrics::{Counters, Counts};
-use crate::namespace::AttrCache;
+use crate::mutex::lock;
 use crate::net::{NOTICES_MAX, Net, NetError};
 use crate::rng::Rng;
 use crate::rpc::{Backoff, Directory};
 use crate::session::Session;
-use crate::shared::{Memory, Shared, lock};
+use crate::shared::Shared;
 
 /// A session with a cluster. Clones are the same session. Must be made and used within a tokio runtime;
 /// the `try_` methods and [`Client::release`] may be called from any thread.

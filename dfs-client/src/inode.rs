@@ -41,7 +41,10 @@ pub(crate) use self::state::{FLIGHTS_MAX, State};
 pub(crate) use self::sync::{SyncedChunk, Unsynced};
 pub(crate) use self::write_buffer::{Batch, Held};
 
-use crate::shared::lock;
+use crate::error::Error;
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::shared::Shared;
 
 /// See the module.
 #[derive(Debug)]
@@ -128,6 +131,17 @@ impl Inode {
     /// Returns the epoch in which sizes are committed.
     pub(crate) fn size_epoch(&self) -> SizeEpoch {
         self.lock().size.epoch()
+    }
+
+    /// Returns whether the end of this inode's session explains `error`.
+    pub(crate) fn ended_with(&self, error: Error) -> bool {
+        matches!(error, Error::Io | Error::Stale) && self.lock().is_dead()
+    }
+}
+
+impl<N: Net> Shared<N> {
+    pub(crate) fn inode(&self, ino: Ino) -> Option<Arc<Inode>> {
+        lock(&self.inodes).get(&ino).cloned()
     }
 }
 

@@ -9,20 +9,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, Callback, CalledBack};
-use dfs_proto::planted;
+use dfs_proto::meta::Attr;
 use dfs_proto::units::Micros;
 
-use crate::client::Client;
-use crate::config::{Ack, Changed};
-use crate::namespace::AttrCache;
+use crate::mutex::lock;
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
-use crate::shared::{Shared, Until, lock};
+use crate::shared::Shared;
 
 /// What is asked for so soon after a change of our own is believed for so long at most: the kernel may take in an answer of
 /// before the change after it, when its programs run in that order.
@@ -266,30 +261,6 @@ impl Leases {
     }
 }
 
-impl<N: Net> Client<N> {
-    /// For how long it may still be believed what was told of this inode: of a directory, of its names as well.
-    #[must_use]
-    pub fn trust(&self, ino: Ino, told: Told) -> Duration {
-        self.shared.trust(ino, told)
-    }
-
-    /// The same of one name that was found or made. A change of our own just before does not shorten that: the kernel makes our
-    /// changes of names in its own cache as well, and an answer of before does not undo them.
-    #[must_use]
-    pub fn trust_name(&self, dir: Ino, told: Told) -> Duration {
-        let now = self.shared.now();
-        lock(&self.shared.leases).trust_name(dir, told, now)
-    }
-
-    /// The same of those names of a listing that came with attributes, while these are believed: also when other mounts have changed other
-    /// names there. Whoever takes a name from an inode changes that inode.
-    #[must_use]
-    pub fn trust_listed(&self, dir: Ino, told: Told) -> Duration {
-        let now = self.shared.now();
-        lock(&self.shared.leases).trust_listed(dir, told, now)
-    }
-}
-
 impl<N: Net> Shared<N> {
     pub(crate) fn trust(&self, ino: Ino, told: Told) -> Duration {
         if told.until == Micros(0) {
@@ -299,13 +270,6 @@ impl<N: Net> Shared<N> {
         lock(&self.leases).trust(ino, told, now)
     }
 
-    /// Returns the lease of a new inode and its name, from the leases of the reply and of [`Shared::note_dirs`]. The reply may have
-    /// waited for one client while another found the inode and changed it.
-    pub(crate) fn told_of_new(&self, attr: Attr, told: Told, dirs_told: Option<Told>) -> ToldAttr {
-        let is_changed = lock(&self.leases).is_called_back(attr.ino, told);
-        ToldAttr { attr, told: if is_changed { Told::default() } else { dirs_told.unwrap_or(told) } }
-    }
-
     /// The master knows of writes of ours, or of a truncation, that a listing from before does not show.
     pub(crate) fn note_written(&self, ino: Ino) {
         let now = self.now();
@@ -313,83 +277,6 @@ impl<N: Net> Shared<N> {
         let count = leases.next(now);
         leases.written.young.insert(ino, count);
     }
-
-    /// The master calls back: somebody has changed these.
-    pub(crate) fn called_back(self: &Arc<Self>, callback: Callback) {
-        let Callback { number, inos, names, dirs, files } = callback;
-        let parents = names.iter().map(|(dir, _)| *dir);
-        lock(&self.leases).call(inos.iter().copied().chain(parents.clone()), &dirs, self.now());
-        parents.clone().for_each(|dir| self.dir_changed(dir));
-        inos.iter().copied().chain(parents).for_each(|ino| self.forget_attrs(ino));
-        let (ack, done) = Ack::new();
-        if !planted!(KernelNotCalled) {
-            let names = names.into_iter().map(|(dir, name)| (dir, name.into_vec())).collect();
-            self.upcalls.changed(Changed { inos, names, dirs, files }, ack);
-        }
-        let shared = Arc::clone(self);
-        let incarnation = self.session.incarnation();
-        self.spawn(async move {
-            // However it ended: the kernel is there no more, or holds nothing of it.
-            let _ = done.await;
-            shared.confirm(number, incarnation).await;
-        });
-    }
-
-    /// Acknowledges a callback. One message is in flight at a time, and the next carries all that finished meanwhile.
-    async fn confirm(&self, number: u64, incarnation: u64) {
-        {
-            let mut acks = lock(&self.acks);
-            acks.done.push(number);
-            if std::mem::replace(&mut acks.is_sending, true) {
-                return;
-            }
-        }
-        loop {
-            let numbers = {
-                let mut acks = lock(&self.acks);
-                acks.is_sending = !acks.done.is_empty();
-                std::mem::take(&mut acks.done)
-            };
-            if numbers.is_empty() {
-                return;
-            }
-            match self.ask_in(&CalledBack { numbers }, Scope::Session(incarnation), Until::NEVER).await {
-                Ok(_) | Err(Refused::SessionLost) => {}
-                Err(error) => log::warn!("cannot acknowledge cache invalidations: {error}"),
-            }
-        }
-    }
-
-    /// Nothing new is answered by what was told: as when the connection is gone, and with it the master's way to call.
-    pub(crate) fn end_promises(&self) {
-        lock(&self.leases).end_all();
-        *lock(&self.attrs) = AttrCache::default();
-    }
-
-    /// The same, and the kernel forgets all as soon as it can.
-    pub(crate) fn doubt_all(&self) {
-        self.end_promises();
-        self.upcalls.forget_all(Ack::new().0);
-    }
-
-    /// Has the kernel forget all that it was told. Before a master hears of the session again: it takes it for one that
-    /// believes nothing.
-    pub(crate) async fn disbelieve(&self) {
-        self.end_promises();
-        if !lock(&self.leases).take_believed() {
-            return;
-        }
-        let (ack, done) = Ack::new();
-        self.upcalls.forget_all(ack);
-        let _ = done.await;
-    }
-}
-
-/// The callbacks that are processed and not yet acknowledged.
-#[derive(Debug, Default)]
-pub(crate) struct CallbackAcks {
-    done: Vec<u64>,
-    is_sending: bool,
 }
 
 #[cfg(test)]

@@ -31,7 +31,10 @@ mod inode;
 mod rpc;
 mod lease;
 mod session;
+mod deadline;
+mod memory;
 mod metrics;
+mod mutex;
 mod rng;
 mod split;
 

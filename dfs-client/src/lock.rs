@@ -6,6 +6,7 @@
 //! a request whose answer was lost then, it takes effect once it is asked again. One request about an inode's locks is
 //! under way at a time; those that wait for others' locks are not under way, the master calls them.
 
+mod append;
 mod closing;
 
 use std::future::Future;
@@ -14,14 +15,13 @@ use std::time::Duration;
 
 use dfs_proto::locks::{LockClass, LockKind, Locked, Range};
 use dfs_proto::meta::{CancelLock, LockGiven, LockHeld, LockSet, SetLock, TestLock};
-use tokio::sync::OwnedMutexGuard;
 
-use crate::client::Client;
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Inode, OpenFile};
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::{Shared, Until};
+use crate::shared::Shared;
 
 /// The master's call may be lost with a connection; so often it is asked whether the lock has come.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -37,101 +37,6 @@ pub struct LockAsk {
     pub pid: u32,
     pub range: Range,
     pub kind: LockKind,
-}
-
-impl<N: Net> Client<N> {
-    /// F_SETLK, F_SETLKW: locks, in place of what the owner has of the range. With `interrupted` it waits for others' locks
-    /// to go, until that is over; without, they are [`Error::Locked`].
-    ///
-    /// Locks end with the session. A handle that held one then fails permanently; a request that only waited is repeated.
-    ///
-    /// Dropping the future withdraws the request. Locks that the owner already held stay, but a downgrade may have taken effect.
-    pub async fn lock(
-        &self,
-        file: &FileHandle,
-        ask: LockAsk,
-        interrupted: Option<impl Future<Output = ()>>,
-    ) -> Result<()> {
-        let shared = &self.shared;
-        let mut interrupted = std::pin::pin!(interrupted);
-        loop {
-            let open = file.open();
-            let Err(error) = shared.lock(&open, ask, interrupted.as_mut().as_pin_mut()).await else {
-                return Ok(());
-            };
-            let recovered = Box::pin(shared.recover(file, &open, error, shared.patience()));
-            match interrupted.as_mut().as_pin_mut() {
-                Some(signal) => tokio::select! {
-                    biased;
-                    result = recovered => result?,
-                    () = signal => return Err(Error::Interrupted),
-                },
-                None => recovered.await?,
-            }
-        }
-    }
-
-    /// Locks the whole file as flock(2) does. The lock belongs to the handle. `interrupted` is as in [`Client::lock`].
-    ///
-    /// As on Linux, an upgrade that meets a conflict releases the shared lock, even if it then fails.
-    pub async fn flock(
-        &self,
-        file: &FileHandle,
-        pid: u32,
-        kind: LockKind,
-        interrupted: Option<impl Future<Output = ()>>,
-    ) -> Result<()> {
-        let ask =
-            LockAsk { owner: flock_owner(file), pid: LockClass::Flock.tag(pid), range: Range::ALL, kind };
-        if self.has_locked(file, ask.owner) {
-            match self.lock(file, ask, None::<std::future::Pending<()>>).await {
-                Err(Error::Locked) => self.funlock(file).await?,
-                converted => return converted,
-            }
-        }
-        self.lock(file, ask, interrupted).await
-    }
-
-    /// Releases the lock of [`Client::flock`].
-    pub async fn funlock(&self, file: &FileHandle) -> Result<()> {
-        self.unlock(file, flock_owner(file), Range::ALL).await
-    }
-
-    /// F_UNLCK; costs a message where the owner has locked some of it.
-    pub async fn unlock(&self, file: &FileHandle, owner: u64, range: Range) -> Result<()> {
-        let (shared, until) = (&self.shared, self.shared.patience());
-        shared
-            .across_sessions(
-                file,
-                until,
-                |open| async move { shared.unlock(&open, owner, range, until).await },
-            )
-            .await
-    }
-
-    /// F_GETLK: a lock that keeps the owner from locking like this.
-    pub async fn test_lock(&self, file: &FileHandle, ask: LockAsk) -> Result<Option<LockHeld>> {
-        let (shared, until) = (&self.shared, self.shared.patience());
-        let test = |open: Arc<OpenFile>| async move { shared.test_lock(&open, ask, until).await };
-        shared.across_sessions(file, until, test).await
-    }
-
-    /// Whether the owner has locked any of the file through this mount.
-    #[must_use]
-    pub fn has_locked(&self, file: &FileHandle, owner: u64) -> bool {
-        file.open().inode.lock().locks.has_any(owner, Range::ALL)
-    }
-
-    /// A process closes a descriptor of the file: with that, all that it has locked of it is over. Whether there was any; then
-    /// the master has to hear of it, by [`Client::unlock_ended`].
-    pub fn end_locks(&self, file: &FileHandle, owner: u64) -> bool {
-        file.open().inode.lock().locks.unlock(owner, Range::ALL)
-    }
-
-    /// Others may have what the owner has not locked anew since: it, or another program to whom the kernel gives its number.
-    pub async fn unlock_ended(&self, file: &FileHandle, owner: u64) -> Result<()> {
-        self.shared.unlock_ended(file, owner).await
-    }
 }
 
 impl<N: Net> Shared<N> {
@@ -189,28 +94,6 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Waits until no other program of any mount appends to the file.
-    pub(crate) async fn begin_append(
-        self: &Arc<Self>,
-        file: &Arc<OpenFile>,
-        until: Until,
-    ) -> Result<Appending<N>> {
-        let turn = until.bound(Arc::clone(&file.inode.append_turn).lock_owned()).await?;
-        // Each has an owner of its own: it waits for nobody else, and an unlock that comes late ends no other's.
-        let owner = self.number();
-        let ask = LockAsk { owner, pid: 0, range: Range::APPEND, kind: LockKind::Write };
-        let over = async {
-            // Its error is the answer.
-            let _ = until.bound(std::future::pending::<()>()).await;
-        };
-        let append = Appending { shared: Arc::clone(self), file: Arc::clone(file), owner, turn: Some(turn) };
-        match self.lock(file, ask, Some(over)).await {
-            Ok(()) => Ok(append),
-            Err(Error::Interrupted) => Err(Error::TimedOut),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Whether it is held now, or else waited for.
     async fn set_lock(
         self: &Arc<Self>,
@@ -259,7 +142,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    async fn unlock(
+    pub(crate) async fn unlock(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
         owner: u64,
@@ -351,7 +234,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Tells the master that the owner has released all locks that it has not taken again since.
-    async fn unlock_ended(self: &Arc<Self>, file: &FileHandle, owner: u64) -> Result<()> {
+    pub(crate) async fn unlock_ended(self: &Arc<Self>, file: &FileHandle, owner: u64) -> Result<()> {
         let file = &file.open();
         let request = all_unlocked(file, owner);
         let told = self.patience().bound(self.tell_parts(&file.inode, request)).await;
@@ -363,7 +246,12 @@ impl<N: Net> Shared<N> {
     }
 
     /// Asks the master for a lock that conflicts with `ask`.
-    async fn test_lock(&self, open: &OpenFile, ask: LockAsk, until: Until) -> Result<Option<LockHeld>> {
+    pub(crate) async fn test_lock(
+        &self,
+        open: &OpenFile,
+        ask: LockAsk,
+        until: Until,
+    ) -> Result<Option<LockHeld>> {
         let (inode, LockAsk { owner, range, kind, .. }) = (&open.inode, ask);
         open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..ask }, false).await;
         if !inode.lock().locks.unlocks_due().is_empty() {
@@ -373,29 +261,6 @@ impl<N: Net> Shared<N> {
         let request = TestLock { ino: inode.ino, owner, range, kind };
         let held = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
         Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
-    }
-}
-
-/// Nobody else appends to the file until this is dropped.
-pub(crate) struct Appending<N: Net> {
-    shared: Arc<Shared<N>>,
-    file: Arc<OpenFile>,
-    owner: u64,
-    /// The next append of this mount begins when the master knows that this one is over.
-    turn: Option<OwnedMutexGuard<()>>,
-}
-
-impl<N: Net> Drop for Appending<N> {
-    fn drop(&mut self) {
-        let (shared, file, owner, turn) =
-            (Arc::clone(&self.shared), Arc::clone(&self.file), self.owner, self.turn.take());
-        self.shared.spawn(async move {
-            file.inode.lock().locks.detach(file.id, owner);
-            if let Err(error) = shared.unlock(&file, owner, Range::APPEND, Until::NEVER).await {
-                log::debug!("inode {}: cannot report a completed append: {error}", file.inode.ino);
-            }
-            drop(turn);
-        });
     }
 }
 
@@ -431,11 +296,6 @@ impl Drop for Line<'_> {
     fn drop(&mut self) {
         self.inode.lock().locks.end_wait(self.number);
     }
-}
-
-/// Returns the owner of a handle's flock. The kernel's number is not used, because it also owns the handle's OFD locks.
-fn flock_owner(file: &FileHandle) -> u64 {
-    0xf10c << 48 | file.0.first_id.0
 }
 
 fn all_unlocked(file: &Arc<OpenFile>, owner: u64) -> SetLock {

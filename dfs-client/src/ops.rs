@@ -1,7 +1,8 @@
 //! The `ops` folder.
 
 mod copy;
-mod unnamed;
+mod data;
+mod lock;
+mod open;
 
 pub use self::copy::Place;
-pub(crate) use self::copy::{OpenPlace, PARTS};

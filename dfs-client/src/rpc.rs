@@ -13,6 +13,12 @@ pub(crate) use self::hedge::Timed;
 pub(crate) use self::master::{Answer, Refused, Scope};
 pub(crate) use self::retry::{Backoff, ChunkNext, after_chunk};
 
+use crate::deadline::Until;
+use crate::error::Result;
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::shared::Shared;
+
 /// The events that the RPC layer reports upwards. The dispatcher implements this.
 pub(crate) trait RpcEvents {
     /// Reports that the link to the master is gone, and with it the master's callbacks.
@@ -20,4 +26,15 @@ pub(crate) trait RpcEvents {
 
     /// Reports that a mutation was abandoned and may have taken effect. The master sends no callback for a client's own change.
     fn on_outcome_unknown(&self);
+}
+
+impl<N: Net> Shared<N> {
+    /// Sleeps before another try, unless patience ends first.
+    pub(crate) async fn pause(&self, backoff: &mut Backoff, until: Until) -> Result<()> {
+        self.counts.retries.one_more();
+        let wait = backoff.next(&mut lock(&self.rng));
+        until.check()?;
+        tokio::time::sleep(wait).await;
+        until.check()
+    }
 }

@@ -12,9 +12,10 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::DirEntry;
 use dfs_proto::units::Micros;
 
-use crate::namespace::Page;
+use crate::cache::page::Page;
+use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 
 /// How much longer a listing must be promised to be shown again: enough for a program to go through the directory.
 pub const LISTING_LEFT: Duration = Duration::from_secs(2);

@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::ids::Ino;
 use dfs_proto::units::NAME_MAX;
 
-use crate::client::Client;
 use crate::lease::Told;
+use crate::mutex::lock;
 use crate::net::{LinkId, Net};
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 
 /// Names remembered in all, some 16 MiB; beyond, everything is forgotten and learned anew.
 const NAMES_MAX: usize = 1 << 20;
@@ -66,15 +66,6 @@ impl Absent {
     }
 }
 
-impl<N: Net> Client<N> {
-    /// What is promised of the directory, if it is known that there is no such name. A kernel may remember it for no longer: what
-    /// is known here ends with the first name that somebody else makes, and of the next ones only a promise has it hear.
-    #[must_use]
-    pub fn told_absent(&self, parent: Ino, name: &[u8]) -> Option<Told> {
-        self.shared.told_absent(parent, name)
-    }
-}
-
 impl<N: Net> Shared<N> {
     /// A directory is going to be made.
     pub(crate) fn make_dir(&self) -> Making<'_, N> {
@@ -109,7 +100,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Somebody else made a name there.
-    pub(crate) fn dir_changed(&self, dir: Ino) {
+    pub(super) fn dir_changed(&self, dir: Ino) {
         let mut absent = lock(&self.absent);
         absent.forget(dir);
         if absent.making > 0 {

@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, SizeEpoch};
-use dfs_proto::meta::{ChunkPlace, FailedPlace, MAP_MAX, MapRead, MapWrite, ReadMap};
+use dfs_proto::meta::{ChunkPlace, FailedPlace, Getattr, MAP_MAX, MapRead, MapWrite, ReadMap};
 use dfs_proto::units::ChunkIndex;
 
+use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{Inode, Mapped, State};
+use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
-use crate::shared::{Shared, Until};
+use crate::shared::Shared;
 
 /// A capability is renewed when it has less than this left: one try at a chunk server may take as long.
 const EXPIRY_MARGIN_MS: u64 = 5000;
@@ -103,7 +105,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// The place to read an index at, from what a grant lets us remember, and the size epoch of the map that says so.
-    pub(crate) async fn read_place(
+    pub(super) async fn read_place(
         &self,
         inode: &Inode,
         index: ChunkIndex,
@@ -165,6 +167,23 @@ impl<N: Net> Shared<N> {
         let map = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body;
         inode.lock().see_cut(&map);
         Ok(map)
+    }
+
+    /// Places of these chunks are old; a hint, so that only those who write learn it the hard way.
+    pub(crate) fn relocated(&self, chunks: &[ChunkId]) {
+        let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
+        for inode in inodes {
+            inode.lock().locations.invalidate_moved(chunks);
+        }
+    }
+
+    /// Fetches the master's size epoch and adopts it. See [`State::take_epoch`].
+    pub(crate) async fn take_epoch(&self, inode: &Inode, until: Until) -> Result<()> {
+        let known = inode.size_epoch();
+        let answer =
+            self.ask_in(&Getattr { ino: inode.ino }, Scope::Session(inode.incarnation), until).await?;
+        inode.lock().take_epoch(&answer, known);
+        Ok(())
     }
 }
 

@@ -12,12 +12,13 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
 use crate::chunk::locate::MapView;
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped};
 use crate::net::{Net, NetError};
 use crate::rpc::{Admission, Assignment, Backoff, ChunkNext, Refused, after_chunk};
 use crate::session::Stamp;
-use crate::shared::{Shared, Until};
+use crate::shared::Shared;
 use crate::split::Piece;
 
 /// How often every member may say that it has no good copy before the program is told: the pauses in between come

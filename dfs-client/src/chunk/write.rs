@@ -12,11 +12,12 @@ use dfs_proto::meta::{ChunkPlace, FailedPlace, Suspicion};
 use dfs_proto::request::Op;
 use dfs_proto::units::ChunkIndex;
 
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::Inode;
 use crate::net::{Net, NetError};
 use crate::rpc::{Backoff, ChunkNext, Refused, after_chunk};
-use crate::shared::{Shared, Until};
+use crate::shared::Shared;
 
 /// How often a primary may say that no member has a good copy of a block before the program is told.
 const ROTTEN_TRIES: u32 = 8;

@@ -12,8 +12,9 @@ use dfs_proto::meta::{Access, Attr};
 
 use crate::config::Caller;
 use crate::inode::{FileHandle, Gate, Inode, OpenFile, Pages, State};
+use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 
 /// Most handles that are kept: the headers of a large build. Each is looked at four times a second, for as long as a promise
 /// holds.
@@ -60,7 +61,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// The file open for reading, if that takes no question.
-    pub(super) fn open_kept(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
+    pub(crate) fn open_kept(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
         let inode = self.inode(ino)?;
         let mut state = inode.lock();
         let attr = self.unchanged(&state).filter(|attr| surely_reads(attr, caller))?;

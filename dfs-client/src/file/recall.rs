@@ -3,26 +3,18 @@
 //! Order of a recall: no write enters the buffer, what is dirty is written and committed, reads and writes
 //! go through, the kernel's pages go, and only then the master hears of it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use dfs_proto::frame::Frame;
-use dfs_proto::ids::{ChunkId, GrantId, Ino, LogIndex};
-use dfs_proto::meta::{
-    AskSize, Callback, Grant, GrantBack, GrantKind, LocationsChanged, LockGiven, Recall, SessionResumed,
-};
+use dfs_proto::ids::{GrantId, Ino};
+use dfs_proto::meta::{GrantBack, GrantKind};
 use dfs_proto::planted;
-use dfs_proto::request::Op;
-use tokio::sync::mpsc;
 
-use crate::client::Client;
-use crate::config::Ack;
+use crate::deadline::Until;
 use crate::inode::{Gate, Inode, State};
-use crate::net::{Net, Notice};
+use crate::mutex::lock;
+use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::session::View;
-use crate::shared::{Shared, Until, lock};
+use crate::shared::Shared;
 
 /// A grant that goes back.
 #[derive(Clone, Copy, Debug)]
@@ -33,72 +25,9 @@ pub(crate) struct Back {
     pub(crate) left: Option<u64>,
 }
 
-impl<N: Net> Client<N> {
-    /// Has the kernel drop the pages that it has of the file, after something was written around them.
-    pub async fn forget_pages(&self, ino: Ino) {
-        self.shared.invalidate(ino).await;
-    }
-}
-
 impl<N: Net> Shared<N> {
-    /// Serves what the master sends unasked, until the network is gone.
-    pub(crate) async fn serve_notices(self: Arc<Self>, mut notices: mpsc::Receiver<Notice>) {
-        while let Some(notice) = notices.recv().await {
-            match notice {
-                Notice::Closed(link) => {
-                    self.drop_link(link);
-                }
-                Notice::Frame(link, frame) => {
-                    // It can come right behind the answer that takes the session up, before that was taken in. A callback is sent
-                    // once, and somebody's change waits for it.
-                    let up = |view: &View| (view.closed || view.link.is_some()).then_some(view.link);
-                    if self.session.wait_for(up).await == Some(link) {
-                        self.notice(&frame);
-                    }
-                }
-            }
-            if self.session.view().closed {
-                return;
-            }
-        }
-    }
-
-    fn notice(self: &Arc<Self>, frame: &Frame) {
-        match frame.header.op {
-            Op::Recall => match frame.decode::<Recall>() {
-                Ok(recall) => self.recalled(recall.ino, recall.grant),
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            Op::LockGiven => match frame.decode::<LockGiven>() {
-                Ok(given) => self.lock_given(&given),
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            Op::Callback => match frame.decode::<Callback>() {
-                Ok(callback) => self.called_back(callback),
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            Op::AskSize => match frame.decode::<AskSize>() {
-                Ok(question) => self.size_asked(question),
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            Op::LocationsChanged => match frame.decode::<LocationsChanged>() {
-                Ok(changed) => self.relocated(&changed.chunks),
-                Err(error) => log::warn!("invalid message from the master: {error}"),
-            },
-            other => log::debug!("ignoring an unexpected {other:?} message from the master"),
-        }
-    }
-
-    /// Places of these chunks are old; a hint, so that only those who write learn it the hard way.
-    fn relocated(&self, chunks: &[ChunkId]) {
-        let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
-        for inode in inodes {
-            inode.lock().locations.invalidate_moved(chunks);
-        }
-    }
-
     /// The master wants a grant back.
-    fn recalled(self: &Arc<Self>, ino: Ino, id: GrantId) {
+    pub(crate) fn recalled(self: &Arc<Self>, ino: Ino, id: GrantId) {
         let Some(inode) = self.inode(ino) else {
             self.recalled_unknown(ino, id);
             return;
@@ -177,17 +106,6 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Has the kernel's pages dropped, and waits for it: no longer than the session's lease, behind which
-    /// the kernel was told to believe nothing.
-    pub(crate) async fn invalidate(&self, ino: Ino) {
-        let (ack, done) = Ack::new();
-        self.upcalls.invalidate(ino, ack);
-        let limit = Duration::from_millis(self.session.facts().lease_ms);
-        if tokio::time::timeout(limit, done).await.is_err() {
-            log::error!(ino:%; "page cache invalidation timed out");
-        }
-    }
-
     /// An open may still be answered with this grant. One that was given up later stays noted.
     pub(super) fn note_given(&self, ino: Ino, id: GrantId, left: Option<u64>) {
         lock(&self.returns).refuse(ino, id).left = left;
@@ -212,52 +130,5 @@ impl<N: Net> Shared<N> {
         }
         let mut returns = lock(&self.returns);
         request.grants.iter().for_each(|(ino, grant)| returns.taken(*ino, *grant));
-    }
-
-    /// The session goes on with another master, or the same one restarted. `durable`: what was known to
-    /// be on its disk.
-    pub(crate) fn take_up(self: &Arc<Self>, resumed: &SessionResumed, durable: LogIndex, new_term: bool) {
-        let grants: BTreeMap<Ino, Grant> = resumed.grants.iter().copied().collect();
-        let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
-        for inode in inodes {
-            let mut state = inode.lock();
-            if new_term || resumed.tail_lost {
-                state.change_master();
-            }
-            if resumed.tail_lost {
-                self.memory.free(state.lose_tail(durable));
-            }
-            // The master answered before it had heard that a grant is given back.
-            match grants.get(&inode.ino).filter(|grant| !self.is_on_its_way_back(inode.ino, grant.id)) {
-                Some(grant) if grant.kind >= state.grant.kind() => state.grant.take(*grant),
-                Some(_) | None if state.grant.kind() == GrantKind::None => {}
-                Some(_) | None => {
-                    state.grant.lapse();
-                    // During a truncation what is buffered is cut, or leaves afterwards.
-                    self.drain_grant(&inode, &mut state, None);
-                }
-            }
-        }
-    }
-
-    /// Drops all inodes of a session that the master has ended. The next session learns whether their last changes survived.
-    pub(crate) fn lose_everything(&self) {
-        let inodes = std::mem::take(&mut *lock(&self.inodes));
-        lock(&self.dirty).clear();
-        lock(&self.idle).clear();
-        let durable = self.session.log_seen().1;
-        lock(&self.returns).forget_all();
-        for inode in inodes.values() {
-            let mut state = inode.lock();
-            state.drop_flushed_mtime();
-            self.suspend_handles(inode.ino, &mut state);
-            let freed = state.end_session(self.session.capabilities_expire());
-            lock(&self.owed).keep(inode.ino, &mut state, durable);
-            drop(state);
-            self.memory.free(freed);
-            inode.changed.notify_waiters();
-            let (ack, _) = Ack::new();
-            self.upcalls.invalidate(inode.ino, ack);
-        }
     }
 }

@@ -16,11 +16,13 @@ use dfs_proto::planted;
 use tokio::task::JoinSet;
 
 use crate::config::{Ack, Caller, Changed};
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::file::open::{OpenMode, OpenTurn};
 use crate::inode::{FileHandle, Inode, OpenFile, Phase, State};
+use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::{Shared, Until, lock};
+use crate::shared::Shared;
 
 /// Background reopens in flight at once.
 const REOPENS_MAX: usize = 32;
@@ -50,13 +52,6 @@ impl Suspended {
 
     pub(crate) fn contains(&self, ino: Ino) -> bool {
         self.of(ino).next().is_some()
-    }
-}
-
-impl Inode {
-    /// Returns whether the end of this inode's session explains `error`.
-    pub(crate) fn ended_with(&self, error: Error) -> bool {
-        matches!(error, Error::Io | Error::Stale) && self.lock().is_dead()
     }
 }
 

@@ -8,12 +8,12 @@ use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Access, Attr};
 use dfs_proto::units::Timespec;
 
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::inode::Inode;
 use crate::inode::errseq::Seen;
 use crate::inode::read_pattern::Stream;
 use crate::inode::state::State;
-use crate::shared::lock;
+use crate::mutex::lock;
 
 /// An open file. Clones are the same open file.
 ///
@@ -78,6 +78,16 @@ impl OpenFile {
     /// Returns whether a write through this handle is still buffered or uncommitted.
     pub(crate) fn has_unflushed_writes(&self, state: &State) -> bool {
         !state.is_settled() && !state.writeback.has_flushed(self.last_write.load(Ordering::Relaxed))
+    }
+
+    /// Returns an error of an earlier write that this handle has not reported, once.
+    pub(crate) fn report(&self) -> Result<()> {
+        self.inode.lock().errors.check(&mut lock(&self.seen))
+    }
+
+    /// Returns the same error as [`OpenFile::report`], but leaves it for the next fsync to report again.
+    pub(crate) fn at_close(&self) -> Result<()> {
+        self.inode.lock().errors.at_close(&mut lock(&self.seen))
     }
 }
 

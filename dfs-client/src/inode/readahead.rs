@@ -10,7 +10,8 @@ use dfs_proto::ids::Handle;
 use dfs_proto::units::ChunkSize;
 use tokio::sync::Notify;
 
-use crate::shared::{FarBytes, lock};
+use crate::memory::FarBytes;
+use crate::mutex::lock;
 use crate::split::window;
 
 /// One read-ahead window.

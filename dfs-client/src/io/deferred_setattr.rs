@@ -14,11 +14,13 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, SetTime};
 
 use crate::config::Caller;
+use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{Gate, Inode, SetAttrs};
-use crate::io::sync::Extra;
+use crate::io::writeback::Extra;
+use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::{Shared, Until, lock};
+use crate::shared::Shared;
 
 /// Set-user-id, set-group-id and sticky: who may give them depends on more than is known here.
 const SPECIAL: u16 = 0o7000;

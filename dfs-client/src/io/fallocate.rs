@@ -13,45 +13,13 @@ use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 use tokio::task::JoinSet;
 
 use crate::chunk::Put;
-use crate::client::Client;
+use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{FLIGHTS_MAX, FileHandle, Inode, OpenFile};
+use crate::inode::{FLIGHTS_MAX, Inode, OpenFile};
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
-use crate::shared::{Shared, Until};
+use crate::shared::Shared;
 use crate::split::within;
-
-impl<N: Net> Client<N> {
-    /// What the file has of `len` bytes from `offset` is zeros on all replicas when this returns, and of whole blocks
-    /// the space is given back. The file stays as long as it is.
-    pub async fn punch(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
-        let until = self.shared.patience();
-        self.shared
-            .across_sessions(handle, until, |open| self.shared.punch_in_session(open, offset, len, until))
-            .await
-    }
-
-    /// The file is at least `size` bytes long when this returns; what it gains reads as zeros.
-    pub async fn extend(&self, handle: &FileHandle, size: u64) -> Result<()> {
-        let until = self.shared.patience();
-        self.shared
-            .across_sessions(handle, until, |open| self.shared.extend_in_session(open, size, until))
-            .await
-    }
-
-    /// Whether the cluster has room now for what `len` bytes from `offset` would add behind the file's end.
-    ///
-    /// # Errors
-    /// `NoSpace` when it has not. Room is not set aside: replicas are as sparse as the file.
-    pub async fn check_room(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
-        let check =
-            |open: Arc<OpenFile>| std::future::ready(self.shared.check_writer(&open, offset, len, false));
-        self.shared.across_sessions(handle, self.shared.patience(), check).await?;
-        let size = self.getattr(handle.ino()).await?.size;
-        let more = offset.saturating_add(len).saturating_sub(size.max(offset));
-        if more > 0 && more > self.statfs().await?.free_bytes { Err(Error::NoSpace) } else { Ok(()) }
-    }
-}
 
 impl<N: Net> Shared<N> {
     /// Makes what the file has of `offset..end` zeros on all replicas. Returns the chunks that have nothing else of it.
@@ -194,7 +162,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    async fn punch_in_session(
+    pub(crate) async fn punch_in_session(
         self: &Arc<Self>,
         open: Arc<OpenFile>,
         offset: u64,
@@ -226,7 +194,12 @@ impl<N: Net> Shared<N> {
         Ok(())
     }
 
-    async fn extend_in_session(self: &Arc<Self>, open: Arc<OpenFile>, size: u64, until: Until) -> Result<()> {
+    pub(crate) async fn extend_in_session(
+        self: &Arc<Self>,
+        open: Arc<OpenFile>,
+        size: u64,
+        until: Until,
+    ) -> Result<()> {
         let inode = &open.inode;
         self.check_writer(&open, 0, size, false)?;
         let cut = self.close_gate(inode, until).await?;

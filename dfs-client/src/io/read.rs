@@ -7,12 +7,13 @@ use dfs_proto::ids::SizeEpoch;
 use dfs_proto::units::ChunkSize;
 
 use crate::chunk::{MapView, Source};
-use crate::client::Client;
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Held, Inode, OpenFile, Slot, State};
+use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::{Shared, Until, lock};
+use crate::shared::Shared;
 use crate::split::{Piece, pieces};
 
 /// Bytes of one question about the map: far below what one answer can name, for any chunk size.
@@ -27,22 +28,6 @@ struct Start {
     held: Held,
     /// For each piece, the window that covers it, if one was fetched ahead.
     pieces: Vec<(Piece, Option<Arc<Slot>>)>,
-}
-
-impl<N: Net> Client<N> {
-    /// At most `len` bytes from `offset`; fewer only at the end of the file.
-    pub async fn read(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
-        let until = self.shared.patience();
-        self.shared
-            .across_sessions(handle, until, |open| self.shared.read_in_session(open, offset, len, until))
-            .await
-    }
-
-    /// [`Client::read`] when all bytes are at hand.
-    #[must_use]
-    pub fn try_read(&self, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
-        self.shared.try_read(handle, offset, len)
-    }
 }
 
 impl<N: Net> Shared<N> {
@@ -168,7 +153,7 @@ impl<N: Net> Shared<N> {
         Ok(assemble(parts, &held.below(offset + len), offset, len))
     }
 
-    async fn read_in_session(
+    pub(crate) async fn read_in_session(
         self: &Arc<Self>,
         open: Arc<OpenFile>,
         offset: u64,
@@ -204,7 +189,12 @@ impl<N: Net> Shared<N> {
     }
 
     /// Serves a read from a read-ahead window that has arrived.
-    fn try_read(self: &Arc<Self>, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
+    pub(crate) fn try_read(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        offset: u64,
+        len: u32,
+    ) -> Option<Result<Bytes>> {
         let open = handle.open();
         if !open.access.read || !self.lease_stands() {
             return None;

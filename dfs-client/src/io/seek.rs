@@ -8,12 +8,12 @@ use dfs_proto::meta::MAP_MAX;
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 
 use crate::chunk::{MapView, Source};
-use crate::client::Client;
+use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Inode, Mapped, OpenFile};
+use crate::inode::{Inode, Mapped, OpenFile};
 use crate::net::Net;
 use crate::rpc::Refused;
-use crate::shared::{Shared, Until};
+use crate::shared::Shared;
 use crate::split::Piece;
 
 /// What is looked for.
@@ -22,16 +22,6 @@ pub enum Seek {
     Data,
     /// The file's end is one.
     Hole,
-}
-
-impl<N: Net> Client<N> {
-    /// The first offset from `offset` on that is what is looked for; none behind the last, or behind the file's end.
-    pub async fn seek(&self, handle: &FileHandle, offset: u64, what: Seek) -> Result<Option<u64>> {
-        let until = self.shared.patience();
-        self.shared
-            .across_sessions(handle, until, |open| self.shared.seek_in_session(open, offset, what, until))
-            .await
-    }
 }
 
 impl<N: Net> Shared<N> {
@@ -91,7 +81,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    async fn seek_in_session(
+    pub(crate) async fn seek_in_session(
         self: &Arc<Self>,
         open: Arc<OpenFile>,
         offset: u64,

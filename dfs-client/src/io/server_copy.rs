@@ -15,14 +15,15 @@ use dfs_proto::trace;
 use tokio::task::JoinSet;
 
 use crate::chunk::{Put, Source, Taken, written_at};
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FLIGHTS_MAX, Inode, OpenFile};
-use crate::io::sync::Extra;
-use crate::namespace::Cut;
+use crate::io::barrier::Cut;
+use crate::io::reflink::{OpenPlace, PARTS};
+use crate::io::writeback::Extra;
 use crate::net::{Net, NetError};
-use crate::ops::{OpenPlace, PARTS};
 use crate::rpc::Refused;
-use crate::shared::{Shared, Until};
+use crate::shared::Shared;
 use crate::split::{Piece, pieces};
 
 /// Whether servers can copy what comes next.

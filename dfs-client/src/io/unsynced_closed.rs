@@ -13,10 +13,12 @@ use dfs_proto::trace;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::deadline::Until;
 use crate::error::Error;
 use crate::inode::{Inode, State, Unsynced};
+use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::{Shared, Until, lock};
+use crate::shared::Shared;
 
 /// Changed inodes looked through for what has become durable.
 const TIDY_AT: usize = 1 << 14;

@@ -10,16 +10,15 @@ use dfs_proto::planted;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
 
 use crate::chunk::Put;
-use crate::client::Client;
+use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{Batch, FileHandle, Gate, Inode, OpenFile, State};
+use crate::inode::{FileHandle, Gate, Inode, OpenFile};
+use crate::io::writeback::SCATTERED_MAX;
+use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::{Shared, Until, lock};
+use crate::shared::Shared;
 use crate::split::pieces;
-
-/// Dirty bytes of one file, scattered over windows that do not fill, that are sent without being asked for.
-const SCATTERED_MAX: u64 = 8 << 20;
 
 /// What became of a write that may not wait.
 enum Buffered {
@@ -78,36 +77,6 @@ impl Placed {
     }
 }
 
-impl<N: Net> Client<N> {
-    /// Writes all of `data`, at the end of the file if `append`. Buffered under a write grant, else on
-    /// all replicas and with its size committed when this returns.
-    pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
-        let until = self.shared.patience();
-        loop {
-            let (open, mut done) = (handle.open(), Placed::default());
-            match self.shared.write_in_session(&open, offset, &data, append, &mut done, until).await {
-                // An append that reached the replicas may have been committed. Repeating it could duplicate it.
-                Err(error) if !append || done.is_empty() => {
-                    Box::pin(self.shared.recover(handle, &open, error, until)).await?;
-                }
-                result => return result,
-            }
-        }
-    }
-
-    /// [`Client::write`] when it only takes a copy into the buffer. `None`: call [`Client::write`].
-    #[must_use]
-    pub fn try_write(
-        &self,
-        handle: &FileHandle,
-        offset: u64,
-        data: &[u8],
-        append: bool,
-    ) -> Option<Result<usize>> {
-        self.shared.try_write(handle, offset, data, append)
-    }
-}
-
 impl<N: Net> Shared<N> {
     pub(crate) fn check_writer(&self, open: &OpenFile, offset: u64, len: u64, append: bool) -> Result<()> {
         if !open.access.write {
@@ -162,80 +131,6 @@ impl<N: Net> Shared<N> {
         }
         self.write_back_later(inode, &mut state);
         Ok(Buffered::Done)
-    }
-
-    /// Has what the inode owes the cluster written back in time.
-    pub(super) fn write_back_later(&self, inode: &Arc<Inode>, state: &mut State) {
-        if state.writeback.start_timer(|| self.now()) {
-            lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
-        }
-    }
-
-    /// Sends what is due, as many requests as may be under way.
-    pub(crate) fn pump(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
-        loop {
-            let all = state.writeback.is_flushing()
-                || state.buffer.bytes() > SCATTERED_MAX
-                || !self.memory.has_spare(0);
-            let Some(batch) = state.next_batch(all) else { return };
-            self.send(inode, batch);
-        }
-    }
-
-    /// Sends what is dirty although nobody asks for it yet, as many requests as may be under way.
-    pub(super) fn pump_all(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
-        while let Some(batch) = state.next_batch(true) {
-            self.send(inode, batch);
-        }
-    }
-
-    fn send(self: &Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
-        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
-        self.spawn(async move { shared.fly(&inode, batch).await });
-    }
-
-    /// Memory is short: sends everything that is dirty anywhere.
-    fn relieve(self: &Arc<Self>) {
-        if self.memory.has_spare(0) {
-            return;
-        }
-        let inodes: Vec<_> = lock(&self.dirty).values().cloned().collect();
-        for inode in inodes {
-            self.pump(&inode, &mut inode.lock());
-        }
-    }
-
-    /// Brings one batch to its end. Must not be dropped before: the batch is nobody else's.
-    pub(super) async fn fly(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
-        let Batch { flight, index, bytes, end, .. } = batch;
-        let crcs = batch.crcs();
-        let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
-        // Buffered bytes are kept as long as it takes, on a soft mount too as long as its patience.
-        let answer = tokio::select! {
-            biased;
-            answer = self.put(inode, &put, self.patience()) => answer,
-            () = inode.until(|state| state.buffer.is_given_up(flight).then_some(())) => Err(Error::Io.into()),
-        };
-        drop(put);
-        let mut state = inode.lock();
-        let freed = state.complete_batch(flight, bytes);
-        match answer {
-            Ok(place) => state.note_ack(&place, end),
-            Err(refused) => {
-                let error = Error::from(refused);
-                log::error!(
-                    ino:% = inode.ino, bytes;
-                    "buffered writes are lost: {error}; the next fsync or close returns the error"
-                );
-                if !state.is_dead() && !planted!(LossNotLatched) {
-                    state.errors.set(error);
-                }
-            }
-        }
-        self.pump(inode, &mut state);
-        drop(state);
-        self.memory.free(freed);
-        inode.changed.notify_waiters();
     }
 
     /// Writes on all replicas and commits. False when the grant came back meanwhile: buffer instead.
@@ -375,7 +270,7 @@ impl<N: Net> Shared<N> {
         Ok(())
     }
 
-    async fn write_in_session(
+    pub(crate) async fn write_in_session(
         self: &Arc<Self>,
         open: &Arc<OpenFile>,
         offset: u64,

@@ -11,30 +11,16 @@ use dfs_proto::locks::{LockKind, Locked, Range};
 use dfs_proto::meta::{CancelLock, SetLock};
 use tokio::time::Instant;
 
-use crate::client::Client;
+use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{FileHandle, Inode, OpenFile, State};
 use crate::lock::LockAsk;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::{Shared, Until};
+use crate::shared::Shared;
 
 /// How long a close waits for the master to acknowledge its announcement.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
-
-impl<N: Net> Client<N> {
-    /// Returns whether a lock that was taken through this handle is held.
-    #[must_use]
-    pub fn holds_locks(&self, file: &FileHandle) -> bool {
-        file.open().holds_locks()
-    }
-
-    /// Announces that [`Client::release`] may follow shortly. Non-blocking requests of any client that conflict with the
-    /// handle's locks wait briefly for that release.
-    pub async fn announce_close(&self, file: &FileHandle) {
-        self.shared.announce_close(file).await;
-    }
-}
 
 impl OpenFile {
     /// Waits for announced closes whose release would change the outcome of `ask`.
@@ -85,7 +71,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Announces to the master that the handle's release may follow shortly.
-    async fn announce_close(&self, file: &FileHandle) {
+    pub(crate) async fn announce_close(&self, file: &FileHandle) {
         let open = file.open();
         if !open.holds_locks() {
             return;

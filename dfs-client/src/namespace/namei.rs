@@ -1,6 +1,6 @@
 //! Operations on names. Each is one request; what they change of cached attributes is forgotten.
 
-use dfs_proto::ids::{Ino, LogIndex};
+use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
     Attr, Creds, FileKind, FsStats, Getxattr, InodeFlags, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name,
     NewMode, Readdir, Readlink, Removed, Rename, RenameMode, RenameWhiteout, Renamed, Rmdir, Statfs, Symlink,
@@ -12,9 +12,10 @@ use crate::client::Client;
 use crate::config::Caller;
 use crate::error::{Error, Result};
 use crate::lease::{Found, Told, ToldAttr};
+use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 use crate::rpc::{Answer, Scope};
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 
 /// The reply to a name change.
 struct NameChange<T> {
@@ -54,14 +55,6 @@ impl<N: Net> Shared<N> {
         {
             Ok(_) | Err(Error::NoData) => Ok(()),
             Err(error) => Err(error),
-        }
-    }
-
-    /// The directory was changed by the record at this index.
-    pub(crate) fn dir_was_changed(&self, dir: Ino, index: LogIndex) {
-        let durable = self.session.log_seen().1;
-        if index > durable {
-            lock(&self.dir_changes).note(dir, index, durable);
         }
     }
 }

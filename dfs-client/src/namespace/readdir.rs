@@ -4,20 +4,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dfs_proto::ids::{Ino, SizeEpoch};
-use dfs_proto::meta::{Commit, DirEntry, READDIR_MAX, Readdir};
+use dfs_proto::meta::{Commit, DirEntry};
 use dfs_proto::units::Micros;
 
+use crate::cache::{FRESH, Page};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::lease::Told;
+use crate::mutex::lock;
 use crate::net::Net;
-use crate::rpc::{Answer, Refused, Scope};
-use crate::shared::{Shared, lock};
+use crate::rpc::{Refused, Scope};
+use crate::shared::Shared;
 
-/// Entries of one answer to the caller: what a kernel's buffer holds, with attributes.
-const SERVE_MAX: usize = 256;
-/// For so long after it was asked for a page may be shown with its attributes: beyond, they are asked for anew, all in one.
-pub const FRESH: Duration = Duration::from_millis(250);
 /// Between two looks at how far the master's disk has come.
 const DURABLE_PAUSE: Duration = Duration::from_millis(5);
 
@@ -40,44 +38,6 @@ struct Dir {
 struct Pages {
     current: Option<Arc<Page>>,
     next: Option<Arc<Page>>,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct Page {
-    /// The cookie that it was asked for with.
-    pub(crate) after: u64,
-    /// When that was, or it was last found to be what the master would say.
-    pub(crate) asked: Micros,
-    pub(crate) told: Told,
-    pub(crate) parent: Ino,
-    pub(crate) entries: Arc<[DirEntry]>,
-    pub(crate) end: bool,
-}
-
-impl Page {
-    /// Where the entries behind `cookie` begin, if they are here.
-    pub(crate) fn position(&self, cookie: u64) -> Option<usize> {
-        if cookie == self.after {
-            return Some(0);
-        }
-        let at = self.entries.iter().position(|entry| entry.cookie == cookie)? + 1;
-        // Behind the last entry only the end is here.
-        (at < self.entries.len() || self.end).then_some(at)
-    }
-
-    /// The entries of one answer to the caller.
-    pub(crate) fn part(&self, at: usize) -> &[DirEntry] {
-        &self.entries[at..self.entries.len().min(at + SERVE_MAX)]
-    }
-
-    /// How long before the call it was asked for.
-    pub(crate) fn age(&self, called: Micros) -> Duration {
-        Duration::from_micros(called.0.saturating_sub(self.asked.0))
-    }
-
-    pub(crate) fn last_cookie(&self) -> u64 {
-        self.entries.last().map_or(self.after, |entry| entry.cookie)
-    }
 }
 
 impl DirHandle {
@@ -226,27 +186,6 @@ impl<N: Net> Shared<N> {
         };
         self.keep_listing(dir, &page);
         Ok(page)
-    }
-
-    pub(crate) async fn ask_page(&self, dir: Ino, cookie: u64) -> Result<Page> {
-        let request = Readdir { dir, cookie, max: READDIR_MAX, plus: true };
-        let asked = self.now();
-        let Answer { body: listing, told, .. } = self.ask_in(&request, Scope::Any, self.patience()).await?;
-        {
-            let mut attrs = lock(&self.attrs);
-            for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
-                attrs.note(attr, told);
-            }
-        }
-        Ok(Page {
-            after: cookie,
-            asked,
-            told,
-            parent: listing.parent,
-            // An empty page that is not the end would have the caller ask for ever.
-            end: listing.end || listing.entries.is_empty(),
-            entries: listing.entries.into(),
-        })
     }
 
     /// Fetches the page behind this one.

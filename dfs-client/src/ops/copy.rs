@@ -6,38 +6,16 @@
 //! What the other file had there is overwritten, so this goes as a truncation does: nothing of this mount is under way for the
 //! file meanwhile, and the new size epoch makes an end of all that was sent before.
 
-use std::sync::Arc;
-
-use dfs_proto::meta::ShareChunk;
-use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, IO_MAX};
+use dfs_proto::units::{BLOCK_SIZE, IO_MAX};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, OpenFile};
-use crate::io::Prepared;
+use crate::inode::FileHandle;
+use crate::io::{OpenPlace, Prepared};
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
-
-/// Less than such a part of a chunk (1 MiB at the default size) is copied: a write to one of the two would cost more later than
-/// sharing saves now. And by this mount, with fewer round trips than the servers would need.
-pub(crate) const PARTS: u32 = 64;
 
 /// An open file, and a byte in it.
 pub type Place<'a> = (&'a FileHandle, u64);
-
-/// A [`Place`] within one session.
-pub(crate) type OpenPlace<'a> = (&'a Arc<OpenFile>, u64);
-
-/// What a copy moves of one chunk.
-#[derive(Clone, Copy, Debug)]
-struct SharedPiece {
-    from_index: ChunkIndex,
-    index: ChunkIndex,
-    /// In the file that is written.
-    start: u64,
-    end: u64,
-}
 
 /// Who moves the next bytes of a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -156,76 +134,5 @@ impl<N: Net> Client<N> {
             None => Box::pin(self.write(to, to_at, data, false)).await?,
         };
         u64::try_from(written).map_err(|_| Error::TooBig)
-    }
-}
-
-impl<N: Net> Shared<N> {
-    /// The chunk that the copy begins with, if both files have it at a border, all that the first has of it is copied, and
-    /// nothing that the second has behind it is lost.
-    fn shareable(
-        &self,
-        (from, from_at): OpenPlace<'_>,
-        (to, to_at): OpenPlace<'_>,
-        len: u64,
-    ) -> Option<SharedPiece> {
-        let chunk_size = self.session.facts().chunk_size;
-        let ((from_index, from_off), (index, off)) = (chunk_size.locate(from_at), chunk_size.locate(to_at));
-        if from.inode.ino == to.inode.ino || from_off != 0 || off != 0 || !from.access.read {
-            return None;
-        }
-        let whole = u64::from(chunk_size.bytes());
-        let bytes = {
-            let state = from.inode.lock();
-            let known = state.may_cache() && state.is_settled();
-            if known { state.size.visible().saturating_sub(from_at).min(whole) } else { 0 }
-        };
-        let end = to_at.checked_add(bytes)?;
-        if bytes < whole / u64::from(PARTS) || bytes > len {
-            return None;
-        }
-        let state = to.inode.lock();
-        let fits = bytes == whole || state.size.visible() <= end;
-        (state.may_buffer() && fits).then_some(SharedPiece { from_index, index, start: to_at, end })
-    }
-
-    /// Lets `to` have the chunk that `from` has, if that is what the copy begins with. Returns how many bytes that were: 0
-    /// where they have to be read and written.
-    async fn share(
-        self: &Arc<Self>,
-        (from, from_at): OpenPlace<'_>,
-        (to, to_at): OpenPlace<'_>,
-        len: u64,
-    ) -> Result<u64> {
-        let until = self.patience();
-        let inode = &to.inode;
-        let Some(piece) = self.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
-        self.check_writer(to, to_at, piece.end - piece.start, false)?;
-        self.settle_pending(to.inode.ino, until).await?;
-        let cut = self.begin_cut(inode, until).await?;
-        let _turn = inode.turn.lock().await;
-        // Both may have been written to before the gate was closed.
-        let Some(piece) = self.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
-        let request = ShareChunk {
-            ino: to.inode.ino,
-            index: piece.index,
-            size_epoch: inode.size_epoch(),
-            size_at_least: piece.end,
-            from: from.inode.ino,
-            from_index: piece.from_index,
-        };
-        let answer = match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
-            Ok(answer) => answer,
-            // It is not so simple now, or the master is of a time before this.
-            Err(Refused::OldEpoch | Refused::Final(Error::Busy | Error::NotSupported)) => return Ok(0),
-            Err(refused) => return Err(refused.into()),
-        };
-        let mut state = inode.lock();
-        self.memory.free(state.buffer.punch(piece.start, piece.end) + state.drop_ahead());
-        state.replace_chunks(|index| index == piece.index);
-        state.sync.note_change(answer.index);
-        state.take_answer(&answer);
-        drop(state);
-        drop(cut);
-        Ok(piece.end - piece.start)
     }
 }

@@ -19,12 +19,14 @@ use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
 
 use crate::config::Caller;
+use crate::deadline::Until;
 use crate::file::{OpenMode, OpenTurn};
 use crate::inode::{FileHandle, Gate, Plan};
 use crate::lease::Told;
+use crate::mutex::lock;
 use crate::net::Net;
 use crate::prefetch::open::predict::Reader;
-use crate::shared::{Shared, Until, lock};
+use crate::shared::Shared;
 
 const READ: Access = Access { read: true, write: false };
 /// How long a file waits for its program.

@@ -14,10 +14,11 @@ use dfs_proto::meta::{DirEntry, FileKind};
 use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
 
-use crate::namespace::{FRESH, Page};
+use crate::cache::{FRESH, Page};
+use crate::mutex::lock;
 use crate::net::Net;
 use crate::prefetch::tree::predict::Walk;
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 
 /// How long a listing waits for its program. It has to be fresh still when that has it.
 const LIFE: Duration = Duration::from_millis(200);

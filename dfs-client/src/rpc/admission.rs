@@ -9,10 +9,11 @@ use dfs_proto::chunk::Member;
 use dfs_proto::ids::ServerNum;
 use dfs_proto::units::Micros;
 
+use crate::mutex::lock;
 use crate::net::Net;
 use crate::rng::Rng;
 use crate::rpc::admission::window::Sent;
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 
 /// Smaller reads bypass the windows.
 const LARGE_BYTES: u32 = 128 << 10;

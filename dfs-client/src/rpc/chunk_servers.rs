@@ -13,12 +13,13 @@ use dfs_proto::units::Micros;
 
 use crate::config::Hedging;
 use crate::error::Result;
+use crate::mutex::lock;
 use crate::net::{Net, NetError, Peer};
 use crate::rng::Rng;
 use crate::rpc::admission::window::ReadWindows;
 use crate::rpc::hedge::budget::Hedges;
 use crate::rpc::route::Routes;
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 
 /// How long a server's silence, once told, is not told again.
 const SILENT_AGAIN_US: u64 = 10_000_000;

@@ -7,15 +7,18 @@
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Words;
 use dfs_proto::ids::{LogIndex, RequestId};
-use dfs_proto::meta::{Attr, PROMISED, changed_dirs};
+use dfs_proto::meta::{Attr, Creds, PROMISED, changed_dirs};
 use dfs_proto::request::Request;
 
+use crate::config::Caller;
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::lease::Told;
+use crate::mutex::lock;
 use crate::net::{LinkId, Net, NetError, Peer};
 use crate::rpc::RpcEvents;
 use crate::rpc::retry::{Backoff, MasterNext, after_master};
-use crate::shared::{Shared, Until, lock};
+use crate::shared::Shared;
 
 /// Whether a request makes sense in another session than the one it began in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -209,5 +212,49 @@ impl<N: Net> Shared<N> {
         let request = dfs_proto::meta::KeepAlive { servers_epoch };
         self.ask_in(&request, Scope::Any, until).await?;
         Ok(())
+    }
+
+    /// Ends a link that is of no use.
+    pub(crate) fn drop_link(&self, link: LinkId) {
+        self.session.link_down(link);
+        self.on_link_lost();
+        self.net.hang_up(link);
+    }
+
+    /// Sends a request as the caller. Repeats it with the caller's groups if the master needs them, or if it refused
+    /// a call that a kernel has authorized.
+    pub(crate) async fn ask_as<R: Request>(
+        &self,
+        caller: Caller,
+        scope: Scope,
+        until: Until,
+        make: impl Fn(Creds) -> R + Send,
+    ) -> Result<Answer<R::Reply>> {
+        let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
+        let checked = self.upcalls.kernel_checks_permissions();
+        {
+            // Gone before the second question: the future of every request would have room for both.
+            let request = make(creds.clone());
+            let answer = self.ask_in(&request, scope, until).await;
+            match answer {
+                Err(Refused::Groups) => {}
+                Err(Refused::Final(Error::Access | Error::NotPermitted)) if checked => {}
+                answer => return Ok(answer?),
+            }
+        }
+        let mut groups = self.upcalls.groups(caller.pid).unwrap_or_default();
+        groups.retain(|group| *group != Creds::KERNEL_CHECKED);
+        groups.extend(checked.then_some(Creds::KERNEL_CHECKED));
+        let request = make(Creds { groups: Some(groups), ..creds });
+        Ok(self.ask_in(&request, scope, until).await?)
+    }
+
+    /// [`Shared::ask_as`] in whatever session there is.
+    pub(crate) async fn ask_for<R: Request>(
+        &self,
+        caller: Caller,
+        make: impl Fn(Creds) -> R + Send,
+    ) -> Result<R::Reply> {
+        Ok(self.ask_as(caller, Scope::Any, self.patience(), make).await?.body)
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Mutex;
 
 use tokio::sync::Notify;
 
+use crate::mutex::lock;
 use crate::net::LinkId;
-use crate::shared::lock;
 
 /// What there is to see.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,0 +1,106 @@
+//! TODO
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Callback, CalledBack};
+use dfs_proto::planted;
+
+use crate::cache::attrs::AttrCache;
+use crate::config::{Ack, Changed};
+use crate::deadline::Until;
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::{Refused, Scope};
+use crate::shared::Shared;
+
+/// The callbacks that are processed and not yet acknowledged.
+#[derive(Debug, Default)]
+pub(crate) struct CallbackAcks {
+    done: Vec<u64>,
+    is_sending: bool,
+}
+
+impl<N: Net> Shared<N> {
+    /// The master calls back: somebody has changed these.
+    pub(crate) fn called_back(self: &Arc<Self>, callback: Callback) {
+        let Callback { number, inos, names, dirs, files } = callback;
+        let parents = names.iter().map(|(dir, _)| *dir);
+        lock(&self.leases).call(inos.iter().copied().chain(parents.clone()), &dirs, self.now());
+        parents.clone().for_each(|dir| self.dir_changed(dir));
+        inos.iter().copied().chain(parents).for_each(|ino| self.forget_attrs(ino));
+        let (ack, done) = Ack::new();
+        if !planted!(KernelNotCalled) {
+            let names = names.into_iter().map(|(dir, name)| (dir, name.into_vec())).collect();
+            self.upcalls.changed(Changed { inos, names, dirs, files }, ack);
+        }
+        let shared = Arc::clone(self);
+        let incarnation = self.session.incarnation();
+        self.spawn(async move {
+            // However it ended: the kernel is there no more, or holds nothing of it.
+            let _ = done.await;
+            shared.confirm(number, incarnation).await;
+        });
+    }
+
+    /// Acknowledges a callback. One message is in flight at a time, and the next carries all that finished meanwhile.
+    async fn confirm(&self, number: u64, incarnation: u64) {
+        {
+            let mut acks = lock(&self.acks);
+            acks.done.push(number);
+            if std::mem::replace(&mut acks.is_sending, true) {
+                return;
+            }
+        }
+        loop {
+            let numbers = {
+                let mut acks = lock(&self.acks);
+                acks.is_sending = !acks.done.is_empty();
+                std::mem::take(&mut acks.done)
+            };
+            if numbers.is_empty() {
+                return;
+            }
+            match self.ask_in(&CalledBack { numbers }, Scope::Session(incarnation), Until::NEVER).await {
+                Ok(_) | Err(Refused::SessionLost) => {}
+                Err(error) => log::warn!("cannot acknowledge cache invalidations: {error}"),
+            }
+        }
+    }
+
+    /// Nothing new is answered by what was told: as when the connection is gone, and with it the master's way to call.
+    pub(crate) fn end_promises(&self) {
+        lock(&self.leases).end_all();
+        *lock(&self.attrs) = AttrCache::default();
+    }
+
+    /// The same, and the kernel forgets all as soon as it can.
+    pub(crate) fn doubt_all(&self) {
+        self.end_promises();
+        self.upcalls.forget_all(Ack::new().0);
+    }
+
+    /// Has the kernel forget all that it was told. Before a master hears of the session again: it takes it for one that
+    /// believes nothing.
+    pub(crate) async fn disbelieve(&self) {
+        self.end_promises();
+        if !lock(&self.leases).take_believed() {
+            return;
+        }
+        let (ack, done) = Ack::new();
+        self.upcalls.forget_all(ack);
+        let _ = done.await;
+    }
+
+    /// Has the kernel's pages dropped, and waits for it: no longer than the session's lease, behind which
+    /// the kernel was told to believe nothing.
+    pub(crate) async fn invalidate(&self, ino: Ino) {
+        let (ack, done) = Ack::new();
+        self.upcalls.invalidate(ino, ack);
+        let limit = Duration::from_millis(self.session.facts().lease_ms);
+        if tokio::time::timeout(limit, done).await.is_err() {
+            log::error!(ino:%; "page cache invalidation timed out");
+        }
+    }
+}

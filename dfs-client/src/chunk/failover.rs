@@ -1,0 +1,125 @@
+//! TODO
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::meta::{ChunkPlace, MapWrite};
+
+use crate::deadline::Until;
+use crate::error::{Error, Result};
+use crate::inode::{Inode, Mapped};
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::{Backoff, Refused, Scope};
+use crate::shared::Shared;
+
+/// A write or a sync that is older asks the master: most are done in a hundredth of it.
+const WRITE_SILENT: Duration = Duration::from_secs(1);
+
+/// The same while a server is being left out: its other chunks are about to go on too.
+const WRITE_SILENT_AGAIN: Duration = Duration::from_millis(100);
+
+/// How long after such a discovery. It is made anew by every chunk that has gone on.
+const LEFT_OUT_US: u64 = 10_000_000;
+
+/// How often it asks again. What is waited for is the end of a lease, some seconds.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// Where a chunk is.
+enum Whereabouts {
+    /// Where it was.
+    Same,
+    /// Nowhere for the moment, or the master did not answer.
+    Changing,
+    /// At a newer version, or another chunk is in its place.
+    Moved,
+}
+
+impl<N: Net> Shared<N> {
+    /// Waits for a call under `places`, or until one of their chunks has gone on to a newer version: then
+    /// `None`, the newer places are remembered, and the call's outcome is unknown.
+    pub(crate) async fn unless_moved<T>(
+        &self,
+        inode: &Inode,
+        places: &[Arc<ChunkPlace>],
+        call: impl Future<Output = T>,
+        until: Until,
+    ) -> Option<T> {
+        let mut call = pin!(call);
+        let moved = *lock(&self.moved);
+        let again = moved.is_some_and(|at| self.now().0.saturating_sub(at.0) < LEFT_OUT_US);
+        let wait = if again { WRITE_SILENT_AGAIN } else { WRITE_SILENT };
+        if let Ok(answer) = tokio::time::timeout(wait, &mut call).await {
+            return Some(answer);
+        }
+        tokio::select! {
+            biased;
+            answer = &mut call => Some(answer),
+            () = Box::pin(self.until_moved(inode, places, until)) => None,
+        }
+    }
+
+    async fn until_moved(&self, inode: &Inode, places: &[Arc<ChunkPlace>], until: Until) {
+        let mut backoff = Backoff::default();
+        loop {
+            let (mut moved, mut changing) = (false, false);
+            for place in places {
+                match self.whereabouts(inode, place, until).await {
+                    Ok(Whereabouts::Same) => {}
+                    Ok(Whereabouts::Changing) => changing = true,
+                    Ok(Whereabouts::Moved) => moved = true,
+                    Err(refused) => {
+                        // The call's own end says what follows.
+                        log::debug!("cannot locate chunk {}: {refused}", place.chunk());
+                        return std::future::pending().await;
+                    }
+                }
+            }
+            let wait = match (moved, changing) {
+                (true, false) => {
+                    *lock(&self.moved) = Some(self.now());
+                    return;
+                }
+                // One that stays behind would be waited for again.
+                (_, true) => backoff.next(&mut lock(&self.rng)),
+                (false, false) => ASK_EVERY,
+            };
+            tokio::time::sleep(wait).await;
+        }
+    }
+
+    /// Where the chunk is now. No server is blamed.
+    async fn whereabouts(
+        &self,
+        inode: &Inode,
+        old: &ChunkPlace,
+        until: Until,
+    ) -> Result<Whereabouts, Refused> {
+        let differs = |new: &ChunkPlace| {
+            (new.capability.chunk, new.capability.version) != (old.capability.chunk, old.capability.version)
+        };
+        let _turn = inode.map_turn(old.index).await;
+        if let Some(Mapped::Place(known)) = inode.lock().locations.get(old.index)
+            && known.capability.rights.write
+            && differs(known)
+        {
+            return Ok(Whereabouts::Moved);
+        }
+        let only = Some(old.chunk());
+        let request = MapWrite { ino: inode.ino, index: old.index, failed: None, only, acked: None };
+        let answer = match self.ask_once(&request, Scope::Session(inode.incarnation), until).await {
+            Err(Refused::Final(Error::Stale)) => {
+                inode.forget_place(old);
+                return Ok(Whereabouts::Moved);
+            }
+            answer => answer?,
+        };
+        let Some(place) = answer else { return Ok(Whereabouts::Changing) };
+        if !differs(&place) {
+            return Ok(Whereabouts::Same);
+        }
+        inode.lock().take_place(&Arc::new(place));
+        Ok(Whereabouts::Moved)
+    }
+}

@@ -1,0 +1,231 @@
+//! TODO
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dfs_proto::chunk::{Sync, SyncChunk, Synced};
+use dfs_proto::frame::Outgoing;
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::meta::{ChunkPlace, FailedPlace, OpenChunks, Suspicion};
+use dfs_proto::status::Status;
+use dfs_proto::trace;
+use tokio::task::JoinSet;
+
+use crate::deadline::Until;
+use crate::error::{Error, Result};
+use crate::inode::{Inode, Mapped, SyncedChunk, Unsynced};
+use crate::net::{Net, NetError};
+use crate::rpc::{Backoff, ChunkNext, Refused, Scope, after_chunk};
+use crate::shared::Shared;
+
+/// Chunks of one SYNC: an answer in time also where each costs the disk some ten milliseconds.
+const SYNC_BATCH: usize = 64;
+
+/// A disk may take this many times longer to sync than to read or write.
+const SYNC_PATIENCE: u32 = 3;
+
+/// What became of a chunk's sync; `None` when the chunk went on to a newer version before there was an answer.
+type Outcome = (Unsynced, Arc<ChunkPlace>, Option<Result<(), NetError>>);
+
+impl<N: Net> Shared<N> {
+    /// Syncs chunks on all their members, each primary asked once for all of its own.
+    pub(crate) async fn sync_chunks(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        chunks: Vec<Unsynced>,
+        until: Until,
+    ) -> Result<Vec<SyncedChunk>> {
+        let mut left = chunks;
+        let mut done = Vec::new();
+        let mut failed: BTreeMap<ChunkId, FailedPlace> = BTreeMap::new();
+        let mut backoff = Backoff::default();
+        loop {
+            let mut groups: BTreeMap<ServerNum, Vec<(Unsynced, Arc<ChunkPlace>)>> = BTreeMap::new();
+            let asked = std::mem::take(&mut left);
+            for (unsynced, place) in self.sync_places(inode, asked, &mut failed, until).await? {
+                if place.chunk() != unsynced.chunk {
+                    // Truncated away since: there is nothing left to keep.
+                    inode.lock().sync.forget_chunk(unsynced.chunk);
+                    continue;
+                }
+                let primary = place.members.first().ok_or(Error::Io)?.server;
+                groups.entry(primary).or_default().push((unsynced, place));
+            }
+            let mut tasks = JoinSet::new();
+            for (server, group) in groups {
+                for part in group.chunks(SYNC_BATCH) {
+                    let (shared, inode, part) = (Arc::clone(self), Arc::clone(inode), part.to_vec());
+                    let sync = async move { shared.sync_group(&inode, server, part, until).await };
+                    tasks.spawn_on(trace::carry(sync), &self.runtime);
+                }
+            }
+            while let Some(results) = tasks.join_next().await {
+                // A task that panicked has synced nothing.
+                for (unsynced, place, result) in results.map_err(|_| Error::Io)? {
+                    let Some(result) = result else {
+                        left.push(unsynced);
+                        continue;
+                    };
+                    match self.after_sync(inode, &unsynced, &place, &result)? {
+                        Some(again) => {
+                            left.push(unsynced);
+                            failed.extend(again.map(|place| (unsynced.chunk, place)));
+                        }
+                        // What was lost is nowhere, and the master must not look for it.
+                        None if result.is_err() => {}
+                        None => done.push((unsynced.index, (unsynced.chunk, place.capability.version))),
+                    }
+                }
+            }
+            if left.is_empty() {
+                return Ok(done);
+            }
+            self.pause(&mut backoff, until).await?;
+        }
+    }
+
+    /// The chunks' places. All are asked for at once: each question makes the master begin what the chunk
+    /// may be waiting for.
+    async fn sync_places(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        chunks: Vec<Unsynced>,
+        failed: &mut BTreeMap<ChunkId, FailedPlace>,
+        until: Until,
+    ) -> Result<Vec<(Unsynced, Arc<ChunkPlace>)>> {
+        let mut found = Vec::with_capacity(chunks.len());
+        let mut tasks = JoinSet::new();
+        for unsynced in chunks {
+            let was = failed.remove(&unsynced.chunk);
+            let (known, writes) = {
+                let state = inode.lock();
+                let writes = state.may_buffer() || state.handles.has_writer();
+                (self.known_write_place(&state, unsynced.index, was), writes)
+            };
+            if let Some(place) = known {
+                found.push((unsynced, place));
+                continue;
+            }
+            let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+            let ask = async move {
+                if writes {
+                    let only = Some(unsynced.chunk);
+                    match shared.write_place(&inode, unsynced.index, was, only, until).await {
+                        // Truncated away since: there is nothing left to keep.
+                        Err(Refused::Final(Error::Stale)) if !inode.lock().is_dead() => {
+                            inode.lock().sync.forget_chunk(unsynced.chunk);
+                            return Ok(None);
+                        }
+                        // This mount's last writer has closed the file meanwhile.
+                        Err(Refused::Final(Error::BadHandle)) => {}
+                        place => return Ok(Some((unsynced, place?))),
+                    }
+                }
+                if was.is_some() {
+                    // The question makes the master look at the chunk's members.
+                    let request = OpenChunks { ino: inode.ino, first: unsynced.index };
+                    shared.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+                }
+                let (mapped, _) = shared.read_place(&inode, unsynced.index, until).await?;
+                Ok::<_, Error>(match mapped {
+                    Mapped::Place(place) => Some((unsynced, place)),
+                    Mapped::Hole => {
+                        // Truncated away, too.
+                        inode.lock().sync.forget_chunk(unsynced.chunk);
+                        None
+                    }
+                })
+            };
+            tasks.spawn_on(trace::carry(ask), &self.runtime);
+        }
+        while let Some(place) = tasks.join_next().await {
+            found.extend(place.map_err(|_| Error::Io)??);
+        }
+        Ok(found)
+    }
+
+    async fn sync_group(
+        &self,
+        inode: &Inode,
+        server: ServerNum,
+        group: Vec<(Unsynced, Arc<ChunkPlace>)>,
+        until: Until,
+    ) -> Vec<Outcome> {
+        let chunks = group
+            .iter()
+            .map(|(unsynced, place)| SyncChunk {
+                capability: place.capability_for(server),
+                since: unsynced.since,
+            })
+            .collect();
+        let places: Vec<_> = group.iter().map(|(_, place)| Arc::clone(place)).collect();
+        let answer = match Outgoing::request(&Sync { chunks }) {
+            Ok(out) => {
+                let call = self.call_server(server, out, self.config.chunk_deadline * SYNC_PATIENCE);
+                match self.unless_moved(inode, &places, call, until).await {
+                    Some(answer) => answer,
+                    None => return group.into_iter().map(|(u, place)| (u, place, None)).collect(),
+                }
+            }
+            Err(_) => Err(NetError::Malformed),
+        };
+        let synced = answer.and_then(|frame| frame.decode::<Synced>().map_err(|_| NetError::Malformed));
+        let result_of = |nth: usize| match &synced {
+            Err(error) => Err(error.clone()),
+            Ok(synced) => match synced.results.get(nth) {
+                Some(Status::Ok) => Ok(()),
+                Some(status) => Err(NetError::Status(*status, String::new())),
+                None => Err(NetError::Malformed),
+            },
+        };
+        group.into_iter().enumerate().map(|(nth, (u, place))| (u, place, Some(result_of(nth)))).collect()
+    }
+
+    /// Whether a chunk has to be synced again, and with which place named as failed.
+    fn after_sync(
+        self: &Arc<Self>,
+        inode: &Inode,
+        unsynced: &Unsynced,
+        place: &Arc<ChunkPlace>,
+        result: &Result<(), NetError>,
+    ) -> Result<Option<Option<FailedPlace>>> {
+        let version = place.capability.version;
+        let Err(error) = result else {
+            inode.lock().sync.sync_ended(unsynced, version);
+            return Ok(None);
+        };
+        log::debug!("cannot sync chunk {}: {error}", unsynced.chunk);
+        if *error == NetError::Status(Status::Lost, String::new()) {
+            let mut state = inode.lock();
+            state.sync.sync_ended(unsynced, version);
+            state.errors.set(Error::Io);
+            return Ok(None);
+        }
+        if *error == NetError::Status(Status::NoChunk, String::new()) && place.new && unsynced.last == 0 {
+            // Another mount was about to write it.
+            return Ok(None);
+        }
+        let cap = place.capability;
+        let server = place.members.first().ok_or(Error::Io)?;
+        let failed =
+            FailedPlace { chunk: cap.chunk, version: cap.version, server: server.server, full: false };
+        match after_chunk(error) {
+            ChunkNext::Again => Ok(Some(None)),
+            ChunkNext::Fail(error) => Err(error),
+            ChunkNext::OldEpoch => {
+                inode.forget_place(place);
+                Ok(Some(None))
+            }
+            ChunkNext::Suspect { dead } => {
+                let what = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
+                self.report(*server, cap.chunk, what);
+                inode.forget_place(place);
+                Ok(Some(Some(failed)))
+            }
+            ChunkNext::Elsewhere | ChunkNext::Primary | ChunkNext::Corrupt | ChunkNext::NewPlace => {
+                inode.forget_place(place);
+                Ok(Some(Some(failed)))
+            }
+        }
+    }
+}

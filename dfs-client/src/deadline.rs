@@ -1,0 +1,52 @@
+//! TODO
+
+use std::time::Duration;
+
+use crate::config::Patience;
+use crate::error::{Error, Result};
+use crate::net::Net;
+use crate::shared::Shared;
+
+/// When an operation gives up; never, on a `hard` mount.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Until(Option<tokio::time::Instant>);
+
+impl Until {
+    pub(crate) const NEVER: Until = Until(None);
+
+    pub(crate) fn within(limit: Duration) -> Until {
+        Until(Some(tokio::time::Instant::now() + limit))
+    }
+
+    pub(crate) fn check(self) -> Result<()> {
+        match self.0 {
+            Some(at) if tokio::time::Instant::now() >= at => Err(Error::TimedOut),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// One try's deadline: no longer than what is left.
+    pub(crate) fn cap(self, limit: Duration) -> Duration {
+        match self.0 {
+            // A try of no length could never succeed.
+            Some(at) => limit.min(at - tokio::time::Instant::now()).max(Duration::from_millis(1)),
+            None => limit,
+        }
+    }
+
+    pub(crate) async fn bound<T>(self, work: impl Future<Output = T>) -> Result<T> {
+        match self.0 {
+            Some(at) => tokio::time::timeout_at(at, work).await.map_err(|_elapsed| Error::TimedOut),
+            None => Ok(work.await),
+        }
+    }
+}
+
+impl<N: Net> Shared<N> {
+    pub(crate) fn patience(&self) -> Until {
+        Until(match self.config.patience {
+            Patience::Hard => None,
+            Patience::Soft(limit) => Some(tokio::time::Instant::now() + limit),
+        })
+    }
+}

@@ -1,0 +1,216 @@
+//! TODO
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::frame::Outgoing;
+use dfs_proto::ids::LogIndex;
+use dfs_proto::meta::{CloseSession, GetServers, KeepAlive, OpenSession, ResumeSession};
+use dfs_proto::request::Request;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::error::Result;
+use crate::mutex::lock;
+use crate::net::{LinkId, Net, NetError, Notices, Peer};
+use crate::rpc::Backoff;
+use crate::session::View;
+use crate::shared::Shared;
+
+/// How long a probe may take before the link counts as dead: far above a loaded master's answer, well
+/// below the session's lease.
+const PROBE: Duration = Duration::from_secs(3);
+
+/// Before the next probe when one was refused: the refusal can come from this end of the link, at once, and without a pause
+/// no other task of the thread would run.
+const PROBE_AGAIN: Duration = Duration::from_millis(100);
+
+impl<N: Net> Shared<N> {
+    /// The first session, on a first link.
+    pub(crate) async fn first_session(&self, notices: Notices) -> Result<(), NetError> {
+        let link = self.net.dial_master(notices).await?;
+        let opened = self.open_session(link).await;
+        if opened.is_err() {
+            self.net.hang_up(link);
+        }
+        opened
+    }
+
+    /// Keeps the session until the client is shut down.
+    pub(crate) async fn keep_session(self: Arc<Self>, notices: Notices) {
+        loop {
+            let View { link, closed, .. } = self.session.view();
+            if closed {
+                return;
+            }
+            let Some(link) = link else {
+                self.new_link(&notices).await;
+                continue;
+            };
+            let suspected = self.session.take_suspected();
+            let keepalive = self.keepalive();
+            if suspected || self.session.silent_for(self.now()) >= keepalive {
+                self.probe(link).await;
+                continue;
+            }
+            let idle = keepalive.saturating_sub(self.session.silent_for(self.now()));
+            tokio::select! {
+                biased;
+                () = self.session.woken() => {}
+                () = tokio::time::sleep(idle) => {}
+            }
+        }
+    }
+
+    /// After so much silence the master is asked something: a lease lives through two of these that were lost.
+    fn keepalive(&self) -> Duration {
+        let lease = Duration::from_millis(self.session.facts().lease_ms);
+        self.config.keepalive.min(lease / 3)
+    }
+
+    async fn probe(&self, link: LinkId) {
+        let servers_epoch = lock(&self.servers).epoch();
+        // On this link only: a question that waited for the next one would wait for this task, which makes it.
+        let patience = PROBE.min(self.keepalive());
+        let probed = match self.say(link, &KeepAlive { servers_epoch }, patience).await {
+            Ok((alive, _sent)) if alive.servers_changed => {
+                let servers = self.say(link, &GetServers {}, patience).await;
+                servers.map(|(servers, _sent)| lock(&self.servers).replace(servers))
+            }
+            other => other.map(|_alive| ()),
+        };
+        match probed {
+            Ok(()) => {}
+            Err(NetError::Status(Status::Overloaded | Status::Recovering, _)) => {
+                tokio::time::sleep(PROBE_AGAIN).await;
+            }
+            Err(error) => {
+                log::info!("disconnected from the master: {error}");
+                self.drop_link(link);
+            }
+        }
+    }
+
+    /// Dials until a master took the session up, or opened a new one.
+    async fn new_link(self: &Arc<Self>, notices: &Notices) {
+        let mut backoff = Backoff::default();
+        let mut told = false;
+        while !self.session.view().closed {
+            match self.net.dial_master(notices.clone()).await {
+                Ok(link) => match self.resume_session(link).await {
+                    Ok(()) => return,
+                    Err(error) => {
+                        log::info!("cannot resume the session: {error}");
+                        self.net.hang_up(link);
+                    }
+                },
+                // What stays so until somebody does something about it.
+                Err(error @ NetError::Status(..)) if !std::mem::replace(&mut told, true) => {
+                    log::error!("cannot reconnect to the master: {error}");
+                }
+                Err(error) => log::debug!("cannot reconnect to the master: {error}"),
+            }
+            let wait = backoff.next(&mut lock(&self.rng));
+            tokio::time::sleep(wait).await;
+        }
+    }
+
+    /// One request on a link that is not published, or to see whether it works. No retries.
+    async fn say<R: Request>(
+        &self,
+        link: LinkId,
+        request: &R,
+        deadline: Duration,
+    ) -> Result<(R::Reply, Micros), NetError> {
+        let out = Outgoing::request(request).map_err(|_| NetError::Malformed)?;
+        let sent = self.now();
+        let frame = self.net.call(&Peer::Master(link), out, deadline).await?;
+        let reply = frame.decode().map_err(|_| NetError::Malformed)?;
+        self.session.heard(&frame.header, sent, self.now());
+        Ok((reply, sent))
+    }
+
+    async fn open_session(&self, link: LinkId) -> Result<(), NetError> {
+        self.disbelieve().await;
+        let crate::Config { name, os_boot, recover, .. } = &self.config;
+        let (seen_term, seen_index, durable) = self.session.last_seen();
+        let request = OpenSession {
+            name: name.clone(),
+            os_boot: *os_boot,
+            recover: *recover,
+            promises: true,
+            seen_term,
+            seen_index,
+        };
+        let (opened, sent) = self.say(link, &request, self.config.master_deadline).await?;
+        // The session before may have gone with the master's last records.
+        self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
+        self.session.opened(&opened, sent);
+        lock(&self.leases).hold_for(opened.promise_ms);
+        lock(&self.servers).replace(opened.servers);
+        self.session.publish_new(link);
+        Ok(())
+    }
+
+    async fn resume_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
+        self.disbelieve().await;
+        let Some(session) = self.session.resumable() else { return self.open_session(link).await };
+        let (seen_term, seen_index, durable) = self.session.last_seen();
+        let (opens, locks) = self.claims();
+        let crate::Config { name, os_boot, recover, .. } = &self.config;
+        let request = ResumeSession {
+            session,
+            seen_term,
+            seen_index,
+            opens,
+            locks,
+            recover: *recover,
+            promises: true,
+            name: name.clone(),
+            os_boot: *os_boot,
+        };
+        match self.say(link, &request, self.config.master_deadline).await {
+            Ok((resumed, sent)) => {
+                if resumed.tail_lost {
+                    log::error!("the master lost the tail of its log; unsynced changes may be lost");
+                    self.lose_changes_after(durable);
+                }
+                self.session.resumed(&resumed, sent);
+                self.take_up(&resumed, durable, resumed.term != seen_term);
+                lock(&self.servers).replace(resumed.servers);
+                self.session.publish(link);
+                Ok(())
+            }
+            Err(NetError::Status(Status::NoSession, _)) => {
+                log::warn!(
+                    "the master ended the session: unflushed writes and locks are lost, open files are reopened"
+                );
+                self.session.ended();
+                self.lose_everything();
+                self.spawn(Arc::clone(self).reopen_suspended());
+                self.open_session(link).await
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// What was changed by a later record than this, of directories and of files that are forgotten, is reported as lost.
+    fn lose_changes_after(&self, kept: LogIndex) {
+        lock(&self.dir_changes).tail_lost(kept);
+        lock(&self.owed).tail_lost(kept);
+    }
+
+    /// Says goodbye, so that the master need not wait for the lease. `settled`: all that was buffered was written.
+    pub(crate) async fn close_session(&self, settled: bool, deadline: Duration) {
+        let settled =
+            settled && lock(&self.inodes).values().all(|inode| inode.lock().ops.unreported().is_none());
+        let link = self.session.view().link;
+        self.session.close();
+        if let Some(link) = link {
+            if let Err(error) = self.say(link, &CloseSession { settled }, deadline).await {
+                log::info!("cannot close the session: {error}");
+            }
+            self.net.hang_up(link);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! TODO
+
+use std::sync::Arc;
+
+use dfs_proto::ids::{ChunkId, GrantId};
+use dfs_proto::meta::Commit;
+use dfs_proto::units::ChunkIndex;
+
+use crate::error::Error;
+use crate::file::recall::Back;
+use crate::inode::{Gate, Inode};
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::Scope;
+use crate::shared::Shared;
+
+/// Grants of closed files given back in one message.
+const GRANTS_BACK_BATCH: usize = 64;
+
+impl<N: Net> Shared<N> {
+    /// Gives back the oldest grants beyond the bound, some at a time: a message for each file that is closed would
+    /// cost as much as its close.
+    pub(super) fn trim_idle(self: &Arc<Self>) {
+        let most = self.config.idle_grants;
+        let oldest = {
+            let mut idle = lock(&self.idle);
+            if idle.len() < most + (most / 2).clamp(1, GRANTS_BACK_BATCH) {
+                return;
+            }
+            let mut oldest = Vec::with_capacity(idle.len() - most);
+            while idle.len() > most {
+                oldest.extend(idle.pop_first());
+            }
+            oldest
+        };
+        let shared = Arc::clone(self);
+        self.spawn(async move { shared.give_up(oldest).await });
+    }
+
+    /// Forgets idle inodes and gives their grants back. One that has still to be settled may wait for long: the
+    /// others don't wait for it.
+    async fn give_up(self: Arc<Self>, idle: Vec<(u64, Arc<Inode>)>) {
+        let incarnation = self.session.incarnation();
+        let mut back = Vec::with_capacity(idle.len());
+        for (number, inode) in idle {
+            if inode.incarnation == incarnation && inode.lock().is_settled() {
+                back.extend(self.forget_idle(&inode, number).await);
+                continue;
+            }
+            let shared = Arc::clone(&self);
+            self.spawn(async move {
+                // Of a file that is gone nothing is left to settle.
+                let settled = shared.settle(&inode, shared.patience()).await;
+                if matches!(settled, Ok(()) | Err(Error::Stale))
+                    && let Some(grant) = shared.forget_idle(&inode, number).await
+                {
+                    shared.send_back(vec![grant], inode.incarnation).await;
+                }
+            });
+        }
+        self.pay_debts();
+        if !back.is_empty() {
+            self.send_back(back, incarnation).await;
+        }
+    }
+
+    /// Forgets an inode that is still idle and settled; the grant that is to be given back for it.
+    async fn forget_idle(&self, inode: &Inode, number: u64) -> Option<Back> {
+        let (grant, left, unused) = {
+            let mut inodes = lock(&self.inodes);
+            let mut state = inode.lock();
+            let reopened = !state.handles.is_idle_as(number);
+            if reopened || state.is_dead() || !state.is_settled() || state.grant.gate() != Gate::Open {
+                return None;
+            }
+            // Its handles, if any are still held by their owner, see a file that is not there any more.
+            state.grant.evict();
+            inodes.remove(&inode.ino);
+            self.pass_errors_to_suspended(inode.ino, &state);
+            lock(&self.owed).keep(inode.ino, &mut state, self.session.log_seen().1);
+            self.session.raise_op_floor(state.ops.forget_all());
+            let grant = state.grant.last_id();
+            if grant != GrantId(0) {
+                self.note_given(inode.ino, grant, state.ops.unreported());
+            }
+            (grant, state.ops.unreported(), state.locations.take_unused())
+        };
+        self.drop_unused(inode, unused).await;
+        (grant != GrantId(0)).then_some(Back { ino: inode.ino, grant, left })
+    }
+
+    /// Gives back chunks that were allocated for us and never written.
+    pub(super) async fn drop_unused(&self, inode: &Inode, unused: Vec<(ChunkIndex, ChunkId)>) {
+        if unused.is_empty() {
+            return;
+        }
+        let request = Commit { unused, ..Commit::nothing(inode.ino, inode.size_epoch()) };
+        if let Err(error) = self.ask_in(&request, Scope::Session(inode.incarnation), self.patience()).await {
+            // The file may be gone, and its chunks with it.
+            log::debug!("cannot release unused chunks of inode {}: {error}", inode.ino);
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! TODO
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::meta::Release;
+use tokio::sync::Notify;
+
+use crate::deadline::Until;
+use crate::inode::{FileHandle, Inode};
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::Scope;
+use crate::shared::Shared;
+
+/// How long closed handles are gathered into one message.
+const RELEASE_GATHER: Duration = Duration::from_millis(10);
+
+/// Most handles of one message.
+const RELEASE_BATCH: usize = 1024;
+
+/// Handles that were closed and that the master has yet to hear of, with the count of writes given up if it has not
+/// heard of them.
+#[derive(Debug, Default)]
+pub(crate) struct Releases {
+    list: Mutex<Vec<(Ino, Handle, Option<u64>)>>,
+    wake: Notify,
+}
+
+impl Releases {
+    /// Has the sender look whether the client was shut down.
+    pub(crate) fn stop(&self) {
+        self.wake.notify_one();
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Releases a handle. Its unlocks and its flush continue in the background.
+    pub(crate) fn release(self: &Arc<Self>, handle: FileHandle) {
+        let open = self.unbind(&handle);
+        let inode = &open.inode;
+        let (settled, lockers) = {
+            let mut state = inode.lock();
+            state.handles.unbind(open.id);
+            state.errors.released(*lock(&open.seen));
+            (state.is_settled(), state.locks.close_handle(open.id))
+        };
+        if settled && lockers.is_empty() {
+            if !self.keep(&open) {
+                self.closed(inode, open.id);
+            }
+        } else {
+            let (shared, inode, id) = (Arc::clone(self), Arc::clone(inode), open.id);
+            self.spawn(async move {
+                if !lockers.is_empty() {
+                    shared.unlock_released(&inode).await;
+                }
+                if let Err(error) = shared.settle(&inode, shared.patience()).await {
+                    log::warn!(ino:% = inode.ino; "flush on close failed: {error}");
+                    // Its writes may still be under way.
+                    inode.lock().ops.note_abandoned();
+                }
+                shared.closed(&inode, id);
+            });
+        }
+    }
+
+    /// The handle is gone, and nothing of it is left to write.
+    pub(super) fn closed(self: &Arc<Self>, inode: &Arc<Inode>, handle: Handle) {
+        let mut state = inode.lock();
+        if state.handles.remove(handle).is_some_and(|access| access.write) {
+            self.note_written(inode.ino);
+        }
+        state.attrs.set_newly_created(false);
+        let left = state.ops.unreported();
+        let last = state.handles.is_empty();
+        if state.is_dead() {
+            return;
+        }
+        if last {
+            self.memory.free(state.drop_ahead());
+            let number = self.number();
+            state.handles.mark_idle(number);
+            lock(&self.idle).insert(number, Arc::clone(inode));
+        } else {
+            self.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
+        }
+        drop(state);
+        let many = {
+            let mut list = lock(&self.releases.list);
+            list.push((inode.ino, handle, left));
+            list.len() == 1 || list.len() >= RELEASE_BATCH
+        };
+        if many {
+            self.releases.wake.notify_one();
+        }
+        if last {
+            self.trim_idle();
+        }
+    }
+
+    /// The master was told of so many writes that were given up.
+    pub(super) fn master_knows_of(&self, left: Vec<(Ino, u64)>) {
+        for (ino, count) in left {
+            if let Some(inode) = self.inode(ino) {
+                inode.lock().ops.note_reported(count);
+            }
+        }
+    }
+
+    /// Tells the master of closed handles, some milliseconds' worth in one message.
+    pub(crate) async fn send_releases(self: Arc<Self>) {
+        loop {
+            self.releases.wake.notified().await;
+            if self.session.view().closed {
+                return;
+            }
+            if lock(&self.releases.list).len() < RELEASE_BATCH {
+                tokio::time::sleep(RELEASE_GATHER).await;
+            }
+            self.release_now().await;
+        }
+    }
+
+    /// Before a grant goes back: a handle that the master takes for open would keep whoever waits from a grant of his own.
+    pub(super) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
+        self.close_kept(inode);
+        let untold = lock(&self.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
+        if untold {
+            self.release_now().await;
+        }
+    }
+
+    async fn release_now(&self) {
+        let incarnation = self.session.incarnation();
+        let list = std::mem::take(&mut *lock(&self.releases.list));
+        if list.is_empty() {
+            return;
+        }
+        let left: Vec<_> = list.iter().filter_map(|(ino, _, left)| left.map(|left| (*ino, left))).collect();
+        let request = Release {
+            handles: list.into_iter().map(|(ino, handle, _)| (ino, handle)).collect(),
+            unsettled: left.iter().map(|(ino, _)| *ino).collect(),
+        };
+        match self.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
+            Ok(_) => self.master_knows_of(left),
+            Err(error) => log::debug!("cannot report closed handles: {error}"),
+        }
+    }
+}

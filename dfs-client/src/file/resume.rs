@@ -1,0 +1,82 @@
+//! TODO
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dfs_proto::ids::{Ino, LogIndex};
+use dfs_proto::meta::{Grant, GrantKind, LockClaim, OpenClaim, SessionResumed};
+use dfs_proto::planted;
+
+use crate::config::Ack;
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::shared::Shared;
+
+impl<N: Net> Shared<N> {
+    /// What the session has open, and what of it is locked.
+    pub(crate) fn claims(&self) -> (Vec<OpenClaim>, Vec<LockClaim>) {
+        let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
+        let (mut claims, mut locks) = (Vec::new(), Vec::new());
+        for inode in inodes {
+            let state = inode.lock();
+            claims.extend(state.handles.iter().map(|(handle, access)| OpenClaim {
+                ino: inode.ino,
+                handle: *handle,
+                write: access.write,
+                write_only: !access.read,
+                grant: state.grant.kind(),
+            }));
+            if !planted!(LockNotClaimed) {
+                locks.extend(state.locks.claims(inode.ino));
+            }
+        }
+        (claims, locks)
+    }
+
+    /// The session goes on with another master, or the same one restarted. `durable`: what was known to
+    /// be on its disk.
+    pub(crate) fn take_up(self: &Arc<Self>, resumed: &SessionResumed, durable: LogIndex, new_term: bool) {
+        let grants: BTreeMap<Ino, Grant> = resumed.grants.iter().copied().collect();
+        let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
+        for inode in inodes {
+            let mut state = inode.lock();
+            if new_term || resumed.tail_lost {
+                state.change_master();
+            }
+            if resumed.tail_lost {
+                self.memory.free(state.lose_tail(durable));
+            }
+            // The master answered before it had heard that a grant is given back.
+            match grants.get(&inode.ino).filter(|grant| !self.is_on_its_way_back(inode.ino, grant.id)) {
+                Some(grant) if grant.kind >= state.grant.kind() => state.grant.take(*grant),
+                Some(_) | None if state.grant.kind() == GrantKind::None => {}
+                Some(_) | None => {
+                    state.grant.lapse();
+                    // During a truncation what is buffered is cut, or leaves afterwards.
+                    self.drain_grant(&inode, &mut state, None);
+                }
+            }
+        }
+    }
+
+    /// Drops all inodes of a session that the master has ended. The next session learns whether their last changes survived.
+    pub(crate) fn lose_everything(&self) {
+        let inodes = std::mem::take(&mut *lock(&self.inodes));
+        lock(&self.dirty).clear();
+        lock(&self.idle).clear();
+        let durable = self.session.log_seen().1;
+        lock(&self.returns).forget_all();
+        for inode in inodes.values() {
+            let mut state = inode.lock();
+            state.drop_flushed_mtime();
+            self.suspend_handles(inode.ino, &mut state);
+            let freed = state.end_session(self.session.capabilities_expire());
+            lock(&self.owed).keep(inode.ino, &mut state, durable);
+            drop(state);
+            self.memory.free(freed);
+            inode.changed.notify_waiters();
+            let (ack, _) = Ack::new();
+            self.upcalls.invalidate(inode.ino, ack);
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! TODO
+
+use std::sync::Arc;
+
+use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::meta::{Attr, Getattr, Setattr};
+
+use crate::cache::has_nothing_to_lose;
+use crate::config::Caller;
+use crate::deadline::Until;
+use crate::error::Result;
+use crate::inode::{Inode, SetAttrs};
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::{Answer, Scope};
+use crate::shared::Shared;
+
+impl<N: Net> Shared<N> {
+    /// Returns whether an unanswered truncation of an ended session may have been applied. Repeating it could then delete data
+    /// that other clients have written since.
+    pub(crate) async fn may_have_truncated(&self, inode: &Inode, until: Until) -> Result<bool> {
+        let attr = self.ask_in(&Getattr { ino: inode.ino }, Scope::Any, until).await?.body;
+        let state = inode.lock();
+        Ok((attr.size_epoch, attr.size) != (state.size.epoch(), state.size.committed()))
+    }
+
+    pub(crate) async fn setattr_plain(
+        &self,
+        ino: Ino,
+        handle: Option<Handle>,
+        set: SetAttrs,
+        caller: Caller,
+        scope: Scope,
+        until: Until,
+    ) -> Result<Answer<Attr>> {
+        let SetAttrs { mode, uid, gid, size, atime, mtime } = set;
+        let make = |creds| Setattr { ino, handle, mode, uid, gid, size, atime, mtime, creds };
+        let bare = self.stays_bare(ino, self.told_bare(ino));
+        let answer = self.ask_as(caller, scope, until, make).await?;
+        match self.inode(ino) {
+            Some(inode) => {
+                inode.lock().sync.note_change(answer.index);
+            }
+            None => lock(&self.owed).note_change(ino, answer.index, self.session.log_seen().1),
+        }
+        self.changed_but_bare(ino, bare.filter(|_| has_nothing_to_lose(&answer.body)));
+        Ok(answer)
+    }
+
+    pub(crate) async fn setattr_open(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        handle: Option<Handle>,
+        set: SetAttrs,
+        caller: Caller,
+        until: Until,
+    ) -> Result<Attr> {
+        if let Some((shown, flight)) = self.set_while_making(inode, &set, caller) {
+            if let Some(flight) = flight {
+                self.spawn(flight);
+            }
+            return Ok(shown);
+        }
+        self.settle_pending(inode.ino, until).await?;
+        let cut = match set.size {
+            Some(_) => Some(self.begin_cut(inode, until).await?),
+            None => None,
+        };
+        let _turn = inode.turn.lock().await;
+        let scope = Scope::Session(inode.incarnation);
+        let writes = inode.lock().writeback.writes();
+        let answer = self.setattr_plain(inode.ino, handle, set, caller, scope, until).await?;
+        let mut state = inode.lock();
+        if (set.mtime.is_some() || set.size.is_some()) && state.writeback.writes() == writes {
+            // This time stands, also when bytes that were buffered before it go out after it.
+            state.attrs.clear_touched();
+        }
+        if let Some(size) = set.size {
+            // Not before: until the master cut the file, readers see what was written, and a refusal loses nothing.
+            self.memory.free(state.buffer.truncate(size) + state.drop_ahead());
+            state.cut_at(size, self.session.facts().chunk_size);
+        }
+        if !state.is_dead() {
+            state.take_answer(&answer);
+        }
+        let shown = state.show(answer.body);
+        drop(state);
+        drop(cut);
+        Ok(shown)
+    }
+}

@@ -1,0 +1,54 @@
+//! TODO
+
+use std::sync::Arc;
+
+use crate::deadline::Until;
+use crate::error::Result;
+use crate::inode::Inode;
+use crate::io::writeback::Extra;
+use crate::net::Net;
+use crate::shared::Shared;
+
+/// A truncation, or a write of zeros, under way: opens the gate again when dropped.
+pub(crate) struct Cut<N: Net> {
+    shared: Arc<Shared<N>>,
+    inode: Arc<Inode>,
+}
+
+impl<N: Net> Drop for Cut<N> {
+    fn drop(&mut self) {
+        let mut state = self.inode.lock();
+        state.grant.end_cut();
+        self.shared.pump(&self.inode, &mut state);
+        drop(state);
+        self.inode.changed.notify_waiters();
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Before a truncation: nothing under way, and the master knows how far the bytes reach that it has to
+    /// cut. Writes wait until the answer is dropped.
+    pub(crate) async fn begin_cut(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Cut<N>> {
+        let cut = self.close_gate(inode, until).await?;
+        let behind = {
+            let state = inode.lock();
+            state.may_buffer() && state.size.needs_commit()
+        };
+        if behind {
+            Box::pin(self.commit(inode, Extra::default(), until)).await?;
+        }
+        Ok(cut)
+    }
+
+    /// Nothing is under way, what is dirty stays, writes wait, and nothing is fetched ahead, until the answer is
+    /// dropped.
+    pub(super) async fn close_gate(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Cut<N>> {
+        until.bound(inode.until(|state| state.grant.try_begin_cut().then_some(()))).await?;
+        let cut = Cut { shared: Arc::clone(self), inode: Arc::clone(inode) };
+        until
+            .bound(inode.until(|state| (state.is_dead() || state.buffer.flights() == 0).then_some(())))
+            .await?;
+        self.memory.free(inode.lock().drop_ahead());
+        Ok(cut)
+    }
+}

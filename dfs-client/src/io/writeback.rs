@@ -1,0 +1,255 @@
+//! TODO
+
+use std::sync::Arc;
+
+use dfs_proto::meta::{AskSize, TellSize};
+use dfs_proto::planted;
+
+use crate::chunk::Put;
+use crate::deadline::Until;
+use crate::error::{Error, Result};
+use crate::inode::{Batch, Inode, State, SyncedChunk};
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::{Refused, Scope};
+use crate::shared::Shared;
+
+/// How long bytes may stay buffered, and a size uncommitted, when nobody asks.
+const WRITE_BACK_AFTER_US: u64 = 1_000_000;
+
+/// What a commit has to bring besides size and mtime.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Extra {
+    pub(crate) durable: bool,
+    pub(crate) synced: Vec<SyncedChunk>,
+}
+
+/// Counts a flush as under way.
+struct Flushing<'a>(&'a Inode);
+
+impl<'a> Flushing<'a> {
+    fn begin(inode: &'a Inode) -> Flushing<'a> {
+        inode.lock().begin_flush();
+        Flushing(inode)
+    }
+}
+
+impl Drop for Flushing<'_> {
+    fn drop(&mut self) {
+        self.0.lock().writeback.end_flush();
+        self.0.changed.notify_waiters();
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Has what the inode owes the cluster written back in time.
+    pub(super) fn write_back_later(&self, inode: &Arc<Inode>, state: &mut State) {
+        if state.writeback.start_timer(|| self.now()) {
+            lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
+        }
+    }
+
+    /// Sends what is due, as many requests as may be under way.
+    pub(super) fn pump(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
+        loop {
+            let all = state.writeback.is_flushing()
+                || state.buffer.bytes() > SCATTERED_MAX
+                || !self.memory.has_spare(0);
+            let Some(batch) = state.next_batch(all) else { return };
+            self.send(inode, batch);
+        }
+    }
+
+    /// Sends what is dirty although nobody asks for it yet, as many requests as may be under way.
+    pub(super) fn pump_all(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
+        while let Some(batch) = state.next_batch(true) {
+            self.send(inode, batch);
+        }
+    }
+
+    fn send(self: &Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
+        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+        self.spawn(async move { shared.fly(&inode, batch).await });
+    }
+
+    /// Memory is short: sends everything that is dirty anywhere.
+    pub(super) fn relieve(self: &Arc<Self>) {
+        if self.memory.has_spare(0) {
+            return;
+        }
+        let inodes: Vec<_> = lock(&self.dirty).values().cloned().collect();
+        for inode in inodes {
+            self.pump(&inode, &mut inode.lock());
+        }
+    }
+
+    /// Brings one batch to its end. Must not be dropped before: the batch is nobody else's.
+    pub(super) async fn fly(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
+        let Batch { flight, index, bytes, end, .. } = batch;
+        let crcs = batch.crcs();
+        let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
+        // Buffered bytes are kept as long as it takes, on a soft mount too as long as its patience.
+        let answer = tokio::select! {
+            biased;
+            answer = self.put(inode, &put, self.patience()) => answer,
+            () = inode.until(|state| state.buffer.is_given_up(flight).then_some(())) => Err(Error::Io.into()),
+        };
+        drop(put);
+        let mut state = inode.lock();
+        let freed = state.complete_batch(flight, bytes);
+        match answer {
+            Ok(place) => state.note_ack(&place, end),
+            Err(refused) => {
+                let error = Error::from(refused);
+                log::error!(
+                    ino:% = inode.ino, bytes;
+                    "buffered writes are lost: {error}; the next fsync or close returns the error"
+                );
+                if !state.is_dead() && !planted!(LossNotLatched) {
+                    state.errors.set(error);
+                }
+            }
+        }
+        self.pump(inode, &mut state);
+        drop(state);
+        self.memory.free(freed);
+        inode.changed.notify_waiters();
+    }
+
+    /// Sends what is dirty and waits until all of it is on all replicas.
+    pub(super) async fn drain(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        if inode.lock().buffer.is_clean() {
+            return Ok(());
+        }
+        let _flushing = Flushing::begin(inode);
+        // One batch is ours to send, which for a small file is all there is: a task for it would cost more
+        // than the way to the server.
+        let own = {
+            let mut state = inode.lock();
+            let own = state.next_batch(true);
+            self.pump(inode, &mut state);
+            own
+        };
+        if let Some(batch) = own {
+            Arc::clone(self).fly(inode, batch).await;
+        }
+        until.bound(inode.until(|state| (state.is_dead() || state.buffer.is_clean()).then_some(()))).await
+    }
+
+    /// Drains, and commits what the master does not know yet.
+    pub(crate) async fn settle(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        let writes = inode.lock().writeback.writes();
+        self.drain(inode, until).await?;
+        self.commit(inode, Extra::default(), until).await?;
+        inode.lock().writeback.note_flushed(writes);
+        Ok(())
+    }
+
+    /// Commits the size that is on the replicas, and the mtime of what was written.
+    pub(super) async fn commit(&self, inode: &Arc<Inode>, extra: Extra, until: Until) -> Result<()> {
+        let _turn = inode.turn.lock().await;
+        let (answer, scope) = loop {
+            let (request, scope) = {
+                let state = inode.lock();
+                if state.is_dead() || !(state.must_commit() || extra.durable) {
+                    return Ok(());
+                }
+                state.begin_commit(inode.ino, extra.durable, &extra.synced)
+            };
+            match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+                Ok(answer) => break (answer, scope),
+                Err(Refused::OldEpoch) => self.take_epoch(inode, until).await?,
+                // Everything of the session is lost, and latched.
+                Err(Refused::SessionLost) => return Ok(()),
+                Err(Refused::Final(Error::Stale)) => {
+                    log::info!(ino:% = inode.ino; "the file was deleted; discarding its uncommitted changes");
+                    self.memory.free(inode.lock().lose_file());
+                    inode.changed.notify_waiters();
+                    return Err(Error::Stale);
+                }
+                Err(refused) => {
+                    let error = Error::from(refused);
+                    inode.lock().fail_commit(scope, error);
+                    return Err(error);
+                }
+            }
+        };
+        self.note_written(inode.ino);
+        let mut state = inode.lock();
+        state.end_commit(scope, extra.synced, &answer);
+        if state.is_settled() {
+            state.writeback.mark_clean();
+            lock(&self.dirty).remove(&inode.ino);
+        }
+        Ok(())
+    }
+
+    /// Starts a flush of each inode that has been dirty for too long.
+    pub(crate) fn write_back(self: &Arc<Self>) {
+        let now = self.now();
+        let inodes: Vec<_> = lock(&self.dirty).values().cloned().collect();
+        for inode in inodes {
+            let mut state = inode.lock();
+            if state.is_dead() || state.is_settled() {
+                state.writeback.mark_clean();
+                lock(&self.dirty).remove(&inode.ino);
+                continue;
+            }
+            if !state.writeback.take_due(now, WRITE_BACK_AFTER_US) {
+                continue;
+            }
+            drop(state);
+            let shared = Arc::clone(self);
+            self.spawn(async move {
+                match shared.settle(&inode, shared.patience()).await {
+                    // Of a file that is gone nothing is left to write.
+                    Ok(()) | Err(Error::Stale) => {}
+                    // What stays unsettled is tried again, and close tells the program.
+                    Err(error) => {
+                        log::warn!(ino:% = inode.ino; "writeback failed: {error}; retrying");
+                    }
+                }
+            });
+        }
+    }
+
+    /// Lets the master give the mtime of what was written, and have what was set meanwhile: a program that
+    /// looks at it twice must see one.
+    pub(crate) async fn settle_times(&self, inode: &Arc<Inode>) -> Result<()> {
+        let waits = {
+            let state = inode.lock();
+            state.attrs.need_commit() && state.may_buffer()
+        };
+        if waits { Box::pin(self.commit(inode, Extra::default(), self.patience())).await } else { Ok(()) }
+    }
+
+    /// Another mount looks at a file that is written here.
+    pub(crate) fn size_asked(self: &Arc<Self>, question: AskSize) {
+        let (shared, incarnation) = (Arc::clone(self), self.session.incarnation());
+        self.spawn(async move {
+            let AskSize { ino, number } = question;
+            let inode = shared.inode(ino);
+            if let Some(inode) = &inode
+                && let Err(error) = shared.settle_times(inode).await
+            {
+                log::warn!(ino:%; "cannot report the file's mtime to another client: {error}");
+            }
+            // Once it was given back, the master knows.
+            let buffered = |inode: &Arc<Inode>| {
+                let state = inode.lock();
+                if state.may_buffer() { state.size.visible() } else { 0 }
+            };
+            let size = inode.as_ref().map_or(0, buffered);
+            match shared
+                .ask_in(&TellSize { ino, number, size }, Scope::Session(incarnation), Until::NEVER)
+                .await
+            {
+                Ok(_) | Err(Refused::SessionLost) => {}
+                Err(error) => log::warn!(ino:%; "cannot report the file's size to another client: {error}"),
+            }
+        });
+    }
+}
+
+/// Dirty bytes of one file, scattered over windows that do not fill, that are sent without being asked for.
+pub(super) const SCATTERED_MAX: u64 = 8 << 20;

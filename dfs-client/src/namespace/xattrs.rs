@@ -1,0 +1,106 @@
+//! TODO
+
+use dfs_proto::acl::{self, Acl};
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Getattr, Getxattr, InodeFlags, Listxattr, Name, Removexattr, Setxattr, SetxattrMode};
+
+use crate::client::Client;
+use crate::config::Caller;
+use crate::error::{Error, Result};
+use crate::net::Net;
+use crate::rpc::{Refused, Scope};
+
+/// What a file loses with every write, so that it is looked for before each.
+pub const CAPABILITY: &[u8] = b"security.capability";
+
+/// Whether the attribute is one of the two that say who may use a file.
+fn is_acl(name: &[u8]) -> bool {
+    matches!(name, acl::ACCESS | acl::DEFAULT)
+}
+
+impl<N: Net> Client<N> {
+    pub async fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
+        let shared = &self.shared;
+        if name == CAPABILITY {
+            // Asked for before every write: that there is none of any name answers the next ones too.
+            let answer = shared.ask_in(&Getattr { ino }, Scope::Any, shared.patience()).await?;
+            shared.note_attr(&answer.body, answer.told);
+            if !answer.body.xattrs {
+                return Err(Error::NoData);
+            }
+        }
+        if is_acl(name) {
+            // A mode that was set while the file is being made has changed its ACL.
+            shared.settle_pending(ino, shared.patience()).await?;
+        }
+        let request = Getxattr { ino, name: Name::from(name) };
+        match shared.ask(&request).await {
+            // A master that knows no ACLs has none.
+            Err(Refused::Final(Error::NotSupported)) if is_acl(name) => Err(Error::NoData),
+            answer => Ok(answer?.value.into_vec()),
+        }
+    }
+
+    /// Whether it is known that the inode has no extended attribute at all, and of a file that it has neither a setuid nor a
+    /// setgid bit.
+    #[must_use]
+    pub fn is_bare(&self, ino: Ino) -> bool {
+        self.shared.told_bare(ino).is_some()
+    }
+
+    /// [`Client::setxattr`] in the way of [`Client::try_setattr`]. False: call [`Client::setxattr`].
+    #[must_use]
+    pub fn try_setxattr(&self, ino: Ino, name: &[u8], value: &[u8], caller: Caller) -> bool {
+        name == acl::ACCESS && self.shared.set_acl_while_making(ino, value, caller)
+    }
+
+    pub async fn setxattr(
+        &self,
+        ino: Ino,
+        name: &[u8],
+        value: &[u8],
+        mode: SetxattrMode,
+        caller: Caller,
+    ) -> Result<()> {
+        let shared = &self.shared;
+        if self.try_setxattr(ino, name, value, caller) {
+            return Ok(());
+        }
+        if is_acl(name) || name == InodeFlags::XATTR {
+            shared.settle_pending(ino, shared.patience()).await?;
+        }
+        // A list that says no more than a mode becomes one: `cp -p` sets such a one on each copy.
+        let is_mode = name == acl::ACCESS && Acl::read(value).is_ok_and(|acl| acl.is_mode());
+        let told = if is_mode { shared.told_bare(ino) } else { None };
+        let (name, value) = (Name::from(name), Name::from(value));
+        shared.changed_attrs(ino);
+        let bare = shared.stays_bare(ino, told);
+        let make = |creds| Setxattr { ino, name: name.clone(), value: value.clone(), mode, creds };
+        let done = shared.ask_for(caller, make).await;
+        shared.changed_but_bare(ino, bare.filter(|_| done.is_ok()));
+        done.map(|_| ())
+    }
+
+    /// The empty list when it is known to be that.
+    #[must_use]
+    pub fn try_listxattr(&self, ino: Ino) -> Option<Vec<Vec<u8>>> {
+        self.is_bare(ino).then(Vec::new)
+    }
+
+    pub async fn listxattr(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
+        let names = self.shared.ask(&Listxattr { ino }).await?.names;
+        Ok(names.into_iter().map(Name::into_vec).collect())
+    }
+
+    pub async fn removexattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Result<()> {
+        let shared = &self.shared;
+        if is_acl(name) && self.is_bare(ino) {
+            // Programs that copy directories take the ACL away that they may have inherited.
+            return Ok(());
+        }
+        let make = |creds| Removexattr { ino, name: Name::from(name), creds };
+        let done = shared.ask_for(caller, make).await;
+        shared.changed_attrs(ino);
+        done.map(|_| ())
+    }
+}

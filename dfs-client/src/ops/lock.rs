@@ -1,0 +1,124 @@
+//! TODO
+
+use std::sync::Arc;
+
+use dfs_proto::locks::{LockClass, LockKind, Range};
+use dfs_proto::meta::LockHeld;
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::inode::{FileHandle, OpenFile};
+use crate::lock::LockAsk;
+use crate::net::Net;
+
+impl<N: Net> Client<N> {
+    /// F_SETLK, F_SETLKW: locks, in place of what the owner has of the range. With `interrupted` it waits for others' locks
+    /// to go, until that is over; without, they are [`Error::Locked`].
+    ///
+    /// Locks end with the session. A handle that held one then fails permanently; a request that only waited is repeated.
+    ///
+    /// Dropping the future withdraws the request. Locks that the owner already held stay, but a downgrade may have taken effect.
+    pub async fn lock(
+        &self,
+        file: &FileHandle,
+        ask: LockAsk,
+        interrupted: Option<impl Future<Output = ()>>,
+    ) -> Result<()> {
+        let shared = &self.shared;
+        let mut interrupted = std::pin::pin!(interrupted);
+        loop {
+            let open = file.open();
+            let Err(error) = shared.lock(&open, ask, interrupted.as_mut().as_pin_mut()).await else {
+                return Ok(());
+            };
+            let recovered = Box::pin(shared.recover(file, &open, error, shared.patience()));
+            match interrupted.as_mut().as_pin_mut() {
+                Some(signal) => tokio::select! {
+                    biased;
+                    result = recovered => result?,
+                    () = signal => return Err(Error::Interrupted),
+                },
+                None => recovered.await?,
+            }
+        }
+    }
+
+    /// Locks the whole file as flock(2) does. The lock belongs to the handle. `interrupted` is as in [`Client::lock`].
+    ///
+    /// As on Linux, an upgrade that meets a conflict releases the shared lock, even if it then fails.
+    pub async fn flock(
+        &self,
+        file: &FileHandle,
+        pid: u32,
+        kind: LockKind,
+        interrupted: Option<impl Future<Output = ()>>,
+    ) -> Result<()> {
+        let ask =
+            LockAsk { owner: flock_owner(file), pid: LockClass::Flock.tag(pid), range: Range::ALL, kind };
+        if self.has_locked(file, ask.owner) {
+            match self.lock(file, ask, None::<std::future::Pending<()>>).await {
+                Err(Error::Locked) => self.funlock(file).await?,
+                converted => return converted,
+            }
+        }
+        self.lock(file, ask, interrupted).await
+    }
+
+    /// Releases the lock of [`Client::flock`].
+    pub async fn funlock(&self, file: &FileHandle) -> Result<()> {
+        self.unlock(file, flock_owner(file), Range::ALL).await
+    }
+
+    /// F_UNLCK; costs a message where the owner has locked some of it.
+    pub async fn unlock(&self, file: &FileHandle, owner: u64, range: Range) -> Result<()> {
+        let (shared, until) = (&self.shared, self.shared.patience());
+        shared
+            .across_sessions(
+                file,
+                until,
+                |open| async move { shared.unlock(&open, owner, range, until).await },
+            )
+            .await
+    }
+
+    /// F_GETLK: a lock that keeps the owner from locking like this.
+    pub async fn test_lock(&self, file: &FileHandle, ask: LockAsk) -> Result<Option<LockHeld>> {
+        let (shared, until) = (&self.shared, self.shared.patience());
+        let test = |open: Arc<OpenFile>| async move { shared.test_lock(&open, ask, until).await };
+        shared.across_sessions(file, until, test).await
+    }
+
+    /// Whether the owner has locked any of the file through this mount.
+    #[must_use]
+    pub fn has_locked(&self, file: &FileHandle, owner: u64) -> bool {
+        file.open().inode.lock().locks.has_any(owner, Range::ALL)
+    }
+
+    /// A process closes a descriptor of the file: with that, all that it has locked of it is over. Whether there was any; then
+    /// the master has to hear of it, by [`Client::unlock_ended`].
+    pub fn end_locks(&self, file: &FileHandle, owner: u64) -> bool {
+        file.open().inode.lock().locks.unlock(owner, Range::ALL)
+    }
+
+    /// Others may have what the owner has not locked anew since: it, or another program to whom the kernel gives its number.
+    pub async fn unlock_ended(&self, file: &FileHandle, owner: u64) -> Result<()> {
+        self.shared.unlock_ended(file, owner).await
+    }
+
+    /// Returns whether a lock that was taken through this handle is held.
+    #[must_use]
+    pub fn holds_locks(&self, file: &FileHandle) -> bool {
+        file.open().holds_locks()
+    }
+
+    /// Announces that [`Client::release`] may follow shortly. Non-blocking requests of any client that conflict with the
+    /// handle's locks wait briefly for that release.
+    pub async fn announce_close(&self, file: &FileHandle) {
+        self.shared.announce_close(file).await;
+    }
+}
+
+/// Returns the owner of a handle's flock. The kernel's number is not used, because it also owns the handle's OFD locks.
+fn flock_owner(file: &FileHandle) -> u64 {
+    0xf10c << 48 | file.0.first_id.0
+}

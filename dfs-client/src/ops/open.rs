@@ -1,0 +1,140 @@
+//! Creates files without a name (O_TMPFILE).
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Access, Create, CreateUnnamed, Created, Name, NewMode};
+
+use crate::client::Client;
+use crate::config::Caller;
+use crate::error::{Error, Result};
+use crate::file::{Installed, OpenMode, OpenTurn, Opening, Truncate};
+use crate::inode::FileHandle;
+use crate::lease::{Told, ToldAttr};
+use crate::net::Net;
+use crate::rpc::{Answer, Scope};
+
+impl<N: Net> Client<N> {
+    /// Creates and opens a file that has no name and inherits from the directory `parent`. The file is freed at its
+    /// last close, or with the session, unless [`Client::link_unnamed`] gives it a name.
+    pub async fn create_unnamed(
+        &self,
+        parent: Ino,
+        mode: impl Into<NewMode>,
+        access: Access,
+        caller: Caller,
+    ) -> Result<(ToldAttr, FileHandle)> {
+        let shared = &self.shared;
+        shared.require_format_2().await?;
+        let (mode, until) = (mode.into(), shared.patience());
+        let _turn = OpenTurn::begin(shared);
+        // A file whose handle was lost with the connection is invisible and gets freed, so starting over is safe.
+        loop {
+            let (handle, incarnation) = (shared.session.handle(), shared.session.incarnation());
+            let make = |creds| CreateUnnamed { parent, mode, handle, access, creds };
+            match shared.ask_as(caller, Scope::Any, until, make).await {
+                Ok(answer) => {
+                    shared.note_attr(&answer.body.attr, answer.told);
+                    let opening = Opening { handle, access, truncate: None };
+                    if let Installed::Open(attr, file) = shared.install(opening, answer) {
+                        return Ok((attr, file));
+                    }
+                }
+                // Either the file or the directory is gone. Only the latter is an error.
+                Err(Error::Stale) => _ = self.getattr(parent).await?,
+                Err(Error::Io) if shared.session.incarnation() != incarnation => {}
+                Err(error) => return Err(error),
+            }
+            until.check()?;
+        }
+    }
+
+    /// O_CREAT: opens the file of that name, and makes it when there is none.
+    #[allow(clippy::too_many_arguments, reason = "open(2) has as many")]
+    pub async fn create(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        mode: impl Into<NewMode>,
+        access: Access,
+        exclusive: bool,
+        truncate: bool,
+        caller: Caller,
+    ) -> Result<(ToldAttr, FileHandle)> {
+        let shared = &self.shared;
+        let until = shared.patience();
+        let handle = shared.session.handle();
+        let _turn = OpenTurn::begin(shared);
+        shared.may_come(parent, name);
+        let (name, mode) = (Name::from(name), mode.into());
+        let make = |creds| {
+            let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
+            Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
+        };
+        let answer = shared.ask_as(caller, Scope::Any, until, make).await?;
+        let (made, dirs_told) = (answer.body.new, shared.note_dirs(&answer));
+        // Of a file that was there the name is not promised.
+        let told = if made {
+            shared.told_of_new(answer.body.opened.attr, answer.told, dirs_told).told
+        } else {
+            Told::default()
+        };
+        let Answer { body: Created { opened, .. }, index, link, .. } = answer;
+        if made {
+            shared.dir_was_changed(parent, index);
+        }
+        if made && dirs_told.is_none() {
+            shared.changed_attrs(parent);
+        }
+        let ino = opened.attr.ino;
+        shared.note_attr(&opened.attr, told);
+        let truncate = truncate.then_some(Truncate::Blind);
+        let new = Opening { handle, access, truncate };
+        let cut = match shared.install(new, Answer { body: opened, index, link, dirs: None, told }) {
+            Installed::Open(attr, file) => {
+                let open = file.open();
+                let mut state = open.inode.lock();
+                state.attrs.set_newly_created(made && access.write);
+                if made {
+                    let grant = state.grant.id();
+                    state.sync.note_alone(grant);
+                }
+                drop(state);
+                return Ok((attr, file));
+            }
+            Installed::CutAgain(file) => Some(file),
+            Installed::Again => None,
+        };
+        // Awaited in one place: the future would have room for the answer twice else.
+        let again = async {
+            match cut {
+                Some(file) => shared.cut_again(file, caller, until).await,
+                None => shared.open_file(ino, access, OpenMode::Plain, caller, until).await,
+            }
+        };
+        Box::pin(again).await
+    }
+
+    pub async fn open(&self, ino: Ino, access: Access, truncate: bool, caller: Caller) -> Result<FileHandle> {
+        let shared = &self.shared;
+        let until = shared.patience();
+        shared.settle_pending(ino, until).await?;
+        if !access.write
+            && !truncate
+            && let Some(file) =
+                shared.opened_early(ino, caller).await.or_else(|| shared.open_kept(ino, access, caller))
+        {
+            return Ok(file);
+        }
+        let cut = if truncate { shared.cut_for_open(ino, until).await? } else { None };
+        let _turn = OpenTurn::begin(shared);
+        let how = if cut.is_some() { Truncate::Gated } else { Truncate::Blind };
+        let mode = if truncate { OpenMode::Truncate(how) } else { OpenMode::Plain };
+        let (_, file) = shared.open_file(ino, access, mode, caller, until).await?;
+        drop(cut);
+        Ok(file)
+    }
+
+    /// The last user of the handle is gone. Does not wait.
+    pub fn release(&self, handle: FileHandle) {
+        self.shared.release(handle);
+    }
+}
