@@ -6,10 +6,24 @@ mod listings;
 mod negative;
 mod page;
 
-pub(crate) use self::attrs::{AttrCache, has_nothing_to_lose};
-pub(crate) use self::invalidate::CallbackAcks;
+use std::sync::Mutex;
+
+pub(crate) use self::attrs::has_nothing_to_lose;
 pub use self::listings::LISTING_LEFT;
-pub(crate) use self::listings::Listings;
-pub(crate) use self::negative::Absent;
 pub use self::page::FRESH;
 pub(crate) use self::page::Page;
+
+use self::attrs::AttrCache;
+use self::invalidate::CallbackAcks;
+use self::listings::Listings;
+use self::negative::Absent;
+
+/// The state of this folder.
+#[derive(Debug, Default)]
+pub(crate) struct Caches {
+    attrs: Mutex<AttrCache>,
+    /// May be held while the link state or the leases are read.
+    absent: Mutex<Absent>,
+    listings: Mutex<Listings>,
+    acks: Mutex<CallbackAcks>,
+}

@@ -6,6 +6,17 @@ mod read;
 mod sync;
 mod write;
 
+use std::sync::Mutex;
+
+use dfs_proto::units::Micros;
+
 pub(crate) use self::locate::MapView;
 pub(crate) use self::read::Source;
 pub(crate) use self::write::{Put, Taken, written_at};
+
+/// The state of this folder.
+#[derive(Debug, Default)]
+pub(crate) struct ChunkOps {
+    /// When a chunk was last found to have moved off an unresponsive server.
+    moved: Mutex<Option<Micros>>,
+}

@@ -1,9 +1,7 @@
 //! What a program calls: making a client and ending it. The operations are methods of [`Client`] in the
 //! modules of their kind; names are bytes, errors those of POSIX.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -14,17 +12,12 @@ pub use crate::inode::FileHandle;
 pub use crate::inode::SetAttrs;
 pub use crate::namespace::{DirHandle, DirPage};
 
-use crate::cache::AttrCache;
 use crate::config::{Config, Upcalls};
 use crate::error::{Error, Result};
-use crate::file::{Releases, Returns};
-use crate::memory::Memory;
-use crate::metrics::{Counters, Counts};
+use crate::metrics::Counts;
 use crate::mutex::lock;
 use crate::net::{NOTICES_MAX, Net, NetError};
-use crate::rng::Rng;
-use crate::rpc::{Backoff, Directory};
-use crate::session::Session;
+use crate::rpc::Backoff;
 use crate::shared::Shared;
 
 /// A session with a cluster. Clones are the same session. Must be made and used within a tokio runtime;
@@ -73,37 +66,7 @@ impl<N: Net> Client<N> {
     ) -> Result<Client<N>, ConnectError> {
         let (notices, incoming) = mpsc::channel(NOTICES_MAX);
         let until = tokio::time::Instant::now() + config.connect_timeout;
-        let shared = Arc::new(Shared {
-            memory: Memory::new(config.memory_bytes),
-            servers: Mutex::new(Directory::new(config.os_boot, config.hedging)),
-            rng: Mutex::new(Rng::new(config.seed)),
-            counts: Counters::default(),
-            config,
-            net,
-            upcalls,
-            runtime: tokio::runtime::Handle::current(),
-            session: Session::new(),
-            inodes: Mutex::new(BTreeMap::new()),
-            dirty: Mutex::new(BTreeMap::new()),
-            attrs: Mutex::new(AttrCache::default()),
-            releases: Releases::default(),
-            returns: Mutex::new(Returns::default()),
-            idle: Mutex::new(BTreeMap::new()),
-            counter: AtomicU64::new(0),
-            owed: Mutex::default(),
-            absent: Mutex::default(),
-            leases: Mutex::default(),
-            dir_changes: Mutex::default(),
-            early_opens: Mutex::default(),
-            kept: Mutex::default(),
-            suspended: Mutex::default(),
-            listings: Mutex::default(),
-            walks: Mutex::default(),
-            window_changed: tokio::sync::Notify::new(),
-            acks: Mutex::default(),
-            moved: Mutex::default(),
-            timed: Mutex::default(),
-        });
+        let shared = Arc::new(Shared::new(config, net, upcalls));
         let mut backoff = Backoff::default();
         while let Err(error) = shared.first_session(notices.clone()).await {
             log::info!("cannot open a session: {error}");
@@ -150,8 +113,8 @@ impl<N: Net> Client<N> {
     pub async fn shutdown(&self, deadline: Duration) -> Result<()> {
         let shared = &self.shared;
         let mut tasks = JoinSet::new();
-        for inode in lock(&shared.dirty).values() {
-            let (shared, inode) = (Arc::clone(shared), Arc::clone(inode));
+        for inode in shared.io.dirty_inodes() {
+            let shared = Arc::clone(shared);
             tasks.spawn(async move { shared.settle(&inode, shared.patience()).await });
         }
         let all = async {
@@ -164,7 +127,7 @@ impl<N: Net> Client<N> {
         // A quarter is left for saying goodbye.
         let settled = tokio::time::timeout(deadline * 3 / 4, all).await.unwrap_or(Err(Error::TimedOut));
         shared.close_session(settled.is_ok(), deadline / 4).await;
-        shared.releases.stop();
+        shared.files.stop();
         settled
     }
 }

@@ -10,8 +10,39 @@ mod reopen;
 mod resume;
 mod setattr;
 
-pub(crate) use self::deferred_close::Kept;
-pub(crate) use self::grant_returns::Returns;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use dfs_proto::ids::Ino;
+
 pub(crate) use self::open::{Installed, OpenMode, OpenTurn, Opening, Truncate};
-pub(crate) use self::release::Releases;
-pub(crate) use self::reopen::Suspended;
+
+use self::deferred_close::Kept;
+use self::grant_returns::Returns;
+use self::release::Releases;
+use self::reopen::Suspended;
+use crate::inode::Inode;
+use crate::mutex::lock;
+
+/// The state of this folder.
+#[derive(Debug, Default)]
+pub(crate) struct Files {
+    releases: Releases,
+    returns: Mutex<Returns>,
+    /// The idle list: inodes that keep their grant without an open handle, oldest first.
+    idle: Mutex<BTreeMap<u64, Arc<Inode>>>,
+    kept: Mutex<Kept>,
+    suspended: Mutex<Suspended>,
+}
+
+impl Files {
+    /// Returns whether a handle of the file waits to be reopened.
+    pub(crate) fn is_suspended(&self, ino: Ino) -> bool {
+        lock(&self.suspended).contains(ino)
+    }
+
+    /// Wakes the task that sends releases, so that it notices the shutdown.
+    pub(crate) fn stop(&self) {
+        self.releases.stop();
+    }
+}

@@ -19,6 +19,7 @@ mod readahead;
 mod size;
 mod state;
 mod sync;
+mod table;
 mod write_buffer;
 mod write_ops;
 mod writeback;
@@ -39,6 +40,7 @@ pub(crate) use self::read_pattern::{FARTHEST, Plan};
 pub(crate) use self::readahead::Slot;
 pub(crate) use self::state::{FLIGHTS_MAX, State};
 pub(crate) use self::sync::{SyncedChunk, Unsynced};
+pub(crate) use self::table::InodeTable;
 pub(crate) use self::write_buffer::{Batch, Held};
 
 use crate::error::Error;
@@ -141,7 +143,7 @@ impl Inode {
 
 impl<N: Net> Shared<N> {
     pub(crate) fn inode(&self, ino: Ino) -> Option<Arc<Inode>> {
-        lock(&self.inodes).get(&ino).cloned()
+        self.inodes.get(ino)
     }
 }
 

@@ -14,9 +14,62 @@ mod unsynced_closed;
 mod write;
 mod writeback;
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use dfs_proto::ids::{Ino, LogIndex};
+
 pub(crate) use self::barrier::Cut;
 pub(crate) use self::reflink::OpenPlace;
 pub use self::seek::Seek;
 pub(crate) use self::server_copy::Prepared;
-pub(crate) use self::unsynced_closed::Owed;
 pub(crate) use self::write::Placed;
+
+use self::unsynced_closed::Owed;
+use crate::inode::{Inode, State};
+use crate::mutex::lock;
+
+/// The state of this folder. Both locks are taken after the inode table and an inode's state.
+#[derive(Debug, Default)]
+pub(crate) struct Io {
+    /// The dirty list: inodes with data to write or attributes to commit.
+    dirty: Mutex<BTreeMap<Ino, Arc<Inode>>>,
+    owed: Mutex<Owed>,
+}
+
+impl Io {
+    /// Returns a snapshot of the dirty list.
+    pub(crate) fn dirty_inodes(&self) -> Vec<Arc<Inode>> {
+        lock(&self.dirty).values().cloned().collect()
+    }
+
+    /// Empties the dirty list at the end of a session.
+    pub(crate) fn clear_dirty(&self) {
+        lock(&self.dirty).clear();
+    }
+
+    /// Takes over the unsynced state of an inode that leaves the table. `durable` is the last record known to be on the master's disk.
+    pub(crate) fn keep_unsynced(&self, ino: Ino, state: &mut State, durable: LogIndex) {
+        lock(&self.owed).keep(ino, state, durable);
+    }
+
+    /// Returns that state to the inode when the file is opened again.
+    pub(crate) fn restore_unsynced(&self, ino: Ino, state: &mut State) {
+        lock(&self.owed).take(ino).pass_to(state);
+    }
+
+    /// Drops that state because the file's last name was removed.
+    pub(crate) fn forget_unsynced(&self, ino: Ino) {
+        lock(&self.owed).forget(ino);
+    }
+
+    /// Records that the log record at `index` changed an inode that is not in the table.
+    pub(crate) fn note_change(&self, ino: Ino, index: LogIndex, durable: LogIndex) {
+        lock(&self.owed).note_change(ino, index, durable);
+    }
+
+    /// Marks the changes after `durable` to inodes that are not in the table as lost.
+    pub(crate) fn tail_lost(&self, durable: LogIndex) {
+        lock(&self.owed).tail_lost(durable);
+    }
+}

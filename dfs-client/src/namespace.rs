@@ -7,22 +7,37 @@ mod unsynced_dirs;
 mod validity;
 mod xattrs;
 
+use std::sync::Mutex;
+
 use dfs_proto::ids::{Ino, LogIndex};
 
 pub use self::readdir::{DirHandle, DirPage};
-pub(crate) use self::unsynced_dirs::DirChanges;
 pub use self::xattrs::CAPABILITY;
 
+use self::unsynced_dirs::DirChanges;
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::shared::Shared;
+
+/// The state of this folder.
+#[derive(Debug, Default)]
+pub(crate) struct Namespace {
+    dir_changes: Mutex<DirChanges>,
+}
+
+impl Namespace {
+    /// Marks the directory changes after `durable` as lost.
+    pub(crate) fn tail_lost(&self, durable: LogIndex) {
+        lock(&self.dir_changes).tail_lost(durable);
+    }
+}
 
 impl<N: Net> Shared<N> {
     /// The directory was changed by the record at this index.
     pub(crate) fn dir_was_changed(&self, dir: Ino, index: LogIndex) {
         let durable = self.session.log_seen().1;
         if index > durable {
-            lock(&self.dir_changes).note(dir, index, durable);
+            lock(&self.namespace.dir_changes).note(dir, index, durable);
         }
     }
 }

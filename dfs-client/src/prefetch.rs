@@ -3,5 +3,14 @@
 mod open;
 mod tree;
 
-pub(crate) use self::open::Early;
-pub(crate) use self::tree::Walks;
+use std::sync::Mutex;
+
+use self::open::Early;
+use self::tree::Walks;
+
+/// The state of this folder.
+#[derive(Debug, Default)]
+pub(crate) struct Prefetch {
+    early_opens: Mutex<Early>,
+    walks: Mutex<Walks>,
+}

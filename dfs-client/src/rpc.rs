@@ -7,17 +7,51 @@ mod master;
 mod retry;
 mod route;
 
+use std::sync::Mutex;
+
+use dfs_proto::meta::Servers;
+use tokio::sync::Notify;
+
 pub(crate) use self::admission::{Admission, Assignment};
-pub(crate) use self::chunk_servers::Directory;
-pub(crate) use self::hedge::Timed;
 pub(crate) use self::master::{Answer, Refused, Scope};
 pub(crate) use self::retry::{Backoff, ChunkNext, after_chunk};
 
+use self::chunk_servers::Directory;
+use self::hedge::Timed;
+use crate::config::Config;
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::shared::Shared;
+
+/// The state of this folder.
+#[derive(Debug)]
+pub(crate) struct Rpc {
+    servers: Mutex<Directory>,
+    /// Wakes the reads that wait for a server's window.
+    window_changed: Notify,
+    timed: Mutex<Timed>,
+}
+
+impl Rpc {
+    pub(crate) fn new(config: &Config) -> Rpc {
+        Rpc {
+            servers: Mutex::new(Directory::new(config.os_boot, config.hedging)),
+            window_changed: Notify::new(),
+            timed: Mutex::default(),
+        }
+    }
+
+    /// Returns the version of the cached chunk server list.
+    pub(crate) fn servers_epoch(&self) -> u64 {
+        lock(&self.servers).epoch()
+    }
+
+    pub(crate) fn replace_servers(&self, servers: Servers) {
+        lock(&self.servers).replace(servers);
+    }
+}
 
 /// The events that the RPC layer reports upwards. The dispatcher implements this.
 pub(crate) trait RpcEvents {

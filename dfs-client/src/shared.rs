@@ -3,69 +3,50 @@
 //! Lock order: the table, then an inode's state, then a handle's binding, then any of the others, which are leaves: held for a
 //! look-up and never together.
 
-use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
-use dfs_proto::ids::Ino;
 use dfs_proto::units::Micros;
-use tokio::sync::Notify;
 
-use crate::cache::{Absent, AttrCache, CallbackAcks, Listings};
+use crate::cache::Caches;
+use crate::chunk::ChunkOps;
 use crate::config::{Config, SharedUpcalls};
-use crate::file::{Kept, Releases, Returns, Suspended};
-use crate::inode::Inode;
-use crate::io::Owed;
+use crate::file::Files;
+use crate::inode::InodeTable;
+use crate::io::Io;
 use crate::lease::Leases;
 use crate::memory::Memory;
 use crate::metrics::Counters;
-use crate::namespace::DirChanges;
+use crate::namespace::Namespace;
 use crate::net::Net;
-use crate::prefetch::{Early, Walks};
+use crate::prefetch::Prefetch;
 use crate::rng::Rng;
-use crate::rpc::{Directory, Timed};
+use crate::rpc::Rpc;
 use crate::session::Session;
 
-/// See the module.
+/// The state of one client.
 pub(crate) struct Shared<N: Net> {
     pub(crate) config: Config,
     pub(crate) net: N,
     pub(crate) upcalls: SharedUpcalls,
-    /// Threads outside the runtime start tasks too.
+    /// Lets threads outside the runtime start tasks.
     pub(crate) runtime: tokio::runtime::Handle,
-    pub(crate) session: Session,
-    pub(crate) inodes: Mutex<BTreeMap<Ino, Arc<Inode>>>,
-    /// Inodes with bytes to write or sizes to commit.
-    pub(crate) dirty: Mutex<BTreeMap<Ino, Arc<Inode>>>,
-    pub(crate) attrs: Mutex<AttrCache>,
     pub(crate) memory: Memory,
-    pub(crate) servers: Mutex<Directory>,
-    /// Wakes the reads that wait for a server's window.
-    pub(crate) window_changed: Notify,
     pub(crate) rng: Mutex<Rng>,
     pub(crate) counts: Counters,
-    pub(crate) releases: Releases,
-    /// Grants going back that an open under way may be about to bring.
-    pub(crate) returns: Mutex<Returns>,
-    /// Inodes without open handles whose grant is kept, oldest first by number.
-    pub(crate) idle: Mutex<BTreeMap<u64, Arc<Inode>>>,
-    pub(crate) counter: AtomicU64,
-    /// What is owed for inodes that were forgotten. Taken after `inodes` and an inode's state.
-    pub(crate) owed: Mutex<Owed>,
-    pub(crate) dir_changes: Mutex<DirChanges>,
-    /// Names known not to be there. A leaf, but for a look at the link.
-    pub(crate) absent: Mutex<Absent>,
+    counter: AtomicU64,
+
+    pub(crate) namespace: Namespace,
+    pub(crate) prefetch: Prefetch,
+    pub(crate) files: Files,
+    pub(crate) io: Io,
+    pub(crate) chunks: ChunkOps,
+    pub(crate) cache: Caches,
+    pub(crate) inodes: InodeTable,
+    pub(crate) rpc: Rpc,
     pub(crate) leases: Mutex<Leases>,
-    pub(crate) early_opens: Mutex<Early>,
-    pub(crate) kept: Mutex<Kept>,
-    pub(crate) suspended: Mutex<Suspended>,
-    pub(crate) listings: Mutex<Listings>,
-    pub(crate) walks: Mutex<Walks>,
-    pub(crate) acks: Mutex<CallbackAcks>,
-    /// When a chunk was last found to have moved off an unresponsive server.
-    pub(crate) moved: Mutex<Option<Micros>>,
-    pub(crate) timed: Mutex<Timed>,
+    pub(crate) session: Session,
 }
 
 impl<N: Net> std::fmt::Debug for Shared<N> {
@@ -75,6 +56,30 @@ impl<N: Net> std::fmt::Debug for Shared<N> {
 }
 
 impl<N: Net> Shared<N> {
+    /// Creates the state of a client without a session. Must run within a tokio runtime.
+    pub(crate) fn new(config: Config, net: N, upcalls: SharedUpcalls) -> Shared<N> {
+        Shared {
+            runtime: tokio::runtime::Handle::current(),
+            memory: Memory::new(config.memory_bytes),
+            rng: Mutex::new(Rng::new(config.seed)),
+            counts: Counters::default(),
+            counter: AtomicU64::new(0),
+            namespace: Namespace::default(),
+            prefetch: Prefetch::default(),
+            files: Files::default(),
+            io: Io::default(),
+            chunks: ChunkOps::default(),
+            cache: Caches::default(),
+            inodes: InodeTable::default(),
+            rpc: Rpc::new(&config),
+            leases: Mutex::default(),
+            session: Session::new(),
+            config,
+            net,
+            upcalls,
+        }
+    }
+
     pub(crate) fn now(&self) -> Micros {
         self.net.now()
     }

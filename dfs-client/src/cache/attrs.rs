@@ -26,7 +26,7 @@ pub(crate) fn has_nothing_to_lose(attr: &Attr) -> bool {
 
 /// Which inodes are bare, of which [`has_nothing_to_lose`] is true: that is looked at before every write.
 #[derive(Debug, Default)]
-pub(crate) struct AttrCache {
+pub(super) struct AttrCache {
     bare: Marks<Told>,
     /// Directories as they were after a change of our own.
     dirs: BTreeMap<Ino, Dir>,
@@ -49,7 +49,7 @@ pub(crate) struct Bare {
 }
 
 impl AttrCache {
-    pub(crate) fn note(&mut self, attr: &Attr, told: Told) {
+    pub(super) fn note(&mut self, attr: &Attr, told: Told) {
         if !has_nothing_to_lose(attr) {
             self.bare.remove(attr.ino);
             return;
@@ -79,19 +79,19 @@ impl AttrCache {
 impl<N: Net> Shared<N> {
     /// Records whether an inode is bare, for as long as `told` holds.
     pub(crate) fn note_attr(&self, attr: &Attr, told: Told) {
-        lock(&self.attrs).note(attr, told);
+        lock(&self.cache.attrs).note(attr, told);
     }
 
     /// Returns a directory's attributes as of this client's last change, while their lease holds.
     pub(crate) fn dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
-        let seen = lock(&self.attrs).dirs.get(&ino)?.seen;
+        let seen = lock(&self.cache.attrs).dirs.get(&ino)?.seen;
         (!self.trust(ino, seen.told).is_zero()).then_some(seen)
     }
 
     /// What was promised with the word that the inode is bare, while that holds.
     pub(crate) fn told_bare(&self, ino: Ino) -> Option<Told> {
         let told = {
-            let attrs = lock(&self.attrs);
+            let attrs = lock(&self.cache.attrs);
             let dir = attrs.dirs.get(&ino).map(|dir| dir.seen).filter(|dir| !dir.attr.xattrs);
             [attrs.bare.last(ino), dir.map(|dir| dir.told)]
         };
@@ -111,7 +111,7 @@ impl<N: Net> Shared<N> {
         self.changed_attrs(ino);
         if let Some(bare) = bare {
             let told = lock(&self.leases).change(ino, bare.told, self.now());
-            lock(&self.attrs).bare.insert_within(BARE_MAX, ino, told);
+            lock(&self.cache.attrs).bare.insert_within(BARE_MAX, ino, told);
         }
     }
 
@@ -123,7 +123,7 @@ impl<N: Net> Shared<N> {
         let mut lease = answer.told;
         for attr in dirs {
             lease = lock(&self.leases).change(attr.ino, answer.told, now);
-            lock(&self.attrs).note_dir(*attr, lease, answer.index);
+            lock(&self.cache.attrs).note_dir(*attr, lease, answer.index);
         }
         Some(lease)
     }
@@ -136,7 +136,7 @@ impl<N: Net> Shared<N> {
 
     /// What is remembered of the attributes is old.
     pub(super) fn forget_attrs(&self, ino: Ino) {
-        lock(&self.attrs).forget(ino, self.session.log_seen().0);
+        lock(&self.cache.attrs).forget(ino, self.session.log_seen().0);
         if let Some(inode) = self.inode(ino) {
             inode.lock().attrs.invalidate();
         }

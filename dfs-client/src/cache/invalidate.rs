@@ -17,7 +17,7 @@ use crate::shared::Shared;
 
 /// The callbacks that are processed and not yet acknowledged.
 #[derive(Debug, Default)]
-pub(crate) struct CallbackAcks {
+pub(super) struct CallbackAcks {
     done: Vec<u64>,
     is_sending: bool,
 }
@@ -47,7 +47,7 @@ impl<N: Net> Shared<N> {
     /// Acknowledges a callback. One message is in flight at a time, and the next carries all that finished meanwhile.
     async fn confirm(&self, number: u64, incarnation: u64) {
         {
-            let mut acks = lock(&self.acks);
+            let mut acks = lock(&self.cache.acks);
             acks.done.push(number);
             if std::mem::replace(&mut acks.is_sending, true) {
                 return;
@@ -55,7 +55,7 @@ impl<N: Net> Shared<N> {
         }
         loop {
             let numbers = {
-                let mut acks = lock(&self.acks);
+                let mut acks = lock(&self.cache.acks);
                 acks.is_sending = !acks.done.is_empty();
                 std::mem::take(&mut acks.done)
             };
@@ -72,7 +72,7 @@ impl<N: Net> Shared<N> {
     /// Nothing new is answered by what was told: as when the connection is gone, and with it the master's way to call.
     pub(crate) fn end_promises(&self) {
         lock(&self.leases).end_all();
-        *lock(&self.attrs) = AttrCache::default();
+        *lock(&self.cache.attrs) = AttrCache::default();
     }
 
     /// The same, and the kernel forgets all as soon as it can.

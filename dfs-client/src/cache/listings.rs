@@ -24,7 +24,7 @@ const ENTRIES_MAX: usize = 64 << 10;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Listings {
+pub(super) struct Listings {
     pages: BTreeMap<Ino, Page>,
     /// The oldest first; also those that were replaced since.
     order: VecDeque<Added>,
@@ -65,19 +65,19 @@ impl<N: Net> Shared<N> {
     pub(crate) fn keep_listing(&self, dir: Ino, page: &Page) {
         let is_whole = page.end && page.entries.iter().all(|entry| entry.attr.is_some());
         if is_whole && self.trust(dir, page.told) >= LISTING_LEFT {
-            lock(&self.listings).add(dir, page.clone());
+            lock(&self.cache.listings).add(dir, page.clone());
         }
     }
 
     /// What [`Shared::kept_listing`] is likely to have; without a look at the entries.
     pub(crate) fn kept_entries(&self, dir: Ino) -> Option<Arc<[DirEntry]>> {
-        let page = lock(&self.listings).pages.get(&dir)?.clone();
+        let page = lock(&self.cache.listings).pages.get(&dir)?.clone();
         (self.trust(dir, page.told) >= LISTING_LEFT).then_some(page.entries)
     }
 
     /// The directory's listing, if the master would give the same now.
     pub(crate) fn kept_listing(&self, dir: Ino) -> Option<Page> {
-        let page = lock(&self.listings).pages.get(&dir)?.clone();
+        let page = lock(&self.cache.listings).pages.get(&dir)?.clone();
         let now = self.now();
         let inos = || page.entries.iter().map(|entry| entry.ino);
         // First: who stops writing is noted among the promises before he is gone here.
@@ -93,7 +93,7 @@ impl<N: Net> Shared<N> {
     pub(crate) fn sweep_listings(&self) {
         let (now, life) = (self.now(), lock(&self.leases).life());
         let is_over = |added: &Added| Duration::from_micros(now.0.saturating_sub(added.asked.0)) > life;
-        let mut listings = lock(&self.listings);
+        let mut listings = lock(&self.cache.listings);
         while listings.order.front().is_some_and(is_over) {
             listings.drop_oldest();
         }

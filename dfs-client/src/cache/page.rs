@@ -64,7 +64,7 @@ impl<N: Net> Shared<N> {
         let asked = self.now();
         let Answer { body: listing, told, .. } = self.ask_in(&request, Scope::Any, self.patience()).await?;
         {
-            let mut attrs = lock(&self.attrs);
+            let mut attrs = lock(&self.cache.attrs);
             for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
                 attrs.note(attr, told);
             }

@@ -47,7 +47,7 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Option<T> {
         let mut call = pin!(call);
-        let moved = *lock(&self.moved);
+        let moved = *lock(&self.chunks.moved);
         let again = moved.is_some_and(|at| self.now().0.saturating_sub(at.0) < LEFT_OUT_US);
         let wait = if again { WRITE_SILENT_AGAIN } else { WRITE_SILENT };
         if let Ok(answer) = tokio::time::timeout(wait, &mut call).await {
@@ -78,7 +78,7 @@ impl<N: Net> Shared<N> {
             }
             let wait = match (moved, changing) {
                 (true, false) => {
-                    *lock(&self.moved) = Some(self.now());
+                    *lock(&self.chunks.moved) = Some(self.now());
                     return;
                 }
                 // One that stays behind would be waited for again.

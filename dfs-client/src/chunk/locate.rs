@@ -9,7 +9,6 @@ use dfs_proto::units::ChunkIndex;
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{Inode, Mapped, State};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
 use crate::shared::Shared;
@@ -171,7 +170,7 @@ impl<N: Net> Shared<N> {
 
     /// Places of these chunks are old; a hint, so that only those who write learn it the hard way.
     pub(crate) fn relocated(&self, chunks: &[ChunkId]) {
-        let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
+        let inodes = self.inodes.all();
         for inode in inodes {
             inode.lock().locations.invalidate_moved(chunks);
         }

@@ -69,13 +69,13 @@ impl<N: Net> Shared<N> {
     }
 
     async fn probe(&self, link: LinkId) {
-        let servers_epoch = lock(&self.servers).epoch();
+        let servers_epoch = self.rpc.servers_epoch();
         // On this link only: a question that waited for the next one would wait for this task, which makes it.
         let patience = PROBE.min(self.keepalive());
         let probed = match self.say(link, &KeepAlive { servers_epoch }, patience).await {
             Ok((alive, _sent)) if alive.servers_changed => {
                 let servers = self.say(link, &GetServers {}, patience).await;
-                servers.map(|(servers, _sent)| lock(&self.servers).replace(servers))
+                servers.map(|(servers, _sent)| self.rpc.replace_servers(servers))
             }
             other => other.map(|_alive| ()),
         };
@@ -147,7 +147,7 @@ impl<N: Net> Shared<N> {
         self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
         lock(&self.leases).hold_for(opened.promise_ms);
-        lock(&self.servers).replace(opened.servers);
+        self.rpc.replace_servers(opened.servers);
         self.session.publish_new(link);
         Ok(())
     }
@@ -177,7 +177,7 @@ impl<N: Net> Shared<N> {
                 }
                 self.session.resumed(&resumed, sent);
                 self.take_up(&resumed, durable, resumed.term != seen_term);
-                lock(&self.servers).replace(resumed.servers);
+                self.rpc.replace_servers(resumed.servers);
                 self.session.publish(link);
                 Ok(())
             }
@@ -196,14 +196,14 @@ impl<N: Net> Shared<N> {
 
     /// What was changed by a later record than this, of directories and of files that are forgotten, is reported as lost.
     fn lose_changes_after(&self, kept: LogIndex) {
-        lock(&self.dir_changes).tail_lost(kept);
-        lock(&self.owed).tail_lost(kept);
+        self.namespace.tail_lost(kept);
+        self.io.tail_lost(kept);
     }
 
     /// Says goodbye, so that the master need not wait for the lease. `settled`: all that was buffered was written.
     pub(crate) async fn close_session(&self, settled: bool, deadline: Duration) {
         let settled =
-            settled && lock(&self.inodes).values().all(|inode| inode.lock().ops.unreported().is_none());
+            settled && self.inodes.all().iter().all(|inode| inode.lock().ops.unreported().is_none());
         let link = self.session.view().link;
         self.session.close();
         if let Some(link) = link {

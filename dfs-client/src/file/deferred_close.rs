@@ -21,7 +21,7 @@ use crate::shared::Shared;
 const KEPT_MAX: usize = 2048;
 
 /// The inodes with a deferred close, by handle and therefore oldest first. Changed under the inode's lock.
-pub(crate) type Kept = BTreeMap<Handle, Arc<Inode>>;
+pub(super) type Kept = BTreeMap<Handle, Arc<Inode>>;
 
 /// Whether the master would let the caller read, whatever its other groups are.
 fn surely_reads(attr: &Attr, caller: Caller) -> bool {
@@ -49,7 +49,7 @@ impl<N: Net> Shared<N> {
             self.memory.free(state.drop_ahead());
         }
         let oldest = {
-            let mut kept = lock(&self.kept);
+            let mut kept = lock(&self.files.kept);
             kept.insert(open.id, Arc::clone(inode));
             kept.values().next().filter(|_| kept.len() > KEPT_MAX).cloned()
         };
@@ -81,7 +81,7 @@ impl<N: Net> Shared<N> {
 
     fn take_kept(&self, state: &mut State) -> Option<Handle> {
         let id = state.handles.take_kept()?;
-        lock(&self.kept).remove(&id);
+        lock(&self.files.kept).remove(&id);
         Some(id)
     }
 
@@ -94,7 +94,7 @@ impl<N: Net> Shared<N> {
 
     /// Closes those that no open could use any more.
     pub(crate) fn sweep_kept(self: &Arc<Self>) {
-        let inodes: Vec<_> = lock(&self.kept).values().cloned().collect();
+        let inodes: Vec<_> = lock(&self.files.kept).values().cloned().collect();
         for inode in inodes {
             let is_over = self.unchanged(&inode.lock()).is_none();
             if is_over {

@@ -9,7 +9,7 @@ use dfs_proto::ids::{GrantId, Ino};
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Returns {
+pub(super) struct Returns {
     /// Opens under way, numbered as they began.
     opens: BTreeSet<u64>,
     next_open: u64,
@@ -20,46 +20,46 @@ pub(crate) struct Returns {
 
 /// The last grant of an inode that was given up.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Given {
+pub(super) struct Given {
     id: GrantId,
     /// Of [`Back`](crate::recall::Back).
-    pub(crate) left: Option<u64>,
+    pub(super) left: Option<u64>,
 }
 
 impl Returns {
     /// An open begins. Its number, for [`Returns::end_open`].
-    pub(crate) fn begin_open(&mut self) -> u64 {
+    pub(super) fn begin_open(&mut self) -> u64 {
         let number = self.next_open;
         self.next_open += 1;
         self.opens.insert(number);
         number
     }
 
-    pub(crate) fn end_open(&mut self, number: u64) {
+    pub(super) fn end_open(&mut self, number: u64) {
         self.opens.remove(&number);
         self.tidy();
     }
 
     /// From now on no open brings this grant, or one before it.
-    pub(crate) fn refuse(&mut self, ino: Ino, id: GrantId) -> &mut Given {
+    pub(super) fn refuse(&mut self, ino: Ino, id: GrantId) -> &mut Given {
         let given = self.given.entry(ino).or_insert(Given { id, left: None });
         given.id = given.id.max(id);
         given
     }
 
     /// Whether this grant, or one that came after it, was given up.
-    pub(crate) fn is_refused(&self, ino: Ino, id: GrantId) -> bool {
+    pub(super) fn is_refused(&self, ino: Ino, id: GrantId) -> bool {
         self.given.get(&ino).is_some_and(|given| id <= given.id)
     }
 
     /// The master has it.
-    pub(crate) fn taken(&mut self, ino: Ino, id: GrantId) {
+    pub(super) fn taken(&mut self, ino: Ino, id: GrantId) {
         self.taken.push_back((self.next_open, ino, id));
         self.tidy();
     }
 
     /// The session is over, and its grants with it.
-    pub(crate) fn forget_all(&mut self) {
+    pub(super) fn forget_all(&mut self) {
         self.given.clear();
         self.taken.clear();
     }

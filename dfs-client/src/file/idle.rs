@@ -23,7 +23,7 @@ impl<N: Net> Shared<N> {
     pub(super) fn trim_idle(self: &Arc<Self>) {
         let most = self.config.idle_grants;
         let oldest = {
-            let mut idle = lock(&self.idle);
+            let mut idle = lock(&self.files.idle);
             if idle.len() < most + (most / 2).clamp(1, GRANTS_BACK_BATCH) {
                 return;
             }
@@ -67,7 +67,7 @@ impl<N: Net> Shared<N> {
     /// Forgets an inode that is still idle and settled; the grant that is to be given back for it.
     async fn forget_idle(&self, inode: &Inode, number: u64) -> Option<Back> {
         let (grant, left, unused) = {
-            let mut inodes = lock(&self.inodes);
+            let mut inodes = self.inodes.lock();
             let mut state = inode.lock();
             let reopened = !state.handles.is_idle_as(number);
             if reopened || state.is_dead() || !state.is_settled() || state.grant.gate() != Gate::Open {
@@ -75,9 +75,9 @@ impl<N: Net> Shared<N> {
             }
             // Its handles, if any are still held by their owner, see a file that is not there any more.
             state.grant.evict();
-            inodes.remove(&inode.ino);
+            inodes.remove(inode.ino);
             self.pass_errors_to_suspended(inode.ino, &state);
-            lock(&self.owed).keep(inode.ino, &mut state, self.session.log_seen().1);
+            self.io.keep_unsynced(inode.ino, &mut state, self.session.log_seen().1);
             self.session.raise_op_floor(state.ops.forget_all());
             let grant = state.grant.last_id();
             if grant != GrantId(0) {

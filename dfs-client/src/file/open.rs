@@ -9,7 +9,7 @@ use dfs_proto::meta::{Access, Grant, GrantKind, Open, Opened};
 use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Gate, Inode, Pages, SetAttrs};
+use crate::inode::{FileHandle, Gate, Pages, SetAttrs};
 use crate::io::Cut;
 use crate::lease::{Told, ToldAttr};
 use crate::mutex::lock;
@@ -63,13 +63,13 @@ pub(crate) struct OpenTurn<'a, N: Net> {
 
 impl<'a, N: Net> OpenTurn<'a, N> {
     pub(crate) fn begin(shared: &'a Shared<N>) -> OpenTurn<'a, N> {
-        OpenTurn { shared, number: lock(&shared.returns).begin_open() }
+        OpenTurn { shared, number: lock(&shared.files.returns).begin_open() }
     }
 }
 
 impl<N: Net> Drop for OpenTurn<'_, N> {
     fn drop(&mut self) {
-        lock(&self.shared.returns).end_open(self.number);
+        lock(&self.shared.files.returns).end_open(self.number);
     }
 }
 
@@ -140,16 +140,15 @@ impl<N: Net> Shared<N> {
         let chunk = self.session.facts().chunk_size;
         // Held until the inode is: nobody forgets it in between, and who takes the session up or loses it, after the link
         // is gone, finds it with its handle.
-        let mut inodes = lock(&self.inodes);
+        let mut inodes = self.inodes.lock();
         let View { link, incarnation, .. } = self.session.view();
         if link != Some(answer.link) {
             return Installed::Again;
         }
-        let new = || Arc::new(Inode::new(attr.ino, incarnation, chunk));
-        let inode = Arc::clone(inodes.entry(attr.ino).or_insert_with(new));
+        let inode = inodes.get_or_create(attr.ino, incarnation, chunk);
         let mut state = inode.lock();
         drop(inodes);
-        lock(&self.owed).take(attr.ino).pass_to(&mut state);
+        self.io.restore_unsynced(attr.ino, &mut state);
         let grant = self.grant_after(attr.ino, state.grant.current(), grant);
         let held = state.grant.note_open();
         let lost = state.grant.kind() == GrantKind::Write && grant.kind != GrantKind::Write;
@@ -172,7 +171,7 @@ impl<N: Net> Shared<N> {
             state.grant.take(grant);
         }
         if let Some(idle) = state.handles.insert(handle, access) {
-            lock(&self.idle).remove(&idle);
+            lock(&self.files.idle).remove(&idle);
         }
         if !held || !state.may_cache() {
             self.memory.free(state.drop_ahead());

@@ -37,7 +37,7 @@ impl<N: Net> Shared<N> {
             return;
         }
         if id > state.grant.last_id() {
-            lock(&self.returns).refuse(ino, id);
+            lock(&self.files.returns).refuse(ino, id);
         }
 
         self.drain_grant(&inode, &mut state, Some(id));
@@ -47,7 +47,7 @@ impl<N: Net> Shared<N> {
     /// waits for that open, which may itself wait for a grant that another mount keeps until this one is back.
     fn recalled_unknown(self: &Arc<Self>, ino: Ino, id: GrantId) {
         // The message that says so, with what it says of writes, may still be under way.
-        let left = lock(&self.returns).refuse(ino, id).left;
+        let left = lock(&self.files.returns).refuse(ino, id).left;
         if self.inode(ino).is_some() {
             // An open has just taken its answer in, maybe without having seen that.
             self.recalled(ino, id);
@@ -108,12 +108,12 @@ impl<N: Net> Shared<N> {
 
     /// An open may still be answered with this grant. One that was given up later stays noted.
     pub(super) fn note_given(&self, ino: Ino, id: GrantId, left: Option<u64>) {
-        lock(&self.returns).refuse(ino, id).left = left;
+        lock(&self.files.returns).refuse(ino, id).left = left;
     }
 
     /// Whether this grant, or one that came after it, was given up.
     pub(super) fn is_on_its_way_back(&self, ino: Ino, id: GrantId) -> bool {
-        lock(&self.returns).is_refused(ino, id)
+        lock(&self.files.returns).is_refused(ino, id)
     }
 
     /// Tells the master that grants are given up.
@@ -128,7 +128,7 @@ impl<N: Net> Shared<N> {
             Err(Refused::SessionLost) => {}
             Err(error) => log::warn!("cannot release {} grants: {error}", request.grants.len()),
         }
-        let mut returns = lock(&self.returns);
+        let mut returns = lock(&self.files.returns);
         request.grants.iter().for_each(|(ino, grant)| returns.taken(*ino, *grant));
     }
 }

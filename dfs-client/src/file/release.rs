@@ -23,14 +23,14 @@ const RELEASE_BATCH: usize = 1024;
 /// Handles that were closed and that the master has yet to hear of, with the count of writes given up if it has not
 /// heard of them.
 #[derive(Debug, Default)]
-pub(crate) struct Releases {
+pub(super) struct Releases {
     list: Mutex<Vec<(Ino, Handle, Option<u64>)>>,
     wake: Notify,
 }
 
 impl Releases {
     /// Has the sender look whether the client was shut down.
-    pub(crate) fn stop(&self) {
+    pub(super) fn stop(&self) {
         self.wake.notify_one();
     }
 }
@@ -82,18 +82,18 @@ impl<N: Net> Shared<N> {
             self.memory.free(state.drop_ahead());
             let number = self.number();
             state.handles.mark_idle(number);
-            lock(&self.idle).insert(number, Arc::clone(inode));
+            lock(&self.files.idle).insert(number, Arc::clone(inode));
         } else {
             self.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
         }
         drop(state);
         let many = {
-            let mut list = lock(&self.releases.list);
+            let mut list = lock(&self.files.releases.list);
             list.push((inode.ino, handle, left));
             list.len() == 1 || list.len() >= RELEASE_BATCH
         };
         if many {
-            self.releases.wake.notify_one();
+            self.files.releases.wake.notify_one();
         }
         if last {
             self.trim_idle();
@@ -112,11 +112,11 @@ impl<N: Net> Shared<N> {
     /// Tells the master of closed handles, some milliseconds' worth in one message.
     pub(crate) async fn send_releases(self: Arc<Self>) {
         loop {
-            self.releases.wake.notified().await;
+            self.files.releases.wake.notified().await;
             if self.session.view().closed {
                 return;
             }
-            if lock(&self.releases.list).len() < RELEASE_BATCH {
+            if lock(&self.files.releases.list).len() < RELEASE_BATCH {
                 tokio::time::sleep(RELEASE_GATHER).await;
             }
             self.release_now().await;
@@ -126,7 +126,7 @@ impl<N: Net> Shared<N> {
     /// Before a grant goes back: a handle that the master takes for open would keep whoever waits from a grant of his own.
     pub(super) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
         self.close_kept(inode);
-        let untold = lock(&self.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
+        let untold = lock(&self.files.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
         if untold {
             self.release_now().await;
         }
@@ -134,7 +134,7 @@ impl<N: Net> Shared<N> {
 
     async fn release_now(&self) {
         let incarnation = self.session.incarnation();
-        let list = std::mem::take(&mut *lock(&self.releases.list));
+        let list = std::mem::take(&mut *lock(&self.files.releases.list));
         if list.is_empty() {
             return;
         }

@@ -31,7 +31,7 @@ const ROOT: Caller = Caller { uid: 0, gid: 0, pid: 0 };
 
 /// Handles that are suspended or being reopened.
 #[derive(Debug, Default)]
-pub(crate) struct Suspended(BTreeMap<(Ino, Handle), FileHandle>);
+pub(super) struct Suspended(BTreeMap<(Ino, Handle), FileHandle>);
 
 impl Suspended {
     fn insert(&mut self, file: &FileHandle) {
@@ -50,7 +50,7 @@ impl Suspended {
         self.0.range((ino, Handle(0))..=(ino, Handle(u64::MAX))).map(|(_, file)| file)
     }
 
-    pub(crate) fn contains(&self, ino: Ino) -> bool {
+    pub(super) fn contains(&self, ino: Ino) -> bool {
         self.of(ino).next().is_some()
     }
 }
@@ -82,7 +82,7 @@ impl<N: Net> Shared<N> {
                 "a lock"
             } else {
                 binding.phase = Phase::Suspended(None);
-                lock(&self.suspended).insert(&file);
+                lock(&self.files.suspended).insert(&file);
                 continue;
             };
             log::error!(ino:%; "a descriptor lost {lost} with the session; the application must open the file again");
@@ -94,7 +94,7 @@ impl<N: Net> Shared<N> {
     /// inode had taken over their unsynced chunks, so its errors can concern their writes.
     pub(super) fn pass_errors_to_suspended(&self, ino: Ino, state: &State) {
         let Some(error) = state.errors.last() else { return };
-        let files: Vec<_> = lock(&self.suspended).of(ino).cloned().collect();
+        let files: Vec<_> = lock(&self.files.suspended).of(ino).cloned().collect();
         for file in files {
             lock(&file.open().seen).inherit(error);
         }
@@ -104,7 +104,7 @@ impl<N: Net> Shared<N> {
     pub(super) fn unbind(&self, file: &FileHandle) -> Arc<OpenFile> {
         let mut binding = file.binding();
         if std::mem::replace(&mut binding.phase, Phase::Released) != Phase::Open {
-            lock(&self.suspended).remove(file);
+            lock(&self.files.suspended).remove(file);
         }
         Arc::clone(&binding.open)
     }
@@ -165,7 +165,7 @@ impl<N: Net> Shared<N> {
 
     /// Reopens all suspended handles.
     pub(crate) async fn reopen_suspended(self: Arc<Self>) {
-        let files = lock(&self.suspended).all();
+        let files = lock(&self.files.suspended).all();
         let mut tasks = JoinSet::new();
         for file in files {
             if tasks.len() >= REOPENS_MAX {
@@ -235,7 +235,7 @@ impl<N: Net> Shared<N> {
         let seen = old_errors.carry_over(*lock(&old.seen));
         *lock(&new.seen) = seen;
         (binding.open, binding.phase) = (Arc::clone(new), Phase::Open);
-        lock(&self.suspended).remove(file);
+        lock(&self.files.suspended).remove(file);
         true
     }
 
@@ -248,7 +248,7 @@ impl<N: Net> Shared<N> {
         if matches!(error, Error::Stale | Error::NotFound | Error::IsDir | Error::Loop | Error::Invalid) {
             log::warn!(ino:% = file.ino(); "cannot reopen the file: it was deleted");
             binding.phase = Phase::Failed;
-            lock(&self.suspended).remove(file);
+            lock(&self.files.suspended).remove(file);
         } else {
             log::warn!(ino:% = file.ino(); "cannot reopen the file: {error}; the next call on it retries");
             binding.phase = Phase::Suspended(Some(error));

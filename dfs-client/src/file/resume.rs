@@ -15,7 +15,7 @@ use crate::shared::Shared;
 impl<N: Net> Shared<N> {
     /// What the session has open, and what of it is locked.
     pub(crate) fn claims(&self) -> (Vec<OpenClaim>, Vec<LockClaim>) {
-        let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
+        let inodes = self.inodes.all();
         let (mut claims, mut locks) = (Vec::new(), Vec::new());
         for inode in inodes {
             let state = inode.lock();
@@ -37,7 +37,7 @@ impl<N: Net> Shared<N> {
     /// be on its disk.
     pub(crate) fn take_up(self: &Arc<Self>, resumed: &SessionResumed, durable: LogIndex, new_term: bool) {
         let grants: BTreeMap<Ino, Grant> = resumed.grants.iter().copied().collect();
-        let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
+        let inodes = self.inodes.all();
         for inode in inodes {
             let mut state = inode.lock();
             if new_term || resumed.tail_lost {
@@ -61,17 +61,17 @@ impl<N: Net> Shared<N> {
 
     /// Drops all inodes of a session that the master has ended. The next session learns whether their last changes survived.
     pub(crate) fn lose_everything(&self) {
-        let inodes = std::mem::take(&mut *lock(&self.inodes));
-        lock(&self.dirty).clear();
-        lock(&self.idle).clear();
+        let inodes = self.inodes.take_all();
+        self.io.clear_dirty();
+        lock(&self.files.idle).clear();
         let durable = self.session.log_seen().1;
-        lock(&self.returns).forget_all();
+        lock(&self.files.returns).forget_all();
         for inode in inodes.values() {
             let mut state = inode.lock();
             state.drop_flushed_mtime();
             self.suspend_handles(inode.ino, &mut state);
             let freed = state.end_session(self.session.capabilities_expire());
-            lock(&self.owed).keep(inode.ino, &mut state, durable);
+            self.io.keep_unsynced(inode.ino, &mut state, durable);
             drop(state);
             self.memory.free(freed);
             inode.changed.notify_waiters();

@@ -10,7 +10,6 @@ use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{Inode, SetAttrs};
-use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Answer, Scope};
 use crate::shared::Shared;
@@ -41,7 +40,7 @@ impl<N: Net> Shared<N> {
             Some(inode) => {
                 inode.lock().sync.note_change(answer.index);
             }
-            None => lock(&self.owed).note_change(ino, answer.index, self.session.log_seen().1),
+            None => self.io.note_change(ino, answer.index, self.session.log_seen().1),
         }
         self.changed_but_bare(ino, bare.filter(|_| has_nothing_to_lose(&answer.body)));
         Ok(answer)

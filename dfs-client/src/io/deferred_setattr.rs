@@ -105,7 +105,7 @@ impl<N: Net> Shared<N> {
         let first = state.writeback.start_timer(|| now);
         drop(state);
         if first {
-            lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
+            lock(&self.io.dirty).insert(inode.ino, Arc::clone(inode));
         }
         let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
         Some((shown, batch.map(|batch| async move { shared.fly(&inode, batch).await })))

@@ -32,7 +32,7 @@ type Chunks = Box<[Unsynced]>;
 
 /// What is owed for one inode.
 #[derive(Debug, Default)]
-pub(crate) struct Debt {
+pub(super) struct Debt {
     chunks: Chunks,
     /// Something of it was lost, and nobody has heard of it.
     lost: bool,
@@ -40,7 +40,7 @@ pub(crate) struct Debt {
 
 impl Debt {
     /// Hands the unsynced chunks and the unreported loss to the inode that has replaced the evicted one.
-    pub(crate) fn pass_to(self, state: &mut State) {
+    pub(super) fn pass_to(self, state: &mut State) {
         if self.lost {
             state.errors.set(Error::Io);
         }
@@ -73,7 +73,7 @@ struct Due {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Owed {
+pub(super) struct Owed {
     chunks: BTreeMap<Ino, Chunks>,
     changes: BTreeMap<Ino, Change>,
     /// No change is looked through below this.
@@ -91,7 +91,7 @@ pub(crate) struct Owed {
 
 impl Owed {
     /// The inode is forgotten. `durable`: the last record that is known to be on the master's disk.
-    pub(crate) fn keep(&mut self, ino: Ino, state: &mut State, durable: LogIndex) {
+    pub(super) fn keep(&mut self, ino: Ino, state: &mut State, durable: LogIndex) {
         let new = state.sync.take_unsynced();
         if new.len() > 0 {
             let old = self.chunks.remove(&ino).unwrap_or_default();
@@ -103,7 +103,7 @@ impl Owed {
     }
 
     /// A record of this mount changed an inode that it does not know, or no longer.
-    pub(crate) fn note_change(&mut self, ino: Ino, index: LogIndex, durable: LogIndex) {
+    pub(super) fn note_change(&mut self, ino: Ino, index: LogIndex, durable: LogIndex) {
         self.add(ino, &Change { last: index, lost: false }, durable);
     }
 
@@ -121,7 +121,7 @@ impl Owed {
     }
 
     /// The master's log lacks what came after `durable`.
-    pub(crate) fn tail_lost(&mut self, durable: LogIndex) {
+    pub(super) fn tail_lost(&mut self, durable: LogIndex) {
         for change in self.changes.values_mut() {
             change.lost |= change.last > durable;
             // Lost or on the disk, whatever becomes of later records.
@@ -130,7 +130,7 @@ impl Owed {
     }
 
     /// The inode is known again.
-    pub(crate) fn take(&mut self, ino: Ino) -> Debt {
+    pub(super) fn take(&mut self, ino: Ino) -> Debt {
         self.under_way.remove(&ino);
         let chunks = self.chunks.remove(&ino).unwrap_or_default();
         let lost = self.changes.remove(&ino).is_some_and(|change| change.lost);
@@ -138,7 +138,7 @@ impl Owed {
     }
 
     /// Its last name is gone.
-    pub(crate) fn forget(&mut self, ino: Ino) {
+    pub(super) fn forget(&mut self, ino: Ino) {
         self.take(ino);
     }
 
@@ -183,7 +183,7 @@ impl Owed {
 impl<N: Net> Shared<N> {
     /// Has the oldest debts paid if there are too many.
     pub(crate) fn pay_debts(self: &Arc<Self>) {
-        if lock(&self.owed).begins_to_pay(self.config.owed_files) {
+        if lock(&self.io.owed).begins_to_pay(self.config.owed_files) {
             self.spawn(Arc::clone(self).pay());
         }
     }
@@ -192,11 +192,11 @@ impl<N: Net> Shared<N> {
         let mut tasks = JoinSet::new();
         loop {
             let more = tasks.len() < PAY_AT_ONCE && !self.session.view().closed;
-            let due = if more { lock(&self.owed).due(self.config.owed_files) } else { None };
+            let due = if more { lock(&self.io.owed).due(self.config.owed_files) } else { None };
             if let Some(due) = due {
                 tasks.spawn_on(trace::carry(Arc::clone(&self).pay_one(due)), &self.runtime);
             } else if tasks.join_next().await.is_none() {
-                lock(&self.owed).paying = false;
+                lock(&self.io.owed).paying = false;
                 return;
             }
         }
@@ -222,7 +222,7 @@ impl<N: Net> Shared<N> {
             // One that is refused at once is not to have its turn again at once.
             tokio::time::sleep_until(late).await;
         }
-        lock(&self.owed).paid(ino, payment, left);
+        lock(&self.io.owed).paid(ino, payment, left);
     }
 }
 

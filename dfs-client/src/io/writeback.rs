@@ -45,7 +45,7 @@ impl<N: Net> Shared<N> {
     /// Has what the inode owes the cluster written back in time.
     pub(super) fn write_back_later(&self, inode: &Arc<Inode>, state: &mut State) {
         if state.writeback.start_timer(|| self.now()) {
-            lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
+            lock(&self.io.dirty).insert(inode.ino, Arc::clone(inode));
         }
     }
 
@@ -77,8 +77,7 @@ impl<N: Net> Shared<N> {
         if self.memory.has_spare(0) {
             return;
         }
-        let inodes: Vec<_> = lock(&self.dirty).values().cloned().collect();
-        for inode in inodes {
+        for inode in self.io.dirty_inodes() {
             self.pump(&inode, &mut inode.lock());
         }
     }
@@ -179,7 +178,7 @@ impl<N: Net> Shared<N> {
         state.end_commit(scope, extra.synced, &answer);
         if state.is_settled() {
             state.writeback.mark_clean();
-            lock(&self.dirty).remove(&inode.ino);
+            lock(&self.io.dirty).remove(&inode.ino);
         }
         Ok(())
     }
@@ -187,12 +186,11 @@ impl<N: Net> Shared<N> {
     /// Starts a flush of each inode that has been dirty for too long.
     pub(crate) fn write_back(self: &Arc<Self>) {
         let now = self.now();
-        let inodes: Vec<_> = lock(&self.dirty).values().cloned().collect();
-        for inode in inodes {
+        for inode in self.io.dirty_inodes() {
             let mut state = inode.lock();
             if state.is_dead() || state.is_settled() {
                 state.writeback.mark_clean();
-                lock(&self.dirty).remove(&inode.ino);
+                lock(&self.io.dirty).remove(&inode.ino);
                 continue;
             }
             if !state.writeback.take_due(now, WRITE_BACK_AFTER_US) {

@@ -214,7 +214,7 @@ impl<N: Net> Client<N> {
             .body;
         shared.changed_attrs(removed.ino);
         if removed.nlink == 0 {
-            lock(&shared.owed).forget(removed.ino);
+            shared.io.forget_unsynced(removed.ino);
             shared.was_removed(removed.ino);
         }
         Ok(removed)

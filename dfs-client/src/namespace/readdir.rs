@@ -132,7 +132,7 @@ impl<N: Net> Client<N> {
     pub async fn fsyncdir(&self, dir: &DirHandle) -> Result<()> {
         let shared = &self.shared;
         let synced = self.sync_dir(dir.inner.ino).await;
-        if lock(&shared.dir_changes).report(dir.inner.ino) {
+        if lock(&shared.namespace.dir_changes).report(dir.inner.ino) {
             return Err(Error::Io);
         }
         synced

@@ -10,7 +10,7 @@ const TIDY_AT: usize = 1024;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct DirChanges {
+pub(super) struct DirChanges {
     /// The last change of each.
     last: BTreeMap<Ino, LogIndex>,
     lost: BTreeSet<Ino>,
@@ -18,7 +18,7 @@ pub(crate) struct DirChanges {
 
 impl DirChanges {
     /// A change of the directory was answered. What is durable need not be remembered.
-    pub(crate) fn note(&mut self, dir: Ino, index: LogIndex, durable: LogIndex) {
+    pub(super) fn note(&mut self, dir: Ino, index: LogIndex, durable: LogIndex) {
         if self.last.len() >= TIDY_AT {
             self.last.retain(|_, last| *last > durable);
         }
@@ -27,13 +27,13 @@ impl DirChanges {
     }
 
     /// The master's log lacks what came after `durable`.
-    pub(crate) fn tail_lost(&mut self, durable: LogIndex) {
+    pub(super) fn tail_lost(&mut self, durable: LogIndex) {
         let last = std::mem::take(&mut self.last);
         self.lost.extend(last.into_iter().filter(|(_, last)| *last > durable).map(|(dir, _)| dir));
     }
 
     /// Whether a change of the directory was lost, and not reported yet.
-    pub(crate) fn report(&mut self, dir: Ino) -> bool {
+    pub(super) fn report(&mut self, dir: Ino) -> bool {
         self.lost.remove(&dir)
     }
 }

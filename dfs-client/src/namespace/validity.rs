@@ -42,7 +42,7 @@ impl<N: Net> Client<N> {
     /// What the kernel may remember of the inode now.
     #[must_use]
     pub fn cache_state(&self, ino: Ino) -> CacheState {
-        let is_suspended = lock(&self.shared.suspended).contains(ino);
+        let is_suspended = self.shared.files.is_suspended(ino);
         let no_handle = if is_suspended { CacheState::Shared } else { CacheState::Unopened };
         let Some(inode) = self.shared.inode(ino) else { return no_handle };
         let state = inode.lock();

@@ -39,7 +39,7 @@ const WAITING_MAX: usize = 512;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Early {
+pub(super) struct Early {
     reader: Reader,
     /// Who opened a file last.
     caller: Caller,
@@ -76,7 +76,7 @@ impl<N: Net> Shared<N> {
     /// The file, if it was opened for this program already. Says what it opens, too.
     pub(crate) async fn opened_early(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<FileHandle> {
         let (opening, mut next, is_fast) = {
-            let mut early = lock(&self.early_opens);
+            let mut early = lock(&self.prefetch.early_opens);
             early.caller = caller;
             (early.files.remove(&ino), early.reader.opened(ino), early.reader.is_fast())
         };
@@ -103,7 +103,7 @@ impl<N: Net> Shared<N> {
     /// Entries of a directory came, from its start or going on, and perhaps its last ones.
     pub(crate) fn listed(self: &Arc<Self>, dir: Ino, starts: bool, entries: &[DirEntry], ends: bool) {
         let (next, caller) = {
-            let mut early = lock(&self.early_opens);
+            let mut early = lock(&self.prefetch.early_opens);
             (early.reader.listed(dir, starts, entries, ends), early.caller)
         };
         self.open_early(next, caller);
@@ -111,13 +111,13 @@ impl<N: Net> Shared<N> {
 
     /// See [`Reader::in_order`].
     pub(super) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
-        lock(&self.early_opens).reader.in_order(entries, kind)
+        lock(&self.prefetch.early_opens).reader.in_order(entries, kind)
     }
 
     /// The file is gone, and its program reads no directory.
     pub(crate) fn was_removed(self: &Arc<Self>, ino: Ino) {
         let opening = {
-            let mut early = lock(&self.early_opens);
+            let mut early = lock(&self.prefetch.early_opens);
             let opening = early.files.remove(&ino);
             if opening.is_some() {
                 early.reader.was_wrong();
@@ -140,7 +140,7 @@ impl<N: Net> Shared<N> {
         let mut opens = Vec::with_capacity(files.len());
         let now = self.now();
         for ino in files {
-            if let Some(opening) = lock(&self.early_opens).files.get_mut(&ino)
+            if let Some(opening) = lock(&self.prefetch.early_opens).files.get_mut(&ino)
                 && is_like(opening.caller, caller)
             {
                 // It was named from afar, and its program is near now.
@@ -149,7 +149,7 @@ impl<N: Net> Shared<N> {
                 }
                 continue;
             }
-            if lock(&self.early_opens).files.len() >= WAITING_MAX {
+            if lock(&self.prefetch.early_opens).files.len() >= WAITING_MAX {
                 break;
             }
             // What is open here, its program has.
@@ -159,7 +159,7 @@ impl<N: Net> Shared<N> {
             let (opened, file) = oneshot::channel();
             let opening = Opening { caller, since: now, is_renewed: false, file };
             let (replaced, first) = {
-                let mut early = lock(&self.early_opens);
+                let mut early = lock(&self.prefetch.early_opens);
                 (early.files.insert(ino, opening), !std::mem::replace(&mut early.swept, true))
             };
             self.close_early(replaced);
@@ -220,7 +220,7 @@ impl<N: Net> Shared<N> {
             tokio::time::sleep(LIFE / 2).await;
             let now = self.now();
             let (old, over) = {
-                let mut early = lock(&self.early_opens);
+                let mut early = lock(&self.prefetch.early_opens);
                 let is_old = |opening: &Opening| now.0.saturating_sub(opening.since.0) > LIFE_US;
                 let old: Vec<_> = early.files.extract_if(.., |_, opening| is_old(opening)).collect();
                 early.swept = !early.files.is_empty();

@@ -26,7 +26,7 @@ const _: () = assert!(LIFE.as_millis() < FRESH.as_millis());
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Walks {
+pub(super) struct Walks {
     walk: Walk,
     /// The first pages of some directories: few, and old ones go when the next come.
     pages: BTreeMap<Ino, Fetching>,
@@ -44,7 +44,7 @@ impl<N: Net> Shared<N> {
     /// The first page of the directory, if it was asked for already and holds.
     pub(crate) async fn listed_early(&self, dir: Ino) -> Option<Page> {
         let called = self.now();
-        let fetching = lock(&self.walks).pages.get_mut(&dir)?.page.take()?;
+        let fetching = lock(&self.prefetch.walks).pages.get_mut(&dir)?.page.take()?;
         let page = fetching.await.ok()?;
         let fresh = page.age(called) < LIFE;
         (fresh && !self.trust(dir, page.told).is_zero()).then_some(page)
@@ -54,7 +54,7 @@ impl<N: Net> Shared<N> {
     pub(crate) fn list_next(self: &Arc<Self>, dir: Ino, entries: &[DirEntry]) {
         let dirs = self.in_order(entries, FileKind::Dir);
         {
-            let Walks { walk, pages } = &mut *lock(&self.walks);
+            let Walks { walk, pages } = &mut *lock(&self.prefetch.walks);
             pages.remove(&dir);
             walk.listed(dir, dirs);
         }
@@ -63,13 +63,13 @@ impl<N: Net> Shared<N> {
 
     /// See [`Walk::files`].
     pub(super) fn coming_files(&self) -> Vec<Ino> {
-        lock(&self.walks).walk.files()
+        lock(&self.prefetch.walks).walk.files()
     }
 
     fn list_coming(self: &Arc<Self>) {
         let now = self.now();
         let coming = {
-            let Walks { walk, pages } = &mut *lock(&self.walks);
+            let Walks { walk, pages } = &mut *lock(&self.prefetch.walks);
             pages.retain(|_, fetching| Duration::from_micros(now.0.saturating_sub(fetching.since.0)) < LIFE);
             let lacking = walk.dirs().into_iter().filter(|dir| !pages.contains_key(dir));
             lacking.map(|dir| (dir, walk.is_seen(dir))).collect::<Vec<_>>()
@@ -85,7 +85,7 @@ impl<N: Net> Shared<N> {
 
     fn list_early(self: &Arc<Self>, dir: Ino, since: Micros) {
         let (sender, page) = oneshot::channel();
-        match lock(&self.walks).pages.entry(dir) {
+        match lock(&self.prefetch.walks).pages.entry(dir) {
             Entry::Vacant(place) => place.insert(Fetching { since, page: Some(page) }),
             Entry::Occupied(_) => return,
         };
@@ -96,7 +96,7 @@ impl<N: Net> Shared<N> {
             let entries = Arc::clone(&first.entries);
             // Only what is news leads further, so that a walk without its program ends.
             let is_news = {
-                let Walks { walk, pages } = &*lock(&shared.walks);
+                let Walks { walk, pages } = &*lock(&shared.prefetch.walks);
                 pages.get(&dir).is_some_and(|fetching| fetching.page.is_some()) && !walk.is_seen(dir)
             };
             if sender.send(first).is_ok() && is_news {
@@ -108,6 +108,6 @@ impl<N: Net> Shared<N> {
 
     fn see(&self, dir: Ino, entries: &[DirEntry]) {
         let (dirs, files) = (self.in_order(entries, FileKind::Dir), self.in_order(entries, FileKind::File));
-        lock(&self.walks).walk.seen(dir, dirs, files);
+        lock(&self.prefetch.walks).walk.seen(dir, dirs, files);
     }
 }

@@ -52,10 +52,10 @@ impl<'a, N: Net> Admission<'a, N> {
             self.release(None);
             return shared.choose(members, tried).map_or(Assignment::Exhausted, Assignment::Member);
         }
-        let changed = pin!(shared.window_changed.notified());
+        let changed = pin!(shared.rpc.window_changed.notified());
         if let Some(member) = self.try_assign(members, tried) {
             if std::mem::take(&mut self.is_queued) {
-                shared.window_changed.notify_waiters();
+                shared.rpc.window_changed.notify_waiters();
             }
             return Assignment::Member(member);
         }
@@ -68,7 +68,7 @@ impl<'a, N: Net> Admission<'a, N> {
         let (shared, now) = (self.shared, self.shared.now());
         let (ticket, since) = *self.ticket.get_or_insert_with(|| (shared.number(), now));
         let mut rng = Rng::new(lock(&shared.rng).next());
-        let directory = &mut *lock(&shared.servers);
+        let directory = &mut *lock(&shared.rpc.servers);
         let good = directory.routes.acceptable(members, tried, now);
         let is_overdue = now.ms_since(since) >= WAIT_MAX_MS;
         let is_full = |server: &ServerNum| !is_overdue && !directory.windows.admits(*server, ticket);
@@ -90,14 +90,14 @@ impl<'a, N: Net> Admission<'a, N> {
         let Some((ticket, _)) = self.ticket.filter(|_| sent.is_some() || was_queued) else { return };
         let replied = served_by.map(|server| (server, self.shared.now()));
         {
-            let windows = &mut lock(&self.shared.servers).windows;
+            let windows = &mut lock(&self.shared.rpc.servers).windows;
             windows.dequeue(ticket);
             if let Some(sent) = sent {
                 windows
                     .finish(sent, replied.filter(|(server, _)| *server == sent.server).map(|(_, now)| now));
             }
         }
-        self.shared.window_changed.notify_waiters();
+        self.shared.rpc.window_changed.notify_waiters();
     }
 }
 

@@ -29,12 +29,12 @@ const LOOK_AGAIN_US: u64 = 1_000_000;
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Directory {
+pub(super) struct Directory {
     epoch: u64,
     list: BTreeMap<ServerNum, Arc<ServerAddr>>,
-    pub(crate) routes: Routes,
-    pub(crate) hedges: Hedges,
-    pub(crate) windows: ReadWindows,
+    pub(super) routes: Routes,
+    pub(super) hedges: Hedges,
+    pub(super) windows: ReadWindows,
     os_boot: OsBootId,
     /// What was last told to the master of each server, and when.
     reported: BTreeMap<ServerNum, (BootId, Suspicion, Micros)>,
@@ -44,7 +44,7 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    pub(crate) fn new(os_boot: OsBootId, hedging: Hedging) -> Directory {
+    pub(super) fn new(os_boot: OsBootId, hedging: Hedging) -> Directory {
         Directory {
             epoch: 0,
             list: BTreeMap::new(),
@@ -58,11 +58,11 @@ impl Directory {
         }
     }
 
-    pub(crate) fn epoch(&self) -> u64 {
+    pub(super) fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    pub(crate) fn replace(&mut self, servers: Servers) {
+    pub(super) fn replace(&mut self, servers: Servers) {
         self.epoch = servers.epoch;
         self.list = servers.list.into_iter().map(|server| (server.num, Arc::new(server))).collect();
     }
@@ -100,7 +100,7 @@ impl Directory {
     }
 
     /// Whether the server runs under our kernel.
-    pub(crate) fn is_local(&self, num: ServerNum) -> bool {
+    pub(super) fn is_local(&self, num: ServerNum) -> bool {
         self.list.get(&num).is_some_and(|server| server.os_boot == self.os_boot)
     }
 }
@@ -115,7 +115,7 @@ struct Running<'a, N: Net> {
 impl<N: Net> Drop for Running<'_, N> {
     fn drop(&mut self) {
         if !self.ended {
-            lock(&self.shared.servers).routes.dropped(self.server);
+            lock(&self.shared.rpc.servers).routes.dropped(self.server);
         }
     }
 }
@@ -123,7 +123,7 @@ impl<N: Net> Drop for Running<'_, N> {
 impl<N: Net> Shared<N> {
     async fn refresh_servers(&self) {
         match self.ask(&GetServers {}).await {
-            Ok(servers) => lock(&self.servers).replace(servers),
+            Ok(servers) => self.rpc.replace_servers(servers),
             Err(error) => log::warn!("cannot fetch the chunk server list: {error}"),
         }
     }
@@ -132,7 +132,7 @@ impl<N: Net> Shared<N> {
     pub(crate) fn choose(&self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
         let now = self.now();
         let mut rng = Rng::new(lock(&self.rng).next());
-        let directory = lock(&self.servers);
+        let directory = lock(&self.rpc.servers);
         directory.routes.choose(members, tried, |num| directory.is_local(num), now, &mut rng)
     }
 
@@ -143,27 +143,27 @@ impl<N: Net> Shared<N> {
         out: Outgoing,
         deadline: Duration,
     ) -> Result<Frame, NetError> {
-        let known = lock(&self.servers).get(num);
+        let known = lock(&self.rpc.servers).get(num);
         let addr = match known {
             Some(addr) => addr,
             None => {
                 Box::pin(self.refresh_servers()).await;
-                lock(&self.servers).get(num).ok_or(NetError::Unreachable { dead: false })?
+                lock(&self.rpc.servers).get(num).ok_or(NetError::Unreachable { dead: false })?
             }
         };
         let sent_bytes = out.payload.len();
-        lock(&self.servers).routes.started(num);
+        lock(&self.rpc.servers).routes.started(num);
         let mut running = Running { shared: self, server: num, ended: false };
         let sent = self.now();
         let answer = self.net.call(&Peer::Server(addr), out, deadline).await;
         let now = self.now();
         let took = now.0.saturating_sub(sent.0);
         running.ended = true;
-        if answer.as_ref().is_err_and(|error| lock(&self.servers).is_doubted(error, now)) {
+        if answer.as_ref().is_err_and(|error| lock(&self.rpc.servers).is_doubted(error, now)) {
             // Its answer says whether the list is another by now; a busy session asks by itself for nothing.
             self.session.suspect_link();
         }
-        let routes = &mut lock(&self.servers).routes;
+        let routes = &mut lock(&self.rpc.servers).routes;
         match &answer {
             Ok(frame) => {
                 let bytes = u64::try_from(sent_bytes + frame.payload.len()).unwrap_or(u64::MAX);
@@ -179,7 +179,7 @@ impl<N: Net> Shared<N> {
 
     /// [`Shared::tell`], if it is news.
     pub(crate) fn report(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
-        if lock(&self.servers).is_news(member, what, self.now()) {
+        if lock(&self.rpc.servers).is_news(member, what, self.now()) {
             self.tell(member, chunk, what);
         }
     }

@@ -45,7 +45,7 @@ const SLOW_EVERY: Duration = Duration::from_millis(5);
 /// Reads under way, and when each is slow. One task looks at them all: a timer for each would wake a sleeping worker for
 /// nearly every one, and most are answered long before.
 #[derive(Debug, Default)]
-pub(crate) struct Timed {
+pub(super) struct Timed {
     reads: Vec<(Instant, oneshot::Sender<Infallible>)>,
     looked_at: bool,
 }
@@ -64,7 +64,7 @@ impl<N: Net> Shared<N> {
         let (members, sent) = (&place.members[..], self.now());
         let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
         let is_slow_after =
-            members.iter().any(is_open).then(|| lock(&self.servers).hedges.asked(bytes)).flatten();
+            members.iter().any(is_open).then(|| lock(&self.rpc.servers).hedges.asked(bytes)).flatten();
         // On links that are full every read takes long: asked twice, all of them would take longer still.
         let silent = is_slow_after.map_or(READ_SILENT, |after| (2 * after).clamp(READ_SILENT, SILENT_MOST));
         let patience = is_slow_after.filter(|after| *after < silent);
@@ -77,7 +77,7 @@ impl<N: Net> Shared<N> {
         };
         if let Some(answer) = answer {
             if answer.is_ok() {
-                lock(&self.servers).hedges.took(bytes, self.now().0.saturating_sub(sent.0));
+                lock(&self.rpc.servers).hedges.took(bytes, self.now().0.saturating_sub(sent.0));
             }
             return (first, answer);
         }
@@ -91,7 +91,7 @@ impl<N: Net> Shared<N> {
                 answer = &mut slow => return answer,
                 () = unresponsive() => {}
             }
-            lock(&self.servers).routes.silent(first.server, self.now());
+            lock(&self.rpc.servers).routes.silent(first.server, self.now());
             slow.await
         };
         let tried = [tried, &[first.server]].concat();
@@ -124,7 +124,7 @@ impl<N: Net> Shared<N> {
         if answer.is_ok() {
             let now = self.now();
             let took = now.0.saturating_sub(sent.0);
-            let mut servers = lock(&self.servers);
+            let mut servers = lock(&self.rpc.servers);
             servers.hedges.took(bytes, took);
             if from != first {
                 servers.routes.outrun(first.server, took, bytes.into(), now);
@@ -137,7 +137,7 @@ impl<N: Net> Shared<N> {
     async fn becomes_slow(self: &Arc<Self>, after: Duration) {
         let (read, slow) = oneshot::channel();
         let looked_at = {
-            let mut timed = lock(&self.timed);
+            let mut timed = lock(&self.rpc.timed);
             timed.reads.push((Instant::now() + after, read));
             std::mem::replace(&mut timed.looked_at, true)
         };
@@ -154,7 +154,7 @@ impl<N: Net> Shared<N> {
             tokio::time::sleep(SLOW_EVERY).await;
             let now = Instant::now();
             let (over, any) = {
-                let mut timed = lock(&self.timed);
+                let mut timed = lock(&self.rpc.timed);
                 timed.looked_at = !timed.reads.is_empty();
                 let is_over = |(slow_at, read): &mut (Instant, oneshot::Sender<Infallible>)| {
                     *slow_at <= now || read.is_closed()
@@ -172,7 +172,7 @@ impl<N: Net> Shared<N> {
     /// Returns the member for a hedged read. Where reads queue, a duplicate would only lengthen the queue.
     fn hedge(&self, slow: ServerNum, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
         let (second, now) = (self.choose(members, tried)?, self.now());
-        let mut servers = lock(&self.servers);
+        let mut servers = lock(&self.rpc.servers);
         let is_queueing = servers.routes.is_saturated(second.server, now)
             || servers.windows.expected_us(slow, std::iter::once(second.server), now) >= QUEUEING_US;
         (!is_queueing && servers.hedges.take()).then_some(second)
@@ -189,7 +189,8 @@ impl<N: Net> Shared<N> {
         tokio::time::sleep_until(earliest).await;
         loop {
             let now = self.now();
-            let expected_us = lock(&self.servers).windows.expected_us(server, others.iter().copied(), now);
+            let expected_us =
+                lock(&self.rpc.servers).windows.expected_us(server, others.iter().copied(), now);
             if now.0.saturating_sub(sent.0) >= expected_us.saturating_mul(OVERDUE_FACTOR) {
                 return;
             }

@@ -208,7 +208,7 @@ impl<N: Net> Shared<N> {
 
     /// Renews the lease and the clock's bounds by a question that costs nothing.
     pub(crate) async fn renew(&self, until: Until) -> Result<()> {
-        let servers_epoch = lock(&self.servers).epoch();
+        let servers_epoch = self.rpc.servers_epoch();
         let request = dfs_proto::meta::KeepAlive { servers_epoch };
         self.ask_in(&request, Scope::Any, until).await?;
         Ok(())

@@ -18,27 +18,27 @@ pub(crate) struct View {
 
 /// A [`View`] that can be waited for.
 #[derive(Debug)]
-pub(crate) struct Watched {
+pub(super) struct Watched {
     view: Mutex<View>,
     changed: Notify,
 }
 
 impl Watched {
-    pub(crate) fn new(view: View) -> Watched {
+    pub(super) fn new(view: View) -> Watched {
         Watched { view: Mutex::new(view), changed: Notify::new() }
     }
 
-    pub(crate) fn get(&self) -> View {
+    pub(super) fn get(&self) -> View {
         *lock(&self.view)
     }
 
-    pub(crate) fn modify(&self, change: impl FnOnce(&mut View)) {
+    pub(super) fn modify(&self, change: impl FnOnce(&mut View)) {
         change(&mut lock(&self.view));
         self.changed.notify_waiters();
     }
 
     /// Waits until `pick` finds what it looks for, at once if it is there.
-    pub(crate) async fn wait<T>(&self, pick: impl Fn(&View) -> Option<T>) -> T {
+    pub(super) async fn wait<T>(&self, pick: impl Fn(&View) -> Option<T>) -> T {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             // From here on no change is missed.
