@@ -1,4 +1,7 @@
-//! The `cache` folder.
+//! The metadata caches, and the invalidation of these and of the kernel's caches.
+//!
+//! Owns cached attributes, negative entries, listings and the queue of callback acknowledgements. May use `inode` and
+//! the folders below it.
 
 mod attrs;
 mod invalidate;

@@ -1,4 +1,6 @@
-//! The `chunk` folder.
+//! One read, write or sync of a chunk, with retries across its replicas.
+//!
+//! Owns the time of the last failover, and fills each inode's location cache. May use `inode` and the folders below it.
 
 mod failover;
 mod locate;

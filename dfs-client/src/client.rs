@@ -1,5 +1,5 @@
-//! What a program calls: making a client and ending it. The operations are methods of [`Client`] in the
-//! modules of their kind; names are bytes, errors those of POSIX.
+//! [`Client`]: connecting, status and shutdown. The filesystem operations are defined in the `ops` and `namespace`
+//! folders. Names are bytes, and errors correspond to POSIX errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,10 @@ impl<N: Net> std::fmt::Debug for Client<N> {
 }
 
 impl<N: Net> Client<N> {
-    /// Opens a session. Fails when no master answers within the time configured.
+    /// Opens a session.
+    ///
+    /// # Errors
+    /// If no master replies within [`Config::connect_timeout`].
     pub async fn connect(
         config: Config,
         net: N,
@@ -83,33 +86,36 @@ impl<N: Net> Client<N> {
         Ok(Client { shared })
     }
 
-    /// Bytes that dirty data and read-ahead hold now.
+    /// Returns the bytes held by write buffers and read-ahead.
     #[must_use]
     pub fn memory_used(&self) -> u64 {
         self.shared.memory.used()
     }
 
-    /// What was counted of slow, silent and repeated requests.
+    /// Returns the counters of hedged and retried requests.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.shared.counts.now()
     }
 
-    /// How much longer the session lives for sure; `None` while no master has it.
+    /// Returns how much longer the session is certain to last, or `None` while the client is disconnected.
     #[must_use]
     pub fn session_left(&self) -> Option<Duration> {
         let linked = self.shared.session.view().link.is_some();
         linked.then(|| self.lease_left())
     }
 
-    /// How much longer the session lives for sure, also while no master has it; zero when it may be over.
+    /// Returns how much longer the session is certain to last, even while disconnected. Zero means that it may have
+    /// ended.
     #[must_use]
     pub fn lease_left(&self) -> Duration {
         self.shared.session.lease_left(self.shared.now())
     }
 
-    /// Writes everything back, closes the session and stops, within `deadline`. What could not be written
-    /// by then is lost, and that is the error.
+    /// Flushes all files, closes the session and stops the client, within `deadline`.
+    ///
+    /// # Errors
+    /// If buffered data could not be written in time. That data is lost.
     pub async fn shutdown(&self, deadline: Duration) -> Result<()> {
         let shared = &self.shared;
         let mut tasks = JoinSet::new();

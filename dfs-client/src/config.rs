@@ -1,4 +1,4 @@
-//! What a client is told when it is made, and what it asks of the program around it.
+//! The client's settings, and its callbacks into the embedding program.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ impl Default for Hedging {
 }
 
 impl Config {
-    /// The defaults, with the names that have none.
+    /// Returns the default settings, with the values that have no default.
     #[must_use]
     pub fn new(name: impl Into<String>, os_boot: OsBootId, seed: u64) -> Config {
         Config {
@@ -99,18 +99,19 @@ pub struct Changed {
 
 /// What the library asks of the program around it. Calls come from tasks of the runtime and must not block.
 pub trait Upcalls: Send + Sync + 'static {
-    /// What the kernel cached of the inode, pages and attributes, is no longer backed by a grant. The
-    /// grant goes back to the master once `done` was acknowledged or dropped.
+    /// Invalidates the kernel's pages and attributes of an inode whose grant has ended. The grant returns to the master
+    /// once `done` is acknowledged or dropped.
     fn invalidate(&self, ino: Ino, done: Ack);
 
-    /// Somebody else's change is answered once `done` was acknowledged or dropped.
+    /// Invalidates entries that another client has changed. That client's call returns once `done` is acknowledged or
+    /// dropped.
     fn changed(&self, changed: Changed, done: Ack);
 
-    /// The same of all names and attributes.
+    /// Invalidates all names and attributes, and then acknowledges or drops `done`.
     fn forget_all(&self, done: Ack);
 
-    /// The supplementary groups of a process; `None` when they cannot be found. Asked only when a
-    /// permission check came to depend on them.
+    /// Returns the supplementary groups of a process, or `None` if they cannot be found. Called only when a permission
+    /// check depends on them.
     fn groups(&self, pid: u32) -> Option<Vec<u32>>;
 
     /// Returns whether a kernel authorizes every call before it reaches the client. If so, the master accepts calls
@@ -149,14 +150,14 @@ pub struct Ack {
 }
 
 impl Ack {
-    /// One with its other end, which resolves, in whatever way, once the ack is used or dropped.
+    /// Creates an ack, and a receiver that resolves once the ack is used or dropped.
     #[must_use]
     pub fn new() -> (Ack, oneshot::Receiver<()>) {
         let (done, waiter) = oneshot::channel();
         (Ack { done }, waiter)
     }
 
-    /// The kernel holds nothing of the inode any more.
+    /// Reports that the kernel has dropped the cached data.
     pub fn ack(self) {
         // Nobody waits any more when the session ended meanwhile.
         let _ = self.done.send(());

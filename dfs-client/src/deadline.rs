@@ -1,4 +1,4 @@
-//! TODO
+//! The deadline of an operation across all its retries.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::net::Net;
 use crate::shared::Shared;
 
-/// When an operation gives up; never, on a `hard` mount.
+/// The time at which an operation fails. A `hard` mount has none.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Until(Option<tokio::time::Instant>);
 
@@ -25,7 +25,7 @@ impl Until {
         }
     }
 
-    /// One try's deadline: no longer than what is left.
+    /// Limits one attempt's timeout to the time that is left.
     pub(crate) fn cap(self, limit: Duration) -> Duration {
         match self.0 {
             // A try of no length could never succeed.
@@ -43,6 +43,7 @@ impl Until {
 }
 
 impl<N: Net> Shared<N> {
+    /// Returns the deadline of an operation that starts now.
     pub(crate) fn patience(&self) -> Until {
         Until(match self.config.patience {
             Patience::Hard => None,

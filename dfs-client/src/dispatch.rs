@@ -1,4 +1,6 @@
-//! The `dispatch` folder.
+//! Routes the master's messages, the RPC layer's events and the periodic timer to the folders that handle them.
+//!
+//! Owns no state. May use every other folder.
 
 mod connection;
 mod takeover;

@@ -1,8 +1,7 @@
-//! What a caller of the library sees when an operation fails: one variant for each errno that a program
-//! can get, and nothing that only dfs processes say to each other.
+//! The errors that callers see: one variant per errno, and none of the statuses that only dfs processes exchange.
 //!
-//! [`Error::from_status`] is total: a status between processes that reaches this point means that the
-//! library gave up, and becomes [`Error::Io`] or [`Error::TimedOut`].
+//! [`Error::from_status`] is total. An internal status reaches it only after the library has stopped retrying, and
+//! becomes [`Error::Io`] or [`Error::TimedOut`].
 
 use dfs_proto::status::Status;
 
@@ -18,7 +17,7 @@ macro_rules! errors {
             /// All errors, for tests that walk every one.
             pub const ALL: &'static [Error] = &[$(Error::$name),*];
 
-            /// The status of the same name.
+            /// Returns the status of the same name.
             #[must_use]
             pub fn status(self) -> Status {
                 match self {
@@ -89,7 +88,7 @@ errors! {
 }
 
 impl Error {
-    /// The error that a program sees for a status. `Ok` has none and counts as a protocol error.
+    /// Converts a status to the error that an application sees. `Ok` has none and counts as a protocol error.
     #[must_use]
     pub fn from_status(status: Status) -> Error {
         let same_name = Error::ALL.iter().find(|error| error.status() == status);

@@ -1,4 +1,7 @@
-//! The `file` folder.
+//! The life cycle of open files and their grants: open, release, recall, eviction, and reopening in a new session.
+//!
+//! Owns the release queue, the idle list, deferred closes, returned grants and suspended handles. Only this folder adds
+//! inodes to the table or removes them. May use `io` and the folders below it.
 
 mod deferred_close;
 mod grant_returns;

@@ -1,8 +1,12 @@
-//! What is known of an inode that is open or whose grant is kept.
+//! The inodes that are open or keep a grant, their state, and their file handles.
 //!
-//! An [`Inode`] belongs to one incarnation of the session; when that ends it is dead for good, and an
-//! open of the same number makes a new one. Invariant: `places`, `size` and `ahead` are used without
-//! asking the master only while `grant` is held, `dead` is false and the session's lease stands.
+//! An [`Inode`] belongs to one incarnation of the session. It dies when that ends or when it is evicted, and the next
+//! open creates a new one.
+//!
+//! Invariant: cached locations, sizes and read-ahead are used only while the inode is alive, holds a grant, and the
+//! session's lease is valid.
+//!
+//! Owns the inode table and each inode's [`State`]. Sends no requests. May use the types of `rpc` and `lease`.
 
 mod acked;
 mod attrs;
@@ -48,7 +52,7 @@ use crate::mutex::lock;
 use crate::net::Net;
 use crate::shared::Shared;
 
-/// See the module.
+/// An inode that is open or keeps a grant.
 #[derive(Debug)]
 pub(crate) struct Inode {
     pub(crate) ino: Ino,
@@ -149,11 +153,10 @@ impl<N: Net> Shared<N> {
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::ids::LogIndex;
     use dfs_proto::meta::{Attr, FileKind};
 
     use super::*;
-
-    use dfs_proto::ids::LogIndex;
 
     use crate::lease::{Told, ToldAttr};
 

@@ -1,4 +1,6 @@
-//! The `io` folder.
+//! The data path of a file within one session: reads, read-ahead, writes, writeback, fsync, fallocate and copies.
+//!
+//! Owns the dirty list and the unsynced state of evicted inodes. May use `lock` and the folders below it.
 
 mod barrier;
 mod crowd;

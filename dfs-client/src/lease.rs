@@ -1,11 +1,10 @@
-//! What was told of names and attributes, and may be believed: the master has promised to call before anybody else's
-//! change of it is answered.
+//! Metadata leases: decides how long cached names and attributes are valid. During a lease, the master calls this
+//! client back before it acknowledges another client's change.
 //!
-//! Callbacks, answers and our own changes pass each other on their way through this process. So each answer knows how many of
-//! them there had been when it was asked for, and one that came since about the same inode ends what it says.
+//! Callbacks, replies and local changes can overtake each other in this process. Each reply is therefore stamped with
+//! the number of invalidations at the time of its request, and a later invalidation of the same inode voids it.
 //!
-//! Invariant: a callback is confirmed when nothing here and nothing in the kernel that was told before it is believed any
-//! more; and a session is taken up again, or followed by another, only then, too.
+//! Owns the invalidation counters, and no cached data. Uses no other folder.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -103,7 +102,7 @@ impl<T: Copy> Marks<T> {
     }
 }
 
-/// See the module.
+/// The invalidations that limit the leases handed out so far.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     /// How long one holds from the request on.
@@ -165,12 +164,12 @@ impl Leases {
         if self.is_called_back(ino, told) { Duration::ZERO } else { self.left(ino, told, now) }
     }
 
-    /// See [`Client::trust_name`].
+    /// See [`crate::Client::trust_name`].
     pub(crate) fn trust_name(&self, dir: Ino, told: Told, now: Micros) -> Duration {
         if self.trust(dir, told, now).is_zero() { Duration::ZERO } else { told.left(now) }
     }
 
-    /// See [`Client::trust_listed`].
+    /// See [`crate::Client::trust_listed`].
     pub(crate) fn trust_listed(&self, dir: Ino, told: Told, now: Micros) -> Duration {
         if self.is_overtaken(&self.ended, dir, told) { Duration::ZERO } else { self.left(dir, told, now) }
     }

@@ -1,16 +1,33 @@
-//! Everything a mount does but the kernel: sessions, names, open files, maps, write-behind, read-ahead,
-//! replica choice and retries. Used by the FUSE daemon, the command, the tests and the simulator.
+//! The dfs client library: sessions, names, open files, caches, writeback, read-ahead, replica selection and retries.
+//! It contains everything in a mount except the kernel interface. The FUSE daemon, the tests and the simulator use it.
 //!
-//! Reading order: [`client`] (what a program calls), [`config`] and [`error`], [`net`] (the seam to the
-//! world); `shared`, `session`, `predecessor`, `call` and `recall` (talking to the master); `promises` (what it told may be
-//! believed); `names`, `absent`, `dirs`, `listings`, `changes`, `attrs`, `files`, `handle`, `reopen`, `early`, `kept` and `locks` (the calls of a
-//! filesystem); `inode`, `making` and `maps` (what is known of a file); `write`, `zeros`, `put`, `share` and `sync`, `read`, `get`, `seek` and `ahead` (its
-//! bytes); `servers`, `silence`; `counts`; `core` (decisions without I/O).
+//! [`Client`] is the inode-based API. [`config`] has its settings and callbacks, [`error`] its errors, and [`net`] its
+//! interface to the network and the clock.
 //!
-//! Invariants. No clock but [`net::Net::now`] and tokio's, no randomness but the seed, no threads: a
-//! simulator can run it. No lock is held over an await. Nothing is answered from a cache without a grant
-//! and a live session lease. What is rare and takes much room is awaited in a box: the future of every request would have
-//! that room else.
+//! Each internal folder owns its state and may use only the folders below it. `layers.toml` has the checked order.
+//!
+//! | Folder | Owns |
+//! |---|---|
+//! | `dispatch` | The master connection, and the routing of the master's messages and of timers |
+//! | `ops` | The public methods on open files |
+//! | `namespace` | The public methods on names, directories and attributes |
+//! | `prefetch` | Speculative opens and listings |
+//! | `file` | Opens, releases, grant recalls and reopens |
+//! | `io` | Reads, writes, writeback and fsync within one session |
+//! | `lock` | File locks |
+//! | `chunk` | One operation on a chunk's replicas |
+//! | `cache` | Metadata caches and their invalidation |
+//! | `inode` | The inode table, each inode's state, and file handles |
+//! | `rpc` | Requests to the master and the chunk servers |
+//! | `lease` | The validity of cached metadata |
+//! | `session` | The session's lease, link state and request ids |
+//!
+//! Invariants:
+//! - The only clocks are [`net::Net::now`] and tokio's, the only randomness is the seed, and the library starts no
+//!   threads. A simulator can therefore run it.
+//! - No synchronous lock is held across an await.
+//! - File data is served from a cache only under a grant and a live session lease.
+//! - Large, rarely used futures are boxed. They would otherwise enlarge the future of every request.
 
 pub mod client;
 pub mod config;

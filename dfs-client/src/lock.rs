@@ -1,10 +1,12 @@
-//! Locks of files, which the master keeps for all mounts. What this mount's programs hold is known here as well: for a
-//! master that restarts, which learns it from us, and so that the close of a file without locks asks nobody.
+//! File locks. The master arbitrates them. The client also records its own, so that it can claim them after a master
+//! restart, and so that closing a file without locks needs no request.
 //!
-//! Order of changes. What a program gives up is given up here first, then at the master; what it gets is here last. So
-//! what we present when the session is taken up on another connection is never more than the master had given, and of
-//! a request whose answer was lost then, it takes effect once it is asked again. One request about an inode's locks is
-//! under way at a time; those that wait for others' locks are not under way, the master calls them.
+//! Ordering:
+//! - An unlock takes effect locally first, and a lock takes effect locally last. The claims of a resumed session
+//!   therefore never exceed what the master granted. A request whose reply was lost takes effect when it is repeated.
+//! - One lock request per inode is in flight at a time. A queued request is not in flight: the master notifies it.
+//!
+//! Owns no state apart from each inode's `LockState`. May use `inode` and the folders below it.
 
 mod append;
 mod closing;
@@ -40,7 +42,7 @@ pub struct LockAsk {
 }
 
 impl<N: Net> Shared<N> {
-    /// See [`Client::lock`].
+    /// Acquires a lock within one session. `interrupted` makes the request wait for conflicting locks.
     pub(crate) async fn lock(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,

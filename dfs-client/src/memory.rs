@@ -1,4 +1,4 @@
-//! TODO
+//! The memory budget that write buffers and read-ahead share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

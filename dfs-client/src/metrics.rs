@@ -1,4 +1,4 @@
-//! What a client counts of its troubles, for whoever watches it. Nothing is decided by it.
+//! Counters of slow and retried requests, for monitoring. No decision depends on them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

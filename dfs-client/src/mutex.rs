@@ -1,9 +1,8 @@
-//! TODO
+//! Mutex locking that ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A poisoned lock means that another thread panicked between two assignments; its data is still the best
-/// there is, and a mount that stops answering helps nobody.
+/// Locks a mutex even if it is poisoned. Its data is still the best available, and the mount must keep responding.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,6 @@
-//! The `namespace` folder.
+//! The public methods on names, directories and attributes.
+//!
+//! Owns the list of directories with unsynced changes. May use `prefetch` and the folders below it.
 
 mod attrs;
 mod namei;

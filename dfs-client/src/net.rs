@@ -1,8 +1,8 @@
-//! How the library reaches the master and the chunk servers, and where it reads its clock: the one seam
-//! between it and the world. [`tcp::TcpNet`] is the real one; a simulator brings its own.
+//! The library's only interface to the network and the clock. [`tcp::TcpNet`] is the real implementation; a simulator
+//! supplies its own.
 //!
-//! A master link is a single connection. The library dials it, so that it can take its session up as the
-//! first thing it says on it; nothing is ever sent on a link that the library did not dial.
+//! A master link is a single connection. The library dials it, so that its first message can resume the session. It
+//! never sends on a link that it did not dial.
 
 pub mod tcp;
 
@@ -67,7 +67,7 @@ pub enum NetError {
 }
 
 impl NetError {
-    /// The status nearest to what happened.
+    /// Returns the status that best describes the failure.
     #[must_use]
     pub fn status(&self) -> Status {
         match self {
@@ -81,7 +81,7 @@ impl NetError {
 
 /// The network and the clock.
 pub trait Net: Clone + Send + Sync + 'static {
-    /// A clock that never goes back and counts while the machine sleeps.
+    /// Returns the time on a monotonic clock that keeps running while the machine sleeps.
     fn now(&self) -> Micros;
 
     /// Makes a new connection to a master. Each call may try another one, so that repeated dialling walks
@@ -91,7 +91,7 @@ pub trait Net: Clone + Send + Sync + 'static {
     /// Ends a master link; calls on it fail with [`NetError::Closed`].
     fn hang_up(&self, link: LinkId);
 
-    /// Does all of `sends`, and what that sends to one peer may leave together at its end.
+    /// Runs `sends`. Its messages to one peer may be batched until it returns.
     fn together(&self, sends: impl FnOnce()) {
         sends();
     }

@@ -1,4 +1,6 @@
-//! The `prefetch` folder.
+//! Opens files and lists directories before the application asks. Removing this folder would change only performance.
+//!
+//! Owns the predictions and the prefetched handles and pages. May use `file` and the folders below it.
 
 mod open;
 mod tree;

@@ -1,4 +1,4 @@
-//! The only randomness: xorshift64*, from a seed, so that a run can be repeated.
+//! The only source of randomness: xorshift64* from a seed, so that runs are reproducible.
 
 /// A stream of numbers.
 #[derive(Clone, Debug)]

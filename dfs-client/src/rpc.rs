@@ -1,4 +1,8 @@
-//! The `rpc` folder.
+//! Requests to the master and the chunk servers: retries, replica selection, admission and hedging.
+//!
+//! Owns the chunk server directory and its latency statistics. May use `lease` and `session`. It knows no inode and no
+//! cache: replies carry their cacheable data to the caller, and failures that affect caches are reported through
+//! [`RpcEvents`].
 
 mod admission;
 mod chunk_servers;

@@ -1,8 +1,7 @@
-//! The session: opening it, taking it up again on a new link, keeping it alive, and losing it.
+//! The session's state: its id, lease, link, request ids, and the known positions of the master's clock and log.
 //!
-//! One task owns the link; whoever needs it waits on [`View`]. A session that the master ended is an
-//! *incarnation* of the past: every inode that was open belongs to it and is dead, and what it had
-//! buffered is lost and reported. [`crate::reopen`] moves the handles to the next session.
+//! Each session that the client opens is a new *incarnation*. Sends no requests and uses no other folder;
+//! `dispatch::connection` drives it.
 
 mod link_state;
 mod master_clock;
@@ -34,7 +33,7 @@ const NO_SESSION: SessionId = SessionId(0);
 /// Mutations that may lie above the lowest unanswered one: the master keeps 65,536 answers a session.
 const REQUESTS_MAX: u64 = 60_000;
 
-/// See the module.
+/// The state of the current session.
 #[derive(Debug)]
 pub(crate) struct Session {
     state: Mutex<State>,

@@ -1,7 +1,7 @@
-//! What all parts of a client share: settings, network, session, the table of inodes, and memory.
+//! [`Shared`]: the settings and services that every folder may use, and one private state per folder.
 //!
-//! Lock order: the table, then an inode's state, then a handle's binding, then any of the others, which are leaves: held for a
-//! look-up and never together.
+//! Lock order: the inode table, an inode's state, a handle's binding, then any other lock. The others are held only for
+//! a lookup. They are not held together, except where a field's comment says so.
 
 use std::future::Future;
 use std::sync::Mutex;
@@ -84,13 +84,13 @@ impl<N: Net> Shared<N> {
         self.net.now()
     }
 
-    /// Goes on beside whoever asks, and for the same program.
+    /// Starts a background task that is traced as part of the current request.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // In a box, as it would be held twice else: before its first step, and from then on.
         drop(self.runtime.spawn(dfs_proto::trace::carry(Box::pin(task))));
     }
 
-    /// A number that was never given before.
+    /// Returns a number that is unique in this client.
     pub(crate) fn number(&self) -> u64 {
         self.counter.fetch_add(1, Ordering::Relaxed) + 1
     }

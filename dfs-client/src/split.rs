@@ -1,4 +1,4 @@
-//! Cutting a file's bytes at the borders of chunks and requests.
+//! Splits a file range at chunk and request boundaries.
 
 use dfs_proto::chunk::Range;
 use dfs_proto::units::{ChunkIndex, ChunkSize, IO_MAX};

@@ -1,4 +1,5 @@
-//! TODO
+//! Caches the attributes of directories that this client changed, and which inodes are *bare*: without extended
+//! attributes and without setuid or setgid bits.
 
 use std::collections::BTreeMap;
 

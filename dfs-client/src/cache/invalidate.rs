@@ -1,4 +1,7 @@
-//! TODO
+//! Invalidates cached metadata and pages, in the client and in the kernel.
+//!
+//! Invariant: a callback is acknowledged only after both have dropped the affected entries. A session is resumed or
+//! replaced only after both have dropped all entries.
 
 use std::sync::Arc;
 use std::time::Duration;

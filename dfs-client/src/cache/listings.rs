@@ -1,8 +1,9 @@
-//! Whole listings, kept while they are promised, so that a directory is listed again without a message. The kernel keeps its
-//! own, but can't use them once files were read: it has to ask for their times of access.
+//! Caches complete listings under their lease, so that listing a directory again needs no request. The kernel has its
+//! own cache, but cannot use it after files were read, because it must refresh their atimes.
 //!
-//! Invariant: one is shown only if the master would answer the same. Nobody has changed the directory or any inode in it since it
-//! was asked for, and this mount writes none of them. But for counts of blocks, which the master changes without a callback.
+//! Invariant: a listing is served only if the master would return the same. The directory and its inodes are unchanged
+//! since the request, and this client writes none of them. Block counts are exempt: the master changes them without a
+//! callback.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ pub const LISTING_LEFT: Duration = Duration::from_secs(2);
 /// Entries in all, some 16 MiB; beyond, the oldest listings go.
 const ENTRIES_MAX: usize = 64 << 10;
 
-/// See the module.
+/// The cached listings by directory.
 #[derive(Debug, Default)]
 pub(super) struct Listings {
     pages: BTreeMap<Ino, Page>,

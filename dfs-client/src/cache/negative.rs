@@ -1,12 +1,11 @@
-//! Names that are known not to be there: in directories that this mount made, of which the master tells it
-//! when somebody else makes a name in them.
+//! The negative dentry cache. It covers directories that this client created, for which the master reports other
+//! clients' changes.
 //!
-//! Kept are the names that *may* be there, as hashes: every one that this mount ever tried to make. One that
-//! is not among them is absent; one that is must be asked for, and so a hash that two names share costs a
-//! question and no more.
+//! It stores hashes of the names that *may* exist: every name that this client tried to create. Any other name is
+//! absent. A name in the set needs a lookup, so a hash collision costs only a request.
 //!
-//! Invariant: nothing is absent by this unless the link that the directory was made over still stands and brought an answer
-//! within the life of a promise, which is as long as another mount's change waits for us to hear of it.
+//! Invariant: an entry is used only while the link that created the directory is up and has delivered a reply within
+//! one metadata lease. Another client's change waits that long for this client.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +20,7 @@ use crate::shared::Shared;
 /// Names remembered in all, some 16 MiB; beyond, everything is forgotten and learned anew.
 const NAMES_MAX: usize = 1 << 20;
 
-/// See the module.
+/// The directories whose complete set of possible names is known.
 #[derive(Debug, Default)]
 pub(super) struct Absent {
     /// Hashes of the names that may be there.

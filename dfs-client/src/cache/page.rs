@@ -1,4 +1,4 @@
-//! TODO
+//! One page of a directory listing, and its fetch from the master.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,6 @@
-//! TODO
+//! While a write or sync is slow, asks the master whether the chunk has been reconfigured without its server.
+//!
+//! Only the master declares a server dead, by fencing it. A slow server keeps its request and may still reply.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Where a file's chunks are: what is remembered of it under a grant, and asking the master.
+//! Finds a file's chunks: in the inode's location cache, or at the master.
 
 use std::sync::Arc;
 

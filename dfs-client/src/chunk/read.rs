@@ -1,4 +1,4 @@
-//! One READ, from whichever member answers with bytes that are whole and provably not old (R1 to R5).
+//! Reads one range from any replica whose reply is intact and provably current (R1 to R5).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! TODO
+//! Syncs chunks to the disks of all their replicas, with batched requests to each primary.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! One WRITE, repeated under the same operation id until it has a definite answer (I23).
+//! Writes to one chunk, and retries under the same operation id until the outcome is definite (I23).
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
-//! TODO
+//! The connection task: opens the session, keeps it alive, resumes it on a new link, and replaces it when the master
+//! ends it.
+//!
+//! This task owns the link, and requests wait for it. When a session ends, all its inodes die, and their buffered
+//! writes are lost and reported. The `file` folder moves their handles to the next session.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The end of a session whose client is dead, so that nobody waits for its lease.
+//! Ends the session of a dead client, so that other clients need not wait for its lease.
 
 use dfs_proto::frame::Outgoing;
 use dfs_proto::ids::{LogIndex, SessionId, Term};
@@ -11,17 +11,17 @@ use crate::error::Result;
 use crate::net::{LinkId, NOTICES_MAX, Net, NetError, Peer};
 
 impl<N: Net> Client<N> {
-    /// The number of this session.
+    /// Returns the id of the current session.
     #[must_use]
     pub fn session(&self) -> SessionId {
         self.shared.session.id()
     }
 
-    /// Ends the session of a client that the caller knows to be dead: its opens and grants go at once, and servers take
-    /// no more of what it may have sent. Not for one that only does not answer.
+    /// Ends the session of a client that is known to be dead. Its opens and grants end at once, and the servers reject
+    /// its writes in flight. Do not use this for a client that is merely unresponsive.
     ///
     /// # Errors
-    /// When no master takes it; then the session ends with its lease.
+    /// If no master accepts the request. The session then ends with its lease.
     pub async fn end_session_of_dead(&self, session: SessionId) -> Result<(), NetError> {
         let net = &self.shared.net;
         // Nothing is said to a session that holds nothing.

@@ -1,8 +1,8 @@
-//! Deferred close: the handle of a file that was only read stays open at the master while its grant and its attributes hold, so
-//! that the next open for reading costs no message. Compilers and interpreters open the same files again and again.
+//! Deferred close: a read-only handle stays open at the master while its grant and metadata lease hold, so that the
+//! next open for reading needs no request. Compilers and interpreters open the same files repeatedly.
 //!
-//! To the master it is a handle like any other, so a file that is opened by it outlives its last name. It keeps nobody from a
-//! grant: a recall closes it first.
+//! The master sees an ordinary handle, so a file that is opened through it outlives its last name. It never blocks
+//! another client's grant, because a recall closes it first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Grants that are given up while opens are under way: the master may have answered one before it heard of that, and what such an
-//! answer brings is no grant any more.
+//! Tracks grants that are returned while opens are in flight. The master may have replied to an open before it learned
+//! of the return, and the grant in such a reply is void.
 //!
-//! One is remembered until the master has it and every open that began before that has ended.
+//! A return is remembered until the master has it and every earlier open has ended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,7 +22,7 @@ pub(super) struct Returns {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Given {
     id: GrantId,
-    /// Of [`Back`](crate::recall::Back).
+    /// See [`Back::left`](super::recall::Back::left).
     pub(super) left: Option<u64>,
 }
 

@@ -1,4 +1,5 @@
-//! TODO
+//! Evicts idle inodes. An inode keeps its grant after the last close, so that the next open needs no recall, until more
+//! than `Config::idle_grants` inodes are idle.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! Opening and closing files, and what is kept of a file after its last close: the grant, so that the
-//! next open needs no recall, until there are too many.
+//! Opens a file at the master, and installs the reply in the inode table.
 
 use std::sync::Arc;
 

@@ -1,7 +1,11 @@
-//! Grants that end: recalled by the master, not given again after its restart, or lost with the session.
+//! Returns a grant that the master has recalled or has not renewed.
 //!
-//! Order of a recall: no write enters the buffer, what is dirty is written and committed, reads and writes
-//! go through, the kernel's pages go, and only then the master hears of it.
+//! The order is:
+//! 1. New writes wait.
+//! 2. Dirty data is written and committed.
+//! 3. Reads and writes switch to the uncached path.
+//! 4. The kernel drops its pages.
+//! 5. The master is told.
 
 use std::sync::Arc;
 
@@ -75,7 +79,7 @@ impl<N: Net> Shared<N> {
         });
     }
 
-    /// See the module. The gate is closed, or there is nothing to write.
+    /// Returns a grant in the order that the module describes. The gate is closed, or there is nothing to write.
     async fn hand_back(self: &Arc<Self>, inode: &Arc<Inode>, id: Option<GrantId>) {
         let clean = inode.lock().is_settled() || planted!(GrantBackUnflushed);
         let settled = if clean { Ok(()) } else { self.settle(inode, self.patience()).await };

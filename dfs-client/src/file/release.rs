@@ -1,4 +1,4 @@
-//! TODO
+//! Releases handles, and reports them to the master in batches.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

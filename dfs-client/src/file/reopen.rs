@@ -2,7 +2,7 @@
 //!
 //! When a session ends, a handle that loses unflushed writes or a lock fails permanently. Every other handle is *suspended* and
 //! then reopened: by the first call that needs it, or in the background, so that the master keeps idle files alive and
-//! invalidates their pages again. No cached data survives. Unsynced chunks carry over through [`crate::owed`], and unreported
+//! invalidates their pages again. No cached data survives. Unsynced chunks carry over through `io::unsynced_closed`, and unreported
 //! errors carry over with the handle.
 //!
 //! A call that fails because of the session's end is repeated on the reopened file.

@@ -1,4 +1,5 @@
-//! TODO
+//! Applies session changes to all open files: the claims sent with a resume, the master's reply, and the end of the
+//! session.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! TODO
+//! Sends attribute changes and truncations, ordered with the file's buffered writes.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! Which chunks of a file have taken a write of this mount, by index. A new chunk that has taken none can be given up for another
-//! when its servers are gone; then nothing of it may count any more. Chunks that come later have higher ids.
+//! Tracks, per chunk slot, which chunk has acknowledged a write of this client. The master may replace a new chunk
+//! without writes when its servers are gone. Later acknowledgements from the replaced chunk must not count. Newer
+//! chunks have higher ids.
 
 use std::collections::BTreeMap;
 

@@ -1,12 +1,13 @@
-//! Errors of writes that were already answered: each is reported once by the fsync of every handle that was open.
+//! Errors of writes that have already returned. As with the kernel's errseq, the file counts its errors and each handle
+//! records how many it has reported.
 //!
-//! A close says it too, and takes it from nobody: a program that starts another has it close its copies of the
-//! descriptors, of which it hears nothing, and its own fsync has to say it still. So does the next write, once: where
-//! that is a later part of a long write(2) or copy, its program hears of a short one and no error.
-//!
-//! As the kernel's errseq: the file counts its errors, a handle remembers how many it has reported. One that is
-//! opened while nobody has heard of the last error reports that one too: else a program that closes and opens
-//! between the loss and its report would take the next fsync for the word on what it wrote before.
+//! - fsync reports an error once on every handle that was open.
+//! - close reports it without consuming it. A child process closes its inherited descriptors unnoticed, and the
+//!   parent's fsync must still fail.
+//! - The next write reports it once, also without consuming it. If that write is a later part of a long write(2) or
+//!   copy, the application sees only a short count.
+//! - A handle that is opened while the last error is unreported reports it too. Otherwise a close and reopen would let
+//!   the next fsync vouch for lost data.
 
 use dfs_proto::planted;
 

@@ -1,5 +1,5 @@
 //! File handles. A [`FileHandle`] belongs to the application and can outlive sessions. It points to an [`OpenFile`], which
-//! belongs to one session and is replaced by [`crate::reopen`].
+//! belongs to one session and is replaced by `file::reopen`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -137,6 +137,7 @@ impl FileHandle {
         Arc::clone(&self.binding().open)
     }
 
+    /// Returns the file's inode number.
     #[must_use]
     pub fn ino(&self) -> Ino {
         self.0.ino
@@ -148,6 +149,7 @@ impl FileHandle {
         self.binding().open.id
     }
 
+    /// Returns the access mode of the open.
     #[must_use]
     pub fn access(&self) -> Access {
         self.0.access

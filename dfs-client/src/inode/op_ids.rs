@@ -1,5 +1,5 @@
-//! Operation ids of one chunk: each takes effect once, and at most [`WINDOW`] lie above the lowest that
-//! is unanswered, because every member of the chunk keeps that many.
+//! The operation ids of one chunk. Each takes effect once. At most [`WINDOW`] are above the lowest unanswered id,
+//! because each replica remembers that many.
 
 use std::collections::BTreeSet;
 

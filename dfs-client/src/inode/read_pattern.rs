@@ -1,4 +1,4 @@
-//! When a handle reads in order, and how far ahead is fetched then.
+//! Detects sequential reads on a handle, and sizes its read-ahead.
 
 /// The first step ahead, and what a sequential run has to be before any: two reads of the kernel's size.
 const FIRST: u64 = 1 << 20;

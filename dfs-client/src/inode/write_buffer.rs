@@ -1,10 +1,11 @@
-//! The write-behind buffer of one file: bytes that programs wrote and no chunk server has yet.
+//! One file's write buffer: data that applications wrote and the chunk servers have not acknowledged.
 //!
-//! Dirty extents are disjoint and never cross a window (see `split::window`), so that what goes out in
-//! one request lies in one chunk. Growing a sequential run adds extents of doubling size instead of
-//! moving bytes. A batch that was taken is *flying*: it still covers reads until it has landed.
-//! Invariant: flying extents are disjoint, and a dirty byte under a flying one stays until that landed,
-//! so that two requests for the same byte are never under way together.
+//! Dirty extents are disjoint and never cross a window (see `split::window`), so each request stays within one chunk. A
+//! sequential run grows by extents of doubling size instead of moving data. A batch in flight still serves reads until
+//! it completes.
+//!
+//! Invariant: extents in flight are disjoint, and dirty data that overlaps one waits for it. Two requests for the same
+//! byte are therefore never in flight together.
 
 use std::collections::BTreeMap;
 

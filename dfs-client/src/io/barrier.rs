@@ -1,4 +1,4 @@
-//! TODO
+//! Stops a file's writes and read-ahead during a truncation, a hole punch or a copy.
 
 use std::sync::Arc;
 

@@ -1,11 +1,11 @@
-//! Attributes set on a file that is being made: by a program that created it here and has not closed it yet.
+//! Defers attribute changes to a file that an application created through this client and has not closed.
 //!
-//! tar, cp and their like give a file its owner, mode and times between its last write and its close. Until
-//! that close nothing of the file is acknowledged for good, its bytes wait in the buffer, and nobody else can
-//! have it open, because the write grant is ours: so these attributes wait with the bytes, and one commit
-//! takes both. A program that looks at the file meanwhile has them committed first.
+//! tar and cp set a file's owner, mode and times between the last write and the close. Until that close, nothing about
+//! the file is guaranteed, its data is buffered, and the write grant excludes other clients. The changes therefore wait
+//! with the data, and one commit carries both. A stat commits them first.
 //!
-//! Only what the master would surely grant waits: everything else goes to it at once, after what waits.
+//! Only changes that the master is certain to allow are deferred. Any other change is sent at once, after the deferred
+//! ones.
 
 use std::sync::Arc;
 

@@ -1,9 +1,11 @@
-//! fallocate(2): zeros that travel as their range alone, and a file that gets longer without a byte.
+//! fallocate(2): punches holes by sending only their range, and extends a file without data.
 //!
-//! Zeros are not buffered: they go to the replicas before the call returns, while nothing else of this mount is under
-//! way for the file. Dirty bytes below them stay until all replicas have them, so that a refusal loses nothing, and are
-//! dropped then. Where the file has no chunk there is nothing to be done, and beyond its end neither. A mount that has
-//! the file alone then has the master drop the chunks that are holes now; others' are dropped when they are closed.
+//! Zeros are not buffered. They reach the replicas before the call returns, while this client has no other write to the
+//! file in flight. Dirty data in the range is dropped only afterwards, so a refusal loses nothing. Ranges without a
+//! chunk or beyond the end of the file need no request.
+//!
+//! A client with the write grant then asks the master to drop the emptied chunks. Otherwise they are dropped when they
+//! are finalized.
 
 use std::sync::Arc;
 
@@ -162,6 +164,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
+    /// Zeroes a range on the replicas and in the write buffer.
     pub(crate) async fn punch_in_session(
         self: &Arc<Self>,
         open: Arc<OpenFile>,
@@ -194,6 +197,7 @@ impl<N: Net> Shared<N> {
         Ok(())
     }
 
+    /// Commits a larger size without writing data.
     pub(crate) async fn extend_in_session(
         self: &Arc<Self>,
         open: Arc<OpenFile>,

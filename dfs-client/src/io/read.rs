@@ -1,4 +1,4 @@
-//! Reading: from what was fetched ahead, from the write-behind buffer, from the replicas.
+//! Serves reads from read-ahead windows, the write buffer and the replicas.
 
 use std::sync::Arc;
 
@@ -153,6 +153,7 @@ impl<N: Net> Shared<N> {
         Ok(assemble(parts, &held.below(offset + len), offset, len))
     }
 
+    /// Reads from the cache under a grant, and through the master's chunk map without one.
     pub(crate) async fn read_in_session(
         self: &Arc<Self>,
         open: Arc<OpenFile>,

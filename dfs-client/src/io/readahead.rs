@@ -1,8 +1,8 @@
-//! Read-ahead: windows of a file that are fetched before they are asked for, under a grant.
+//! Fetches windows of a file before they are read, under a grant.
 //!
-//! A write or a truncation drops them all, so that a window that is there never lacks a byte written. While a file is
-//! being cut or zeroed there are none: the servers are done with parts of that before its caller has an answer, and who
-//! reads from them then must not be followed by somebody who reads what was fetched before.
+//! A write or truncation drops all windows, so a window never lacks a written byte. No window exists during a
+//! truncation or hole punch. The servers finish parts of those before the caller has a reply, and a read that sees the
+//! new data must not be followed by one that sees the old.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
-//! TODO
+//! Clones a whole chunk into another file without moving data. A later write to either file does not affect the other.
+//!
+//! A clone overwrites the target's data, so it runs like a truncation: this client has no other write to the file in
+//! flight, and the new size epoch fences all earlier ones.
 
 use std::sync::Arc;
 
@@ -29,8 +32,7 @@ struct SharedPiece {
 }
 
 impl<N: Net> Shared<N> {
-    /// Lets `to` have the chunk that `from` has, if that is what the copy begins with. Returns how many bytes that were: 0
-    /// where they have to be read and written.
+    /// Clones the source chunk at which the copy begins, if possible. Returns the number of bytes cloned, or 0.
     pub(crate) async fn share(
         self: &Arc<Self>,
         (from, from_at): OpenPlace<'_>,

@@ -1,5 +1,4 @@
-//! Where a file has data, and where holes: SEEK_DATA and SEEK_HOLE of lseek(2). Holes are chunks that the file's map lacks, and
-//! blocks that its replicas have no bytes of.
+//! SEEK_DATA and SEEK_HOLE. A hole is a chunk that the file's map lacks, or a block that its replicas do not store.
 
 use std::sync::Arc;
 
@@ -81,6 +80,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
+    /// Finds the next data or hole. Flushes first, unless read-ahead shows that the rest of the file is data.
     pub(crate) async fn seek_in_session(
         self: &Arc<Self>,
         open: Arc<OpenFile>,

@@ -1,8 +1,8 @@
-//! Copies whose bytes go from server to server: the primary that is written to reads them (COPY_RANGE).
+//! Copies a range between chunk servers: the target's primary reads the source (COPY_RANGE).
 //!
-//! Like zeros they go while nothing else of this mount is under way for the file, and once acknowledged they are what buffered
-//! bytes are then. Each is tried once. If that does not tell what became of it, this mount reads the bytes and repeats the
-//! operation as a WRITE, so that it takes effect once (I23).
+//! This client has no other write to the file in flight meanwhile. An acknowledged piece counts like a buffered write
+//! that has completed. Each piece is tried once. If its outcome is unknown, the client reads the data and repeats the
+//! operation as a WRITE with the same id, so that it takes effect once (I23).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Writing back: draining the buffer, committing size and mtime, and fsync.
+//! fsync: makes a file's chunks and metadata durable, including the writes of other clients.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,8 +1,11 @@
-//! What is owed for inodes that were forgotten: a file that was written, closed and opened again must be on the disks
-//! after an fsync all the same, and a change of it that the master lost with its last records is reported then.
+//! Tracks unsynced writes of inodes that were evicted from the inode table.
 //!
-//! Most files are never synced by their programs. The cluster has them on its disks soon, but nobody tells us: so beyond the
-//! bound the oldest debts are paid by a sync of our own, which costs no disk anything by then.
+//! After write, close and reopen, `fsync` must still make the earlier writes durable. It must also report any change to
+//! the file that the master lost with its log tail.
+//!
+//! Applications never sync most files. The cluster writes them to disk soon but does not notify the client. When the
+//! table exceeds `Config::owed_files`, the client therefore syncs the oldest entries itself. Their data is already on
+//! disk, so this adds no disk I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,7 +74,7 @@ struct Due {
     chunks: Chunks,
 }
 
-/// See the module.
+/// The unsynced state of all evicted inodes.
 #[derive(Debug, Default)]
 pub(super) struct Owed {
     chunks: BTreeMap<Ino, Chunks>,

@@ -1,4 +1,4 @@
-//! Writing: into the buffer under a write grant, through to all replicas without one.
+//! Accepts writes: into the write buffer under a write grant, and through to all replicas without one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -270,6 +270,7 @@ impl<N: Net> Shared<N> {
         Ok(())
     }
 
+    /// Buffers a write or writes it through. `done` records which pieces have reached the replicas.
     pub(crate) async fn write_in_session(
         self: &Arc<Self>,
         open: &Arc<OpenFile>,

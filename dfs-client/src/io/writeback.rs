@@ -1,4 +1,4 @@
-//! TODO
+//! Sends buffered data to the replicas, and commits the size and mtime at the master. close(2) waits for both.
 
 use std::sync::Arc;
 

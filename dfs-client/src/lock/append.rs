@@ -1,4 +1,4 @@
-//! TODO
+//! Serializes write-through appends across clients with a lock on a reserved range.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Attributes and extended attributes: asking, changing, and what may be answered without asking.
+//! getattr and setattr.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use crate::net::Net;
 use crate::rpc::{Answer, Scope};
 
 impl<N: Net> Client<N> {
+    /// Fetches an inode's attributes from the master. They reflect this client's buffered writes.
     pub async fn getattr(&self, ino: Ino) -> Result<ToldAttr> {
         let shared = &self.shared;
         let inode = shared.inode(ino);
@@ -51,13 +52,14 @@ impl<N: Net> Client<N> {
             .then(|| ToldAttr { attr: state.show(attr), told })
     }
 
-    /// The attributes of a directory as this mount's last change has left them, if nobody has changed it since.
+    /// Returns a directory's attributes as of this client's last change, if they are still valid.
     #[must_use]
     pub fn try_dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
         self.shared.dir_attr(ino)
     }
 
-    /// `handle`: the change comes through this descriptor.
+    /// Changes an inode's attributes or size, and returns the new attributes. Pass `handle` if the change is made
+    /// through a descriptor.
     pub async fn setattr(
         &self,
         ino: Ino,
@@ -93,8 +95,9 @@ impl<N: Net> Client<N> {
         }
     }
 
-    /// [`Client::setattr`] when the change waits for the close of a file that is being made. `None`: call [`Client::setattr`].
-    /// A future in the answer takes the file's bytes to the servers: it has to be run to its end.
+    /// Defers a change to a newly created file until its close, if possible. On `None`, call [`Client::setattr`].
+    ///
+    /// A future in the result sends the file's data to the servers. The caller must run it to completion.
     #[must_use]
     pub fn try_setattr(
         &self,
@@ -106,7 +109,7 @@ impl<N: Net> Client<N> {
         self.shared.set_while_making(&inode, set, caller)
     }
 
-    /// The inode was read: its time of access is now, and no other time moves. Takes no right to it.
+    /// Sets an inode's atime to the current time, and changes no other timestamp. Requires no permission.
     pub async fn accessed(&self, ino: Ino) -> Result<()> {
         let request = Commit { atime: Some(SetTime::Now), ..Commit::nothing(ino, SizeEpoch(0)) };
         let done = self.shared.ask(&request).await;

@@ -1,4 +1,4 @@
-//! Operations on names. Each is one request; what they change of cached attributes is forgotten.
+//! Lookups and name changes. Each is one request, and updates or invalidates the cached attributes that it affects.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
@@ -60,6 +60,7 @@ impl<N: Net> Shared<N> {
 }
 
 impl<N: Net> Client<N> {
+    /// Returns the attributes of the entry `name` in `parent`, or [`Error::NotFound`].
     pub async fn lookup(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
         match self.find(parent, name, caller).await? {
             Found::Inode(attr) => Ok(attr),
@@ -67,7 +68,8 @@ impl<N: Net> Client<N> {
         }
     }
 
-    /// [`Client::lookup`] for who remembers names that are not there, too.
+    /// Looks up a name like [`Client::lookup`], but returns a lease for a missing name too, so that the caller can
+    /// cache its absence.
     pub async fn find(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Found> {
         let shared = &self.shared;
         if let Some(told) = self.told_absent(parent, name) {
@@ -104,6 +106,7 @@ impl<N: Net> Client<N> {
         Ok(Found::Inode(ToldAttr { attr, told }))
     }
 
+    /// Creates a directory.
     pub async fn mkdir(
         &self,
         parent: Ino,
@@ -126,7 +129,7 @@ impl<N: Net> Client<N> {
         Ok(new)
     }
 
-    /// Makes a node of any kind but directory and symlink.
+    /// Creates a node of any kind except a directory or a symbolic link.
     pub async fn mknod(
         &self,
         parent: Ino,
@@ -153,6 +156,7 @@ impl<N: Net> Client<N> {
             .map(|made| shared.told_of_new(made.body, made.told, made.dirs_told))
     }
 
+    /// Creates a symbolic link to `target`.
     pub async fn symlink(&self, parent: Ino, name: &[u8], target: &[u8], caller: Caller) -> Result<ToldAttr> {
         let shared = &self.shared;
         shared.may_come(parent, name);
@@ -168,6 +172,7 @@ impl<N: Net> Client<N> {
             .map(|made| shared.told_of_new(made.body, made.told, made.dirs_told))
     }
 
+    /// Returns the target of a symbolic link.
     pub async fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
         Ok(self.shared.ask(&Readlink { ino }).await?.target.into_vec())
     }
@@ -177,6 +182,7 @@ impl<N: Net> Client<N> {
         Ok(self.shared.ask(&Readdir { dir, cookie: u64::MAX, max: 1, plus: false }).await?.parent)
     }
 
+    /// Creates a hard link to `ino`.
     pub async fn link(&self, ino: Ino, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
         self.send_link(ino, (parent, name), caller, |link| link).await
     }
@@ -205,6 +211,7 @@ impl<N: Net> Client<N> {
         Ok(ToldAttr { attr: shown.unwrap_or(attr), told })
     }
 
+    /// Removes a name that is not a directory's. Returns the inode and its remaining link count.
     pub async fn unlink(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
         let shared = &self.shared;
         let name = Name::from(name);
@@ -220,6 +227,7 @@ impl<N: Net> Client<N> {
         Ok(removed)
     }
 
+    /// Removes an empty directory.
     pub async fn rmdir(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
         let shared = &self.shared;
         let name = Name::from(name);
@@ -231,6 +239,8 @@ impl<N: Net> Client<N> {
         Ok(removed)
     }
 
+    /// Renames an entry atomically. `from` and `to` are a directory and a name. `mode` decides what happens to an
+    /// existing target.
     pub async fn rename(
         &self,
         from: (Ino, &[u8]),
@@ -282,6 +292,7 @@ impl<N: Net> Client<N> {
         Ok(renamed)
     }
 
+    /// Returns the filesystem's capacity and usage.
     pub async fn statfs(&self) -> Result<FsStats> {
         Ok(self.shared.ask(&Statfs {}).await?)
     }

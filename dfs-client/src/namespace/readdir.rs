@@ -1,4 +1,5 @@
-//! Listing directories: pages of the largest size from the master, the next fetched while one is read.
+//! Directory handles: listing and fsync. Pages of the maximum size are fetched from the master, the next while one is
+//! being read.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -41,6 +42,7 @@ struct Pages {
 }
 
 impl DirHandle {
+    /// Returns the directory's inode number.
     #[must_use]
     pub fn ino(&self) -> Ino {
         self.inner.ino
@@ -69,7 +71,7 @@ impl<N: Net> Client<N> {
         DirHandle { inner: Arc::new(Dir { ino, pages: Mutex::default(), fetching: Arc::default() }) }
     }
 
-    /// Entries from behind `cookie` (0: from the start); the next page's cookie is the last entry's.
+    /// Returns the entries after `cookie`. Pass 0 to start, and the last entry's cookie to continue.
     pub async fn readdir(&self, dir: &DirHandle, cookie: u64) -> Result<DirPage> {
         if let Some(page) = self.try_readdir(dir, cookie) {
             return Ok(page);
@@ -101,7 +103,7 @@ impl<N: Net> Client<N> {
         Ok(shared.serve(&page, at, called))
     }
 
-    /// [`Client::readdir`] when the entries were fetched already.
+    /// Returns the entries after `cookie` if they are already fetched. On `None`, call [`Client::readdir`].
     #[must_use]
     pub fn try_readdir(&self, dir: &DirHandle, cookie: u64) -> Option<DirPage> {
         if cookie == 0 {
@@ -128,7 +130,7 @@ impl<N: Net> Client<N> {
         Some(self.shared.serve(&page, at, called))
     }
 
-    /// Makes what was done to the directory's names durable.
+    /// Makes the changes to the directory's entries durable.
     pub async fn fsyncdir(&self, dir: &DirHandle) -> Result<()> {
         let shared = &self.shared;
         let synced = self.sync_dir(dir.inner.ino).await;

@@ -1,5 +1,5 @@
-//! Directories that this mount changed by records that may not be on the master's disk yet. When the master
-//! turns out to have lost them, the next fsync of such a directory says so, once, as that of a file does.
+//! Tracks the directories that this client changed by records that may not be on the master's disk yet. If the master
+//! loses those records, the directory's next fsync reports an error once, as a file's does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use dfs_proto::ids::{Ino, LogIndex};
 /// Directories looked through for what has become durable.
 const TIDY_AT: usize = 1024;
 
-/// See the module.
+/// The directories with changes that may not be durable, or were lost.
 #[derive(Debug, Default)]
 pub(super) struct DirChanges {
     /// The last change of each.

@@ -1,4 +1,4 @@
-//! TODO
+//! Tells the embedding program how long it may cache names, attributes and pages.
 
 use std::time::Duration;
 
@@ -10,36 +10,39 @@ use crate::mutex::lock;
 use crate::net::Net;
 
 impl<N: Net> Client<N> {
-    /// For how long it may still be believed what was told of this inode: of a directory, of its names as well.
+    /// Returns how much longer this inode's cached attributes are valid. For a directory, the same limit applies to its
+    /// cached entries.
     #[must_use]
     pub fn trust(&self, ino: Ino, told: Told) -> Duration {
         self.shared.trust(ino, told)
     }
 
-    /// The same of one name that was found or made. A change of our own just before does not shorten that: the kernel makes our
-    /// changes of names in its own cache as well, and an answer of before does not undo them.
+    /// Returns how much longer a name that was found or created in `dir` is valid. A recent change by this client does
+    /// not shorten that time: the kernel applies such changes to its own cache, and an earlier reply does not undo
+    /// them.
     #[must_use]
     pub fn trust_name(&self, dir: Ino, told: Told) -> Duration {
         let now = self.shared.now();
         lock(&self.shared.leases).trust_name(dir, told, now)
     }
 
-    /// The same of those names of a listing that came with attributes, while these are believed: also when other mounts have changed other
-    /// names there. Whoever takes a name from an inode changes that inode.
+    /// Returns how much longer the names of a listing are valid, provided that their inodes' attributes are. Changes to
+    /// other names in `dir` do not end this, because removing a name also changes its inode.
     #[must_use]
     pub fn trust_listed(&self, dir: Ino, told: Told) -> Duration {
         let now = self.shared.now();
         lock(&self.shared.leases).trust_listed(dir, told, now)
     }
 
-    /// What is promised of the directory, if it is known that there is no such name. A kernel may remember it for no longer: what
-    /// is known here ends with the first name that somebody else makes, and of the next ones only a promise has it hear.
+    /// Returns the directory's lease if `name` is known not to exist. A kernel must not cache the absence for longer:
+    /// the client's own knowledge ends with the first name that another client creates, and only the lease covers later
+    /// ones.
     #[must_use]
     pub fn told_absent(&self, parent: Ino, name: &[u8]) -> Option<Told> {
         self.shared.told_absent(parent, name)
     }
 
-    /// What the kernel may remember of the inode now.
+    /// Returns what a kernel may cache of the inode now.
     #[must_use]
     pub fn cache_state(&self, ino: Ino) -> CacheState {
         let is_suspended = self.shared.files.is_suspended(ino);
@@ -60,7 +63,7 @@ impl<N: Net> Client<N> {
         }
     }
 
-    /// Has the kernel drop the pages that it has of the file, after something was written around them.
+    /// Invalidates the kernel's pages of the file, after a write that bypassed them.
     pub async fn forget_pages(&self, ino: Ino) {
         self.shared.invalidate(ino).await;
     }

@@ -1,4 +1,4 @@
-//! TODO
+//! Extended attributes and ACLs.
 
 use dfs_proto::acl::{self, Acl};
 use dfs_proto::ids::Ino;
@@ -19,6 +19,7 @@ fn is_acl(name: &[u8]) -> bool {
 }
 
 impl<N: Net> Client<N> {
+    /// Returns the value of an extended attribute, or [`Error::NoData`].
     pub async fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         let shared = &self.shared;
         if name == CAPABILITY {
@@ -41,19 +42,20 @@ impl<N: Net> Client<N> {
         }
     }
 
-    /// Whether it is known that the inode has no extended attribute at all, and of a file that it has neither a setuid nor a
-    /// setgid bit.
+    /// Returns whether the inode is known to have no extended attributes and, if it is a file, no setuid or setgid bit.
     #[must_use]
     pub fn is_bare(&self, ino: Ino) -> bool {
         self.shared.told_bare(ino).is_some()
     }
 
-    /// [`Client::setxattr`] in the way of [`Client::try_setattr`]. False: call [`Client::setxattr`].
+    /// Defers an ACL that is equivalent to a mode, as [`Client::try_setattr`] does. On `false`, call
+    /// [`Client::setxattr`].
     #[must_use]
     pub fn try_setxattr(&self, ino: Ino, name: &[u8], value: &[u8], caller: Caller) -> bool {
         name == acl::ACCESS && self.shared.set_acl_while_making(ino, value, caller)
     }
 
+    /// Sets an extended attribute. `mode` says whether it must or must not exist already.
     pub async fn setxattr(
         &self,
         ino: Ino,
@@ -81,17 +83,20 @@ impl<N: Net> Client<N> {
         done.map(|_| ())
     }
 
-    /// The empty list when it is known to be that.
+    /// Returns the empty list if the inode is known to have no extended attributes. On `None`, call
+    /// [`Client::listxattr`].
     #[must_use]
     pub fn try_listxattr(&self, ino: Ino) -> Option<Vec<Vec<u8>>> {
         self.is_bare(ino).then(Vec::new)
     }
 
+    /// Returns the names of an inode's extended attributes.
     pub async fn listxattr(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
         let names = self.shared.ask(&Listxattr { ino }).await?.names;
         Ok(names.into_iter().map(Name::into_vec).collect())
     }
 
+    /// Removes an extended attribute.
     pub async fn removexattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Result<()> {
         let shared = &self.shared;
         if is_acl(name) && self.is_bare(ino) {

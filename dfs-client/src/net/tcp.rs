@@ -57,6 +57,7 @@ struct Inner {
 }
 
 impl TcpNet {
+    /// Creates the network. Connections are made on demand.
     #[must_use]
     pub fn new(config: TcpConfig) -> TcpNet {
         let hello = Hello::new(Role::Client, config.name.clone(), config.cluster);

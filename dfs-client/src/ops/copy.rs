@@ -1,10 +1,5 @@
-//! copy_file_range(2). What is not shared is copied by the servers (`relay`), and what they can't copy is read and written.
-//!
-//! Shared is without a byte moved: a chunk that one file has comes to be another's as well, which whoever writes to one of the
-//! two first does not notice.
-//!
-//! What the other file had there is overwritten, so this goes as a truncation does: nothing of this mount is under way for the
-//! file meanwhile, and the new size epoch makes an end of all that was sent before.
+//! copy_file_range(2). Each step tries to clone a chunk, then to copy between the servers, and otherwise reads and
+//! writes.
 
 use dfs_proto::units::{BLOCK_SIZE, IO_MAX};
 
@@ -36,11 +31,12 @@ enum Step {
 }
 
 impl<N: Net> Client<N> {
-    /// copy_file_range(2), of two open files. Returns how many bytes were copied; 0 only at the end of `from`. No byte is written
-    /// any more once `stop` resolves.
+    /// Copies up to `len` bytes between two open files, as copy_file_range(2) does. Returns the number of bytes copied,
+    /// which is 0 only at the end of `from`. No further write starts once `stop` resolves.
     ///
     /// # Errors
-    /// Only if none was: the next call meets again what ended this one, and close and fsync report bytes that were lost.
+    /// Only if nothing was copied. After a partial copy, the next call meets the same error, and close and fsync report
+    /// lost data.
     pub async fn copy(
         &self,
         (from, from_at): Place<'_>,

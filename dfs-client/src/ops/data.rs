@@ -1,4 +1,4 @@
-//! TODO
+//! Read, write, flush, fsync, fallocate and seek.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::io::{Placed, Seek};
 use crate::net::Net;
 
 impl<N: Net> Client<N> {
-    /// At most `len` bytes from `offset`; fewer only at the end of the file.
+    /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
     pub async fn read(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
         let until = self.shared.patience();
         self.shared
@@ -19,14 +19,14 @@ impl<N: Net> Client<N> {
             .await
     }
 
-    /// [`Client::read`] when all bytes are at hand.
+    /// Reads without waiting if the data is cached. On `None`, call [`Client::read`].
     #[must_use]
     pub fn try_read(&self, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
         self.shared.try_read(handle, offset, len)
     }
 
-    /// Writes all of `data`, at the end of the file if `append`. Buffered under a write grant, else on
-    /// all replicas and with its size committed when this returns.
+    /// Writes all of `data` at `offset`, or at the end of the file if `append`. Under a write grant the data is
+    /// buffered. Otherwise it is on all replicas, and the size is committed, when this returns.
     pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
         let until = self.shared.patience();
         loop {
@@ -41,7 +41,7 @@ impl<N: Net> Client<N> {
         }
     }
 
-    /// [`Client::write`] when it only takes a copy into the buffer. `None`: call [`Client::write`].
+    /// Writes without waiting if the data can be buffered. On `None`, call [`Client::write`].
     #[must_use]
     pub fn try_write(
         &self,
@@ -53,8 +53,10 @@ impl<N: Net> Client<N> {
         self.shared.try_write(handle, offset, data, append)
     }
 
-    /// close(2) of one copy of a descriptor: everything buffered is on all replicas, size and mtime are committed;
-    /// says what went wrong with earlier writes and no fsync of the handle has reported, which that still does.
+    /// Sends buffered data to all replicas and commits the size and mtime. Call it for each close(2) of a descriptor.
+    ///
+    /// # Errors
+    /// Includes errors of earlier writes that no fsync on this handle has reported. The next fsync reports them again.
     pub async fn flush(&self, handle: &FileHandle) -> Result<()> {
         let until = self.shared.patience();
         let open = handle.open();
@@ -64,7 +66,7 @@ impl<N: Net> Client<N> {
         settled
     }
 
-    /// [`Client::flush`] when there is nothing to do.
+    /// Flushes without waiting if nothing is left to write. On `None`, call [`Client::flush`].
     #[must_use]
     pub fn try_flush(&self, handle: &FileHandle) -> Option<Result<()>> {
         let open = handle.open();
@@ -81,7 +83,8 @@ impl<N: Net> Client<N> {
         settled.then(|| open.at_close())
     }
 
-    /// [`Client::flush`], and then all of it on the disks of all replicas and of the masters.
+    /// Flushes the file and makes it durable on all replicas and masters. With `datasync`, a change of only the mtime
+    /// may stay uncommitted.
     pub async fn fsync(&self, handle: &FileHandle, datasync: bool) -> Result<()> {
         let until = self.shared.patience();
         let sync =
@@ -91,8 +94,8 @@ impl<N: Net> Client<N> {
         synced
     }
 
-    /// What the file has of `len` bytes from `offset` is zeros on all replicas when this returns, and of whole blocks
-    /// the space is given back. The file stays as long as it is.
+    /// Zeroes `len` bytes at `offset` on all replicas, and frees the space of whole blocks. The file's size does not
+    /// change.
     pub async fn punch(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
         let until = self.shared.patience();
         self.shared
@@ -100,7 +103,7 @@ impl<N: Net> Client<N> {
             .await
     }
 
-    /// The file is at least `size` bytes long when this returns; what it gains reads as zeros.
+    /// Extends the file to at least `size` bytes. The new range reads as zeros.
     pub async fn extend(&self, handle: &FileHandle, size: u64) -> Result<()> {
         let until = self.shared.patience();
         self.shared
@@ -108,10 +111,11 @@ impl<N: Net> Client<N> {
             .await
     }
 
-    /// Whether the cluster has room now for what `len` bytes from `offset` would add behind the file's end.
+    /// Checks that the cluster has free space for the part of `len` bytes at `offset` that is beyond the end of the
+    /// file. No space is reserved: replicas are as sparse as the file.
     ///
     /// # Errors
-    /// `NoSpace` when it has not. Room is not set aside: replicas are as sparse as the file.
+    /// [`Error::NoSpace`] if it has not.
     pub async fn check_room(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
         let check =
             |open: Arc<OpenFile>| std::future::ready(self.shared.check_writer(&open, offset, len, false));
@@ -121,7 +125,8 @@ impl<N: Net> Client<N> {
         if more > 0 && more > self.statfs().await?.free_bytes { Err(Error::NoSpace) } else { Ok(()) }
     }
 
-    /// The first offset from `offset` on that is what is looked for; none behind the last, or behind the file's end.
+    /// Returns the first offset of data or of a hole at or after `offset`. Returns `None` if there is none, or if
+    /// `offset` is at or beyond the end of the file.
     pub async fn seek(&self, handle: &FileHandle, offset: u64, what: Seek) -> Result<Option<u64>> {
         let until = self.shared.patience();
         self.shared

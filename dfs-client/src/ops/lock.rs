@@ -1,4 +1,4 @@
-//! TODO
+//! fcntl and flock locks.
 
 use std::sync::Arc;
 
@@ -12,12 +12,14 @@ use crate::lock::LockAsk;
 use crate::net::Net;
 
 impl<N: Net> Client<N> {
-    /// F_SETLK, F_SETLKW: locks, in place of what the owner has of the range. With `interrupted` it waits for others' locks
-    /// to go, until that is over; without, they are [`Error::Locked`].
+    /// Locks a range, replacing the owner's locks in it (F_SETLK, F_SETLKW). With `interrupted`, it waits for
+    /// conflicting locks until that future resolves. Without it, a conflict is [`Error::Locked`].
     ///
-    /// Locks end with the session. A handle that held one then fails permanently; a request that only waited is repeated.
+    /// Locks end with the session. A handle that held one then fails permanently; a request that only waited is
+    /// repeated.
     ///
-    /// Dropping the future withdraws the request. Locks that the owner already held stay, but a downgrade may have taken effect.
+    /// Dropping the future withdraws the request. Locks that the owner already held stay, but a downgrade may have
+    /// taken effect.
     pub async fn lock(
         &self,
         file: &FileHandle,
@@ -69,7 +71,7 @@ impl<N: Net> Client<N> {
         self.unlock(file, flock_owner(file), Range::ALL).await
     }
 
-    /// F_UNLCK; costs a message where the owner has locked some of it.
+    /// Unlocks a range (F_UNLCK). Needs no request if the owner holds none of it and no request waits.
     pub async fn unlock(&self, file: &FileHandle, owner: u64, range: Range) -> Result<()> {
         let (shared, until) = (&self.shared, self.shared.patience());
         shared
@@ -81,26 +83,27 @@ impl<N: Net> Client<N> {
             .await
     }
 
-    /// F_GETLK: a lock that keeps the owner from locking like this.
+    /// Returns a lock that conflicts with `ask`, if there is one (F_GETLK).
     pub async fn test_lock(&self, file: &FileHandle, ask: LockAsk) -> Result<Option<LockHeld>> {
         let (shared, until) = (&self.shared, self.shared.patience());
         let test = |open: Arc<OpenFile>| async move { shared.test_lock(&open, ask, until).await };
         shared.across_sessions(file, until, test).await
     }
 
-    /// Whether the owner has locked any of the file through this mount.
+    /// Returns whether the owner holds a lock on the file through this client.
     #[must_use]
     pub fn has_locked(&self, file: &FileHandle, owner: u64) -> bool {
         file.open().inode.lock().locks.has_any(owner, Range::ALL)
     }
 
-    /// A process closes a descriptor of the file: with that, all that it has locked of it is over. Whether there was any; then
-    /// the master has to hear of it, by [`Client::unlock_ended`].
+    /// Drops the owner's locks locally, because its process has closed a descriptor of the file. Returns whether it had
+    /// any. If so, call [`Client::unlock_ended`].
     pub fn end_locks(&self, file: &FileHandle, owner: u64) -> bool {
         file.open().inode.lock().locks.unlock(owner, Range::ALL)
     }
 
-    /// Others may have what the owner has not locked anew since: it, or another program to whom the kernel gives its number.
+    /// Reports [`Client::end_locks`] to the master. Ranges that were locked again under the same owner number stay
+    /// locked; the kernel may have given that number to another process.
     pub async fn unlock_ended(&self, file: &FileHandle, owner: u64) -> Result<()> {
         self.shared.unlock_ended(file, owner).await
     }

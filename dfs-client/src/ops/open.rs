@@ -1,4 +1,4 @@
-//! Creates files without a name (O_TMPFILE).
+//! Create, open and release.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Create, CreateUnnamed, Created, Name, NewMode};
@@ -47,7 +47,8 @@ impl<N: Net> Client<N> {
         }
     }
 
-    /// O_CREAT: opens the file of that name, and makes it when there is none.
+    /// Opens the file `name` in `parent`, and creates it if it does not exist (O_CREAT). `exclusive` is O_EXCL and
+    /// `truncate` is O_TRUNC.
     #[allow(clippy::too_many_arguments, reason = "open(2) has as many")]
     pub async fn create(
         &self,
@@ -113,6 +114,8 @@ impl<N: Net> Client<N> {
         Box::pin(again).await
     }
 
+    /// Opens a regular file. `truncate` is O_TRUNC. The caller must pass the handle to [`Client::release`] when it is
+    /// done.
     pub async fn open(&self, ino: Ino, access: Access, truncate: bool, caller: Caller) -> Result<FileHandle> {
         let shared = &self.shared;
         let until = shared.patience();
@@ -133,7 +136,7 @@ impl<N: Net> Client<N> {
         Ok(file)
     }
 
-    /// The last user of the handle is gone. Does not wait.
+    /// Releases a handle after its last use. Does not wait: remaining writes are flushed in the background.
     pub fn release(&self, handle: FileHandle) {
         self.shared.release(handle);
     }

@@ -1,8 +1,8 @@
-//! Files that are opened before their program asks, and read if they are small: it opens the files of a directory that it has
-//! listed one after the other, and each would cost it a way to the master and one to a chunk server.
+//! Opens files speculatively, and reads the small ones. An application that opens the files of a listing in turn would
+//! otherwise wait for the master and a chunk server for each.
 //!
-//! They are open like any others. So whatever ends a grant or what was told of attributes ends this too, and the file is
-//! opened anew when its program comes. What no program comes for is closed after a second.
+//! These are ordinary opens. If the grant or the metadata lease ends first, the file is opened again for the
+//! application. An unused open is closed after a second.
 
 pub(super) mod predict;
 
@@ -37,7 +37,7 @@ const SMALL: u64 = 1 << 20;
 /// Files that wait for their program: those of a few directories, each in the one before.
 const WAITING_MAX: usize = 512;
 
-/// See the module.
+/// The speculative opens and their predictor.
 #[derive(Debug, Default)]
 pub(super) struct Early {
     reader: Reader,

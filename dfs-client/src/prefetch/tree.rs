@@ -1,6 +1,6 @@
-//! Directories that are listed before their program asks: one that goes through a tree would wait for the master at each.
+//! Lists directories speculatively. A tree walk would otherwise wait for the master at each directory.
 //!
-//! What came is shown while it is promised: then nobody has changed the directory since.
+//! A prefetched page is used only while its lease holds, which proves that the directory is unchanged.
 
 pub(super) mod predict;
 
@@ -24,7 +24,7 @@ use crate::shared::Shared;
 const LIFE: Duration = Duration::from_millis(200);
 const _: () = assert!(LIFE.as_millis() < FRESH.as_millis());
 
-/// See the module.
+/// The speculative listings and their predictor.
 #[derive(Debug, Default)]
 pub(super) struct Walks {
     walk: Walk,

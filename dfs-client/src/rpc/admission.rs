@@ -1,4 +1,4 @@
-//! Assigns reads to replicas. A large read waits while the [windows](crate::core::window) of all good replicas are full.
+//! Assigns reads to replicas. A large read waits while the [windows](window) of all good replicas are full.
 
 pub(super) mod window;
 

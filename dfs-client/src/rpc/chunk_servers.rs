@@ -1,4 +1,4 @@
-//! The chunk servers: how to reach each, what was seen of them, and telling the master who is silent.
+//! The chunk server directory: addresses, observed latency, and failure reports to the master.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const SILENT_AGAIN_US: u64 = 10_000_000;
 /// How often a server that does not answer as it should has the list asked for again.
 const LOOK_AGAIN_US: u64 = 1_000_000;
 
-/// See the module.
+/// The known chunk servers and their statistics.
 #[derive(Debug)]
 pub(super) struct Directory {
     epoch: u64,

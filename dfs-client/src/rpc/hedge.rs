@@ -1,12 +1,11 @@
-//! What is done while a chunk server has not answered yet: a read is asked of another member as well, a
-//! write or a sync asks the master whether its chunk has gone on without that server.
+//! Sends a delayed read to a second replica.
 //!
-//! A read is asked of another member twice over: soon, when it is slow beside others of its size, as long as that is
-//! rare ([`Hedges`](crate::core::hedge::Hedges)); and whatever it costs, once its server is silent. Only reads are:
-//! whichever answer is used, it is judged by its stamp and its checksums, and the other one leaves no trace.
+//! There are two triggers:
+//! - The read is slow for its size, and the [`budget`] allows a hedge.
+//! - The server is unresponsive. This ignores the budget.
 //!
-//! Nothing here decides that a server is dead: only the master does, when it is fenced. A server that is
-//! merely slow keeps its request and may answer it.
+//! Only reads are hedged. Either reply is validated by its stamp and checksums, and the other has no effect. A slow
+//! server keeps its request and may still reply; only the master declares it dead.
 
 pub(super) mod budget;
 

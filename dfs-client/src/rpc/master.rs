@@ -1,8 +1,8 @@
-//! A request to the master, repeated until it has an answer.
+//! Sends a request to the master and retries it until there is a reply.
 //!
-//! A mutation keeps its request id over every try whose outcome is unknown, so that it takes effect once;
-//! after a definite refusal it takes a new one, so that a long wait does not pin the master's kept
-//! answers. Across sessions nothing is kept: an outcome that was unknown then is an error.
+//! A mutation keeps its request id while its outcome is unknown, so that it takes effect once. After a definite refusal
+//! it takes a new id, so that a long wait does not pin the master's reply cache. That cache ends with the session, so
+//! an outcome that is unknown then becomes an error.
 
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Words;
@@ -57,7 +57,7 @@ impl From<Error> for Refused {
     }
 }
 
-/// An answer with the log index that it rests on, and the link it came over.
+/// A reply, with the log index that it reflects and the link that delivered it.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer<T> {
     pub(crate) body: T,
@@ -69,7 +69,7 @@ pub(crate) struct Answer<T> {
     pub(crate) told: Told,
 }
 
-/// A change may have been made without an answer. Nobody calls us back for it, so if none comes no promise is worth anything.
+/// Reports a mutation that is dropped or fails while its outcome is unknown.
 struct Unanswered<'a, N: Net>(Option<&'a Shared<N>>);
 
 impl<N: Net> Drop for Unanswered<'_, N> {
@@ -214,7 +214,7 @@ impl<N: Net> Shared<N> {
         Ok(())
     }
 
-    /// Ends a link that is of no use.
+    /// Closes a link that has failed.
     pub(crate) fn drop_link(&self, link: LinkId) {
         self.session.link_down(link);
         self.on_link_lost();

@@ -1,4 +1,4 @@
-//! What a failed try means: repeat, repeat elsewhere, or give up; and how long to wait before.
+//! Classifies a failed attempt (retry, retry elsewhere, or fail), and computes the backoff.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! Which member of a chunk a read goes to: the better of two at random.
+//! Chooses the replica for a read: the cheaper of two random ones.
 //!
-//! A server's cost is a decaying peak of the service time that was seen, per unit of work, times the
-//! requests that we have there, corrected by the load that it reported last. A server that is new or was
-//! quiet for long costs nothing, so it is tried at once; with a request under way it counts as the quickest of the
-//! others, so that not all go there before it has answered.
+//! A server's cost is a decaying peak of its service time per unit of work, multiplied by this client's requests in
+//! flight there, and corrected by its last reported load. A new or long idle server costs nothing, so it is tried at
+//! once. With a request in flight it counts as the fastest of the others, so that it does not receive all reads before
+//! its first reply.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! The link as those see it who wait for it. Waiters are woken in the order in which they came, so that a
-//! simulated client runs the same way each time; tokio's watch channel wakes them in a random one.
+//! The state of the master link, as a value that tasks can wait for. Waiters wake in arrival order, so that simulations
+//! are reproducible. tokio's watch channel wakes them in random order.
 
 use std::sync::Mutex;
 

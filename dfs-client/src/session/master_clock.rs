@@ -1,9 +1,10 @@
-//! What is known of the master's clock, and for how long the session's lease stands.
+//! Bounds the master's clock and the session's lease.
 //!
-//! Each reply carries the master's time, read between our sending and our receiving. So at the sending
-//! the master's clock showed at most that time, and at the receiving at least. From there both bounds
-//! move on by our own clock, which may be wrong by [`EPS_PERMILLE`]. Invariant (R4): [`MasterClock::upper`]
-//! is never below the master's clock.
+//! Each reply carries the master's time, read between the sending of the request and the receipt of the reply. That
+//! time is an upper bound at the sending and a lower bound at the receipt. The bounds then advance with the local
+//! clock, whose rate may be off by [`EPS_PERMILLE`].
+//!
+//! Invariant (R4): [`MasterClock::upper`] is never below the master's clock.
 
 use dfs_proto::chunk::FreshLease;
 use dfs_proto::ids::Term;

@@ -1,5 +1,4 @@
-//! Request ids of mutations: the master keeps an answer until it hears that the id is below the lowest
-//! unanswered one.
+//! The request ids of mutations. The master caches a reply until its id is below the client's lowest unanswered id.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
-//! In which order a program opens files, and which it will open next.
+//! Predicts which files an application opens next.
 //!
-//! Programs that read a directory open what they have listed, in one of three orders: as it was listed (grep -r), by inode
-//! number (cp, tar), or by name (a shell's `*`, rsync). Two files in a row say which; then it is the same in the next directory.
+//! Applications open the files of a listing in one of three orders: as listed (grep -r), by inode number (cp, tar), or
+//! by name (a shell's `*`, rsync). Two consecutive opens reveal the order, which is assumed for the next directory too.
 
 use std::collections::VecDeque;
 

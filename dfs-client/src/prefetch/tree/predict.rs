@@ -1,7 +1,7 @@
-//! Which directories a program will list next, and which of their files it will open.
+//! Predicts which directories a tree walk lists next, and which of their files it opens.
 //!
-//! Programs that go through a tree (find, grep -r, rm -r) list a directory, then the first one in it with all that is below, then
-//! the next. One that was listed in its turn says that it goes on so.
+//! Tree walks (find, grep -r, rm -r) are depth-first. A directory that is listed in its predicted turn confirms the
+//! walk.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,8 @@
-//! Hedged reads: from when on a read is slow beside others of its size, and how many may then be asked of a second
-//! member.
+//! Decides when a read is slow for its size, and how many reads may be hedged.
 //!
-//! What is slow is learned by size class, from the times that reads took here, whoever answered: a histogram that
-//! halves now and then, so that it follows a cluster that gets busier. How many is a bucket of tokens, so that a
-//! cluster that is slow as a whole gets a twentieth more to do, and not twice as much.
+//! Each size class has a latency histogram over all servers. It is halved periodically, so that it follows the
+//! cluster's load. A token bucket limits hedges, so that a uniformly slow cluster gets 5 % more reads instead of twice
+//! as many.
 
 use std::time::Duration;
 
