@@ -18,6 +18,9 @@ use crate::rpc::RpcEvents;
 use crate::session::View;
 use crate::shared::Shared;
 
+/// The interval of writeback checks and cache sweeps.
+const TICK: Duration = Duration::from_millis(250);
+
 impl<N: Net> RpcEvents for Shared<N> {
     fn on_link_lost(&self) {
         self.forget_absent();
@@ -28,9 +31,6 @@ impl<N: Net> RpcEvents for Shared<N> {
         self.doubt_all();
     }
 }
-
-/// The interval of writeback checks and cache sweeps.
-const TICK: Duration = Duration::from_millis(250);
 
 impl<N: Net> Shared<N> {
     /// Runs the periodic work of all folders until the client is shut down.
@@ -43,7 +43,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Serves what the master sends unasked, until the network is gone.
+    /// Processes the master's one-way messages until the client is shut down or the network is gone.
     pub(crate) async fn serve_notices(self: Arc<Self>, mut notices: mpsc::Receiver<Notice>) {
         while let Some(notice) = notices.recv().await {
             match notice {

@@ -135,7 +135,7 @@ impl<N: Net> Shared<N> {
         self.forget_attrs(ino);
     }
 
-    /// What is remembered of the attributes is old.
+    /// Drops the cached attributes of an inode.
     pub(super) fn forget_attrs(&self, ino: Ino) {
         lock(&self.cache.attrs).forget(ino, self.session.log_seen().0);
         if let Some(inode) = self.inode(ino) {

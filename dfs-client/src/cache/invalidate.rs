@@ -26,7 +26,7 @@ pub(super) struct CallbackAcks {
 }
 
 impl<N: Net> Shared<N> {
-    /// The master calls back: somebody has changed these.
+    /// Handles the master's callback about another client's change.
     pub(crate) fn called_back(self: &Arc<Self>, callback: Callback) {
         let Callback { number, inos, names, dirs, files } = callback;
         let parents = names.iter().map(|(dir, _)| *dir);

@@ -168,10 +168,10 @@ impl<N: Net> Shared<N> {
         Ok(map)
     }
 
-    /// Places of these chunks are old; a hint, so that only those who write learn it the hard way.
+    /// Drops the cached locations of chunks that have moved. The notice is only a hint: without it, a failed request
+    /// has the same effect.
     pub(crate) fn relocated(&self, chunks: &[ChunkId]) {
-        let inodes = self.inodes.all();
-        for inode in inodes {
+        for inode in self.inodes.all() {
             inode.lock().locations.invalidate_moved(chunks);
         }
     }

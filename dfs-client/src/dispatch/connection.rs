@@ -198,7 +198,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// What was changed by a later record than this, of directories and of files that are forgotten, is reported as lost.
+    /// Marks the changes after `kept` to directories and evicted files as lost.
     fn lose_changes_after(&self, kept: LogIndex) {
         self.namespace.tail_lost(kept);
         self.io.tail_lost(kept);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_proto::ids::{GrantId, Ino};
 
-/// See the module.
+/// The returned grants and the opens in flight.
 #[derive(Debug, Default)]
 pub(super) struct Returns {
     /// Opens under way, numbered as they began.

@@ -65,7 +65,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Forgets an inode that is still idle and settled; the grant that is to be given back for it.
+    /// Evicts an inode if it is still idle and flushed. Returns the grant to give back.
     async fn forget_idle(&self, inode: &Inode, number: u64) -> Option<Back> {
         let (grant, left, unused) = {
             let mut inodes = self.inodes.lock();

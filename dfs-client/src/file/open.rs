@@ -17,7 +17,7 @@ use crate::rpc::{Answer, Scope};
 use crate::session::View;
 use crate::shared::Shared;
 
-/// An open that was answered.
+/// The parameters of an open that the master has accepted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Opening {
     pub(crate) handle: Handle,
@@ -25,7 +25,7 @@ pub(crate) struct Opening {
     pub(crate) truncate: Option<Truncate>,
 }
 
-/// How an open cuts the file at the master.
+/// How an open with O_TRUNC is ordered with this client's writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Truncate {
     /// Writes through this mount wait meanwhile.
@@ -43,7 +43,7 @@ pub(crate) enum OpenMode {
     Reopen,
 }
 
-/// What became of an open that was answered.
+/// The outcome of [`Shared::install`].
 pub(crate) enum Installed {
     Open(ToldAttr, FileHandle),
     /// Others here have written while the file was cut blindly, before the cut or after it: it is cut again, with the
@@ -54,7 +54,7 @@ pub(crate) enum Installed {
     Again,
 }
 
-/// Counts an open as under way: it may bring a grant that is on its way back.
+/// Counts an open as in flight until it is dropped. Its reply may carry a grant that is being returned.
 pub(crate) struct OpenTurn<'a, N: Net> {
     shared: &'a Shared<N>,
     number: u64,
@@ -80,7 +80,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Opens, and once more if the link broke before the answer was taken in.
+    /// Opens a file at the master. Repeats the request if the link broke before the reply was installed.
     pub(crate) async fn open_file(
         self: &Arc<Self>,
         ino: Ino,
@@ -128,7 +128,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Makes a handle of the master's answer.
+    /// Applies the reply to an open to the inode, and creates the handle.
     pub(crate) fn install(self: &Arc<Self>, new: Opening, answer: Answer<Opened>) -> Installed {
         let Opening { handle, access, truncate } = new;
         let Opened { attr, grant, first } = answer.body;
@@ -195,7 +195,7 @@ impl<N: Net> Shared<N> {
         if cut_again { Installed::CutAgain(file) } else { Installed::Open(shown, file) }
     }
 
-    /// What counts of the grant that is held and the one that an open was answered with.
+    /// Returns the grant that is valid after an open, given the held one and the one in the reply.
     fn grant_after(&self, ino: Ino, held: Grant, given: Grant) -> Grant {
         if self.is_on_its_way_back(ino, given.id) {
             // The master answered the open before it had heard of that.

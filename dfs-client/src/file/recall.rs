@@ -30,7 +30,7 @@ pub(crate) struct Back {
 }
 
 impl<N: Net> Shared<N> {
-    /// The master wants a grant back.
+    /// Handles the master's recall of a grant.
     pub(crate) fn recalled(self: &Arc<Self>, ino: Ino, id: GrantId) {
         let Some(inode) = self.inode(ino) else {
             self.recalled_unknown(ino, id);
@@ -62,7 +62,7 @@ impl<N: Net> Shared<N> {
         self.spawn(async move { shared.send_back(vec![Back { ino, grant: id, left }], incarnation).await });
     }
 
-    /// Gives a grant up, by its recall or because it ended by itself, as soon as no truncation is under way.
+    /// Starts returning a grant that was recalled (`id`) or has lapsed. A truncation in progress finishes first.
     pub(super) fn drain_grant(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, id: Option<GrantId>) {
         state.grant.begin_drain();
         let (shared, inode) = (Arc::clone(self), Arc::clone(inode));

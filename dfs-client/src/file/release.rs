@@ -66,7 +66,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// The handle is gone, and nothing of it is left to write.
+    /// Removes a handle that has nothing left to flush, and queues its release.
     pub(super) fn closed(self: &Arc<Self>, inode: &Arc<Inode>, handle: Handle) {
         let mut state = inode.lock();
         if state.handles.remove(handle).is_some_and(|access| access.write) {
@@ -100,7 +100,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// The master was told of so many writes that were given up.
+    /// Records how many abandoned writes of each inode were reported to the master.
     pub(super) fn master_knows_of(&self, left: Vec<(Ino, u64)>) {
         for (ino, count) in left {
             if let Some(inode) = self.inode(ino) {

@@ -14,7 +14,7 @@ use crate::net::Net;
 use crate::shared::Shared;
 
 impl<N: Net> Shared<N> {
-    /// What the session has open, and what of it is locked.
+    /// Returns the session's open handles and locks, for a resume.
     pub(crate) fn claims(&self) -> (Vec<OpenClaim>, Vec<LockClaim>) {
         let inodes = self.inodes.all();
         let (mut claims, mut locks) = (Vec::new(), Vec::new());
@@ -34,12 +34,11 @@ impl<N: Net> Shared<N> {
         (claims, locks)
     }
 
-    /// The session goes on with another master, or the same one restarted. `durable`: what was known to
-    /// be on its disk.
+    /// Applies the reply to a resume to every inode. `durable` is the last record that was known to be on the master's
+    /// disk.
     pub(crate) fn take_up(self: &Arc<Self>, resumed: &SessionResumed, durable: LogIndex, new_term: bool) {
         let grants: BTreeMap<Ino, Grant> = resumed.grants.iter().copied().collect();
-        let inodes = self.inodes.all();
-        for inode in inodes {
+        for inode in self.inodes.all() {
             let mut state = inode.lock();
             if new_term || resumed.tail_lost {
                 state.change_master();

@@ -50,7 +50,7 @@ impl Batch {
     }
 }
 
-/// See the module.
+/// A file's dirty extents and its batches in flight.
 #[derive(Debug)]
 pub(crate) struct WriteBuffer {
     chunk: ChunkSize,

@@ -9,7 +9,7 @@ use crate::io::writeback::Extra;
 use crate::net::Net;
 use crate::shared::Shared;
 
-/// A truncation, or a write of zeros, under way: opens the gate again when dropped.
+/// A closed gate. Dropping it resumes the file's writes.
 pub(crate) struct Cut<N: Net> {
     shared: Arc<Shared<N>>,
     inode: Arc<Inode>,
@@ -26,8 +26,7 @@ impl<N: Net> Drop for Cut<N> {
 }
 
 impl<N: Net> Shared<N> {
-    /// Before a truncation: nothing under way, and the master knows how far the bytes reach that it has to
-    /// cut. Writes wait until the answer is dropped.
+    /// Prepares a truncation: closes the gate, and commits the size so that the master knows how much to truncate.
     pub(crate) async fn begin_cut(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Cut<N>> {
         let cut = self.close_gate(inode, until).await?;
         let behind = {
@@ -40,8 +39,8 @@ impl<N: Net> Shared<N> {
         Ok(cut)
     }
 
-    /// Nothing is under way, what is dirty stays, writes wait, and nothing is fetched ahead, until the answer is
-    /// dropped.
+    /// Waits for the writes in flight and drops read-ahead. Until the result is dropped, dirty data stays buffered, new
+    /// writes wait, and nothing is prefetched.
     pub(super) async fn close_gate(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Cut<N>> {
         until.bound(inode.until(|state| state.grant.try_begin_cut().then_some(()))).await?;
         let cut = Cut { shared: Arc::clone(self), inode: Arc::clone(inode) };

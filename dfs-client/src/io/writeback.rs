@@ -14,17 +14,19 @@ use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 use crate::shared::Shared;
 
-/// How long bytes may stay buffered, and a size uncommitted, when nobody asks.
+/// How long data may stay buffered, and a size uncommitted, without a flush.
 const WRITE_BACK_AFTER_US: u64 = 1_000_000;
+/// Above this many dirty bytes in one file, partly filled windows are sent too.
+pub(super) const SCATTERED_MAX: u64 = 8 << 20;
 
-/// What a commit has to bring besides size and mtime.
+/// The parts of a commit besides the size and mtime.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Extra {
     pub(crate) durable: bool,
     pub(crate) synced: Vec<SyncedChunk>,
 }
 
-/// Counts a flush as under way.
+/// Counts a flush as in progress until it is dropped.
 struct Flushing<'a>(&'a Inode);
 
 impl<'a> Flushing<'a> {
@@ -42,14 +44,14 @@ impl Drop for Flushing<'_> {
 }
 
 impl<N: Net> Shared<N> {
-    /// Has what the inode owes the cluster written back in time.
+    /// Adds the inode to the dirty list, so that it is flushed in time.
     pub(super) fn write_back_later(&self, inode: &Arc<Inode>, state: &mut State) {
         if state.writeback.start_timer(|| self.now()) {
             lock(&self.io.dirty).insert(inode.ino, Arc::clone(inode));
         }
     }
 
-    /// Sends what is due, as many requests as may be under way.
+    /// Sends the batches that are due, up to the limit of requests in flight.
     pub(super) fn pump(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
         loop {
             let all = state.writeback.is_flushing()
@@ -60,7 +62,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Sends what is dirty although nobody asks for it yet, as many requests as may be under way.
+    /// Sends all dirty data, up to the limit of requests in flight.
     pub(super) fn pump_all(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
         while let Some(batch) = state.next_batch(true) {
             self.send(inode, batch);
@@ -72,7 +74,7 @@ impl<N: Net> Shared<N> {
         self.spawn(async move { shared.fly(&inode, batch).await });
     }
 
-    /// Memory is short: sends everything that is dirty anywhere.
+    /// Sends the dirty data of all files if memory is short.
     pub(super) fn relieve(self: &Arc<Self>) {
         if self.memory.has_spare(0) {
             return;
@@ -82,7 +84,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Brings one batch to its end. Must not be dropped before: the batch is nobody else's.
+    /// Writes one batch and records the outcome. Must run to completion, because no other task retries the batch.
     pub(super) async fn fly(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
         let Batch { flight, index, bytes, end, .. } = batch;
         let crcs = batch.crcs();
@@ -115,7 +117,7 @@ impl<N: Net> Shared<N> {
         inode.changed.notify_waiters();
     }
 
-    /// Sends what is dirty and waits until all of it is on all replicas.
+    /// Sends all dirty data and waits until every replica has it.
     pub(super) async fn drain(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
         if inode.lock().buffer.is_clean() {
             return Ok(());
@@ -135,7 +137,7 @@ impl<N: Net> Shared<N> {
         until.bound(inode.until(|state| (state.is_dead() || state.buffer.is_clean()).then_some(()))).await
     }
 
-    /// Drains, and commits what the master does not know yet.
+    /// Flushes the file: drains the write buffer, then commits.
     pub(crate) async fn settle(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
         let writes = inode.lock().writeback.writes();
         self.drain(inode, until).await?;
@@ -144,7 +146,7 @@ impl<N: Net> Shared<N> {
         Ok(())
     }
 
-    /// Commits the size that is on the replicas, and the mtime of what was written.
+    /// Commits the acknowledged size, the mtime and any deferred attribute change.
     pub(super) async fn commit(&self, inode: &Arc<Inode>, extra: Extra, until: Until) -> Result<()> {
         let _turn = inode.turn.lock().await;
         let (answer, scope) = loop {
@@ -211,8 +213,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Lets the master give the mtime of what was written, and have what was set meanwhile: a program that
-    /// looks at it twice must see one.
+    /// Commits a pending mtime or deferred change, so that two stats of an unchanged file agree.
     pub(crate) async fn settle_times(&self, inode: &Arc<Inode>) -> Result<()> {
         let waits = {
             let state = inode.lock();
@@ -221,7 +222,7 @@ impl<N: Net> Shared<N> {
         if waits { Box::pin(self.commit(inode, Extra::default(), self.patience())).await } else { Ok(()) }
     }
 
-    /// Another mount looks at a file that is written here.
+    /// Reports the buffered size to the master, because another client stats the file.
     pub(crate) fn size_asked(self: &Arc<Self>, question: AskSize) {
         let (shared, incarnation) = (Arc::clone(self), self.session.incarnation());
         self.spawn(async move {
@@ -248,6 +249,3 @@ impl<N: Net> Shared<N> {
         });
     }
 }
-
-/// Dirty bytes of one file, scattered over windows that do not fill, that are sent without being asked for.
-pub(super) const SCATTERED_MAX: u64 = 8 << 20;

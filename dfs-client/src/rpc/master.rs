@@ -86,7 +86,7 @@ impl<N: Net> Shared<N> {
         Ok(self.ask_in(request, Scope::Any, self.patience()).await?.body)
     }
 
-    /// Asks until there is an answer, patience ends, or the session that it belongs to.
+    /// Sends a request and retries until there is a reply, the deadline passes, or the session of `scope` ends.
     pub(crate) async fn ask_in<R: Request>(
         &self,
         request: &R,

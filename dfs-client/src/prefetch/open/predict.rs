@@ -113,7 +113,7 @@ impl Listing {
     }
 }
 
-/// See the module.
+/// The recent listings and the order in which their files are opened.
 #[derive(Debug, Default)]
 pub(crate) struct Reader {
     /// The one that was listed last comes last.

@@ -35,7 +35,7 @@ struct Seen {
     named: usize,
 }
 
-/// See the module.
+/// The position of a tree walk.
 #[derive(Debug, Default)]
 pub(crate) struct Walk {
     levels: Vec<Level>,
