@@ -35,7 +35,7 @@ const CANCEL_WAIT: Duration = Duration::from_millis(50);
 pub struct LockAsk {
     /// Whoever the mount's kernel takes for one: a process's table of files, or an open file.
     pub owner: u64,
-    /// Reported by F_GETLK. Tag it with [`LockClass::Fcntl`] to make the lock independent of [`Client::flock`].
+    /// Reported by F_GETLK. Tag it with [`LockClass::Fcntl`] to make the lock independent of [`crate::Client::flock`].
     pub pid: u32,
     pub range: Range,
     pub kind: LockKind,

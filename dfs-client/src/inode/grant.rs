@@ -134,7 +134,7 @@ impl GrantState {
         self.drains > 0 && self.returning.is_none_or(|id| id == self.current.id)
     }
 
-    /// Closes the gate to new writes. Each call is followed by one [`State::end_drain`].
+    /// Closes the gate to new writes. Each call is followed by one [`super::State::end_drain`].
     pub(crate) fn begin_drain(&mut self) {
         self.drains += 1;
         if self.gate == Gate::Open {

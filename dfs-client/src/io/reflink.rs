@@ -18,7 +18,7 @@ use crate::shared::Shared;
 /// sharing saves now. And by this mount, with fewer round trips than the servers would need.
 pub(crate) const PARTS: u32 = 64;
 
-/// A [`Place`] within one session.
+/// A [`Place`](crate::Place) within one session.
 pub(crate) type OpenPlace<'a> = (&'a Arc<OpenFile>, u64);
 
 /// What a copy moves of one chunk.
