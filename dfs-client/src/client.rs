@@ -1,30 +1,24 @@
-//! What a program calls: making a client and ending it. The operations are methods of [`Client`] in the
-//! modules of their kind; names are bytes, errors those of POSIX.
+//! [`Client`]: connecting, status and shutdown. The filesystem operations are defined in the `ops` and `namespace`
+//! folders. Names are bytes, and errors correspond to POSIX errors.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-pub use crate::attrs::SetAttrs;
-pub use crate::dirs::{DirHandle, DirPage, FRESH};
-pub use crate::handle::FileHandle;
+pub use crate::cache::FRESH;
+pub use crate::inode::FileHandle;
+pub use crate::inode::SetAttrs;
+pub use crate::namespace::{DirHandle, DirPage};
 
-use crate::attrs::AttrCache;
 use crate::config::{Config, Upcalls};
-use crate::core::retry::Backoff;
-use crate::core::returns::Returns;
-use crate::core::rng::Rng;
-use crate::counts::{Counters, Counts};
 use crate::error::{Error, Result};
-use crate::files::Releases;
+use crate::metrics::Counts;
+use crate::mutex::lock;
 use crate::net::{NOTICES_MAX, Net, NetError};
-use crate::servers::Directory;
-use crate::session::Session;
-use crate::shared::{Memory, Shared, lock};
+use crate::rpc::Backoff;
+use crate::shared::Shared;
 
 /// A session with a cluster. Clones are the same session. Must be made and used within a tokio runtime;
 /// the `try_` methods and [`Client::release`] may be called from any thread.
@@ -64,7 +58,10 @@ impl<N: Net> std::fmt::Debug for Client<N> {
 }
 
 impl<N: Net> Client<N> {
-    /// Opens a session. Fails when no master answers within the time configured.
+    /// Opens a session.
+    ///
+    /// # Errors
+    /// If no master replies within [`Config::connect_timeout`].
     pub async fn connect(
         config: Config,
         net: N,
@@ -72,35 +69,7 @@ impl<N: Net> Client<N> {
     ) -> Result<Client<N>, ConnectError> {
         let (notices, incoming) = mpsc::channel(NOTICES_MAX);
         let until = tokio::time::Instant::now() + config.connect_timeout;
-        let shared = Arc::new(Shared {
-            memory: Memory::new(config.memory_bytes),
-            servers: Mutex::new(Directory::new(config.os_boot, config.hedging)),
-            rng: Mutex::new(Rng::new(config.seed)),
-            counts: Counters::default(),
-            config,
-            net,
-            upcalls,
-            runtime: tokio::runtime::Handle::current(),
-            session: Session::new(),
-            inodes: Mutex::new(BTreeMap::new()),
-            dirty: Mutex::new(BTreeMap::new()),
-            attrs: Mutex::new(AttrCache::default()),
-            releases: Releases::default(),
-            returns: Mutex::new(Returns::default()),
-            idle: Mutex::new(BTreeMap::new()),
-            counter: AtomicU64::new(0),
-            owed: Mutex::default(),
-            absent: Mutex::default(),
-            promises: Mutex::default(),
-            dir_changes: Mutex::default(),
-            early_opens: Mutex::default(),
-            kept: Mutex::default(),
-            suspended: Mutex::default(),
-            listings: Mutex::default(),
-            walks: Mutex::default(),
-            window_changed: tokio::sync::Notify::new(),
-            timed: Mutex::default(),
-        });
+        let shared = Arc::new(Shared::new(config, net, upcalls));
         let mut backoff = Backoff::default();
         while let Err(error) = shared.first_session(notices.clone()).await {
             log::info!("cannot open a session: {error}");
@@ -112,43 +81,46 @@ impl<N: Net> Client<N> {
         }
         shared.spawn(Arc::clone(&shared).keep_session(notices));
         shared.spawn(Arc::clone(&shared).serve_notices(incoming));
-        shared.spawn(Arc::clone(&shared).write_back());
+        shared.spawn(Arc::clone(&shared).run_timers());
         shared.spawn(Arc::clone(&shared).send_releases());
         Ok(Client { shared })
     }
 
-    /// Bytes that dirty data and read-ahead hold now.
+    /// Returns the bytes held by write buffers and read-ahead.
     #[must_use]
     pub fn memory_used(&self) -> u64 {
         self.shared.memory.used()
     }
 
-    /// What was counted of slow, silent and repeated requests.
+    /// Returns the counters of hedged and retried requests.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.shared.counts.now()
     }
 
-    /// How much longer the session lives for sure; `None` while no master has it.
+    /// Returns how much longer the session is certain to last, or `None` while the client is disconnected.
     #[must_use]
     pub fn session_left(&self) -> Option<Duration> {
-        let linked = self.shared.session.view.get().link.is_some();
+        let linked = self.shared.session.view().link.is_some();
         linked.then(|| self.lease_left())
     }
 
-    /// How much longer the session lives for sure, also while no master has it; zero when it may be over.
+    /// Returns how much longer the session is certain to last, even while disconnected. Zero means that it may have
+    /// ended.
     #[must_use]
     pub fn lease_left(&self) -> Duration {
         self.shared.session.lease_left(self.shared.now())
     }
 
-    /// Writes everything back, closes the session and stops, within `deadline`. What could not be written
-    /// by then is lost, and that is the error.
+    /// Flushes all files, closes the session and stops the client, within `deadline`.
+    ///
+    /// # Errors
+    /// If buffered data could not be written in time. That data is lost.
     pub async fn shutdown(&self, deadline: Duration) -> Result<()> {
         let shared = &self.shared;
         let mut tasks = JoinSet::new();
-        for inode in lock(&shared.dirty).values() {
-            let (shared, inode) = (Arc::clone(shared), Arc::clone(inode));
+        for inode in shared.io.dirty_inodes() {
+            let shared = Arc::clone(shared);
             tasks.spawn(async move { shared.settle(&inode, shared.patience()).await });
         }
         let all = async {
@@ -161,7 +133,7 @@ impl<N: Net> Client<N> {
         // A quarter is left for saying goodbye.
         let settled = tokio::time::timeout(deadline * 3 / 4, all).await.unwrap_or(Err(Error::TimedOut));
         shared.close_session(settled.is_ok(), deadline / 4).await;
-        shared.releases.stop();
+        shared.files.stop();
         settled
     }
 }

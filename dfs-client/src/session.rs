@@ -1,50 +1,43 @@
-//! The session: opening it, taking it up again on a new link, keeping it alive, and losing it.
+//! The session's state: its id, lease, link, request ids, and the known positions of the master's clock and log.
 //!
-//! One task owns the link; whoever needs it waits on [`View`]. A session that the master ended is an
-//! *incarnation* of the past: every inode that was open belongs to it and is dead, and what it had
-//! buffered is lost and reported. [`crate::reopen`] moves the handles to the next session.
+//! Each session that the client opens is a new *incarnation*. Sends no requests and uses no other folder;
+//! `dispatch::connection` drives it.
 
-use std::sync::Arc;
+mod link_state;
+mod master_clock;
+mod request_ids;
+
 use std::sync::Mutex;
 use std::time::Duration;
 
 use dfs_proto::chunk::FreshLease;
-use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Header;
 use dfs_proto::ids::{Handle, LogIndex, RequestId, SessionId, Term};
-use dfs_proto::meta::{
-    CloseSession, GetServers, KeepAlive, LockClaim, OpenClaim, OpenSession, ResumeSession, SessionOpened,
-    SessionResumed,
-};
-use dfs_proto::planted;
-use dfs_proto::request::{Op, Request};
-use dfs_proto::status::Status;
+use dfs_proto::meta::{SessionOpened, SessionResumed};
+use dfs_proto::request::Op;
 use dfs_proto::units::{ChunkSize, MasterMs, Micros};
 use tokio::sync::Notify;
 
-use crate::core::clock::{MasterClock, Stamp, lease_until};
-use crate::core::requests::RequestIds;
-use crate::core::retry::Backoff;
-use crate::net::{LinkId, Net, NetError, Notices, Peer};
-use crate::shared::{Shared, lock};
-use crate::view::{View, Watched};
+pub(crate) use self::link_state::View;
+pub(crate) use self::master_clock::Stamp;
 
-/// How long a probe may take before the link counts as dead: far above a loaded master's answer, well
-/// below the session's lease.
-const PROBE: Duration = Duration::from_secs(3);
-/// Before the next probe when one was refused: the refusal can come from this end of the link, at once, and without a pause
-/// no other task of the thread would run.
-const PROBE_AGAIN: Duration = Duration::from_millis(100);
+use self::link_state::Watched;
+use self::master_clock::{MasterClock, lease_until};
+use self::request_ids::RequestIds;
+use crate::mutex::lock;
+use crate::net::{LinkId, Net};
+use crate::shared::Shared;
+
 /// Of a client that has none.
 const NO_SESSION: SessionId = SessionId(0);
 /// Mutations that may lie above the lowest unanswered one: the master keeps 65,536 answers a session.
 const REQUESTS_MAX: u64 = 60_000;
 
-/// See the module.
+/// The state of the current session.
 #[derive(Debug)]
 pub(crate) struct Session {
     state: Mutex<State>,
-    pub(crate) view: Watched,
+    view: Watched,
     /// The link went down, or is suspected.
     wake: Notify,
     answered: Notify,
@@ -140,8 +133,7 @@ impl Session {
 
     /// Whether an answer came to a question asked within this time.
     pub(crate) fn heard_within(&self, now: Micros, limit: Duration) -> bool {
-        let since = now.0.saturating_sub(lock(&self.state).last_sent.0);
-        Duration::from_micros(since) < limit
+        self.silent_for(now) < limit
     }
 
     /// Upper bound of the master's clock.
@@ -175,7 +167,7 @@ impl Session {
     }
 
     /// [`Session::log_seen`], after the highest term.
-    fn last_seen(&self) -> (Term, LogIndex, LogIndex) {
+    pub(crate) fn last_seen(&self) -> (Term, LogIndex, LogIndex) {
         let state = lock(&self.state);
         (state.term, state.seen, state.durable)
     }
@@ -246,11 +238,11 @@ impl Session {
 
     /// The session is over for good. Also when its master loses the record that says so, and would take it up again: what
     /// it had asked for would be asked for under the same numbers, and not be done.
-    fn ended(&self) {
+    pub(crate) fn ended(&self) {
         lock(&self.state).id = NO_SESSION;
     }
 
-    fn opened(&self, opened: &SessionOpened, sent: Micros) {
+    pub(crate) fn opened(&self, opened: &SessionOpened, sent: Micros) {
         let mut state = lock(&self.state);
         state.id = opened.session;
         state.facts = Facts {
@@ -266,7 +258,7 @@ impl Session {
         state.op_floor = 0;
     }
 
-    fn resumed(&self, resumed: &SessionResumed, sent: Micros) {
+    pub(crate) fn resumed(&self, resumed: &SessionResumed, sent: Micros) {
         let mut state = lock(&self.state);
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;
@@ -275,6 +267,49 @@ impl Session {
             state.seen = LogIndex(0);
             state.durable = LogIndex(0);
         }
+    }
+
+    /// Returns the session's id, unless the master has ended it.
+    pub(crate) fn resumable(&self) -> Option<SessionId> {
+        Some(self.id()).filter(|id| *id != NO_SESSION)
+    }
+
+    /// Returns the time since the last request that got a reply was sent.
+    pub(crate) fn silent_for(&self, now: Micros) -> Duration {
+        Duration::from_micros(now.0.saturating_sub(lock(&self.state).last_sent.0))
+    }
+
+    /// Returns the current state of the link.
+    pub(crate) fn view(&self) -> View {
+        self.view.get()
+    }
+
+    /// Waits until `pick` returns a value for the state of the link.
+    pub(crate) fn wait_for<T>(&self, pick: impl Fn(&View) -> Option<T>) -> impl Future<Output = T> {
+        self.view.wait(pick)
+    }
+
+    /// Makes the link of a resumed session available to requests.
+    pub(crate) fn publish(&self, link: LinkId) {
+        self.view.modify(|view| view.link = Some(link));
+    }
+
+    /// Makes the link of a new session available to requests, and begins its incarnation.
+    pub(crate) fn publish_new(&self, link: LinkId) {
+        self.view.modify(|view| {
+            view.link = Some(link);
+            view.incarnation += 1;
+        });
+    }
+
+    /// Returns whether the link came under suspicion since the last call.
+    pub(crate) fn take_suspected(&self) -> bool {
+        std::mem::take(&mut lock(&self.state).suspected)
+    }
+
+    /// Waits until the link goes down, comes under suspicion or is closed.
+    pub(crate) fn woken(&self) -> impl Future<Output = ()> {
+        self.wake.notified()
     }
 }
 
@@ -293,230 +328,8 @@ impl Drop for Ticket<'_> {
 }
 
 impl<N: Net> Shared<N> {
-    /// The first session, on a first link.
-    pub(crate) async fn first_session(&self, notices: Notices) -> Result<(), NetError> {
-        let link = self.net.dial_master(notices).await?;
-        let opened = self.open_session(link).await;
-        if opened.is_err() {
-            self.net.hang_up(link);
-        }
-        opened
-    }
-
-    /// Keeps the session until the client is shut down.
-    pub(crate) async fn keep_session(self: Arc<Self>, notices: Notices) {
-        loop {
-            let View { link, closed, .. } = self.session.view.get();
-            if closed {
-                return;
-            }
-            let Some(link) = link else {
-                self.new_link(&notices).await;
-                continue;
-            };
-            let suspected = std::mem::take(&mut lock(&self.session.state).suspected);
-            let keepalive = self.keepalive();
-            if suspected || self.silent_for() >= keepalive {
-                self.probe(link).await;
-                continue;
-            }
-            let idle = keepalive.saturating_sub(self.silent_for());
-            tokio::select! {
-                biased;
-                () = self.session.wake.notified() => {}
-                () = tokio::time::sleep(idle) => {}
-            }
-        }
-    }
-
-    /// After so much silence the master is asked something: a lease lives through two of these that were lost.
-    fn keepalive(&self) -> Duration {
-        let lease = Duration::from_millis(self.session.facts().lease_ms);
-        self.config.keepalive.min(lease / 3)
-    }
-
-    fn silent_for(&self) -> Duration {
-        let last = lock(&self.session.state).last_sent;
-        Duration::from_micros(self.now().0.saturating_sub(last.0))
-    }
-
-    async fn probe(&self, link: LinkId) {
-        let servers_epoch = lock(&self.servers).epoch();
-        // On this link only: a question that waited for the next one would wait for this task, which makes it.
-        let patience = PROBE.min(self.keepalive());
-        let probed = match self.say(link, &KeepAlive { servers_epoch }, patience).await {
-            Ok((alive, _sent)) if alive.servers_changed => {
-                let servers = self.say(link, &GetServers {}, patience).await;
-                servers.map(|(servers, _sent)| lock(&self.servers).replace(servers))
-            }
-            other => other.map(|_alive| ()),
-        };
-        match probed {
-            Ok(()) => {}
-            Err(NetError::Status(Status::Overloaded | Status::Recovering, _)) => {
-                tokio::time::sleep(PROBE_AGAIN).await;
-            }
-            Err(error) => {
-                log::info!("disconnected from the master: {error}");
-                self.drop_link(link);
-            }
-        }
-    }
-
-    /// Ends a link that is of no use.
-    pub(crate) fn drop_link(&self, link: LinkId) {
-        self.session.link_down(link);
-        self.forget_absent();
-        self.end_promises();
-        self.net.hang_up(link);
-    }
-
-    /// Dials until a master took the session up, or opened a new one.
-    async fn new_link(self: &Arc<Self>, notices: &Notices) {
-        let mut backoff = Backoff::default();
-        let mut told = false;
-        while !self.session.view.get().closed {
-            match self.net.dial_master(notices.clone()).await {
-                Ok(link) => match self.resume_session(link).await {
-                    Ok(()) => return,
-                    Err(error) => {
-                        log::info!("cannot resume the session: {error}");
-                        self.net.hang_up(link);
-                    }
-                },
-                // What stays so until somebody does something about it.
-                Err(error @ NetError::Status(..)) if !std::mem::replace(&mut told, true) => {
-                    log::error!("cannot reconnect to the master: {error}");
-                }
-                Err(error) => log::debug!("cannot reconnect to the master: {error}"),
-            }
-            let wait = backoff.next(&mut lock(&self.rng));
-            tokio::time::sleep(wait).await;
-        }
-    }
-
-    /// One request on a link that is not published, or to see whether it works. No retries.
-    async fn say<R: Request>(
-        &self,
-        link: LinkId,
-        request: &R,
-        deadline: Duration,
-    ) -> Result<(R::Reply, Micros), NetError> {
-        let out = Outgoing::request(request).map_err(|_| NetError::Malformed)?;
-        let sent = self.now();
-        let frame = self.net.call(&Peer::Master(link), out, deadline).await?;
-        let reply = frame.decode().map_err(|_| NetError::Malformed)?;
-        self.session.heard(&frame.header, sent, self.now());
-        Ok((reply, sent))
-    }
-
-    async fn open_session(&self, link: LinkId) -> Result<(), NetError> {
-        self.disbelieve().await;
-        let crate::Config { name, os_boot, recover, .. } = &self.config;
-        let (seen_term, seen_index, durable) = self.session.last_seen();
-        let request = OpenSession {
-            name: name.clone(),
-            os_boot: *os_boot,
-            recover: *recover,
-            promises: true,
-            seen_term,
-            seen_index,
-        };
-        let (opened, sent) = self.say(link, &request, self.config.master_deadline).await?;
-        // The session before may have gone with the master's last records.
-        self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
-        self.session.opened(&opened, sent);
-        lock(&self.promises).hold_for(opened.promise_ms);
-        lock(&self.servers).replace(opened.servers);
-        self.session.view.modify(|view| {
-            view.link = Some(link);
-            view.incarnation += 1;
-        });
-        Ok(())
-    }
-
-    async fn resume_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
-        self.disbelieve().await;
-        let session = self.session.id();
-        if session == NO_SESSION {
-            return self.open_session(link).await;
-        }
-        let (seen_term, seen_index, durable) = self.session.last_seen();
-        let (opens, locks) = self.claims();
-        let crate::Config { name, os_boot, recover, .. } = &self.config;
-        let request = ResumeSession {
-            session,
-            seen_term,
-            seen_index,
-            opens,
-            locks,
-            recover: *recover,
-            promises: true,
-            name: name.clone(),
-            os_boot: *os_boot,
-        };
-        match self.say(link, &request, self.config.master_deadline).await {
-            Ok((resumed, sent)) => {
-                if resumed.tail_lost {
-                    log::error!("the master lost the tail of its log; unsynced changes may be lost");
-                    self.lose_changes_after(durable);
-                }
-                self.session.resumed(&resumed, sent);
-                self.take_up(&resumed, durable, resumed.term != seen_term);
-                lock(&self.servers).replace(resumed.servers);
-                self.session.view.modify(|view| view.link = Some(link));
-                Ok(())
-            }
-            Err(NetError::Status(Status::NoSession, _)) => {
-                log::warn!(
-                    "the master ended the session: unflushed writes and locks are lost, open files are reopened"
-                );
-                self.session.ended();
-                self.lose_everything();
-                self.spawn(Arc::clone(self).reopen_suspended());
-                self.open_session(link).await
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// What was changed by a later record than this, of directories and of files that are forgotten, is reported as lost.
-    fn lose_changes_after(&self, kept: LogIndex) {
-        lock(&self.dir_changes).tail_lost(kept);
-        lock(&self.owed).tail_lost(kept);
-    }
-
-    /// What the session has open, and what of it is locked.
-    fn claims(&self) -> (Vec<OpenClaim>, Vec<LockClaim>) {
-        let inodes: Vec<_> = lock(&self.inodes).values().cloned().collect();
-        let (mut claims, mut locks) = (Vec::new(), Vec::new());
-        for inode in inodes {
-            let state = inode.lock();
-            claims.extend(state.handles.iter().map(|(handle, access)| OpenClaim {
-                ino: inode.ino,
-                handle: *handle,
-                write: access.write,
-                write_only: !access.read,
-                grant: state.grant.kind,
-            }));
-            if !planted!(LockNotClaimed) {
-                locks.extend(state.lock_claims(&inode));
-            }
-        }
-        (claims, locks)
-    }
-
-    /// Says goodbye, so that the master need not wait for the lease. `settled`: all that was buffered was written.
-    pub(crate) async fn close_session(&self, settled: bool, deadline: Duration) {
-        let settled =
-            settled && lock(&self.inodes).values().all(|inode| inode.lock().left_writes().is_none());
-        let link = self.session.view.get().link;
-        self.session.close();
-        if let Some(link) = link {
-            if let Err(error) = self.say(link, &CloseSession { settled }, deadline).await {
-                log::info!("cannot close the session: {error}");
-            }
-            self.net.hang_up(link);
-        }
+    /// Whether the session's lease is certainly not over. A grant counts only then.
+    pub(crate) fn lease_stands(&self) -> bool {
+        !self.session.lease_left(self.now()).is_zero()
     }
 }

@@ -1,77 +1,52 @@
-//! What all parts of a client share: settings, network, session, the table of inodes, and memory.
+//! [`Shared`]: the settings and services that every folder may use, and one private state per folder.
 //!
-//! Lock order: the table, then an inode's state, then a handle's binding, then any of the others, which are leaves: held for a
-//! look-up and never together.
+//! Lock order: the inode table, an inode's state, a handle's binding, then any other lock. The others are held only for
+//! a lookup. They are not held together, except where a field's comment says so.
 
-use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
-use dfs_proto::ids::Ino;
 use dfs_proto::units::Micros;
-use tokio::sync::Notify;
 
-use crate::absent::Absent;
-use crate::attrs::AttrCache;
-use crate::changes::DirChanges;
-use crate::config::{Config, Patience, SharedUpcalls};
-use crate::core::retry::Backoff;
-use crate::core::returns::Returns;
-use crate::core::rng::Rng;
-use crate::counts::Counters;
-use crate::early::Early;
-use crate::error::{Error, Result};
-use crate::files::Releases;
-use crate::inode::Inode;
-use crate::kept::Kept;
-use crate::listings::Listings;
+use crate::cache::Caches;
+use crate::chunk::ChunkOps;
+use crate::config::{Config, SharedUpcalls};
+use crate::file::Files;
+use crate::inode::InodeTable;
+use crate::io::Io;
+use crate::lease::Leases;
+use crate::memory::Memory;
+use crate::metrics::Counters;
+use crate::namespace::Namespace;
 use crate::net::Net;
-use crate::owed::Owed;
-use crate::promises::Promises;
-use crate::reopen::Suspended;
-use crate::servers::Directory;
+use crate::prefetch::Prefetch;
+use crate::rng::Rng;
+use crate::rpc::Rpc;
 use crate::session::Session;
-use crate::silence::Timed;
-use crate::walk::Walks;
 
-/// See the module.
+/// The state of one client.
 pub(crate) struct Shared<N: Net> {
     pub(crate) config: Config,
     pub(crate) net: N,
     pub(crate) upcalls: SharedUpcalls,
-    /// Threads outside the runtime start tasks too.
+    /// Lets threads outside the runtime start tasks.
     pub(crate) runtime: tokio::runtime::Handle,
-    pub(crate) session: Session,
-    pub(crate) inodes: Mutex<BTreeMap<Ino, Arc<Inode>>>,
-    /// Inodes with bytes to write or sizes to commit.
-    pub(crate) dirty: Mutex<BTreeMap<Ino, Arc<Inode>>>,
-    pub(crate) attrs: Mutex<AttrCache>,
     pub(crate) memory: Memory,
-    pub(crate) servers: Mutex<Directory>,
-    /// Wakes the reads that wait for a server's window.
-    pub(crate) window_changed: Notify,
     pub(crate) rng: Mutex<Rng>,
     pub(crate) counts: Counters,
-    pub(crate) releases: Releases,
-    /// Grants going back that an open under way may be about to bring.
-    pub(crate) returns: Mutex<Returns>,
-    /// Inodes without open handles whose grant is kept, oldest first by number.
-    pub(crate) idle: Mutex<BTreeMap<u64, Arc<Inode>>>,
-    pub(crate) counter: AtomicU64,
-    /// What is owed for inodes that were forgotten. Taken after `inodes` and an inode's state.
-    pub(crate) owed: Mutex<Owed>,
-    pub(crate) dir_changes: Mutex<DirChanges>,
-    /// Names known not to be there. A leaf, but for a look at the link.
-    pub(crate) absent: Mutex<Absent>,
-    pub(crate) promises: Mutex<Promises>,
-    pub(crate) early_opens: Mutex<Early>,
-    pub(crate) kept: Mutex<Kept>,
-    pub(crate) suspended: Mutex<Suspended>,
-    pub(crate) listings: Mutex<Listings>,
-    pub(crate) walks: Mutex<Walks>,
-    pub(crate) timed: Mutex<Timed>,
+    counter: AtomicU64,
+
+    pub(crate) namespace: Namespace,
+    pub(crate) prefetch: Prefetch,
+    pub(crate) files: Files,
+    pub(crate) io: Io,
+    pub(crate) chunks: ChunkOps,
+    pub(crate) cache: Caches,
+    pub(crate) inodes: InodeTable,
+    pub(crate) rpc: Rpc,
+    pub(crate) leases: Mutex<Leases>,
+    pub(crate) session: Session,
 }
 
 impl<N: Net> std::fmt::Debug for Shared<N> {
@@ -81,150 +56,42 @@ impl<N: Net> std::fmt::Debug for Shared<N> {
 }
 
 impl<N: Net> Shared<N> {
+    /// Creates the state of a client without a session. Must run within a tokio runtime.
+    pub(crate) fn new(config: Config, net: N, upcalls: SharedUpcalls) -> Shared<N> {
+        Shared {
+            runtime: tokio::runtime::Handle::current(),
+            memory: Memory::new(config.memory_bytes),
+            rng: Mutex::new(Rng::new(config.seed)),
+            counts: Counters::default(),
+            counter: AtomicU64::new(0),
+            namespace: Namespace::default(),
+            prefetch: Prefetch::default(),
+            files: Files::default(),
+            io: Io::default(),
+            chunks: ChunkOps::default(),
+            cache: Caches::default(),
+            inodes: InodeTable::default(),
+            rpc: Rpc::new(&config),
+            leases: Mutex::default(),
+            session: Session::new(),
+            config,
+            net,
+            upcalls,
+        }
+    }
+
     pub(crate) fn now(&self) -> Micros {
         self.net.now()
     }
 
-    /// Whether the session's lease is certainly not over. A grant counts only then.
-    pub(crate) fn lease_stands(&self) -> bool {
-        !self.session.lease_left(self.now()).is_zero()
-    }
-
-    /// Goes on beside whoever asks, and for the same program.
+    /// Starts a background task that is traced as part of the current request.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // In a box, as it would be held twice else: before its first step, and from then on.
         drop(self.runtime.spawn(dfs_proto::trace::carry(Box::pin(task))));
     }
 
-    /// A number that was never given before.
+    /// Returns a number that is unique in this client.
     pub(crate) fn number(&self) -> u64 {
         self.counter.fetch_add(1, Ordering::Relaxed) + 1
     }
-
-    pub(crate) fn patience(&self) -> Until {
-        Until(match self.config.patience {
-            Patience::Hard => None,
-            Patience::Soft(limit) => Some(tokio::time::Instant::now() + limit),
-        })
-    }
-
-    /// Sleeps before another try, unless patience ends first.
-    pub(crate) async fn pause(&self, backoff: &mut Backoff, until: Until) -> Result<()> {
-        self.counts.retries.one_more();
-        let wait = backoff.next(&mut lock(&self.rng));
-        until.check()?;
-        tokio::time::sleep(wait).await;
-        until.check()
-    }
-
-    pub(crate) fn inode(&self, ino: Ino) -> Option<Arc<Inode>> {
-        lock(&self.inodes).get(&ino).cloned()
-    }
-}
-
-/// When an operation gives up; never, on a `hard` mount.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Until(Option<tokio::time::Instant>);
-
-impl Until {
-    pub(crate) const NEVER: Until = Until(None);
-
-    pub(crate) fn within(limit: Duration) -> Until {
-        Until(Some(tokio::time::Instant::now() + limit))
-    }
-
-    pub(crate) fn check(self) -> Result<()> {
-        match self.0 {
-            Some(at) if tokio::time::Instant::now() >= at => Err(Error::TimedOut),
-            Some(_) | None => Ok(()),
-        }
-    }
-
-    /// One try's deadline: no longer than what is left.
-    pub(crate) fn cap(self, limit: Duration) -> Duration {
-        match self.0 {
-            // A try of no length could never succeed.
-            Some(at) => limit.min(at - tokio::time::Instant::now()).max(Duration::from_millis(1)),
-            None => limit,
-        }
-    }
-
-    pub(crate) async fn bound<T>(self, work: impl Future<Output = T>) -> Result<T> {
-        match self.0 {
-            Some(at) => tokio::time::timeout_at(at, work).await.map_err(|_elapsed| Error::TimedOut),
-            None => Ok(work.await),
-        }
-    }
-}
-
-/// The budget of dirty data and read-ahead.
-#[derive(Debug)]
-pub(crate) struct Memory {
-    limit: u64,
-    used: AtomicU64,
-    /// The part of `used` that was prefetched from later chunks.
-    far: Arc<AtomicU64>,
-    pub(crate) freed: Notify,
-}
-
-impl Memory {
-    pub(crate) fn new(limit: usize) -> Memory {
-        // Below a few requests' worth nothing could move at all.
-        let limit = u64::try_from(limit).unwrap_or(u64::MAX).max(4 << 20);
-        Memory { limit, used: AtomicU64::new(0), far: Arc::default(), freed: Notify::new() }
-    }
-
-    /// Whether a writer may buffer so much more.
-    pub(crate) fn has_room(&self, bytes: u64) -> bool {
-        self.used.load(Ordering::Relaxed).saturating_add(bytes) <= self.limit
-    }
-
-    /// Returns whether `bytes` can be used without pressure on writers: up to half of the budget, not counting data
-    /// prefetched from later chunks, and up to seven eighths in total.
-    pub(crate) fn has_spare(&self, bytes: u64) -> bool {
-        let used = self.used().saturating_add(bytes);
-        used.saturating_sub(self.far.load(Ordering::Relaxed)) <= self.limit / 2 && used <= self.limit / 8 * 7
-    }
-
-    /// Marks `bytes` as prefetched from a later chunk, if usage stays within three quarters of the budget.
-    pub(crate) fn reserve_far(&self, bytes: u64) -> Option<FarBytes> {
-        (self.used().saturating_add(bytes) <= self.limit / 4 * 3).then(|| {
-            self.far.fetch_add(bytes, Ordering::Relaxed);
-            FarBytes { total: Arc::clone(&self.far), bytes }
-        })
-    }
-
-    pub(crate) fn add(&self, bytes: u64) {
-        self.used.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    pub(crate) fn free(&self, bytes: u64) {
-        if bytes > 0 {
-            self.used.fetch_sub(bytes, Ordering::Relaxed);
-            self.freed.notify_waiters();
-        }
-    }
-
-    pub(crate) fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
-    }
-}
-
-/// A reservation by [`Memory::reserve_far`], which ends when it is dropped.
-#[derive(Debug)]
-pub(crate) struct FarBytes {
-    total: Arc<AtomicU64>,
-    bytes: u64,
-}
-
-impl Drop for FarBytes {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// A poisoned lock means that another thread panicked between two assignments; its data is still the best
-/// there is, and a mount that stops answering helps nobody.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

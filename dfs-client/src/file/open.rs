@@ -1,0 +1,208 @@
+//! Opens a file at the master, and installs the reply in the inode table.
+
+use std::sync::Arc;
+
+use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::meta::{Access, Grant, GrantKind, Open, Opened};
+
+use crate::config::Caller;
+use crate::deadline::Until;
+use crate::error::{Error, Result};
+use crate::inode::{FileHandle, Gate, Pages, SetAttrs};
+use crate::io::Cut;
+use crate::lease::{Told, ToldAttr};
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::{Answer, Scope};
+use crate::session::View;
+use crate::shared::Shared;
+
+/// The parameters of an open that the master has accepted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Opening {
+    pub(crate) handle: Handle,
+    pub(crate) access: Access,
+    pub(crate) truncate: Option<Truncate>,
+}
+
+/// How an open with O_TRUNC is ordered with this client's writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Truncate {
+    /// Writes through this mount wait meanwhile.
+    Gated,
+    /// The file was not known to be open here.
+    Blind,
+}
+
+/// The purpose of an open at the master.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OpenMode {
+    Plain,
+    Truncate(Truncate),
+    /// Restores an open of an earlier session.
+    Reopen,
+}
+
+/// The outcome of [`Shared::install`].
+pub(crate) enum Installed {
+    Open(ToldAttr, FileHandle),
+    /// Others here have written while the file was cut blindly, before the cut or after it: it is cut again, with the
+    /// gate closed, so that all of that is before.
+    CutAgain(FileHandle),
+    /// The link that it came over is gone: the session may have been taken up without this open, which the master
+    /// forgets then.
+    Again,
+}
+
+/// Counts an open as in flight until it is dropped. Its reply may carry a grant that is being returned.
+pub(crate) struct OpenTurn<'a, N: Net> {
+    shared: &'a Shared<N>,
+    number: u64,
+}
+
+impl<'a, N: Net> OpenTurn<'a, N> {
+    pub(crate) fn begin(shared: &'a Shared<N>) -> OpenTurn<'a, N> {
+        OpenTurn { shared, number: lock(&shared.files.returns).begin_open() }
+    }
+}
+
+impl<N: Net> Drop for OpenTurn<'_, N> {
+    fn drop(&mut self) {
+        lock(&self.shared.files.returns).end_open(self.number);
+    }
+}
+
+impl<N: Net> Shared<N> {
+    pub(crate) async fn cut_for_open(self: &Arc<Self>, ino: Ino, until: Until) -> Result<Option<Cut<N>>> {
+        match self.inode(ino) {
+            Some(inode) => Ok(Some(self.begin_cut(&inode, until).await?)),
+            None => Ok(None),
+        }
+    }
+
+    /// Opens a file at the master. Repeats the request if the link broke before the reply was installed.
+    pub(crate) async fn open_file(
+        self: &Arc<Self>,
+        ino: Ino,
+        access: Access,
+        mode: OpenMode,
+        caller: Caller,
+        until: Until,
+    ) -> Result<(ToldAttr, FileHandle)> {
+        let truncate = if let OpenMode::Truncate(how) = mode { Some(how) } else { None };
+        loop {
+            let handle = self.session.handle();
+            let handle = if mode == OpenMode::Reopen { handle.for_reopen() } else { handle };
+            let incarnation = self.session.incarnation();
+            let make = |creds| Open { ino, handle, access, truncate: truncate.is_some(), creds };
+            let answer = match self.ask_as(caller, Scope::Any, until, make).await {
+                // Nobody knows whether it was done, and what it has opened ended with that session.
+                Err(Error::Io) if truncate.is_none() && self.session.incarnation() != incarnation => continue,
+                answer => answer?,
+            };
+            self.note_attr(&answer.body.attr, answer.told);
+            let new = Opening { handle, access, truncate };
+            match self.install(new, answer) {
+                Installed::Open(attr, file) => return Ok((attr, file)),
+                Installed::CutAgain(file) => return Box::pin(self.cut_again(file, caller, until)).await,
+                Installed::Again => {}
+            }
+        }
+    }
+
+    pub(crate) async fn cut_again(
+        self: &Arc<Self>,
+        file: FileHandle,
+        caller: Caller,
+        until: Until,
+    ) -> Result<(ToldAttr, FileHandle)> {
+        let open = file.open();
+        let set = SetAttrs { size: Some(0), ..SetAttrs::default() };
+        match self.setattr_open(&open.inode, Some(open.id), set, caller, until).await {
+            // What a change answers is shown, and not believed.
+            Ok(attr) => Ok((ToldAttr { attr, told: Told::default() }, file)),
+            Err(error) => {
+                self.release(file);
+                Err(error)
+            }
+        }
+    }
+
+    /// Applies the reply to an open to the inode, and creates the handle.
+    pub(crate) fn install(self: &Arc<Self>, new: Opening, answer: Answer<Opened>) -> Installed {
+        let Opening { handle, access, truncate } = new;
+        let Opened { attr, grant, first } = answer.body;
+        let told = answer.told;
+        if truncate.is_some() {
+            self.note_written(attr.ino);
+        }
+        let chunk = self.session.facts().chunk_size;
+        // Held until the inode is: nobody forgets it in between, and who takes the session up or loses it, after the link
+        // is gone, finds it with its handle.
+        let mut inodes = self.inodes.lock();
+        let View { link, incarnation, .. } = self.session.view();
+        if link != Some(answer.link) {
+            return Installed::Again;
+        }
+        let inode = inodes.get_or_create(attr.ino, incarnation, chunk);
+        let mut state = inode.lock();
+        drop(inodes);
+        self.io.restore_unsynced(attr.ino, &mut state);
+        let grant = self.grant_after(attr.ino, state.grant.current(), grant);
+        let held = state.grant.note_open();
+        let lost = state.grant.kind() == GrantKind::Write && grant.kind != GrantKind::Write;
+        // An inode that was given up meanwhile took its closed gate with it.
+        let gated = truncate == Some(Truncate::Gated) && state.grant.gate() == Gate::Cutting;
+        let cut_again = truncate.is_some() && !gated && state.writeback.writes() > 0;
+        if truncate.is_some() && !cut_again {
+            self.memory.free(state.buffer.truncate(0) + state.drop_ahead());
+            state.cut_at(attr.size, chunk);
+            state.attrs.clear_touched();
+        }
+        // The write grant ended unnoticed, or is on its way back: what it let us buffer goes out as after a recall. Until
+        // then it is held, and claimed should the master restart.
+        let leaves = lost && !state.is_settled();
+        if leaves && !state.grant.is_draining_current() {
+            self.drain_grant(&inode, &mut state, None);
+        }
+        let draining = lost && (leaves || state.grant.gate() == Gate::Draining);
+        if !draining {
+            state.grant.take(grant);
+        }
+        if let Some(idle) = state.handles.insert(handle, access) {
+            lock(&self.files.idle).remove(&idle);
+        }
+        if !held || !state.may_cache() {
+            self.memory.free(state.drop_ahead());
+            state.locations.clear();
+        }
+        state.sync.note_change(answer.index);
+        state.attrs.note_change();
+        state.take_attr(&ToldAttr { attr, told }, answer.index);
+        if let Some(place) = first
+            && !state.locations.may_be_gone(&place)
+        {
+            state.take_place(&Arc::new(place));
+        }
+        let pages = match (!draining && state.may_cache(), held) {
+            (false, _) => Pages::Uncached,
+            (true, false) => Pages::Fresh,
+            (true, true) => Pages::Kept,
+        };
+        let file = FileHandle::new(&inode, &mut state, &attr, handle, access, pages);
+        let shown = ToldAttr { attr: state.show(attr), told };
+        drop(state);
+        if cut_again { Installed::CutAgain(file) } else { Installed::Open(shown, file) }
+    }
+
+    /// Returns the grant that is valid after an open, given the held one and the one in the reply.
+    fn grant_after(&self, ino: Ino, held: Grant, given: Grant) -> Grant {
+        if self.is_on_its_way_back(ino, given.id) {
+            // The master answered the open before it had heard of that.
+            return Grant { kind: GrantKind::None, ..given };
+        }
+        // Given before the one that is held, by an answer that came first.
+        let older = given.kind != GrantKind::None && given.id < held.id;
+        if older { held } else { given }
+    }
+}

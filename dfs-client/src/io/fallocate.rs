@@ -1,0 +1,215 @@
+//! fallocate(2): punches holes by sending only their range, and extends a file without data.
+//!
+//! Zeros are not buffered. They reach the replicas before the call returns, while this client has no other write to the
+//! file in flight. Dirty data in the range is dropped only afterwards, so a refusal loses nothing. Ranges without a
+//! chunk or beyond the end of the file need no request.
+//!
+//! A client with the write grant then asks the master to drop the emptied chunks. Otherwise they are dropped when they
+//! are finalized.
+
+use std::sync::Arc;
+
+use dfs_proto::meta::{ChunkPlace, DROP_MAX, DropHoles, HoleChunk, MAP_MAX};
+use dfs_proto::trace;
+use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
+use tokio::task::JoinSet;
+
+use crate::chunk::Put;
+use crate::deadline::Until;
+use crate::error::{Error, Result};
+use crate::inode::{FLIGHTS_MAX, Inode, OpenFile};
+use crate::net::Net;
+use crate::rpc::{Backoff, Refused, Scope};
+use crate::shared::Shared;
+use crate::split::within;
+
+impl<N: Net> Shared<N> {
+    /// Makes what the file has of `offset..end` zeros on all replicas. Returns the chunks that have nothing else of it.
+    async fn put_zeros(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        offset: u64,
+        end: u64,
+        until: Until,
+    ) -> Result<Vec<HoleChunk>, Refused> {
+        let chunk_size = self.session.facts().chunk_size;
+        let mut emptied = Vec::new();
+        let (mut next, _) = chunk_size.locate(offset);
+        let mut backoff = Backoff::default();
+        loop {
+            // Also proves that the session stands, and with it a grant.
+            let map = self.ask_map(inode, next, MAP_MAX, until).await?;
+            if map.size_epoch > inode.size_epoch() {
+                // Cut while an open of ours was under way, which brought a grant and the places of before: what is a hole
+                // now is not one there.
+                self.take_epoch(inode, until).await?;
+                self.pause(&mut backoff, until).await?;
+                continue;
+            }
+            let (size, reach) = {
+                let state = inode.lock();
+                if state.may_buffer() {
+                    let size = state.size.visible().max(map.size);
+                    // Nobody else has bytes in the rest of the file's last block: all of it becomes a hole.
+                    (size, size.next_multiple_of(BLOCK_SIZE.into()))
+                } else {
+                    (map.size, map.size)
+                }
+            };
+            let end = if offset < size && end >= size { reach } else { end.min(size) };
+            let places: Vec<ChunkPlace> =
+                map.places.into_iter().filter(|place| chunk_size.start_of(place.index) < end).collect();
+            for group in places.chunks(FLIGHTS_MAX) {
+                let mut tasks = JoinSet::new();
+                for place in group {
+                    let Some(range) = within(chunk_size, place.index, offset, end) else { continue };
+                    let whole = Some(range) == within(chunk_size, place.index, 0, reach);
+                    let (ranges, crcs, parts) = (vec![range], Vec::new(), Vec::new());
+                    let zeros_in = Some(place.chunk());
+                    let put = Put { index: place.index, ranges, crcs, parts, zeros_in, epoch: None };
+                    let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+                    let task = async move {
+                        let place = shared.put_hole(&inode, put, until).await?;
+                        Ok::<_, Refused>(place.filter(|_| whole))
+                    };
+                    tasks.spawn_on(trace::carry(task), &self.runtime);
+                }
+                while let Some(done) = tasks.join_next().await {
+                    // A task that panicked has done nothing for certain.
+                    emptied.extend(done.map_err(|_| Error::Io)??.map(|place| HoleChunk {
+                        index: place.index,
+                        chunk: place.chunk(),
+                        version: place.capability.version,
+                    }));
+                }
+            }
+            next = ChunkIndex(next.0.saturating_add(u64::from(MAP_MAX)));
+            if chunk_size.start_of(next) >= end {
+                return Ok(emptied);
+            }
+        }
+    }
+
+    /// Zeroes a range of one chunk. Returns the location that acknowledged it, or `None` if the chunk was truncated away.
+    async fn put_hole(
+        self: &Arc<Self>,
+        inode: &Inode,
+        mut put: Put,
+        until: Until,
+    ) -> Result<Option<Arc<ChunkPlace>>, Refused> {
+        let mut backoff = Backoff::default();
+        let place = loop {
+            match self.put(inode, &put, until).await {
+                Err(Refused::Final(Error::Stale)) if !inode.lock().is_dead() => {}
+                place => break Some(place?),
+            }
+            // The chunk has left the file. If it was shared with a copy, a private clone now holds the same data.
+            let map = self.ask_map(inode, put.index, 1, until).await?;
+            let Some(successor) = map.places.iter().find(|place| place.index == put.index) else {
+                break None;
+            };
+            put.zeros_in = Some(successor.chunk());
+            self.pause(&mut backoff, until).await?;
+        };
+        let mut state = inode.lock();
+        if let Some(place) = &place {
+            state.sync.note_write(place);
+        }
+        state.writeback.count_write();
+        Ok(place)
+    }
+
+    /// Has chunks that are holes leave the file's map. What comes of it changes no byte, so a refusal is no failure.
+    async fn drop_holes(&self, inode: &Inode, mut emptied: Vec<HoleChunk>, until: Until) {
+        {
+            // With a chunk goes the answer to a write that is still being repeated: it would take effect once more.
+            let state = inode.lock();
+            emptied.retain(|hole| state.ops.is_idle(hole.chunk));
+        }
+        for part in emptied.chunks(DROP_MAX) {
+            let request = DropHoles { ino: inode.ino, chunks: part.to_vec() };
+            let answer = match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+                Ok(answer) => answer,
+                Err(refused) => {
+                    log::debug!("inode {}: cannot free the chunks of a hole: {refused}", inode.ino);
+                    return;
+                }
+            };
+            let mut state = inode.lock();
+            for hole in part {
+                state.locations.remove(hole.index);
+            }
+            state.ops.forget_idle();
+            state.attrs.note_change();
+            state.take_answer(&answer);
+        }
+    }
+
+    /// Commits a time of change, and how long the file is at least.
+    async fn commit_size(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        size: Option<u64>,
+        until: Until,
+    ) -> Result<()> {
+        let _turn = inode.turn.lock().await;
+        loop {
+            let epoch = inode.size_epoch();
+            match self.commit_through(inode, size, size.is_some(), epoch, until).await {
+                Ok(()) => return Ok(()),
+                Err(Refused::OldEpoch) => self.take_epoch(inode, until).await?,
+                Err(refused) => return Err(refused.into()),
+            }
+            until.check()?;
+        }
+    }
+
+    /// Zeroes a range on the replicas and in the write buffer.
+    pub(crate) async fn punch_in_session(
+        self: &Arc<Self>,
+        open: Arc<OpenFile>,
+        offset: u64,
+        len: u64,
+        until: Until,
+    ) -> Result<()> {
+        let inode = &open.inode;
+        self.check_writer(&open, offset, len, false)?;
+        let end = offset.saturating_add(len);
+        let cut = self.close_gate(inode, until).await?;
+        let emptied = self.put_zeros(inode, offset, end, until).await?;
+        let buffers = {
+            let mut state = inode.lock();
+            self.memory.free(state.punch_buffer(offset, end));
+            let buffers = state.may_buffer();
+            if buffers {
+                self.memory.free(state.note_write());
+                open.note_write(&state);
+                self.write_back_later(inode, &mut state);
+            }
+            buffers
+        };
+        if buffers {
+            self.drop_holes(inode, emptied, until).await;
+        } else {
+            self.commit_size(inode, None, until).await?;
+        }
+        drop(cut);
+        Ok(())
+    }
+
+    /// Commits a larger size without writing data.
+    pub(crate) async fn extend_in_session(
+        self: &Arc<Self>,
+        open: Arc<OpenFile>,
+        size: u64,
+        until: Until,
+    ) -> Result<()> {
+        let inode = &open.inode;
+        self.check_writer(&open, 0, size, false)?;
+        let cut = self.close_gate(inode, until).await?;
+        inode.lock().attrs.drop_pending_mtime();
+        self.commit_size(inode, Some(size), until).await?;
+        drop(cut);
+        Ok(())
+    }
+}

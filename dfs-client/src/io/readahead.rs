@@ -1,0 +1,114 @@
+//! Fetches windows of a file before they are read, under a grant.
+//!
+//! A write or truncation drops all windows, so a window never lacks a written byte. No window exists during a
+//! truncation or hole punch. The servers finish parts of those before the caller has a reply, and a read that sees the
+//! new data must not be followed by one that sees the old.
+
+use std::sync::Arc;
+
+use dfs_proto::ids::{Handle, SizeEpoch};
+
+use crate::chunk::Source;
+use crate::inode::{FARTHEST, Gate, Inode, Plan, Slot, State};
+use crate::net::Net;
+use crate::shared::Shared;
+use crate::split::{pieces, window};
+
+/// Most windows that one stream holds ahead of its position. This only limits chunk sizes below 1 MiB.
+const SLOTS_MAX: u64 = 24;
+
+/// Marks the slot as failed if the fetch is dropped before its end.
+struct Fetching(Arc<Slot>);
+
+impl Drop for Fetching {
+    fn drop(&mut self) {
+        if self.0.is_pending() {
+            self.0.complete(None);
+        }
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Fetches what a stream will want after the `len` bytes that are read now, and drops what it has left
+    /// behind. A window that the reader wants whole, a small file above all, it fetches itself: a task would
+    /// only be one more thread to wake.
+    pub(super) fn run_ahead(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        state: &mut State,
+        (offset, len): (u64, u64),
+        (owner, plan): (Handle, Plan),
+    ) {
+        self.plan_ahead(inode, state, (offset, len), (owner, plan))
+            .into_iter()
+            .for_each(|fetch| self.spawn(fetch));
+        self.follow_crowd(inode, state, owner, offset, plan);
+    }
+
+    /// The fetches of [`Shared::run_ahead`], not begun. Readers wait for each until it is over or dropped.
+    pub(crate) fn plan_ahead(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        state: &mut State,
+        (offset, len): (u64, u64),
+        (owner, plan): (Handle, Plan),
+    ) -> Vec<impl Future<Output = ()> + Send + use<N>> {
+        let mut fetches = Vec::new();
+        let read_end = offset.saturating_add(len);
+        let step = window(self.session.facts().chunk_size);
+        let behind = plan.behind / step;
+        // Windows out of reach are left over from before a backward seek.
+        let reach = behind..=offset.saturating_add(FARTHEST + FARTHEST / 2) / step;
+        let is_left = |at, slot: &Slot| at < behind || (!slot.is_far() && !reach.contains(&at));
+        self.memory.free(state.ahead.evict(|at, slot| slot.owner() == owner && is_left(at, slot)));
+        if state.grant.gate() == Gate::Cutting {
+            return fetches;
+        }
+        let mut at = offset / step;
+        while at * step < plan.ahead_to && at - offset / step < SLOTS_MAX {
+            let start = at * step;
+            let len = step.min(state.size.visible().saturating_sub(start));
+            let read_now = start >= offset && start + len <= read_end;
+            let wanted =
+                len > 0 && !read_now && !state.ahead.contains(at) && !state.buffer.overlaps(start, len);
+            if wanted {
+                if !self.memory.has_spare(len) {
+                    break;
+                }
+                fetches.push(self.add_slot(inode, state, at, Slot::new(start, len, owner, None)));
+            }
+            at += 1;
+        }
+        fetches
+    }
+
+    /// Adds window number `at`, which must be absent, and returns its fetch.
+    pub(super) fn add_slot(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        state: &mut State,
+        at: u64,
+        slot: Slot,
+    ) -> impl Future<Output = ()> + Send + use<N> {
+        self.memory.add(slot.charged());
+        let slot = Arc::new(slot);
+        state.ahead.insert(at, Arc::clone(&slot));
+        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+        let (slot, size_epoch) = (Fetching(slot), state.size.epoch());
+        async move { shared.fetch_slot(&inode, slot, size_epoch).await }
+    }
+
+    async fn fetch_slot(self: Arc<Self>, inode: &Inode, fetching: Fetching, size_epoch: SizeEpoch) {
+        let slot = &fetching.0;
+        let until = self.patience();
+        let (start, len) = slot.range();
+        for piece in pieces(self.session.facts().chunk_size, start, len) {
+            // A slot is one window, and that is one piece.
+            match self.get(inode, piece, Source::Grant(size_epoch), until).await {
+                Ok(bytes) => slot.complete(Some(bytes)),
+                Err(error) => log::debug!("inode {}: read-ahead failed: {error}", inode.ino),
+            }
+        }
+        drop(fetching);
+    }
+}

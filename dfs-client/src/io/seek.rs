@@ -1,0 +1,138 @@
+//! SEEK_DATA and SEEK_HOLE. A hole is a chunk that the file's map lacks, or a block that its replicas do not store.
+
+use std::sync::Arc;
+
+use dfs_proto::chunk::Range;
+use dfs_proto::meta::MAP_MAX;
+use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
+
+use crate::chunk::{MapView, Source};
+use crate::deadline::Until;
+use crate::error::{Error, Result};
+use crate::inode::{Inode, Mapped, OpenFile};
+use crate::net::Net;
+use crate::rpc::Refused;
+use crate::shared::Shared;
+use crate::split::Piece;
+
+/// What is looked for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Seek {
+    Data,
+    /// The file's end is one.
+    Hole,
+}
+
+impl<N: Net> Shared<N> {
+    /// The file's size, if what was fetched ahead shows that it has no hole from `offset` on: grep and cp ask that of each
+    /// file but the smallest.
+    fn size_if_all_data(&self, inode: &Inode, offset: u64) -> Option<u64> {
+        let (lease_stands, chunk) = (self.lease_stands(), self.session.facts().chunk_size);
+        let state = inode.lock();
+        if !lease_stands || !state.may_cache() || offset >= state.size.visible() {
+            return None;
+        }
+        let from = offset - offset % u64::from(BLOCK_SIZE);
+        let len = state.size.visible() - from;
+        let bytes = state.ahead.covering(chunk, from, len)?.ready(from, len)?;
+        let is_data = |block: &[u8]| block.iter().any(|byte| *byte != 0);
+        (bytes.len() as u64 == len && bytes.chunks(BLOCK_SIZE as usize).all(is_data))
+            .then_some(state.size.visible())
+    }
+
+    async fn seek(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        offset: u64,
+        what: Seek,
+        until: Until,
+    ) -> Result<Option<u64>, Refused> {
+        let chunk = self.session.facts().chunk_size;
+        let (mut index, _) = chunk.locate(offset);
+        loop {
+            let map = self.ask_map(inode, index, MAP_MAX, until).await?;
+            if offset >= map.size {
+                return Ok(None);
+            }
+            let view = MapView::new(&map);
+            let end = ChunkIndex(chunk.chunks_for(map.size).min(index.0 + u64::from(MAP_MAX)));
+            while index < end {
+                let start = index.0 * u64::from(chunk.bytes());
+                let from = offset.max(start);
+                let found = match view.at(index) {
+                    Mapped::Hole => (what == Seek::Hole).then_some(from),
+                    Mapped::Place(_) => {
+                        // Which blocks, is nothing that the range says.
+                        let piece =
+                            Piece { index, range: Range { offset: 0, len: BLOCK_SIZE }, offset: start };
+                        let bits = self.data_map(inode, piece, Source::Map(view.clone()), until).await?;
+                        first_block(&bits, from - start, chunk.bytes(), what).map(|at| start + at)
+                    }
+                };
+                if let Some(at) = found {
+                    return Ok(if at < map.size { Some(at) } else { end_of(what, map.size) });
+                }
+                index = ChunkIndex(index.0 + 1);
+            }
+            if index.0 >= chunk.chunks_for(map.size) {
+                return Ok(end_of(what, map.size));
+            }
+        }
+    }
+
+    /// Finds the next data or hole. Flushes first, unless read-ahead shows that the rest of the file is data.
+    pub(crate) async fn seek_in_session(
+        self: &Arc<Self>,
+        open: Arc<OpenFile>,
+        offset: u64,
+        what: Seek,
+        until: Until,
+    ) -> Result<Option<u64>> {
+        let inode = &open.inode;
+        if let Some(size) = self.size_if_all_data(inode, offset) {
+            return Ok(Some(if what == Seek::Data { offset } else { size }));
+        }
+        loop {
+            if inode.lock().is_dead() {
+                return Err(Error::Stale);
+            }
+            // What is buffered is data that no replica has yet, and a size that the master does not know.
+            self.settle(inode, until).await?;
+            match self.seek(inode, offset, what, until).await {
+                Err(Refused::OldEpoch) => until.check()?,
+                found => return Ok(found?),
+            }
+        }
+    }
+}
+
+fn end_of(what: Seek, size: u64) -> Option<u64> {
+    (what == Seek::Hole).then_some(size)
+}
+
+/// Where in a chunk, from `from` on, the first data or hole is.
+fn first_block(bits: &[u8], from: u64, chunk: u32, what: Seek) -> Option<u64> {
+    let is_data = |block: u64| {
+        let byte = usize::try_from(block / 8).ok().and_then(|at| bits.get(at));
+        byte.is_some_and(|byte| byte >> (block % 8) & 1 == 1)
+    };
+    let step = u64::from(BLOCK_SIZE);
+    let mut blocks = from / step..u64::from(chunk) / step;
+    let block = blocks.find(|block| is_data(*block) == (what == Seek::Data))?;
+    Some(from.max(block * step))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_are_data_or_holes() {
+        let bits = [0b0000_0110, 1];
+        let at = |from, what| first_block(&bits, from, 16 * 4096, what);
+        assert_eq!((at(0, Seek::Data), at(5000, Seek::Data)), (Some(4096), Some(5000)));
+        assert_eq!((at(100, Seek::Hole), at(4096, Seek::Hole)), (Some(100), Some(3 * 4096)));
+        assert_eq!((at(3 * 4096, Seek::Data), at(9 * 4096, Seek::Data)), (Some(8 * 4096), None));
+        assert_eq!(first_block(&[255], 0, 8 * 4096, Seek::Hole), None);
+    }
+}

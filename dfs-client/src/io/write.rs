@@ -1,0 +1,340 @@
+//! Accepts writes: into the write buffer under a write grant, and through to all replicas without one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dfs_proto::ids::{ChunkId, SizeEpoch};
+use dfs_proto::meta::{Commit, ReadMap, SetTime};
+use dfs_proto::planted;
+use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
+
+use crate::chunk::Put;
+use crate::deadline::Until;
+use crate::error::{Error, Result};
+use crate::inode::{FileHandle, Gate, Inode, OpenFile};
+use crate::io::writeback::SCATTERED_MAX;
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::{Refused, Scope};
+use crate::shared::Shared;
+use crate::split::pieces;
+
+/// What became of a write that may not wait.
+enum Buffered {
+    Done,
+    /// No room, or a gate is closed.
+    Wait,
+    /// The session's lease may be over: the grant counts only once it was renewed.
+    Renew,
+    /// There is no write grant.
+    Through,
+}
+
+/// Progress of a write-through call across its retries.
+#[derive(Debug, Default)]
+pub(crate) struct Placed {
+    at: u64,
+    /// For an append, the size epoch in which `at` was the end of the file.
+    append_epoch: Option<SizeEpoch>,
+    /// Completed pieces by file offset. A chunk holds several pieces if it is larger than one request.
+    pieces: BTreeMap<u64, PutPiece>,
+}
+
+/// A piece that all members of a chunk have.
+#[derive(Clone, Copy, Debug)]
+struct PutPiece {
+    chunk: ChunkId,
+    /// A cut of a later epoch came after it.
+    epoch: SizeEpoch,
+    end: u64,
+}
+
+impl Placed {
+    /// Returns whether no piece has reached the replicas.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pieces.is_empty()
+    }
+
+    /// How long the file is at least, of what no cut up to `epoch` came after. A higher one is of records that the
+    /// master has lost.
+    fn end(&self, epoch: SizeEpoch) -> Option<u64> {
+        self.pieces.values().filter(|piece| piece.epoch >= epoch).map(|piece| piece.end).max()
+    }
+
+    /// Returns whether an append of `len` bytes was complete before a truncation that may have kept it. Repeating it could
+    /// store it twice.
+    fn precedes_truncation(&self, len: u64, map: &ReadMap) -> bool {
+        let complete = self.pieces.values().any(|piece| piece.end == self.at + len);
+        complete && map.size > self.at && self.append_epoch.is_some_and(|epoch| epoch < map.size_epoch)
+    }
+
+    /// Positions an append at the end of the file. A truncation erases the stored pieces, so the append starts again.
+    fn seek_end(&mut self, map: &ReadMap) {
+        if self.pieces.is_empty() || self.append_epoch != Some(map.size_epoch) {
+            *self = Placed { at: map.size, append_epoch: Some(map.size_epoch), pieces: BTreeMap::new() };
+        }
+    }
+}
+
+impl<N: Net> Shared<N> {
+    pub(crate) fn check_writer(&self, open: &OpenFile, offset: u64, len: u64, append: bool) -> Result<()> {
+        if !open.access.write {
+            return Err(Error::BadHandle);
+        }
+        let state = open.inode.lock();
+        state.errors.at_write(&mut lock(&open.seen))?;
+        if state.is_dead() {
+            return Err(Error::Stale);
+        }
+        let at = if append { state.size.visible() } else { offset };
+        match at.checked_add(len) {
+            Some(end) if end <= FILE_SIZE_MAX => Ok(()),
+            Some(_) | None => Err(Error::TooBig),
+        }
+    }
+
+    fn buffer(self: &Arc<Self>, open: &OpenFile, offset: u64, data: &[u8], append: bool) -> Result<Buffered> {
+        let inode = &open.inode;
+        let lease_stands = self.lease_stands();
+        let len = len_of(data.len())?;
+        let mut state = inode.lock();
+        if state.is_dead() {
+            return Err(Error::Stale);
+        }
+        if data.is_empty() {
+            return Ok(Buffered::Done);
+        }
+        if state.grant.gate() != Gate::Open {
+            return Ok(Buffered::Wait);
+        }
+        if !state.may_buffer() {
+            return Ok(Buffered::Through);
+        }
+        if !lease_stands {
+            return Ok(Buffered::Renew);
+        }
+        // Prefetched data may keep half of the budget, so a call larger than the other half might never find room.
+        let admitted = self.memory.has_room(len) || self.memory.has_spare(0);
+        if state.writeback.blocks_writers() || !admitted {
+            self.pump(inode, &mut state);
+            return Ok(Buffered::Wait);
+        }
+        let at = if append { state.size.visible() } else { offset };
+        self.memory.add(state.buffer_write(at, data));
+        self.memory.free(state.note_write());
+        open.note_write(&state);
+        // A flush whose bytes a cut has dropped has no request at whose end these would be sent, and would wait for them for ever.
+        let flush_idles = state.writeback.is_flushing() && state.buffer.flights() == 0;
+        if flush_idles || state.buffer.full_windows() > 0 || state.buffer.bytes() > SCATTERED_MAX {
+            self.pump(inode, &mut state);
+        }
+        self.write_back_later(inode, &mut state);
+        Ok(Buffered::Done)
+    }
+
+    /// Writes on all replicas and commits. False when the grant came back meanwhile: buffer instead.
+    async fn write_through(
+        self: &Arc<Self>,
+        open: &Arc<OpenFile>,
+        offset: u64,
+        data: &Bytes,
+        append: bool,
+        done: &mut Placed,
+        until: Until,
+    ) -> Result<bool> {
+        let inode = &open.inode;
+        let turn = if append { Some(self.begin_append(open, until).await?) } else { None };
+        *done = Placed { at: offset, ..Placed::default() };
+        loop {
+            let tails_lost = inode.lock().size.tails_lost();
+            if append {
+                let map = self.ask_map(inode, ChunkIndex(0), 1, until).await?;
+                if done.precedes_truncation(len_of(data.len())?, &map) {
+                    break;
+                }
+                done.seek_end(&map);
+            }
+            // Stored pieces are never buffered again: another client may have read or overwritten them.
+            if done.is_empty() && inode.lock().may_buffer() {
+                return Ok(false);
+            }
+            let Some(epoch) = self.put_pieces(inode, done, data, append, until).await? else {
+                inode.lock().locations.clear();
+                until.check()?;
+                continue;
+            };
+            match self.commit_through(inode, done.end(epoch), false, epoch, until).await {
+                Ok(()) if inode.lock().size.tails_lost() == tails_lost => break,
+                // What lies in chunks that the master knows nothing of any more is written again.
+                Ok(()) => {}
+                // Truncated by another mount in between: what lay in chunks that were dropped is written again.
+                Err(Refused::OldEpoch) => {
+                    self.take_epoch(inode, until).await?;
+                    inode.lock().locations.clear();
+                }
+                Err(refused) => return Err(refused.into()),
+            }
+        }
+        drop(turn);
+        if inode.lock().may_cache() {
+            // And the kernel may have pages of it. Where it writes from its own, it keeps one locked until we answer.
+            let (shared, ino) = (Arc::clone(self), inode.ino);
+            self.spawn(async move { shared.invalidate(ino).await });
+        }
+        Ok(true)
+    }
+
+    /// Stores the missing pieces of `data` on all replicas. Returns their common size epoch, or `None` if a truncation
+    /// intervened and the caller must retry.
+    ///
+    /// A piece is never stored twice in one chunk. If the chunk survived a truncation, the piece is ordered before that
+    /// truncation, and another client may have overwritten it since.
+    async fn put_pieces(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        done: &mut Placed,
+        data: &Bytes,
+        append: bool,
+        until: Until,
+    ) -> Result<Option<SizeEpoch>> {
+        let len = len_of(data.len())?;
+        let mut epoch = done.append_epoch;
+        let mut from = 0;
+        for piece in pieces(self.session.facts().chunk_size, done.at, len) {
+            let stop = from + usize::try_from(piece.range.len).map_err(|_| Error::TooBig)?;
+            let part = data.slice(from..stop);
+            from = stop;
+            let key = if planted!(PiecesByChunk) { piece.index.0 } else { piece.offset };
+            let place = match done.pieces.get(&key) {
+                Some(put) => {
+                    let place = self.write_place(inode, piece.index, None, None, until).await?;
+                    let kept = place.chunk() == put.chunk;
+                    if append && !kept {
+                        // The chunk is gone, so the append starts again at the current end.
+                        *done = Placed::default();
+                        return Ok(None);
+                    }
+                    kept.then_some(place)
+                }
+                None => None,
+            };
+            let place = match place {
+                Some(place) => place,
+                None => {
+                    let put = Put { epoch: done.append_epoch, ..Put::of(piece.index, piece.range, part) };
+                    let place = match self.put(inode, &put, until).await {
+                        Err(Refused::OldEpoch) if append => return Ok(None),
+                        place => place?,
+                    };
+                    let end = piece.offset + u64::from(piece.range.len);
+                    let put = PutPiece { chunk: place.chunk(), epoch: place.capability.size_epoch, end };
+                    done.pieces.insert(key, put);
+                    place
+                }
+            };
+            let mut state = inode.lock();
+            state.sync.note_write(&place);
+            // Under a grant that came meanwhile somebody may have fetched what was there before.
+            state.writeback.count_write();
+            self.memory.free(state.drop_ahead());
+            let under = place.capability.size_epoch;
+            if epoch.is_some_and(|before| before != under) {
+                return Ok(None);
+            }
+            epoch = Some(under);
+        }
+        Ok(Some(epoch.unwrap_or(inode.size_epoch())))
+    }
+
+    /// `hole`: up to `end` nothing was written.
+    pub(super) async fn commit_through(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        end: Option<u64>,
+        hole: bool,
+        epoch: SizeEpoch,
+        until: Until,
+    ) -> Result<(), Refused> {
+        let request = Commit {
+            size_at_least: end,
+            mtime: Some(SetTime::Now),
+            hole,
+            ..Commit::nothing(inode.ino, epoch)
+        };
+        let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+        let mut state = inode.lock();
+        state.sync.note_change(answer.index);
+        state.attrs.note_change();
+        state.take_answer(&answer);
+        Ok(())
+    }
+
+    /// Buffers a write or writes it through. `done` records which pieces have reached the replicas.
+    pub(crate) async fn write_in_session(
+        self: &Arc<Self>,
+        open: &Arc<OpenFile>,
+        offset: u64,
+        data: &Bytes,
+        append: bool,
+        done: &mut Placed,
+        until: Until,
+    ) -> Result<usize> {
+        let inode = &open.inode;
+        self.check_writer(open, offset, len_of(data.len())?, append)?;
+        loop {
+            let mut changed = std::pin::pin!(inode.changed.notified());
+            changed.as_mut().enable();
+            let mut freed = std::pin::pin!(self.memory.freed.notified());
+            freed.as_mut().enable();
+            // A write grant can arrive during a write-through append. The cached size is behind until that append commits.
+            let turn = if append { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
+            let buffered = self.buffer(open, offset, data, append)?;
+            drop(turn);
+            match buffered {
+                Buffered::Done => return Ok(data.len()),
+                Buffered::Renew => self.renew(until).await?,
+                Buffered::Through => {
+                    if self.write_through(open, offset, data, append, done, until).await? {
+                        return Ok(data.len());
+                    }
+                }
+                Buffered::Wait => {
+                    self.relieve();
+                    until
+                        .bound(async {
+                            tokio::select! {
+                                biased;
+                                () = changed => {}
+                                () = freed => {}
+                            }
+                        })
+                        .await?;
+                }
+            }
+        }
+    }
+
+    /// Buffers a write if that needs no waiting.
+    pub(crate) fn try_write(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        offset: u64,
+        data: &[u8],
+        append: bool,
+    ) -> Option<Result<usize>> {
+        let open = handle.open();
+        let _turn = if append { Some(open.inode.append_turn.try_lock().ok()?) } else { None };
+        let checked = len_of(data.len()).and_then(|len| self.check_writer(&open, offset, len, append));
+        match checked.and_then(|()| self.buffer(&open, offset, data, append)) {
+            Ok(Buffered::Done) => Some(Ok(data.len())),
+            Ok(Buffered::Wait | Buffered::Renew | Buffered::Through) => None,
+            Err(error) if open.inode.ended_with(error) && !handle.is_stale() => None,
+            Err(error) => Some(Err(error)),
+        }
+    }
+}
+
+fn len_of(len: usize) -> Result<u64> {
+    u64::try_from(len).map_err(|_| Error::TooBig)
+}

@@ -1,0 +1,251 @@
+//! Sends buffered data to the replicas, and commits the size and mtime at the master. close(2) waits for both.
+
+use std::sync::Arc;
+
+use dfs_proto::meta::{AskSize, TellSize};
+use dfs_proto::planted;
+
+use crate::chunk::Put;
+use crate::deadline::Until;
+use crate::error::{Error, Result};
+use crate::inode::{Batch, Inode, State, SyncedChunk};
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::{Refused, Scope};
+use crate::shared::Shared;
+
+/// How long data may stay buffered, and a size uncommitted, without a flush.
+const WRITE_BACK_AFTER_US: u64 = 1_000_000;
+/// Above this many dirty bytes in one file, partly filled windows are sent too.
+pub(super) const SCATTERED_MAX: u64 = 8 << 20;
+
+/// The parts of a commit besides the size and mtime.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Extra {
+    pub(crate) durable: bool,
+    pub(crate) synced: Vec<SyncedChunk>,
+}
+
+/// Counts a flush as in progress until it is dropped.
+struct Flushing<'a>(&'a Inode);
+
+impl<'a> Flushing<'a> {
+    fn begin(inode: &'a Inode) -> Flushing<'a> {
+        inode.lock().begin_flush();
+        Flushing(inode)
+    }
+}
+
+impl Drop for Flushing<'_> {
+    fn drop(&mut self) {
+        self.0.lock().writeback.end_flush();
+        self.0.changed.notify_waiters();
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Adds the inode to the dirty list, so that it is flushed in time.
+    pub(super) fn write_back_later(&self, inode: &Arc<Inode>, state: &mut State) {
+        if state.writeback.start_timer(|| self.now()) {
+            lock(&self.io.dirty).insert(inode.ino, Arc::clone(inode));
+        }
+    }
+
+    /// Sends the batches that are due, up to the limit of requests in flight.
+    pub(super) fn pump(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
+        loop {
+            let all = state.writeback.is_flushing()
+                || state.buffer.bytes() > SCATTERED_MAX
+                || !self.memory.has_spare(0);
+            let Some(batch) = state.next_batch(all) else { return };
+            self.send(inode, batch);
+        }
+    }
+
+    /// Sends all dirty data, up to the limit of requests in flight.
+    pub(super) fn pump_all(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
+        while let Some(batch) = state.next_batch(true) {
+            self.send(inode, batch);
+        }
+    }
+
+    fn send(self: &Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
+        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+        self.spawn(async move { shared.fly(&inode, batch).await });
+    }
+
+    /// Sends the dirty data of all files if memory is short.
+    pub(super) fn relieve(self: &Arc<Self>) {
+        if self.memory.has_spare(0) {
+            return;
+        }
+        for inode in self.io.dirty_inodes() {
+            self.pump(&inode, &mut inode.lock());
+        }
+    }
+
+    /// Writes one batch and records the outcome. Must run to completion, because no other task retries the batch.
+    pub(super) async fn fly(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
+        let Batch { flight, index, bytes, end, .. } = batch;
+        let crcs = batch.crcs();
+        let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
+        // Buffered bytes are kept as long as it takes, on a soft mount too as long as its patience.
+        let answer = tokio::select! {
+            biased;
+            answer = self.put(inode, &put, self.patience()) => answer,
+            () = inode.until(|state| state.buffer.is_given_up(flight).then_some(())) => Err(Error::Io.into()),
+        };
+        drop(put);
+        let mut state = inode.lock();
+        let freed = state.complete_batch(flight, bytes);
+        match answer {
+            Ok(place) => state.note_ack(&place, end),
+            Err(refused) => {
+                let error = Error::from(refused);
+                log::error!(
+                    ino:% = inode.ino, bytes;
+                    "buffered writes are lost: {error}; the next fsync or close returns the error"
+                );
+                if !state.is_dead() && !planted!(LossNotLatched) {
+                    state.errors.set(error);
+                }
+            }
+        }
+        self.pump(inode, &mut state);
+        drop(state);
+        self.memory.free(freed);
+        inode.changed.notify_waiters();
+    }
+
+    /// Sends all dirty data and waits until every replica has it.
+    pub(super) async fn drain(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        if inode.lock().buffer.is_clean() {
+            return Ok(());
+        }
+        let _flushing = Flushing::begin(inode);
+        // One batch is ours to send, which for a small file is all there is: a task for it would cost more
+        // than the way to the server.
+        let own = {
+            let mut state = inode.lock();
+            let own = state.next_batch(true);
+            self.pump(inode, &mut state);
+            own
+        };
+        if let Some(batch) = own {
+            Arc::clone(self).fly(inode, batch).await;
+        }
+        until.bound(inode.until(|state| (state.is_dead() || state.buffer.is_clean()).then_some(()))).await
+    }
+
+    /// Flushes the file: drains the write buffer, then commits.
+    pub(crate) async fn settle(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        let writes = inode.lock().writeback.writes();
+        self.drain(inode, until).await?;
+        self.commit(inode, Extra::default(), until).await?;
+        inode.lock().writeback.note_flushed(writes);
+        Ok(())
+    }
+
+    /// Commits the acknowledged size, the mtime and any deferred attribute change.
+    pub(super) async fn commit(&self, inode: &Arc<Inode>, extra: Extra, until: Until) -> Result<()> {
+        let _turn = inode.turn.lock().await;
+        let (answer, scope) = loop {
+            let (request, scope) = {
+                let state = inode.lock();
+                if state.is_dead() || !(state.must_commit() || extra.durable) {
+                    return Ok(());
+                }
+                state.begin_commit(inode.ino, extra.durable, &extra.synced)
+            };
+            match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+                Ok(answer) => break (answer, scope),
+                Err(Refused::OldEpoch) => self.take_epoch(inode, until).await?,
+                // Everything of the session is lost, and latched.
+                Err(Refused::SessionLost) => return Ok(()),
+                Err(Refused::Final(Error::Stale)) => {
+                    log::info!(ino:% = inode.ino; "the file was deleted; discarding its uncommitted changes");
+                    self.memory.free(inode.lock().lose_file());
+                    inode.changed.notify_waiters();
+                    return Err(Error::Stale);
+                }
+                Err(refused) => {
+                    let error = Error::from(refused);
+                    inode.lock().fail_commit(scope, error);
+                    return Err(error);
+                }
+            }
+        };
+        self.note_written(inode.ino);
+        let mut state = inode.lock();
+        state.end_commit(scope, extra.synced, &answer);
+        if state.is_settled() {
+            state.writeback.mark_clean();
+            lock(&self.io.dirty).remove(&inode.ino);
+        }
+        Ok(())
+    }
+
+    /// Starts a flush of each inode that has been dirty for too long.
+    pub(crate) fn write_back(self: &Arc<Self>) {
+        let now = self.now();
+        for inode in self.io.dirty_inodes() {
+            let mut state = inode.lock();
+            if state.is_dead() || state.is_settled() {
+                state.writeback.mark_clean();
+                lock(&self.io.dirty).remove(&inode.ino);
+                continue;
+            }
+            if !state.writeback.take_due(now, WRITE_BACK_AFTER_US) {
+                continue;
+            }
+            drop(state);
+            let shared = Arc::clone(self);
+            self.spawn(async move {
+                match shared.settle(&inode, shared.patience()).await {
+                    // Of a file that is gone nothing is left to write.
+                    Ok(()) | Err(Error::Stale) => {}
+                    // What stays unsettled is tried again, and close tells the program.
+                    Err(error) => {
+                        log::warn!(ino:% = inode.ino; "writeback failed: {error}; retrying");
+                    }
+                }
+            });
+        }
+    }
+
+    /// Commits a pending mtime or deferred change, so that two stats of an unchanged file agree.
+    pub(crate) async fn settle_times(&self, inode: &Arc<Inode>) -> Result<()> {
+        let waits = {
+            let state = inode.lock();
+            state.attrs.need_commit() && state.may_buffer()
+        };
+        if waits { Box::pin(self.commit(inode, Extra::default(), self.patience())).await } else { Ok(()) }
+    }
+
+    /// Reports the buffered size to the master, because another client stats the file.
+    pub(crate) fn size_asked(self: &Arc<Self>, question: AskSize) {
+        let (shared, incarnation) = (Arc::clone(self), self.session.incarnation());
+        self.spawn(async move {
+            let AskSize { ino, number } = question;
+            let inode = shared.inode(ino);
+            if let Some(inode) = &inode
+                && let Err(error) = shared.settle_times(inode).await
+            {
+                log::warn!(ino:%; "cannot report the file's mtime to another client: {error}");
+            }
+            // Once it was given back, the master knows.
+            let buffered = |inode: &Arc<Inode>| {
+                let state = inode.lock();
+                if state.may_buffer() { state.size.visible() } else { 0 }
+            };
+            let size = inode.as_ref().map_or(0, buffered);
+            match shared
+                .ask_in(&TellSize { ino, number, size }, Scope::Session(incarnation), Until::NEVER)
+                .await
+            {
+                Ok(_) | Err(Refused::SessionLost) => {}
+                Err(error) => log::warn!(ino:%; "cannot report the file's size to another client: {error}"),
+            }
+        });
+    }
+}

@@ -1,0 +1,305 @@
+//! File locks. The master arbitrates them. The client also records its own, so that it can claim them after a master
+//! restart, and so that closing a file without locks needs no request.
+//!
+//! Ordering:
+//! - An unlock takes effect locally first, and a lock takes effect locally last. The claims of a resumed session
+//!   therefore never exceed what the master granted. A request whose reply was lost takes effect when it is repeated.
+//! - One lock request per inode is in flight at a time. A queued request is not in flight: the master notifies it.
+//!
+//! Owns no state apart from each inode's `LockState`. May use `inode` and the folders below it.
+
+mod append;
+mod closing;
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::locks::{LockClass, LockKind, Locked, Range};
+use dfs_proto::meta::{CancelLock, LockGiven, LockHeld, LockSet, SetLock, TestLock};
+
+use crate::deadline::Until;
+use crate::error::{Error, Result};
+use crate::inode::{FileHandle, Inode, OpenFile};
+use crate::net::Net;
+use crate::rpc::{Refused, Scope};
+use crate::shared::Shared;
+
+/// The master's call may be lost with a connection; so often it is asked whether the lock has come.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// How long a program that had a signal waits for the word that it waits no more: it may hold the lock by then.
+const CANCEL_WAIT: Duration = Duration::from_millis(50);
+
+/// A lock that a program wants.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LockAsk {
+    /// Whoever the mount's kernel takes for one: a process's table of files, or an open file.
+    pub owner: u64,
+    /// Reported by F_GETLK. Tag it with [`LockClass::Fcntl`] to make the lock independent of [`crate::Client::flock`].
+    pub pid: u32,
+    pub range: Range,
+    pub kind: LockKind,
+}
+
+impl<N: Net> Shared<N> {
+    /// Acquires a lock within one session. `interrupted` makes the request wait for conflicting locks.
+    pub(crate) async fn lock(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        ask: LockAsk,
+        interrupted: Option<impl Future<Output = ()>>,
+    ) -> Result<()> {
+        let inode = &file.inode;
+        let LockAsk { owner, pid, range, kind } = ask;
+        file.await_closes(ask, interrupted.is_some()).await;
+        let wait = interrupted.is_some().then(|| self.number());
+        let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
+        // Before it is asked for: the call may come before the answer is taken in.
+        let _line = wait.map(|number| Line::stand(inode, number));
+        let mut unanswered = Unanswered { shared: self, file, request: Some(request) };
+        let result = self.acquire(file, request, interrupted).await;
+        if result != Err(Error::TimedOut) {
+            unanswered.request = None;
+        }
+        result
+    }
+
+    async fn acquire(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        request: SetLock,
+        interrupted: Option<impl Future<Output = ()>>,
+    ) -> Result<()> {
+        let inode = &file.inode;
+        let SetLock { owner, range, kind, wait, .. } = request;
+        let (Some(number), Some(interrupted)) = (wait, interrupted) else {
+            return self.set_lock(file, &request, self.patience()).await?.then_some(()).ok_or(Error::Locked);
+        };
+        // A downgrade takes effect locally before it is sent, so it must not be reported as interrupted.
+        let downgrades = kind == Some(LockKind::Read) && inode.lock().locks.has_any(owner, range);
+        if downgrades && self.set_lock(file, &request, self.patience()).await? {
+            return Ok(());
+        }
+        let acquire = async {
+            // Each attempt has its own timeout: on a soft mount, contention is not a server failure.
+            while !self.set_lock(file, &request, self.patience()).await? {
+                let granted =
+                    inode.until(|state| (state.is_dead() || state.locks.take_granted(number)).then_some(()));
+                let _ = tokio::time::timeout(ASK_AGAIN, granted).await;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            result = acquire => result,
+            () = interrupted => self.leave_line(file, &request, number).await,
+        }
+    }
+
+    /// Whether it is held now, or else waited for.
+    async fn set_lock(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        request: &SetLock,
+        until: Until,
+    ) -> Result<bool> {
+        let inode = &file.inode;
+        let _turn = inode.lock_turn.lock().await;
+        let SetLock { owner, pid, range, kind, .. } = *request;
+        {
+            let mut state = inode.lock();
+            match kind {
+                _ if state.is_dead() => return Err(Error::Stale),
+                Some(kind) => state.locks.weaken(owner, range, kind),
+                None => state.locks.unlock(owner, range),
+            };
+        }
+        if kind.is_some() {
+            Box::pin(self.send_due_unlocks(inode, until)).await?;
+        }
+        loop {
+            let answer = match self.ask_in(request, Scope::Session(inode.incarnation), until).await {
+                Ok(answer) => answer,
+                Err(refused) => {
+                    if kind.is_none() && refused == Refused::Final(Error::TimedOut) {
+                        // The unlock has taken effect locally and must still reach the master.
+                        self.withdraw(file, *request);
+                    }
+                    return Err(if refused == Refused::SessionLost { Error::Stale } else { refused.into() });
+                }
+            };
+            let mut state = inode.lock();
+            if state.is_dead() {
+                return Err(Error::Stale);
+            }
+            // Under the inode's lock, as the session is taken up: the master may have learned since that we don't hold it.
+            if self.session.view().link != Some(answer.link) {
+                continue;
+            }
+            let LockSet { held } = answer.body;
+            if held && let Some(kind) = kind {
+                state.locks.lock(file.id, Locked { owner, pid, range, kind });
+            }
+            return Ok(held);
+        }
+    }
+
+    pub(crate) async fn unlock(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        owner: u64,
+        range: Range,
+        until: Until,
+    ) -> Result<()> {
+        let inode = &file.inode;
+        {
+            let state = inode.lock();
+            // What another thread of the owner is asking for just now is not what it unlocks.
+            if !state.locks.has_any(owner, range) && !state.locks.has_waiters() {
+                return Ok(());
+            }
+        }
+        let request = SetLock { ino: inode.ino, owner, pid: 0, range, kind: None, wait: None };
+        self.set_lock(file, &request, until).await.map(|_held| ())
+    }
+
+    /// The one who waits had a signal.
+    async fn leave_line(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        request: &SetLock,
+        number: u64,
+    ) -> Result<()> {
+        let SetLock { ino, owner, range, kind, .. } = *request;
+        let Some(kind) = kind else { return Err(Error::Invalid) };
+        let cancel = CancelLock { ino, owner, range, kind, wait: number };
+        let inode = &file.inode;
+        let until = Until::within(CANCEL_WAIT);
+        let asked = async {
+            let _turn = until.bound(inode.lock_turn.lock()).await?;
+            self.ask_in(&cancel, Scope::Session(inode.incarnation), until).await
+        };
+        match asked.await {
+            Ok(answer) if !answer.body.held => {}
+            // It came with the signal. To ask once more makes it ours here too.
+            Ok(_) => {
+                let confirm = SetLock { wait: None, ..*request };
+                if until.bound(self.set_lock(file, &confirm, until)).await == Ok(Ok(true)) {
+                    return Ok(());
+                }
+                self.withdraw(file, confirm);
+            }
+            Err(Refused::SessionLost) => {}
+            Err(_) => self.withdraw(file, *request),
+        }
+        Err(Error::Interrupted)
+    }
+
+    /// Withdraws an abandoned request in the background: removes it from the master's queue, and resets the owner's locks in its
+    /// range to those recorded here.
+    fn withdraw(self: &Arc<Self>, file: &Arc<OpenFile>, request: SetLock) {
+        let (shared, inode) = (Arc::clone(self), Arc::clone(&file.inode));
+        let withdraw = async move {
+            if let SetLock { ino, owner, range, kind: Some(kind), wait: Some(wait), .. } = request {
+                let cancel = CancelLock { ino, owner, range, kind, wait };
+                shared.ask_in(&cancel, Scope::Session(inode.incarnation), Until::NEVER).await?;
+            }
+            shared.tell_parts(&inode, request).await
+        };
+        self.spawn(async move {
+            if let Err(error) = withdraw.await {
+                log::debug!(ino:% = request.ino; "cannot withdraw a lock request: {error}");
+            }
+        });
+    }
+
+    /// Tells the master what the owner of the request has of its range here, for as long as it takes. After an unlock that is only
+    /// what it does not have: what it has locked since, the master knows.
+    async fn tell_parts(&self, inode: &Inode, request: SetLock) -> Result<()> {
+        let _turn = inode.lock_turn.lock().await;
+        let parts = inode.lock().locks.parts(request.owner, request.range);
+        for (range, kind) in parts.into_iter().filter(|(_, kind)| request.kind.is_some() || kind.is_none()) {
+            let part = SetLock { range, kind, wait: None, ..request };
+            self.ask_in(&part, Scope::Session(inode.incarnation), Until::NEVER).await?;
+        }
+        Ok(())
+    }
+
+    /// The master gave a lock to one who waits.
+    pub(crate) fn lock_given(&self, given: &LockGiven) {
+        let Some(inode) = self.inode(given.ino) else { return };
+        let mut state = inode.lock();
+        if state.locks.note_granted(given.wait) {
+            drop(state);
+            inode.changed.notify_waiters();
+        }
+    }
+
+    /// Tells the master that the owner has released all locks that it has not taken again since.
+    pub(crate) async fn unlock_ended(self: &Arc<Self>, file: &FileHandle, owner: u64) -> Result<()> {
+        let file = &file.open();
+        let request = all_unlocked(file, owner);
+        let told = self.patience().bound(self.tell_parts(&file.inode, request)).await;
+        if told == Err(Error::TimedOut) {
+            self.withdraw(file, request);
+        }
+        // The end of the session has released the locks too.
+        told?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
+    }
+
+    /// Asks the master for a lock that conflicts with `ask`.
+    pub(crate) async fn test_lock(
+        &self,
+        open: &OpenFile,
+        ask: LockAsk,
+        until: Until,
+    ) -> Result<Option<LockHeld>> {
+        let (inode, LockAsk { owner, range, kind, .. }) = (&open.inode, ask);
+        open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..ask }, false).await;
+        if !inode.lock().locks.unlocks_due().is_empty() {
+            let _turn = until.bound(inode.lock_turn.lock()).await?;
+            self.send_due_unlocks(inode, until).await?;
+        }
+        let request = TestLock { ino: inode.ino, owner, range, kind };
+        let held = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
+        Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
+    }
+}
+
+/// Withdraws a request that is dropped or times out. The master may have granted or queued it.
+struct Unanswered<'a, N: Net> {
+    shared: &'a Arc<Shared<N>>,
+    file: &'a Arc<OpenFile>,
+    request: Option<SetLock>,
+}
+
+impl<N: Net> Drop for Unanswered<'_, N> {
+    fn drop(&mut self) {
+        if let Some(request) = self.request {
+            self.shared.withdraw(self.file, request);
+        }
+    }
+}
+
+/// Waits in the master's line under a number.
+struct Line<'a> {
+    inode: &'a Inode,
+    number: u64,
+}
+
+impl<'a> Line<'a> {
+    fn stand(inode: &'a Inode, number: u64) -> Line<'a> {
+        inode.lock().locks.begin_wait(number);
+        Line { inode, number }
+    }
+}
+
+impl Drop for Line<'_> {
+    fn drop(&mut self) {
+        self.inode.lock().locks.end_wait(self.number);
+    }
+}
+
+fn all_unlocked(file: &Arc<OpenFile>, owner: u64) -> SetLock {
+    SetLock { ino: file.inode.ino, owner, pid: 0, range: Range::ALL, kind: None, wait: None }
+}

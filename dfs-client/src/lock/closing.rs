@@ -1,0 +1,94 @@
+//! Orders lock requests after the closes that precede them.
+//!
+//! flock and open file description locks end at a file's last close. FUSE reports that close (RELEASE) after close(2) has
+//! returned. It reports every close synchronously (FLUSH), but does not say whether it is the last. After each close of a handle
+//! with locks, conflicting non-blocking requests therefore wait for the release, for at most [`CancelLock::CLOSING_MS`]. This
+//! client's requests wait here, and other clients' requests wait at the master.
+
+use std::time::Duration;
+
+use dfs_proto::locks::{LockKind, Locked, Range};
+use dfs_proto::meta::{CancelLock, SetLock};
+use tokio::time::Instant;
+
+use crate::deadline::Until;
+use crate::error::Result;
+use crate::inode::{FileHandle, Inode, OpenFile, State};
+use crate::lock::LockAsk;
+use crate::net::Net;
+use crate::rpc::{Refused, Scope};
+use crate::shared::Shared;
+
+/// How long a close waits for the master to acknowledge its announcement.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl OpenFile {
+    /// Waits for announced closes whose release would change the outcome of `ask`.
+    pub(super) async fn await_closes(&self, ask: LockAsk, blocking: bool) {
+        let LockAsk { owner, pid, range, kind } = ask;
+        let awaited = |state: &State| {
+            state.locks.awaited_close(
+                Locked { owner, pid, range, kind },
+                self.serial,
+                blocking,
+                Instant::now(),
+            )
+        };
+        let Some(expires) = awaited(&self.inode.lock()) else { return };
+        let released = self.inode.until(|state| awaited(state).is_none().then_some(()));
+        // A timeout means that the close was not the last one.
+        let _ = tokio::time::timeout_at(expires, released).await;
+    }
+
+    pub(crate) fn holds_locks(&self) -> bool {
+        let state = self.inode.lock();
+        !state.is_dead() && state.locks.holds_through(self.id)
+    }
+}
+
+impl<N: Net> Shared<N> {
+    /// Sends the unlocks of released handles. The caller holds the inode's `lock_turn`.
+    pub(super) async fn send_due_unlocks(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
+        let owners = inode.lock().locks.unlocks_due().clone();
+        for owner in owners {
+            let parts = inode.lock().locks.parts(owner, Range::ALL);
+            for (range, _) in parts.into_iter().filter(|(_, kind)| kind.is_none()) {
+                let request = SetLock { ino: inode.ino, owner, pid: 0, range, kind: None, wait: None };
+                self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+            }
+            inode.lock().locks.note_unlock_sent(owner);
+        }
+        Ok(())
+    }
+
+    /// Wakes the requests that wait for a release, and reports it to the master.
+    pub(crate) async fn unlock_released(&self, inode: &Inode) {
+        inode.changed.notify_waiters();
+        let _turn = inode.lock_turn.lock().await;
+        if let Err(error) = self.send_due_unlocks(inode, Until::NEVER).await {
+            log::debug!(ino:% = inode.ino; "cannot unlock a closed file: {error}");
+        }
+    }
+
+    /// Announces to the master that the handle's release may follow shortly.
+    pub(crate) async fn announce_close(&self, file: &FileHandle) {
+        let open = file.open();
+        if !open.holds_locks() {
+            return;
+        }
+        let (inode, until) = (&open.inode, Until::within(ANNOUNCE_TIMEOUT));
+        let owners: Vec<u64> = inode.lock().locks.owners_through(open.id).collect();
+        for owner in owners {
+            let (range, kind, wait) = (Range::ALL, LockKind::Read, CancelLock::CLOSING);
+            let request = CancelLock { ino: inode.ino, owner, range, kind, wait };
+            if let Err(error) = self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+                log::debug!(ino:% = inode.ino; "cannot announce a close to the master: {error}");
+                break;
+            }
+        }
+        let expires = Instant::now() + Duration::from_millis(CancelLock::CLOSING_MS);
+        let mut state = inode.lock();
+        let opens = state.handles.opens();
+        state.locks.announce_close(open.id, expires, opens);
+    }
+}

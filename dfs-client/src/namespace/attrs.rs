@@ -1,0 +1,119 @@
+//! getattr and setattr.
+
+use std::sync::Arc;
+
+use dfs_proto::ids::{Ino, SizeEpoch};
+use dfs_proto::meta::{Attr, Commit, FileKind, Getattr, SetTime};
+
+use crate::client::Client;
+use crate::config::Caller;
+use crate::error::{Error, Result};
+use crate::inode::{FileHandle, Gate, SetAttrs};
+use crate::lease::ToldAttr;
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::{Answer, Scope};
+
+impl<N: Net> Client<N> {
+    /// Fetches an inode's attributes from the master. They reflect this client's buffered writes.
+    pub async fn getattr(&self, ino: Ino) -> Result<ToldAttr> {
+        let shared = &self.shared;
+        let inode = shared.inode(ino);
+        if let Some(inode) = &inode {
+            shared.settle_times(inode).await?;
+        }
+        let before = inode.as_ref().map_or(0, |inode| inode.lock().attrs.changes());
+        let Answer { body: attr, index, told, .. } =
+            shared.ask_in(&Getattr { ino }, Scope::Any, shared.patience()).await?;
+        shared.note_attr(&attr, told);
+        if attr.kind == FileKind::Dir {
+            lock(&shared.leases).told_of_dir(ino, told, shared.now());
+        }
+        let Some(inode) = inode else { return Ok(ToldAttr { attr, told }) };
+        let mut state = inode.lock();
+        if state.attrs.changes() == before && !state.is_dead() && state.grant.gate() != Gate::Cutting {
+            state.take_attr(&ToldAttr { attr, told }, index);
+        }
+        Ok(ToldAttr { attr: state.show(attr), told })
+    }
+
+    /// Returns the cached attributes if a grant and a lease cover them and no buffered change awaits its timestamp.
+    #[must_use]
+    pub fn try_getattr(&self, ino: Ino) -> Option<ToldAttr> {
+        let shared = &self.shared;
+        if !shared.lease_stands() {
+            return None;
+        }
+        let inode = shared.inode(ino)?;
+        let state = inode.lock();
+        let ToldAttr { attr, told } = state.attrs.cached()?;
+        let true_still = !shared.trust(ino, told).is_zero();
+        (true_still && state.may_cache() && !state.attrs.need_commit())
+            .then(|| ToldAttr { attr: state.show(attr), told })
+    }
+
+    /// Returns a directory's attributes as of this client's last change, if they are still valid.
+    #[must_use]
+    pub fn try_dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
+        self.shared.dir_attr(ino)
+    }
+
+    /// Changes an inode's attributes or size, and returns the new attributes. Pass `handle` if the change is made
+    /// through a descriptor.
+    pub async fn setattr(
+        &self,
+        ino: Ino,
+        handle: Option<&FileHandle>,
+        set: SetAttrs,
+        caller: Caller,
+    ) -> Result<Attr> {
+        let shared = &self.shared;
+        let until = shared.patience();
+        loop {
+            if set.size.is_some() {
+                // A truncation that only waits for a link is never in doubt.
+                shared.link(until).await?;
+            }
+            if let Some(file) = handle
+                && !Box::pin(shared.ensure_open(file, until)).await?
+            {
+                return Err(Error::Stale);
+            }
+            let open = handle.filter(|file| file.ino() == ino).map(FileHandle::open);
+            let Some(inode) = open.as_ref().map(|open| Arc::clone(&open.inode)).or_else(|| shared.inode(ino))
+            else {
+                return Ok(shared.setattr_plain(ino, None, set, caller, Scope::Any, until).await?.body);
+            };
+            let error = match shared.setattr_open(&inode, open.map(|open| open.id), set, caller, until).await
+            {
+                Err(error) if inode.ended_with(error) => error,
+                result => return result,
+            };
+            if set.size.is_some() && Box::pin(shared.may_have_truncated(&inode, until)).await? {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Defers a change to a newly created file until its close, if possible. On `None`, call [`Client::setattr`].
+    ///
+    /// A future in the result sends the file's data to the servers. The caller must run it to completion.
+    #[must_use]
+    pub fn try_setattr(
+        &self,
+        ino: Ino,
+        set: &SetAttrs,
+        caller: Caller,
+    ) -> Option<(Attr, Option<impl Future<Output = ()> + Send + use<N>>)> {
+        let inode = self.shared.inode(ino)?;
+        self.shared.set_while_making(&inode, set, caller)
+    }
+
+    /// Sets an inode's atime to the current time, and changes no other timestamp. Requires no permission.
+    pub async fn accessed(&self, ino: Ino) -> Result<()> {
+        let request = Commit { atime: Some(SetTime::Now), ..Commit::nothing(ino, SizeEpoch(0)) };
+        let done = self.shared.ask(&request).await;
+        self.shared.changed_attrs(ino);
+        Ok(done.map(drop)?)
+    }
+}

@@ -1,0 +1,136 @@
+//! Read, write, flush, fsync, fallocate and seek.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::inode::{FileHandle, OpenFile};
+use crate::io::{Placed, Seek};
+use crate::net::Net;
+
+impl<N: Net> Client<N> {
+    /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
+    pub async fn read(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
+        let until = self.shared.patience();
+        self.shared
+            .across_sessions(handle, until, |open| self.shared.read_in_session(open, offset, len, until))
+            .await
+    }
+
+    /// Reads without waiting if the data is cached. On `None`, call [`Client::read`].
+    #[must_use]
+    pub fn try_read(&self, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
+        self.shared.try_read(handle, offset, len)
+    }
+
+    /// Writes all of `data` at `offset`, or at the end of the file if `append`. Under a write grant the data is
+    /// buffered. Otherwise it is on all replicas, and the size is committed, when this returns.
+    pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
+        let until = self.shared.patience();
+        loop {
+            let (open, mut done) = (handle.open(), Placed::default());
+            match self.shared.write_in_session(&open, offset, &data, append, &mut done, until).await {
+                // An append that reached the replicas may have been committed. Repeating it could duplicate it.
+                Err(error) if !append || done.is_empty() => {
+                    Box::pin(self.shared.recover(handle, &open, error, until)).await?;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Writes without waiting if the data can be buffered. On `None`, call [`Client::write`].
+    #[must_use]
+    pub fn try_write(
+        &self,
+        handle: &FileHandle,
+        offset: u64,
+        data: &[u8],
+        append: bool,
+    ) -> Option<Result<usize>> {
+        self.shared.try_write(handle, offset, data, append)
+    }
+
+    /// Sends buffered data to all replicas and commits the size and mtime. Call it for each close(2) of a descriptor.
+    ///
+    /// # Errors
+    /// Includes errors of earlier writes that no fsync on this handle has reported. The next fsync reports them again.
+    pub async fn flush(&self, handle: &FileHandle) -> Result<()> {
+        let until = self.shared.patience();
+        let open = handle.open();
+        let settled = self.shared.settle(&open.inode, until).await;
+        open.inode.lock().attrs.set_newly_created(false);
+        open.at_close()?;
+        settled
+    }
+
+    /// Flushes without waiting if nothing is left to write. On `None`, call [`Client::flush`].
+    #[must_use]
+    pub fn try_flush(&self, handle: &FileHandle) -> Option<Result<()>> {
+        let open = handle.open();
+        let settled = {
+            let mut state = open.inode.lock();
+            let settled = state.is_settled();
+            if settled {
+                // After this close, attribute changes are no longer deferred.
+                state.attrs.set_newly_created(false);
+                state.writeback.note_all_flushed();
+            }
+            settled
+        };
+        settled.then(|| open.at_close())
+    }
+
+    /// Flushes the file and makes it durable on all replicas and masters. With `datasync`, a change of only the mtime
+    /// may stay uncommitted.
+    pub async fn fsync(&self, handle: &FileHandle, datasync: bool) -> Result<()> {
+        let until = self.shared.patience();
+        let sync =
+            |open: Arc<OpenFile>| async move { self.shared.sync_inode(&open.inode, datasync, until).await };
+        let synced = self.shared.across_sessions(handle, until, sync).await;
+        handle.open().report()?;
+        synced
+    }
+
+    /// Zeroes `len` bytes at `offset` on all replicas, and frees the space of whole blocks. The file's size does not
+    /// change.
+    pub async fn punch(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
+        let until = self.shared.patience();
+        self.shared
+            .across_sessions(handle, until, |open| self.shared.punch_in_session(open, offset, len, until))
+            .await
+    }
+
+    /// Extends the file to at least `size` bytes. The new range reads as zeros.
+    pub async fn extend(&self, handle: &FileHandle, size: u64) -> Result<()> {
+        let until = self.shared.patience();
+        self.shared
+            .across_sessions(handle, until, |open| self.shared.extend_in_session(open, size, until))
+            .await
+    }
+
+    /// Checks that the cluster has free space for the part of `len` bytes at `offset` that is beyond the end of the
+    /// file. No space is reserved: replicas are as sparse as the file.
+    ///
+    /// # Errors
+    /// [`Error::NoSpace`] if it has not.
+    pub async fn check_room(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
+        let check =
+            |open: Arc<OpenFile>| std::future::ready(self.shared.check_writer(&open, offset, len, false));
+        self.shared.across_sessions(handle, self.shared.patience(), check).await?;
+        let size = self.getattr(handle.ino()).await?.size;
+        let more = offset.saturating_add(len).saturating_sub(size.max(offset));
+        if more > 0 && more > self.statfs().await?.free_bytes { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    /// Returns the first offset of data or of a hole at or after `offset`. Returns `None` if there is none, or if
+    /// `offset` is at or beyond the end of the file.
+    pub async fn seek(&self, handle: &FileHandle, offset: u64, what: Seek) -> Result<Option<u64>> {
+        let until = self.shared.patience();
+        self.shared
+            .across_sessions(handle, until, |open| self.shared.seek_in_session(open, offset, what, until))
+            .await
+    }
+}

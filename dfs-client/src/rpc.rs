@@ -1,0 +1,78 @@
+//! Requests to the master and the chunk servers: retries, replica selection, admission and hedging.
+//!
+//! Owns the chunk server directory and its latency statistics. May use `lease` and `session`. It knows no inode and no
+//! cache: replies carry their cacheable data to the caller, and failures that affect caches are reported through
+//! [`RpcEvents`].
+
+mod admission;
+mod chunk_servers;
+mod hedge;
+mod master;
+mod retry;
+mod route;
+
+use std::sync::Mutex;
+
+use dfs_proto::meta::Servers;
+use tokio::sync::Notify;
+
+pub(crate) use self::admission::{Admission, Assignment};
+pub(crate) use self::master::{Answer, Refused, Scope};
+pub(crate) use self::retry::{Backoff, ChunkNext, after_chunk};
+
+use self::chunk_servers::Directory;
+use self::hedge::Timed;
+use crate::config::Config;
+use crate::deadline::Until;
+use crate::error::Result;
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::shared::Shared;
+
+/// The state of this folder.
+#[derive(Debug)]
+pub(crate) struct Rpc {
+    servers: Mutex<Directory>,
+    /// Wakes the reads that wait for a server's window.
+    window_changed: Notify,
+    timed: Mutex<Timed>,
+}
+
+impl Rpc {
+    pub(crate) fn new(config: &Config) -> Rpc {
+        Rpc {
+            servers: Mutex::new(Directory::new(config.os_boot, config.hedging)),
+            window_changed: Notify::new(),
+            timed: Mutex::default(),
+        }
+    }
+
+    /// Returns the version of the cached chunk server list.
+    pub(crate) fn servers_epoch(&self) -> u64 {
+        lock(&self.servers).epoch()
+    }
+
+    pub(crate) fn replace_servers(&self, servers: Servers) {
+        lock(&self.servers).replace(servers);
+    }
+}
+
+/// The events that the RPC layer reports upwards. The dispatcher implements this.
+pub(crate) trait RpcEvents {
+    /// Reports that the link to the master is gone, and with it the master's callbacks.
+    fn on_link_lost(&self);
+
+    /// Reports that a mutation was abandoned and may have taken effect. The master sends no callback for a client's own change.
+    fn on_outcome_unknown(&self);
+}
+
+impl<N: Net> Shared<N> {
+    /// Sleeps before another try, unless patience ends first.
+    pub(crate) async fn pause(&self, backoff: &mut Backoff, until: Until) -> Result<()> {
+        self.counts.retries.one_more();
+        let wait = backoff.next(&mut lock(&self.rng));
+        until.check()?;
+        tokio::time::sleep(wait).await;
+        until.check()
+    }
+}

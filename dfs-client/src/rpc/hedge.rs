@@ -1,0 +1,219 @@
+//! Sends a delayed read to a second replica.
+//!
+//! There are two triggers:
+//! - The read is slow for its size, and the [`budget`] allows a hedge.
+//! - The server is unresponsive. This ignores the budget.
+//!
+//! Only reads are hedged. Either reply is validated by its stamp and checksums, and the other has no effect. A slow
+//! server keeps its request and may still reply; only the master declares it dead.
+
+pub(super) mod budget;
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::chunk::Member;
+use dfs_proto::frame::{Frame, Outgoing};
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::meta::{ChunkPlace, Suspicion};
+use dfs_proto::units::Micros;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::error::Result;
+use crate::mutex::lock;
+use crate::net::{Net, NetError};
+use crate::rpc::retry::{ChunkNext, after_chunk};
+use crate::shared::Shared;
+
+/// A read that is older is asked of another member too: long beside what a busy disk takes, and two of it
+/// are less than the second that a read may stall.
+const READ_SILENT: Duration = Duration::from_millis(400);
+/// The same where reads take so long that twice what is slow for them is more.
+const SILENT_MOST: Duration = Duration::from_secs(2);
+/// Latency from which large reads are queueing for a link.
+const QUEUEING_US: u64 = 100_000;
+/// Where reads queue, a server is unresponsive after this multiple of the expected latency.
+const OVERDUE_FACTOR: u64 = 4;
+/// How often it is looked whether reads have become slow. They are asked of another member so much later at most, which is
+/// little beside the stalls that this is for.
+const SLOW_EVERY: Duration = Duration::from_millis(5);
+
+/// Reads under way, and when each is slow. One task looks at them all: a timer for each would wake a sleeping worker for
+/// nearly every one, and most are answered long before.
+#[derive(Debug, Default)]
+pub(super) struct Timed {
+    reads: Vec<(Instant, oneshot::Sender<Infallible>)>,
+    looked_at: bool,
+}
+
+impl<N: Net> Shared<N> {
+    /// Asks `first`, and once that is slow or silent another of the members, none of `tried`. `bytes` are what
+    /// is read. The answer, and whose it is.
+    pub(crate) async fn call_either(
+        self: &Arc<Self>,
+        (place, tried): (&ChunkPlace, &[ServerNum]),
+        first: Member,
+        bytes: u32,
+        message: impl Fn(ServerNum) -> Outgoing,
+        deadline: Duration,
+    ) -> (Member, Result<Frame, NetError>) {
+        let (members, sent) = (&place.members[..], self.now());
+        let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
+        let is_slow_after =
+            members.iter().any(is_open).then(|| lock(&self.rpc.servers).hedges.asked(bytes)).flatten();
+        // On links that are full every read takes long: asked twice, all of them would take longer still.
+        let silent = is_slow_after.map_or(READ_SILENT, |after| (2 * after).clamp(READ_SILENT, SILENT_MOST));
+        let patience = is_slow_after.filter(|after| *after < silent);
+        let wait = patience.unwrap_or(silent);
+        let mut slow = pin!(self.call_server(first.server, message(first.server), deadline));
+        let answer = tokio::select! {
+            biased;
+            answer = &mut slow => Some(answer),
+            () = self.becomes_slow(wait) => None,
+        };
+        if let Some(answer) = answer {
+            if answer.is_ok() {
+                lock(&self.rpc.servers).hedges.took(bytes, self.now().0.saturating_sub(sent.0));
+            }
+            return (first, answer);
+        }
+        let silent_at = Instant::now() + (silent - wait);
+        let others = members.iter().filter(|member| is_open(member)).map(|member| member.server);
+        let others: Vec<ServerNum> = others.collect();
+        let unresponsive = || Box::pin(self.until_unresponsive(first.server, &others, sent, silent_at));
+        let slow = async {
+            tokio::select! {
+                biased;
+                answer = &mut slow => return answer,
+                () = unresponsive() => {}
+            }
+            lock(&self.rpc.servers).routes.silent(first.server, self.now());
+            slow.await
+        };
+        let tried = [tried, &[first.server]].concat();
+        let other = Box::pin(async {
+            if patience.is_some()
+                && let Some(second) = self.hedge(first.server, members, &tried)
+            {
+                self.counts.hedged.one_more();
+                log::debug!("server {} is slow; also reading from server {}", first.server, second.server);
+                match self.call_server(second.server, message(second.server), deadline).await {
+                    Ok(frame) => {
+                        self.counts.hedges_won.one_more();
+                        return (second, Ok(frame));
+                    }
+                    // It was only to help: what it refuses is asked of the first still.
+                    Err(error) => log::debug!("hedged read from server {} failed: {error}", second.server),
+                }
+            }
+            unresponsive().await;
+            let Some(second) = self.choose(members, &tried) else { return std::future::pending().await };
+            self.counts.silent.one_more();
+            log::debug!("server {} is unresponsive; reading from server {}", first.server, second.server);
+            (second, self.insist(second, place.chunk(), &message, deadline).await)
+        });
+        let (from, answer) = tokio::select! {
+            biased;
+            answer = slow => (first, answer),
+            answer = other => answer,
+        };
+        if answer.is_ok() {
+            let now = self.now();
+            let took = now.0.saturating_sub(sent.0);
+            let mut servers = lock(&self.rpc.servers);
+            servers.hedges.took(bytes, took);
+            if from != first {
+                servers.routes.outrun(first.server, took, bytes.into(), now);
+            }
+        }
+        (from, answer)
+    }
+
+    /// Returns after this time, or up to [`SLOW_EVERY`] later.
+    async fn becomes_slow(self: &Arc<Self>, after: Duration) {
+        let (read, slow) = oneshot::channel();
+        let looked_at = {
+            let mut timed = lock(&self.rpc.timed);
+            timed.reads.push((Instant::now() + after, read));
+            std::mem::replace(&mut timed.looked_at, true)
+        };
+        if !looked_at {
+            self.spawn(Arc::clone(self).look_at_reads());
+        }
+        // Nothing can be sent; this is the end of the other end.
+        let Err(_) = slow.await;
+    }
+
+    /// Until no more come.
+    async fn look_at_reads(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(SLOW_EVERY).await;
+            let now = Instant::now();
+            let (over, any) = {
+                let mut timed = lock(&self.rpc.timed);
+                timed.looked_at = !timed.reads.is_empty();
+                let is_over = |(slow_at, read): &mut (Instant, oneshot::Sender<Infallible>)| {
+                    *slow_at <= now || read.is_closed()
+                };
+                (timed.reads.extract_if(.., is_over).collect::<Vec<_>>(), timed.looked_at)
+            };
+            // Who still waits for one of them is woken by this.
+            drop(over);
+            if !any {
+                return;
+            }
+        }
+    }
+
+    /// Returns the member for a hedged read. Where reads queue, a duplicate would only lengthen the queue.
+    fn hedge(&self, slow: ServerNum, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
+        let (second, now) = (self.choose(members, tried)?, self.now());
+        let mut servers = lock(&self.rpc.servers);
+        let is_queueing = servers.routes.is_saturated(second.server, now)
+            || servers.windows.expected_us(slow, std::iter::once(second.server), now) >= QUEUEING_US;
+        (!is_queueing && servers.hedges.take()).then_some(second)
+    }
+
+    /// Returns at `earliest`, or later if queueing explains the delay of a read sent to `server`.
+    async fn until_unresponsive(
+        &self,
+        server: ServerNum,
+        others: &[ServerNum],
+        sent: Micros,
+        earliest: Instant,
+    ) {
+        tokio::time::sleep_until(earliest).await;
+        loop {
+            let now = self.now();
+            let expected_us =
+                lock(&self.rpc.servers).windows.expected_us(server, others.iter().copied(), now);
+            if now.0.saturating_sub(sent.0) >= expected_us.saturating_mul(OVERDUE_FACTOR) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_micros(QUEUEING_US)).await;
+        }
+    }
+
+    /// Asks until there is an answer, or a word that the chunk has gone on.
+    async fn insist(
+        self: &Arc<Self>,
+        member: Member,
+        chunk: ChunkId,
+        message: impl Fn(ServerNum) -> Outgoing,
+        deadline: Duration,
+    ) -> Result<Frame, NetError> {
+        loop {
+            let answer = self.call_server(member.server, message(member.server), deadline).await;
+            match answer.as_ref().map_err(after_chunk) {
+                Ok(_) | Err(ChunkNext::NewPlace) => return answer,
+                Err(ChunkNext::Primary) => self.tell(member, chunk, Suspicion::Pending),
+                Err(_) => {}
+            }
+            // It may be waiting for the silent one itself; that ends with a new version.
+            tokio::time::sleep(READ_SILENT).await;
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The state of the master link, as a value that tasks can wait for. Waiters wake in arrival order, so that simulations
+//! are reproducible. tokio's watch channel wakes them in random order.
+
+use std::sync::Mutex;
+
+use tokio::sync::Notify;
+
+use crate::mutex::lock;
+use crate::net::LinkId;
+
+/// What there is to see.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct View {
+    pub(crate) link: Option<LinkId>,
+    pub(crate) incarnation: u64,
+    pub(crate) closed: bool,
+}
+
+/// A [`View`] that can be waited for.
+#[derive(Debug)]
+pub(super) struct Watched {
+    view: Mutex<View>,
+    changed: Notify,
+}
+
+impl Watched {
+    pub(super) fn new(view: View) -> Watched {
+        Watched { view: Mutex::new(view), changed: Notify::new() }
+    }
+
+    pub(super) fn get(&self) -> View {
+        *lock(&self.view)
+    }
+
+    pub(super) fn modify(&self, change: impl FnOnce(&mut View)) {
+        change(&mut lock(&self.view));
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until `pick` finds what it looks for, at once if it is there.
+    pub(super) async fn wait<T>(&self, pick: impl Fn(&View) -> Option<T>) -> T {
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            // From here on no change is missed.
+            changed.as_mut().enable();
+            if let Some(found) = pick(&self.get()) {
+                return found;
+            }
+            changed.await;
+        }
+    }
+}

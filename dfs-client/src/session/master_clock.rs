@@ -1,0 +1,162 @@
+//! Bounds the master's clock and the session's lease.
+//!
+//! Each reply carries the master's time, read between the sending of the request and the receipt of the reply. That
+//! time is an upper bound at the sending and a lower bound at the receipt. The bounds then advance with the local
+//! clock, whose rate may be off by [`EPS_PERMILLE`].
+//!
+//! Invariant (R4): [`MasterClock::upper`] is never below the master's clock.
+
+use dfs_proto::chunk::FreshLease;
+use dfs_proto::ids::Term;
+use dfs_proto::units::{MasterMs, Micros};
+
+/// How far two clocks may drift apart, in thousandths.
+pub(crate) const EPS_PERMILLE: u64 = 10;
+
+/// Bounds on the clock of the master of one term.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MasterClock {
+    known: Option<Known>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Known {
+    /// The low 32 bits of the term.
+    term: u32,
+    /// No later than `upper.0` when ours showed `upper.1`.
+    upper: (MasterMs, Micros),
+}
+
+/// What a chunk server's stamp is worth.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Stamp {
+    /// The lease it rests on had not ended.
+    Live,
+    /// The lease may have ended: the bytes may be old.
+    Over,
+    /// Of another term than ours: the master has to be asked first, or the server has yet to hear of it.
+    OtherTerm,
+}
+
+impl MasterClock {
+    /// A reply with the master's time `master`, to a request sent at `sent`.
+    pub(crate) fn observe(&mut self, term: u32, master: MasterMs, sent: Micros) {
+        let new = Known { term, upper: (master, sent) };
+        self.known = Some(match self.known {
+            Some(old) if old.term == term && ahead(old.upper, sent) <= master => old,
+            // An answer that was overtaken by another master's.
+            Some(old) if old.term > term => old,
+            Some(_) | None => new,
+        });
+    }
+
+    /// The session is the master's of this term from now on. It is lower than one that was seen when an operator has
+    /// accepted that the later records are lost.
+    pub(crate) fn follow(&mut self, term: Term) {
+        self.known.take_if(|known| u64::from(known.term) != term.0 & u64::from(u32::MAX));
+    }
+
+    /// The master's clock shows no more than this now.
+    pub(crate) fn upper(&self, now: Micros) -> Option<MasterMs> {
+        self.known.map(|known| ahead(known.upper, now))
+    }
+
+    /// The leases that [`MasterClock::stamp`] calls live now, for a server that reads in our place.
+    pub(crate) fn fresh_lease(&self, lease_ms: u64, now: Micros) -> Option<FreshLease> {
+        let known = self.known?;
+        let granted = MasterMs(ahead(known.upper, now).0.saturating_add(1).saturating_sub(lease_ms));
+        Some(FreshLease { term: known.term, granted })
+    }
+
+    /// R4: whether a lease of `lease_ms` that the master granted at `granted` still stands for certain.
+    pub(crate) fn stamp(&self, term: u32, granted: MasterMs, lease_ms: u64, now: Micros) -> Stamp {
+        match self.known {
+            Some(known) if known.term == term => {
+                let over = MasterMs(granted.0.saturating_add(lease_ms));
+                if ahead(known.upper, now) < over { Stamp::Live } else { Stamp::Over }
+            }
+            Some(_) | None => Stamp::OtherTerm,
+        }
+    }
+}
+
+/// Where a clock that showed at most `bound.0` at `bound.1` is at most at `now`.
+fn ahead(bound: (MasterMs, Micros), now: Micros) -> MasterMs {
+    let elapsed = now.0.saturating_sub(bound.1.0);
+    let most = elapsed.saturating_add(elapsed.saturating_mul(EPS_PERMILLE).div_ceil(1000));
+    MasterMs(bound.0.0.saturating_add(most.div_ceil(1000)))
+}
+
+/// Until when the session's lease stands for certain, on our clock: the master counts from when it had
+/// the message, which was after we sent it.
+pub(crate) fn lease_until(sent: Micros, lease_ms: u64) -> Micros {
+    sent.plus_ms(lease_ms.saturating_sub(lease_ms.saturating_mul(EPS_PERMILLE) / 1000))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_is_told_the_bound_that_we_would_judge_by() {
+        let (mut clock, now) = (MasterClock::default(), Micros(9_000_000));
+        clock.observe(3, MasterMs(50_000), Micros(5_000_000));
+        let FreshLease { term, granted } = clock.fresh_lease(6_000, now).unwrap();
+        assert_eq!(clock.stamp(term, granted, 6_000, now), Stamp::Live);
+        assert_eq!(clock.stamp(term, MasterMs(granted.0 - 1), 6_000, now), Stamp::Over);
+    }
+
+    #[test]
+    fn upper_bound_runs_ahead_of_a_slow_clock() {
+        let mut clock = MasterClock::default();
+        assert_eq!(clock.upper(Micros(0)), None);
+        clock.observe(1, MasterMs(1000), Micros(5_000_000));
+        assert_eq!(clock.upper(Micros(5_000_000)), Some(MasterMs(1000)));
+        assert_eq!(clock.upper(Micros(6_000_000)), Some(MasterMs(2010)));
+    }
+
+    #[test]
+    fn the_tighter_bound_stays_within_a_term() {
+        let mut clock = MasterClock::default();
+        clock.observe(1, MasterMs(1000), Micros(0));
+        // A slow round trip: 500 ms more between sending and the master's reading.
+        clock.observe(1, MasterMs(1600), Micros(100_000));
+        assert_eq!(clock.upper(Micros(100_000)), Some(MasterMs(1101)));
+        // A better one.
+        clock.observe(1, MasterMs(2000), Micros(1_000_000));
+        assert_eq!(clock.upper(Micros(1_000_000)), Some(MasterMs(2000)));
+        clock.observe(2, MasterMs(7), Micros(1_000_000));
+        assert_eq!(clock.upper(Micros(1_000_000)), Some(MasterMs(7)));
+        clock.observe(1, MasterMs(9000), Micros(1_100_000));
+        assert_eq!(clock.stamp(2, MasterMs(0), 200, Micros(1_100_000)), Stamp::Live);
+    }
+
+    #[test]
+    fn a_master_of_a_lower_term_is_followed_once_the_session_is_its() {
+        let mut clock = MasterClock::default();
+        clock.observe(9, MasterMs(50_000), Micros(0));
+        clock.observe(3, MasterMs(1_000), Micros(0));
+        assert_eq!(clock.stamp(3, MasterMs(900), 6000, Micros(0)), Stamp::OtherTerm);
+        clock.follow(Term(3));
+        clock.observe(3, MasterMs(1_000), Micros(0));
+        assert_eq!(clock.stamp(3, MasterMs(900), 6000, Micros(0)), Stamp::Live);
+        clock.follow(Term(3));
+        assert_eq!(clock.upper(Micros(0)), Some(MasterMs(1_000)));
+    }
+
+    #[test]
+    fn stamps() {
+        let mut clock = MasterClock::default();
+        assert_eq!(clock.stamp(1, MasterMs(0), 6000, Micros(0)), Stamp::OtherTerm);
+        clock.observe(1, MasterMs(10_000), Micros(0));
+        assert_eq!(clock.stamp(1, MasterMs(9_000), 6000, Micros(0)), Stamp::Live);
+        assert_eq!(clock.stamp(1, MasterMs(4_000), 6000, Micros(0)), Stamp::Over);
+        assert_eq!(clock.stamp(1, MasterMs(9_000), 6000, Micros(4_960_000)), Stamp::Over);
+        assert_eq!(clock.stamp(2, MasterMs(9_000), 6000, Micros(0)), Stamp::OtherTerm);
+    }
+
+    #[test]
+    fn own_lease_is_underestimated() {
+        assert_eq!(lease_until(Micros(0), 30_000), Micros(29_700_000));
+    }
+}
