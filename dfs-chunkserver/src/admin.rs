@@ -1,6 +1,6 @@
 //! The server's admin port: is it alive, does it serve, and its figures.
 
-mod figures;
+mod metrics;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use dfs_admin::{Answer, Bound, Daemon, Figures, Inside};
 use tokio::sync::oneshot;
 
 use crate::clock;
-use crate::server::Server;
+use crate::driver::server::Server;
 
 /// Beside the port of the chunks.
 pub(crate) const USUAL: SocketAddr =
@@ -53,7 +53,7 @@ impl Daemon for Port {
 
     fn figures(&self) -> Answer<Figures> {
         let server = Arc::clone(&self.0);
-        Box::pin(async move { Ok(figures::of(server)) })
+        Box::pin(async move { Ok(metrics::of(server)) })
     }
 }
 

@@ -14,41 +14,18 @@
 //! `answers`, `timers` (what is under way), `heat`.
 
 pub mod io;
-pub mod relay;
 
-mod lease;
-mod replica;
-mod lead;
-mod ops;
-mod window;
-mod read;
-mod write;
-mod primary;
-mod pull;
-mod secondary;
-mod sync;
-mod zero;
-mod events;
-mod fence;
-mod clone;
-mod close;
-mod crowd;
-mod fill;
-mod learner;
-mod remove;
-mod read_only;
-mod look;
+mod dispatch;
+mod membership;
+mod integrity;
+mod backfill;
+mod data;
+mod faults;
 mod damage;
-mod mend;
-mod mended;
-mod scrub;
-mod agree;
-mod answers;
-mod withdraw;
-mod departed;
-mod work;
-mod timers;
 mod heat;
+mod replica;
+mod node;
+mod work;
 #[cfg(test)]
 mod tests;
 
@@ -64,19 +41,20 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{CHUNK_SIZE_MAX, Micros};
 
 use crate::core::damage::Damage;
-use crate::core::departed::Departed;
 use crate::core::heat::Heat;
+use crate::core::integrity::scrub::Scrubs;
 use crate::core::io::{CallToken, DiskIx, DiskOp, DiskSetup, Effect, FoundReplica, Identity, Input, Reply};
-use crate::core::lease::Lease;
+use crate::core::node::lease::Lease;
+use crate::core::replica::recently_removed::Departed;
 use crate::core::replica::{Replica, Standing};
-use crate::core::scrub::Scrubs;
-use crate::core::timers::{Timer, Timers};
+use crate::core::work::timers::{Timer, Timers};
 use crate::core::work::{DiskWork, Jobs, Work};
 
 pub use crate::core::damage::DamageCounts;
-pub use crate::core::scrub::PERIOD_MS as SCRUB_PERIOD_MS;
+pub use crate::core::data::copy_range as relay;
+pub use crate::core::integrity::scrub::PERIOD_MS as SCRUB_PERIOD_MS;
 
-pub use crate::core::read::{ReadEnd, ReadStart, ReadTicket};
+pub use crate::core::data::read::{ReadEnd, ReadStart, ReadTicket};
 
 /// A store takes nothing below this share of its space: what is left is for headers, logs and repair.
 const RESERVE_PARTS: u64 = 20;
@@ -144,7 +122,7 @@ pub struct Core {
     jobs: Jobs,
     timers: Timers,
     heat: Heat,
-    crowds: crowd::Crowds,
+    crowds: data::streams::Crowds,
 }
 
 #[derive(Debug)]
@@ -216,7 +194,7 @@ impl Core {
             jobs: Jobs::default(),
             timers: Timers::default(),
             heat: Heat::default(),
-            crowds: crowd::Crowds::default(),
+            crowds: data::streams::Crowds::default(),
         }
     }
 

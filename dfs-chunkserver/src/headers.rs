@@ -1,8 +1,6 @@
 //! `dfs-chunkserver headers`: what the headers on disks say whose server does not run, or which copies of the master's log
 //! are there, one JSON object a line. It changes nothing, and stops at the first disk that can't be read.
 
-pub(crate) mod network;
-
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -12,7 +10,7 @@ use dfs_disk::real::RealDisk;
 use dfs_proto::listing::{Line, ListedCopy, ListedDisk, ListedReplica, ListedUnfit};
 use dfs_proto::units::Timespec;
 
-use crate::copy;
+use crate::log_mirror;
 use crate::store::{Header, OpenError, Survey, Whose, chunk_file, survey, survey_label};
 
 /// Print the replica headers on a stopped server's disks, as one JSON object per line
@@ -88,7 +86,7 @@ fn print_copies(
 ) -> Result<(), HeadersError> {
     put(out, &Line::Disk(listed_disk(path, whose)))?;
     let unreadable = |source| HeadersError::Directory { path: path.to_owned(), source };
-    for (dir, about) in copy::survey(disk).map_err(unreadable)? {
+    for (dir, about) in log_mirror::survey(disk).map_err(unreadable)? {
         let path = path.join(dir);
         let written = last_written(&path);
         put(out, &Line::Copy(ListedCopy { path: path.display().to_string(), about, written }))?;
@@ -98,13 +96,13 @@ fn print_copies(
 }
 
 /// When one of the files was written last; 0 where nobody can say.
-fn last_written(copy: &Path) -> i64 {
+pub(crate) fn last_written(copy: &Path) -> i64 {
     let files = ["log", "snapshot"].map(|sub| std::fs::read_dir(copy.join(sub)));
     let times = files.into_iter().flatten().flatten().flatten().filter_map(|file| file.metadata().ok());
     times.map(|file| file.mtime()).max().unwrap_or(0)
 }
 
-fn listed_disk(path: &Path, whose: &Whose) -> ListedDisk {
+pub(crate) fn listed_disk(path: &Path, whose: &Whose) -> ListedDisk {
     let Whose { label, mhwm, starts } = whose;
     ListedDisk {
         path: path.display().to_string(),
@@ -118,7 +116,7 @@ fn listed_disk(path: &Path, whose: &Whose) -> ListedDisk {
     }
 }
 
-fn listed(disk: &Path, header: Header) -> ListedReplica {
+pub(crate) fn listed(disk: &Path, header: Header) -> ListedReplica {
     let file = std::fs::metadata(disk.join(chunk_file(header.chunk)));
     // A file that was there a moment ago and can't be asked any more is as good as one without a time.
     let modified = file.map_or_else(

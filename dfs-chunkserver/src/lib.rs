@@ -11,15 +11,8 @@ pub mod config;
 pub mod run;
 pub mod headers;
 
-mod startup;
-mod server;
-mod dispatch;
-mod reads;
-mod disks;
-mod peers;
-mod heartbeat;
-mod copy;
-mod load;
 mod admin;
+mod driver;
+mod log_mirror;
 mod clock;
 pub use clock::WORKER_NAME;

@@ -17,17 +17,17 @@ use tokio::time::MissedTickBehavior;
 use crate::admin;
 use crate::clock;
 use crate::config::Config;
-use crate::copy::{Around, Said, Shelf, keep};
 use crate::core::Core;
 use crate::core::io::{DiskSetup, FoundReplica, Identity, Input};
-use crate::disks::DiskHandle;
-use crate::dispatch::Public;
+use crate::driver::disks::DiskHandle;
+use crate::driver::heartbeat::{Link, say_goodbye, since};
+use crate::driver::load::{At, LoadMeter, probe};
+use crate::driver::peers::Peers;
+use crate::driver::requests::Public;
+use crate::driver::server::{REPORTS_MAX, Server};
+use crate::driver::startup::{Ids, Ready, Taken, disk_ix, open_disks, public_addr};
 use crate::exec;
-use crate::heartbeat::{Link, say_goodbye, since};
-use crate::load::{At, LoadMeter, probe};
-use crate::peers::Peers;
-use crate::server::{REPORTS_MAX, Server};
-use crate::startup::{Ids, Ready, Taken, disk_ix, open_disks, public_addr};
+use crate::log_mirror::{Around, Said, Shelf, keep};
 use crate::store::Mhwm;
 
 /// How long a graceful stop may take in all (an init system kills after 10 s at the earliest).
@@ -161,7 +161,7 @@ fn make_server(
     config: &Config,
     ids: Ids,
     stores: Vec<Taken>,
-    reports: mpsc::Sender<crate::server::Report>,
+    reports: mpsc::Sender<crate::driver::server::Report>,
 ) -> anyhow::Result<Arc<Server>> {
     let runtime = tokio::runtime::Handle::current();
     let mut disks = Vec::with_capacity(stores.len());

@@ -13,7 +13,7 @@
 //! Invariants kept here: I2 (versions), I12 and I13 (checksums), I22 (failed syncs).
 
 mod zero;
-mod alter;
+mod block_ops;
 mod chunk;
 mod clone;
 mod close;
@@ -21,10 +21,10 @@ mod compare;
 mod error;
 mod evidence;
 mod fence;
-mod fleet;
+mod disk_set;
 mod header;
 mod layout;
-mod mend;
+mod repair;
 mod metrics;
 mod open_files;
 mod pieces;
@@ -34,14 +34,14 @@ mod punch;
 mod read;
 mod record;
 mod recover;
-mod room;
+mod space;
 mod scan;
 mod scrub;
-mod survey;
+mod header_scan;
 mod sync;
 mod table;
 mod trash;
-mod whole_sync;
+mod syncfs;
 mod write;
 
 use std::collections::BTreeMap;
@@ -52,24 +52,24 @@ use dfs_disk::Disk;
 use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::units::ChunkSize;
 
-pub use self::alter::Durability;
+pub use self::block_ops::Durability;
 pub use self::close::{Contents, ToClose};
+pub use self::disk_set::{Fleet, load_all};
 pub use self::error::{Damage, OpenError, StoreError};
 pub use self::evidence::{BadPart, Evidence};
-pub use self::fleet::{Fleet, load_all};
 pub use self::header::{Header, HeaderChange};
+pub use self::header_scan::{Survey, Whose, survey, survey_label};
 pub use self::layout::chunk_path as chunk_file;
-pub use self::mend::{Mended, Stock};
 pub use self::metrics::Metrics;
 pub use self::pieces::Write;
 pub use self::progress::Progress;
 pub use self::read::{ReadBlocks, ReadMode, TableCopy, Verified};
 pub use self::record::{Label, Mhwm};
 pub use self::recover::{Expect, Opened};
-pub(crate) use self::room::reserve_of;
+pub use self::repair::{Mended, Stock};
 pub use self::scan::{Pace, Unfit};
 pub use self::scrub::Scrubbed;
-pub use self::survey::{Survey, Whose, survey, survey_label};
+pub(crate) use self::space::reserve_of;
 pub use self::trash::StoreSpace;
 
 use self::chunk::{Chunk, Place, Shared, locked};
@@ -80,9 +80,9 @@ use self::header::Slots;
 use self::metrics::Counters;
 use self::open_files::OpenFiles;
 use self::pool::Pool;
-use self::room::Room;
+use self::space::Room;
+use self::syncfs::WholeSync;
 use self::trash::Trash;
-use self::whole_sync::WholeSync;
 
 /// What an operator can choose about a store.
 #[derive(Clone, Copy, Debug)]

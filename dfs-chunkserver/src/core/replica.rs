@@ -3,6 +3,11 @@
 //!
 //! Keeps I2's half of this side: version and config never fall. Only [`Standing::Active`] serves.
 
+pub(super) mod primary_state;
+pub(super) mod dedup;
+pub(super) mod seq_window;
+pub(super) mod recently_removed;
+
 use std::collections::VecDeque;
 
 use dfs_proto::chunk::{Member, Range};
@@ -12,11 +17,11 @@ use dfs_proto::note::FileNote;
 use dfs_proto::planted;
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 
+use crate::core::backfill::pull::Filling;
 use crate::core::io::{CallToken, DiskIx, FencedReplica, FoundReplica, ReplicaHeader};
-use crate::core::lead::Lead;
-use crate::core::ops::OpTable;
-use crate::core::pull::Filling;
-use crate::core::window::SeqWindow;
+use crate::core::replica::dedup::OpTable;
+use crate::core::replica::primary_state::Lead;
+use crate::core::replica::seq_window::SeqWindow;
 
 /// How many begun writes are remembered for R3. A read that more writes overtook is done again.
 const BEGUN_MAX: usize = 64;

@@ -1,6 +1,8 @@
 //! What is under way outside the core: disk operations, messages to peers, and the calls that are answered
 //! when several of them are done. A token is used once; what comes back twice is nobody's.
 
+pub(super) mod timers;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::chunk::{ForwardKind, ForwardMeta, ForwardSyncChunk, Member, Range, WriteMeta};

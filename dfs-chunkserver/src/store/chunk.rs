@@ -14,7 +14,7 @@ use super::error::StoreError;
 use super::evidence::BadPart;
 use super::header::{self, Header, Slots};
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, small};
-use super::mend::evidence_of;
+use super::repair::evidence_of;
 use super::table::Table;
 
 /// Where a replica stands.

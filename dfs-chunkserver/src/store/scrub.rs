@@ -17,8 +17,8 @@ use super::error::StoreError;
 use super::evidence::{BadPart, Evidence};
 use super::header::{self, SlotContent};
 use super::layout::{BLOCK, SECTOR, SECTOR_ENTRIES, SLOTS, TABLE_AT, chunk_path, data_at, index};
-use super::mend::evidence_of;
 use super::read::{ReadMode, fill, matches};
+use super::repair::evidence_of;
 use super::table::{HOLE, UNKNOWN};
 use super::write::write_sectors;
 

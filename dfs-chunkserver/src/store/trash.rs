@@ -12,7 +12,7 @@ use super::chunk::{Place, locked};
 use super::error::StoreError;
 use super::layout::{STRAYS, TRASH, chunk_dir, chunk_path, trash_name, trash_number};
 use super::recover::make_strays;
-use super::room::reserve_of;
+use super::space::reserve_of;
 
 /// Bytes of a disk as its owner sees them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

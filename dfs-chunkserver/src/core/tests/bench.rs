@@ -18,10 +18,10 @@ use dfs_proto::key::IssuedKey;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, MasterMs, Micros};
 
+use crate::core::data::primary::COMMIT_DELAY_US;
 use crate::core::io::{
     CallToken, DiskIx, DiskSetup, DiskTask, Effect, Identity, Input, PeerAnswer, PeerToken, Reply,
 };
-use crate::core::primary::COMMIT_DELAY_US;
 use crate::core::{Core, ReadEnd, ReadStart};
 use crate::exec::{self, Context};
 use crate::store::{Expect, Label, ReadMode, Store, StoreConfig};

@@ -7,7 +7,7 @@ use dfs_proto::units::{BLOCK_SIZE, CHUNK_SIZE_MAX};
 
 use super::bench::{Bench, CHUNK_SIZE, is_forward_to, num};
 use crate::core::io::Reply;
-use crate::core::lead::FLIGHTS_MAX;
+use crate::core::replica::primary_state::FLIGHTS_MAX;
 
 const BLOCK0: Range = Range { offset: 0, len: BLOCK_SIZE };
 

@@ -11,7 +11,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::MasterMs;
 
 use super::bench::{Bench, CHUNK, num};
-use crate::core::relay::write_of;
+use crate::core::data::copy_range::write_of;
 
 fn answer(term: u64, granted: u64, crc: u32) -> Frame {
     let header = Header {

@@ -11,7 +11,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, MasterMs, Micros};
 
 use super::bench::{CHUNK, CHUNK_SIZE, TERM, active, key, num};
 use crate::core::Core;
-use crate::core::fill::opening;
+use crate::core::backfill::source::opening;
 use crate::core::io::{
     CallToken, DiskDone, DiskIx, DiskOp, DiskSetup, DiskTask, Effect, FoundReplica, Identity, Input,
     ScrubMark,

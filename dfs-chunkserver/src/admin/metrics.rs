@@ -1,0 +1,155 @@
+//! The server's figures. All that was counted since the process began, and what stands now.
+
+use std::fmt;
+use std::sync::Arc;
+
+use dfs_admin::{Figures, Page, number, op_name, state};
+use dfs_proto::control::ScrubReport;
+
+use crate::clock;
+use crate::driver::disks::DiskHandle;
+use crate::driver::server::Server;
+use crate::store::Metrics;
+
+/// What the core said at one moment.
+struct Said {
+    has_lease: bool,
+    scrub: ScrubReport,
+    /// By disk.
+    replicas: Vec<usize>,
+}
+
+/// The figures of now.
+pub(super) fn of(server: Arc<Server>) -> Figures {
+    let now = clock::now();
+    let said = server.with_core(|core| Said {
+        has_lease: core.has_lease(now),
+        scrub: core.scrub_report(now),
+        replicas: core.count_replicas(now),
+    });
+    Box::new(move |page| {
+        requests(page, &server)?;
+        standing(page, &server, &said)?;
+        disk_times(page, &server.disks)?;
+        disk_counts(page, &server.disks)?;
+        disk_state(page, &server.disks, &said)
+    })
+}
+
+fn requests(page: &mut Page<'_>, server: &Server) -> fmt::Result {
+    let load = &server.load;
+    let op = |op| vec![("op", op_name(op))];
+    page.times(
+        "dfs_chunkserver_request_seconds",
+        "Request latency, by operation",
+        load.ops().seen().map(|(of, times, _)| (op(of), times)),
+    )?;
+    page.counters(
+        "dfs_chunkserver_failed_requests",
+        "Failed requests, by operation",
+        load.ops().seen().map(|(of, _, failed)| (op(of), failed)),
+    )?;
+    let moved = load.moved();
+    page.counter("dfs_chunkserver_received_bytes", "Bytes received in requests", moved.bytes_in)?;
+    page.counter("dfs_chunkserver_sent_bytes", "Bytes sent over the network", moved.bytes_out)?;
+    page.counter("dfs_chunkserver_copied_bytes", "Bytes sent to backfill other replicas", moved.copied)?;
+    page.gauge("dfs_chunkserver_queue_requests", "Requests in flight", number(load.in_flight()))
+}
+
+fn standing(page: &mut Page<'_>, server: &Server, said: &Said) -> fmt::Result {
+    let (permille, capacity) = server.load.last_sample();
+    page.gauge(
+        "dfs_chunkserver_utilisation_ratio",
+        "Highest utilization among CPU, network, disk and request queue",
+        f64::from(permille) / 1000.0,
+    )?;
+    page.gauge(
+        "dfs_chunkserver_capacity_bytes_per_second",
+        "Maximum throughput of the server; 0 if unknown",
+        number(capacity),
+    )?;
+    let lease = "1 if the server holds a lease from the master and can serve requests";
+    page.gauge("dfs_chunkserver_lease_state", lease, state(said.has_lease))?;
+    let scrub = &said.scrub;
+    page.counter("dfs_chunkserver_damage_found_blocks", "Corrupt blocks detected", scrub.found)?;
+    page.counter("dfs_chunkserver_damage_mended_blocks", "Corrupt blocks repaired", scrub.mended)?;
+    page.gauge("dfs_chunkserver_damaged_blocks", "Blocks that are currently corrupt", number(scrub.damaged))?;
+    let hopeless = "Unrecoverable blocks, which are corrupt in every replica";
+    page.gauge("dfs_chunkserver_hopeless_blocks", hopeless, number(scrub.hopeless))
+}
+
+fn of_disk(disk: &Arc<DiskHandle>) -> Vec<(&'static str, String)> {
+    vec![("disk", disk.path.display().to_string())]
+}
+
+fn disk_times(page: &mut Page<'_>, disks: &[Arc<DiskHandle>]) -> fmt::Result {
+    page.times(
+        "dfs_chunkserver_disk_read_seconds",
+        "Latency of reads that missed the page cache",
+        disks.iter().map(|disk| (of_disk(disk), &disk.times.reads)),
+    )?;
+    page.times(
+        "dfs_chunkserver_disk_write_seconds",
+        "Latency of writes, normally to the page cache",
+        disks.iter().map(|disk| (of_disk(disk), &disk.times.writes)),
+    )?;
+    page.times(
+        "dfs_chunkserver_disk_sync_seconds",
+        "Latency of operations that sync the disk",
+        disks.iter().map(|disk| (of_disk(disk), &disk.times.syncs)),
+    )
+}
+
+/// A family of the store's counters: its name, its help, and which.
+type Family = (&'static str, &'static str, fn(&Metrics) -> u64);
+
+const COUNTED: &[Family] = &[
+    ("dfs_chunkserver_disk_read_bytes", "Bytes read from replicas", |m| m.read_bytes),
+    ("dfs_chunkserver_disk_written_bytes", "Bytes written to replicas", |m| m.written_bytes),
+    ("dfs_chunkserver_disk_reads", "Reads of replicas", |m| m.reads),
+    ("dfs_chunkserver_disk_writes", "Writes to replicas", |m| m.writes),
+    ("dfs_chunkserver_disk_syncs", "Syncs of replicas", |m| m.syncs),
+    ("dfs_chunkserver_disk_corrupt_blocks", "Blocks that failed checksum verification", |m| m.corrupt_blocks),
+    ("dfs_chunkserver_disk_damaged_sectors", "Corrupt sectors detected in checksum tables", |m| {
+        m.damaged_sectors
+    }),
+    ("dfs_chunkserver_disk_full_writes", "Writes rejected because the disk was full", |m| m.no_space),
+    ("dfs_chunkserver_disk_failed_replicas", "Replicas that failed permanently", |m| m.failed),
+];
+
+fn disk_counts(page: &mut Page<'_>, disks: &[Arc<DiskHandle>]) -> fmt::Result {
+    let counts: Vec<Metrics> = disks.iter().map(|disk| disk.store.metrics()).collect();
+    for (name, help, which) in COUNTED {
+        let rows = disks.iter().zip(&counts).map(|(disk, counts)| (of_disk(disk), which(counts)));
+        page.counters(name, help, rows)?;
+    }
+    let errors = disks.iter().map(|disk| (of_disk(disk), disk.times.errors.get()));
+    page.counters("dfs_chunkserver_disk_errors", "Disk I/O errors", errors)
+}
+
+fn disk_state(page: &mut Page<'_>, disks: &[Arc<DiskHandle>], said: &Said) -> fmt::Result {
+    let space = |disk: &Arc<DiskHandle>| disk.last_space().unwrap_or_default();
+    page.gauges(
+        "dfs_chunkserver_disk_size_bytes",
+        "Size of the disk's filesystem; 0 if unknown",
+        disks.iter().map(|disk| (of_disk(disk), number(space(disk).total))),
+    )?;
+    page.gauges(
+        "dfs_chunkserver_disk_free_bytes",
+        "Available space, including space held by deleted replicas in the trash",
+        disks.iter().map(|disk| {
+            let space = space(disk);
+            (of_disk(disk), number((space.free + space.trash).saturating_sub(space.reserve)))
+        }),
+    )?;
+    page.gauges(
+        "dfs_chunkserver_disk_replicas",
+        "Replicas on the disk",
+        disks.iter().zip(&said.replicas).map(|(disk, count)| (of_disk(disk), number(*count as u64))),
+    )?;
+    page.gauges(
+        "dfs_chunkserver_disk_failed_state",
+        "1 if the disk is read-only, is unresponsive or cannot report its free space",
+        disks.iter().map(|disk| (of_disk(disk), state(!disk.works(clock::now())))),
+    )
+}

@@ -1,0 +1,3 @@
+pub(super) mod source;
+pub(super) mod target;
+pub(super) mod pull;

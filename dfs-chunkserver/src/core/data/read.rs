@@ -1,0 +1,223 @@
+//! Reads, at any member: what is checked before the disk is read, and again after (R2, R3, I6). The read
+//! takes effect at the disk read between the two.
+
+use dfs_proto::chunk::{Capability, Range, ReadRequest, Stamp};
+use dfs_proto::ids::{ChunkId, ChunkVersion};
+use dfs_proto::key::IssuedKey;
+use dfs_proto::planted;
+use dfs_proto::status::Status;
+use dfs_proto::units::{IO_MAX, Micros};
+
+use crate::core::Core;
+use crate::core::heat::Access;
+use crate::core::io::{CallToken, DiskFault, DiskIx, Effect};
+use crate::core::replica::primary_state::PARKED_MAX;
+use crate::core::replica::{Blocks, Replica, Standing};
+
+/// How a read goes on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ReadStart {
+    /// Read the ticket's range from its disk, then call [`Core::end_read`].
+    Go(ReadTicket),
+    /// The chunk has no file here: answer zero blocks, with this stamp.
+    Nothing(Stamp),
+    /// A write holds the range: `Core::park_read`, and try again when told.
+    Wait,
+    Refused(Status),
+}
+
+/// A read between its two checks.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReadTicket {
+    pub disk: DiskIx,
+    pub chunk: ChunkId,
+    pub range: Range,
+    /// Clients that are streaming the chunk from this server.
+    pub readers: u16,
+    version: ChunkVersion,
+    blocks: Blocks,
+    begun: u64,
+    pending: bool,
+}
+
+/// What becomes of a read's data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadEnd {
+    /// Send it, with this stamp.
+    Send(Stamp),
+    /// A write overtook it: throw it away and begin again.
+    Again,
+    Refused(Status),
+}
+
+impl Core {
+    /// Checks a read before the disk is touched.
+    pub fn begin_read(&mut self, now: Micros, request: &ReadRequest) -> ReadStart {
+        match self.check_read(now, request) {
+            Ok(start) => start,
+            Err(status) => ReadStart::Refused(status),
+        }
+    }
+
+    /// Returns whether the chunk has more replicas than its goal.
+    pub(crate) fn is_raised(&self, chunk: ChunkId) -> bool {
+        self.replicas
+            .get(&chunk)
+            .is_some_and(|replica| replica.goal > 0 && replica.members.len() > replica.goal.into())
+    }
+
+    fn check_read(&mut self, now: Micros, request: &ReadRequest) -> Result<ReadStart, Status> {
+        let cap = &request.capability;
+        let stamp = self.may_read(now, cap)?;
+        let end = request.range.offset.checked_add(request.range.len).ok_or(Status::Invalid)?;
+        if request.range.len == 0 || request.range.len > IO_MAX || end > self.chunk_size {
+            return Err(Status::Invalid);
+        }
+        let num = self.num.ok_or(Status::NotServing)?;
+        let replica = self.readable(cap)?;
+        let blocks = Blocks::of(&[request.range]);
+        let mut pending = false;
+        if replica.is_primary(num) {
+            if replica.lead.as_ref().is_some_and(|lead| lead.is_written(&blocks)) {
+                return Ok(ReadStart::Wait);
+            }
+        } else if replica.is_pending(&blocks) && !planted!(ShowPending) {
+            // The reader's word is for what this member has acknowledged.
+            if !request.at_rest || !replica.applying.is_empty() {
+                return Err(Status::Redirect);
+            }
+            pending = true;
+        }
+        let start = if replica.made {
+            ReadStart::Go(ReadTicket {
+                disk: replica.disk,
+                chunk: cap.chunk,
+                range: request.range,
+                version: replica.version,
+                blocks,
+                begun: replica.begun.count(),
+                readers: self.crowds.note(now, cap.chunk, cap.session, request.range.len),
+                pending,
+            })
+        } else {
+            ReadStart::Nothing(Stamp { pending, ..stamp })
+        };
+        self.heat.note(now, cap.chunk, Access::Read, request.range.len);
+        Ok(start)
+    }
+
+    fn may_read(&self, now: Micros, cap: &Capability) -> Result<Stamp, Status> {
+        let stamp = self.lease.stamp(now).ok_or(Status::NotServing)?;
+        self.check_capability(now, cap)?;
+        if cap.rights.read { Ok(stamp) } else { Err(Status::BadCapability) }
+    }
+
+    fn readable(&self, cap: &Capability) -> Result<&Replica, Status> {
+        let replica = self.replicas.get(&cap.chunk).ok_or_else(|| self.why_missing(cap))?;
+        check_standing(replica, cap.version)?;
+        // The reader has the size of before a truncation, behind which somebody may be writing. The epochs of another file
+        // that has the chunk say nothing, and nobody writes it then.
+        let of_file = (cap.ino, cap.index) == (replica.ino, replica.index);
+        if of_file && cap.size_epoch < replica.size_epoch { Err(Status::OldEpoch) } else { Ok(replica) }
+    }
+
+    /// Whether it may be told which blocks of a replica hold data, and on which disk that is; `None` while the replica has no
+    /// file. To be asked before the disk is, and again after. What was acknowledged is on every member, and what is under way
+    /// may show or not: nobody waits.
+    ///
+    /// # Errors
+    /// As of a read.
+    pub fn may_tell_data(&self, now: Micros, cap: &Capability) -> Result<(Stamp, Option<DiskIx>), Status> {
+        let stamp = self.may_read(now, cap)?;
+        let replica = self.readable(cap)?;
+        Ok((stamp, replica.made.then_some(replica.disk)))
+    }
+
+    /// Keeps a read that was told to wait until the writes before it are done. False when too many wait.
+    pub fn park_read(&mut self, call: CallToken, request: &ReadRequest) -> bool {
+        let lead = self.replicas.get_mut(&request.capability.chunk).and_then(|replica| replica.lead.as_mut());
+        let Some(lead) = lead.filter(|lead| lead.parked.len() < PARKED_MAX) else { return false };
+        lead.parked.push((call, Blocks::of(&[request.range])));
+        true
+    }
+
+    /// Checks a read after the disk was read and just before the answer goes out.
+    pub fn end_read(
+        &mut self,
+        now: Micros,
+        ticket: &ReadTicket,
+        read: Result<(), DiskFault>,
+        out: &mut Vec<Effect>,
+    ) -> ReadEnd {
+        let now = if planted!(LeaseCheckedOnce) { Micros(0) } else { now };
+        let Some(stamp) = self.lease.stamp(now) else { return ReadEnd::Refused(Status::NotServing) };
+        let Some(replica) = self.replicas.get(&ticket.chunk) else {
+            return ReadEnd::Refused(Status::NoChunk);
+        };
+        if let Err(status) = check_standing(replica, ticket.version) {
+            return ReadEnd::Refused(status);
+        }
+        if replica.begun.since(ticket.begun, &ticket.blocks) && !planted!(OvertakenRead) {
+            return ReadEnd::Again;
+        }
+        match read {
+            Ok(()) => ReadEnd::Send(Stamp { pending: ticket.pending, ..stamp }),
+            Err(fault) => {
+                self.fault_found(now, ticket.chunk, fault, out);
+                ReadEnd::Refused(fault.status())
+            }
+        }
+    }
+
+    /// What a capability for a replica that is not here is told. That there is none, which a reader may take for zeros, is
+    /// said only where there never was one: not to a capability that was given before this server registered, since what was
+    /// here then may have gone with the power, and not where others may have gone on without us.
+    pub(crate) fn why_missing(&self, cap: &Capability) -> Status {
+        let left = self.departed.contains(cap.chunk)
+            || self.fences.get(&cap.chunk).is_some_and(|&fence| fence > cap.version);
+        if left && !planted!(GoneIsEmpty) {
+            return Status::WrongChunkVersion;
+        }
+        if self.lease.was_given_since(cap.given()) { Status::NoChunk } else { Status::BadCapability }
+    }
+
+    /// What any capability has to fulfil.
+    pub(crate) fn check_capability(&self, now: Micros, cap: &Capability) -> Result<(), Status> {
+        if self.stopped {
+            return Err(Status::NotServing);
+        }
+        if self.ended.contains_key(&cap.session) || self.lease.may_be_past(cap.expires, now) {
+            return Err(Status::BadCapability);
+        }
+        let sealed = |key: &IssuedKey| key.id == cap.key && key.verifies(cap);
+        if self.keys.iter().rev().any(sealed) { Ok(()) } else { Err(Status::BadCapability) }
+    }
+}
+
+/// Whether the replica serves clients at `version`.
+pub(crate) fn check_standing(replica: &Replica, version: ChunkVersion) -> Result<(), Status> {
+    match replica.standing {
+        Standing::Active if replica.version == version => Ok(()),
+        Standing::Active if replica.version > version => Err(Status::WrongChunkVersion),
+        // The master knows a newer config than we were told of; it is on its way.
+        Standing::Active => Err(Status::Recovering),
+        Standing::Fenced => Err(Status::Recovering),
+        Standing::Removed => Err(Status::WrongChunkVersion),
+        Standing::Unconfirmed | Standing::Unsure | Standing::Learner | Standing::Failed => {
+            Err(Status::NotServing)
+        }
+    }
+}
+
+/// Reads that waited for writes that are done now.
+pub(crate) fn wake_reads(replica: &mut Replica, out: &mut Vec<Effect>) {
+    let Some(lead) = replica.lead.as_mut() else { return };
+    let parked = std::mem::take(&mut lead.parked);
+    for (call, blocks) in parked {
+        if lead.is_written(&blocks) {
+            lead.parked.push((call, blocks));
+        } else {
+            out.push(Effect::RetryRead { call });
+        }
+    }
+}

@@ -1,0 +1,2 @@
+pub(super) mod completions;
+pub(super) mod master;

@@ -1,0 +1,100 @@
+//! Copies that a write needs: the replica of a closed chunk becomes one of another chunk as well, on the same
+//! disk. The master asks every member, and then gives the copy its place: until then no capability names it.
+//!
+//! Where that does not work out, what is left of it is a replica that serves nothing, of a chunk that the master deletes.
+
+use dfs_proto::control::CloneChunk;
+use dfs_proto::ids::ChunkId;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::data::read::check_standing;
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply};
+use crate::core::replica::{Replica, Standing};
+use crate::core::work::DiskWork;
+use crate::core::{Core, answer, check_space, refuse};
+
+impl Core {
+    pub(crate) fn clone_chunk(
+        &mut self,
+        now: Micros,
+        call: CallToken,
+        body: CloneChunk,
+        out: &mut Vec<Effect>,
+    ) {
+        let disk = match self.begin_clone(now, &body) {
+            Ok(disk) => disk,
+            Err(status) => return self.refuse_write(now, call, body.from, status, out),
+        };
+        let CloneChunk { from, digest, to, note, .. } = body;
+        let mut replica = Replica::empty(to.chunk, disk);
+        replica.adopt(&to, self.max_term);
+        // Until its bytes are there.
+        replica.standing = Standing::Unconfirmed;
+        replica.disk_ops = 1;
+        replica.note = note.map(Box::new);
+        let op = DiskOp::Clone { from, header: replica.header(), seq: to.seq };
+        self.replicas.insert(to.chunk, replica);
+        self.work.disk(disk, DiskWork::Clone { call, from, digest, to: to.chunk }, op, out);
+    }
+
+    fn begin_clone(&mut self, now: Micros, body: &CloneChunk) -> Result<DiskIx, Status> {
+        self.obey_while_serving(now, body.term)?;
+        self.check_writable(body.from)?;
+        if self.damage.is_hurt(body.from) {
+            // It is mended first.
+            return Err(Status::Corrupt);
+        }
+        let to = body.to.chunk;
+        if self.replicas.contains_key(&to) || self.trashing.contains(&to) {
+            return Err(Status::Busy);
+        }
+        let source = self.replicas.get(&body.from).ok_or(Status::NoChunk)?;
+        check_standing(source, body.version)?;
+        if !source.made || source.digest != Some(body.digest) {
+            return Err(Status::Recovering);
+        }
+        let disk = source.disk;
+        check_space(&self.disks, disk)?;
+        if let Some(source) = self.replicas.get_mut(&body.from) {
+            source.disk_ops += 1;
+        }
+        Ok(disk)
+    }
+
+    pub(crate) fn cloned_on_disk(
+        &mut self,
+        call: CallToken,
+        (from, digest): (ChunkId, u128),
+        to: ChunkId,
+        done: &DiskDone,
+        out: &mut Vec<Effect>,
+    ) {
+        for chunk in [from, to] {
+            self.disk_op_over(chunk);
+            self.drained(chunk, out);
+        }
+        let made = match done {
+            DiskDone::Digest(found) if *found == digest => Ok(()),
+            // The disk gave other bytes than it was given, which a scrub finds as well.
+            DiskDone::Digest(_) => Err(DiskFault::BadChecksum),
+            DiskDone::Failed(fault) => Err(*fault),
+            _ => Err(DiskFault::Io),
+        };
+        let Some(replica) = self.replicas.get_mut(&to) else {
+            return refuse(call, Status::NoChunk, out);
+        };
+        match made {
+            Ok(()) => {
+                replica.is_on_disk();
+                (replica.standing, replica.digest) = (Standing::Active, Some(digest));
+                answer(call, Reply::Done, out);
+            }
+            Err(fault) => {
+                // Of a full disk the file was taken back.
+                replica.made = fault != DiskFault::NoSpace;
+                refuse(call, fault.status(), out);
+            }
+        }
+    }
+}

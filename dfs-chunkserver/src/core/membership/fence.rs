@@ -1,0 +1,324 @@
+//! FENCE and RECONCILE: from the fence on nothing older is served or applied; the answer
+//! waits until the disk is done with what it had, so that it tells all that is here. Of a replica that this process has
+//! not held all along every block is compared first. What that came to is kept, for whoever asks again.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::control::{Fence, FenceAnswer, Fenced, Reconcile, Reconciled, ReplicaState};
+use dfs_proto::ids::{ChunkId, ChunkVersion};
+use dfs_proto::planted;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::io::{
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FenceItem, FencedReplica, Reply,
+};
+use crate::core::replica::{Origin, Replica, Standing};
+use crate::core::work::timers::Timer;
+use crate::core::work::{DiskWork, FenceJob, FencePart, FenceState, Job, JobId};
+use crate::core::{Core, answer, refuse};
+
+/// A FENCE is answered with what is known by then; the master waits ten seconds.
+const FENCE_LIMIT_MS: u64 = 8_000;
+
+impl Core {
+    pub(crate) fn fence(&mut self, now: Micros, call: CallToken, body: &Fence, out: &mut Vec<Effect>) {
+        if let Err(status) = self.obey(body.term) {
+            return refuse(call, status, out);
+        }
+        if self.stopped {
+            return refuse(call, Status::NotServing, out);
+        }
+        self.keep_high_water(out);
+        let mut parts = Vec::with_capacity(body.chunks.len());
+        for asked in &body.chunks {
+            let state = self.fence_chunk(asked.chunk, asked.version, out);
+            parts.push(FencePart { chunk: asked.chunk, version: asked.version, state });
+        }
+        let job = self.jobs.add(Job::Fence(FenceJob { call, chunks: parts }));
+        self.timers.add(now.plus_ms(FENCE_LIMIT_MS), Timer::FenceOver { job });
+        self.start_fencing(job, out);
+        self.settle_fence(job, out);
+    }
+
+    /// Refuses everything of the chunk below `version` from now on.
+    fn fence_chunk(&mut self, chunk: ChunkId, version: ChunkVersion, out: &mut Vec<Effect>) -> FenceState {
+        let refused = |status| FenceState::Answered(FenceAnswer::Refused(status));
+        if self.fences.get(&chunk).is_some_and(|&fence| fence > version) {
+            return refused(Status::WrongChunkVersion);
+        }
+        let Some(replica) = self.replicas.get_mut(&chunk) else {
+            self.fences.insert(chunk, version);
+            return if self.incomplete {
+                refused(Status::NoChunk)
+            } else {
+                FenceState::Answered(FenceAnswer::Missing)
+            };
+        };
+        let serves = matches!(replica.standing, Standing::Active | Standing::Unsure | Standing::Learner);
+        if replica.version > version || (replica.version == version && serves && !planted!(SameVersion)) {
+            return refused(Status::WrongChunkVersion);
+        }
+        self.fences.insert(chunk, version);
+        if replica.standing == Standing::Failed {
+            return refused(Status::DiskFailed);
+        }
+        // Only members are fenced. One that was being filled is a member once it was full and the log said so:
+        // it has all that was acknowledged, though it was not told yet.
+        replica.standing = Standing::Fenced;
+        self.step_down(chunk, Status::Recovering, out);
+        FenceState::Draining
+    }
+
+    /// Gives the disks what has drained.
+    fn start_fencing(&mut self, job: JobId, out: &mut Vec<Effect>) {
+        let mut items: BTreeMap<DiskIx, Vec<FenceItem>> = BTreeMap::new();
+        let Some(fence) = self.jobs.fence(job) else { return };
+        for part in fence.chunks.iter_mut().filter(|part| matches!(part.state, FenceState::Draining)) {
+            match self.replicas.get_mut(&part.chunk) {
+                None => part.state = FenceState::Answered(FenceAnswer::Missing),
+                Some(replica) if replica.standing == Standing::Failed => {
+                    part.state = FenceState::Answered(FenceAnswer::Refused(Status::DiskFailed));
+                }
+                // The chunk went on while this waited, and the store would refuse a version that is behind. A master
+                // that still cares asks again.
+                Some(replica)
+                    if replica.standing != Standing::Fenced
+                        || self.fences.get(&part.chunk) != Some(&part.version) =>
+                {
+                    part.state = FenceState::Answered(FenceAnswer::Refused(Status::NotServing));
+                }
+                Some(replica) if replica.disk_ops > 0 => {}
+                Some(replica) if !replica.made => part.state = FenceState::Answered(FenceAnswer::Missing),
+                Some(replica) => {
+                    part.state = FenceState::Fencing;
+                    // A disk that hangs gets no second one.
+                    replica.disk_ops += 1;
+                    let item = FenceItem { chunk: part.chunk, version: part.version };
+                    items.entry(replica.disk).or_default().push(item);
+                }
+            }
+        }
+        for (disk, chunks) in items {
+            let ids = chunks.iter().map(|item| item.chunk).collect();
+            self.work.disk(disk, DiskWork::Fence { job, chunks: ids }, DiskOp::Fence { chunks }, out);
+        }
+    }
+
+    /// The disk is done with something of `chunk`: a fence may have waited for that.
+    pub(crate) fn drained(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let waits = self.replicas.get(&chunk).is_none_or(|replica| {
+            replica.disk_ops == 0
+                && matches!(replica.standing, Standing::Fenced | Standing::Failed | Standing::Removed)
+        });
+        if !waits {
+            return;
+        }
+        for job in self.jobs.fencing(chunk) {
+            self.start_fencing(job, out);
+            self.settle_fence(job, out);
+        }
+    }
+
+    pub(crate) fn fenced_on_disk(
+        &mut self,
+        job: JobId,
+        chunks: &[ChunkId],
+        done: &DiskDone,
+        out: &mut Vec<Effect>,
+    ) {
+        for (at, &chunk) in chunks.iter().enumerate() {
+            self.disk_op_over(chunk);
+            let result = match done {
+                DiskDone::Fenced(results) => results.get(at).copied().unwrap_or(Err(DiskFault::Io)),
+                DiskDone::Failed(fault) => Err(*fault),
+                _ => Err(DiskFault::Io),
+            };
+            let state = match result {
+                Ok(_) if self.replicas.get(&chunk).is_some_and(Replica::is_unverified) => {
+                    self.verify(chunk, out);
+                    FenceState::Verifying
+                }
+                Ok(held) => FenceState::Answered(self.state_of(chunk, held)),
+                // It is as good as before, and fenced in memory: the master asks again.
+                Err(DiskFault::NoSpace) => FenceState::Answered(FenceAnswer::Refused(Status::NoSpace)),
+                Err(fault) => {
+                    self.fail_replica(chunk, fault, out);
+                    FenceState::Answered(FenceAnswer::Refused(fault.status()))
+                }
+            };
+            if let Some(fence) = self.jobs.fence(job) {
+                for part in fence.chunks.iter_mut().filter(|part| part.chunk == chunk) {
+                    part.state = state.clone();
+                }
+            }
+        }
+        self.settle_fence(job, out);
+        chunks.iter().for_each(|chunk| self.drained(*chunk, out));
+    }
+
+    /// Has the blocks of a replica compared with their checksums, before those that were asked for earlier: after a crash a disk
+    /// can be at those for minutes, and this one may be what a client waits for.
+    fn verify(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let Some(replica) = self.replicas.get(&chunk) else { return };
+        let on = replica.disk;
+        if let Some(disk) = self.disks.get_mut(usize::from(on.0))
+            && disk.verifying != Some(chunk)
+            && !disk.to_verify.contains(&chunk)
+        {
+            disk.to_verify.push(chunk);
+            self.verify_next(on, out);
+        }
+    }
+
+    fn verify_next(&mut self, on: DiskIx, out: &mut Vec<Effect>) {
+        loop {
+            let Some(disk) = self.disks.get_mut(usize::from(on.0)) else { return };
+            if disk.verifying.is_some() {
+                return;
+            }
+            let Some(chunk) = disk.to_verify.pop() else { return };
+            if self.replicas.get(&chunk).is_some_and(Replica::is_unverified) {
+                disk.verifying = Some(chunk);
+                return self.work.disk(
+                    on,
+                    DiskWork::Verify { disk: on, chunk },
+                    DiskOp::Examine { chunk },
+                    out,
+                );
+            }
+            // It is gone by now, or has gone on.
+            self.answer_verified(chunk, out);
+        }
+    }
+
+    pub(crate) fn verified(&mut self, on: DiskIx, chunk: ChunkId, done: &DiskDone, out: &mut Vec<Effect>) {
+        if let Some(disk) = self.disks.get_mut(usize::from(on.0)) {
+            disk.verifying = None;
+        }
+        let replica = self.replicas.get_mut(&chunk).filter(|replica| replica.disk == on);
+        if let Some(replica) = replica.filter(|replica| replica.is_unverified()) {
+            match done {
+                DiskDone::Examined { synced, good, bad, digest } => {
+                    let bad_blocks = u32::try_from(bad.len()).unwrap_or(u32::MAX);
+                    let held =
+                        FencedReplica { synced: *synced, good_blocks: *good, bad_blocks, digest: *digest };
+                    replica.keep_verified(Some(held));
+                }
+                DiskDone::Failed(fault) => self.fail_replica(chunk, *fault, out),
+                _ => self.fail_replica(chunk, DiskFault::Io, out),
+            }
+        }
+        self.answer_verified(chunk, out);
+        self.verify_next(on, out);
+    }
+
+    /// Answers fences that waited for the comparison.
+    fn answer_verified(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let replica = self.replicas.get(&chunk);
+        let reply = match replica.map(|replica| (replica.standing, replica.verified())) {
+            None => FenceAnswer::Missing,
+            Some((Standing::Fenced, Some(held))) => self.state_of(chunk, held),
+            Some((Standing::Failed, _)) => FenceAnswer::Refused(Status::DiskFailed),
+            Some(_) => FenceAnswer::Refused(Status::WrongChunkVersion),
+        };
+        for job in self.jobs.fencing(chunk) {
+            let parts = self.jobs.fence(job).map(|fence| fence.chunks.as_mut_slice()).unwrap_or_default();
+            for part in parts.iter_mut().filter(|part| part.chunk == chunk) {
+                if matches!(part.state, FenceState::Verifying) {
+                    part.state = FenceState::Answered(reply.clone());
+                }
+            }
+            self.settle_fence(job, out);
+        }
+    }
+
+    fn state_of(&self, chunk: ChunkId, held: FencedReplica) -> FenceAnswer {
+        let Some(replica) = self.replicas.get(&chunk) else { return FenceAnswer::Missing };
+        let held = replica.verified().unwrap_or(held);
+        FenceAnswer::Holds(ReplicaState {
+            class: replica.class(),
+            version: replica.version,
+            applied: replica.applied.highest(),
+            synced: held.synced,
+            good_blocks: held.good_blocks,
+            // Where every block was compared just now, that is what counts.
+            bad_blocks: match replica.origin {
+                Origin::Held => held.bad_blocks.max(self.damage.count(chunk)),
+                Origin::Found { .. } => held.bad_blocks,
+            },
+            digest: held.digest,
+            ops: replica.ops.records(),
+        })
+    }
+
+    /// Time is up: what has not answered by now counts as failed this time.
+    pub(crate) fn fence_over(&mut self, job: JobId, out: &mut Vec<Effect>) {
+        if let Some(fence) = self.jobs.fence(job) {
+            for part in &mut fence.chunks {
+                if !matches!(part.state, FenceState::Answered(_)) {
+                    part.state = FenceState::Answered(FenceAnswer::Refused(Status::Deadline));
+                }
+            }
+        }
+        self.settle_fence(job, out);
+    }
+
+    fn settle_fence(&mut self, job: JobId, out: &mut Vec<Effect>) {
+        let Some(fence) = self.jobs.fence(job) else { return };
+        if fence.chunks.iter().any(|part| !matches!(part.state, FenceState::Answered(_))) {
+            return;
+        }
+        if let Some(Job::Fence(fence)) = self.jobs.remove(job) {
+            let answers = fence.chunks.into_iter().filter_map(|part| match part.state {
+                FenceState::Answered(reply) => Some(reply),
+                FenceState::Draining | FenceState::Fencing | FenceState::Verifying => None,
+            });
+            answer(fence.call, Reply::Fenced(Fenced { answers: answers.collect() }), out);
+        }
+    }
+
+    /// Syncs a replica that goes on without enough others, and settles blocks that no survivor has whole. Only of a
+    /// fenced one: nobody reads or writes it now.
+    pub(crate) fn reconcile(&mut self, call: CallToken, body: &Reconcile, out: &mut Vec<Effect>) {
+        if let Err(status) = self.obey(body.term) {
+            return refuse(call, status, out);
+        }
+        let fenced = self.fences.get(&body.chunk) == Some(&body.version);
+        let Some(replica) = self.replicas.get(&body.chunk) else { return refuse(call, Status::NoChunk, out) };
+        if !fenced || replica.standing != Standing::Fenced {
+            return refuse(call, Status::WrongChunkVersion, out);
+        }
+        let work = DiskWork::Reconcile { call, chunk: body.chunk };
+        self.work.disk(replica.disk, work, DiskOp::Reconcile { chunk: body.chunk, settle: body.settle }, out);
+    }
+
+    pub(crate) fn reconciled_on_disk(
+        &mut self,
+        call: CallToken,
+        chunk: ChunkId,
+        done: &DiskDone,
+        out: &mut Vec<Effect>,
+    ) {
+        if let Some(replica) = self.replicas.get_mut(&chunk) {
+            replica.keep_verified(None);
+        }
+        match done {
+            DiskDone::Resolved { digest, torn } => {
+                if *torn > 0 {
+                    // What was found damaged is settled; what is not, the next read or scrub finds again.
+                    self.damage.forget(chunk);
+                }
+                answer(call, Reply::Reconciled(Reconciled { digest: *digest, torn_resolved: *torn }), out);
+            }
+            DiskDone::Failed(fault) => {
+                // Without room to keep what was damaged nothing was changed.
+                if *fault != DiskFault::NoSpace {
+                    self.fail_replica(chunk, *fault, out);
+                }
+                refuse(call, fault.status(), out);
+            }
+            _ => refuse(call, Status::Io, out),
+        }
+    }
+}

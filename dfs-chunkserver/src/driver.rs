@@ -1,0 +1,9 @@
+pub(crate) mod startup;
+pub(crate) mod server;
+pub(crate) mod requests;
+pub(crate) mod reads;
+pub(crate) mod headers;
+pub(crate) mod disks;
+pub(crate) mod peers;
+pub(crate) mod heartbeat;
+pub(crate) mod load;

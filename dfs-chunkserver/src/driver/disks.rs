@@ -1,0 +1,505 @@
+//! The server's disks: each with a few threads and a bounded queue of its own, so that one that hangs stops
+//! nothing else. Short operations may run on the caller's thread instead, while the disk proves to be quick:
+//! a hand-over costs more than a write to the page cache.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+use dfs_admin::{Count, Histogram};
+use dfs_disk::real::RealDisk;
+use dfs_proto::ids::{ChunkId, OsBootId};
+use dfs_proto::trace;
+use dfs_proto::units::Micros;
+
+use crate::clock;
+use crate::core::io::{DiskDone, DiskFault, DiskOp};
+use crate::driver::load::{SlowReads, Waits};
+use crate::exec::{Context, execute};
+use crate::store::{ReadBlocks, ReadMode, Store, StoreError, StoreSpace};
+
+/// Most operations that wait for one disk: as many requests as one connection may have in flight.
+const QUEUE_MAX: usize = 1024;
+/// A disk that takes longer on average has no write done on a caller's thread: two thread switches cost a
+/// twentieth of it.
+const QUICK_US: u64 = 1_000;
+/// The same while a sync runs: a write may then wait for the journal, and whoever does it serves others, too. A
+/// hand-over costs some tens of microseconds.
+const QUICK_BESIDE_US: u64 = 200;
+/// Beside a sync that takes longer no write is quick.
+const LONG_SYNC_MS: u64 = 100;
+/// A disk that was not measured for so long hangs, or has so much to do that it had better get nothing new: all of its
+/// threads wait for it. It is measured every two seconds.
+const SILENT_MS: u64 = 10_000;
+/// Weight of the newest measurement, one part in so many.
+const EWMA_PARTS: u64 = 8;
+
+/// Something to do on a disk's thread.
+type Job = Box<dyn FnOnce() + Send>;
+
+/// One disk.
+pub(crate) struct DiskHandle {
+    pub(crate) store: Arc<Store<RealDisk>>,
+    pub(crate) path: PathBuf,
+    os_boot: OsBootId,
+    queue: Arc<Queue>,
+    /// An operation runs on a caller's thread: no second one does.
+    inline_busy: AtomicBool,
+    /// The core was told that the disk is read-only.
+    told_read_only: AtomicBool,
+    failures: Mutex<Failures>,
+    /// Files are being synced to be closed.
+    tidying: Arc<AtomicBool>,
+    /// Syncs under way: writes may wait for them.
+    syncs: AtomicU32,
+    /// Truncations under way: writes of their chunks do.
+    cuts: AtomicU32,
+    /// When the first sync or truncation of those under way began.
+    syncing_since: AtomicU64,
+    /// What a write takes, decaying average; and what one takes that begins while a sync runs.
+    write_us: AtomicU64,
+    beside_us: AtomicU64,
+    pub(crate) times: Times,
+    slow_reads: SlowReads,
+    /// As last measured, or why it could not be.
+    space: Mutex<Result<StoreSpace, String>>,
+    /// When that was.
+    measured: AtomicU64,
+    /// For how many seconds it has not answered, while another disk of the server does; else 0.
+    hangs_s: AtomicU64,
+    /// Device number of the filesystem, read once because a disk can hang.
+    pub(crate) device: Option<u64>,
+}
+
+/// How long the disk takes, since the process began.
+#[derive(Debug, Default)]
+pub(crate) struct Times {
+    /// Reads that were not in the page cache.
+    pub(crate) reads: Histogram,
+    pub(crate) writes: Histogram,
+    /// Operations that end with a sync.
+    pub(crate) syncs: Histogram,
+    /// Operations that the disk failed.
+    pub(crate) errors: Count,
+}
+
+/// What became of a try to do an operation at once.
+pub(crate) enum Inline {
+    Done(DiskDone),
+    NotNow(DiskOp),
+}
+
+struct Queue {
+    threads: usize,
+    jobs: Mutex<Jobs>,
+    wake: Condvar,
+}
+
+struct Jobs {
+    waiting: VecDeque<Job>,
+    /// For when nothing else waits or runs.
+    idle: VecDeque<Job>,
+    running: usize,
+    /// Jobs that wait because all threads are busy.
+    crowd: Waits,
+    /// The last job is there: none comes after it, and threads end when nothing waits any more.
+    closed: bool,
+}
+
+impl DiskHandle {
+    /// Starts the disk's threads. They may use what the runtime's handle gives.
+    pub(crate) fn start(
+        store: Arc<Store<RealDisk>>,
+        path: PathBuf,
+        os_boot: OsBootId,
+        threads: usize,
+        runtime: &tokio::runtime::Handle,
+    ) -> std::io::Result<DiskHandle> {
+        let queue = Arc::new(Queue::new(threads));
+        for _ in 0..threads {
+            let (queue, runtime) = (Arc::clone(&queue), runtime.clone());
+            std::thread::Builder::new().name("disk".to_owned()).spawn(move || {
+                let _entered = runtime.enter();
+                queue.work();
+            })?;
+        }
+        Ok(DiskHandle {
+            device: rustix::fs::stat(&path).ok().map(|stat| stat.st_dev),
+            store,
+            path,
+            os_boot,
+            queue,
+            inline_busy: AtomicBool::new(false),
+            told_read_only: AtomicBool::new(false),
+            failures: Mutex::default(),
+            tidying: Arc::default(),
+            syncs: AtomicU32::new(0),
+            cuts: AtomicU32::new(0),
+            syncing_since: AtomicU64::new(0),
+            write_us: AtomicU64::new(0),
+            // Nothing is known: the first ones are measured on the disk's threads.
+            beside_us: AtomicU64::new(QUICK_US),
+            times: Times::default(),
+            slow_reads: SlowReads::default(),
+            space: Mutex::new(Ok(StoreSpace::default())),
+            measured: AtomicU64::new(clock::now().0),
+            hangs_s: AtomicU64::new(0),
+        })
+    }
+
+    /// Does the operation here and now if that is quick; else gives it back.
+    pub(crate) fn try_inline(&self, op: DiskOp) -> Inline {
+        let quick = matches!(op, DiskOp::Write { .. }) && self.is_quick();
+        if !quick || self.inline_busy.swap(true, Ordering::Acquire) {
+            return Inline::NotNow(op);
+        }
+        let done = self.run(&op);
+        self.inline_busy.store(false, Ordering::Release);
+        Inline::Done(done)
+    }
+
+    /// Whether a write is likely to be over at once. Beside a sync that takes long none is: the disk may hang.
+    fn is_quick(&self) -> bool {
+        let (average, quick_us) = self.pace();
+        let syncs_long = || {
+            let since = Micros(self.syncing_since.load(Ordering::Relaxed));
+            self.syncs.load(Ordering::Relaxed) > 0 && clock::now().ms_since(since) >= LONG_SYNC_MS
+        };
+        average.load(Ordering::Relaxed) < quick_us && self.cuts.load(Ordering::Relaxed) == 0 && !syncs_long()
+    }
+
+    /// What a write that begins now takes on average, and below what that is quick.
+    fn pace(&self) -> (&AtomicU64, u64) {
+        match self.syncs.load(Ordering::Relaxed) {
+            0 => (&self.write_us, QUICK_US),
+            _ => (&self.beside_us, QUICK_BESIDE_US),
+        }
+    }
+
+    /// Where it is counted that such an operation runs, if writes may wait for it.
+    fn held_up_by(&self, op: &DiskOp) -> Option<&AtomicU32> {
+        match op {
+            DiskOp::Zero { .. } => Some(&self.cuts),
+            op => ends_with_sync(op).then_some(&self.syncs),
+        }
+    }
+
+    /// Does the operation on one of the disk's threads; `then` is told there.
+    pub(crate) fn submit(self: &Arc<Self>, op: DiskOp, then: impl FnOnce(DiskDone) + Send + 'static) {
+        let disk = Arc::clone(self);
+        let whom = trace::current();
+        self.queue.push(
+            Box::new(move || {
+                let _at = trace::enter(whom);
+                let held_up = disk.held_up_by(&op);
+                if let Some(count) = held_up
+                    && count.fetch_add(1, Ordering::Relaxed) == 0
+                {
+                    disk.syncing_since.store(clock::now().0, Ordering::Relaxed);
+                }
+                let done = disk.run(&op);
+                if let Some(count) = held_up {
+                    count.fetch_sub(1, Ordering::Relaxed);
+                }
+                then(done);
+            }),
+            Bound::Exempt,
+        );
+    }
+
+    /// Does the operation on one of the disk's threads once nothing else waits for the disk, and nothing runs.
+    pub(crate) fn submit_idle(self: &Arc<Self>, op: DiskOp, then: impl FnOnce(DiskDone) + Send + 'static) {
+        let disk = Arc::clone(self);
+        self.queue.jobs().idle.push_back(Box::new(move || then(disk.run(&op))));
+        self.queue.wake.notify_one();
+    }
+
+    /// Does something else on one of the disk's threads. False, and nothing done, when too much waits, or the last job was
+    /// there.
+    #[must_use]
+    pub(crate) fn try_submit(&self, job: impl FnOnce() + Send + 'static) -> bool {
+        let whom = trace::current();
+        let job = move || {
+            let _at = trace::enter(whom);
+            job();
+        };
+        self.queue.push(Box::new(job), Bound::Kept)
+    }
+
+    fn run(&self, op: &DiskOp) -> DiskDone {
+        let context = Context { os_boot: self.os_boot, now_s: clock::wall_s() };
+        if !matches!(op, DiskOp::Write { .. }) {
+            let began = ends_with_sync(op).then(clock::now);
+            let done = execute(&self.store, context, op);
+            if let Some(began) = began {
+                self.times.syncs.took_us(clock::now().0.saturating_sub(began.0));
+            }
+            self.count_error(&done);
+            return done;
+        }
+        let (average, _) = self.pace();
+        let began = clock::now();
+        let done = execute(&self.store, context, op);
+        self.wrote(average, clock::now(), began);
+        self.tidy_soon();
+        self.count_error(&done);
+        if done == DiskDone::Failed(DiskFault::Io) {
+            log::error!(disk:% = self.path.display(); "a write failed; see the kernel log");
+        }
+        done
+    }
+
+    fn count_error(&self, done: &DiskDone) {
+        if matches!(done, DiskDone::Failed(DiskFault::Io)) {
+            self.times.errors.add(1);
+        }
+    }
+
+    /// Reads what is not in the page cache: waits for the disk.
+    pub(crate) fn read(&self, chunk: ChunkId, offset: u32, len: u32) -> Result<ReadBlocks, StoreError> {
+        let began = clock::now();
+        let blocks = self.store.read(chunk, offset, len, ReadMode::MayBlock);
+        let ended = clock::now();
+        self.times.reads.took_us(ended.0.saturating_sub(began.0));
+        self.slow_reads.record(began, ended);
+        if matches!(blocks, Err(StoreError::Io { .. })) {
+            self.times.errors.add(1);
+        }
+        blocks
+    }
+
+    /// Has the disk written no more when replica after replica fails there. To be called now and then.
+    pub(crate) fn look_at_failures(&self) {
+        let failed = self.store.metrics().failed;
+        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        if failures.see(failed, clock::now()) && !self.store.suspect() {
+            log::error!("disk {}: several consecutive replicas have failed", self.path.display());
+            let store = Arc::clone(&self.store);
+            // What is noted on the disk may take long.
+            self.queue.push(Box::new(move || store.distrust()), Bound::Exempt);
+        }
+    }
+
+    /// True once, when the disk takes no writes any more.
+    #[must_use]
+    pub(crate) fn turned_read_only(&self) -> bool {
+        self.store.suspect() && !self.told_read_only.swap(true, Ordering::Relaxed)
+    }
+
+    /// Has one of the disk's threads sync and close files when too many are open.
+    fn tidy_soon(&self) {
+        if !self.store.wants_tidying() || self.tidying.swap(true, Ordering::Acquire) {
+            return;
+        }
+        let (store, tidying) = (Arc::clone(&self.store), Arc::clone(&self.tidying));
+        let job = move || {
+            store.tidy();
+            tidying.store(false, Ordering::Release);
+        };
+        self.queue.push(Box::new(job), Bound::Exempt);
+    }
+
+    fn wrote(&self, average: &AtomicU64, now: Micros, began: Micros) {
+        let took = now.0.saturating_sub(began.0);
+        self.times.writes.took_us(took);
+        let old = average.load(Ordering::Relaxed);
+        // Two threads that measure at once lose one of the two: it is an average.
+        average.store((old * (EWMA_PARTS - 1) + took) / EWMA_PARTS, Ordering::Relaxed);
+    }
+
+    /// Asks the disk for its space. May wait for it.
+    pub(crate) fn measure(&self) -> Result<StoreSpace, String> {
+        let space = self.store.space().map_err(|error| error.to_string());
+        self.space.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&space);
+        self.measured.store(clock::now().0, Ordering::Relaxed);
+        space
+    }
+
+    /// What [`DiskHandle::measure`] last found.
+    pub(crate) fn last_space(&self) -> Result<StoreSpace, String> {
+        self.space.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// For how many seconds the disk was not measured, if these are too many.
+    pub(crate) fn silent_s(&self, now: Micros) -> Option<u64> {
+        let silent_ms = now.ms_since(Micros(self.measured.load(Ordering::Relaxed)));
+        (silent_ms >= SILENT_MS && !dfs_daemon::descriptors::exhausted()).then_some(silent_ms / 1000)
+    }
+
+    /// Whether the disk answers, and takes writes.
+    #[must_use]
+    pub(crate) fn works(&self, now: Micros) -> bool {
+        !self.store.suspect() && self.silent_s(now).is_none() && self.last_space().is_ok()
+    }
+
+    /// Whether the disk is to get nothing new because it does not answer. Not where no other disk works: the
+    /// master would have all that is here copied elsewhere, and writers told that it failed, where to wait is right.
+    #[must_use]
+    pub(crate) fn is_left_out(&self, now: Micros, another_works: bool) -> bool {
+        let hangs_s = self.silent_s(now).filter(|_| another_works).unwrap_or(0);
+        let before_s = self.hangs_s.swap(hangs_s, Ordering::Relaxed);
+        if (before_s == 0) != (hangs_s == 0) {
+            let what =
+                if hangs_s > 0 { "is unresponsive and gets no new replicas" } else { "is responding again" };
+            log::warn!(disk:% = self.path.display(); "the disk {what}");
+        }
+        hangs_s > 0
+    }
+
+    /// For how many seconds a disk has not answered that is left out for it.
+    pub(crate) fn hangs_s(&self) -> Option<u64> {
+        Some(self.hangs_s.load(Ordering::Relaxed)).filter(|seconds| *seconds > 0)
+    }
+
+    /// Whether nothing runs and nothing waits.
+    #[must_use]
+    pub(crate) fn is_idle(&self) -> bool {
+        let jobs = self.queue.jobs();
+        jobs.running == 0 && jobs.waiting.is_empty() && !self.inline_busy.load(Ordering::Relaxed)
+    }
+
+    /// Returns the microseconds since the previous call in which requests waited for a thread or for the device.
+    pub(crate) fn take_waited(&self, now: Micros) -> u64 {
+        self.queue.jobs().crowd.take(now).max(self.slow_reads.take())
+    }
+
+    /// Does `last` on one of the disk's threads, and nothing after it, here or on a caller's thread. False, and nothing done,
+    /// while something runs or waits: what that writes would come after `last`.
+    #[must_use]
+    pub(crate) fn end_with(&self, last: impl FnOnce() + Send + 'static) -> bool {
+        if self.inline_busy.swap(true, Ordering::Acquire) {
+            return false;
+        }
+        let ends = self.queue.end_with(Box::new(last));
+        if !ends {
+            self.inline_busy.store(false, Ordering::Release);
+        }
+        ends
+    }
+}
+
+/// Replicas that fail within this time of each other have a disk that fails.
+const FAILS_AGAIN_MS: u64 = 600_000;
+
+/// When replicas failed: one is a bad place, two are a bad disk.
+#[derive(Debug, Default)]
+struct Failures {
+    seen: u64,
+    last: Option<Micros>,
+}
+
+impl Failures {
+    /// Takes in how many have failed since the disk was opened. Whether it is to get nothing more.
+    fn see(&mut self, failed: u64, now: Micros) -> bool {
+        let new = failed - self.seen;
+        if new == 0 {
+            return false;
+        }
+        let before = self.last.replace(now);
+        self.seen = failed;
+        new > 1 || before.is_some_and(|before| now.ms_since(before) < FAILS_AGAIN_MS)
+    }
+}
+
+/// Whether it waits for the disk to have all of it.
+fn ends_with_sync(op: &DiskOp) -> bool {
+    matches!(
+        op,
+        DiskOp::Sync { .. }
+            | DiskOp::Zero { .. }
+            | DiskOp::Fence { .. }
+            | DiskOp::Close { .. }
+            | DiskOp::Clone { .. }
+    )
+}
+
+/// Whether a full queue refuses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Bound {
+    Kept,
+    /// The core's operations: their number is bounded by the requests in flight.
+    Exempt,
+}
+
+impl Queue {
+    fn new(threads: usize) -> Queue {
+        let jobs = Jobs {
+            waiting: VecDeque::new(),
+            idle: VecDeque::new(),
+            running: 0,
+            crowd: Waits::of(1),
+            closed: false,
+        };
+        Queue { threads, jobs: Mutex::new(jobs), wake: Condvar::new() }
+    }
+
+    fn jobs(&self) -> MutexGuard<'_, Jobs> {
+        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn push(&self, job: Job, bound: Bound) -> bool {
+        let mut jobs = self.jobs();
+        if jobs.closed || (bound == Bound::Kept && jobs.waiting.len() >= QUEUE_MAX) {
+            return false;
+        }
+        jobs.waiting.push_back(job);
+        jobs.count_crowd(self.threads);
+        drop(jobs);
+        self.wake.notify_one();
+        true
+    }
+
+    fn end_with(&self, last: Job) -> bool {
+        let mut jobs = self.jobs();
+        if jobs.closed || jobs.running > 0 || !jobs.waiting.is_empty() {
+            return false;
+        }
+        jobs.waiting.push_back(last);
+        jobs.closed = true;
+        drop(jobs);
+        self.wake.notify_all();
+        true
+    }
+
+    fn work(&self) {
+        let mut jobs = self.jobs();
+        loop {
+            if let Some(job) = jobs.next() {
+                jobs.running += 1;
+                jobs.count_crowd(self.threads);
+                drop(jobs);
+                job();
+                jobs = self.jobs();
+                // What waits now goes on at once: the crowd is counted when the next job has left the queue.
+                jobs.running -= 1;
+            } else if jobs.closed {
+                return;
+            } else {
+                jobs = self.wake.wait(jobs).unwrap_or_else(PoisonError::into_inner);
+            }
+        }
+    }
+}
+
+impl Jobs {
+    fn count_crowd(&mut self, threads: usize) {
+        let crowd = if self.running < threads { 0 } else { self.waiting.len() };
+        self.crowd.set(crowd, clock::now);
+    }
+
+    /// What a thread does next. Whoever ends the last job that runs comes here again, so an idle job is not missed.
+    fn next(&mut self) -> Option<Job> {
+        let waiting = self.waiting.pop_front();
+        if waiting.is_none() && self.running == 0 && !self.closed { self.idle.pop_front() } else { waiting }
+    }
+}
+
+impl std::fmt::Debug for DiskHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DiskHandle").field("path", &self.path).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,169 @@
+//! The queue of a disk, and what is done where.
+
+use std::sync::mpsc::channel;
+
+use dfs_proto::checksum::Crc;
+use dfs_proto::chunk::Range;
+use dfs_proto::ids::{
+    BootId, ChunkVersion, ClusterId, ConfigNum, DiskId, Generation, LogIndex, OpenNum, ServerId, Term,
+};
+use tokio::runtime::Handle;
+
+use super::*;
+use crate::core::Core;
+use crate::core::io::{DiskSetup, Identity, ScrubMark};
+use crate::driver::load::{At, LoadMeter};
+use crate::driver::server::Server;
+use crate::driver::startup::disk_report;
+use crate::store::{Expect, Header, Label, StoreConfig};
+
+const OS_BOOT: OsBootId = OsBootId(7);
+const CHUNK: ChunkId = ChunkId(1);
+
+fn disk(id: u128) -> (tempfile::TempDir, Arc<DiskHandle>) {
+    let (cluster, server) = (ClusterId(1), ServerId(1));
+    let dir = tempfile::tempdir().unwrap();
+    let real = RealDisk::new(dir.path()).unwrap();
+    Store::init(&real, &Label { cluster, generation: Generation(1), disk: DiskId(id), server }).unwrap();
+    let expect = Expect { cluster, server: None, os_boot: OS_BOOT };
+    let (store, _) = Store::open(real, expect, StoreConfig::default()).unwrap();
+    let path = dir.path().to_owned();
+    (dir, Arc::new(DiskHandle::start(Arc::new(store), path, OS_BOOT, 1, &Handle::current()).unwrap()))
+}
+
+#[tokio::test]
+async fn a_write_beside_a_sync_is_done_at_once_where_such_writes_are_quick() {
+    let (_dir, disk) = disk(1);
+    disk.store.create(Header::new(CHUNK, ChunkVersion(1), ConfigNum(1), OpenNum(1))).unwrap();
+    let write = || DiskOp::Write {
+        chunk: CHUNK,
+        create: None,
+        ranges: vec![Range { offset: 0, len: 4096 }],
+        crcs: vec![Crc::of_zero_block().0],
+        payload: vec![0; 4096].into(),
+    };
+    let at_once = || matches!(disk.try_inline(write()), Inline::Done(DiskDone::Done));
+    assert!(at_once());
+    let alone_us = disk.write_us.load(Ordering::Relaxed);
+    disk.syncs.store(1, Ordering::Relaxed);
+    assert!(!at_once(), "it is not known yet what they take");
+    let before_us = disk.beside_us.load(Ordering::Relaxed);
+    for _ in 0..9 {
+        assert_eq!(disk.run(&write()), DiskDone::Done);
+    }
+    assert_ne!(disk.beside_us.load(Ordering::Relaxed), before_us);
+    assert_eq!(disk.write_us.load(Ordering::Relaxed), alone_us, "each has its own average");
+    disk.beside_us.store(QUICK_BESIDE_US - 1, Ordering::Relaxed);
+    let now = clock::now();
+    disk.syncing_since.store(now.0 + 60_000_000, Ordering::Relaxed);
+    assert!(at_once());
+    disk.syncing_since.store(now.0 - 1_000 * LONG_SYNC_MS, Ordering::Relaxed);
+    assert!(!at_once(), "the disk may hang");
+    disk.syncing_since.store(now.0 + 60_000_000, Ordering::Relaxed);
+    disk.beside_us.store(QUICK_BESIDE_US, Ordering::Relaxed);
+    assert!(!at_once());
+    disk.beside_us.store(0, Ordering::Relaxed);
+    disk.cuts.store(1, Ordering::Relaxed);
+    assert!(!at_once(), "it may be of a chunk that is being truncated");
+}
+
+#[tokio::test]
+async fn a_disk_that_hangs_is_left_out_while_another_works_and_until_it_answers() {
+    let (_dirs, disks): (Vec<_>, Vec<_>) = [disk(1), disk(2)].into_iter().unzip();
+    let identity =
+        Identity { boot: BootId(1), generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
+    let setup = |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, scrub: ScrubMark::default() };
+    let load = LoadMeter::new(None, At { now: clock::now(), cpu: clock::cpu(), ..At::default() });
+    let (reports, _reports) = tokio::sync::mpsc::channel(1);
+    let core = Core::new(identity, vec![setup(1), setup(2)], &[]);
+    let server = Arc::new(Server::new(core, disks.clone(), load, reports, Handle::current()));
+    let failed = || {
+        server.look_at_disks();
+        [0, 1].map(|at: usize| disk_report(&disks[at], 0).failed.is_some())
+    };
+    let hang = |at: usize| disks[at].measured.store(clock::now().0 - SILENT_MS * 1000, Ordering::Relaxed);
+    assert_eq!(failed(), [false, false]);
+    hang(0);
+    assert_eq!(failed(), [true, false]);
+    assert_eq!(disk_report(&disks[0], 0).failed.as_deref(), Some("unresponsive for 10 s"));
+    // A server without a disk that takes writes is emptied, and its writers are told of an error.
+    hang(1);
+    assert_eq!(failed(), [false, false]);
+    assert!(disk_report(&disks[1], 0).stalled);
+    disks[1].measure().unwrap();
+    assert!(!disk_report(&disks[1], 0).stalled);
+    assert_eq!(failed(), [true, false]);
+    disks[0].measure().unwrap();
+    assert_eq!(failed(), [false, false]);
+}
+
+#[test]
+fn a_second_failure_within_ten_minutes_is_the_disks() {
+    let ms = |ms: u64| Micros(ms * 1000);
+    let mut failures = Failures::default();
+    assert!(!failures.see(0, ms(1)));
+    assert!(!failures.see(1, ms(2)));
+    assert!(!failures.see(1, ms(3)), "it is the same one");
+    assert!(!failures.see(2, ms(2 + FAILS_AGAIN_MS)));
+    assert!(failures.see(3, ms(1 + 2 * FAILS_AGAIN_MS)));
+    assert!(Failures::default().see(2, ms(1)));
+}
+
+#[test]
+fn what_waits_because_all_threads_are_busy_is_a_crowd() {
+    let queue = Arc::new(Queue::new(1));
+    let (go, wait) = channel::<()>();
+    let (running, runs) = channel::<()>();
+    let began = clock::now();
+    let job = move || {
+        running.send(()).unwrap();
+        wait.recv().unwrap();
+    };
+    assert!(queue.push(Box::new(job), Bound::Kept));
+    let worker = Arc::clone(&queue);
+    let thread = std::thread::spawn(move || worker.work());
+    runs.recv().unwrap();
+    assert_eq!(queue.jobs().crowd.take(clock::now()), 0, "one that runs does not wait");
+    let (last, ended) = channel::<()>();
+    assert!(queue.push(Box::new(move || last.send(()).unwrap()), Bound::Kept));
+    std::thread::sleep(std::time::Duration::from_millis(20));
+    go.send(()).unwrap();
+    ended.recv().unwrap();
+    let waited = queue.jobs().crowd.take(clock::now());
+    let in_all = clock::now().0 - began.0;
+    assert!((20_000..=in_all).contains(&waited), "{waited} us of {in_all}");
+    std::thread::sleep(std::time::Duration::from_millis(5));
+    assert_eq!(queue.jobs().crowd.take(clock::now()), 0);
+    while !queue.end_with(Box::new(|| {})) {}
+    thread.join().unwrap();
+}
+
+#[test]
+fn the_last_job_waits_for_all_others_and_none_comes_after_it() {
+    let queue = Arc::new(Queue::new(2));
+    let (go, wait) = channel::<()>();
+    let (running, runs) = channel::<()>();
+    let busy = move || {
+        running.send(()).unwrap();
+        wait.recv().unwrap();
+    };
+    assert!(queue.push(Box::new(busy), Bound::Exempt));
+    assert!(!queue.end_with(Box::new(|| unreachable!())), "one waits");
+    let threads = [0, 1].map(|_| {
+        let queue = Arc::clone(&queue);
+        std::thread::spawn(move || queue.work())
+    });
+    runs.recv().unwrap();
+    assert!(!queue.end_with(Box::new(|| unreachable!())), "one runs, though a thread is free");
+    go.send(()).unwrap();
+    let (last, ended) = channel::<()>();
+    while !queue.end_with(Box::new({
+        let last = last.clone();
+        move || last.send(()).unwrap()
+    })) {}
+    for bound in [Bound::Kept, Bound::Exempt] {
+        assert!(!queue.push(Box::new(|| unreachable!()), bound));
+    }
+    ended.recv().unwrap();
+    threads.into_iter().for_each(|thread| thread.join().unwrap());
+}

@@ -1,0 +1,275 @@
+//! Frames to inputs, replies to frames. Who may ask what: clients and other chunk servers on the connections
+//! that they dial, the master only on the one that this server dialled.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use bytes::Bytes;
+use dfs_proto::chunk::{
+    AskMend, Committed, CopyRange, ForwardMeta, ForwardSync, Sync, Synced, WriteMeta, entries_to_bytes,
+    written_words,
+};
+use dfs_proto::conn::{Conn, Handler, PeerSaid, Responder, Role};
+use dfs_proto::control::{
+    AddLearner, Applied, Apply, CloneChunk, Close, Delete, Deleted, Examine, Fence, Look, PROBES_MAX,
+    PeerProbes, ProbePeers, Reconcile, StartScrub, Withdraw, Zero,
+};
+use dfs_proto::frame::{Frame, Outgoing};
+use dfs_proto::header::{Load, Words};
+use dfs_proto::meta::Done;
+use dfs_proto::request::{Op, Request};
+use dfs_proto::status::Status;
+use dfs_proto::trace;
+
+use crate::core::io::{CallToken, Input, Reply};
+use crate::core::relay;
+use crate::driver::headers;
+use crate::driver::peers::WITH_DIGEST;
+use crate::driver::server::{OwedCall, Server};
+
+/// Serves clients and other chunk servers.
+#[derive(Debug)]
+pub(crate) struct Public(pub(crate) Arc<Server>);
+
+/// Serves the master, on the connection to it.
+#[derive(Debug)]
+pub(crate) struct FromMaster(pub(crate) Arc<Server>);
+
+impl Handler for Public {
+    fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
+        let from_server = match &conn.peer().said {
+            PeerSaid::Hello(hello) => hello.role == Role::ChunkServer,
+            PeerSaid::Welcome(_) => true,
+        };
+        match frame.header.op {
+            Op::ListHeaders | Op::ListCopies | Op::ReadCopy => headers::answer(&self.0, conn, &frame, reply),
+            ProbePeers::OP => self.probe_peers(conn, &frame, reply),
+            Op::Read => self.0.read(conn.id(), &frame, reply),
+            Op::DataMap => self.0.data_map(&frame, reply),
+            Op::Write => self.write(frame, reply),
+            Op::CopyRange => self.copy_range(&frame, reply),
+            Op::Sync => {
+                self.message::<Sync>(&frame, reply, |call, body| Input::Sync { call, chunks: body.chunks })
+            }
+            Op::Forward | Op::ForwardSync | Op::Committed | Op::AskMend if !from_server => {
+                reply.fail(Status::WrongRole, "only chunk servers may forward writes");
+            }
+            Op::Forward => self.forward(frame, reply),
+            Op::ForwardSync => {
+                let digest = frame.header.words.word0 == WITH_DIGEST;
+                self.message::<ForwardSync>(&frame, reply, |call, body| Input::ForwardSync {
+                    call,
+                    chunks: body.chunks,
+                    digest,
+                });
+            }
+            Op::Committed => match frame.decode::<Committed>() {
+                Ok(body) => {
+                    self.0.input(Input::Committed(body.chunks));
+                    reply.send(Outgoing::reply(&frame.header, &Done {}));
+                }
+                Err(error) => reply.fail(Status::Malformed, &error.to_string()),
+            },
+            Op::AskMend => match frame.decode::<AskMend>() {
+                Ok(ask) => {
+                    self.0.input(Input::AskMend(ask));
+                    reply.send(Outgoing::reply(&frame.header, &Done {}));
+                }
+                Err(error) => reply.fail(Status::Malformed, &error.to_string()),
+            },
+            _ => {
+                reply.fail(Status::WrongRole, "this is a chunk server, which does not support this operation")
+            }
+        }
+    }
+
+    fn count_sent(&self) -> Option<Arc<AtomicU64>> {
+        Some(self.0.load.sent())
+    }
+
+    fn opened(&self, conn: &Conn) {
+        self.0.load.link.opened(conn);
+    }
+
+    fn closed(&self, conn: &Conn) {
+        self.0.load.link.closed(conn);
+    }
+}
+
+impl Public {
+    fn write(&self, frame: Frame, reply: Responder) {
+        match WriteMeta::from_bytes(&frame.meta, frame.payload.len()) {
+            Ok(meta) => {
+                self.0.load.begin(frame.payload.len());
+                let payload = frame.payload;
+                self.0.request(reply, frame.header, |call| Input::Write { call, meta, payload });
+            }
+            Err(error) => reply.fail(Status::Malformed, &error.to_string()),
+        }
+    }
+
+    fn copy_range(&self, frame: &Frame, reply: Responder) {
+        let copy = match frame.decode::<CopyRange>() {
+            Ok(copy) => copy,
+            Err(error) => return reply.fail(Status::Malformed, &error.to_string()),
+        };
+        let (server, header) = (Arc::clone(&self.0), frame.header);
+        self.0.runtime.spawn(trace::carry(async move {
+            let answer = match server.peers() {
+                Some(peers) => peers.read(copy.from.server, relay::read_of(&copy)).await,
+                None => None,
+            };
+            let Some((meta, payload)) = answer.and_then(|answer| relay::write_of(&copy, &answer)) else {
+                return reply.fail(Status::NoSource, "");
+            };
+            server.load.begin(payload.len());
+            server.request(reply, header, |call| Input::Write { call, meta, payload });
+        }));
+    }
+
+    fn probe_peers(&self, conn: &Conn, frame: &Frame, reply: Responder) {
+        if !matches!(&conn.peer().said, PeerSaid::Hello(hello) if hello.role == Role::Tool) {
+            return reply.fail(Status::WrongRole, "only administrative tools may probe peers");
+        }
+        let servers = match frame.decode() {
+            Ok(ProbePeers { servers }) if servers.len() <= PROBES_MAX => servers,
+            Ok(_) => return reply.fail(Status::TooLarge, "too many servers in one probe"),
+            Err(error) => return reply.fail(Status::Malformed, &error.to_string()),
+        };
+        let (server, header) = (Arc::clone(&self.0), frame.header);
+        self.0.runtime.spawn(async move {
+            let Some(peers) = server.peers() else { return reply.fail(Status::NotServing, "still starting") };
+            let results = peers.probe(&servers).await;
+            reply.send(Outgoing::reply(&header, &PeerProbes { results }));
+        });
+    }
+
+    fn forward(&self, frame: Frame, reply: Responder) {
+        match ForwardMeta::from_bytes(&frame.meta, frame.payload.len()) {
+            Ok(meta) => {
+                self.0.load.begin(frame.payload.len());
+                let payload = frame.payload;
+                self.0.request(reply, frame.header, |call| Input::Forward { call, meta, payload });
+            }
+            Err(error) => reply.fail(Status::Malformed, &error.to_string()),
+        }
+    }
+
+    fn message<R: Request>(
+        &self,
+        frame: &Frame,
+        reply: Responder,
+        input: impl FnOnce(CallToken, R) -> Input,
+    ) {
+        take_message(&self.0, frame, reply, input);
+    }
+}
+
+impl Handler for FromMaster {
+    fn handle(&self, _conn: &Conn, frame: Frame, reply: Responder) {
+        let server = &self.0;
+        match frame.header.op {
+            Op::Apply => {
+                take_message::<Apply>(server, &frame, reply, |call, body| Input::Apply { call, body })
+            }
+            Op::Fence => {
+                take_message::<Fence>(server, &frame, reply, |call, body| Input::Fence { call, body })
+            }
+            Op::Reconcile => {
+                take_message::<Reconcile>(server, &frame, reply, |call, body| Input::Reconcile {
+                    call,
+                    body,
+                });
+            }
+            Op::AddLearner => {
+                take_message::<AddLearner>(server, &frame, reply, |call, body| Input::AddLearner {
+                    call,
+                    body,
+                });
+            }
+            Op::Zero => take_message::<Zero>(server, &frame, reply, |call, body| Input::Zero { call, body }),
+            Op::Delete => {
+                take_message::<Delete>(server, &frame, reply, |call, body| Input::Delete { call, body })
+            }
+            Op::Close => {
+                take_message::<Close>(server, &frame, reply, |call, body| Input::Close { call, body })
+            }
+            Op::CloneChunk => {
+                take_message::<CloneChunk>(server, &frame, reply, |call, body| Input::CloneChunk {
+                    call,
+                    body,
+                });
+            }
+            Op::Withdraw => {
+                take_message::<Withdraw>(server, &frame, reply, |call, body| Input::Withdraw { call, body })
+            }
+            Op::StartScrub => take_message::<StartScrub>(server, &frame, reply, |call, body| {
+                Input::StartScrub { call, body }
+            }),
+            Op::Look => take_message::<Look>(server, &frame, reply, |call, body| Input::Look { call, body }),
+            Op::Examine => {
+                take_message::<Examine>(server, &frame, reply, |call, body| Input::Examine { call, body })
+            }
+            _ => reply.fail(Status::UnknownOp, "unsupported command from the master"),
+        }
+    }
+}
+
+fn take_message<R: Request>(
+    server: &Arc<Server>,
+    frame: &Frame,
+    reply: Responder,
+    input: impl FnOnce(CallToken, R) -> Input,
+) {
+    match frame.decode::<R>() {
+        Ok(body) => {
+            server.load.begin(frame.meta.len());
+            server.request(reply, frame.header, |call| input(call, body));
+        }
+        Err(error) => reply.fail(Status::Malformed, &error.to_string()),
+    }
+}
+
+/// Answers a call as the core decided.
+pub(crate) fn send_reply(call: OwedCall, reply: &Reply, load: Load) {
+    let header = &call.header;
+    let out = match reply {
+        Reply::Failed(status) => Outgoing::error(header, *status, ""),
+        Reply::Written { chunk, seq, cut } => {
+            Outgoing::reply_to(header).with_words(written_words(*chunk, *seq, *cut))
+        }
+        Reply::Compared(bits) => Outgoing::reply_to(header).with_payload(bits.clone()),
+        Reply::Stock { entries, data, .. } => {
+            let meta = Bytes::from(entries_to_bytes(entries));
+            Outgoing::reply_to(header).with_meta(meta).with_payload(data.clone())
+        }
+        Reply::Done if header.op == Op::Forward => Outgoing::reply_to(header),
+        Reply::Done => Outgoing::reply(header, &Done {}),
+        Reply::Synced { results, digest } => {
+            let out = Outgoing::reply(header, &Synced { results: results.clone() });
+            match digest {
+                Some(digest) => out.with_words(digest_words(*digest)),
+                None => out,
+            }
+        }
+        Reply::Applied { applied } => Outgoing::reply(header, &Applied { applied: *applied }),
+        Reply::Fenced(body) => Outgoing::reply(header, body),
+        Reply::Reconciled(body) => Outgoing::reply(header, body),
+        Reply::Closed(body) => Outgoing::reply(header, body),
+        Reply::Withdrawn(body) => Outgoing::reply(header, body),
+        Reply::Deleted(results) => Outgoing::reply(header, &Deleted { results: results.clone() }),
+        Reply::Held(body) => Outgoing::reply(header, body),
+        Reply::Examined(body) => Outgoing::reply(header, body),
+    };
+    call.reply.send(out.with_load(load));
+}
+
+/// A digest in the first two words, low half first.
+fn digest_words(digest: u128) -> Words {
+    let low = digest & u128::from(u64::MAX);
+    Words {
+        word0: u64::try_from(low).unwrap_or(0),
+        word1: u64::try_from(digest >> 64).unwrap_or(0),
+        ..Words::default()
+    }
+}

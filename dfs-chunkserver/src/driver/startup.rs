@@ -1,0 +1,275 @@
+//! From a command line to a running server: disks opened, or labelled for the cluster of the master that was
+//! dialled, the core made from what they hold. Every way to fail is one sentence that says what to do.
+
+mod advertise;
+mod disks;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_daemon::notify::Startup;
+use dfs_disk::real::RealDisk;
+use dfs_proto::conn::{Conn, ConnError, DialError, Endpoint, Hello, PeerAddr, Role};
+use dfs_proto::control::{DiskReport, Register, Registered};
+use dfs_proto::ids::{BootId, ClusterId, DiskId, Generation, LogIndex, OsBootId, ServerId, Term};
+use dfs_proto::status::Status;
+
+use crate::config::Config;
+use crate::core::io::DiskIx;
+use crate::driver::disks::DiskHandle;
+use crate::store::{Label, OpenError, Opened, Store, is_ours};
+
+use self::disks::{DISK_MIN, look_at_all};
+
+/// Pause between tries to reach the master.
+const RETRY: Duration = Duration::from_millis(200);
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const REGISTER_LIMIT: Duration = Duration::from_secs(10);
+const OS_BOOT_FILE: &str = "/proc/sys/kernel/random/boot_id";
+
+/// Why the server does not start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error("disk {0} does not exist: create the directory, or mount the disk there")]
+    NoDisk(PathBuf),
+    #[error("cannot use disk {path}: {source}; it must be a directory that this user can write to")]
+    Unusable { path: PathBuf, source: std::io::Error },
+    #[error("disk {0} is full: free some space, because the server writes to it at startup")]
+    Full(PathBuf),
+    #[error("disk {path} is too small: it has {total} bytes, and at least {DISK_MIN} are needed")]
+    TooSmall { path: PathBuf, total: u64 },
+    #[error("disk {0} is in use by another process: stop that process, or use another --disk")]
+    Locked(PathBuf),
+    #[error(
+        "disk {path} belongs to another cluster ({found}) than the master at {master} ({expected}): check \
+         --master and --disk"
+    )]
+    ForeignCluster { path: PathBuf, master: String, found: ClusterId, expected: ClusterId },
+    #[error(
+        "disk {path} belongs to another server ({found}) than the first disk ({expected}): start each server with its own disks"
+    )]
+    ForeignServer { path: PathBuf, found: ServerId, expected: ServerId },
+    #[error("disk {path} is not a dfs disk and not empty (it contains {found}): use an empty directory")]
+    NotEmpty { path: PathBuf, found: String },
+    #[error("disk {path}: {source}")]
+    Disk { path: PathBuf, source: OpenError },
+    #[error("cannot register with the master at {master}: {reason}")]
+    Refused { master: String, reason: String },
+    #[error("cannot detect the address to advertise: {0}; set --advertise HOST, and --listen [::] for IPv6")]
+    NoAddress(std::io::Error),
+    #[error("cannot read {OS_BOOT_FILE}: {0}")]
+    OsBoot(std::io::Error),
+    #[error("cannot get random numbers: {0}")]
+    Random(getrandom::Error),
+}
+
+impl StartError {
+    /// Whether a disk fails, and the server can go on without it.
+    fn is_of_disk(&self) -> bool {
+        match self {
+            StartError::Unusable { source, .. } => {
+                source.kind() != std::io::ErrorKind::NotADirectory && !is_ours(source)
+            }
+            StartError::Disk { source, .. } => source.is_of_disk(),
+            StartError::Full(_) => true,
+            StartError::NoDisk(_)
+            | StartError::TooSmall { .. }
+            | StartError::Locked(_)
+            | StartError::ForeignCluster { .. }
+            | StartError::ForeignServer { .. }
+            | StartError::NotEmpty { .. }
+            | StartError::Refused { .. }
+            | StartError::NoAddress(_)
+            | StartError::OsBoot(_)
+            | StartError::Random(_) => false,
+        }
+    }
+}
+
+/// Who this process is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Ids {
+    pub(crate) server: ServerId,
+    pub(crate) boot: BootId,
+    pub(crate) os_boot: OsBootId,
+}
+
+/// A disk that may be written to, and what was found on it.
+pub(crate) type Taken = (PathBuf, Arc<Store<RealDisk>>, Opened);
+
+/// Disks that are ready, and whose.
+#[derive(Debug)]
+pub(crate) struct Ready {
+    pub(crate) ids: Ids,
+    pub(crate) cluster: ClusterId,
+    /// The configured or detected address.
+    pub(crate) advertise: Endpoint,
+    pub(crate) stores: Vec<Taken>,
+    /// Disks that failed, and that the server goes on without.
+    pub(crate) missing: Vec<DiskReport>,
+}
+
+/// Random bits.
+pub(crate) fn random() -> Result<u128, StartError> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(StartError::Random)?;
+    Ok(u128::from_le_bytes(bytes))
+}
+
+/// This boot of the kernel.
+fn os_boot() -> Result<OsBootId, StartError> {
+    let text = std::fs::read_to_string(OS_BOOT_FILE).map_err(StartError::OsBoot)?;
+    let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
+    let bits = u128::from_str_radix(&digits, 16);
+    bits.map(OsBootId).map_err(|error| StartError::OsBoot(std::io::Error::other(error)))
+}
+
+/// Opens all disks; empty ones join the cluster of the master that `config` names. Waits for the master for
+/// as long as it takes.
+///
+/// # Errors
+/// Whatever only a person can change.
+pub(crate) async fn open_disks(
+    config: &Config,
+    addr: &PeerAddr,
+    startup: &Startup,
+) -> Result<Ready, StartError> {
+    let mut disks = look_at_all(config, startup).await?;
+    let (conn, cluster) = reach_master(config, startup).await?;
+    let advertise = advertise::resolve(&config.advertise, &conn).map_err(StartError::NoAddress)?;
+    let config = &Config { advertise: advertise.clone(), ..config.clone() };
+    let os_boot = os_boot()?;
+    let boot = BootId(u64::try_from(random()? & u128::from(u64::MAX)).unwrap_or(1));
+    let fleet = disks.load(cluster, os_boot, startup)?;
+    let known = fleet.loaded.first().map(|(_, store, _)| *store.label());
+    let server = match known {
+        Some(label) => label.server,
+        None => ServerId(random()?),
+    };
+    let ids = Ids { server, boot, os_boot };
+    let generation = match known {
+        Some(label) => label.generation,
+        None => join(config, &conn, ids, addr).await?.generation,
+    };
+    conn.close();
+    let label = Label { cluster, generation, disk: DiskId(0), server };
+    let (stores, missing) = disks.take(fleet, label, os_boot)?;
+    if known.is_none() {
+        log::info!("joined cluster {cluster} as server {server}");
+    }
+    let missing = missing.iter().map(|(path, why)| missing_report(path, why)).collect();
+    Ok(Ready { ids, cluster, advertise, stores, missing })
+}
+
+/// The master's cluster, from whoever answers first.
+async fn reach_master(config: &Config, startup: &Startup) -> Result<(Conn, ClusterId), StartError> {
+    let mut told = false;
+    startup.stage(&format!("waiting for the master at {}", config.master));
+    loop {
+        let hello = Hello::new(Role::ChunkServer, config.name.clone(), None);
+        match Conn::dial(&config.master, &hello, CONNECT_LIMIT).await {
+            Ok((conn, welcome)) => return Ok((conn, welcome.cluster)),
+            // An upgrade of the cluster has got to one of the two only.
+            Err(DialError::Connect(error @ ConnError::Handshake { status: Status::WrongVersion, .. }))
+                if !told =>
+            {
+                log::warn!("{error}; waiting until the master and this server run compatible versions");
+                startup
+                    .stage(&format!("the master at {} runs an incompatible version: {error}", config.master));
+                told = true;
+            }
+            Err(DialError::Connect(ConnError::Handshake { status: Status::WrongVersion, .. })) => {}
+            Err(error @ DialError::Connect(ConnError::Handshake { .. } | ConnError::Frame { .. })) => {
+                return Err(StartError::Refused {
+                    master: config.master.to_string(),
+                    reason: error.to_string(),
+                });
+            }
+            Err(error) if told => log::debug!("{error}"),
+            Err(error) => {
+                log::warn!("cannot reach the master: {error}; retrying");
+                startup.stage(&format!("waiting for the master at {}: {error}", config.master));
+                told = true;
+            }
+        }
+        startup.step();
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// The first registration of a server without a labelled disk: it learns where it belongs.
+async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result<Registered, StartError> {
+    let register = Register {
+        cluster: None,
+        generation: Generation(0),
+        server: ids.server,
+        boot: ids.boot,
+        os_boot: ids.os_boot,
+        hb_ctr: 0,
+        name: config.name.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        tcp: public_addr(config, addr),
+        unix: config.unix.as_ref().map(|path| path.display().to_string()),
+        labels: config.labels.clone(),
+        disks: Vec::new(),
+        max_term: Term(0),
+        max_meta_index: LogIndex(0),
+        max_chunk: None,
+    };
+    match conn.call(&register, REGISTER_LIMIT).await {
+        Ok(reply) => Ok(reply.body),
+        Err(error) => {
+            Err(StartError::Refused { master: config.master.to_string(), reason: error.to_string() })
+        }
+    }
+}
+
+/// Returns the address that clients and peers dial.
+pub(crate) fn public_addr(config: &Config, bound: &PeerAddr) -> String {
+    let port = Endpoint::Literal(bound.clone()).port().unwrap_or_default();
+    config.advertise.clone().or_port(port).to_string()
+}
+
+/// A disk as the master is told of it, from when it was last measured: a disk that hangs must not hold up
+/// heartbeats.
+pub(crate) fn disk_report(disk: &DiskHandle, replicas: usize) -> DiskReport {
+    let space = disk.last_space();
+    let failed = match &space {
+        Err(error) => Some(error.clone()),
+        Ok(_) if disk.store.suspect() => Some("writes or syncs failed".to_owned()),
+        Ok(_) => disk.hangs_s().map(|seconds| format!("unresponsive for {seconds} s")),
+    };
+    let space = space.unwrap_or_default();
+    DiskReport {
+        disk: disk.store.label().disk,
+        path: disk.path.display().to_string(),
+        total_bytes: space.total,
+        free_bytes: (space.free + space.trash).saturating_sub(space.reserve),
+        replicas: replicas as u64,
+        failed,
+        errors: disk.times.errors.get(),
+        stalled: disk.silent_s(crate::clock::now()).is_some(),
+        device: disk.device,
+    }
+}
+
+/// A disk that the server goes on without, as the master is told of one that failed.
+fn missing_report(path: &Path, why: &StartError) -> DiskReport {
+    DiskReport {
+        disk: DiskId(0),
+        path: path.display().to_string(),
+        total_bytes: 0,
+        free_bytes: 0,
+        replicas: 0,
+        failed: Some(why.to_string()),
+        errors: 0,
+        stalled: false,
+        device: None,
+    }
+}
+
+/// The place of a disk in the core's list.
+pub(crate) fn disk_ix(at: usize) -> DiskIx {
+    DiskIx(u16::try_from(at).unwrap_or(u16::MAX))
+}
