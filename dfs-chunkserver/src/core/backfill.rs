@@ -1,3 +1,8 @@
-pub(super) mod source;
-pub(super) mod target;
-pub(super) mod pull;
+//! Copies a chunk to a new replica, the *learner*, while writes continue.
+//!
+//! The state is per replica: `Fill` at the primary and `Filling` at the learner. May use `data` and the layers below
+//! it. A backfill holds block locks, so it calls `dispatch` to resume the requests that waited for it.
+
+mod source;
+mod target;
+mod pull;

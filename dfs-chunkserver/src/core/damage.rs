@@ -1,5 +1,6 @@
-//! Blocks that were found not to match their checksums, until they are mended. A bounded table in memory: what it
-//! has no room for, or a restart forgets, the next read or scrub finds again.
+//! The table of corrupt blocks that await repair.
+//!
+//! It is bounded and in memory. The next read or scrub finds a block again that did not fit or that a restart dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,7 @@ use dfs_proto::chunk::Range;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Seq};
 use dfs_proto::units::{BLOCK_SIZE, IO_MAX};
 
-use crate::core::replica::Blocks;
+use crate::core::replica::blocks::Blocks;
 
 /// Most blocks remembered: 16 MiB of damage. A disk with more of it is one to be replaced, not mended.
 const BLOCKS_MAX: usize = 4096;
@@ -17,7 +18,7 @@ pub(crate) struct Damage {
     chunks: BTreeMap<ChunkId, Hurt>,
     /// Blocks in the table.
     blocks: usize,
-    pub(crate) counts: DamageCounts,
+    counts: DamageCounts,
 }
 
 /// Since this process began.
@@ -49,6 +50,10 @@ struct Spot {
 }
 
 impl Damage {
+    pub(crate) fn counts(&self) -> DamageCounts {
+        self.counts
+    }
+
     /// Notes blocks; which of them are new.
     pub(crate) fn add(&mut self, chunk: ChunkId, blocks: &[u32], since: (ChunkVersion, Seq)) -> Vec<u32> {
         let mut fresh = Vec::new();

@@ -1,2 +1,99 @@
-pub(super) mod completions;
-pub(super) mod master;
+//! Routes inputs and timers to their handlers, and sequences steps that span several folders.
+//!
+//! Owns no state and may use every module of the core. Only `backfill` and `integrity` call back into it, through
+//! `write_path`.
+
+mod completions;
+mod forward;
+mod master;
+mod write_path;
+
+use dfs_proto::ids::ChunkId;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::io::{Effect, Input};
+use crate::core::work::timers::Timer;
+
+impl Core {
+    /// Handles one input. Appends its effects to `out`, in the order in which the driver must start them.
+    pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Effect>) {
+        match input {
+            Input::Write { call, meta, payload } => self.client_write(now, call, meta, payload, out),
+            Input::Forward { call, meta, payload } => self.forward(now, call, meta, payload, out),
+            Input::Peer { token, answer } => self.peer_answered(now, token, answer, out),
+            Input::Disk { token, done } => self.disk_done(now, token, done, out),
+            Input::Committed(chunks) => self.committed(&chunks),
+            Input::AskMend(ask) => self.asked_to_mend(now, &ask, out),
+            Input::Sync { call, chunks } => self.client_sync(now, call, &chunks, out),
+            Input::ForwardSync { call, chunks, digest } => self.forward_sync(call, &chunks, digest, out),
+            Input::Registered(body) => self.registered(now, &body, out),
+            Input::MasterLost => self.node.unregister(),
+            Input::Heartbeat(body) => self.heartbeat_reply(now, &body, out),
+            Input::Apply { call, body } => self.apply_pushed(now, call, &body, out),
+            Input::Fence { call, body } => self.fence(now, call, &body, out),
+            Input::Reconcile { call, body } => self.reconcile(call, &body, out),
+            Input::AddLearner { call, body } => self.add_learner(now, call, &body, out),
+            Input::Zero { call, body } => self.zero(now, call, &body, out),
+            Input::Delete { call, body } => self.delete(now, call, &body, out),
+            Input::Close { call, body } => self.close(now, call, &body, out),
+            Input::CloneChunk { call, body } => self.clone_chunk(now, call, body, out),
+            Input::Withdraw { call, body } => self.withdraw(now, call, &body, out),
+            Input::StartScrub { call, body } => self.hurry_scrubs(now, call, &body, out),
+            Input::Look { call, body } => self.look(call, &body, out),
+            Input::Examine { call, body } => self.examine(call, &body, out),
+            Input::LearnerJudged { report, status } => {
+                self.learner_judged(now, &report, status, out);
+            }
+            Input::DiskSpace { disk, total_bytes, free_bytes } => {
+                self.disks.record_space(disk, total_bytes, free_bytes)
+            }
+            Input::DiskHangs { disk } => self.disks.mark_hung(disk),
+            Input::DiskReadOnly { disk } => self.disk_is_read_only(now, disk),
+            Input::Tick => self.tick(now, out),
+            Input::Stop => self.stop(now, out),
+        }
+    }
+
+    /// Returns when [`Input::Tick`] is due, or `None` if no timer is set.
+    #[must_use]
+    pub fn next_wake(&self) -> Option<Micros> {
+        self.timers.next()
+    }
+
+    fn tick(&mut self, now: Micros, out: &mut Vec<Effect>) {
+        while let Some(timer) = self.timers.pop_due(now) {
+            match timer {
+                Timer::Committed => self.tell_committed(out),
+                Timer::Resend { chunk, seq } => self.resend(now, chunk, seq, out),
+                Timer::SyncAgain { job } => self.sync_again(job, out),
+                Timer::FenceOver { job } => self.fence_over(job, out),
+                Timer::Remind { chunk } => self.remind(now, chunk, out),
+                Timer::HighWater => self.keep_high_water(out),
+                Timer::Scrub { disk } => self.scrub(now, disk, out),
+                Timer::Mend { chunk } => self.mend(now, chunk, out),
+                Timer::Stranded => self.tell_stranded(now, out),
+            }
+        }
+    }
+
+    /// Repeats the reports about a chunk that the master has not acted on.
+    fn remind(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+        self.reminder_due(chunk);
+        self.remind_learner(now, chunk, out);
+        self.report_stalled_write(now, chunk, out);
+    }
+
+    /// Stops serving. Operations in flight are answered as they end.
+    fn stop(&mut self, now: Micros, out: &mut Vec<Effect>) {
+        self.node.stop();
+        self.keep_scrubs(now, out);
+        self.keep_high_water(out);
+        self.tell_committed(out);
+        let chunks: Vec<ChunkId> = self.replicas.values().map(|replica| replica.chunk).collect();
+        for chunk in chunks {
+            self.replicas.step_down(chunk, Status::NotServing, out);
+        }
+    }
+}

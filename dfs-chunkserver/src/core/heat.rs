@@ -1,5 +1,7 @@
-//! The chunks that cost most: a space-saving sketch of decaying rates, so that memory does not grow with
-//! chunks. One unit of cost a request, plus one for each 64 KiB moved; reads and writes apart.
+//! Tracks the busiest chunks in a space-saving sketch of decaying rates, so memory does not grow with the number of
+//! chunks.
+//!
+//! A request costs one unit, plus one per 64 KiB. Reads and writes are counted separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,9 @@
-pub(super) mod repair;
-pub(super) mod repair_peer;
+//! Detects and repairs corruption.
+//!
+//! Owns the scrub passes. May use `data` and the layers below it. A repair holds block locks, so it calls `dispatch` to
+//! resume the requests that waited for it.
+
+mod repair;
+mod repair_peer;
 pub(super) mod scrub;
-pub(super) mod compare;
+mod compare;

@@ -1,8 +1,8 @@
-//! The words between the core and whoever drives it: what goes in ([`Input`]), what has to be done
-//! ([`Effect`]), and the work for one disk ([`DiskOp`], answered by a [`DiskDone`]).
+//! The interface between the core and its driver: [`Input`]s, [`Effect`]s, and [`DiskOp`]s with their [`DiskDone`]
+//! results.
 //!
-//! A driver hands every effect to its place and brings each answer back as an input, once, in any order.
-//! Nothing here performs anything.
+//! The driver executes every effect and returns each result as an input exactly once, in any order. This module holds
+//! only message types and uses no other part of the core.
 
 use bytes::Bytes;
 use dfs_proto::chunk::{AskMend, ForwardMeta, ForwardSyncChunk, Member, Range, SyncChunk, WriteMeta};
@@ -532,4 +532,14 @@ pub struct Identity {
     pub generation: Generation,
     pub max_term: Term,
     pub max_index: LogIndex,
+}
+
+/// Replies to a call.
+pub(crate) fn answer(call: CallToken, reply: Reply, out: &mut Vec<Effect>) {
+    out.push(Effect::Reply { call, reply });
+}
+
+/// Replies to a call with an error.
+pub(crate) fn refuse(call: CallToken, status: Status, out: &mut Vec<Effect>) {
+    answer(call, Reply::Failed(status), out);
 }

@@ -1,6 +1,30 @@
-pub(super) mod fence;
-pub(super) mod finalize;
-pub(super) mod clone;
-pub(super) mod withdraw;
-pub(super) mod remove;
-pub(super) mod inventory;
+//! The master's commands that create, reconfigure, fence, finalize, list or delete replicas.
+//!
+//! Owns the jobs of those commands and the queues of replicas to verify. This is the top layer, so it may use any
+//! folder.
+
+mod configure;
+mod fence;
+mod finalize;
+mod clone;
+mod withdraw;
+mod remove;
+mod inventory;
+
+use std::collections::BTreeMap;
+
+use crate::core::io::DiskIx;
+use crate::core::membership::fence::{FenceJob, VerifyQueue};
+use crate::core::membership::finalize::CloseJob;
+use crate::core::membership::inventory::LookJob;
+use crate::core::membership::remove::DeleteJob;
+use crate::core::work::jobs::Jobs;
+
+#[derive(Debug, Default)]
+pub(crate) struct Membership {
+    fence_jobs: Jobs<FenceJob>,
+    close_jobs: Jobs<CloseJob>,
+    delete_jobs: Jobs<DeleteJob>,
+    look_jobs: Jobs<LookJob>,
+    verify_queues: BTreeMap<DiskIx, VerifyQueue>,
+}

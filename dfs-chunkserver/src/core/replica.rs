@@ -1,30 +1,38 @@
-//! One replica as its server knows it: where it stands in its chunk's config, what was applied, what is
-//! pending. No messages and no other replica here.
+//! Per-replica state, and the table of all replicas.
 //!
-//! Keeps I2's half of this side: version and config never fall. Only [`Standing::Active`] serves.
+//! [`Replica`] is the record that the folders above share: its configuration, role, and applied and pending writes. The
+//! table and the state machines of backfill, repair and comparison have private fields. May use `node` and the layers
+//! below it.
+//!
+//! A replica's version and configuration never decrease (I2). Only a replica in [`Standing::Active`] serves.
 
+pub(super) mod table;
 pub(super) mod primary_state;
+pub(super) mod backfill;
+pub(super) mod pull;
+pub(super) mod repair;
+pub(super) mod comparison;
+pub(super) mod blocks;
 pub(super) mod dedup;
 pub(super) mod seq_window;
-pub(super) mod recently_removed;
+mod recently_removed;
 
-use std::collections::VecDeque;
-
-use dfs_proto::chunk::{Member, Range};
-use dfs_proto::control::{ActiveConfig, ReplicaClass};
-use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, OpenNum, Seq, ServerNum, SizeEpoch, Term};
+use dfs_proto::chunk::{ForwardKind, ForwardMeta, Given, Member, Range};
+use dfs_proto::control::{ActiveConfig, OpRecord, ReplicaClass};
+use dfs_proto::ids::{
+    BootId, ChunkId, ChunkVersion, ConfigNum, Ino, OpId, OpenNum, Seq, ServerNum, SessionId, SizeEpoch, Term,
+};
 use dfs_proto::note::FileNote;
 use dfs_proto::planted;
+use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 
-use crate::core::backfill::pull::Filling;
 use crate::core::io::{CallToken, DiskIx, FencedReplica, FoundReplica, ReplicaHeader};
+use crate::core::replica::blocks::{Begun, Blocks};
 use crate::core::replica::dedup::OpTable;
 use crate::core::replica::primary_state::Lead;
+use crate::core::replica::pull::Filling;
 use crate::core::replica::seq_window::SeqWindow;
-
-/// How many begun writes are remembered for R3. A read that more writes overtook is done again.
-const BEGUN_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct Replica {
@@ -117,75 +125,6 @@ pub(crate) enum Standing {
 pub(crate) struct Applying {
     pub(crate) seq: Seq,
     pub(crate) calls: Vec<CallToken>,
-}
-
-/// Blocks of a chunk: the unit of locks and of pending ranges, because a read returns whole blocks.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Blocks(Vec<(u32, u32)>);
-
-impl Blocks {
-    /// The blocks that ascending, disjoint ranges touch.
-    pub(crate) fn of(ranges: &[Range]) -> Blocks {
-        let mut runs: Vec<(u32, u32)> = Vec::with_capacity(ranges.len());
-        for range in ranges.iter().filter(|range| range.len > 0) {
-            let (from, to) = (range.offset / BLOCK_SIZE, range.end().div_ceil(BLOCK_SIZE));
-            match runs.last_mut() {
-                Some(last) if last.1 >= from => last.1 = last.1.max(to),
-                _ => runs.push((from, to)),
-            }
-        }
-        Blocks(runs)
-    }
-
-    /// Every block.
-    pub(crate) fn all() -> Blocks {
-        Blocks(vec![(0, u32::MAX)])
-    }
-
-    /// One after the other.
-    pub(crate) fn each(&self) -> impl Iterator<Item = u32> + '_ {
-        self.0.iter().flat_map(|&(from, to)| from..to)
-    }
-
-    pub(crate) fn contains(&self, block: u32) -> bool {
-        self.0.iter().any(|run| run.0 <= block && block < run.1)
-    }
-
-    pub(crate) fn overlaps(&self, other: &Blocks) -> bool {
-        self.0.iter().any(|a| other.0.iter().any(|b| a.0 < b.1 && b.0 < a.1))
-    }
-}
-
-/// Writes that began lately, for the check that none overlapped a read (R3).
-#[derive(Debug, Default)]
-pub(crate) struct Begun {
-    count: u64,
-    last: VecDeque<Blocks>,
-}
-
-impl Begun {
-    pub(crate) fn count(&self) -> u64 {
-        self.count
-    }
-
-    pub(crate) fn note(&mut self, blocks: &Blocks) {
-        self.count += 1;
-        if self.last.len() == BEGUN_MAX {
-            self.last.pop_front();
-        }
-        self.last.push_back(blocks.clone());
-    }
-
-    /// Whether a write that overlaps `blocks` may have begun after `count` writes had.
-    pub(crate) fn since(&self, count: u64, blocks: &Blocks) -> bool {
-        let new = self.count.saturating_sub(count);
-        match usize::try_from(new) {
-            Ok(new) if new <= self.last.len() => {
-                self.last.iter().rev().take(new).any(|begun| begun.overlaps(blocks))
-            }
-            _ => true,
-        }
-    }
 }
 
 impl Replica {
@@ -399,36 +338,47 @@ impl Replica {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn range(offset: u32, len: u32) -> Range {
-        Range { offset, len }
-    }
-
-    #[test]
-    fn blocks_round_outwards() {
-        let a = Blocks::of(&[range(0, 1), range(4095, 2), range(40960, 4096)]);
-        assert_eq!(a, Blocks(vec![(0, 2), (10, 11)]));
-        assert!(a.overlaps(&Blocks::of(&[range(8191, 1)])));
-        assert!(!a.overlaps(&Blocks::of(&[range(8192, 4096)])));
-        assert!(Blocks::all().overlaps(&a));
-    }
-
-    #[test]
-    fn begun_writes_show_by_overlap_until_forgotten() {
-        let mut begun = Begun::default();
-        let (a, b) = (Blocks::of(&[range(0, 1)]), Blocks::of(&[range(8192, 1)]));
-        begun.note(&a);
-        let count = begun.count();
-        assert!(!begun.since(count, &a));
-        begun.note(&b);
-        assert!(!begun.since(count, &a));
-        assert!(begun.since(count, &b));
-        for _ in 0..BEGUN_MAX {
-            begun.note(&b);
+/// Checks that the replica serves clients at `version`.
+pub(crate) fn check_standing(replica: &Replica, version: ChunkVersion) -> Result<(), Status> {
+    match replica.standing {
+        Standing::Active if replica.version == version => Ok(()),
+        Standing::Active if replica.version > version => Err(Status::WrongChunkVersion),
+        // The master knows a newer config than we were told of; it is on its way.
+        Standing::Active => Err(Status::Recovering),
+        Standing::Fenced => Err(Status::Recovering),
+        Standing::Removed => Err(Status::WrongChunkVersion),
+        Standing::Unconfirmed | Standing::Unsure | Standing::Learner | Standing::Failed => {
+            Err(Status::NotServing)
         }
-        assert!(begun.since(count, &a), "too many to say");
+    }
+}
+
+/// Returns the FORWARD that backfill and repair messages are built from. If `record` is set, the message carries that
+/// entry of the op table, with its size epoch in `done`.
+pub(crate) fn opening(replica: &Replica, record: Option<OpRecord>) -> ForwardMeta {
+    let last = replica.lead.as_ref().map_or(replica.applied.highest(), |lead| lead.last);
+    let (session, op, done, seq) = record.map_or((SessionId(0), OpId(0), OpId(0), last), |record| {
+        (record.session, record.op, OpId(record.size_epoch.0.into()), record.seq)
+    });
+    ForwardMeta {
+        kind: ForwardKind::Zero,
+        chunk: replica.chunk,
+        session,
+        ino: replica.ino,
+        index: replica.index,
+        op,
+        done,
+        seq,
+        committed: Seq(0),
+        to: BootId(0),
+        version: replica.version,
+        config: replica.config,
+        open_num: replica.open_num,
+        size_epoch: replica.size_epoch,
+        ranges: vec![Range { offset: 0, len: BLOCK_SIZE }],
+        crcs: Vec::new(),
+        create: Vec::new(),
+        note: None,
+        given: Given::default(),
     }
 }

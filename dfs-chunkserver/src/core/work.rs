@@ -1,23 +1,19 @@
-//! What is under way outside the core: disk operations, messages to peers, and the calls that are answered
-//! when several of them are done. A token is used once; what comes back twice is nobody's.
+//! Tracks outstanding disk operations and peer requests by token. Uses only `io`.
+//!
+//! A token is valid once, so a duplicate result is ignored.
 
+pub(super) mod jobs;
 pub(super) mod timers;
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use dfs_proto::chunk::{ForwardKind, ForwardMeta, ForwardSyncChunk, Member, Range, WriteMeta};
-use dfs_proto::control::{CloseAnswer, FenceAnswer, Holdings};
-use dfs_proto::ids::{ChunkId, ChunkVersion, OpId, OpenNum, Seq, ServerNum, SessionId, SizeEpoch};
-use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use dfs_proto::chunk::{ForwardKind, ForwardMeta, ForwardSyncChunk, Member, Range, WriteMeta};
+use dfs_proto::ids::{ChunkId, ChunkVersion, OpId, Seq, ServerNum, SessionId, SizeEpoch};
+use dfs_proto::status::Status;
 
 use crate::core::io::{CallToken, DiskIx, DiskOp, DiskTask, DiskToken, Effect, PeerToken};
-
-/// A call that several parts answer.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct JobId(u64);
+use crate::core::work::jobs::JobId;
 
 #[derive(Debug, Default)]
 pub(crate) struct Work {
@@ -288,180 +284,5 @@ impl Work {
 
     pub(crate) fn peer_done(&mut self, token: PeerToken) -> Option<PeerWork> {
         self.peer.remove(&token)
-    }
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct Jobs {
-    next: u64,
-    jobs: BTreeMap<JobId, Job>,
-}
-
-#[derive(Debug)]
-pub(crate) enum Job {
-    Sync(SyncJob),
-    ForwardSync(ForwardSyncJob),
-    Fence(FenceJob),
-    Close(CloseJob),
-    Delete(DeleteJob),
-    Look(LookJob),
-}
-
-/// A client's SYNC.
-#[derive(Debug)]
-pub(crate) struct SyncJob {
-    pub(crate) call: CallToken,
-    pub(crate) chunks: Vec<SyncPart>,
-    /// When it is given up.
-    pub(crate) until: Micros,
-    /// Members to ask again, with what.
-    pub(crate) again: Vec<(Member, Vec<ForwardSyncChunk>)>,
-}
-
-/// One chunk of a [`SyncJob`].
-#[derive(Debug)]
-pub(crate) struct SyncPart {
-    pub(crate) chunk: ChunkId,
-    /// Answers still to come.
-    pub(crate) waits: u32,
-    pub(crate) status: Status,
-}
-
-/// A primary's FORWARD_SYNC.
-#[derive(Debug)]
-pub(crate) struct ForwardSyncJob {
-    pub(crate) calls: Vec<CallToken>,
-    pub(crate) results: Vec<(ChunkId, Status)>,
-    pub(crate) digest: Option<u128>,
-    /// Disk answers still to come.
-    pub(crate) waits: u32,
-}
-
-#[derive(Debug)]
-pub(crate) struct FenceJob {
-    pub(crate) call: CallToken,
-    pub(crate) chunks: Vec<FencePart>,
-}
-
-/// One chunk of a [`FenceJob`].
-#[derive(Debug)]
-pub(crate) struct FencePart {
-    pub(crate) chunk: ChunkId,
-    pub(crate) version: ChunkVersion,
-    pub(crate) state: FenceState,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) enum FenceState {
-    /// Until the disk is done with what it had of the chunk.
-    Draining,
-    /// The disk has the fence.
-    Fencing,
-    /// Until the replica's blocks were compared with their checksums.
-    Verifying,
-    Answered(FenceAnswer),
-}
-
-#[derive(Debug)]
-pub(crate) struct CloseJob {
-    pub(crate) call: CallToken,
-    pub(crate) chunks: Vec<ClosePart>,
-}
-
-/// One chunk of a [`CloseJob`].
-#[derive(Debug)]
-pub(crate) struct ClosePart {
-    pub(crate) chunk: ChunkId,
-    pub(crate) version: ChunkVersion,
-    pub(crate) open_num: OpenNum,
-    pub(crate) seq: Seq,
-    /// None while the disk has it.
-    pub(crate) answer: Option<CloseAnswer>,
-}
-
-#[derive(Debug)]
-pub(crate) struct DeleteJob {
-    pub(crate) call: CallToken,
-    pub(crate) results: Vec<(ChunkId, Status)>,
-    pub(crate) waits: BTreeSet<ChunkId>,
-}
-
-/// A LOOK whose files are being looked up.
-#[derive(Debug)]
-pub(crate) struct LookJob {
-    pub(crate) call: CallToken,
-    pub(crate) held: Holdings,
-    /// Disks still to answer.
-    pub(crate) waits: usize,
-}
-
-impl Jobs {
-    pub(crate) fn add(&mut self, job: Job) -> JobId {
-        self.next += 1;
-        let id = JobId(self.next);
-        self.jobs.insert(id, job);
-        id
-    }
-
-    pub(crate) fn remove(&mut self, id: JobId) -> Option<Job> {
-        self.jobs.remove(&id)
-    }
-
-    pub(crate) fn sync(&mut self, id: JobId) -> Option<&mut SyncJob> {
-        match self.jobs.get_mut(&id) {
-            Some(Job::Sync(job)) => Some(job),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn forward_sync(&mut self, id: JobId) -> Option<&mut ForwardSyncJob> {
-        match self.jobs.get_mut(&id) {
-            Some(Job::ForwardSync(job)) => Some(job),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn fence(&mut self, id: JobId) -> Option<&mut FenceJob> {
-        match self.jobs.get_mut(&id) {
-            Some(Job::Fence(job)) => Some(job),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn close(&mut self, id: JobId) -> Option<&mut CloseJob> {
-        match self.jobs.get_mut(&id) {
-            Some(Job::Close(job)) => Some(job),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn delete(&mut self, id: JobId) -> Option<&mut DeleteJob> {
-        match self.jobs.get_mut(&id) {
-            Some(Job::Delete(job)) => Some(job),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn look(&mut self, id: JobId) -> Option<&mut LookJob> {
-        match self.jobs.get_mut(&id) {
-            Some(Job::Look(job)) => Some(job),
-            _ => None,
-        }
-    }
-
-    /// Fences that wait for something of `chunk`.
-    pub(crate) fn fencing(&self, chunk: ChunkId) -> Vec<JobId> {
-        let mut waiting = Vec::new();
-        for (&id, job) in &self.jobs {
-            if let Job::Fence(fence) = job
-                && fence
-                    .chunks
-                    .iter()
-                    .any(|part| part.chunk == chunk && !matches!(part.state, FenceState::Answered(_)))
-            {
-                waiting.push(id);
-            }
-        }
-        waiting
     }
 }

@@ -1,6 +1,7 @@
-//! The learner's side of a fill: it starts from the replica that is here, or from an empty one, says which
-//! blocks of each piece it lacks, takes them, and the primary's op table. It serves nothing until a config
-//! names it as a member.
+//! The learner's side of a backfill.
+//!
+//! The learner starts from the existing replica or an empty one. It reports the blocks that it lacks, and receives them
+//! and the primary's op table. It serves nothing until a configuration names it as a member.
 
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardKind, ForwardMeta};
@@ -8,21 +9,22 @@ use dfs_proto::ids::{ChunkId, ChunkVersion};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply};
+use crate::core::Core;
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, answer, refuse};
+use crate::core::replica::pull::bits_of;
 use crate::core::replica::seq_window::SeqWindow;
 use crate::core::replica::{Replica, Standing};
 use crate::core::work::{AppliedOp, DiskWork};
-use crate::core::{Core, answer, charge, check_space, refuse};
 
 impl Core {
     /// Whether it is a fill's opening or closing message.
     pub(crate) fn begins_learner(&self, meta: &ForwardMeta) -> bool {
-        meta.kind == ForwardKind::Zero && self.me().is_some_and(|me| meta.create == [me])
+        meta.kind == ForwardKind::Zero && self.node.me().is_some_and(|me| meta.create == [me])
     }
 
     pub(crate) fn begin_learner(&mut self, call: CallToken, meta: &ForwardMeta, out: &mut Vec<Effect>) {
         let chunk = meta.chunk;
-        if self.fences.get(&chunk).is_some_and(|&fence| fence > meta.version) {
+        if self.replicas.is_fenced_out(chunk, meta.version) {
             return refuse(call, Status::WrongChunkVersion, out);
         }
         let there = self.replicas.get(&chunk);
@@ -41,18 +43,22 @@ impl Core {
         });
         // Also a learner that a newer primary has filled: a config may count on it before this server hears of that.
         let newer = there.is_some_and(|old| old.version > meta.version);
-        // Of two files on two disks the next process takes the newer one (`newest`), so there must be one.
+        // The next process picks the newer of two files on different disks, so their versions must differ.
         let may_move = |old: &Replica| (old.version, old.config) < (meta.version, meta.config);
         let disk = match there {
             _ if member => Err(Status::Exists),
             _ if newer => Err(Status::WrongChunkVersion),
             Some(old) if old.disk_ops > 0 => Err(Status::Overloaded),
-            None if self.trashing.contains(&chunk) && !planted!(BegunOnTrash) => Err(Status::Overloaded),
-            Some(old) if self.takes_new(old.disk) && (!may_move(old) || self.is_well(old.disk)) => {
+            None if self.replicas.is_trashing(chunk) && !planted!(BegunOnTrash) => Err(Status::Overloaded),
+            Some(old)
+                if self.disks.takes_new(old.disk) && (!may_move(old) || self.disks.is_healthy(old.disk)) =>
+            {
                 Ok(old.disk)
             }
-            Some(old) if old.made && !self.has_failed(old.disk) && !may_move(old) => Err(Status::NoSpace),
-            Some(_) | None => self.disk_for_new(),
+            Some(old) if old.made && !self.disks.has_failed(old.disk) && !may_move(old) => {
+                Err(Status::NoSpace)
+            }
+            Some(_) | None => self.disks.choose_for_new(),
         };
         match disk {
             Ok(disk) => self.start_learner(call, meta, disk, out),
@@ -64,13 +70,11 @@ impl Core {
         let chunk = meta.chunk;
         let old = self.replicas.get(&chunk).filter(|old| old.made);
         let keep = old.is_some_and(|old| old.disk == disk && may_start_from(old));
-        // A file on another disk stays until this one has taken its place: it may be the last that has something.
-        self.older.extend(old.filter(|old| old.disk != disk).map(|old| (chunk, old.disk)));
-        self.older.remove(&(chunk, disk));
-        self.step_down(chunk, Status::WrongChunkVersion, out);
-        self.lost.remove(&chunk);
+
+        self.replicas.step_down(chunk, Status::WrongChunkVersion, out);
+        self.faults.replica_replaced(chunk);
         self.damage.forget(chunk);
-        self.forget_sessions(chunk);
+        self.replicas.forget_sessions(chunk);
         let mut replica = Replica::empty(chunk, disk);
         replica.version = meta.version;
         replica.config = meta.config;
@@ -85,19 +89,8 @@ impl Core {
         replica.filling = Some(Box::default());
         replica.disk_ops = 1;
         let header = replica.header();
-        self.replicas.insert(chunk, replica);
+        self.replicas.insert_learner(replica);
         self.work.disk(disk, DiskWork::Begin { chunk, call }, DiskOp::BeginLearner { header, keep }, out);
-    }
-
-    /// Whether a disk takes all that an old replica there lacks. If it is nearly full, or hangs, that may be why it is
-    /// old.
-    fn is_well(&self, disk: DiskIx) -> bool {
-        let hangs = self.disks.get(usize::from(disk.0)).is_none_or(|disk| disk.hangs);
-        !hangs && check_space(&self.disks, disk).is_ok()
-    }
-
-    pub(crate) fn has_failed(&self, disk: DiskIx) -> bool {
-        self.disks.get(usize::from(disk.0)).is_none_or(|disk| disk.read_only)
     }
 
     pub(crate) fn learner_begun(
@@ -107,7 +100,6 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        self.disk_op_over(chunk);
         match done {
             DiskDone::Failed(fault) => {
                 self.fail_replica(chunk, *fault, out);
@@ -115,7 +107,6 @@ impl Core {
             }
             _ => answer(call, Reply::Done, out),
         }
-        self.drained(chunk, out);
     }
 
     /// A piece of what the primary had already.
@@ -133,7 +124,7 @@ impl Core {
             return refuse(call, Status::WrongRole, out);
         }
         replica.disk_ops += 1;
-        charge(&mut self.disks, replica.disk, &payload);
+        self.disks.charge(replica.disk, &payload);
         let work = DiskWork::Fill { chunk: meta.chunk, version: meta.version, call };
         let op = DiskOp::Write {
             chunk: meta.chunk,
@@ -169,7 +160,6 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        self.disk_op_over(chunk);
         match done {
             DiskDone::Differ(differ) => {
                 let learner = self.replicas.get_mut(&chunk);
@@ -189,7 +179,6 @@ impl Core {
             }
             _ => refuse(call, Status::Invalid, out),
         }
-        self.drained(chunk, out);
     }
 
     pub(crate) fn fill_on_disk(
@@ -200,7 +189,6 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        self.disk_op_over(chunk);
         match done {
             DiskDone::Failed(fault) => {
                 // Of a checksum or a full disk the primary learns; nothing was applied.
@@ -218,7 +206,6 @@ impl Core {
                 answer(call, Reply::Done, out);
             }
         }
-        self.drained(chunk, out);
     }
 }
 
@@ -226,10 +213,4 @@ impl Core {
 /// resumes. A file that may have caused the previous failure is discarded, or every attempt would fail.
 fn may_start_from(old: &Replica) -> bool {
     old.made && !(old.learner && old.suspect_base) && old.standing != Standing::Failed
-}
-
-/// A bit a block, the lowest first.
-pub(crate) fn bits_of(differ: &[bool]) -> Bytes {
-    let byte = |part: &[bool]| part.iter().rev().fold(0u8, |byte, bit| byte << 1 | u8::from(*bit));
-    differ.chunks(8).map(byte).collect()
 }

@@ -1,5 +1,7 @@
-//! COPY_RANGE: the driver reads the source as its client would, and what comes back is a WRITE like any other. Nothing of it is
-//! known to the core before, so a copy that got no bytes has left no trace.
+//! COPY_RANGE: builds the read of the source, and turns its reply into an ordinary WRITE.
+//!
+//! The driver reads the source as a client would. The core sees only the write, so a copy whose read fails leaves no
+//! state.
 
 use bytes::Bytes;
 use dfs_proto::checksum::part_crcs;

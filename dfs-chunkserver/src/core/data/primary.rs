@@ -1,27 +1,25 @@
-//! A primary's writes on their way: sent to every member and to the own disk at once, done when all have
-//! applied them (I4), sent again where that may help, held where only the master can.
+//! Replicates a primary's writes.
 //!
-//! A write that a member can't take stays un-acknowledged with its blocks locked, so its bytes are shown to
-//! nobody, until a FENCE or a new config settles it.
+//! A write goes to all members and the local disk in parallel, and completes when all have applied it (I4). Transient
+//! failures are retried. After any other failure, the write stays unacknowledged until a FENCE or a new configuration
+//! resolves it. Its blocks stay locked, so no reader sees its bytes.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardMeta, Member};
-use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::{ChunkId, Seq, ServerNum};
-use dfs_proto::meta::{SuspectReport, Suspicion};
+use dfs_proto::meta::Suspicion;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::data::read::wake_reads;
-use crate::core::data::write::Beginning;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerAnswer, Reply};
-use crate::core::replica::primary_state::{Ack, AckState, Flight, Lead, Local, Waiting};
-use crate::core::replica::{Blocks, Standing};
+use crate::core::Core;
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerAnswer, Reply, answer, refuse};
+use crate::core::replica::blocks::Blocks;
+use crate::core::replica::primary_state::{Ack, AckState, Flight, Lead, Local};
+use crate::core::replica::{Replica, Standing};
 use crate::core::work::timers::Timer;
 use crate::core::work::{AppliedOp, DiskWork, FlightId, PeerWork, Work};
-use crate::core::{Core, answer, refuse};
 
 /// How long a commit may wait for a FORWARD to ride on, or for those of other chunks. Until then who reads
 /// the blocks elsewhere is sent here; a message for each file that is made costs every server more.
@@ -34,12 +32,30 @@ const RESEND_MAX_MS: u64 = 200;
 const PATIENT_TRIES: u32 = 8;
 /// A learner that does not take a write after so many is given up while that harms nobody.
 const LEARNER_TRIES: u32 = 3;
-/// How often what still stands is told to the master again.
-const REMIND_MS: u64 = 1_000;
+
+/// A member's reply to a forwarded write.
+pub(crate) struct AckReport {
+    pub(crate) member: Member,
+    /// The member refused the write for good or failed it too often. A learner is then dropped.
+    pub(crate) is_failing: bool,
+    /// What to report to the master about the member.
+    pub(crate) suspicion: Option<Suspicion>,
+}
+
+/// The result of [`Core::try_complete_write`].
+#[must_use]
+pub(crate) enum WriteOutcome {
+    /// No block lock was released for other requests.
+    Pending,
+    /// The write has ended, and its blocks are unlocked.
+    Unlocked,
+    /// The primary refused the write, but these learners applied it.
+    LearnersDiverged(Vec<Member>),
+}
 
 impl Core {
     /// Sends a write to all other members, then to the own disk.
-    pub(crate) fn launch(
+    pub(super) fn launch(
         &mut self,
         meta: ForwardMeta,
         payload: Bytes,
@@ -48,7 +64,7 @@ impl Core {
         op: DiskOp,
         out: &mut Vec<Effect>,
     ) {
-        let Some(me) = self.me() else { return };
+        let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&meta.chunk) else { return };
         replica.begun.note(&blocks);
         replica.disk_ops += 1;
@@ -74,31 +90,22 @@ impl Core {
         self.work.disk(disk, work, op, out);
     }
 
-    /// The own disk is done with a write.
-    pub(crate) fn flight_on_disk(
+    /// Records the local disk's result for a write. Returns the fault, if there was one.
+    pub(crate) fn record_local_result(
         &mut self,
         now: Micros,
         id: FlightId,
         op: AppliedOp,
         done: &DiskDone,
         out: &mut Vec<Effect>,
-    ) {
+    ) -> Option<DiskFault> {
         let FlightId { chunk, version, seq } = id;
-        self.disk_op_over(chunk);
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let fault = match done {
             DiskDone::Failed(fault) => Some(*fault),
             _ => None,
         };
         if fault.is_none() {
-            replica.is_on_disk();
-            if let Some(to) = op.cut {
-                replica.was_cut(to);
-            }
-            if replica.version == version {
-                replica.applied.mark(seq);
-                self.note_op(chunk, op, seq);
-            }
+            self.record_applied((chunk, version, seq), op);
         }
         let flight = self
             .replicas
@@ -120,31 +127,22 @@ impl Core {
         if let Some(fault) = fault {
             self.fault_found(now, chunk, fault, out);
         }
-        self.drained(chunk, out);
-        if matches!(fault, Some(DiskFault::Corrupt { .. })) {
-            // Also where nobody had it the last time, after which it is tried seldom: somebody waits now.
-            self.start_mending(now, chunk, true, out);
-        }
-        self.settle(now, chunk, seq, out);
+        fault
     }
 
-    /// Another member answered, or did not.
-    pub(crate) fn flight_answered(
+    /// Records a member's reply or timeout, and schedules a resend if that may help. Returns `None` for a stale reply.
+    pub(crate) fn record_ack(
         &mut self,
         now: Micros,
         id: FlightId,
         server: ServerNum,
         reply: &PeerAnswer,
-        out: &mut Vec<Effect>,
-    ) {
+    ) -> Option<AckReport> {
         let FlightId { chunk, version, seq } = id;
-        let Some(replica) = self.replicas.get_mut(&chunk).filter(|replica| replica.version == version) else {
-            return;
-        };
-        let Some(lead) = replica.lead.as_mut() else { return };
-        let Some(flight) = lead.flights.get_mut(&seq) else { return };
-        let Some(ack) = flight.acks.iter_mut().find(|ack| ack.member.server == server) else { return };
-        let AckState::Sent { tries } = ack.state else { return };
+        let replica = self.replicas.get_mut(&chunk).filter(|replica| replica.version == version)?;
+        let lead = replica.lead.as_mut()?;
+        let ack = lead.flights.get_mut(&seq)?.acks.iter_mut().find(|ack| ack.member.server == server)?;
+        let AckState::Sent { tries } = ack.state else { return None };
         ack.state = match reply {
             PeerAnswer::Ok
             | PeerAnswer::Compared(_)
@@ -162,16 +160,8 @@ impl Core {
             self.timers.add(at, Timer::Resend { chunk, seq });
         }
         let hopeless = tries >= LEARNER_TRIES || matches!(state, AckState::Refused(_));
-        if state != AckState::Acked && hopeless && self.learner_failed(now, chunk, member, out) {
-            return;
-        }
-        if let Some(what) = suspicion(reply, tries) {
-            self.suspect(now, chunk, member, what, out);
-        }
-        if matches!(reply, PeerAnswer::Refused(Status::Corrupt)) {
-            self.start_mending(now, chunk, false, out);
-        }
-        self.settle(now, chunk, seq, out);
+        let is_failing = state != AckState::Acked && hopeless;
+        Some(AckReport { member, is_failing, suspicion: suspicion(reply, tries) })
     }
 
     /// Sends a write again to those whose pause is over.
@@ -207,36 +197,45 @@ impl Core {
         lead.flights.insert(seq, flight);
     }
 
-    /// Ends a write that is done, or that everyone refused alike.
-    pub(crate) fn settle(&mut self, now: Micros, chunk: ChunkId, seq: Seq, out: &mut Vec<Effect>) {
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        let Some(lead) = replica.lead.as_mut() else { return };
-        let Some(flight) = lead.flights.get(&seq) else { return };
+    /// Ends a write if all members have applied it, or if all refused it for the same reason.
+    pub(crate) fn try_complete_write(
+        &mut self,
+        now: Micros,
+        chunk: ChunkId,
+        seq: Seq,
+        out: &mut Vec<Effect>,
+    ) -> WriteOutcome {
+        let Some(replica) = self.replicas.get_mut(&chunk) else { return WriteOutcome::Pending };
+        let Some(lead) = replica.lead.as_mut() else { return WriteOutcome::Pending };
+        let Some(flight) = lead.flights.get(&seq) else { return WriteOutcome::Pending };
         if let Some(status) = flight.refused_by_all() {
-            return self.abandon(now, chunk, seq, status, out);
+            // The write took effect nowhere.
+            for call in lead.flights.remove(&seq).into_iter().flat_map(|flight| flight.calls) {
+                refuse(call, status, out);
+            }
+            return WriteOutcome::Unlocked;
         }
         if let Some(fault) = flight.refused_here() {
             if replica.members.iter().any(|member| flight.is_acked_by(member.server)) {
-                // Others have what this replica lacks: they go on without it.
-                return self.fail_replica(chunk, fault, out);
+                // Other members have a write that this replica lacks, so they continue without it.
+                self.fail_replica(chunk, fault, out);
+                return WriteOutcome::Pending;
             }
-            // A learner can't, and this replica may be the only one. It is given up, or the master takes it in or drops it.
+            // A learner cannot continue alone, and this may be the only replica. The learner is dropped or, if it was
+            // reported as ready, the master decides.
             let acked = flight.acks.iter().filter(|ack| ack.state == AckState::Acked);
-            for learner in acked.map(|ack| ack.member).collect::<Vec<_>>() {
-                self.learner_failed(now, chunk, learner, out);
-            }
-            return;
+            return WriteOutcome::LearnersDiverged(acked.map(|ack| ack.member).collect());
         }
         if !flight.is_done() {
-            return;
+            return WriteOutcome::Pending;
         }
-        let Some(flight) = lead.flights.remove(&seq) else { return };
+        let Some(flight) = lead.flights.remove(&seq) else { return WriteOutcome::Pending };
         let committed = lead.committed();
         let owed = committed > lead.told;
         replica.commit(committed);
         let zeroed = flight.meta.kind == dfs_proto::chunk::ForwardKind::Zero;
         // Without lease or confirmation others may have gone on without us; the retry finds the op.
-        let serving = !self.stopped && self.lease.is_valid(now) && replica.standing == Standing::Active;
+        let serving = self.node.is_serving(now) && replica.standing == Standing::Active;
         if serving {
             // Whoever is a member now, not whoever was one when it began.
             let missing = replica.members.iter().skip(1).find(|member| !flight.is_acked_by(member.server));
@@ -253,55 +252,22 @@ impl Core {
         if owed && replica.members.len() > 1 {
             self.owe_commit(now, chunk);
         }
-        self.advance(now, chunk, out);
+        WriteOutcome::Unlocked
     }
 
-    fn owe_commit(&mut self, now: Micros, chunk: ChunkId) {
-        if self.owed_commits.is_empty() {
+    /// Schedules a commit notice to the secondaries.
+    pub(crate) fn owe_commit(&mut self, now: Micros, chunk: ChunkId) {
+        if self.data.owed_commits.is_empty() {
             self.timers.add(Micros(now.0 + COMMIT_DELAY_US), Timer::Committed);
         }
-        self.owed_commits.insert(chunk);
-    }
-
-    /// Gives a write up that took effect nowhere.
-    fn abandon(&mut self, now: Micros, chunk: ChunkId, seq: Seq, status: Status, out: &mut Vec<Effect>) {
-        let flight = self
-            .replicas
-            .get_mut(&chunk)
-            .and_then(|replica| replica.lead.as_mut())
-            .and_then(|lead| lead.flights.remove(&seq));
-        for call in flight.into_iter().flat_map(|flight| flight.calls) {
-            refuse(call, status, out);
-        }
-        self.advance(now, chunk, out);
-    }
-
-    /// Lets on whoever waited for blocks that are free now.
-    pub(crate) fn advance(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        loop {
-            let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-            let Some(next) = replica.lead.as_mut().and_then(|lead| lead.next_runnable()) else { break };
-            match next {
-                Waiting::Write { calls, meta, payload, blocks } => {
-                    self.begin_write(now, Beginning { meta: *meta, payload, blocks, calls }, out);
-                }
-                Waiting::Zero { call, offset, size_epoch, blocks } => {
-                    self.begin_zero(chunk, call, offset, size_epoch, blocks, out);
-                }
-                Waiting::Fill { blocks, id } => self.fill_locked(now, id, blocks, out),
-            }
-        }
-        if let Some(replica) = self.replicas.get_mut(&chunk) {
-            wake_reads(replica, out);
-        }
-        self.start_mending(now, chunk, false, out);
+        self.data.owed_commits.insert(chunk);
     }
 
     /// Tells secondaries what is committed and no FORWARD has told them.
     pub(crate) fn tell_committed(&mut self, out: &mut Vec<Effect>) {
-        let Some(me) = self.me() else { return };
+        let Some(me) = self.node.me() else { return };
         let mut told: BTreeMap<Member, Vec<_>> = BTreeMap::new();
-        for chunk in std::mem::take(&mut self.owed_commits) {
+        for chunk in std::mem::take(&mut self.data.owed_commits) {
             let Some(replica) = self.replicas.get_mut(&chunk).filter(|replica| replica.takes_part()) else {
                 continue;
             };
@@ -315,47 +281,8 @@ impl Core {
         out.extend(told.into_iter().map(|(to, chunks)| Effect::Committed { to, chunks }));
     }
 
-    pub(crate) fn suspect(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        member: Member,
-        what: Suspicion,
-        out: &mut Vec<Effect>,
-    ) {
-        self.suspect_of(now, [chunk].into_iter(), member, what, out);
-    }
-
-    /// The same of several chunks.
-    pub(crate) fn suspect_of(
-        &mut self,
-        now: Micros,
-        chunks: impl Iterator<Item = ChunkId>,
-        member: Member,
-        what: Suspicion,
-        out: &mut Vec<Effect>,
-    ) {
-        let Member { server, boot } = member;
-        let report = |chunk| SuspectReport { server, boot, chunk: Some(chunk), what };
-        let reports: Vec<SuspectReport> = chunks.map(report).collect();
-        for chunk in reports.iter().filter_map(|report| report.chunk) {
-            self.remind_later(now, chunk);
-        }
-        if !reports.is_empty() {
-            out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
-        }
-    }
-
-    pub(crate) fn remind_later(&mut self, now: Micros, chunk: ChunkId) {
-        if self.reminding.insert(chunk) {
-            self.timers.add(now.plus_ms(REMIND_MS), Timer::Remind { chunk });
-        }
-    }
-
-    /// Tells the master again of members that hold a chunk's writes up.
-    pub(crate) fn remind(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        self.reminding.remove(&chunk);
-        self.remind_learner(now, chunk, out);
+    /// Reports a member again that stalls the chunk's writes.
+    pub(crate) fn report_stalled_write(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let Some(lead) = replica.lead.as_ref() else { return };
         let stuck = lead.flights.values().flat_map(|flight| flight.acks.iter()).find(|ack| match ack.state {
@@ -368,36 +295,16 @@ impl Core {
         }
     }
 
-    /// Ends this server's part as a primary: whatever waits is answered `status`. The disk may still be at
-    /// work; what it applies counts in FENCE's answer.
-    pub(crate) fn step_down(&mut self, chunk: ChunkId, status: Status, out: &mut Vec<Effect>) {
-        self.stop_pulling(chunk, status, out);
-        let Some(lead) = self.replicas.get_mut(&chunk).and_then(|replica| replica.lead.take()) else {
-            return;
-        };
-        let Lead { flights, queue, parked, .. } = *lead;
-        let mut calls: Vec<CallToken> = flights.into_values().flat_map(|flight| flight.calls).collect();
-        for waiting in queue {
-            match waiting {
-                Waiting::Write { calls: waited, .. } => calls.extend(waited),
-                Waiting::Zero { call, .. } => calls.push(call),
-                Waiting::Fill { .. } => {}
-            }
-        }
-        for call in calls {
-            refuse(call, status, out);
-        }
-        out.extend(parked.into_iter().map(|(call, _)| Effect::RetryRead { call }));
-    }
-
-    /// The members changed under the same version: writes wait for no one who left. A member is its server
-    /// here: one that comes with another boot has not left, and owes its answer until a recovery (I4).
-    pub(crate) fn members_changed(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        let members = replica.members.clone();
-        let Some(lead) = replica.lead.as_mut() else { return };
+    /// Stops writes from waiting for members that have left under the same version. Returns the writes in flight, or
+    /// `None` if there is no primary state.
+    ///
+    /// Members are matched by server. One that has restarted has not left, and writes wait for it until a recovery
+    /// (I4).
+    pub(crate) fn prune_acks(&mut self, chunk: ChunkId) -> Option<Vec<Seq>> {
+        let Replica { members, lead, .. } = self.replicas.get_mut(&chunk)?;
+        let lead = lead.as_mut()?;
         let learners = lead.learners();
-        // Who is new has not heard what is committed.
+        // A new member has not been sent the last commit.
         lead.told = Seq(0);
         for flight in lead.flights.values_mut() {
             flight.acks.retain_mut(|ack| {
@@ -408,13 +315,7 @@ impl Core {
                 member.is_some() || learners.contains(&ack.member)
             });
         }
-        let seqs: Vec<Seq> = lead.flights.keys().copied().collect();
-        for seq in seqs {
-            self.settle(now, chunk, seq, out);
-        }
-        if members.len() > 1 {
-            self.owe_commit(now, chunk);
-        }
+        Some(lead.flights.keys().copied().collect())
     }
 }
 

@@ -1,9 +1,10 @@
-//! Reads, at any member: what is checked before the disk is read, and again after (R2, R3, I6). The read
-//! takes effect at the disk read between the two.
+//! Reads at any member: the checks before and after the disk read (R2, R3, I6).
+//!
+//! The read takes effect at the disk read, between the two checks.
 
 use dfs_proto::chunk::{Capability, Range, ReadRequest, Stamp};
+use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::{ChunkId, ChunkVersion};
-use dfs_proto::key::IssuedKey;
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::{IO_MAX, Micros};
@@ -11,8 +12,9 @@ use dfs_proto::units::{IO_MAX, Micros};
 use crate::core::Core;
 use crate::core::heat::Access;
 use crate::core::io::{CallToken, DiskFault, DiskIx, Effect};
+use crate::core::replica::blocks::Blocks;
 use crate::core::replica::primary_state::PARKED_MAX;
-use crate::core::replica::{Blocks, Replica, Standing};
+use crate::core::replica::{Replica, check_standing};
 
 /// How a read goes on.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,18 +68,29 @@ impl Core {
             .is_some_and(|replica| replica.goal > 0 && replica.members.len() > replica.goal.into())
     }
 
+    /// Returns the busiest chunks and their details, for a heartbeat.
+    pub fn hottest(&mut self, now: Micros, most: usize) -> (Vec<ChunkHeat>, Vec<HeatDetail>) {
+        self.data.streams.expire(now);
+        let hot = self.heat.hottest(now, most);
+        let mut details = self.heat.take_details(now, &hot);
+        for (heat, detail) in hot.iter().zip(&mut details) {
+            detail.readers = self.data.streams.count(heat.chunk);
+        }
+        (hot, details)
+    }
+
     fn check_read(&mut self, now: Micros, request: &ReadRequest) -> Result<ReadStart, Status> {
         let cap = &request.capability;
         let stamp = self.may_read(now, cap)?;
         let end = request.range.offset.checked_add(request.range.len).ok_or(Status::Invalid)?;
-        if request.range.len == 0 || request.range.len > IO_MAX || end > self.chunk_size {
+        if request.range.len == 0 || request.range.len > IO_MAX || end > self.node.chunk_size() {
             return Err(Status::Invalid);
         }
-        let num = self.num.ok_or(Status::NotServing)?;
+        let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.readable(cap)?;
         let blocks = Blocks::of(&[request.range]);
         let mut pending = false;
-        if replica.is_primary(num) {
+        if replica.is_primary(me.server) {
             if replica.lead.as_ref().is_some_and(|lead| lead.is_written(&blocks)) {
                 return Ok(ReadStart::Wait);
             }
@@ -96,7 +109,7 @@ impl Core {
                 version: replica.version,
                 blocks,
                 begun: replica.begun.count(),
-                readers: self.crowds.note(now, cap.chunk, cap.session, request.range.len),
+                readers: self.data.streams.note(now, cap.chunk, cap.session, request.range.len),
                 pending,
             })
         } else {
@@ -107,8 +120,8 @@ impl Core {
     }
 
     fn may_read(&self, now: Micros, cap: &Capability) -> Result<Stamp, Status> {
-        let stamp = self.lease.stamp(now).ok_or(Status::NotServing)?;
-        self.check_capability(now, cap)?;
+        let stamp = self.node.lease().stamp(now).ok_or(Status::NotServing)?;
+        self.node.check_capability(now, cap)?;
         if cap.rights.read { Ok(stamp) } else { Err(Status::BadCapability) }
     }
 
@@ -150,7 +163,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) -> ReadEnd {
         let now = if planted!(LeaseCheckedOnce) { Micros(0) } else { now };
-        let Some(stamp) = self.lease.stamp(now) else { return ReadEnd::Refused(Status::NotServing) };
+        let Some(stamp) = self.node.lease().stamp(now) else { return ReadEnd::Refused(Status::NotServing) };
         let Some(replica) = self.replicas.get(&ticket.chunk) else {
             return ReadEnd::Refused(Status::NoChunk);
         };
@@ -172,40 +185,13 @@ impl Core {
     /// What a capability for a replica that is not here is told. That there is none, which a reader may take for zeros, is
     /// said only where there never was one: not to a capability that was given before this server registered, since what was
     /// here then may have gone with the power, and not where others may have gone on without us.
-    pub(crate) fn why_missing(&self, cap: &Capability) -> Status {
-        let left = self.departed.contains(cap.chunk)
-            || self.fences.get(&cap.chunk).is_some_and(|&fence| fence > cap.version);
+    pub(super) fn why_missing(&self, cap: &Capability) -> Status {
+        let left = self.replicas.removed().contains(cap.chunk)
+            || self.replicas.is_fenced_out(cap.chunk, cap.version);
         if left && !planted!(GoneIsEmpty) {
             return Status::WrongChunkVersion;
         }
-        if self.lease.was_given_since(cap.given()) { Status::NoChunk } else { Status::BadCapability }
-    }
-
-    /// What any capability has to fulfil.
-    pub(crate) fn check_capability(&self, now: Micros, cap: &Capability) -> Result<(), Status> {
-        if self.stopped {
-            return Err(Status::NotServing);
-        }
-        if self.ended.contains_key(&cap.session) || self.lease.may_be_past(cap.expires, now) {
-            return Err(Status::BadCapability);
-        }
-        let sealed = |key: &IssuedKey| key.id == cap.key && key.verifies(cap);
-        if self.keys.iter().rev().any(sealed) { Ok(()) } else { Err(Status::BadCapability) }
-    }
-}
-
-/// Whether the replica serves clients at `version`.
-pub(crate) fn check_standing(replica: &Replica, version: ChunkVersion) -> Result<(), Status> {
-    match replica.standing {
-        Standing::Active if replica.version == version => Ok(()),
-        Standing::Active if replica.version > version => Err(Status::WrongChunkVersion),
-        // The master knows a newer config than we were told of; it is on its way.
-        Standing::Active => Err(Status::Recovering),
-        Standing::Fenced => Err(Status::Recovering),
-        Standing::Removed => Err(Status::WrongChunkVersion),
-        Standing::Unconfirmed | Standing::Unsure | Standing::Learner | Standing::Failed => {
-            Err(Status::NotServing)
-        }
+        if self.node.lease().was_given_since(cap.given()) { Status::NoChunk } else { Status::BadCapability }
     }
 }
 

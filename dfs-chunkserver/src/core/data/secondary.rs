@@ -1,61 +1,31 @@
-//! FORWARDs at a secondary or learner: applied once, in whatever order they arrive (the primary never has two
-//! overlapping ones under way), and pending until the primary says that all members have them.
+//! Applies forwarded writes at a secondary or learner.
+//!
+//! Each is applied once, in arrival order. This is safe because the primary never has two overlapping writes in flight.
+//! A write is pending until the primary reports that all members have it.
 
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardKind, ForwardMeta};
-use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Seq};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use crate::core::Core;
 use crate::core::data::write::{NewChunk, disk_op};
 use crate::core::heat::Access;
-use crate::core::io::{CallToken, DiskDone, DiskFault, Effect, Reply};
-use crate::core::replica::dedup::Done;
+use crate::core::io::{CallToken, DiskDone, DiskFault, Effect, Reply, answer, refuse};
+use crate::core::replica::blocks::Blocks;
 use crate::core::replica::seq_window::Seen;
-use crate::core::replica::{Applying, Blocks, Standing};
+use crate::core::replica::{Applying, Standing};
 use crate::core::work::{AppliedOp, DiskWork};
-use crate::core::{Core, answer, charge, refuse};
 
 impl Core {
-    pub(crate) fn forward(
-        &mut self,
-        now: Micros,
-        call: CallToken,
-        meta: ForwardMeta,
-        payload: Bytes,
-        out: &mut Vec<Effect>,
-    ) {
-        if meta.to != self.identity.boot || self.stopped {
-            return refuse(call, Status::NotServing, out);
-        }
-        if self.begins_learner(&meta) {
-            return self.begin_learner(call, &meta, out);
-        }
-        if let Err(status) = self.admit_forward(&meta) {
-            return self.refuse_write(now, call, meta.chunk, status, out);
-        }
-        match meta.kind {
-            ForwardKind::Fill => self.take_fill(call, meta, payload, out),
-            ForwardKind::Compare => self.take_compare(call, meta, out),
-            ForwardKind::Pull => self.take_pull(call, &meta, out),
-            ForwardKind::Fetch => self.take_fetch(call, &meta, out),
-            ForwardKind::Mend => self.take_mend(call, meta, payload, out),
-            ForwardKind::Write | ForwardKind::Zero | ForwardKind::Punch => {
-                let bytes = u32::try_from(payload.len()).unwrap_or(u32::MAX);
-                self.heat.note(now, meta.chunk, Access::Write, bytes);
-                self.take_forward(call, meta, payload, out);
-            }
-        }
-    }
-
     /// The checks of a secondary. Not the lease: a primary that others have left behind can't get a write
     /// acknowledged, because whom they kept was fenced; and a write applied here in vain does no harm.
-    fn admit_forward(&mut self, meta: &ForwardMeta) -> Result<(), Status> {
-        if meta.ranges.last().is_none_or(|range| range.end() > self.chunk_size) {
+    pub(crate) fn admit_forward(&mut self, meta: &ForwardMeta) -> Result<(), Status> {
+        if meta.ranges.last().is_none_or(|range| range.end() > self.node.chunk_size()) {
             return Err(Status::Invalid);
         }
-        if self.fences.get(&meta.chunk).is_some_and(|&fence| fence > meta.version) {
+        if self.replicas.is_fenced_out(meta.chunk, meta.version) {
             return Err(Status::WrongChunkVersion);
         }
         if !meta.create.is_empty() && meta.kind != ForwardKind::Pull {
@@ -95,8 +65,17 @@ impl Core {
         }
     }
 
-    fn take_forward(&mut self, call: CallToken, meta: ForwardMeta, payload: Bytes, out: &mut Vec<Effect>) {
+    /// Applies a forwarded write or truncation, once.
+    pub(crate) fn take_forward(
+        &mut self,
+        now: Micros,
+        call: CallToken,
+        meta: ForwardMeta,
+        payload: Bytes,
+        out: &mut Vec<Effect>,
+    ) {
         let chunk = meta.chunk;
+        self.heat.note(now, chunk, Access::Write, u32::try_from(payload.len()).unwrap_or(u32::MAX));
         let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
         if replica.is_over(meta.open_num) {
             // Another opening may be on its way to one that is not confirmed again yet.
@@ -126,7 +105,7 @@ impl Core {
         replica.pending.push((meta.seq, blocks));
         replica.applying.push(Applying { seq: meta.seq, calls: vec![call] });
         replica.disk_ops += 1;
-        charge(&mut self.disks, replica.disk, &payload);
+        self.disks.charge(replica.disk, &payload);
         let work =
             DiskWork::Forward { chunk, version: meta.version, seq: meta.seq, op: AppliedOp::of(&meta) };
         let op = disk_op(replica.due_header(), meta, payload);
@@ -142,7 +121,6 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        self.disk_op_over(chunk);
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let at = replica.applying.iter().position(|applying| applying.seq == seq);
         let calls = at.map(|at| replica.applying.swap_remove(at).calls).unwrap_or_default();
@@ -165,21 +143,13 @@ impl Core {
                 Reply::Failed(fault.status())
             }
             _ => {
-                replica.is_on_disk();
-                if let Some(to) = op.cut {
-                    replica.was_cut(to);
-                }
-                if replica.version == version {
-                    replica.applied.mark(seq);
-                    self.note_op(chunk, op, seq);
-                }
+                self.record_applied((chunk, version, seq), op);
                 Reply::Done
             }
         };
         for call in calls {
             answer(call, reply.clone(), out);
         }
-        self.drained(chunk, out);
     }
 
     /// The primary says what is on all members.
@@ -190,39 +160,6 @@ impl Core {
                 replica.commit(seq);
             }
         }
-    }
-
-    pub(crate) fn disk_op_over(&mut self, chunk: ChunkId) {
-        if let Some(replica) = self.replicas.get_mut(&chunk) {
-            replica.disk_ops = replica.disk_ops.saturating_sub(1);
-        }
-    }
-
-    /// Notes an applied write in the op table.
-    pub(crate) fn note_op(&mut self, chunk: ChunkId, op: AppliedOp, seq: Seq) {
-        if op.op.0 == 0 || self.ended.contains_key(&op.session) {
-            return;
-        }
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        let done = Done { seq, size_epoch: op.size_epoch };
-        if replica.ops.insert(op.session, op.op, op.done, done) {
-            self.session_chunks.entry(op.session).or_default().insert(chunk);
-        }
-    }
-
-    /// The replica can't be trusted any more: it serves nothing, and the master hears of it now and with the
-    /// next heartbeat (I22).
-    pub(crate) fn fail_replica(&mut self, chunk: ChunkId, fault: DiskFault, out: &mut Vec<Effect>) {
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        if replica.standing == Standing::Failed {
-            return;
-        }
-        log::error!(chunk:%; "the replica has failed: {fault}; the master will re-replicate the chunk");
-        self.damage.forget(chunk);
-        replica.standing = Standing::Failed;
-        self.lost.insert(chunk, None);
-        out.push(Effect::Trouble(ReportTrouble { reports: Vec::new(), failed: vec![chunk] }));
-        self.step_down(chunk, Status::NotServing, out);
     }
 }
 

@@ -1,5 +1,6 @@
-//! SYNC at the primary and FORWARD_SYNC at the others (F2): every member's disk, in parallel. A sync that
-//! failed on a disk is final for that replica (I22); one that was not answered is asked again.
+//! SYNC at the primary and FORWARD_SYNC at the other members (F2). All members sync in parallel.
+//!
+//! A failed disk sync is final for that replica (I22). An unanswered request is retried.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +10,51 @@ use dfs_proto::meta::Suspicion;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::backfill::pull::Filling;
-use crate::core::data::read::check_standing;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, PeerAnswer, Reply};
-use crate::core::replica::Standing;
+use crate::core::Core;
+use crate::core::io::{
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, PeerAnswer, Reply, answer, refuse,
+};
+use crate::core::replica::pull::Filling;
+use crate::core::replica::{Standing, check_standing};
+use crate::core::work::jobs::JobId;
 use crate::core::work::timers::Timer;
-use crate::core::work::{DiskWork, ForwardSyncJob, Job, JobId, PeerWork, SyncJob, SyncPart};
-use crate::core::{Core, answer, refuse};
+use crate::core::work::{DiskWork, PeerWork};
 
 /// How long members are asked again: a client waits five seconds.
 const SYNC_LIMIT_MS: u64 = 4_500;
 const SYNC_AGAIN_MS: u64 = 50;
 /// Most chunks of one SYNC.
 const SYNC_CHUNKS_MAX: usize = 4096;
+
+/// A client's SYNC.
+#[derive(Debug)]
+pub(super) struct SyncJob {
+    call: CallToken,
+    chunks: Vec<SyncPart>,
+    /// When it is given up.
+    until: Micros,
+    /// Members to ask again, with what.
+    again: Vec<(Member, Vec<ForwardSyncChunk>)>,
+}
+
+/// One chunk of a [`SyncJob`].
+#[derive(Debug)]
+struct SyncPart {
+    chunk: ChunkId,
+    /// Answers still to come.
+    waits: u32,
+    status: Status,
+}
+
+/// A primary's FORWARD_SYNC.
+#[derive(Debug)]
+pub(super) struct ForwardSyncJob {
+    calls: Vec<CallToken>,
+    results: Vec<(ChunkId, Status)>,
+    digest: Option<u128>,
+    /// Disk answers still to come.
+    waits: u32,
+}
 
 impl Core {
     pub(crate) fn client_sync(
@@ -55,7 +88,7 @@ impl Core {
             parts.push(part);
         }
         let until = now.plus_ms(SYNC_LIMIT_MS);
-        let job = self.jobs.add(Job::Sync(SyncJob { call, chunks: parts, until, again: Vec::new() }));
+        let job = self.data.syncs.add(SyncJob { call, chunks: parts, until, again: Vec::new() });
         for (to, chunks) in remote {
             let chunks: Vec<_> =
                 chunks.into_iter().map(|ask| ForwardSyncChunk { to: to.boot, ..ask }).collect();
@@ -72,12 +105,12 @@ impl Core {
     /// Who has to sync a chunk.
     fn sync_targets(&self, now: Micros, asked: &SyncChunk) -> Result<Targets, Status> {
         let cap = &asked.capability;
-        if !self.lease.is_valid(now) {
+        if !self.node.lease().is_valid(now) {
             return Err(Status::NotServing);
         }
         // A right to read is enough: fsync is for whoever has the file open.
-        self.check_capability(now, cap)?;
-        let me = self.me().ok_or(Status::NotServing)?;
+        self.node.check_capability(now, cap)?;
+        let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&cap.chunk).ok_or_else(|| self.why_missing(cap))?;
         check_standing(replica, cap.version)?;
         if !replica.is_primary(me.server) {
@@ -142,7 +175,7 @@ impl Core {
         let mut again = Vec::new();
         for (at, ask) in chunks.into_iter().enumerate() {
             let status = results.get(at).copied().unwrap_or(failed);
-            let over = self.jobs.sync(job).is_none_or(|job| now >= job.until);
+            let over = self.data.syncs.get_mut(job).is_none_or(|job| now >= job.until);
             match status {
                 Status::Ok => self.sync_part(job, ask.chunk, Status::Ok),
                 // The version went on meanwhile: what has to be synced, and where, is another question.
@@ -160,7 +193,7 @@ impl Core {
             let silent = again.iter().map(|ask| ask.chunk);
             self.suspect_of(now, silent, to, what, out);
         }
-        if let (false, Some(sync)) = (again.is_empty(), self.jobs.sync(job)) {
+        if let (false, Some(sync)) = (again.is_empty(), self.data.syncs.get_mut(job)) {
             sync.again.push((to, again));
             self.timers.add(now.plus_ms(SYNC_AGAIN_MS), Timer::SyncAgain { job });
         }
@@ -169,7 +202,7 @@ impl Core {
 
     /// Asks again who did not answer.
     pub(crate) fn sync_again(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        let Some(sync) = self.jobs.sync(job) else { return };
+        let Some(sync) = self.data.syncs.get_mut(job) else { return };
         for (to, chunks) in std::mem::take(&mut sync.again) {
             let work = PeerWork::Sync { job, to, chunks: chunks.clone() };
             self.work.sync(to, work, chunks, false, out);
@@ -190,7 +223,7 @@ impl Core {
     }
 
     fn sync_part(&mut self, job: JobId, chunk: ChunkId, status: Status) {
-        let Some(sync) = self.jobs.sync(job) else { return };
+        let Some(sync) = self.data.syncs.get_mut(job) else { return };
         // A chunk named twice was asked for twice.
         if let Some(part) = sync.chunks.iter_mut().find(|part| part.chunk == chunk && part.waits > 0) {
             part.waits -= 1;
@@ -201,10 +234,10 @@ impl Core {
     }
 
     fn settle_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if self.jobs.sync(job).is_none_or(|sync| sync.chunks.iter().any(|part| part.waits > 0)) {
+        if self.data.syncs.get_mut(job).is_none_or(|sync| sync.chunks.iter().any(|part| part.waits > 0)) {
             return;
         }
-        if let Some(Job::Sync(sync)) = self.jobs.remove(job) {
+        if let Some(sync) = self.data.syncs.remove(job) {
             let results = sync.chunks.into_iter().map(|part| part.status).collect();
             answer(sync.call, Reply::Synced { results, digest: None }, out);
         }
@@ -221,10 +254,10 @@ impl Core {
             return refuse(call, Status::TooLarge, out);
         }
         if let [ask] = chunks
-            && let Some(syncs) = self.filling_of(ask.chunk).and_then(|filling| filling.syncs.as_mut())
+            && self.replicas.filling(ask.chunk).is_some_and(|filling| filling.hold_sync(call, *ask, digest))
         {
-            // Its primary asks again while the disk takes long: each ask would hold up another of the disk's threads.
-            return syncs.push((call, *ask, digest));
+            // The primary retries while a learner's disk is slow. Each retry would block another of the disk's threads.
+            return;
         }
         self.begin_forward_sync(vec![call], chunks, digest, out);
     }
@@ -243,8 +276,8 @@ impl Core {
                 Err(status) => status,
                 Ok(None) => Status::Ok,
                 Ok(Some(disk)) => {
-                    if let Some(filling) = self.filling_of(ask.chunk) {
-                        filling.syncs.get_or_insert_default();
+                    if let Some(filling) = self.replicas.filling(ask.chunk) {
+                        filling.sync_started();
                     }
                     local.entry(disk).or_default().push((ask.chunk, ask.seq));
                     Status::Ok
@@ -257,7 +290,7 @@ impl Core {
             _ => None,
         };
         let waits = u32::try_from(local.len()).unwrap_or(u32::MAX) + u32::from(wants_digest.is_some());
-        let job = self.jobs.add(Job::ForwardSync(ForwardSyncJob { calls, results, digest: None, waits }));
+        let job = self.data.forward_syncs.add(ForwardSyncJob { calls, results, digest: None, waits });
         for (disk, chunks) in local {
             let ids = chunks.iter().map(|(chunk, _)| *chunk).collect();
             self.work.disk(disk, DiskWork::ForwardSync { job, chunks: ids }, DiskOp::Sync { chunks }, out);
@@ -274,7 +307,7 @@ impl Core {
 
     /// The disk to sync; none if the replica has no file yet.
     fn admit_sync(&mut self, ask: &ForwardSyncChunk) -> Result<Option<DiskIx>, Status> {
-        if ask.to != self.identity.boot || self.stopped {
+        if ask.to != self.node.boot() || self.node.is_stopped() {
             return Err(Status::NotServing);
         }
         let replica = self.replicas.get_mut(&ask.chunk).ok_or(Status::NoChunk)?;
@@ -302,14 +335,19 @@ impl Core {
         for (chunk, result) in sync_results(chunks, done) {
             let Err(fault) = result else { continue };
             self.fail_replica(chunk, fault, out);
-            let parts = self.jobs.forward_sync(job).map(|job| job.results.as_mut_slice()).unwrap_or_default();
+            let parts = self
+                .data
+                .forward_syncs
+                .get_mut(job)
+                .map(|job| job.results.as_mut_slice())
+                .unwrap_or_default();
             for part in parts.iter_mut().filter(|part| part.0 == chunk) {
                 part.1 = Status::DiskFailed;
             }
         }
         self.forward_sync_part(job, None, out);
         for chunk in chunks {
-            let waited = self.filling_of(*chunk).and_then(|filling| filling.syncs.take()).unwrap_or_default();
+            let waited = self.replicas.filling(*chunk).map(Filling::sync_finished).unwrap_or_default();
             self.sync_waited(waited, out);
         }
     }
@@ -332,13 +370,8 @@ impl Core {
         }
     }
 
-    /// What a learner has under way.
-    fn filling_of(&mut self, chunk: ChunkId) -> Option<&mut Filling> {
-        self.replicas.get_mut(&chunk)?.filling.as_deref_mut()
-    }
-
     pub(crate) fn forward_sync_part(&mut self, job: JobId, digest: Option<u128>, out: &mut Vec<Effect>) {
-        if let Some(sync) = self.jobs.forward_sync(job) {
+        if let Some(sync) = self.data.forward_syncs.get_mut(job) {
             sync.waits = sync.waits.saturating_sub(1);
             sync.digest = sync.digest.or(digest);
         }
@@ -346,10 +379,10 @@ impl Core {
     }
 
     fn settle_forward_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if self.jobs.forward_sync(job).is_none_or(|sync| sync.waits > 0) {
+        if self.data.forward_syncs.get_mut(job).is_none_or(|sync| sync.waits > 0) {
             return;
         }
-        if let Some(Job::ForwardSync(sync)) = self.jobs.remove(job) {
+        if let Some(sync) = self.data.forward_syncs.remove(job) {
             let results: Vec<Status> = sync.results.into_iter().map(|(_, status)| status).collect();
             for call in sync.calls {
                 answer(call, Reply::Synced { results: results.clone(), digest: sync.digest }, out);

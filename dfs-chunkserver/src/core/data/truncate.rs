@@ -1,5 +1,6 @@
-//! Truncation's zeroing of a chunk's tail: an ordered write of zeros to the chunk's end under a
-//! size epoch, told by the master to the primary. Repeated, it is done already.
+//! ZERO: zeroes a chunk's tail for a truncation.
+//!
+//! The master sends it to the primary, which orders it like a write under a new size epoch. It is idempotent.
 
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardKind, ForwardMeta, Given, Range};
@@ -8,18 +9,18 @@ use dfs_proto::ids::{BootId, ChunkId, OpId, Seq, SessionId, SizeEpoch};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::data::read::check_standing;
-use crate::core::io::{CallToken, DiskOp, Effect, Reply};
-use crate::core::replica::Blocks;
+use crate::core::Core;
+use crate::core::io::{CallToken, DiskOp, Effect, Reply, answer, refuse};
+use crate::core::replica::blocks::Blocks;
+use crate::core::replica::check_standing;
 use crate::core::replica::primary_state::{FLIGHTS_MAX, Lead, Waiting};
-use crate::core::{Core, answer, refuse};
 
 impl Core {
     pub(crate) fn zero(&mut self, now: Micros, call: CallToken, body: &Zero, out: &mut Vec<Effect>) {
         if let Err(status) = self.admit_zero(now, body) {
             return self.refuse_write(now, call, body.chunk, status, out);
         }
-        let len = self.chunk_size.saturating_sub(body.offset);
+        let len = self.node.chunk_size().saturating_sub(body.offset);
         let Some(replica) = self.replicas.get_mut(&body.chunk) else {
             return refuse(call, Status::NoChunk, out);
         };
@@ -49,8 +50,8 @@ impl Core {
     }
 
     fn admit_zero(&mut self, now: Micros, body: &Zero) -> Result<(), Status> {
-        self.obey_while_serving(now, body.term)?;
-        let me = self.me().ok_or(Status::NotServing)?;
+        self.node.obey_while_serving(now, body.term)?;
+        let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&body.chunk).ok_or(Status::NoChunk)?;
         check_standing(replica, body.version)?;
         if !replica.is_primary(me.server) {
@@ -72,7 +73,7 @@ impl Core {
         blocks: Blocks,
         out: &mut Vec<Effect>,
     ) {
-        let chunk_size = self.chunk_size;
+        let chunk_size = self.node.chunk_size();
         let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
         if size_epoch <= replica.cut_to() {
             // The same zeroing waited behind itself and is done now.

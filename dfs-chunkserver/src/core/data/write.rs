@@ -1,5 +1,4 @@
-//! A client's WRITE at the primary: the checks, the op table, the place in the order. How it
-//! reaches the members is in `primary`.
+//! Admits a client's WRITE at the primary: validation, deduplication and sequencing. `primary` replicates it.
 
 use bytes::Bytes;
 use dfs_proto::chunk::{Capability, ForwardKind, ForwardMeta, Given, Member, WriteMeta};
@@ -9,15 +8,15 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::data::read::check_standing;
+use crate::core::Core;
 use crate::core::heat::Access;
-use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, ReplicaHeader, Reply};
+use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, ReplicaHeader, Reply, answer, refuse};
+use crate::core::replica::blocks::Blocks;
 use crate::core::replica::dedup::{Done, OpSeen};
 use crate::core::replica::primary_state::{FLIGHTS_MAX, Lead, Waiting};
 use crate::core::replica::seq_window::WINDOW;
-use crate::core::replica::{Blocks, Replica, Standing};
+use crate::core::replica::{Replica, Standing, check_standing};
 use crate::core::work::DiskWork;
-use crate::core::{Core, answer, charge, check_space, has_reserve, refuse};
 
 /// Most numbers between the oldest write in flight and the newest. Half the window, so that a member never
 /// forgets a number that may still come.
@@ -74,15 +73,15 @@ impl Core {
             }
             OpSeen::Refused => return refuse(call, Status::Invalid, out),
         }
-        if !fits && let Err(status) = check_space(&self.disks, replica.disk) {
-            if !has_reserve(&self.disks, replica.disk) {
+        if !fits && let Err(status) = self.disks.check_space(replica.disk) {
+            if !self.disks.has_reserve(replica.disk) {
                 return refuse(call, status, out);
             }
             // `Overloaded` rests on an estimate that also counts overwrites and preallocated blocks. Without a fresh
             // measurement, a disk just above its limit would admit only one write per periodic measurement.
-            let disk = self.disks.get(usize::from(replica.disk.0)).filter(|_| status == Status::Overloaded);
-            let min_free = disk.map(|disk| disk.write_limit() + self.checking_bytes);
-            self.checking_bytes += payload.len() as u64;
+            let limit = self.disks.write_limit(replica.disk).filter(|_| status == Status::Overloaded);
+            let min_free = limit.map(|limit| limit + self.data.checking_bytes);
+            self.data.checking_bytes += payload.len() as u64;
             let op = DiskOp::Fits { chunk, ranges: meta.ranges.clone(), min_free };
             let work = DiskWork::Room { call, meta: Box::new(meta), payload, status };
             return self.work.disk(replica.disk, work, op, out);
@@ -110,7 +109,7 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        self.checking_bytes -= payload.len() as u64;
+        self.data.checking_bytes -= payload.len() as u64;
         match done {
             DiskDone::Done => self.take_write(now, call, meta, payload, true, out),
             _ => refuse(call, status, out),
@@ -120,17 +119,17 @@ impl Core {
     /// Everything that entitles a client to write here (I6, L5), and a replica to write to.
     fn admit_write(&mut self, now: Micros, meta: &WriteMeta) -> Result<(), Status> {
         let cap = &meta.capability;
-        if !self.lease.is_valid(now) {
+        if !self.node.lease().is_valid(now) {
             return Err(Status::NotServing);
         }
-        self.check_capability(now, cap)?;
+        self.node.check_capability(now, cap)?;
         if !cap.rights.write {
             return Err(Status::BadCapability);
         }
-        if meta.ranges.last().is_none_or(|range| range.end() > self.chunk_size) {
+        if meta.ranges.last().is_none_or(|range| range.end() > self.node.chunk_size()) {
             return Err(Status::Invalid);
         }
-        let me = self.me().ok_or(Status::NotServing)?;
+        let me = self.node.me().ok_or(Status::NotServing)?;
         if !meta.create.is_empty() {
             self.make_new(cap, &meta.create, meta.note.as_ref())?;
         }
@@ -171,9 +170,9 @@ impl Core {
     }
 
     /// Makes a replica as a member of a config that a new chunk begins with, if there is none.
-    pub(crate) fn make_replica(&mut self, new: &NewChunk<'_>) -> Result<(), Status> {
-        let me = self.me().ok_or(Status::NotServing)?;
-        if self.fences.get(&new.chunk).is_some_and(|&fence| fence > new.version) {
+    pub(super) fn make_replica(&mut self, new: &NewChunk<'_>) -> Result<(), Status> {
+        let me = self.node.me().ok_or(Status::NotServing)?;
+        if self.replicas.is_fenced_out(new.chunk, new.version) {
             return Err(Status::WrongChunkVersion);
         }
         if let Some(there) = self.replicas.get(&new.chunk)
@@ -181,18 +180,18 @@ impl Core {
         {
             return Ok(());
         }
-        if self.trashing.contains(&new.chunk) {
+        if self.replicas.is_trashing(new.chunk) {
             return Err(Status::Overloaded);
         }
         // Others may have gone on without this server before it registered, and of a chunk that it has not the master
         // can't have told it.
-        if !self.lease.was_given_since(new.given) {
+        if !self.node.lease().was_given_since(new.given) {
             return Err(Status::BadCapability);
         }
         if !new.members.contains(&me) {
             return Err(Status::NotServing);
         }
-        let disk = self.disk_for_new()?;
+        let disk = self.disks.choose_for_new()?;
         let mut replica = Replica::empty(new.chunk, disk);
         replica.version = new.version;
         replica.config = new.config;
@@ -208,7 +207,7 @@ impl Core {
             lead.unmade = new.members.iter().skip(1).map(|member| member.server).collect();
             replica.lead = Some(Box::new(lead));
         }
-        self.replicas.insert(new.chunk, replica);
+        self.replicas.insert(replica);
         Ok(())
     }
 
@@ -217,7 +216,7 @@ impl Core {
     pub(crate) fn begin_write(&mut self, now: Micros, write: Beginning, out: &mut Vec<Effect>) {
         let Beginning { meta, payload, blocks, calls } = write;
         let cap = meta.capability;
-        let ready = self.check_capability(now, &cap).and_then(|()| self.check_room(&cap));
+        let ready = self.node.check_capability(now, &cap).and_then(|()| self.check_room(&cap));
         if let Err(status) = ready {
             for call in calls {
                 refuse(call, status, out);
@@ -227,7 +226,7 @@ impl Core {
         let Some(replica) = self.replicas.get_mut(&cap.chunk) else { return };
         replica.reopen(cap.open_num);
         let create = replica.due_header();
-        charge(&mut self.disks, replica.disk, &payload);
+        self.disks.charge(replica.disk, &payload);
         let Some(lead) = replica.lead.as_mut() else { return };
         lead.last = Seq(lead.last.0 + 1);
         let seq = lead.last;
@@ -248,17 +247,17 @@ impl Core {
 }
 
 /// A config that a chunk begins with.
-pub(crate) struct NewChunk<'a> {
-    pub(crate) chunk: ChunkId,
-    pub(crate) version: dfs_proto::ids::ChunkVersion,
-    pub(crate) config: ConfigNum,
-    pub(crate) open_num: dfs_proto::ids::OpenNum,
-    pub(crate) size_epoch: dfs_proto::ids::SizeEpoch,
-    pub(crate) ino: dfs_proto::ids::Ino,
-    pub(crate) index: dfs_proto::units::ChunkIndex,
-    pub(crate) members: &'a [Member],
-    pub(crate) given: Given,
-    pub(crate) note: Option<&'a FileNote>,
+pub(super) struct NewChunk<'a> {
+    pub(super) chunk: ChunkId,
+    pub(super) version: dfs_proto::ids::ChunkVersion,
+    pub(super) config: ConfigNum,
+    pub(super) open_num: dfs_proto::ids::OpenNum,
+    pub(super) size_epoch: dfs_proto::ids::SizeEpoch,
+    pub(super) ino: dfs_proto::ids::Ino,
+    pub(super) index: dfs_proto::units::ChunkIndex,
+    pub(super) members: &'a [Member],
+    pub(super) given: Given,
+    pub(super) note: Option<&'a FileNote>,
 }
 
 /// A write issued before the last truncation, or before the last close, is refused.

@@ -1,14 +1,43 @@
-//! Hands what comes back from disks and peers to whom it is for.
+//! Routes disk results and peer replies to the operations that wait for them.
 
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{DiskDone, DiskToken, Effect, PeerAnswer, PeerToken};
-use crate::core::work::{DiskWork, PeerWork};
+use crate::core::work::{DiskWork, FlightId, PeerWork, Pulled};
 
 impl Core {
-    pub(crate) fn disk_done(&mut self, now: Micros, token: DiskToken, done: DiskDone, out: &mut Vec<Effect>) {
+    pub(super) fn disk_done(&mut self, now: Micros, token: DiskToken, done: DiskDone, out: &mut Vec<Effect>) {
         let Some(work) = self.work.disk_done(token) else { return };
+        // These operations count in `Replica::disk_ops`, so a fence may be waiting for them.
+        let counted = match work {
+            DiskWork::Flight { id: FlightId { chunk, .. }, .. }
+            | DiskWork::Forward { chunk, .. }
+            | DiskWork::Pulled(Pulled { chunk, .. })
+                if !self.replicas.contains(chunk) =>
+            {
+                return;
+            }
+            DiskWork::Forward { chunk, .. }
+            | DiskWork::Pulled(Pulled { chunk, .. })
+            | DiskWork::Fill { chunk, .. }
+            | DiskWork::Compare { chunk, .. }
+            | DiskWork::Begin { chunk, .. }
+            | DiskWork::MendOwn { chunk, .. }
+            | DiskWork::Mended { chunk, .. } => Some(chunk),
+            // `Flight`, `Fence`, `Close` and `Clone` count too. Their handlers resume fences midway.
+            _ => None,
+        };
+        if let Some(chunk) = counted {
+            self.replicas.disk_op_over(chunk);
+        }
+        self.route_disk_result(now, work, done, out);
+        if let Some(chunk) = counted {
+            self.drained(chunk, out);
+        }
+    }
+
+    fn route_disk_result(&mut self, now: Micros, work: DiskWork, done: DiskDone, out: &mut Vec<Effect>) {
         match work {
             DiskWork::Nothing => {}
             DiskWork::Flight { id, op } => self.flight_on_disk(now, id, op, &done, out),
@@ -55,7 +84,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn peer_answered(
+    pub(super) fn peer_answered(
         &mut self,
         now: Micros,
         token: PeerToken,

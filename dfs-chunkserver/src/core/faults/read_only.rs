@@ -1,6 +1,7 @@
-//! A disk that takes no writes any more, because a sync of it failed. Its replicas that have nothing
-//! unsynced are whole: they are read, fenced and copied from. A write of one is refused before it is anywhere, and
-//! the master is told, so that the chunk goes on with members that can take it.
+//! Handles disks that became read-only after a failed sync.
+//!
+//! Their replicas without unsynced data are intact, and can still be read, fenced and copied. A write is refused before
+//! any member applies it. The master is told, so that it can continue the chunk on writable members.
 
 use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::ChunkId;
@@ -8,9 +9,9 @@ use dfs_proto::meta::{SuspectReport, Suspicion};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::io::{CallToken, DiskIx, Effect};
+use crate::core::Core;
+use crate::core::io::{CallToken, DiskIx, Effect, refuse};
 use crate::core::work::timers::Timer;
-use crate::core::{Core, refuse};
 
 /// A writer that waits tries again many times a second; the master needs to hear it once, and again if it
 /// forgot.
@@ -24,15 +25,7 @@ const STRANDED_AGAIN_MS: u64 = 30_000;
 impl Core {
     /// A sync of the disk failed. It gets no new replicas.
     pub(crate) fn disk_is_read_only(&mut self, now: Micros, disk: DiskIx) {
-        let first = self.disks.iter().all(|disk| !disk.read_only);
-        if let Some(entry) = self.disks.get_mut(usize::from(disk.0)) {
-            log::error!(
-                disk:% = entry.setup.id;
-                "the disk is failing and is now read-only; replace it"
-            );
-            entry.read_only = true;
-        }
-        if first {
+        if self.disks.mark_read_only(disk) {
             self.timers.add(now.plus_ms(TELL_EVERY_MS), Timer::Stranded);
         }
     }
@@ -42,11 +35,11 @@ impl Core {
     pub(crate) fn tell_stranded(&mut self, now: Micros, out: &mut Vec<Effect>) {
         let looked: Vec<(ChunkId, DiskIx)> = self
             .replicas
-            .range(self.told_stranded..)
+            .range(self.faults.stranded_cursor..)
             .take(STRANDED_LOOK)
             .map(|(&chunk, replica)| (chunk, replica.disk))
             .collect();
-        let told = looked.iter().filter(|(_, disk)| self.has_failed(*disk)).map(|(chunk, _)| *chunk);
+        let told = looked.iter().filter(|(_, disk)| self.disks.has_failed(*disk)).map(|(chunk, _)| *chunk);
         let told: Vec<ChunkId> = told.take(STRANDED_BATCH).collect();
         let last =
             if told.len() == STRANDED_BATCH { told.last() } else { looked.last().map(|(chunk, _)| chunk) };
@@ -57,9 +50,9 @@ impl Core {
             }
             Some(_) | None => (ChunkId(0), STRANDED_AGAIN_MS),
         };
-        self.told_stranded = next;
+        self.faults.stranded_cursor = next;
         self.timers.add(now.plus_ms(wait), Timer::Stranded);
-        let Some(me) = self.me() else { return };
+        let Some(me) = self.node.me() else { return };
         let report = |chunk| SuspectReport {
             server: me.server,
             boot: me.boot,
@@ -72,10 +65,10 @@ impl Core {
         }
     }
 
-    /// Whether the replica's disk takes writes. One that is still to be made has its disk chosen then.
+    /// Returns whether the replica's disk is read-only. False if there is no replica, because its disk is not chosen
+    /// yet.
     pub(crate) fn is_read_only(&self, chunk: ChunkId) -> bool {
-        let on = self.replicas.get(&chunk).map(|replica| usize::from(replica.disk.0));
-        on.and_then(|disk| self.disks.get(disk)).is_some_and(|disk| disk.read_only)
+        self.replicas.get(&chunk).is_some_and(|replica| self.disks.is_read_only(replica.disk))
     }
 
     /// # Errors
@@ -100,11 +93,11 @@ impl Core {
     }
 
     fn tell_read_only(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(me) = self.me() else { return };
-        if self.told_read_only.get(&chunk).is_some_and(|at| now.ms_since(*at) < TELL_EVERY_MS) {
+        let Some(me) = self.node.me() else { return };
+        if self.faults.reported_read_only.get(&chunk).is_some_and(|at| now.ms_since(*at) < TELL_EVERY_MS) {
             return;
         }
-        self.told_read_only.insert(chunk, now);
+        self.faults.reported_read_only.insert(chunk, now);
         let what = Suspicion::ReadOnly;
         let report = SuspectReport { server: me.server, boot: me.boot, chunk: Some(chunk), what };
         out.push(Effect::Trouble(ReportTrouble { reports: vec![report], failed: Vec::new() }));

@@ -1,39 +1,30 @@
-//! Whether the members of a chunk that nobody writes to have the same bytes: the primary, when its scrub is through
-//! with the chunk, has every member say its digest. Each replica may match its own checksums and be another: a
-//! write that a disk lost with its checksum, or a fault of ours.
+//! Compares the digests of an idle chunk's replicas, after the primary has scrubbed its own.
 //!
-//! Nothing is locked: the answers count if no write began since they were asked for. Of replicas that differ the
-//! one that is as all were at the chunk's close is believed, the digest of which the header has; of a chunk that is
-//! open the most common, the primary's among as many. The others are reported, and the master has them filled anew,
-//! block by block, by comparison.
+//! Replicas can differ although each matches its checksums: a disk may lose a write together with its checksum, or dfs
+//! may have a bug. No lock is taken. The result counts only if no write began after the digests were requested.
+//!
+//! If the digests differ, the one recorded in the header at finalization wins. Otherwise the most common one wins, and
+//! the primary's breaks a tie. The other replicas are reported, and the master backfills their differing blocks.
 
 use std::collections::BTreeMap;
 
 use dfs_proto::chunk::{ForwardSyncChunk, Member};
 use dfs_proto::control::ReportTrouble;
-use dfs_proto::ids::{ChunkId, ChunkVersion, Seq};
+use dfs_proto::ids::{ChunkId, ChunkVersion};
 use dfs_proto::meta::{SuspectReport, Suspicion};
 use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::io::{DiskDone, DiskOp, Effect, PeerAnswer};
 use crate::core::replica::Standing;
+use crate::core::replica::comparison::Comparison;
 use crate::core::replica::primary_state::Lead;
 use crate::core::work::{DiskWork, PeerWork};
 
-/// Digests that are being asked for.
-#[derive(Debug)]
-pub(crate) struct Agreeing {
-    /// The last write when they were.
-    last: Seq,
-    waits: usize,
-    digests: BTreeMap<Member, u128>,
-}
-
 impl Core {
     /// Asks every member of a chunk that this server leads, unless something is under way in it.
-    pub(crate) fn agree(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(me) = self.me() else { return };
+    pub(super) fn agree(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let Some(me) = self.node.me() else { return };
         let hurt = self.damage.is_hurt(chunk);
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let leads = replica.is_primary(me.server) && replica.standing == Standing::Active && replica.made;
@@ -42,11 +33,10 @@ impl Core {
         }
         let seq = replica.applied.highest();
         let lead = replica.lead.get_or_insert_with(|| Box::new(Lead::starting_at(seq)));
-        if !lead.is_at_rest() || lead.agreeing.is_some() {
+        if !lead.is_at_rest() || lead.comparison.is_some() {
             return;
         }
-        let waits = replica.members.len();
-        lead.agreeing = Some(Agreeing { last: lead.last, waits, digests: BTreeMap::new() });
+        lead.comparison = Some(Comparison::new(lead.last, replica.members.len()));
         let (version, config, seq, committed) =
             (replica.version, replica.config, lead.last, replica.committed);
         let others: Vec<Member> = replica.members.iter().copied().filter(|member| *member != me).collect();
@@ -66,7 +56,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let digest = if let DiskDone::Digest(digest) = done { Some(*digest) } else { None };
-        if let Some(me) = self.me() {
+        if let Some(me) = self.node.me() {
             self.digest_here(chunk, version, me, digest, out);
         }
     }
@@ -97,15 +87,8 @@ impl Core {
         let replica = self.replicas.get_mut(&chunk).filter(|replica| replica.version == version);
         let Some(lead) = replica.and_then(|replica| replica.lead.as_mut()) else { return };
         let at_rest = lead.is_at_rest();
-        let Some(agreeing) = &mut lead.agreeing else { return };
-        agreeing.waits = agreeing.waits.saturating_sub(1);
-        if let Some(digest) = digest {
-            agreeing.digests.insert(member, digest);
-        }
-        if agreeing.waits > 0 {
-            return;
-        }
-        let Some(Agreeing { last, digests, .. }) = lead.agreeing.take() else { return };
+        let complete = lead.comparison.take_if(|comparison| comparison.record(member, digest));
+        let Some((last, digests)) = complete.map(Comparison::finish) else { return };
         let untouched = at_rest && last == lead.last;
         if let Some(replica) = self.replicas.get_mut(&chunk)
             && replica.lead.as_ref().is_some_and(|lead| lead.is_as_begun(replica.applied.highest()))
@@ -119,7 +102,7 @@ impl Core {
     }
 
     fn compare_digests(&mut self, chunk: ChunkId, digests: &BTreeMap<Member, u128>, out: &mut Vec<Effect>) {
-        let own = self.me().and_then(|me| digests.get(&me).copied());
+        let own = self.node.me().and_then(|me| digests.get(&me).copied());
         let closed = self.replicas.get(&chunk).filter(|replica| replica.closed);
         let agreed = closed.and_then(|replica| replica.digest);
         let Some(believed) = believed(digests, own, agreed) else { return };

@@ -1,29 +1,28 @@
-//! Mending damaged blocks (R5): the primary, under its lock of the blocks, takes a member's copy for its own, or
-//! gives its own to a member that asked. What is replaced is damaged at that moment, its bytes are kept as
-//! evidence first, and no write gets lost: the disk replaces only blocks that do not match, a mending that is
-//! older than a write of the block is refused, and a write that met damage is applied again afterwards.
+//! Block repair at the primary (R5).
 //!
-//! A write whose blocks are damaged at a member holds its lock and waits for the mending, so that one goes by it:
-//! where it is not applied yet it will be, and applied twice it is the same.
-
-use std::collections::BTreeSet;
+//! The primary locks the blocks. It then fetches a member's copy for itself, or sends its own to a member that asked.
+//! The corrupt bytes are saved as evidence first. No write is lost, because:
+//! - the disk replaces only blocks that fail their checksums at that moment;
+//! - repair data that is older than a write of the block is refused;
+//! - a write that hit corruption is applied again after the repair.
+//!
+//! A write that hit corruption at a member keeps its lock, and the repair bypasses that lock. This is safe because the
+//! write will be applied wherever it is missing, and applying it twice has the same result.
 
 use bytes::Bytes;
 use dfs_proto::checksum::LOST;
 use dfs_proto::chunk::{AskMend, ForwardKind, ForwardMeta, MEND_RANGES_MAX, Member, Range};
-use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Seq, ServerNum};
-use dfs_proto::meta::{SuspectReport, Suspicion};
 use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, IO_MAX, Micros};
 
 use crate::core::Core;
-use crate::core::backfill::source::opening;
 use crate::core::data::write::disk_op;
 use crate::core::io::{DiskDone, DiskFault, DiskOp, Effect, MendDone, PeerAnswer};
+use crate::core::replica::blocks::Blocks;
 use crate::core::replica::primary_state::{Lead, Local};
-use crate::core::replica::{Blocks, Standing};
-use crate::core::work::timers::Timer;
+use crate::core::replica::repair::{Mend, NextSource};
+use crate::core::replica::{Standing, opening};
 use crate::core::work::{AppliedOp, DiskWork, FlightId, PeerWork};
 
 /// First pause between two tries, and the longest.
@@ -31,91 +30,8 @@ const AGAIN_MIN_MS: u64 = 500;
 const AGAIN_MAX_MS: u64 = 60_000;
 /// Asks of members that a primary keeps for one chunk; who finds no room asks again.
 const ASKS_MAX: usize = 64;
-/// Blocks that one report to the master names.
-const REPORTED_MAX: usize = 16;
-
-/// A mending under way; its blocks are locked.
-#[derive(Debug)]
-pub(crate) struct Mend {
-    pub(crate) blocks: Blocks,
-    range: Range,
-    /// The last write that what is read may include.
-    seq: Seq,
-    whose: Whose,
-}
-
-/// Whose blocks are mended.
-#[derive(Debug)]
-enum Whose {
-    Own(Source),
-    Of(Member),
-}
-
-/// Where the own blocks are taken from.
-#[derive(Debug)]
-struct Source {
-    from: Member,
-    tried: BTreeSet<ServerNum>,
-    /// Has another good block than the own checksum stands for.
-    differs: Option<Member>,
-    /// Every member was asked, and that one's block is taken.
-    insist: bool,
-    /// Some member did not answer.
-    silent: bool,
-}
 
 impl Core {
-    /// Takes note of a block that a disk refused.
-    pub(crate) fn fault_found(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        fault: DiskFault,
-        out: &mut Vec<Effect>,
-    ) {
-        if let DiskFault::Corrupt { block } = fault {
-            let Some(replica) = self.replicas.get(&chunk) else { return };
-            let pending = replica.pending.iter().map(|(seq, _)| *seq).max().unwrap_or_default();
-            let seq = replica.applied.highest().max(pending);
-            self.damage_found(now, chunk, &[block], seq, out);
-        }
-    }
-
-    /// Takes note of damaged blocks, tells the master, and has them mended soon.
-    pub(crate) fn damage_found(
-        &mut self,
-        now: Micros,
-        chunk: ChunkId,
-        blocks: &[u32],
-        seq: Seq,
-        out: &mut Vec<Effect>,
-    ) {
-        let Some(replica) = self.replicas.get(&chunk) else { return };
-        let fresh = self.damage.add(chunk, blocks, (replica.version, seq));
-        if fresh.is_empty() {
-            return;
-        }
-        log::error!(
-            chunk:%, blocks = fresh.len(), block = fresh[0];
-            "found corrupt blocks; requesting repair from another replica"
-        );
-        if let Some(me) = self.me() {
-            let report = |&block: &u32| {
-                let what = Suspicion::Corrupt { block };
-                SuspectReport { server: me.server, boot: me.boot, chunk: Some(chunk), what }
-            };
-            let reports = fresh.iter().take(REPORTED_MAX).map(report).collect();
-            out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
-        }
-        self.mend_in(now, chunk, 0);
-    }
-
-    pub(crate) fn mend_in(&mut self, now: Micros, chunk: ChunkId, pause_ms: u64) {
-        if self.damage.wants_timer(chunk) {
-            self.timers.add(now.plus_ms(pause_ms), Timer::Mend { chunk });
-        }
-    }
-
     /// Tries again later, ever later while nothing helps and nobody waits.
     fn mend_again(&mut self, now: Micros, chunk: ChunkId) {
         let lead = self.replicas.get(&chunk).and_then(|replica| replica.lead.as_ref());
@@ -136,7 +52,7 @@ impl Core {
             Standing::Learner | Standing::Removed | Standing::Failed => return self.damage.forget(chunk),
             Standing::Unconfirmed | Standing::Fenced => return self.mend_again(now, chunk),
         }
-        let Some(me) = self.me().filter(|_| self.damage.is_hurt(chunk)) else { return };
+        let Some(me) = self.node.me().filter(|_| self.damage.is_hurt(chunk)) else { return };
         match replica.members.first() {
             Some(first) if first.server != me.server => {
                 let mut ranges = self.damage.runs(chunk, true);
@@ -154,8 +70,8 @@ impl Core {
 
     /// A member has damaged blocks.
     pub(crate) fn asked_to_mend(&mut self, now: Micros, ask: &AskMend, out: &mut Vec<Effect>) {
-        let Some(me) = self.me().filter(|_| !self.stopped) else { return };
-        let chunk_size = self.chunk_size;
+        let Some(me) = self.node.me().filter(|_| !self.node.is_stopped()) else { return };
+        let chunk_size = self.node.chunk_size();
         let Some(replica) = self.replicas.get_mut(&ask.chunk) else { return };
         let fits = replica.version == ask.version
             && replica.takes_part()
@@ -178,7 +94,7 @@ impl Core {
     /// are mended from them.
     pub(crate) fn start_mending(&mut self, now: Micros, chunk: ChunkId, again: bool, out: &mut Vec<Effect>) {
         let runs = self.damage.runs(chunk, again);
-        let Some(me) = self.me() else { return };
+        let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let asked = replica.lead.as_ref().is_some_and(|lead| !lead.asks.is_empty());
         if (runs.is_empty() && !asked) || !replica.is_primary(me.server) || !replica.takes_part() {
@@ -192,11 +108,7 @@ impl Core {
         }
         let own = runs.iter().find_map(|run| lead.free_part(*run, None));
         let next = match (own, others.first()) {
-            (Some(range), Some(&from)) => {
-                let tried = BTreeSet::new();
-                let source = Source { from, tried, differs: None, insist: false, silent: false };
-                Some((range, Whose::Own(source)))
-            }
+            (Some(range), Some(&from)) => Some(Mend::of_primary(range, lead.last, from)),
             (Some(range), None) => {
                 self.nobody_has(chunk, range);
                 return self.after_mending(now, chunk, range, out);
@@ -205,12 +117,12 @@ impl Core {
                 let found = lead.asks.iter().enumerate().find_map(|(at, (member, range))| {
                     lead.free_part(*range, Some(member.server)).map(|range| (at, range))
                 });
-                found.map(|(at, range)| (range, Whose::Of(lead.asks.remove(at).0)))
+                found.map(|(at, range)| Mend::of_secondary(range, lead.last, lead.asks.remove(at).0))
             }
         };
-        let Some((range, whose)) = next else { return };
-        let own = matches!(whose, Whose::Own(_));
-        lead.mend = Some(Mend { blocks: Blocks::of(&[range]), range, seq: lead.last, whose });
+        let Some(mend) = next else { return };
+        let (range, own) = (mend.range(), mend.source().is_some());
+        lead.mend = Some(mend);
         if own {
             return self.fetch(chunk, out);
         }
@@ -227,11 +139,11 @@ impl Core {
     fn fetch(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let Some(mend) = replica.lead.as_ref().and_then(|lead| lead.mend.as_ref()) else { return };
-        let Whose::Own(source) = &mend.whose else { return };
+        let Some(source) = mend.source() else { return };
         let meta =
-            ForwardMeta { kind: ForwardKind::Fetch, ranges: vec![mend.range], ..opening(replica, None) };
+            ForwardMeta { kind: ForwardKind::Fetch, ranges: vec![mend.range()], ..opening(replica, None) };
         let work = PeerWork::Fetch { chunk, version: replica.version };
-        self.work.forward(source.from, work, meta, Bytes::new(), out);
+        self.work.forward(source, work, meta, Bytes::new(), out);
     }
 
     /// The source answered, or did not.
@@ -243,24 +155,24 @@ impl Core {
         reply: PeerAnswer,
         out: &mut Vec<Effect>,
     ) {
-        let Some(mend) = self.mend_of(chunk, version) else { return };
-        let (range, Whose::Own(source)) = (mend.range, &mut mend.whose) else { return };
+        let Some(mend) = self.mend_of(chunk, version).filter(|mend| mend.source().is_some()) else { return };
+        let range = mend.range();
         match reply {
             PeerAnswer::Stock { entries, data } if entries.len() == (range.len / BLOCK_SIZE) as usize => {
-                let insist = source.insist;
+                let insist = mend.insists();
                 let op = DiskOp::Mend { chunk, offset: range.offset, entries, data, insist };
                 let Some(replica) = self.replicas.get_mut(&chunk) else { return };
                 replica.disk_ops += 1;
                 self.work.disk(replica.disk, DiskWork::MendOwn { chunk, version, range }, op, out);
             }
             _ => {
-                source.silent = true;
+                mend.record_attempt(None);
                 self.next_source(now, chunk, out);
             }
         }
     }
 
-    /// The own disk is done with what a source had.
+    /// Handles the local disk's result of applying a source's blocks.
     pub(crate) fn own_mended(
         &mut self,
         now: Micros,
@@ -268,23 +180,15 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        self.disk_op_over(chunk);
         let differs = self.note_mended(chunk, range, done, out);
-        if let Some(mend) = self.mend_of(chunk, version)
-            && let Whose::Own(source) = &mut mend.whose
-        {
-            match differs {
-                Some(true) => source.differs = Some(source.from),
-                Some(false) => {}
-                None => source.silent = true,
-            }
+        if let Some(mend) = self.mend_of(chunk, version) {
+            mend.record_attempt(differs);
             self.next_source(now, chunk, out);
         }
-        self.drained(chunk, out);
     }
 
     /// Takes a disk's word on a mending: whether other blocks were given than expected. `None` when it failed.
-    pub(crate) fn note_mended(
+    pub(super) fn note_mended(
         &mut self,
         chunk: ChunkId,
         range: Range,
@@ -305,29 +209,20 @@ impl Core {
         }
     }
 
-    /// What is still damaged is asked of the next member; after the last one the mending ends.
+    /// Fetches the blocks that are still corrupt from the next member. After the last member, ends the repair.
     fn next_source(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(me) = self.me() else { return };
+        let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let others: Vec<Member> = replica.members.iter().copied().filter(|member| *member != me).collect();
         let Some(mend) = replica.lead.as_mut().and_then(|lead| lead.mend.as_mut()) else { return };
-        let (range, Whose::Own(source)) = (mend.range, &mut mend.whose) else { return };
-        let healed = self.damage.among(chunk, &mend.blocks).is_none();
-        source.tried.insert(source.from.server);
-        let next = others.iter().find(|member| !source.tried.contains(&member.server));
-        if let (false, Some(next)) = (healed || source.insist, next) {
-            source.from = *next;
-            return self.fetch(chunk, out);
-        }
-        if let (false, false, Some(other)) = (healed, source.insist, source.differs) {
-            source.from = other;
-            source.insist = true;
-            return self.fetch(chunk, out);
-        }
-        match (healed, source.silent) {
-            (true, _) => {}
-            (false, true) => self.damage.put_off(chunk, range),
-            (false, false) => self.nobody_has(chunk, range),
+        let range = mend.range();
+        let is_repaired = self.damage.among(chunk, mend.blocks()).is_none();
+        match mend.next_source(&others, is_repaired) {
+            None => return,
+            Some(NextSource::Fetch) => return self.fetch(chunk, out),
+            Some(NextSource::Repaired) => {}
+            Some(NextSource::Postponed) => self.damage.put_off(chunk, range),
+            Some(NextSource::Unrecoverable) => self.nobody_has(chunk, range),
         }
         self.end_mending(now, chunk, out);
     }
@@ -352,8 +247,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let Some(mend) = self.mend_of(chunk, version) else { return };
-        let (range, seq, Whose::Of(member)) = (mend.range, mend.seq, &mend.whose) else { return };
-        let member = *member;
+        let (range, Some((member, seq))) = (mend.range(), mend.secondary()) else { return };
         let DiskDone::Stock { entries, data } = done else { return self.end_mending(now, chunk, out) };
         self.damage_found(now, chunk, &damaged_of(range, &entries), seq, out);
         let Some(replica) = self.replicas.get(&chunk) else { return };
@@ -373,7 +267,7 @@ impl Core {
         version: ChunkVersion,
         out: &mut Vec<Effect>,
     ) {
-        if let Some(Mend { whose: Whose::Of(_), .. }) = self.mend_of(chunk, version) {
+        if self.mend_of(chunk, version).is_some_and(|mend| mend.secondary().is_some()) {
             self.end_mending(now, chunk, out);
         }
     }
@@ -381,7 +275,7 @@ impl Core {
     fn end_mending(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let lead = self.replicas.get_mut(&chunk).and_then(|replica| replica.lead.as_mut());
         if let Some(mend) = lead.and_then(|lead| lead.mend.take()) {
-            self.after_mending(now, chunk, mend.range, out);
+            self.after_mending(now, chunk, mend.range(), out);
         }
     }
 
@@ -448,13 +342,13 @@ impl Lead {
 }
 
 /// Whole blocks of a chunk, no more than one message carries.
-pub(crate) fn is_whole(range: Range, chunk_size: u32) -> bool {
+pub(super) fn is_whole(range: Range, chunk_size: u32) -> bool {
     let aligned = range.offset.is_multiple_of(BLOCK_SIZE) && range.len.is_multiple_of(BLOCK_SIZE);
     aligned && range.len > 0 && range.len <= IO_MAX && range.end() <= chunk_size
 }
 
 /// The blocks that are damaged where this was read.
-pub(crate) fn damaged_of(range: Range, entries: &[u32]) -> Vec<u32> {
+pub(super) fn damaged_of(range: Range, entries: &[u32]) -> Vec<u32> {
     let blocks = (range.offset / BLOCK_SIZE..).zip(entries);
     blocks.filter(|(_, entry)| **entry == LOST).map(|(block, _)| block).collect()
 }

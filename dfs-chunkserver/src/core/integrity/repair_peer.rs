@@ -1,5 +1,4 @@
-//! A member's side of mending: it says what it has when a primary's own blocks are damaged, and takes what the primary
-//! gives for its own.
+//! A member's side of block repair: serves fetches, and applies repair data from the primary.
 
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardMeta, Range};
@@ -7,16 +6,16 @@ use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use crate::core::Core;
 use crate::core::integrity::repair::{damaged_of, is_whole};
-use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, Reply};
+use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, Reply, answer, refuse};
 use crate::core::work::DiskWork;
-use crate::core::{Core, answer, refuse};
 
 impl Core {
     /// A primary wants what is here, to mend its own.
     pub(crate) fn take_fetch(&mut self, call: CallToken, meta: &ForwardMeta, out: &mut Vec<Effect>) {
         let chunk = meta.chunk;
-        let range = meta.ranges.first().copied().filter(|range| is_whole(*range, self.chunk_size));
+        let range = meta.ranges.first().copied().filter(|range| is_whole(*range, self.node.chunk_size()));
         let (Some(range), Some(replica)) = (range, self.replicas.get(&chunk)) else {
             return refuse(call, Status::Invalid, out);
         };
@@ -59,7 +58,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let chunk = meta.chunk;
-        let range = meta.ranges.first().copied().filter(|range| is_whole(*range, self.chunk_size));
+        let range = meta.ranges.first().copied().filter(|range| is_whole(*range, self.node.chunk_size()));
         let Some(range) = range else { return refuse(call, Status::Invalid, out) };
         if self.damage.is_older(chunk, range, meta.version, meta.seq) {
             return refuse(call, Status::Stale, out);
@@ -79,12 +78,10 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        self.disk_op_over(chunk);
         self.note_mended(chunk, range, done, out);
         match done {
             DiskDone::Failed(fault) => refuse(call, fault.status(), out),
             _ => answer(call, Reply::Done, out),
         }
-        self.drained(chunk, out);
     }
 }

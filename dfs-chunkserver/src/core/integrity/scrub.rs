@@ -1,9 +1,10 @@
-//! The scrub: every replica that serves is looked at as it lies on its disk once in a period, the replicas of a
-//! disk one after the other in the order of their ids, spread over the period, in steps of 1 MiB that the driver
-//! does when the disk has nothing else to do. What is found is mended as if a read had found it.
+//! The scrub: verifies every serving replica on its disk once per period.
 //!
-//! A pass that somebody asked for goes as fast as the disk can. One that does not end in its period says so. What
-//! does not serve when its turn comes, being recovered perhaps, has another at the pass's end.
+//! Each disk's replicas are read in id order, spread over the period. The driver runs the 1 MiB steps when the disk is
+//! idle. Corrupt blocks are repaired as if a read had found them.
+//!
+//! A forced pass runs at the disk's full speed. A pass that falls behind its period logs a warning. A replica that is
+//! not serving at its turn, for example during a recovery, is retried at the end of the pass.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -12,13 +13,14 @@ use dfs_proto::control::{BLOCKS_REPORTED, DiskScrub, ScrubReport, StartScrub};
 use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::units::Micros;
 
+use crate::core::Core;
 use crate::core::io::{
     CallToken, DAMAGED_KEPT, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, ScrubDone, ScrubMark,
+    answer, refuse,
 };
 use crate::core::replica::{Replica, Standing};
 use crate::core::work::DiskWork;
 use crate::core::work::timers::Timer;
-use crate::core::{Core, answer, refuse};
 
 /// How long a pass may take.
 pub const PERIOD_MS: u64 = 14 * 24 * 3_600_000;
@@ -94,7 +96,7 @@ impl Scrubs {
     }
 
     /// Chunks whose replicas were found to differ.
-    pub(crate) fn note_diverged(&mut self) {
+    pub(super) fn note_diverged(&mut self) {
         self.diverged += 1;
     }
 }
@@ -165,7 +167,7 @@ impl Core {
         body: &StartScrub,
         out: &mut Vec<Effect>,
     ) {
-        if let Err(status) = self.obey(body.term) {
+        if let Err(status) = self.node.obey(body.term) {
             return refuse(call, status, out);
         }
         for (at, pass) in self.scrubs.disks.iter_mut().enumerate() {
@@ -182,11 +184,11 @@ impl Core {
     /// The timer: gives the disk its next step if that is due.
     pub(crate) fn scrub(&mut self, now: Micros, disk: DiskIx, out: &mut Vec<Effect>) {
         let ix = usize::from(disk.0);
-        let failed = self.disks.get(ix).is_none_or(|disk| disk.read_only);
+        let failed = self.disks.has_failed(disk);
         let period_ms = self.scrubs.period_ms;
         let total = self.replicas_of_pass(now, disk);
         let Some(pass) = self.scrubs.disks.get_mut(ix).filter(|pass| !failed && !pass.busy) else { return };
-        if self.stopped {
+        if self.node.is_stopped() {
             return;
         }
         if pass.is_behind(now, period_ms, total) && !std::mem::replace(&mut pass.told, true) {
@@ -373,9 +375,9 @@ impl Core {
 
     /// Before the process ends.
     pub(crate) fn keep_scrubs(&mut self, now: Micros, out: &mut Vec<Effect>) {
-        for at in 0..self.disks.len() {
-            if let (true, Ok(at)) = (self.scrubs.started && !self.disks[at].read_only, u16::try_from(at)) {
-                self.keep_scrub(now, DiskIx(at), out);
+        for disk in self.disks.all() {
+            if self.scrubs.started && !self.disks.is_read_only(disk) {
+                self.keep_scrub(now, disk, out);
             }
         }
     }
@@ -383,7 +385,7 @@ impl Core {
     /// How the disks are, for the master.
     #[must_use]
     pub fn scrub_report(&self, now: Micros) -> ScrubReport {
-        let counts = self.damage.counts;
+        let counts = self.damage.counts();
         let (damaged, hopeless) = self.damage.standing();
         ScrubReport {
             found: counts.found,
@@ -393,17 +395,17 @@ impl Core {
             damaged,
             hopeless,
             blocks: self.damage.hopeless(BLOCKS_REPORTED),
-            disks: (0..self.disks.len()).filter_map(|at| self.disk_scrub(now, at)).collect(),
+            disks: self.disks.all().filter_map(|disk| self.disk_scrub(now, disk)).collect(),
         }
     }
 
-    fn disk_scrub(&self, now: Micros, at: usize) -> Option<DiskScrub> {
-        let (disk, pass) = (self.disks.get(at)?, self.scrubs.disks.get(at)?);
+    fn disk_scrub(&self, now: Micros, disk: DiskIx) -> Option<DiskScrub> {
+        let pass = self.scrubs.disks.get(usize::from(disk.0))?;
         let total = pass.total.max(pass.kept.done);
         let elapsed_ms = pass.elapsed_ms(now);
         let all = pass.kept.passes > 0;
         Some(DiskScrub {
-            disk: disk.setup.id,
+            disk: self.disks.id(disk),
             passes: pass.kept.passes,
             done: pass.kept.done,
             total,
@@ -412,7 +414,7 @@ impl Core {
             period_s: self.scrubs.period_ms / 1000,
             oldest_s: all.then_some((elapsed_ms + pass.kept.last_ms) / 1000),
             // Nothing is looked for where nothing could be mended.
-            hurried: pass.hurried && !disk.read_only,
+            hurried: pass.hurried && !self.disks.is_read_only(disk),
             behind: pass.is_behind(now, self.scrubs.period_ms, total),
         })
     }

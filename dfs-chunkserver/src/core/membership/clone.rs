@@ -1,18 +1,17 @@
-//! Copies that a write needs: the replica of a closed chunk becomes one of another chunk as well, on the same
-//! disk. The master asks every member, and then gives the copy its place: until then no capability names it.
+//! Clones the replica of a finalized chunk into a new chunk on the same disk, for copy-on-write.
 //!
-//! Where that does not work out, what is left of it is a replica that serves nothing, of a chunk that the master deletes.
+//! The master asks every member and then puts the clone into the file. Until then, no capability names it. A failed
+//! clone leaves a replica that serves nothing, and the master deletes its chunk.
 
 use dfs_proto::control::CloneChunk;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::data::read::check_standing;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply};
-use crate::core::replica::{Replica, Standing};
+use crate::core::Core;
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, answer, refuse};
+use crate::core::replica::{Replica, Standing, check_standing};
 use crate::core::work::DiskWork;
-use crate::core::{Core, answer, check_space, refuse};
 
 impl Core {
     pub(crate) fn clone_chunk(
@@ -28,25 +27,25 @@ impl Core {
         };
         let CloneChunk { from, digest, to, note, .. } = body;
         let mut replica = Replica::empty(to.chunk, disk);
-        replica.adopt(&to, self.max_term);
+        replica.adopt(&to, self.node.term());
         // Until its bytes are there.
         replica.standing = Standing::Unconfirmed;
         replica.disk_ops = 1;
         replica.note = note.map(Box::new);
         let op = DiskOp::Clone { from, header: replica.header(), seq: to.seq };
-        self.replicas.insert(to.chunk, replica);
+        self.replicas.insert(replica);
         self.work.disk(disk, DiskWork::Clone { call, from, digest, to: to.chunk }, op, out);
     }
 
     fn begin_clone(&mut self, now: Micros, body: &CloneChunk) -> Result<DiskIx, Status> {
-        self.obey_while_serving(now, body.term)?;
+        self.node.obey_while_serving(now, body.term)?;
         self.check_writable(body.from)?;
         if self.damage.is_hurt(body.from) {
             // It is mended first.
             return Err(Status::Corrupt);
         }
         let to = body.to.chunk;
-        if self.replicas.contains_key(&to) || self.trashing.contains(&to) {
+        if self.replicas.contains(to) || self.replicas.is_trashing(to) {
             return Err(Status::Busy);
         }
         let source = self.replicas.get(&body.from).ok_or(Status::NoChunk)?;
@@ -55,7 +54,7 @@ impl Core {
             return Err(Status::Recovering);
         }
         let disk = source.disk;
-        check_space(&self.disks, disk)?;
+        self.disks.check_space(disk)?;
         if let Some(source) = self.replicas.get_mut(&body.from) {
             source.disk_ops += 1;
         }
@@ -71,7 +70,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         for chunk in [from, to] {
-            self.disk_op_over(chunk);
+            self.replicas.disk_op_over(chunk);
             self.drained(chunk, out);
         }
         let made = match done {

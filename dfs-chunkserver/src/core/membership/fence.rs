@@ -1,6 +1,8 @@
-//! FENCE and RECONCILE: from the fence on nothing older is served or applied; the answer
-//! waits until the disk is done with what it had, so that it tells all that is here. Of a replica that this process has
-//! not held all along every block is compared first. What that came to is kept, for whoever asks again.
+//! FENCE and RECONCILE, the chunk server's part of a recovery.
+//!
+//! After a fence, no request of an older version is served or applied. The reply waits for the replica's disk
+//! operations, so that it describes everything that was applied. If this process has not held the replica throughout,
+//! all blocks are verified first. That result is cached for retries.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +12,56 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use crate::core::Core;
 use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FenceItem, FencedReplica, Reply,
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FenceItem, FencedReplica, Reply, answer, refuse,
 };
 use crate::core::replica::{Origin, Replica, Standing};
+use crate::core::work::DiskWork;
+use crate::core::work::jobs::JobId;
 use crate::core::work::timers::Timer;
-use crate::core::work::{DiskWork, FenceJob, FencePart, FenceState, Job, JobId};
-use crate::core::{Core, answer, refuse};
 
 /// A FENCE is answered with what is known by then; the master waits ten seconds.
 const FENCE_LIMIT_MS: u64 = 8_000;
 
+#[derive(Debug)]
+pub(super) struct FenceJob {
+    call: CallToken,
+    chunks: Vec<FencePart>,
+}
+
+/// One chunk of a [`FenceJob`].
+#[derive(Debug)]
+struct FencePart {
+    chunk: ChunkId,
+    version: ChunkVersion,
+    state: FenceState,
+}
+
+#[derive(Clone, Debug)]
+enum FenceState {
+    /// Until the disk is done with what it had of the chunk.
+    Draining,
+    /// The disk has the fence.
+    Fencing,
+    /// Until the replica's blocks were compared with their checksums.
+    Verifying,
+    Answered(FenceAnswer),
+}
+
+/// One disk's fenced replicas whose blocks must be verified against their checksums.
+#[derive(Debug, Default)]
+pub(super) struct VerifyQueue {
+    waiting: Vec<ChunkId>,
+    running: Option<ChunkId>,
+}
+
 impl Core {
     pub(crate) fn fence(&mut self, now: Micros, call: CallToken, body: &Fence, out: &mut Vec<Effect>) {
-        if let Err(status) = self.obey(body.term) {
+        if let Err(status) = self.node.obey(body.term) {
             return refuse(call, status, out);
         }
-        if self.stopped {
+        if self.node.is_stopped() {
             return refuse(call, Status::NotServing, out);
         }
         self.keep_high_water(out);
@@ -35,7 +70,7 @@ impl Core {
             let state = self.fence_chunk(asked.chunk, asked.version, out);
             parts.push(FencePart { chunk: asked.chunk, version: asked.version, state });
         }
-        let job = self.jobs.add(Job::Fence(FenceJob { call, chunks: parts }));
+        let job = self.membership.fence_jobs.add(FenceJob { call, chunks: parts });
         self.timers.add(now.plus_ms(FENCE_LIMIT_MS), Timer::FenceOver { job });
         self.start_fencing(job, out);
         self.settle_fence(job, out);
@@ -44,12 +79,12 @@ impl Core {
     /// Refuses everything of the chunk below `version` from now on.
     fn fence_chunk(&mut self, chunk: ChunkId, version: ChunkVersion, out: &mut Vec<Effect>) -> FenceState {
         let refused = |status| FenceState::Answered(FenceAnswer::Refused(status));
-        if self.fences.get(&chunk).is_some_and(|&fence| fence > version) {
+        if self.replicas.is_fenced_out(chunk, version) {
             return refused(Status::WrongChunkVersion);
         }
-        let Some(replica) = self.replicas.get_mut(&chunk) else {
-            self.fences.insert(chunk, version);
-            return if self.incomplete {
+        let Some(replica) = self.replicas.get(&chunk) else {
+            self.replicas.raise_fence(chunk, version);
+            return if self.is_incomplete() {
                 refused(Status::NoChunk)
             } else {
                 FenceState::Answered(FenceAnswer::Missing)
@@ -59,22 +94,25 @@ impl Core {
         if replica.version > version || (replica.version == version && serves && !planted!(SameVersion)) {
             return refused(Status::WrongChunkVersion);
         }
-        self.fences.insert(chunk, version);
-        if replica.standing == Standing::Failed {
+        self.replicas.raise_fence(chunk, version);
+        let Some(replica) =
+            self.replicas.get_mut(&chunk).filter(|replica| replica.standing != Standing::Failed)
+        else {
             return refused(Status::DiskFailed);
-        }
+        };
         // Only members are fenced. One that was being filled is a member once it was full and the log said so:
         // it has all that was acknowledged, though it was not told yet.
         replica.standing = Standing::Fenced;
-        self.step_down(chunk, Status::Recovering, out);
+        self.replicas.step_down(chunk, Status::Recovering, out);
         FenceState::Draining
     }
 
     /// Gives the disks what has drained.
     fn start_fencing(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let mut items: BTreeMap<DiskIx, Vec<FenceItem>> = BTreeMap::new();
-        let Some(fence) = self.jobs.fence(job) else { return };
+        let Some(fence) = self.membership.fence_jobs.get_mut(job) else { return };
         for part in fence.chunks.iter_mut().filter(|part| matches!(part.state, FenceState::Draining)) {
+            let is_current = self.replicas.fence(part.chunk) == Some(part.version);
             match self.replicas.get_mut(&part.chunk) {
                 None => part.state = FenceState::Answered(FenceAnswer::Missing),
                 Some(replica) if replica.standing == Standing::Failed => {
@@ -82,10 +120,7 @@ impl Core {
                 }
                 // The chunk went on while this waited, and the store would refuse a version that is behind. A master
                 // that still cares asks again.
-                Some(replica)
-                    if replica.standing != Standing::Fenced
-                        || self.fences.get(&part.chunk) != Some(&part.version) =>
-                {
+                Some(replica) if replica.standing != Standing::Fenced || !is_current => {
                     part.state = FenceState::Answered(FenceAnswer::Refused(Status::NotServing));
                 }
                 Some(replica) if replica.disk_ops > 0 => {}
@@ -105,7 +140,7 @@ impl Core {
         }
     }
 
-    /// The disk is done with something of `chunk`: a fence may have waited for that.
+    /// Resumes the fences that waited for the chunk's disk operations, if the last one has finished.
     pub(crate) fn drained(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let waits = self.replicas.get(&chunk).is_none_or(|replica| {
             replica.disk_ops == 0
@@ -114,10 +149,15 @@ impl Core {
         if !waits {
             return;
         }
-        for job in self.jobs.fencing(chunk) {
+        for job in self.fences_waiting_for(chunk) {
             self.start_fencing(job, out);
             self.settle_fence(job, out);
         }
+    }
+
+    fn fences_waiting_for(&self, chunk: ChunkId) -> Vec<JobId> {
+        let waits = |part: &FencePart| part.chunk == chunk && !matches!(part.state, FenceState::Answered(_));
+        self.membership.fence_jobs.matching(|fence| fence.chunks.iter().any(waits))
     }
 
     pub(crate) fn fenced_on_disk(
@@ -128,7 +168,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         for (at, &chunk) in chunks.iter().enumerate() {
-            self.disk_op_over(chunk);
+            self.replicas.disk_op_over(chunk);
             let result = match done {
                 DiskDone::Fenced(results) => results.get(at).copied().unwrap_or(Err(DiskFault::Io)),
                 DiskDone::Failed(fault) => Err(*fault),
@@ -147,7 +187,7 @@ impl Core {
                     FenceState::Answered(FenceAnswer::Refused(fault.status()))
                 }
             };
-            if let Some(fence) = self.jobs.fence(job) {
+            if let Some(fence) = self.membership.fence_jobs.get_mut(job) {
                 for part in fence.chunks.iter_mut().filter(|part| part.chunk == chunk) {
                     part.state = state.clone();
                 }
@@ -162,24 +202,22 @@ impl Core {
     fn verify(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let on = replica.disk;
-        if let Some(disk) = self.disks.get_mut(usize::from(on.0))
-            && disk.verifying != Some(chunk)
-            && !disk.to_verify.contains(&chunk)
-        {
-            disk.to_verify.push(chunk);
+        let queue = self.membership.verify_queues.entry(on).or_default();
+        if queue.running != Some(chunk) && !queue.waiting.contains(&chunk) {
+            queue.waiting.push(chunk);
             self.verify_next(on, out);
         }
     }
 
     fn verify_next(&mut self, on: DiskIx, out: &mut Vec<Effect>) {
         loop {
-            let Some(disk) = self.disks.get_mut(usize::from(on.0)) else { return };
-            if disk.verifying.is_some() {
+            let Some(queue) = self.membership.verify_queues.get_mut(&on) else { return };
+            if queue.running.is_some() {
                 return;
             }
-            let Some(chunk) = disk.to_verify.pop() else { return };
+            let Some(chunk) = queue.waiting.pop() else { return };
             if self.replicas.get(&chunk).is_some_and(Replica::is_unverified) {
-                disk.verifying = Some(chunk);
+                queue.running = Some(chunk);
                 return self.work.disk(
                     on,
                     DiskWork::Verify { disk: on, chunk },
@@ -193,8 +231,8 @@ impl Core {
     }
 
     pub(crate) fn verified(&mut self, on: DiskIx, chunk: ChunkId, done: &DiskDone, out: &mut Vec<Effect>) {
-        if let Some(disk) = self.disks.get_mut(usize::from(on.0)) {
-            disk.verifying = None;
+        if let Some(queue) = self.membership.verify_queues.get_mut(&on) {
+            queue.running = None;
         }
         let replica = self.replicas.get_mut(&chunk).filter(|replica| replica.disk == on);
         if let Some(replica) = replica.filter(|replica| replica.is_unverified()) {
@@ -222,8 +260,13 @@ impl Core {
             Some((Standing::Failed, _)) => FenceAnswer::Refused(Status::DiskFailed),
             Some(_) => FenceAnswer::Refused(Status::WrongChunkVersion),
         };
-        for job in self.jobs.fencing(chunk) {
-            let parts = self.jobs.fence(job).map(|fence| fence.chunks.as_mut_slice()).unwrap_or_default();
+        for job in self.fences_waiting_for(chunk) {
+            let parts = self
+                .membership
+                .fence_jobs
+                .get_mut(job)
+                .map(|fence| fence.chunks.as_mut_slice())
+                .unwrap_or_default();
             for part in parts.iter_mut().filter(|part| part.chunk == chunk) {
                 if matches!(part.state, FenceState::Verifying) {
                     part.state = FenceState::Answered(reply.clone());
@@ -254,7 +297,7 @@ impl Core {
 
     /// Time is up: what has not answered by now counts as failed this time.
     pub(crate) fn fence_over(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if let Some(fence) = self.jobs.fence(job) {
+        if let Some(fence) = self.membership.fence_jobs.get_mut(job) {
             for part in &mut fence.chunks {
                 if !matches!(part.state, FenceState::Answered(_)) {
                     part.state = FenceState::Answered(FenceAnswer::Refused(Status::Deadline));
@@ -265,11 +308,11 @@ impl Core {
     }
 
     fn settle_fence(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        let Some(fence) = self.jobs.fence(job) else { return };
+        let Some(fence) = self.membership.fence_jobs.get_mut(job) else { return };
         if fence.chunks.iter().any(|part| !matches!(part.state, FenceState::Answered(_))) {
             return;
         }
-        if let Some(Job::Fence(fence)) = self.jobs.remove(job) {
+        if let Some(fence) = self.membership.fence_jobs.remove(job) {
             let answers = fence.chunks.into_iter().filter_map(|part| match part.state {
                 FenceState::Answered(reply) => Some(reply),
                 FenceState::Draining | FenceState::Fencing | FenceState::Verifying => None,
@@ -281,10 +324,10 @@ impl Core {
     /// Syncs a replica that goes on without enough others, and settles blocks that no survivor has whole. Only of a
     /// fenced one: nobody reads or writes it now.
     pub(crate) fn reconcile(&mut self, call: CallToken, body: &Reconcile, out: &mut Vec<Effect>) {
-        if let Err(status) = self.obey(body.term) {
+        if let Err(status) = self.node.obey(body.term) {
             return refuse(call, status, out);
         }
-        let fenced = self.fences.get(&body.chunk) == Some(&body.version);
+        let fenced = self.replicas.fence(body.chunk) == Some(body.version);
         let Some(replica) = self.replicas.get(&body.chunk) else { return refuse(call, Status::NoChunk, out) };
         if !fenced || replica.standing != Standing::Fenced {
             return refuse(call, Status::WrongChunkVersion, out);

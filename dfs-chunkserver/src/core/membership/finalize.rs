@@ -1,20 +1,26 @@
-//! Clean close: from the answer on nothing is written under the opening that the master names; all
-//! that was is on the disk, and a header with the digest of it. Nobody writes when the master asks, so a chunk
-//! of which anything is under way is refused rather than waited for.
+//! CLOSE: finalizes an idle chunk.
+//!
+//! After the reply, no write of the named write epoch (`OpenNum`) is accepted. All earlier writes are on disk, and the
+//! header holds their digest. The master finalizes only idle chunks, so a chunk with work in flight is refused instead
+//! of awaited.
 
 use std::collections::BTreeMap;
 
 use dfs_proto::checksum::digest_of;
 use dfs_proto::control::{COMMAND_BATCH, Close, CloseAnswer, CloseChunk, Closed};
-use dfs_proto::ids::{ChunkId, Seq};
+use dfs_proto::ids::{ChunkId, ChunkVersion, OpenNum, Seq};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::data::read::check_standing;
-use crate::core::io::{CallToken, CloseItem, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply};
+use crate::core::Core;
+use crate::core::io::{
+    CallToken, CloseItem, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, answer, refuse,
+};
+use crate::core::replica::check_standing;
+use crate::core::replica::primary_state::Lead;
 use crate::core::replica::seq_window::SeqWindow;
-use crate::core::work::{CloseJob, ClosePart, DiskWork, Job, JobId};
-use crate::core::{Core, answer, refuse};
+use crate::core::work::DiskWork;
+use crate::core::work::jobs::JobId;
 
 /// What a chunk's close takes.
 enum Step {
@@ -22,9 +28,26 @@ enum Step {
     Disk(DiskIx),
 }
 
+#[derive(Debug)]
+pub(super) struct CloseJob {
+    call: CallToken,
+    chunks: Vec<ClosePart>,
+}
+
+/// One chunk of a [`CloseJob`].
+#[derive(Debug)]
+struct ClosePart {
+    chunk: ChunkId,
+    version: ChunkVersion,
+    open_num: OpenNum,
+    seq: Seq,
+    /// None while the disk has it.
+    answer: Option<CloseAnswer>,
+}
+
 impl Core {
     pub(crate) fn close(&mut self, now: Micros, call: CallToken, body: &Close, out: &mut Vec<Effect>) {
-        if let Err(status) = self.obey_while_serving(now, body.term) {
+        if let Err(status) = self.node.obey_while_serving(now, body.term) {
             return refuse(call, status, out);
         }
         if body.chunks.len() > COMMAND_BATCH {
@@ -50,7 +73,7 @@ impl Core {
             };
             chunks.push(ClosePart { chunk, version, open_num, seq, answer });
         }
-        let job = self.jobs.add(Job::Close(CloseJob { call, chunks }));
+        let job = self.membership.close_jobs.add(CloseJob { call, chunks });
         for (disk, items) in work {
             let chunks = items.iter().map(|item| item.chunk).collect();
             self.work.disk(disk, DiskWork::Close { job, chunks }, DiskOp::Close { chunks: items }, out);
@@ -63,15 +86,13 @@ impl Core {
         // What its bytes must hash to is for bytes that are there.
         let hurt = self.damage.is_hurt(asked.chunk);
         let writable = self.check_writable(asked.chunk);
-        let term = self.max_term;
+        let term = self.node.term();
         let replica = self.replicas.get_mut(&asked.chunk).ok_or(Status::NoChunk)?;
         check_standing(replica, asked.version)?;
         if asked.open_num < replica.open_num {
             return Err(Status::Stale);
         }
-        let led = |lead: &crate::core::replica::primary_state::Lead| {
-            !lead.flights.is_empty() || !lead.queue.is_empty() || !lead.fills.is_empty()
-        };
+        let led = |lead: &Lead| !lead.flights.is_empty() || !lead.queue.is_empty() || !lead.fills.is_empty();
         let busy = hurt || replica.disk_ops > 0 || !replica.applying.is_empty();
         if busy || replica.lead.as_deref().is_some_and(led) {
             log::debug!(
@@ -130,7 +151,7 @@ impl Core {
                 DiskDone::Failed(fault) => Err(*fault),
                 _ => Err(DiskFault::Io),
             };
-            self.disk_op_over(chunk);
+            self.replicas.disk_op_over(chunk);
             let reply = match result {
                 Ok(held) => self.close_ended(job, chunk, held),
                 Err(fault) => {
@@ -138,7 +159,7 @@ impl Core {
                     CloseAnswer::Refused(fault.status())
                 }
             };
-            if let Some(close) = self.jobs.close(job) {
+            if let Some(close) = self.membership.close_jobs.get_mut(job) {
                 for part in close.chunks.iter_mut().filter(|part| part.chunk == chunk) {
                     part.answer = Some(reply);
                 }
@@ -150,8 +171,11 @@ impl Core {
 
     /// What became of a close, unless the chunk went on meanwhile.
     fn close_ended(&mut self, job: JobId, chunk: ChunkId, held: Option<(u128, u32)>) -> CloseAnswer {
-        let part =
-            self.jobs.close(job).and_then(|close| close.chunks.iter().find(|part| part.chunk == chunk));
+        let part = self
+            .membership
+            .close_jobs
+            .get_mut(job)
+            .and_then(|close| close.chunks.iter().find(|part| part.chunk == chunk));
         let (Some(part), Some((digest, blocks))) = (part, held) else {
             return CloseAnswer::Refused(Status::Recovering);
         };
@@ -171,10 +195,15 @@ impl Core {
     }
 
     fn settle_close(&mut self, job: JobId, out: &mut Vec<Effect>) {
-        if self.jobs.close(job).is_none_or(|close| close.chunks.iter().any(|part| part.answer.is_none())) {
+        if self
+            .membership
+            .close_jobs
+            .get_mut(job)
+            .is_none_or(|close| close.chunks.iter().any(|part| part.answer.is_none()))
+        {
             return;
         }
-        if let Some(Job::Close(close)) = self.jobs.remove(job) {
+        if let Some(close) = self.membership.close_jobs.remove(job) {
             let answers = close.chunks.into_iter().filter_map(|part| part.answer).collect();
             answer(close.call, Reply::Closed(Closed { answers }), out);
         }

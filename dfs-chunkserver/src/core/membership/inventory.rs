@@ -1,21 +1,54 @@
-//! What is here, for the master's checks. Answered whatever the lease: it tells what there is, and serves none of it.
+//! Lists and examines replicas, for registration and for the master's consistency checks.
+//!
+//! These requests need no lease, because they return no file data.
 
 use std::collections::BTreeMap;
 
 use dfs_proto::control::{
-    Examine, Examined, HOLDINGS_MAX, HeldReplica, HeldState, Holdings, Look, ReplicaClass, runs_of,
+    Examine, Examined, HOLDINGS_MAX, HeldReplica, HeldState, Holdings, Look, ReplicaClass, ReplicaInfo,
+    runs_of,
 };
 use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::status::Status;
 
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply};
+use crate::core::Core;
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, answer, refuse};
 use crate::core::replica::{Replica, Standing};
-use crate::core::work::{DiskWork, Job, JobId, LookJob};
-use crate::core::{Core, answer, refuse};
+use crate::core::work::DiskWork;
+use crate::core::work::jobs::JobId;
+
+/// A LOOK whose files are being looked up.
+#[derive(Debug)]
+pub(super) struct LookJob {
+    call: CallToken,
+    held: Holdings,
+    /// Disks still to answer.
+    waits: usize,
+}
 
 impl Core {
+    /// Lists the usable replicas, for registration.
+    #[must_use]
+    pub fn inventory(&self) -> Vec<ReplicaInfo> {
+        let there =
+            self.replicas.values().filter(|replica| replica.made && replica.standing != Standing::Failed);
+        let info = there.map(|replica| ReplicaInfo {
+            chunk: replica.chunk,
+            version: replica.version,
+            config: replica.config,
+            open_num: replica.open_num,
+            disk: self.disks.id(replica.disk),
+            learner: replica.learner,
+            fenced: replica.standing == Standing::Fenced,
+            closed: replica.digest,
+            ino: replica.ino,
+            index: replica.index,
+        });
+        info.collect()
+    }
+
     pub(crate) fn look(&mut self, call: CallToken, body: &Look, out: &mut Vec<Effect>) {
-        if let Err(status) = self.obey(body.term) {
+        if let Err(status) = self.node.obey(body.term) {
             return refuse(call, status, out);
         }
         let mut list = self.replicas.range(body.from..).map(|(_, replica)| replica);
@@ -26,7 +59,7 @@ impl Core {
             on_disk.entry(replica.disk).or_default().push(replica.chunk);
         }
         let held = Holdings { replicas: part.into_iter().map(held).collect(), next };
-        let job = self.jobs.add(Job::Look(LookJob { call, held, waits: on_disk.len() }));
+        let job = self.membership.look_jobs.add(LookJob { call, held, waits: on_disk.len() });
         for (disk, chunks) in on_disk {
             let work = DiskWork::Look { job, chunks: chunks.clone() };
             self.work.disk(disk, work, DiskOp::Look { chunks }, out);
@@ -41,7 +74,7 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        let Some(job) = self.jobs.look(id) else { return };
+        let Some(job) = self.membership.look_jobs.get_mut(id) else { return };
         job.waits -= 1;
         for (at, chunk) in chunks.iter().enumerate() {
             let there = matches!(done, DiskDone::Looked(there) if there.get(at) == Some(&true));
@@ -58,16 +91,16 @@ impl Core {
     }
 
     fn settle_look(&mut self, id: JobId, out: &mut Vec<Effect>) {
-        if self.jobs.look(id).is_none_or(|job| job.waits > 0) {
+        if self.membership.look_jobs.get_mut(id).is_none_or(|job| job.waits > 0) {
             return;
         }
-        if let Some(Job::Look(job)) = self.jobs.remove(id) {
+        if let Some(job) = self.membership.look_jobs.remove(id) {
             answer(job.call, Reply::Held(job.held), out);
         }
     }
 
     pub(crate) fn examine(&mut self, call: CallToken, body: &Examine, out: &mut Vec<Effect>) {
-        if let Err(status) = self.obey(body.term) {
+        if let Err(status) = self.node.obey(body.term) {
             return refuse(call, status, out);
         }
         let chunk = body.chunk;

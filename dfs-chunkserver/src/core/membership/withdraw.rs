@@ -1,20 +1,20 @@
-//! WITHDRAW: a secondary leaves a chunk while the others go on. From its answer on nothing of the chunk is
-//! served or applied here; the file stays until a logged decision says otherwise.
+//! WITHDRAW: removes a secondary from a replica set while the other members keep serving.
 //!
-//! Nothing of it is on the disk: a process that starts anew serves nothing before it is confirmed, and the master
-//! confirms nobody who is leaving.
+//! After the reply, this server neither serves nor applies anything of the chunk. The file stays until a logged
+//! decision deletes it. The withdrawal is not persisted: a new process serves only confirmed replicas, and the master
+//! does not confirm a member that is leaving.
 
 use dfs_proto::control::{COMMAND_BATCH, Withdraw, WithdrawChunk, Withdrawn};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::io::{CallToken, Effect, Reply};
+use crate::core::Core;
+use crate::core::io::{CallToken, Effect, Reply, answer, refuse};
 use crate::core::replica::Standing;
-use crate::core::{Core, answer, refuse};
 
 impl Core {
     pub(crate) fn withdraw(&mut self, now: Micros, call: CallToken, body: &Withdraw, out: &mut Vec<Effect>) {
-        if let Err(status) = self.obey_while_serving(now, body.term) {
+        if let Err(status) = self.node.obey_while_serving(now, body.term) {
             return refuse(call, status, out);
         }
         if body.chunks.len() > COMMAND_BATCH {
@@ -29,7 +29,7 @@ impl Core {
     }
 
     fn leave(&mut self, asked: &WithdrawChunk) -> Result<(), Status> {
-        let me = self.me().ok_or(Status::NotServing)?;
+        let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get_mut(&asked.chunk).ok_or(Status::NoChunk)?;
         if !replica.made {
             // A first write that is on its way would make a file that no configuration counts on.

@@ -1,8 +1,8 @@
-//! The server's one lease with the master (L1), the stamp that reads carry (R4), and a bound on the
-//! master's clock for judging whether a capability is over (L7).
+//! The server's lease (L1), the stamp on read replies (R4), and a bound on the master's clock for capability expiry
+//! (L7).
 //!
-//! Keeps I8's half of this side: the lease counts from when the heartbeat was *sent*, so this server always
-//! stops before the master stops counting on it.
+//! The lease counts from when the heartbeat was *sent*, so this server stops serving before the master considers the
+//! lease expired (I8).
 
 use dfs_proto::chunk::{Given, Stamp};
 use dfs_proto::control::{HeartbeatReply, Registered};
@@ -36,7 +36,7 @@ struct Grant {
 
 impl Lease {
     /// A master took us in. What another one granted before is void: it may not know who serves now.
-    pub(crate) fn register(&mut self, body: &Registered) {
+    pub(super) fn register(&mut self, body: &Registered) {
         let given_since = Given { key: body.key.id, expires: body.given_since };
         self.registered = Some(Registration { term: body.term, lease_ms: body.lease_ms, given_since });
         self.grant = None;
@@ -49,7 +49,7 @@ impl Lease {
     }
 
     /// Takes a grant. A reply to an older heartbeat never shortens what a newer one gave.
-    pub(crate) fn granted(&mut self, reply: &HeartbeatReply) {
+    pub(super) fn granted(&mut self, reply: &HeartbeatReply) {
         let Some(registration) = self.registered else { return };
         if reply.term != registration.term || self.grant.is_some_and(|grant| grant.sent >= reply.t_send) {
             return;
@@ -62,12 +62,12 @@ impl Lease {
     }
 
     /// A new registration begins: nothing of the last one is taken from now on. What it granted runs on.
-    pub(crate) fn unregister(&mut self) {
+    pub(super) fn unregister(&mut self) {
         self.registered = None;
     }
 
     /// Gives the lease up: no lease until registered again.
-    pub(crate) fn drop_grant(&mut self) {
+    pub(super) fn drop_grant(&mut self) {
         self.registered = None;
         self.grant = None;
     }

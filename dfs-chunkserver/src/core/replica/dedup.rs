@@ -1,7 +1,7 @@
-//! The op table of one chunk (I23): which writes of which session were applied, so that a retry is answered
-//! and not done twice. It travels whole with recovery.
+//! A chunk's op table (I23): the applied writes of each session, so that a retry is answered without being applied
+//! again.
 //!
-//! Only applied writes stand here; those on their way are found among the writes in flight.
+//! A recovery transfers the whole table. Writes in flight are not in it; the primary's state has them.
 
 use std::collections::BTreeMap;
 

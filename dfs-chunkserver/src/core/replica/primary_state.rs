@@ -1,6 +1,6 @@
-//! What a primary keeps of a chunk that it leads: writes in flight with their acknowledgements, writes that
-//! wait for blocks, reads that wait for writes, the learner being filled, and the blocks being mended. Data and
-//! look-ups only; what happens is in `primary`, `write`, `zero`, `fill` and `mend`.
+//! A primary's state for one chunk: writes in flight, block locks, waiting requests, backfills and the current repair.
+//!
+//! Holds only data and queries. `data`, `backfill` and `integrity` drive it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,11 +11,11 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::backfill::source::Fill;
-use crate::core::integrity::compare::Agreeing;
-use crate::core::integrity::repair::Mend;
 use crate::core::io::{CallToken, DiskFault};
-use crate::core::replica::Blocks;
+use crate::core::replica::backfill::Fill;
+use crate::core::replica::blocks::Blocks;
+use crate::core::replica::comparison::Comparison;
+use crate::core::replica::repair::Mend;
 use crate::core::work::FillId;
 
 /// Writes of one chunk in flight, and as many again waiting for blocks: four full op windows.
@@ -40,7 +40,7 @@ pub(crate) struct Lead {
     /// Members with damaged blocks that wait for them.
     pub(crate) asks: Vec<(Member, Range)>,
     pub(crate) mend: Option<Mend>,
-    pub(crate) agreeing: Option<Agreeing>,
+    pub(crate) comparison: Option<Comparison>,
 }
 
 /// A write, or a zeroing, that has its number.
@@ -135,13 +135,13 @@ impl Lead {
             fills: Vec::new(),
             asks: Vec::new(),
             mend: None,
-            agreeing: None,
+            comparison: None,
         }
     }
 
     /// Returns the learners that receive new writes.
     pub(crate) fn learners(&self) -> Vec<Member> {
-        self.fills.iter().filter(|fill| fill.takes_writes()).map(|fill| fill.learner).collect()
+        self.fills.iter().filter(|fill| fill.takes_writes()).map(|fill| fill.learner()).collect()
     }
 
     /// Whether nothing is under way that changes a replica's bytes.
@@ -151,7 +151,7 @@ impl Lead {
 
     /// Whether one that begins at `seq` is no different.
     pub(crate) fn is_as_begun(&self, seq: Seq) -> bool {
-        let waits = !self.parked.is_empty() || !self.asks.is_empty() || self.agreeing.is_some();
+        let waits = !self.parked.is_empty() || !self.asks.is_empty() || self.comparison.is_some();
         self.is_at_rest() && !waits && self.unmade.is_empty() && (self.last, self.told) == (seq, seq)
     }
 
@@ -164,7 +164,7 @@ impl Lead {
     pub(crate) fn is_locked(&self, blocks: &Blocks) -> bool {
         self.is_written(blocks)
             || self.fills.iter().any(|fill| fill.locks(blocks))
-            || self.mend.as_ref().is_some_and(|mend| mend.blocks.overlaps(blocks))
+            || self.mend.as_ref().is_some_and(|mend| mend.blocks().overlaps(blocks))
     }
 
     /// Whether a newcomer has to wait: for what holds its blocks, or behind who waits for them.

@@ -1,4 +1,4 @@
-//! Replicas that were removed lately. Every heartbeat forgets what is over, and looks at nothing else.
+//! Recently deleted replicas. Each heartbeat evicts the expired entries without scanning the rest.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,13 +6,13 @@ use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Micros;
 
 #[derive(Debug, Default)]
-pub(crate) struct Departed {
+pub(crate) struct RecentlyRemoved {
     since: BTreeMap<ChunkId, Micros>,
     /// The same in the order of time, and what was removed again since.
     order: VecDeque<(Micros, ChunkId)>,
 }
 
-impl Departed {
+impl RecentlyRemoved {
     pub(crate) fn add(&mut self, chunk: ChunkId, now: Micros) {
         self.since.insert(chunk, now);
         self.order.push_back((now, chunk));
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn what_went_twice_is_known_from_the_second_time_on() {
-        let mut departed = Departed::default();
+        let mut departed = RecentlyRemoved::default();
         departed.add(ChunkId(1), Micros(1));
         departed.add(ChunkId(2), Micros(2));
         departed.add(ChunkId(1), Micros(3));

@@ -1,7 +1,6 @@
-//! Which sequence numbers of a chunk were applied here, so that a FORWARD that comes twice is applied once.
+//! The sequence numbers that a replica has applied, so that a duplicate FORWARD is applied once.
 //!
-//! A primary has fewer numbers in flight than the window is wide, so one that fell out of it can't be a
-//! write that is still wanted.
+//! A primary has fewer numbers in flight than the window holds, so a number below the window is never a live write.
 
 use dfs_proto::ids::Seq;
 

@@ -322,11 +322,11 @@ fn a_disk_reads_one_fenced_replica_after_the_other() {
 fn sessions_are_forgotten_with_the_chunks_they_wrote() {
     let mut bench = Bench::new(1);
     bench.create(&[1]);
-    assert_eq!(bench.nodes[&num(1)].core.session_chunks.len(), 1);
+    assert_eq!(bench.nodes[&num(1)].core.replicas.session_chunks().len(), 1);
     let chunks = vec![DeleteChunk { chunk: CHUNK, up_to: None, tombstone: LogIndex(1), surplus: false }];
     let body = Delete { term: TERM, checkpoint: LogIndex(5), chunks };
     bench.ask(1, |call| Input::Delete { call, body });
-    assert!(bench.nodes[&num(1)].core.session_chunks.is_empty());
+    assert!(bench.nodes[&num(1)].core.replicas.session_chunks().is_empty());
 }
 
 #[test]

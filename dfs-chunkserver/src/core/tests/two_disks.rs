@@ -11,12 +11,12 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, MasterMs, Micros};
 
 use super::bench::{CHUNK, CHUNK_SIZE, TERM, active, key, num};
 use crate::core::Core;
-use crate::core::backfill::source::opening;
 use crate::core::io::{
     CallToken, DiskDone, DiskIx, DiskOp, DiskSetup, DiskTask, Effect, FoundReplica, Identity, Input,
     ScrubMark,
 };
 use crate::core::replica::Replica;
+use crate::core::replica::opening;
 
 const TOTAL: u64 = 1 << 30;
 const BOOT: BootId = BootId(1);

@@ -365,7 +365,7 @@ fn a_disk_that_hangs_gets_a_new_replica_only_if_no_other_can() {
     let hangs = |disk| Input::DiskHangs { disk: DiskIx(disk) };
     let mut next = |inputs: Vec<Input>| {
         inputs.into_iter().for_each(|input| core.step(Micros(1), input, &mut Vec::new()));
-        core.disk_for_new().unwrap().0
+        core.disks.choose_for_new().unwrap().0
     };
     assert_eq!(next(vec![space(0, 1 << 30), space(1, 1 << 29)]), 0);
     assert_eq!(next(vec![hangs(0)]), 1);

@@ -1,4 +1,4 @@
-//! What waits for time. An entry that has lost its reason by the time it is due does nothing.
+//! The timer queue. Timers are never cancelled, so each handler ignores one that is no longer needed.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::units::Micros;
 
 use crate::core::io::DiskIx;
-use crate::core::work::JobId;
+use crate::core::work::jobs::JobId;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Timer {

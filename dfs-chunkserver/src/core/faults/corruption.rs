@@ -1,0 +1,79 @@
+//! Records and reports corrupt blocks, and schedules their repair.
+
+use dfs_proto::control::ReportTrouble;
+use dfs_proto::ids::{ChunkId, Seq};
+use dfs_proto::meta::{SuspectReport, Suspicion};
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::damage::DamageCounts;
+use crate::core::io::{DiskFault, Effect};
+use crate::core::work::timers::Timer;
+
+/// Most blocks in one report to the master.
+const REPORTED_MAX: usize = 16;
+
+impl Core {
+    /// Records the block if `fault` is a checksum mismatch on disk.
+    pub(crate) fn fault_found(
+        &mut self,
+        now: Micros,
+        chunk: ChunkId,
+        fault: DiskFault,
+        out: &mut Vec<Effect>,
+    ) {
+        if let DiskFault::Corrupt { block } = fault {
+            let Some(replica) = self.replicas.get(&chunk) else { return };
+            let pending = replica.pending.iter().map(|(seq, _)| *seq).max().unwrap_or_default();
+            let seq = replica.applied.highest().max(pending);
+            self.damage_found(now, chunk, &[block], seq, out);
+        }
+    }
+
+    /// Records corrupt blocks, reports them to the master and schedules their repair.
+    pub(crate) fn damage_found(
+        &mut self,
+        now: Micros,
+        chunk: ChunkId,
+        blocks: &[u32],
+        seq: Seq,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(replica) = self.replicas.get(&chunk) else { return };
+        let fresh = self.damage.add(chunk, blocks, (replica.version, seq));
+        if fresh.is_empty() {
+            return;
+        }
+        log::error!(
+            chunk:%, blocks = fresh.len(), block = fresh[0];
+            "found corrupt blocks; requesting repair from another replica"
+        );
+        if let Some(me) = self.node.me() {
+            let report = |&block: &u32| {
+                let what = Suspicion::Corrupt { block };
+                SuspectReport { server: me.server, boot: me.boot, chunk: Some(chunk), what }
+            };
+            let reports = fresh.iter().take(REPORTED_MAX).map(report).collect();
+            out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
+        }
+        self.mend_in(now, chunk, 0);
+    }
+
+    pub(crate) fn mend_in(&mut self, now: Micros, chunk: ChunkId, pause_ms: u64) {
+        if self.damage.wants_timer(chunk) {
+            self.timers.add(now.plus_ms(pause_ms), Timer::Mend { chunk });
+        }
+    }
+
+    /// Returns how many blocks this process has found corrupt, and repaired.
+    #[must_use]
+    pub fn damage_counts(&self) -> DamageCounts {
+        self.damage.counts()
+    }
+
+    /// Returns the first `most` blocks that no member has intact.
+    #[must_use]
+    pub fn hopeless_blocks(&self, most: usize) -> Vec<(ChunkId, u32)> {
+        self.damage.hopeless(most)
+    }
+}

@@ -1,0 +1,89 @@
+//! Applies the master's confirmation that this server is, or is no longer, a member of a replica set.
+
+use dfs_proto::control::ActiveConfig;
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum};
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+use crate::core::io::{DiskIx, DiskOp, Effect, ReplicaHeader};
+use crate::core::replica::Standing;
+use crate::core::replica::backfill::Fill;
+use crate::core::work::DiskWork;
+
+impl Core {
+    /// Applies a configuration that the master has confirmed. Returns whether the replica is now an active member of
+    /// it.
+    pub(crate) fn become_active(&mut self, config: &ActiveConfig, out: &mut Vec<Effect>) -> bool {
+        let Some(me) = self.node.me() else { return false };
+        let chunk = config.chunk;
+        if !config.members.contains(&me) {
+            self.become_removed(chunk, config.version, config.config, out);
+            return false;
+        }
+        if self.replicas.is_fenced_out(chunk, config.version) {
+            return false;
+        }
+        let disk = self.disks.choose_for_new().unwrap_or(DiskIx(0));
+        let replica = self.replicas.get_or_insert_empty(chunk, disk);
+        let older = (config.version, config.config) < (replica.version, replica.config)
+            || (config.version == replica.version && config.config < replica.withdrawn);
+        if older || replica.standing == Standing::Failed {
+            return false;
+        }
+        let led = replica.is_primary(me.server);
+        if config.version > replica.version || (led && config.members.first() != Some(&me)) {
+            self.replicas.step_down(chunk, Status::Recovering, out);
+        }
+        self.replicas.stop_pulling(chunk, Status::WrongRole, out);
+        self.replicas.forget_sessions(chunk);
+        let term = self.node.term();
+        let Some(replica) = self.replicas.get_mut(&chunk) else { return false };
+        let before = replica.header();
+        let follows = config.config > replica.config;
+        replica.adopt(config, term);
+        replica.goal = config.goal;
+        let header = replica.header();
+        // How many members a config had is not known of one that was found on the disk.
+        let before = ReplicaHeader {
+            members: if before.members == 0 { header.members } else { before.members },
+            ..before
+        };
+        // A server with a million closed replicas confirms them at its start, and their headers are right.
+        if replica.made && (header.open || header != before) {
+            replica.header_due = false;
+            self.work.disk(replica.disk, DiskWork::Nothing, DiskOp::Header(header), out);
+        }
+        // A backfill ends when its server is a member, even with another boot id: nothing else would end it. The same
+        // holds for a learner that was promoted and has left again.
+        let is_member = |server| config.members.iter().any(|member| member.server == server);
+        let is_over = |fill: &Fill| is_member(fill.learner().server) || (follows && fill.is_reported());
+        if let Some(lead) = replica.lead.as_mut() {
+            lead.fills.retain(|fill| !is_over(fill));
+        }
+        self.replicas.index_sessions(chunk);
+        self.replicas.clear_fence(chunk);
+        // If this disk goes missing later, a stale file must not pass for this member's replica. The next process finds
+        // any that were not deleted, and receives the configurations again.
+        self.trash_older(chunk, false, out);
+        true
+    }
+
+    /// Stops serving a chunk whose configuration excludes this server.
+    pub(crate) fn become_removed(
+        &mut self,
+        chunk: ChunkId,
+        version: ChunkVersion,
+        config: ConfigNum,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(replica) = self.replicas.get_mut(&chunk) else {
+            // A first write of an older version may be on its way still, and would make one.
+            return self.replicas.raise_fence(chunk, version);
+        };
+        if (version, config) < (replica.version, replica.config) || replica.standing == Standing::Failed {
+            return;
+        }
+        replica.standing = Standing::Removed;
+        self.replicas.step_down(chunk, Status::WrongChunkVersion, out);
+    }
+}

@@ -1,0 +1,310 @@
+//! The state machine of one backfill at the primary. `backfill::source` describes its steps and sends its messages.
+
+pub(crate) mod part;
+
+use dfs_proto::chunk::{Member, Range};
+use dfs_proto::control::AddLearner;
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::status::Status;
+use dfs_proto::units::{BLOCK_SIZE, Micros};
+
+use crate::core::io::PeerAnswer;
+use crate::core::replica::Replica;
+use crate::core::replica::backfill::part::Part;
+use crate::core::replica::blocks::Blocks;
+use crate::core::work::FillId;
+
+/// Attempts to sync a fully copied learner, five seconds each. A busy disk syncs a chunk slowly, and giving up would
+/// mean copying it again.
+const SYNC_TRIES: u32 = 12;
+/// Parts per chunk. By default, a part has 4 MiB of data and 4 KiB of checksums.
+const PARTS_OF_CHUNK: u32 = 16;
+const PART_MIN: u32 = 4 * BLOCK_SIZE;
+/// Parts in flight, so that no link idles while waiting for a reply.
+const PARTS: usize = 4;
+/// A learner leaves the chain if its upstream has delivered no part for this long.
+const STALL_MS: u64 = 8_000;
+
+#[derive(Debug)]
+pub(crate) struct Fill {
+    learner: Member,
+    attempt: u64,
+    /// The learner that it fetches from, if not from the members.
+    upstream: Option<ServerNum>,
+    /// When a part last began or finished.
+    progressed: Micros,
+    stage: Stage,
+    /// Where the next part begins.
+    next: u32,
+    /// Parts in flight.
+    parts: Vec<Part>,
+    /// It holds the lock of all blocks.
+    locked: bool,
+    /// Outstanding messages that concern no part.
+    waits: u32,
+    /// How often the learner was asked to sync what was copied.
+    syncs: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    /// The learner prepares its replica.
+    Beginning,
+    /// Parts are compared and copied.
+    Copying,
+    /// The learner syncs what it has.
+    Syncing,
+    /// Waits until no other learner is being promoted.
+    Synced,
+    /// Waits for all blocks.
+    Closing,
+    /// Everything is locked; the op table is sent and digests are fetched.
+    Comparing { ours: Option<u128>, theirs: Option<u128> },
+    /// Reported to the master as ready.
+    Ready,
+    /// Accepted by the master. The learner is a member once the new configuration arrives.
+    Taken,
+}
+
+/// What the primary does after a learner's reply that concerns no part.
+pub(crate) enum AfterReply {
+    Wait,
+    Fail,
+    Copy,
+    SyncAgain,
+    Promote,
+    Compare,
+}
+
+/// What the primary does next while copying.
+pub(crate) enum NextPart {
+    Wait,
+    /// Lock the blocks of this new part.
+    Lock(Range),
+    /// All parts are copied: ask the learner to sync.
+    Sync,
+}
+
+impl Fill {
+    /// Creates a backfill that waits for the reply to its first message.
+    pub(crate) fn new(now: Micros, body: &AddLearner, attempt: u64) -> Fill {
+        Fill {
+            learner: body.learner,
+            upstream: body.upstream,
+            progressed: now,
+            attempt,
+            stage: Stage::Beginning,
+            next: 0,
+            parts: Vec::new(),
+            locked: false,
+            waits: 1,
+            syncs: 0,
+        }
+    }
+
+    pub(crate) fn learner(&self) -> Member {
+        self.learner
+    }
+
+    pub(crate) fn has_id(&self, id: FillId) -> bool {
+        self.attempt == id.attempt
+    }
+
+    pub(crate) fn id(&self, chunk: ChunkId) -> FillId {
+        FillId { chunk, attempt: self.attempt, part: None }
+    }
+
+    /// Returns whether new writes go to the learner.
+    pub(crate) fn takes_writes(&self) -> bool {
+        self.stage != Stage::Beginning
+    }
+
+    /// Returns whether the backfill has locked any of these blocks.
+    pub(crate) fn locks(&self, blocks: &Blocks) -> bool {
+        self.locked || self.parts.iter().any(|part| part.locks(blocks))
+    }
+
+    /// Returns whether the learner was reported as ready. From then on, only the master can drop it.
+    pub(crate) fn is_reported(&self) -> bool {
+        matches!(self.stage, Stage::Ready | Stage::Taken)
+    }
+
+    /// Returns the learner if client syncs must include it.
+    pub(crate) fn mandatory(&self) -> Option<Member> {
+        match self.stage {
+            // It syncs before the final comparison anyway, so clients need not wait for its disk, which may be slow.
+            Stage::Beginning | Stage::Copying | Stage::Syncing | Stage::Synced => None,
+            Stage::Closing | Stage::Comparing { .. } | Stage::Ready | Stage::Taken => Some(self.learner),
+        }
+    }
+
+    /// Returns whether the learner waits for its turn to be promoted.
+    pub(crate) fn is_synced(&self) -> bool {
+        self.stage == Stage::Synced
+    }
+
+    /// Returns whether the learner was reported as ready, and the master has not replied yet.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.stage == Stage::Ready
+    }
+
+    /// Records a reply that concerns no part.
+    pub(crate) fn record_reply(&mut self, reply: &PeerAnswer) -> AfterReply {
+        if self.stage == Stage::Syncing && *reply == PeerAnswer::Silent && self.syncs < SYNC_TRIES {
+            self.syncs += 1;
+            return AfterReply::SyncAgain;
+        }
+        let digest = match reply {
+            PeerAnswer::Ok => None,
+            PeerAnswer::Synced { results, digest } if results.iter().all(|status| *status == Status::Ok) => {
+                *digest
+            }
+            PeerAnswer::Synced { .. }
+            | PeerAnswer::Compared(_)
+            | PeerAnswer::Stock { .. }
+            | PeerAnswer::Refused(_)
+            | PeerAnswer::Silent
+            | PeerAnswer::Dead => return AfterReply::Fail,
+        };
+        self.waits = self.waits.saturating_sub(1);
+        if let Stage::Comparing { theirs, .. } = &mut self.stage {
+            *theirs = theirs.or(digest);
+        }
+        if self.waits > 0 {
+            return AfterReply::Wait;
+        }
+        match self.stage {
+            Stage::Beginning => AfterReply::Copy,
+            Stage::Syncing => {
+                self.stage = Stage::Synced;
+                AfterReply::Promote
+            }
+            Stage::Comparing { .. } => AfterReply::Compare,
+            Stage::Copying | Stage::Synced | Stage::Closing | Stage::Ready | Stage::Taken => AfterReply::Wait,
+        }
+    }
+
+    /// Starts copying at byte `offset` of the chunk.
+    pub(crate) fn start_copying(&mut self, offset: u32) {
+        (self.stage, self.next) = (Stage::Copying, offset);
+    }
+
+    /// Starts the next part, or the sync after the last one. `is_available` is [`Replica::is_next_part_available`].
+    pub(crate) fn next_part(&mut self, now: Micros, chunk_size: u32, is_available: bool) -> NextPart {
+        if self.stage != Stage::Copying {
+            return NextPart::Wait;
+        }
+        if self.next >= chunk_size {
+            if !self.parts.is_empty() {
+                return NextPart::Wait;
+            }
+            (self.stage, self.waits) = (Stage::Syncing, 1);
+            self.syncs += 1;
+            return NextPart::Sync;
+        }
+        if self.parts.len() >= PARTS || !is_available {
+            return NextPart::Wait;
+        }
+        let range = Range { offset: self.next, len: part_len(chunk_size).min(chunk_size - self.next) };
+        (self.next, self.progressed) = (range.end(), now);
+        self.parts.push(Part::new(range));
+        NextPart::Lock(range)
+    }
+
+    pub(crate) fn part_at(&mut self, offset: u32) -> Option<&mut Part> {
+        self.parts.iter_mut().find(|part| part.range().offset == offset)
+    }
+
+    pub(crate) fn finish_part(&mut self, now: Micros, offset: u32) {
+        self.parts.retain(|part| part.range().offset != offset);
+        self.progressed = now;
+    }
+
+    /// Makes the learner fetch from the members instead of its upstream.
+    pub(crate) fn leave_chain(&mut self) {
+        self.upstream = None;
+    }
+
+    /// Starts waiting for the lock of all blocks.
+    pub(crate) fn start_closing(&mut self) {
+        self.stage = Stage::Closing;
+    }
+
+    /// Takes the lock of all blocks, and expects replies for the digest and for `records` op table entries. Returns
+    /// false if the backfill was not waiting for that lock.
+    pub(crate) fn start_comparing(&mut self, records: usize) -> bool {
+        if self.stage != Stage::Closing {
+            return false;
+        }
+        self.locked = true;
+        self.stage = Stage::Comparing { ours: None, theirs: None };
+        self.waits = u32::try_from(records).unwrap_or(u32::MAX).saturating_add(1);
+        true
+    }
+
+    /// Records the primary's digest. Returns false if no comparison is in progress.
+    pub(crate) fn record_own_digest(&mut self, digest: u128) -> bool {
+        let Stage::Comparing { ours, .. } = &mut self.stage else { return false };
+        *ours = Some(digest);
+        true
+    }
+
+    /// Returns whether the digests match, or `None` while replies are outstanding.
+    pub(crate) fn digests_match(&self) -> Option<bool> {
+        let Stage::Comparing { ours: Some(ours), theirs } = self.stage else { return None };
+        (self.waits == 0).then_some(theirs == Some(ours))
+    }
+
+    /// Releases the lock of all blocks, and waits for the master's reply to the report.
+    pub(crate) fn mark_ready(&mut self) {
+        (self.stage, self.locked) = (Stage::Ready, false);
+    }
+
+    /// Records that the master has accepted the report.
+    pub(crate) fn mark_accepted(&mut self) {
+        self.stage = Stage::Taken;
+    }
+}
+
+impl Replica {
+    pub(crate) fn fill(&self, id: FillId) -> Option<&Fill> {
+        self.lead.as_ref()?.fills.iter().find(|fill| fill.attempt == id.attempt)
+    }
+
+    pub(crate) fn reported_learner(&self) -> Option<Member> {
+        self.lead.as_ref()?.fills.iter().find(|fill| fill.is_reported()).map(|fill| fill.learner)
+    }
+
+    /// Returns the backfill that `id` follows. Only an older one qualifies, so the chain has no cycles.
+    fn upstream(&self, id: FillId) -> Option<&Fill> {
+        let server = self.fill(id)?.upstream?;
+        self.lead
+            .as_ref()?
+            .fills
+            .iter()
+            .find(|fill| fill.learner.server == server && fill.attempt < id.attempt)
+    }
+
+    /// Returns whether the next part of the backfill can be fetched yet.
+    pub(crate) fn is_next_part_available(&self, id: FillId) -> bool {
+        self.fill(id).zip(self.upstream(id)).is_none_or(|(fill, upstream)| {
+            upstream.next > fill.next && upstream.parts.iter().all(|part| part.range().offset != fill.next)
+        })
+    }
+
+    /// Returns the servers that the backfill fetches from.
+    pub(crate) fn sources(&self, id: FillId) -> Vec<Member> {
+        self.upstream(id).map_or_else(|| self.members.clone(), |upstream| vec![upstream.learner])
+    }
+
+    /// Returns whether the backfill's upstream has stalled. An upstream that is itself waiting is not the cause.
+    pub(crate) fn has_stalled_upstream(&self, now: Micros, id: FillId) -> bool {
+        self.upstream(id).is_some_and(|upstream| {
+            !upstream.parts.is_empty() && now.ms_since(upstream.progressed) >= STALL_MS
+        })
+    }
+}
+
+fn part_len(chunk_size: u32) -> u32 {
+    (chunk_size / PARTS_OF_CHUNK).max(PART_MIN)
+}

@@ -1,0 +1,112 @@
+//! Sets of blocks, and the history of recent writes that detects an overtaken read (R3).
+
+use std::collections::VecDeque;
+
+use dfs_proto::chunk::Range;
+use dfs_proto::units::BLOCK_SIZE;
+
+/// Recent writes remembered for R3. A read that is overtaken by more writes is repeated.
+const BEGUN_MAX: usize = 64;
+
+/// Blocks of a chunk: the unit of locks and of pending ranges, because a read returns whole blocks.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Blocks(Vec<(u32, u32)>);
+
+impl Blocks {
+    /// The blocks that ascending, disjoint ranges touch.
+    pub(crate) fn of(ranges: &[Range]) -> Blocks {
+        let mut runs: Vec<(u32, u32)> = Vec::with_capacity(ranges.len());
+        for range in ranges.iter().filter(|range| range.len > 0) {
+            let (from, to) = (range.offset / BLOCK_SIZE, range.end().div_ceil(BLOCK_SIZE));
+            match runs.last_mut() {
+                Some(last) if last.1 >= from => last.1 = last.1.max(to),
+                _ => runs.push((from, to)),
+            }
+        }
+        Blocks(runs)
+    }
+
+    /// Every block.
+    pub(crate) fn all() -> Blocks {
+        Blocks(vec![(0, u32::MAX)])
+    }
+
+    /// One after the other.
+    pub(crate) fn each(&self) -> impl Iterator<Item = u32> + '_ {
+        self.0.iter().flat_map(|&(from, to)| from..to)
+    }
+
+    pub(crate) fn contains(&self, block: u32) -> bool {
+        self.0.iter().any(|run| run.0 <= block && block < run.1)
+    }
+
+    pub(crate) fn overlaps(&self, other: &Blocks) -> bool {
+        self.0.iter().any(|a| other.0.iter().any(|b| a.0 < b.1 && b.0 < a.1))
+    }
+}
+
+/// Writes that began lately, for the check that none overlapped a read (R3).
+#[derive(Debug, Default)]
+pub(crate) struct Begun {
+    count: u64,
+    last: VecDeque<Blocks>,
+}
+
+impl Begun {
+    pub(crate) fn count(&self) -> u64 {
+        self.count
+    }
+
+    pub(crate) fn note(&mut self, blocks: &Blocks) {
+        self.count += 1;
+        if self.last.len() == BEGUN_MAX {
+            self.last.pop_front();
+        }
+        self.last.push_back(blocks.clone());
+    }
+
+    /// Whether a write that overlaps `blocks` may have begun after `count` writes had.
+    pub(crate) fn since(&self, count: u64, blocks: &Blocks) -> bool {
+        let new = self.count.saturating_sub(count);
+        match usize::try_from(new) {
+            Ok(new) if new <= self.last.len() => {
+                self.last.iter().rev().take(new).any(|begun| begun.overlaps(blocks))
+            }
+            _ => true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(offset: u32, len: u32) -> Range {
+        Range { offset, len }
+    }
+
+    #[test]
+    fn blocks_round_outwards() {
+        let a = Blocks::of(&[range(0, 1), range(4095, 2), range(40960, 4096)]);
+        assert_eq!(a, Blocks(vec![(0, 2), (10, 11)]));
+        assert!(a.overlaps(&Blocks::of(&[range(8191, 1)])));
+        assert!(!a.overlaps(&Blocks::of(&[range(8192, 4096)])));
+        assert!(Blocks::all().overlaps(&a));
+    }
+
+    #[test]
+    fn begun_writes_show_by_overlap_until_forgotten() {
+        let mut begun = Begun::default();
+        let (a, b) = (Blocks::of(&[range(0, 1)]), Blocks::of(&[range(8192, 1)]));
+        begun.note(&a);
+        let count = begun.count();
+        assert!(!begun.since(count, &a));
+        begun.note(&b);
+        assert!(!begun.since(count, &a));
+        assert!(begun.since(count, &b));
+        for _ in 0..BEGUN_MAX {
+            begun.note(&b);
+        }
+        assert!(begun.since(count, &a), "too many to say");
+    }
+}

@@ -1,0 +1,298 @@
+//! A learner's state: pulls in progress, the windows of their sources, and held writes and syncs.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use dfs_proto::checksum::{HOLE, LOST};
+use dfs_proto::chunk::{ForwardMeta, ForwardSyncChunk, Member, Range};
+use dfs_proto::units::BLOCK_SIZE;
+
+use crate::core::io::{CallToken, PeerAnswer};
+use crate::core::replica::blocks::Blocks;
+use crate::core::work::Pulled;
+
+/// Pieces per chunk. By default, a piece has 512 KiB.
+const FETCHES_OF_CHUNK: u32 = 128;
+/// Fetches in flight per source: enough for a link of 1 Gbit/s and 16 ms.
+const FETCHES: usize = 4;
+
+/// A learner's work in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Filling {
+    /// Blocks that writes have touched since they were compared.
+    written: BTreeSet<u32>,
+    /// The primary's unanswered pull requests.
+    pulls: BTreeMap<u64, Pull>,
+    /// Pieces that still need a fetch.
+    todo: VecDeque<Pulled>,
+    sources: Vec<Source>,
+    /// Pieces that the disk is writing.
+    writing: Vec<(Pulled, Blocks)>,
+    /// Writes that wait for them.
+    held: Vec<(CallToken, ForwardMeta, Bytes)>,
+    /// Syncs queued behind the one in flight, and whether each wants a digest. `None` if no sync is in flight.
+    syncs: Option<Vec<(CallToken, ForwardSyncChunk, bool)>>,
+}
+
+/// One pull request.
+#[derive(Debug)]
+struct Pull {
+    call: CallToken,
+    /// The requested blocks, with the primary's checksums.
+    entries: BTreeMap<u32, u32>,
+    got: BTreeSet<u32>,
+    /// Unfinished pieces.
+    left: usize,
+}
+
+#[derive(Debug)]
+struct Source {
+    member: Member,
+    asked: usize,
+    /// Most fetches in flight: [`FETCHES`], or one after a timeout.
+    window: usize,
+    /// Timeouts since its last reply.
+    timeouts: usize,
+    /// It refused a fetch, or a whole window timed out.
+    failed: bool,
+}
+
+/// The result of [`Filling::next_fetch`].
+pub(crate) enum NextFetch {
+    From(Member, Pulled),
+    /// No source is left for the piece, so the primary must send it.
+    Abandon(Pulled),
+}
+
+/// The result of [`Filling::record_fetch`].
+pub(crate) enum Fetched {
+    /// The pull has ended.
+    Stale,
+    /// The reply had no usable blocks, and the piece is queued again.
+    Requeued,
+    /// The caller must write these blocks and then call [`Filling::finish_write`].
+    Write { ranges: Vec<Range>, crcs: Vec<u32>, payload: Bytes },
+}
+
+impl Filling {
+    /// Returns whether the disk is writing pulled data to any of these blocks.
+    pub(crate) fn is_writing(&self, blocks: &Blocks) -> bool {
+        self.writing.iter().any(|(_, writing)| writing.overlaps(blocks))
+    }
+
+    /// Holds a write until that disk write has finished.
+    pub(crate) fn hold(&mut self, call: CallToken, meta: ForwardMeta, payload: Bytes) {
+        self.held.push((call, meta, payload));
+    }
+
+    /// Records that a write has touched these blocks.
+    pub(crate) fn written(&mut self, blocks: &Blocks) {
+        self.written.extend(blocks.each());
+    }
+
+    /// Clears that record for a range that is being compared again under the primary's lock.
+    pub(crate) fn compared(&mut self, range: Range) {
+        let blocks = range.offset / BLOCK_SIZE..range.end() / BLOCK_SIZE;
+        self.written.retain(|block| !blocks.contains(block));
+    }
+
+    /// Returns the held writes, in arrival order.
+    pub(crate) fn take_held(&mut self) -> Vec<(CallToken, ForwardMeta, Bytes)> {
+        std::mem::take(&mut self.held)
+    }
+
+    pub(crate) fn sync_started(&mut self) {
+        self.syncs.get_or_insert_default();
+    }
+
+    /// Queues a sync behind the one in flight. Returns false if none is in flight.
+    pub(crate) fn hold_sync(&mut self, call: CallToken, ask: ForwardSyncChunk, digest: bool) -> bool {
+        let Some(syncs) = &mut self.syncs else { return false };
+        syncs.push((call, ask, digest));
+        true
+    }
+
+    /// Returns the syncs that were queued behind the finished one.
+    pub(crate) fn sync_finished(&mut self) -> Vec<(CallToken, ForwardSyncChunk, bool)> {
+        self.syncs.take().unwrap_or_default()
+    }
+
+    /// Returns all unanswered calls.
+    pub(super) fn into_calls(self) -> impl Iterator<Item = CallToken> {
+        let pulls = self.pulls.into_values().map(|pull| pull.call);
+        let syncs = self.syncs.into_iter().flatten().map(|(call, _, _)| call);
+        pulls.chain(self.held.into_iter().map(|(call, _, _)| call)).chain(syncs)
+    }
+
+    /// Queues the pieces of a pull. Its sources are the members in `meta.create`, except `me`.
+    pub(crate) fn add_pull(
+        &mut self,
+        id: u64,
+        call: CallToken,
+        meta: &ForwardMeta,
+        me: Option<Member>,
+        chunk_size: u32,
+    ) {
+        for &member in meta.create.iter().filter(|member| Some(**member) != me) {
+            if !self.sources.iter().any(|source| source.member == member) {
+                self.sources.push(Source { member, asked: 0, window: FETCHES, timeouts: 0, failed: false });
+            }
+        }
+        let blocks = meta.ranges.iter().flat_map(|r| r.offset / BLOCK_SIZE..r.end() / BLOCK_SIZE);
+        let entries: BTreeMap<u32, u32> = blocks.zip(meta.crcs.iter().copied()).collect();
+        // Sources of earlier parts count as tried unless the primary names them again.
+        let unnamed =
+            self.sources.iter().enumerate().filter(|(_, source)| !meta.create.contains(&source.member));
+        let tried = unnamed.fold(0, |tried, (at, _)| tried | bit(at));
+        let piece = (chunk_size / FETCHES_OF_CHUNK).max(BLOCK_SIZE);
+        let mut left = 0;
+        for range in &meta.ranges {
+            for offset in (range.offset..range.end()).step_by(piece as usize) {
+                let range = Range { offset, len: piece.min(range.end() - offset) };
+                self.todo.push_back(Pulled { chunk: meta.chunk, pull: id, range, from: 0, tried });
+                left += 1;
+            }
+        }
+        self.pulls.insert(id, Pull { call, entries, got: BTreeSet::new(), left });
+    }
+
+    /// Dequeues the next piece. Returns `None` if there is none, or if the windows of its sources are full.
+    pub(crate) fn next_fetch(&mut self) -> Option<NextFetch> {
+        let piece = *self.todo.front()?;
+        let next = match self.next_source(piece.tried) {
+            Some(from) => {
+                let from = from?;
+                let source = &mut self.sources[from];
+                source.asked += 1;
+                NextFetch::From(source.member, Pulled { from, tried: piece.tried | bit(from), ..piece })
+            }
+            None => NextFetch::Abandon(piece),
+        };
+        self.todo.pop_front();
+        Some(next)
+    }
+
+    /// Records a source's reply or timeout.
+    pub(crate) fn record_fetch(&mut self, mut pulled: Pulled, reply: PeerAnswer) -> Fetched {
+        if !self.pulls.contains_key(&pulled.pull) {
+            return Fetched::Stale;
+        }
+        let Some(source) = self.sources.get_mut(pulled.from) else { return Fetched::Stale };
+        source.asked = source.asked.saturating_sub(1);
+        let usable = match reply {
+            PeerAnswer::Stock { entries, data }
+                if entries.len() == (pulled.range.len / BLOCK_SIZE) as usize =>
+            {
+                source.timeouts = 0;
+                self.wanted(pulled, &entries, &data).filter(|(ranges, ..)| !ranges.is_empty())
+            }
+            // A saturated source delivers only the head of a window in time. It stays in use while it makes progress.
+            PeerAnswer::Silent if source.timeouts + 1 < FETCHES => {
+                source.timeouts += 1;
+                source.window = 1;
+                pulled.tried &= !bit(pulled.from);
+                None
+            }
+            _ => {
+                source.failed = true;
+                None
+            }
+        };
+        let Some((ranges, crcs, payload)) = usable else {
+            self.todo.push_front(pulled);
+            return Fetched::Requeued;
+        };
+        self.writing.push((pulled, Blocks::of(&ranges)));
+        Fetched::Write { ranges, crcs, payload }
+    }
+
+    /// Ends the disk write of a piece. Returns false if the piece is unknown.
+    pub(crate) fn finish_write(&mut self, pulled: Pulled, succeeded: bool) -> bool {
+        let Some(at) = self.writing.iter().position(|(writing, _)| *writing == pulled) else { return false };
+        let (_, blocks) = self.writing.swap_remove(at);
+        if succeeded && let Some(pull) = self.pulls.get_mut(&pulled.pull) {
+            pull.got.extend(blocks.each());
+        }
+        true
+    }
+
+    /// Queues a piece again if it still lacks blocks. Returns whether it did.
+    pub(crate) fn requeue_if_incomplete(&mut self, pulled: Pulled) -> bool {
+        let lacks = self.lacks(pulled);
+        if lacks {
+            self.todo.push_front(pulled);
+        }
+        lacks
+    }
+
+    /// Chooses the least busy untried source. Returns `None` if no source is left, and `Some(None)` if all their
+    /// windows are full.
+    fn next_source(&self, tried: u32) -> Option<Option<usize>> {
+        let left = || {
+            let open = |(at, source): &(usize, &Source)| !source.failed && tried & bit(*at) == 0;
+            self.sources.iter().enumerate().filter(open)
+        };
+        left().next()?;
+        let free = left().filter(|(_, source)| source.asked < source.window);
+        Some(free.min_by_key(|(_, source)| source.asked).map(|(at, _)| at))
+    }
+
+    /// Returns whether a piece has a block that is neither stored nor left to the primary.
+    fn lacks(&self, pulled: Pulled) -> bool {
+        let blocks = pulled.range.offset / BLOCK_SIZE..pulled.range.end() / BLOCK_SIZE;
+        self.pulls.get(&pulled.pull).is_some_and(|pull| {
+            blocks.into_iter().any(|block| !pull.got.contains(&block) && !self.written.contains(&block))
+        })
+    }
+
+    /// Returns the ranges, checksums and bytes of the usable blocks in a source's reply.
+    fn wanted(&self, pulled: Pulled, entries: &[u32], data: &Bytes) -> Option<(Vec<Range>, Vec<u32>, Bytes)> {
+        let pull = self.pulls.get(&pulled.pull)?;
+        let block_size = BLOCK_SIZE as usize;
+        let (mut ranges, mut crcs, mut parts): (Vec<Range>, Vec<u32>, Vec<Bytes>) = Default::default();
+        let mut at = 0;
+        for (offset, entry) in (pulled.range.offset..).step_by(block_size).zip(entries) {
+            if matches!(*entry, HOLE | LOST) {
+                continue;
+            }
+            let bytes = at..at + block_size;
+            at = bytes.end;
+            let block = offset / BLOCK_SIZE;
+            if pull.entries.get(&block) != Some(entry) || self.written.contains(&block) {
+                continue;
+            }
+            crcs.push(*entry);
+            parts.push(data.get(bytes.clone()).map(|_| data.slice(bytes))?);
+            match ranges.last_mut() {
+                Some(last) if last.end() == offset => last.len += BLOCK_SIZE,
+                _ => ranges.push(Range { offset, len: BLOCK_SIZE }),
+            }
+        }
+        let bytes = if crcs.len() * block_size == data.len() { data.clone() } else { parts.concat().into() };
+        Some((ranges, crcs, bytes))
+    }
+
+    /// Finishes a piece. Returns the reply to the primary if it was the last of its pull.
+    pub(crate) fn piece_over(&mut self, id: u64) -> Option<(CallToken, Bytes)> {
+        let pull = self.pulls.get_mut(&id)?;
+        pull.left = pull.left.saturating_sub(1);
+        if pull.left > 0 {
+            return None;
+        }
+        let pull = self.pulls.remove(&id)?;
+        let lacks = |block: &u32| !pull.got.contains(block) || self.written.contains(block);
+        let missing: Vec<bool> = pull.entries.keys().map(lacks).collect();
+        Some((pull.call, bits_of(&missing)))
+    }
+}
+
+/// Returns a source's bit in `Pulled::tried`. A source beyond its width gets all bits.
+fn bit(source: usize) -> u32 {
+    u32::try_from(source).ok().and_then(|source| 1u32.checked_shl(source)).unwrap_or(u32::MAX)
+}
+
+/// Packs one bit per block, lowest bit first.
+pub(crate) fn bits_of(differ: &[bool]) -> Bytes {
+    let byte = |part: &[bool]| part.iter().rev().fold(0u8, |byte, bit| byte << 1 | u8::from(*bit));
+    differ.chunks(8).map(byte).collect()
+}

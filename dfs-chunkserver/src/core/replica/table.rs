@@ -1,0 +1,306 @@
+//! The table of this server's replicas, with their fences, stale files, recent removals and session index.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeBounds;
+
+use dfs_proto::ids::{ChunkId, ChunkVersion, Seq, SessionId};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::io::{CallToken, DiskIx, DiskSetup, Effect, FoundReplica, refuse};
+use crate::core::replica::dedup::Done;
+use crate::core::replica::primary_state::{Lead, Waiting};
+use crate::core::replica::pull::Filling;
+use crate::core::replica::recently_removed::RecentlyRemoved;
+use crate::core::replica::{Replica, Standing};
+use crate::core::work::AppliedOp;
+
+/// Fewer replicas than this are counted at every heartbeat. Counting blocks the core, so a larger count is cached.
+const COUNT_AT_ONCE: usize = 10_000;
+const COUNT_EVERY_MS: u64 = 60_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Replicas {
+    replicas: BTreeMap<ChunkId, Replica>,
+    /// Replicas per disk, and when they were counted.
+    counted: (Vec<usize>, Micros),
+    /// Stale files of chunks that have a newer replica on another disk. They are deleted with that replica at the
+    /// latest.
+    older: BTreeSet<(ChunkId, DiskIx)>,
+    /// A disk is missing, so there may be replicas that this process cannot see.
+    incomplete: bool,
+    /// Versions below which a chunk is refused, whether or not it has a replica here.
+    fences: BTreeMap<ChunkId, ChunkVersion>,
+    /// Chunks whose op tables name a session.
+    session_chunks: BTreeMap<SessionId, BTreeSet<ChunkId>>,
+    /// An older capability must not be told that these chunks were never written.
+    removed: RecentlyRemoved,
+    /// Chunks whose files are being deleted. No new replica may replace them until that is done.
+    trashing: BTreeSet<ChunkId>,
+}
+
+impl Replicas {
+    pub(crate) fn new(disks: &[DiskSetup], found: &[FoundReplica]) -> Replicas {
+        let (replicas, older) = newest(disks, found);
+        Replicas { replicas, older, ..Replicas::default() }
+    }
+
+    pub(crate) fn get(&self, chunk: &ChunkId) -> Option<&Replica> {
+        self.replicas.get(chunk)
+    }
+
+    pub(crate) fn get_mut(&mut self, chunk: &ChunkId) -> Option<&mut Replica> {
+        self.replicas.get_mut(chunk)
+    }
+
+    /// Returns a learner's pull state.
+    pub(crate) fn filling(&mut self, chunk: ChunkId) -> Option<&mut Filling> {
+        self.replicas.get_mut(&chunk)?.filling.as_deref_mut()
+    }
+
+    pub(crate) fn contains(&self, chunk: ChunkId) -> bool {
+        self.replicas.contains_key(&chunk)
+    }
+
+    pub(crate) fn values(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.values()
+    }
+
+    pub(crate) fn range(
+        &self,
+        chunks: impl RangeBounds<ChunkId>,
+    ) -> std::collections::btree_map::Range<'_, ChunkId, Replica> {
+        self.replicas.range(chunks)
+    }
+
+    /// Returns the chunk's replica. If there is none, adds one without a file on `disk`.
+    pub(crate) fn get_or_insert_empty(&mut self, chunk: ChunkId, disk: DiskIx) -> &mut Replica {
+        self.replicas.entry(chunk).or_insert_with(|| Replica::empty(chunk, disk))
+    }
+
+    pub(crate) fn insert(&mut self, replica: Replica) {
+        self.replicas.insert(replica.chunk, replica);
+    }
+
+    /// Replaces the chunk's replica with a learner. A file on another disk stays until the learner is a member, because
+    /// it may be the last copy of some data.
+    pub(crate) fn insert_learner(&mut self, learner: Replica) {
+        let (chunk, disk) = (learner.chunk, learner.disk);
+        let old = self.replicas.insert(chunk, learner);
+        self.older.extend(old.filter(|old| old.made).map(|old| (chunk, old.disk)));
+        self.older.remove(&(chunk, disk));
+    }
+
+    /// Removes a replica. The caller must delete its file and then call [`Replicas::file_deleted`].
+    pub(crate) fn remove(&mut self, now: Micros, chunk: ChunkId) -> Option<Replica> {
+        let replica = self.replicas.remove(&chunk)?;
+        self.removed.add(chunk, now);
+        self.trashing.insert(chunk);
+        Some(replica)
+    }
+
+    pub(crate) fn file_deleted(&mut self, chunk: ChunkId) {
+        self.trashing.remove(&chunk);
+    }
+
+    pub(crate) fn is_trashing(&self, chunk: ChunkId) -> bool {
+        self.trashing.contains(&chunk)
+    }
+
+    pub(crate) fn removed(&self) -> &RecentlyRemoved {
+        &self.removed
+    }
+
+    /// Evicts the removals whose time fails `is_recent`.
+    pub(crate) fn expire_removed(&mut self, is_recent: impl Fn(Micros) -> bool) {
+        self.removed.forget(is_recent);
+    }
+
+    /// Returns the disks that hold stale files of the chunk. The caller must delete those files.
+    pub(crate) fn take_older(&mut self, chunk: ChunkId) -> Vec<DiskIx> {
+        let older = self.older.range((chunk, DiskIx(0))..=(chunk, DiskIx(u16::MAX)));
+        let disks: Vec<DiskIx> = older.map(|(_, disk)| *disk).collect();
+        for disk in &disks {
+            self.older.remove(&(chunk, *disk));
+        }
+        disks
+    }
+
+    pub(crate) fn fence(&self, chunk: ChunkId) -> Option<ChunkVersion> {
+        self.fences.get(&chunk).copied()
+    }
+
+    /// Returns whether a fence excludes this version of the chunk.
+    pub(crate) fn is_fenced_out(&self, chunk: ChunkId, version: ChunkVersion) -> bool {
+        self.fence(chunk).is_some_and(|fence| fence > version)
+    }
+
+    pub(crate) fn raise_fence(&mut self, chunk: ChunkId, version: ChunkVersion) {
+        let fence = self.fences.entry(chunk).or_insert(version);
+        *fence = version.max(*fence);
+    }
+
+    pub(crate) fn clear_fence(&mut self, chunk: ChunkId) {
+        self.fences.remove(&chunk);
+    }
+
+    /// Stops all replicas from serving until the master confirms them again.
+    pub(crate) fn require_confirmation(&mut self) {
+        for replica in self.replicas.values_mut() {
+            if replica.standing == Standing::Active {
+                replica.standing = Standing::Unsure;
+            }
+        }
+    }
+
+    pub(crate) fn disk_op_over(&mut self, chunk: ChunkId) {
+        if let Some(replica) = self.replicas.get_mut(&chunk) {
+            replica.disk_ops = replica.disk_ops.saturating_sub(1);
+        }
+    }
+
+    /// Records an applied write in the replica's op table.
+    pub(crate) fn record_op(&mut self, chunk: ChunkId, op: AppliedOp, seq: Seq) {
+        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
+        let done = Done { seq, size_epoch: op.size_epoch };
+        if replica.ops.insert(op.session, op.op, op.done, done) {
+            self.session_chunks.entry(op.session).or_default().insert(chunk);
+        }
+    }
+
+    /// Adds the replica's op table to the session index.
+    pub(crate) fn index_sessions(&mut self, chunk: ChunkId) {
+        for session in self.replicas.get(&chunk).into_iter().flat_map(|replica| replica.ops.sessions()) {
+            self.session_chunks.entry(session).or_default().insert(chunk);
+        }
+    }
+
+    /// Removes the replica's op table from the session index, before the table is dropped or replaced.
+    pub(crate) fn forget_sessions(&mut self, chunk: ChunkId) {
+        let sessions = self.replicas.get(&chunk).into_iter().flat_map(|replica| replica.ops.sessions());
+        for session in sessions {
+            if let Entry::Occupied(mut chunks) = self.session_chunks.entry(session) {
+                chunks.get_mut().remove(&chunk);
+                if chunks.get().is_empty() {
+                    chunks.remove();
+                }
+            }
+        }
+    }
+
+    /// Removes a session from all op tables.
+    pub(crate) fn end_session(&mut self, session: SessionId) {
+        for chunk in self.session_chunks.remove(&session).unwrap_or_default() {
+            if let Some(replica) = self.replicas.get_mut(&chunk) {
+                replica.ops.forget(session);
+            }
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn session_chunks(&self) -> &BTreeMap<SessionId, BTreeSet<ChunkId>> {
+        &self.session_chunks
+    }
+
+    /// Ends this server's role as primary or learner, and fails all waiting requests with `status`. Disk operations may
+    /// still be in flight. The reply to FENCE includes what they apply.
+    pub(crate) fn step_down(&mut self, chunk: ChunkId, status: Status, out: &mut Vec<Effect>) {
+        self.stop_pulling(chunk, status, out);
+        let Some(lead) = self.get_mut(&chunk).and_then(|replica| replica.lead.take()) else {
+            return;
+        };
+        let Lead { flights, queue, parked, .. } = *lead;
+        let mut calls: Vec<CallToken> = flights.into_values().flat_map(|flight| flight.calls).collect();
+        for waiting in queue {
+            match waiting {
+                Waiting::Write { calls: waited, .. } => calls.extend(waited),
+                Waiting::Zero { call, .. } => calls.push(call),
+                Waiting::Fill { .. } => {}
+            }
+        }
+        for call in calls {
+            refuse(call, status, out);
+        }
+        out.extend(parked.into_iter().map(|(call, _)| Effect::RetryRead { call }));
+    }
+
+    /// Ends a learner's pulls, and fails its waiting requests with `status`. Late fetch replies are ignored.
+    pub(crate) fn stop_pulling(&mut self, chunk: ChunkId, status: Status, out: &mut Vec<Effect>) {
+        let filling = self.get_mut(&chunk).and_then(|replica| replica.filling.take());
+        for call in filling.into_iter().flat_map(|filling| filling.into_calls()) {
+            refuse(call, status, out);
+        }
+    }
+}
+
+impl Core {
+    /// Returns the version at which a chunk is served while the lease is valid. For test oracles.
+    #[must_use]
+    pub fn serves(&self, chunk: ChunkId) -> Option<ChunkVersion> {
+        let replica = self.replicas.get(&chunk).filter(|_| !self.node.is_stopped())?;
+        (replica.standing == Standing::Active).then_some(replica.version)
+    }
+
+    /// Records that a disk, or part of one, was missing at startup. An unknown chunk may then have had a replica here.
+    pub fn lacks_a_disk(&mut self) {
+        self.replicas.incomplete = true;
+    }
+
+    /// See [`Core::lacks_a_disk`].
+    #[must_use]
+    pub fn is_incomplete(&self) -> bool {
+        self.replicas.incomplete
+    }
+
+    /// Returns the number of replicas on each disk. Large counts may be a minute old.
+    pub fn count_replicas(&mut self, now: Micros) -> Vec<usize> {
+        let Replicas { replicas, counted, .. } = &mut self.replicas;
+        let is_old = now.ms_since(counted.1) >= COUNT_EVERY_MS || replicas.len() < COUNT_AT_ONCE;
+        if is_old || counted.0.is_empty() {
+            let mut counts = vec![0; self.disks.count()];
+            for replica in replicas.values().filter(|replica| replica.made) {
+                if let Some(count) = counts.get_mut(usize::from(replica.disk.0)) {
+                    *count += 1;
+                }
+            }
+            *counted = (counts, now);
+        }
+        counted.0.clone()
+    }
+
+    /// Counts the replicas on a disk.
+    #[must_use]
+    pub fn replicas_on(&self, disk: DiskIx) -> usize {
+        self.replicas.values().filter(|replica| replica.made && replica.disk == disk).count()
+    }
+}
+
+/// Picks the newest replica of each chunk, and lists the stale files. A disk that failed and came back has stale files
+/// if another disk took its place. A failed replica still wins over an older one, which lacks the writes synced since.
+fn newest(
+    disks: &[DiskSetup],
+    found: &[FoundReplica],
+) -> (BTreeMap<ChunkId, Replica>, BTreeSet<(ChunkId, DiskIx)>) {
+    let age = |found: &FoundReplica| (found.version, found.config, !found.failed);
+    let mut newest: BTreeMap<ChunkId, &FoundReplica> = BTreeMap::new();
+    let mut older = BTreeSet::new();
+    for one in found {
+        let kept = newest.entry(one.chunk).or_insert(one);
+        if kept.disk != one.disk {
+            let old = if age(one) > age(kept) { std::mem::replace(kept, one) } else { one };
+            older.insert((old.chunk, old.disk));
+        }
+    }
+    for (disk, setup) in disks.iter().enumerate() {
+        let replicas = older.iter().filter(|(_, on)| usize::from(on.0) == disk).count();
+        if replicas > 0 {
+            log::warn!(
+                disk:% = setup.id, replicas;
+                "ignoring stale replicas: another disk of this server has newer versions"
+            );
+        }
+    }
+    (newest.into_iter().map(|(chunk, found)| (chunk, Replica::found(found))).collect(), older)
+}

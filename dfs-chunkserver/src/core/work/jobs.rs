@@ -1,0 +1,42 @@
+//! Tables of jobs: requests that are answered when several operations have finished.
+
+use std::collections::BTreeMap;
+
+/// Identifies a job within its table. Later jobs have higher ids.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct JobId(u64);
+
+/// The jobs of one kind.
+#[derive(Debug)]
+pub(crate) struct Jobs<T> {
+    last: u64,
+    jobs: BTreeMap<JobId, T>,
+}
+
+impl<T> Default for Jobs<T> {
+    fn default() -> Self {
+        Jobs { last: 0, jobs: BTreeMap::new() }
+    }
+}
+
+impl<T> Jobs<T> {
+    pub(crate) fn add(&mut self, job: T) -> JobId {
+        self.last += 1;
+        let id = JobId(self.last);
+        self.jobs.insert(id, job);
+        id
+    }
+
+    pub(crate) fn get_mut(&mut self, id: JobId) -> Option<&mut T> {
+        self.jobs.get_mut(&id)
+    }
+
+    pub(crate) fn remove(&mut self, id: JobId) -> Option<T> {
+        self.jobs.remove(&id)
+    }
+
+    /// Returns the jobs that match, oldest first.
+    pub(crate) fn matching(&self, matches: impl Fn(&T) -> bool) -> Vec<JobId> {
+        self.jobs.iter().filter(|(_, job)| matches(job)).map(|(id, _)| *id).collect()
+    }
+}
