@@ -1,3 +1,8 @@
+//! Runs the core on real sockets, threads and disks.
+//!
+//! Owns the connections, disk queues and load measurements. Replication decisions belong in `core`, where the simulator
+//! can test them. May use every module except `run` and `admin`.
+
 pub(crate) mod startup;
 pub(crate) mod server;
 pub(crate) mod requests;

@@ -1,8 +1,19 @@
-//! The chunk server: replicas on local disks, writes in order on every member, reads that are never stale.
+//! The chunk server: stores replicas on local disks, applies writes in order on every member, and never serves a stale
+//! read.
 //!
-//! Reading order: [`core`] (every decision, without I/O), [`store`] (one disk's bytes), [`exec`] (what the
-//! core's disk operations do to a store); then the driver: [`config`], [`run`], [`headers`], `startup`, `server`,
-//! `dispatch`, `reads`, `disks`, `peers`, `heartbeat`, `copy`, `load`, `admin`, `clock`.
+//! Each module may use only those below it (`layers.toml`):
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`run`] | Starts, serves and stops a server |
+//! | `admin` | Admin port and metrics |
+//! | `driver` | Sockets, threads and load measurement |
+//! | [`headers`] | Offline dump of replica headers |
+//! | `log_mirror` | Mirror of the master's log and checkpoints |
+//! | [`exec`] | Runs the core's disk operations on a store |
+//! | [`core`] | All decisions, without I/O |
+//! | [`store`] | The replicas on one disk |
+//! | [`config`], `clock` | Options and time |
 
 pub mod core;
 pub mod store;

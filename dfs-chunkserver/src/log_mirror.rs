@@ -1,12 +1,13 @@
-//! The copy that this server keeps of the master's last two verified snapshots and the log since the older: the way back
-//! when the master's directory is gone. Nothing that the server serves depends on it; a disk that is full or fails ends
-//! the copying and nothing else.
+//! Mirrors the master's last two verified checkpoints and the log since the older one, for recovery if the master's
+//! directory is lost.
 //!
-//! Invariants: what was copied from one log is never mixed with another's, so whoever comes back wrong destroys no copy;
-//! a file of a copy goes only when the log and a later snapshot are here and were read back; what is reported is on the disk.
+//! Owns `master-copy/` on the disks. Uses only `clock` and the store's space reserve. Serving does not depend on it: a
+//! full or failed disk stops only the mirroring. On disk and in the protocol, a checkpoint is called a snapshot.
 //!
-//! Reading order: [`plan`] (what is fetched next), [`slot`] (one copy's files), [`shelf`] (which copies there are, on
-//! which disk, and which goes), [`verify`] (whether it is still what it was), [`keep`] (the task that asks the master).
+//! Invariants:
+//! - Data from different logs is never mixed, so a master that returns with the wrong log destroys no mirror.
+//! - A file is deleted only after the log and a later checkpoint were stored and read back.
+//! - Reported progress is on disk.
 
 mod task;
 mod plan;
@@ -22,10 +23,10 @@ use dfs_proto::control::CopyReport;
 use dfs_proto::ids::{Generation, LogIndex};
 use dfs_proto::units::Micros;
 
-pub(crate) use mirror_set::{Shelf, files, is_file, name, survey};
+pub(crate) use mirror_set::{MirrorSet, files, is_file, name, survey};
 pub(crate) use task::keep;
 
-/// What the task that keeps the copy needs of the server around it. Disks are numbered as the shelf's are.
+/// What the task that keeps the copy needs of the server around it. Disks are numbered as in the [`MirrorSet`].
 pub(crate) trait Around: Send + Sync + 'static {
     /// The scrub's.
     fn scrub_period_ms(&self) -> u64;

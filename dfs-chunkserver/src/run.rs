@@ -27,7 +27,7 @@ use crate::driver::requests::Public;
 use crate::driver::server::{REPORTS_MAX, Server};
 use crate::driver::startup::{Ids, Ready, Taken, disk_ix, open_disks, public_addr};
 use crate::exec;
-use crate::log_mirror::{Around, Said, Shelf, keep};
+use crate::log_mirror::{Around, MirrorSet, Said, keep};
 use crate::store::Mhwm;
 
 /// How long a graceful stop may take in all (an init system kills after 10 s at the earliest).
@@ -93,7 +93,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     };
     let around =
         Arc::new(AroundCopy { server: Arc::clone(&server), scrub_period_ms: config.scrub_period_ms });
-    tokio::spawn(keep(shelf(&server, cluster)?, master.clone(), link.copy.clone(), around));
+    tokio::spawn(keep(mirrors(&server, cluster)?, master.clone(), link.copy.clone(), around));
     // Accepting before the first registration is safe: without a lease everything is refused.
     let acceptor = Acceptor {
         welcome: Welcome::new(config.name.clone(), cluster, ids.boot),
@@ -151,9 +151,9 @@ impl Around for AroundCopy {
 }
 
 /// The copies of the master's log on the server's disks, whose locks it has.
-fn shelf(server: &Server, cluster: ClusterId) -> anyhow::Result<Shelf<RealDisk>> {
+fn mirrors(server: &Server, cluster: ClusterId) -> anyhow::Result<MirrorSet<RealDisk>> {
     let disks = server.disks.iter().map(|disk| RealDisk::new(&disk.path)).collect::<Result<_, _>>()?;
-    Ok(Shelf::open(disks, cluster))
+    Ok(MirrorSet::open(disks, cluster))
 }
 
 /// Takes the disks: what was found on them, some hundred bytes a replica, is the core's from here on.

@@ -1,4 +1,4 @@
-//! The server's figures. All that was counted since the process began, and what stands now.
+//! The server's Prometheus metrics: counters since the process started, and current gauges.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
-//! The server's disks: each with a few threads and a bounded queue of its own, so that one that hangs stops
-//! nothing else. Short operations may run on the caller's thread instead, while the disk proves to be quick:
-//! a hand-over costs more than a write to the page cache.
+//! Per-disk worker threads and bounded queues, so that a hung disk stalls nothing else.
+//!
+//! While a disk is fast, short operations run on the caller's thread, because a hand-over costs more than a page cache
+//! write.
 
 #[cfg(test)]
 mod tests;

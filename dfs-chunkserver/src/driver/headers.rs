@@ -1,6 +1,7 @@
-//! The same from a server that runs and has lost its master, for a tool that asks over the network: headers, and the copies of
-//! the master's log. The headers are those in memory: what the disks say, and fences and writes that they will hear of.
-//! Files that are no replicas were moved away when the server started, which its log says.
+//! Serves replica headers and log mirror files to recovery tools, while the server has no master.
+//!
+//! The headers come from memory, so they include fences and writes that have not reached the disk yet. Files that are
+//! not replicas were moved away and logged at startup.
 
 use std::sync::Arc;
 

@@ -1,5 +1,7 @@
-//! The connection to the master, for as long as the process lives: dial, register, tell what is here, then a
-//! heartbeat each second, and reports in between. Whatever breaks begins again from the dial.
+//! The connection to the master: connects, registers, sends the inventory, then sends reports and one heartbeat per
+//! second.
+//!
+//! Any failure restarts the sequence.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

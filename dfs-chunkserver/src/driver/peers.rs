@@ -1,7 +1,6 @@
-//! The other chunk servers: where they are, and one connection to each.
+//! The addresses of the other chunk servers, and one connection to each.
 //!
-//! Addresses come from the master. A server that this table does not know, or that does not answer where it
-//! should be, has the table fetched again.
+//! The master supplies the addresses. They are fetched again when a server is unknown or unreachable at its address.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! A READ from its frame to its reply: from the page cache on the connection's own task where that is
-//! possible, else on the disk's threads.
+//! Serves READ: on the connection's task if the data is in the page cache, otherwise on the disk's threads.
 
 use std::sync::Arc;
 

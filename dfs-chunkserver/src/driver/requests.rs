@@ -1,5 +1,7 @@
-//! Frames to inputs, replies to frames. Who may ask what: clients and other chunk servers on the connections
-//! that they dial, the master only on the one that this server dialled.
+//! Decodes request frames into inputs, and encodes replies.
+//!
+//! Client and peer requests are accepted on incoming connections. The master's commands are accepted only on the
+//! connection that this server opened.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

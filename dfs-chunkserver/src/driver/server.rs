@@ -1,8 +1,7 @@
-//! The driver: takes requests, answers and timers to the core, and its effects to disks, peers, callers and
-//! the master. The core's lock is held for one step at a time, never across I/O or a send.
+//! Feeds inputs to the core, and sends its effects to disks, peers, callers and the master.
 //!
-//! Effects are carried out in their order on the thread that brought the input, so a FORWARD leaves before
-//! the own disk is written.
+//! The core's lock is held for one step, never across I/O or a send. Effects run in order on the thread that delivered
+//! the input, so a FORWARD is sent before the local disk is written.
 
 use std::collections::HashMap;
 use std::future::Future;

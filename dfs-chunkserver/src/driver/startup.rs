@@ -1,5 +1,6 @@
-//! From a command line to a running server: disks opened, or labelled for the cluster of the master that was
-//! dialled, the core made from what they hold. Every way to fail is one sentence that says what to do.
+//! Opens the configured disks, and labels new ones for the master's cluster.
+//!
+//! Every startup error is one sentence that says what to do.
 
 mod advertise;
 mod disks;

@@ -1,9 +1,10 @@
-//! The copies on a server's disks: the one that follows the master, and one that was set aside because the master's log
-//! became another. Two places on each disk, so that there is always one to begin in; at most two copies in all.
+//! The mirrors on a server's disks: the current one, and one that was set aside because the master's log diverged.
 //!
-//! A copy that was set aside goes when the one that follows is whole and both its snapshots were made after it began: by
-//! then the master has gone on for a while with what it has. One that was itself set aside before that goes first, so that a
-//! master which comes back wrong again and again never takes the place of the right one.
+//! There are at most two mirrors. Each disk has two slots, so one is always free for a new mirror.
+//!
+//! The set-aside mirror is deleted when the current one is up to date and both of its checkpoints are newer than its
+//! start. By then the master has run on its log for a while. A mirror that is set aside before that point is deleted
+//! first, so a master that repeatedly returns with the wrong log never displaces the right one.
 
 use std::io;
 
@@ -49,7 +50,7 @@ pub(crate) enum Next {
 }
 
 /// See the module.
-pub(crate) struct Shelf<D: Disk> {
+pub(crate) struct MirrorSet<D: Disk> {
     disks: Vec<D>,
     /// Disks that failed since the server started.
     failed: Vec<bool>,
@@ -86,7 +87,7 @@ pub(crate) fn files<D: Disk>(disk: &D, dir: &str) -> io::Result<Vec<CopyFile>> {
     let mut files = Vec::new();
     for sub in READ_BY_MASTERS {
         let dir = format!("{dir}/{sub}");
-        // A snapshot that was arriving when the master went has another name.
+        // A checkpoint that was arriving when the master went has another name.
         let entries = disk.list(&dir)?;
         for entry in entries.into_iter().filter(|entry| !entry.is_dir && !entry.name.ends_with(".tmp")) {
             files.push(CopyFile { name: name(format!("{dir}/{}", entry.name))?, len: entry.len });
@@ -113,13 +114,13 @@ pub(crate) fn name(path: String) -> io::Result<CopyName> {
     CopyName::try_from(path).map_err(|bad| io::Error::new(io::ErrorKind::InvalidData, bad))
 }
 
-impl<D: Disk> Shelf<D> {
+impl<D: Disk> MirrorSet<D> {
     /// The copies that are on these disks.
-    pub(crate) fn open(disks: Vec<D>, cluster: ClusterId) -> Shelf<D> {
+    pub(crate) fn open(disks: Vec<D>, cluster: ClusterId) -> MirrorSet<D> {
         let failed = vec![false; disks.len()];
-        let mut shelf = Shelf { disks, failed, cluster, slots: Vec::new(), current: None, fetch: None };
-        shelf.reopen();
-        shelf
+        let mut mirrors = MirrorSet { disks, failed, cluster, slots: Vec::new(), current: None, fetch: None };
+        mirrors.reopen();
+        mirrors
     }
 
     /// Looks at the disks anew, after an error.
@@ -175,7 +176,7 @@ impl<D: Disk> Shelf<D> {
         }
     }
 
-    /// Takes the answer to what [`Shelf::next`] asked for.
+    /// Takes the answer to what [`MirrorSet::next`] asked for.
     pub(crate) fn take(
         &mut self,
         listing: &LogListing,
@@ -273,11 +274,12 @@ impl<D: Disk> Shelf<D> {
         Ok(self.slots.len() - 1)
     }
 
-    /// Leaves one copy at most, the best: one that is not damaged, a whole one, and of such the last that has the snapshots of
-    /// its own time for which others go. Where none has them it is the first: those after it had not taken its place yet.
+    /// Leaves one copy at most, the best: one that is not damaged, a whole one, and of such the last that has the
+    /// checkpoints of its own time for which others go. Where none has them it is the first: those after it had not
+    /// taken its place yet.
     fn make_place(&mut self) -> Result<(), CopyError> {
         self.slots.sort_by_key(|slot| {
-            let (serial, settled) = (slot.about.serial, slot.has_own_snapshots());
+            let (serial, settled) = (slot.about.serial, slot.has_own_checkpoints());
             (!slot.damaged, slot.about.whole, settled, if settled { serial } else { u64::MAX - serial })
         });
         while self.slots.len() >= COPIES_MAX {
@@ -316,7 +318,7 @@ impl<D: Disk> Shelf<D> {
 
     fn whole(&mut self, at: usize, listing: &LogListing) -> Result<(), CopyError> {
         self.prune(at, listing)?;
-        if self.slots[at].has_own_snapshots() && self.slots.len() > 1 {
+        if self.slots[at].has_own_checkpoints() && self.slots.len() > 1 {
             let slot = self.slots.swap_remove(at);
             for other in std::mem::replace(&mut self.slots, vec![slot]) {
                 self.remove(&other)?;

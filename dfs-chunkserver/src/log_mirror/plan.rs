@@ -1,26 +1,30 @@
-//! What to fetch next, from what is here and what the master lists. No I/O.
+//! Chooses the next piece to fetch, from the mirror's contents and the master's listing. Does no I/O.
 //!
-//! The order keeps the copy usable at every moment: a log that goes on from what is here comes first, piece by piece; one
-//! that does not (a new copy, or one that was left behind) only after the newest snapshot, which it goes on from; other
-//! snapshots when the log is here. A snapshot that has begun to arrive is fetched to its end while the master has it: of a
-//! large state the next may be made before, again and again.
+//! The order keeps the mirror usable at all times:
+//! 1. The newest checkpoint, if the master's log does not continue the mirror's (a new mirror, or one that fell
+//!    behind).
+//! 2. The log, piece by piece.
+//! 3. Other checkpoints.
+//!
+//! A partly fetched checkpoint is completed while the master still has it. With a large state, the master may otherwise
+//! always write the next one first.
 
 use std::collections::BTreeMap;
 
 use dfs_proto::control::{LOG_READ_MAX, LogFile, LogListing};
 use dfs_proto::ids::LogIndex;
 
-/// The master's snapshots that a copy has when it is whole: all that the master keeps.
-pub(super) const SNAPSHOTS: usize = 2;
+/// The master's checkpoints that a copy has when it is whole: all that the master keeps.
+pub(super) const CHECKPOINTS: usize = 2;
 
 /// What a copy holds.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Held {
     /// Bytes of each segment, by its first record.
     pub(super) segments: BTreeMap<u64, u64>,
-    /// Bytes of each whole snapshot.
-    pub(super) snapshots: BTreeMap<LogIndex, u64>,
-    /// A snapshot that is being fetched, and how much of it is here.
+    /// Bytes of each whole checkpoint.
+    pub(super) checkpoints: BTreeMap<LogIndex, u64>,
+    /// A checkpoint that is being fetched, and how much of it is here.
     pub(super) arriving: Option<(LogIndex, u64)>,
     /// The end of the log here was compared with the master's since the files were opened. Before, a power cut may have
     /// left zeros there.
@@ -58,15 +62,15 @@ impl Held {
         if let Some(why) = self.differs(listing) {
             return Plan { log_is_here: false, step: Step::Differs(why) };
         }
-        if self.needs_snapshot_first(listing)
-            && let Some(fetch) = self.snapshot(listing)
+        if self.needs_checkpoint_first(listing)
+            && let Some(fetch) = self.checkpoint(listing)
         {
             return Plan { log_is_here: false, step: Step::Fetch(fetch) };
         }
         if let Some(fetch) = self.segment(listing) {
             return Plan { log_is_here: false, step: Step::Fetch(fetch) };
         }
-        let step = self.snapshot(listing).map_or(Step::Whole, Step::Fetch);
+        let step = self.checkpoint(listing).map_or(Step::Whole, Step::Fetch);
         Plan { log_is_here: true, step }
     }
 
@@ -83,38 +87,40 @@ impl Held {
                 None => return Some(format!("segment {first:016x} is missing on the master")),
             }
         }
-        let newest = listing.snapshots.last().map(|snapshot| snapshot.index).unwrap_or_default();
-        let (index, len) = self.snapshots.last_key_value()?;
-        let other =
-            |snapshot: &dfs_proto::control::ListedSnapshot| snapshot.index == *index && snapshot.len != *len;
+        let newest = listing.snapshots.last().map(|checkpoint| checkpoint.index).unwrap_or_default();
+        let (index, len) = self.checkpoints.last_key_value()?;
+        let other = |checkpoint: &dfs_proto::control::ListedSnapshot| {
+            checkpoint.index == *index && checkpoint.len != *len
+        };
         (*index > newest || listing.snapshots.iter().any(other))
             .then(|| format!("snapshot {index} is missing on the master"))
     }
 
-    fn needs_snapshot_first(&self, listing: &LogListing) -> bool {
+    fn needs_checkpoint_first(&self, listing: &LogListing) -> bool {
         let goes_on = self
             .segments
             .last_key_value()
             .is_some_and(|(last, _)| listing.segments.iter().any(|segment| segment.first == *last));
-        !goes_on && !listing.snapshots.iter().any(|snapshot| self.snapshots.contains_key(&snapshot.index))
+        !goes_on
+            && !listing.snapshots.iter().any(|checkpoint| self.checkpoints.contains_key(&checkpoint.index))
     }
 
-    /// More snapshots are here than a master keeps, and one that it still has is among them: with the log they do without
-    /// what is older, although another snapshot is missing.
+    /// More checkpoints are here than a master keeps, and one that it still has is among them: with the log they do
+    /// without what is older, although another checkpoint is missing.
     pub(super) fn has_more_than_needed(&self, listing: &LogListing) -> bool {
-        self.snapshots.len() > SNAPSHOTS
-            && listing.snapshots.iter().any(|snapshot| self.snapshots.contains_key(&snapshot.index))
+        self.checkpoints.len() > CHECKPOINTS
+            && listing.snapshots.iter().any(|checkpoint| self.checkpoints.contains_key(&checkpoint.index))
     }
 
-    /// The snapshot that is arriving, else the newest that is not here.
-    fn snapshot(&self, listing: &LogListing) -> Option<Fetch> {
-        let listed = |index| listing.snapshots.iter().find(|snapshot| snapshot.index == index);
+    /// The checkpoint that is arriving, else the newest that is not here.
+    fn checkpoint(&self, listing: &LogListing) -> Option<Fetch> {
+        let listed = |index| listing.snapshots.iter().find(|checkpoint| checkpoint.index == index);
         if let Some((index, at)) = self.arriving
-            && let Some(snapshot) = listed(index)
+            && let Some(checkpoint) = listed(index)
         {
-            return Some(fetch(LogFile::Snapshot(index), at, snapshot.len));
+            return Some(fetch(LogFile::Snapshot(index), at, checkpoint.len));
         }
-        let missing = listing.snapshots.iter().rev().find(|s| !self.snapshots.contains_key(&s.index))?;
+        let missing = listing.snapshots.iter().rev().find(|s| !self.checkpoints.contains_key(&s.index))?;
         Some(fetch(LogFile::Snapshot(missing.index), 0, missing.len))
     }
 

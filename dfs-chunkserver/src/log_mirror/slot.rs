@@ -1,7 +1,8 @@
-//! One copy's files: `copy.json`, which says what it is of, and `log/` and `snapshot/` as in a master's directory.
+//! One mirror's files: `copy.json`, which identifies the log, and `log/` and `snapshot/` as in a master's directory.
 //!
-//! Invariants: a snapshot has its name only when it was synced and read back; a directory without `copy.json` is empty
-//! to everybody, so that one goes first and comes before anything else.
+//! Invariants:
+//! - A checkpoint gets its final name only after it was synced and read back.
+//! - A directory without `copy.json` counts as empty, so that file is created first and deleted first.
 
 use std::io::{self, IoSlice};
 
@@ -12,14 +13,14 @@ use dfs_proto::ids::LogIndex;
 use dfs_proto::listing::CopyAbout;
 use serde::{Deserialize, Serialize};
 
-use super::plan::{Fetch, Held, SNAPSHOTS};
+use super::plan::{CHECKPOINTS, Fetch, Held};
 
 const ABOUT: &str = "copy.json";
 /// A whole one takes 400 bytes.
 const ABOUT_MAX: usize = 4096;
 const FORMAT: u32 = 1;
 const ARRIVING: &str = "snapshot/arriving.tmp";
-/// One read when a snapshot is read back.
+/// One read when a checkpoint is read back.
 const READ_AT_ONCE: usize = 1 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -99,7 +100,7 @@ impl<D: Disk> Slot<D> {
         }
         for entry in disk.list(&format!("{dir}/snapshot"))? {
             if let Some(index) = hex_name(&entry.name, ".snap") {
-                held.snapshots.insert(LogIndex(index), entry.len);
+                held.checkpoints.insert(LogIndex(index), entry.len);
             }
         }
         let slot =
@@ -126,9 +127,9 @@ impl<D: Disk> Slot<D> {
         &self.held
     }
 
-    /// Whether it has as many snapshots as a master keeps that were made after it began.
-    pub(super) fn has_own_snapshots(&self) -> bool {
-        self.held.snapshots.range(self.about.began..).count() >= SNAPSHOTS
+    /// Whether it has as many checkpoints as a master keeps that were made after it began.
+    pub(super) fn has_own_checkpoints(&self) -> bool {
+        self.held.checkpoints.range(self.about.began..).count() >= CHECKPOINTS
     }
 
     /// Notes, once, that all that the master had was here.
@@ -160,7 +161,7 @@ impl<D: Disk> Slot<D> {
     pub(super) fn read_past_cache(&self, file: LogFile, offset: u64, len: u64) -> io::Result<Vec<u8>> {
         let name = match file {
             LogFile::Segment(first) => segment(first),
-            LogFile::Snapshot(index) => snapshot(index),
+            LogFile::Snapshot(index) => checkpoint(index),
         };
         read(&self.disk.open_past_cache(&self.path(&name))?, offset, len)
     }
@@ -169,7 +170,7 @@ impl<D: Disk> Slot<D> {
     pub(super) fn take(&mut self, fetch: &Fetch, bytes: &[u8]) -> Result<(), SlotError> {
         match fetch.file {
             LogFile::Segment(first) => self.take_segment(first, fetch.offset, bytes),
-            LogFile::Snapshot(index) => self.take_snapshot(index, fetch, bytes),
+            LogFile::Snapshot(index) => self.take_checkpoint(index, fetch, bytes),
         }
     }
 
@@ -200,7 +201,7 @@ impl<D: Disk> Slot<D> {
         Ok(())
     }
 
-    fn take_snapshot(&mut self, index: LogIndex, fetch: &Fetch, bytes: &[u8]) -> Result<(), SlotError> {
+    fn take_checkpoint(&mut self, index: LogIndex, fetch: &Fetch, bytes: &[u8]) -> Result<(), SlotError> {
         let temp = self.path(ARRIVING);
         if fetch.offset == 0 {
             (self.held.arriving, self.arriving) = (None, None);
@@ -225,25 +226,26 @@ impl<D: Disk> Slot<D> {
         if checksum_of(&self.disk, &temp, at)? != crc {
             return Err(SlotError::ReadBack(index));
         }
-        self.disk.rename(&temp, &self.path(&snapshot(index)))?;
+        self.disk.rename(&temp, &self.path(&checkpoint(index)))?;
         self.disk.sync_dir(&self.path("snapshot"))?;
-        self.held.snapshots.insert(index, at);
+        self.held.checkpoints.insert(index, at);
         Ok(())
     }
 
-    /// Removes what the master has no more. Only for a copy that has the log of `listing` and one of its snapshots.
+    /// Removes what the master has no more. Only for a copy that has the log of `listing` and one of its checkpoints.
     pub(super) fn prune(&mut self, listing: &LogListing) -> io::Result<()> {
         let oldest = listing.segments.first().map_or(0, |segment| segment.first);
         let segments: Vec<u64> = self.held.segments.range(..oldest).map(|(first, _)| *first).collect();
-        let oldest = listing.snapshots.first().map(|snapshot| snapshot.index).unwrap_or_default();
-        let snapshots: Vec<LogIndex> = self.held.snapshots.range(..oldest).map(|(index, _)| *index).collect();
+        let oldest = listing.snapshots.first().map(|checkpoint| checkpoint.index).unwrap_or_default();
+        let checkpoints: Vec<LogIndex> =
+            self.held.checkpoints.range(..oldest).map(|(index, _)| *index).collect();
         for first in segments {
             self.disk.remove(&self.path(&segment(first)))?;
             self.held.segments.remove(&first);
         }
-        for index in snapshots {
-            self.disk.remove(&self.path(&snapshot(index)))?;
-            self.held.snapshots.remove(&index);
+        for index in checkpoints {
+            self.disk.remove(&self.path(&checkpoint(index)))?;
+            self.held.checkpoints.remove(&index);
         }
         Ok(())
     }
@@ -271,7 +273,7 @@ fn segment(first: u64) -> String {
     format!("log/{first:016x}.seg")
 }
 
-fn snapshot(index: LogIndex) -> String {
+fn checkpoint(index: LogIndex) -> String {
     format!("snapshot/{:016x}.snap", index.0)
 }
 

@@ -1,5 +1,7 @@
-//! The task that asks the master for what the copy lacks: a listing each second, then the pieces of it, one request at a
-//! time. When nothing is missing, a piece of what is here may be due to be looked at. What it does on disks runs on blocking threads, so a disk that hangs stops the copying alone.
+//! The mirroring task: requests a listing from the master every second, then the missing pieces, one at a time.
+//!
+//! When the mirror is up to date, the task verifies a stored piece if one is due. Disk work runs on blocking threads,
+//! so a hung disk stops only the mirroring.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,7 +13,7 @@ use dfs_proto::control::{ListLog, LogListing};
 use dfs_proto::status::Status;
 use tokio::sync::watch;
 
-use super::mirror_set::{CopyError, Next, Shelf};
+use super::mirror_set::{CopyError, MirrorSet, Next};
 use super::verify::Pass;
 use super::{Around, Said};
 use crate::clock;
@@ -21,10 +23,10 @@ const EVERY: Duration = Duration::from_secs(1);
 /// After an error: disks seldom get better in a second.
 const AGAIN: Duration = Duration::from_secs(10);
 const CALL_LIMIT: Duration = Duration::from_secs(10);
-/// Pieces fetched for one listing: the log has gone on meanwhile, and comes before snapshots.
+/// Pieces fetched for one listing: the log has gone on meanwhile, and comes before checkpoints.
 const PIECES: usize = 16;
 
-type Shared<D> = Arc<Mutex<Shelf<D>>>;
+type Shared<D> = Arc<Mutex<MirrorSet<D>>>;
 
 /// Why a round ended early.
 #[derive(Debug, thiserror::Error)]
@@ -37,26 +39,26 @@ enum Stopped {
 
 /// Keeps the copy, over every connection to the master that registered.
 pub(crate) async fn keep<D: Disk, A: Around>(
-    shelf: Shelf<D>,
+    mirrors: MirrorSet<D>,
     mut master: watch::Receiver<Option<Conn>>,
     said: Said,
     around: Arc<A>,
 ) {
-    let shelf = Arc::new(Mutex::new(shelf));
+    let mirrors = Arc::new(Mutex::new(mirrors));
     let mut pass = Pass::new(around.scrub_period_ms(), clock::now());
     loop {
         // Ends together with the server.
         let Ok(conn) = master.wait_for(Option::is_some).await.map(|conn| conn.clone()) else { return };
         let Some(conn) = conn else { continue };
-        let pause = match round(&shelf, &conn, &said, &around).await {
+        let pause = match round(&mirrors, &conn, &said, &around).await {
             Ok(Round::Done(listing)) => {
-                match verify(&shelf, &conn, &said, &around, &mut pass, &listing).await {
+                match verify(&mirrors, &conn, &said, &around, &mut pass, &listing).await {
                     Ok(()) => EVERY,
-                    Err(stopped) => after(&shelf, &said, &stopped).await,
+                    Err(stopped) => after(&mirrors, &said, &stopped).await,
                 }
             }
             Ok(Round::MoreToCome) => Duration::ZERO,
-            Err(stopped) => after(&shelf, &said, &stopped).await,
+            Err(stopped) => after(&mirrors, &said, &stopped).await,
         };
         tokio::time::sleep(pause).await;
     }
@@ -68,7 +70,7 @@ enum Round {
 }
 
 async fn round<D: Disk, A: Around>(
-    shelf: &Shared<D>,
+    mirrors: &Shared<D>,
     conn: &Conn,
     said: &Said,
     around: &Arc<A>,
@@ -77,20 +79,20 @@ async fn round<D: Disk, A: Around>(
     let asked = clock::now();
     for _ in 0..PIECES {
         let around = Arc::clone(around);
-        let look = move |shelf: &mut Shelf<D>, listing: &LogListing| {
-            let (log_is_here, next) = shelf.next(listing)?;
-            if let (true, Some(on)) = (log_is_here, shelf.current_disk()) {
+        let look = move |mirrors: &mut MirrorSet<D>, listing: &LogListing| {
+            let (log_is_here, next) = mirrors.next(listing)?;
+            if let (true, Some(on)) = (log_is_here, mirrors.current_disk()) {
                 around.heard(on, listing.generation, listing.durable);
             }
             Ok((log_is_here, next))
         };
-        let (log_is_here, next) = on_disk(shelf, &listing, look).await?;
+        let (log_is_here, next) = on_disk(mirrors, &listing, look).await?;
         if log_is_here {
             said.whole(listing.generation, listing.durable, asked);
         }
         let Next::Read(read) = next else { return Ok(Round::Done(listing)) };
         let reply = conn.call(&read, CALL_LIMIT).await?;
-        on_disk(shelf, &listing, move |shelf, listing| shelf.take(listing, reply.body, &reply.payload))
+        on_disk(mirrors, &listing, move |mirrors, listing| mirrors.take(listing, reply.body, &reply.payload))
             .await?;
     }
     Ok(Round::MoreToCome)
@@ -98,7 +100,7 @@ async fn round<D: Disk, A: Around>(
 
 /// Looks at a piece of the copy, if one is due and the disk has the time.
 async fn verify<D: Disk, A: Around>(
-    shelf: &Shared<D>,
+    mirrors: &Shared<D>,
     conn: &Conn,
     said: &Said,
     around: &Arc<A>,
@@ -107,8 +109,8 @@ async fn verify<D: Disk, A: Around>(
 ) -> Result<(), Stopped> {
     let now = clock::now();
     let (on, (piece, pieces)) = {
-        let shelf = shelf.lock().unwrap_or_else(PoisonError::into_inner);
-        (shelf.current_disk(), shelf.next_to_verify(pass, listing))
+        let mirrors = mirrors.lock().unwrap_or_else(PoisonError::into_inner);
+        (mirrors.current_disk(), mirrors.next_to_verify(pass, listing))
     };
     if !pass.is_due(now) || !on.is_some_and(|on| around.is_idle(on)) {
         return Ok(());
@@ -124,7 +126,8 @@ async fn verify<D: Disk, A: Around>(
         return Err(CopyError::Transit.into());
     }
     let replaced =
-        on_disk(shelf, listing, move |shelf, listing| shelf.verify(&piece, &reply.payload, listing)).await?;
+        on_disk(mirrors, listing, move |mirrors, listing| mirrors.verify(&piece, &reply.payload, listing))
+            .await?;
     if replaced {
         said.trouble("the mirror was corrupt on disk and is being rebuilt");
         pass.begin_anew(now);
@@ -135,19 +138,19 @@ async fn verify<D: Disk, A: Around>(
 }
 
 async fn on_disk<D: Disk, T: Send + 'static>(
-    shelf: &Shared<D>,
+    mirrors: &Shared<D>,
     listing: &Arc<LogListing>,
-    work: impl FnOnce(&mut Shelf<D>, &LogListing) -> Result<T, CopyError> + Send + 'static,
+    work: impl FnOnce(&mut MirrorSet<D>, &LogListing) -> Result<T, CopyError> + Send + 'static,
 ) -> Result<T, CopyError> {
-    let (shelf, listing) = (Arc::clone(shelf), Arc::clone(listing));
+    let (mirrors, listing) = (Arc::clone(mirrors), Arc::clone(listing));
     let done = tokio::task::spawn_blocking(move || {
-        work(&mut shelf.lock().unwrap_or_else(PoisonError::into_inner), &listing)
+        work(&mut mirrors.lock().unwrap_or_else(PoisonError::into_inner), &listing)
     });
     done.await.unwrap_or(Err(CopyError::NoDisk))
 }
 
 /// How long to wait, and what is said of it.
-async fn after<D: Disk>(shelf: &Shared<D>, said: &Said, stopped: &Stopped) -> Duration {
+async fn after<D: Disk>(mirrors: &Shared<D>, said: &Said, stopped: &Stopped) -> Duration {
     match stopped {
         // The master goes on, or asks for patience: a file was pruned, others are being given the log, a new generation.
         Stopped::Call(CallError::Status(Status::NotFound | Status::Overloaded | Status::Invalid, why)) => {
@@ -172,12 +175,12 @@ async fn after<D: Disk>(shelf: &Shared<D>, said: &Said, stopped: &Stopped) -> Du
                 | CopyError::ReadBack { .. }
                 | CopyError::Transit => None,
             };
-            let shelf = Arc::clone(shelf);
+            let mirrors = Arc::clone(mirrors);
             let reopened = tokio::task::spawn_blocking(move || {
-                let mut shelf = shelf.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut mirrors = mirrors.lock().unwrap_or_else(PoisonError::into_inner);
                 match failed {
-                    Some(on) => shelf.give_up_disk(on),
-                    None => shelf.reopen(),
+                    Some(on) => mirrors.give_up_disk(on),
+                    None => mirrors.reopen(),
                 }
             });
             drop(reopened.await);

@@ -1,5 +1,4 @@
-//! The copy against a master that is two maps of files: what is kept through power cuts, full and failing disks, damage,
-//! and masters that come back wrong.
+//! Tests the mirror against a fake master, with power cuts, full and failing disks, corruption and diverged logs.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +13,14 @@ use dfs_proto::units::{ChunkSize, Micros};
 
 use super::mirror_set::{CopyError, Next};
 use super::verify::Pass;
-use super::{Shelf, is_file, name, survey};
+use super::{MirrorSet, is_file, name, survey};
 
 const CLUSTER: ClusterId = ClusterId(77);
 
 #[derive(Clone)]
 struct Master {
     generation: u16,
-    snapshots: BTreeMap<u64, Vec<u8>>,
+    checkpoints: BTreeMap<u64, Vec<u8>>,
     segments: BTreeMap<u64, Vec<u8>>,
     durable: u64,
     /// Tells one master's bytes from another's.
@@ -30,8 +29,13 @@ struct Master {
 
 impl Master {
     fn new(salt: u8) -> Master {
-        let mut master =
-            Master { generation: 1, snapshots: BTreeMap::new(), segments: BTreeMap::new(), durable: 0, salt };
+        let mut master = Master {
+            generation: 1,
+            checkpoints: BTreeMap::new(),
+            segments: BTreeMap::new(),
+            durable: 0,
+            salt,
+        };
         master.segments.insert(1, Vec::new());
         master.append(100);
         master
@@ -50,21 +54,21 @@ impl Master {
         self.append(64);
     }
 
-    /// A snapshot; the last two stay, and what the log needs from the older on.
-    fn snapshot(&mut self, len: usize) {
-        self.snapshots.insert(self.durable, vec![self.salt; len]);
-        while self.snapshots.len() > 2 {
-            self.snapshots.pop_first();
+    /// A checkpoint; the last two stay, and what the log needs from the older on.
+    fn checkpoint(&mut self, len: usize) {
+        self.checkpoints.insert(self.durable, vec![self.salt; len]);
+        while self.checkpoints.len() > 2 {
+            self.checkpoints.pop_first();
         }
-        let oldest = *self.snapshots.first_key_value().unwrap().0;
-        if self.snapshots.len() == 2 {
+        let oldest = *self.checkpoints.first_key_value().unwrap().0;
+        if self.checkpoints.len() == 2 {
             let keep = self.segments.range(..=oldest).next_back().map_or(0, |(first, _)| *first);
             self.segments.retain(|first, _| *first >= keep);
         }
     }
 
     fn listing(&self) -> LogListing {
-        let snapshots = self.snapshots.iter();
+        let checkpoints = self.checkpoints.iter();
         let segments = self.segments.iter();
         LogListing {
             generation: Generation(self.generation),
@@ -74,7 +78,7 @@ impl Master {
                 goal: 2,
                 created: 5,
             },
-            snapshots: snapshots
+            snapshots: checkpoints
                 .map(|(index, bytes)| ListedSnapshot { index: LogIndex(*index), len: bytes.len() as u64 })
                 .collect(),
             segments: segments
@@ -86,7 +90,7 @@ impl Master {
 
     fn read(&self, read: &ReadLog) -> (LogBytes, Vec<u8>) {
         let bytes = match read.file {
-            LogFile::Snapshot(index) => &self.snapshots[&index.0],
+            LogFile::Snapshot(index) => &self.checkpoints[&index.0],
             LogFile::Segment(first) => &self.segments[&first],
         };
         let at = usize::try_from(read.offset).unwrap();
@@ -99,17 +103,17 @@ impl Master {
     }
 }
 
-fn shelf(disks: &[&SimDisk]) -> Shelf<SimDisk> {
-    Shelf::open(disks.iter().map(|disk| (*disk).clone()).collect(), CLUSTER)
+fn mirrors(disks: &[&SimDisk]) -> MirrorSet<SimDisk> {
+    MirrorSet::open(disks.iter().map(|disk| (*disk).clone()).collect(), CLUSTER)
 }
 
 /// Fetches until the copy is whole, or `steps` are done.
-fn follow(shelf: &mut Shelf<SimDisk>, master: &Master, steps: usize) -> Result<usize, CopyError> {
+fn follow(mirrors: &mut MirrorSet<SimDisk>, master: &Master, steps: usize) -> Result<usize, CopyError> {
     let listing = master.listing();
     for step in 0..steps {
-        let Next::Read(read) = shelf.next(&listing)?.1 else { return Ok(step) };
+        let Next::Read(read) = mirrors.next(&listing)?.1 else { return Ok(step) };
         let (answer, bytes) = master.read(&read);
-        shelf.take(&listing, answer, &bytes)?;
+        mirrors.take(&listing, answer, &bytes)?;
     }
     Ok(steps)
 }
@@ -124,12 +128,13 @@ fn assert_is(disk: &SimDisk, dir: &str, master: &Master) {
         disk.list(&format!("{dir}/{sub}")).unwrap().into_iter().map(|entry| entry.name).collect()
     };
     let segments: Vec<String> = master.segments.keys().map(|first| format!("{first:016x}.seg")).collect();
-    let snapshots: Vec<String> = master.snapshots.keys().map(|index| format!("{index:016x}.snap")).collect();
-    assert_eq!((names("log"), names("snapshot")), (segments, snapshots));
+    let checkpoints: Vec<String> =
+        master.checkpoints.keys().map(|index| format!("{index:016x}.snap")).collect();
+    assert_eq!((names("log"), names("snapshot")), (segments, checkpoints));
     for (first, bytes) in &master.segments {
         assert!(file(disk, &format!("{dir}/log/{first:016x}.seg")) == *bytes, "segment {first}");
     }
-    for (index, bytes) in &master.snapshots {
+    for (index, bytes) in &master.checkpoints {
         assert!(file(disk, &format!("{dir}/snapshot/{index:016x}.snap")) == *bytes, "snapshot {index}");
     }
 }
@@ -146,31 +151,31 @@ const B: &str = "master-copy/b";
 fn two_snapshots_and_the_log_since_the_older_are_kept() {
     let disk = SimDisk::new(1, 64 << 20);
     let mut master = Master::new(1);
-    let mut shelf = shelf(&[&disk]);
+    let mut mirrors = mirrors(&[&disk]);
     for round in 0..6 {
         (0..5).for_each(|n| master.append(700 * (n + 1)));
         if round % 2 == 0 {
             master.roll();
         }
-        follow(&mut shelf, &master, 99).unwrap();
+        follow(&mut mirrors, &master, 99).unwrap();
         assert_is(&disk, A, &master);
         // Longer than one piece.
-        master.snapshot((2 << 20) + round);
-        follow(&mut shelf, &master, 99).unwrap();
+        master.checkpoint((2 << 20) + round);
+        follow(&mut mirrors, &master, 99).unwrap();
         assert_is(&disk, A, &master);
     }
-    assert_eq!(master.snapshots.len(), 2);
+    assert_eq!(master.checkpoints.len(), 2);
     // Nothing is asked for twice.
-    assert_eq!(follow(&mut shelf, &master, 9).unwrap(), 0);
-    // Left behind until nothing of it is at the master any more: the newest snapshot comes before the log.
+    assert_eq!(follow(&mut mirrors, &master, 9).unwrap(), 0);
+    // Left behind until nothing of it is at the master any more: the newest checkpoint comes before the log.
     master.roll();
-    master.snapshot(100);
+    master.checkpoint(100);
     master.roll();
-    master.snapshot(100);
-    assert_eq!(follow(&mut shelf, &master, 1).unwrap(), 1);
+    master.checkpoint(100);
+    assert_eq!(follow(&mut mirrors, &master, 1).unwrap(), 1);
     let newest = format!("{:016x}.snap", master.durable);
     assert!(disk.list(&format!("{A}/snapshot")).unwrap().iter().any(|entry| entry.name == newest));
-    follow(&mut shelf, &master, 99).unwrap();
+    follow(&mut mirrors, &master, 99).unwrap();
     assert_is(&disk, A, &master);
     assert_eq!(dirs(&disk), [(A.to_owned(), 1, true)]);
 }
@@ -180,28 +185,28 @@ fn after_a_power_cut_at_any_operation_the_copy_goes_on_and_nothing_told_is_lost(
     let mut master = Master::new(1);
     master.append(3000);
     let before = SimDisk::new(3, 64 << 20);
-    follow(&mut shelf(&[&before]), &master, 99).unwrap();
+    follow(&mut mirrors(&[&before]), &master, 99).unwrap();
     let older = master.clone();
     master.append(5000);
     master.roll();
-    master.snapshot(9000);
+    master.checkpoint(9000);
     let last = {
         let disk = before.fork(4);
         let from = disk.ops();
-        follow(&mut shelf(&[&disk]), &master, 99).unwrap();
+        follow(&mut mirrors(&[&disk]), &master, 99).unwrap();
         disk.ops() - from
     };
     assert!(last > 10, "{last}");
     for stop in 0..last {
         let disk = before.fork(100 + stop);
         disk.stop_after(stop);
-        assert!(follow(&mut shelf(&[&disk]), &master, 99).is_err(), "stop {stop}");
+        assert!(follow(&mut mirrors(&[&disk]), &master, 99).is_err(), "stop {stop}");
         disk.power_cut();
         let disk = disk.reopen();
         // What was whole once is all there.
         let kept = file(&disk, &format!("{A}/log/{:016x}.seg", 1));
         assert!(kept.starts_with(&older.segments[&1]), "stop {stop}");
-        follow(&mut shelf(&[&disk]), &master, 99).unwrap();
+        follow(&mut mirrors(&[&disk]), &master, 99).unwrap();
         assert_is(&disk, A, &master);
         assert_eq!(dirs(&disk).len(), 1, "stop {stop}: a torn tail is no other log");
     }
@@ -213,13 +218,13 @@ fn zeros_of_a_power_cut_are_filled_and_other_bytes_are_another_log() {
         let disk = SimDisk::new(1, 64 << 20);
         let mut master = Master::new(1);
         master.append(9000);
-        follow(&mut shelf(&[&disk]), &master, 99).unwrap();
+        follow(&mut mirrors(&[&disk]), &master, 99).unwrap();
         let path = format!("{A}/log/{:016x}.seg", 1);
         let opened = disk.open(&path, Open::Existing).unwrap();
         let fill = if torn { 0 } else { 0xff };
         opened.write_at(&[std::io::IoSlice::new(&[fill; 4096])], 4096).unwrap();
         master.append(10);
-        follow(&mut shelf(&[&disk]), &master, 99).unwrap();
+        follow(&mut mirrors(&[&disk]), &master, 99).unwrap();
         if torn {
             assert_is(&disk, A, &master);
         } else {
@@ -238,27 +243,27 @@ fn a_new_generation_gets_a_copy_of_its_own_and_the_old_goes_when_that_has_two_sn
     let disk = SimDisk::new(1, 64 << 20);
     let mut old = Master::new(1);
     old.append(6000);
-    old.snapshot(500);
-    let mut on = shelf(&[&disk]);
+    old.checkpoint(500);
+    let mut on = mirrors(&[&disk]);
     follow(&mut on, &old, 99).unwrap();
     // Rolled back, and accepted.
     let mut new = Master { generation: 2, ..Master::new(1) };
-    new.snapshot(300);
+    new.checkpoint(300);
     new.append(100);
-    new.snapshot(300);
+    new.checkpoint(300);
     new.append(100);
     follow(&mut on, &new, 99).unwrap();
     assert_is(&disk, A, &old);
     assert_is(&disk, B, &new);
     // One made since is not two.
     new.append(1);
-    new.snapshot(300);
+    new.checkpoint(300);
     follow(&mut on, &new, 99).unwrap();
     assert_eq!(dirs(&disk), [(A.to_owned(), 1, true), (B.to_owned(), 2, true)]);
     // A restart changes nothing.
-    let mut on = shelf(&[&disk]);
+    let mut on = mirrors(&[&disk]);
     new.append(1);
-    new.snapshot(300);
+    new.checkpoint(300);
     follow(&mut on, &new, 99).unwrap();
     assert_eq!(dirs(&disk), [(B.to_owned(), 2, true)]);
     assert_is(&disk, B, &new);
@@ -281,10 +286,10 @@ fn a_master_that_lost_records_or_has_others_gets_a_new_copy_and_spoils_none() {
         [(shorter.clone(), false), (shorter, true), (other.clone(), false), (other, true)]
     {
         let disk = SimDisk::new(1, 64 << 20);
-        let mut on = shelf(&[&disk]);
+        let mut on = mirrors(&[&disk]);
         follow(&mut on, &good, 99).unwrap();
         if restarted {
-            on = shelf(&[&disk]);
+            on = mirrors(&[&disk]);
         }
         follow(&mut on, &wrong, 99).unwrap();
         assert_is(&disk, A, &good);
@@ -298,23 +303,23 @@ fn a_master_that_lost_records_or_has_others_gets_a_new_copy_and_spoils_none() {
 
 #[test]
 fn wrong_logs_that_are_accepted_one_after_the_other_leave_the_right_one() {
-    for snapshots in [0, 2] {
+    for checkpoints in [0, 2] {
         let disk = SimDisk::new(1, 64 << 20);
         let mut right = Master::new(1);
-        let mut on = shelf(&[&disk]);
+        let mut on = mirrors(&[&disk]);
         follow(&mut on, &right, 99).unwrap();
-        for _ in 0..snapshots {
+        for _ in 0..checkpoints {
             right.append(6000);
-            right.snapshot(300);
+            right.checkpoint(300);
             follow(&mut on, &right, 99).unwrap();
         }
         for generation in 2..5 {
             let mut wrong = Master { generation, ..Master::new(7) };
-            wrong.snapshot(200);
+            wrong.checkpoint(200);
             follow(&mut on, &wrong, 99).unwrap();
             assert_is(&disk, A, &right);
             assert_is(&disk, B, &wrong);
-            on = shelf(&[&disk]);
+            on = mirrors(&[&disk]);
         }
     }
 }
@@ -323,21 +328,21 @@ fn wrong_logs_that_are_accepted_one_after_the_other_leave_the_right_one() {
 fn a_snapshot_is_fetched_to_its_end_although_the_master_makes_the_next() {
     let disk = SimDisk::new(1, 1 << 30);
     let mut master = Master::new(1);
-    let mut on = shelf(&[&disk]);
+    let mut on = mirrors(&[&disk]);
     follow(&mut on, &master, 99).unwrap();
     for round in 0..20 {
         master.append(500);
         master.roll();
         // Six pieces, and the log comes first: no round has the time for a whole one.
-        master.snapshot((5 << 20) + 1 + round);
+        master.checkpoint((5 << 20) + 1 + round);
         assert_eq!(follow(&mut on, &master, 6).unwrap(), 6);
         let here = |sub: &str, ends: &str| {
             let files = disk.list(&format!("{A}/{sub}")).unwrap();
             files.iter().filter(|entry| entry.name.ends_with(ends)).count()
         };
-        let (snapshots, segments) = (here("snapshot", ".snap"), here("log", ".seg"));
-        assert!(round == 0 || snapshots > 0, "round {round}");
-        assert!(snapshots <= 3 && segments <= 8, "round {round}: {snapshots} and {segments} are kept");
+        let (checkpoints, segments) = (here("snapshot", ".snap"), here("log", ".seg"));
+        assert!(round == 0 || checkpoints > 0, "round {round}");
+        assert!(checkpoints <= 3 && segments <= 8, "round {round}: {checkpoints} and {segments} are kept");
     }
     follow(&mut on, &master, 99).unwrap();
     assert_is(&disk, A, &master);
@@ -348,7 +353,7 @@ fn a_snapshot_is_fetched_to_its_end_although_the_master_makes_the_next() {
 fn a_full_disk_ends_the_copying_with_room_to_spare_and_it_goes_on_later() {
     let disk = SimDisk::new(1, 20 << 20);
     let mut master = Master::new(1);
-    let mut on = shelf(&[&disk]);
+    let mut on = mirrors(&[&disk]);
     follow(&mut on, &master, 99).unwrap();
     master.append(18 << 20);
     follow(&mut on, &master, 99).unwrap();
@@ -365,7 +370,7 @@ fn a_full_disk_ends_the_copying_with_room_to_spare_and_it_goes_on_later() {
     disk.set_capacity(24 << 20);
     master.append(3 << 20);
     let roomy = SimDisk::new(2, 64 << 20);
-    let mut on = shelf(&[&disk, &roomy]);
+    let mut on = mirrors(&[&disk, &roomy]);
     follow(&mut on, &master, 99).unwrap();
     assert_is(&roomy, A, &master);
     assert_eq!(dirs(&disk).len(), 1);
@@ -375,7 +380,7 @@ fn a_full_disk_ends_the_copying_with_room_to_spare_and_it_goes_on_later() {
 fn a_disk_that_fails_is_left_for_another() {
     let (bad, good) = (SimDisk::new(1, 64 << 20), SimDisk::new(2, 32 << 20));
     let mut master = Master::new(1);
-    let mut on = shelf(&[&bad, &good]);
+    let mut on = mirrors(&[&bad, &good]);
     follow(&mut on, &master, 99).unwrap();
     bad.fail(Call::Write, "master-copy");
     master.append(10);
@@ -392,7 +397,7 @@ fn a_disk_that_fails_is_left_for_another() {
 fn bytes_that_come_or_are_written_damaged_are_not_kept() {
     let disk = SimDisk::new(1, 64 << 20);
     let mut master = Master::new(1);
-    let mut on = shelf(&[&disk]);
+    let mut on = mirrors(&[&disk]);
     follow(&mut on, &master, 99).unwrap();
     master.append(50);
     let listing = master.listing();
@@ -401,8 +406,8 @@ fn bytes_that_come_or_are_written_damaged_are_not_kept() {
     bytes[3] ^= 1;
     assert!(matches!(on.take(&listing, answer, &bytes), Err(CopyError::Transit)));
     follow(&mut on, &master, 99).unwrap();
-    // A snapshot that rots between its writing and its end.
-    master.snapshot(3 << 20);
+    // A checkpoint that rots between its writing and its end.
+    master.checkpoint(3 << 20);
     follow(&mut on, &master, 2).unwrap();
     assert!(disk.flip_bit(&format!("{A}/snapshot/arriving.tmp"), 12_345, 3));
     assert!(matches!(follow(&mut on, &master, 99), Err(CopyError::ReadBack { .. })));
@@ -415,7 +420,7 @@ fn bytes_that_come_or_are_written_damaged_are_not_kept() {
 #[test]
 fn what_a_copy_says_of_itself_is_fixed_and_its_damage_is_seen() {
     let disk = SimDisk::new(1, 64 << 20);
-    follow(&mut shelf(&[&disk]), &Master::new(1), 99).unwrap();
+    follow(&mut mirrors(&[&disk]), &Master::new(1), 99).unwrap();
     let path = format!("{A}/copy.json");
     let golden = include_str!("../../tests/fixtures/copy-v1.json");
     assert_eq!(String::from_utf8(file(&disk, &path)).unwrap(), golden);
@@ -428,15 +433,15 @@ fn what_a_copy_says_of_itself_is_fixed_and_its_damage_is_seen() {
 }
 
 /// Looks at everything; how many pieces that were, and whether another copy was begun.
-fn look_at_all(shelf: &mut Shelf<SimDisk>, master: &Master) -> (u64, bool) {
+fn look_at_all(mirrors: &mut MirrorSet<SimDisk>, master: &Master) -> (u64, bool) {
     let listing = master.listing();
     let mut pass = Pass::new(1_000, Micros(0));
     let mut looked = 0;
-    while let (Some(piece), pieces) = shelf.next_to_verify(&pass, &listing) {
+    while let (Some(piece), pieces) = mirrors.next_to_verify(&pass, &listing) {
         let (answer, bytes) = master.read(&piece);
         assert!(answer.same);
         looked += 1;
-        if shelf.verify(&piece, &bytes, &listing).unwrap() {
+        if mirrors.verify(&piece, &bytes, &listing).unwrap() {
             return (looked, true);
         }
         pass.looked_at(&piece, pieces, Micros(looked));
@@ -451,38 +456,38 @@ fn a_bit_that_flips_in_any_file_of_it_has_it_copied_anew() {
         let disk = SimDisk::new(3, 1 << 30);
         let mut master = Master::new(1);
         master.append(3 << 20);
-        master.snapshot(100_000);
+        master.checkpoint(100_000);
         master.roll();
         master.append(5_000);
-        master.snapshot(2_000_000);
-        let mut shelf = shelf(&[&disk]);
-        follow(&mut shelf, &master, 1000).unwrap();
-        assert_eq!(look_at_all(&mut shelf, &master), (4 + 1 + 1 + 2, false));
+        master.checkpoint(2_000_000);
+        let mut mirrors = mirrors(&[&disk]);
+        follow(&mut mirrors, &master, 1000).unwrap();
+        assert_eq!(look_at_all(&mut mirrors, &master), (4 + 1 + 1 + 2, false));
         // What has come since the listing that is looked at does not matter.
         let files = [
             format!("log/{:016x}.seg", master.segments.first_key_value().unwrap().0),
             format!("log/{:016x}.seg", master.segments.last_key_value().unwrap().0),
-            format!("snapshot/{:016x}.snap", master.snapshots.first_key_value().unwrap().0),
-            format!("snapshot/{:016x}.snap", master.snapshots.last_key_value().unwrap().0),
+            format!("snapshot/{:016x}.snap", master.checkpoints.first_key_value().unwrap().0),
+            format!("snapshot/{:016x}.snap", master.checkpoints.last_key_value().unwrap().0),
         ];
         let path = format!("master-copy/a/{}", files[which]);
         let len = file(&disk, &path).len() as u64;
         assert!(disk.flip_bit(&path, len - 2, 3));
-        assert!(look_at_all(&mut shelf, &master).1, "{path}");
-        follow(&mut shelf, &master, 1000).unwrap();
+        assert!(look_at_all(&mut mirrors, &master).1, "{path}");
+        follow(&mut mirrors, &master, 1000).unwrap();
         assert_is(&disk, "master-copy/b", &master);
         assert_eq!(dirs(&disk).len(), 2, "it stays until the master wrote its state anew");
-        assert!(!look_at_all(&mut shelf, &master).1);
+        assert!(!look_at_all(&mut mirrors, &master).1);
         for _ in 0..2 {
             master.append(50);
-            master.snapshot(1_000);
-            follow(&mut shelf, &master, 1000).unwrap();
+            master.checkpoint(1_000);
+            follow(&mut mirrors, &master, 1000).unwrap();
         }
         assert_eq!(dirs(&disk), [("master-copy/b".to_owned(), 1, true)]);
         // Of two that were set aside the damaged one goes first.
         let last = format!("master-copy/b/log/{:016x}.seg", master.segments.keys().last().unwrap());
         assert!(disk.flip_bit(&last, 1, 1));
-        assert!(look_at_all(&mut shelf, &master).1);
+        assert!(look_at_all(&mut mirrors, &master).1);
     }
 }
 

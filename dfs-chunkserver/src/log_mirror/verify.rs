@@ -1,10 +1,10 @@
-//! Whether the copy on the disk is still what it was: piece by piece, past the page cache, beside the master's bytes, while
-//! the disk has nothing else to do. Where the two differ the copy is set aside as damaged and another begun. It goes when
-//! the other is whole and has snapshots of its own time, as any that was set aside: if it was the master's file that
-//! rotted, the right one is still there until the master has written its state anew twice.
+//! Verifies the mirror against the master's files, piece by piece, bypassing the page cache, while the disk is idle.
 //!
-//! Where the look is, is not kept over a restart: what is looked at is small beside the chunks, so a whole look takes at
-//! most a day.
+//! On a mismatch, the mirror is set aside as damaged and a new one is started. Like any set-aside mirror, it stays
+//! until the new one is up to date and has its own checkpoints. If the master's file was the corrupt one, the intact
+//! copy therefore survives until the master has written two more checkpoints.
+//!
+//! The position is not persisted. A mirror is small compared with the chunks, so a pass takes at most a day.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use dfs_disk::Disk;
 use dfs_proto::control::{LOG_READ_MAX, LogFile, LogListing, ReadLog};
 use dfs_proto::units::Micros;
 
-use super::mirror_set::{CopyError, Shelf};
+use super::mirror_set::{CopyError, MirrorSet};
 use super::plan::Held;
 use super::slot::Slot;
 
@@ -62,13 +62,13 @@ impl Pass {
 
     /// The next piece of what is here and at the master, and how many there are.
     pub(super) fn next(&self, held: &Held, listing: &LogListing) -> (Option<ReadLog>, u64) {
-        let snapshots = held.snapshots.iter().map(|(index, len)| (LogFile::Snapshot(*index), *len));
+        let checkpoints = held.checkpoints.iter().map(|(index, len)| (LogFile::Snapshot(*index), *len));
         let segments = held.segments.iter().map(|(first, len)| (LogFile::Segment(*first), *len));
         let listed = |file: &LogFile| match file {
             LogFile::Snapshot(index) => listing.snapshots.iter().any(|there| there.index == *index),
             LogFile::Segment(first) => listing.segments.iter().any(|there| there.first == *first),
         };
-        let pieces = snapshots.chain(segments).filter(|(file, _)| listed(file)).flat_map(|(file, len)| {
+        let pieces = checkpoints.chain(segments).filter(|(file, _)| listed(file)).flat_map(|(file, len)| {
             let offsets = (0..len).step_by(LOG_READ_MAX as usize);
             offsets.map(move |offset| (file, offset, (len - offset).min(u64::from(LOG_READ_MAX))))
         });
@@ -84,7 +84,7 @@ impl Pass {
     }
 }
 
-impl<D: Disk> Shelf<D> {
+impl<D: Disk> MirrorSet<D> {
     /// The next piece to be looked at of the copy that follows the master, and of how many.
     pub(super) fn next_to_verify(&self, pass: &Pass, listing: &LogListing) -> (Option<ReadLog>, u64) {
         self.current_slot().map_or((None, 0), |slot| pass.next(slot.held(), listing))

@@ -1,5 +1,5 @@
-//! Changes to a chunk that are no client's write: making a hole of a block, settling a torn one, and changes to
-//! the header.
+//! Changes to a replica other than client writes: turning a block into a hole, resolving a torn block, and updating the
+//! header.
 
 use std::sync::atomic::Ordering;
 

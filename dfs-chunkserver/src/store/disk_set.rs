@@ -1,5 +1,7 @@
-//! All disks of a server, looked through side by side. One that fails is left out, and the others serve what they have;
-//! one that is none of this server's ends it all, for whoever named it has to say what he meant.
+//! Loads all of a server's disks in parallel.
+//!
+//! A failed disk is skipped, and the others serve. A foreign disk aborts the load, because the operator must fix the
+//! configuration.
 
 use dfs_disk::Disk;
 use dfs_proto::ids::{ClusterId, OsBootId};

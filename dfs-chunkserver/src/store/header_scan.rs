@@ -1,5 +1,6 @@
-//! A look at a disk that no server uses, or at this process's own: whose it is, and what the header of each replica says.
-//! It writes nothing, reads no data, and of the tables only those whose header a crash left behind.
+//! Reads a disk's label and replica headers. The disk must be unused or belong to this process.
+//!
+//! Writes nothing and reads no data. A checksum table is read only if a crash left its header outdated.
 
 use dfs_disk::read_only::ReadOnly;
 use dfs_disk::{Disk, Open};

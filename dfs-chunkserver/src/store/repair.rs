@@ -1,9 +1,7 @@
-//! Mending damaged blocks from another member's: what a member has to give, and what takes the place of bytes
-//! that do not match their checksum. Nothing is replaced that is not damaged, and nothing before the damaged
-//! bytes are kept as evidence.
+//! Block repair: reads repair data for another member, and replaces corrupt blocks with another member's.
 //!
-//! Keeps I13: what is stored afterwards is another member's checksum with the bytes that match it, or the
-//! own bytes where they match it.
+//! Only corrupt blocks are replaced, and only after their bytes are saved as evidence. A repaired block has the other
+//! member's checksum, with that member's bytes or with the local bytes if they match it (I13).
 
 use std::io::IoSlice;
 

@@ -1,5 +1,4 @@
-//! Space: what a disk still takes. Writes stop when the free space is down to a reserve that only
-//! headers, repair and the filesystem itself may use.
+//! Free-space accounting. Writes stop at a reserve that only headers, repair and the filesystem itself may use.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,5 +1,6 @@
-//! Syncs of the whole disk: one at a time, each for all who asked before it began. It costs a thousand chunks what it
-//! costs one.
+//! Batches whole-disk syncs. One runs at a time, and covers all requests made before it began.
+//!
+//! Syncing a thousand chunks this way costs the same as syncing one.
 
 use std::io;
 use std::sync::{Condvar, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! What it costs a small read that its reply says how busy the server is. In this thread's own time on a processor.
+//! Measures the thread CPU time that load reporting adds to a small read.
 
 use std::hint::black_box;
 use std::time::Duration;

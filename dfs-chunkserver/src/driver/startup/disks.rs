@@ -1,8 +1,8 @@
-//! The disks that the options name, from their directories to stores that may be written to.
+//! Opens the configured directories as writable stores.
 //!
-//! What only a person can put right ends the start: a disk of others, one that is in use, a directory that is no disk. One that
-//! fails is left out while another says which server this is: to the master its replicas are gone, as those of a disk are
-//! that fails while the server runs.
+//! Errors that need an operator abort the startup: a foreign disk, a disk in use, or a directory that is not a disk. A
+//! failed disk is skipped if another one identifies this server. The master then treats its replicas as lost, as after
+//! a failure at run time.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
