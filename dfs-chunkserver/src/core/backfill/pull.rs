@@ -1,0 +1,118 @@
+//! Fetches a learner's missing blocks from all members in parallel, with enough fetches in flight to keep their links
+//! busy.
+//!
+//! Only blocks that match the primary's checksums are stored. Writes continue meanwhile. A block that a write touches
+//! is left to the primary, and a write that overlaps a pulled piece on its way to the disk waits for it.
+
+use bytes::Bytes;
+use dfs_proto::chunk::{ForwardKind, ForwardMeta};
+use dfs_proto::ids::ChunkId;
+use dfs_proto::status::Status;
+use dfs_proto::units::BLOCK_SIZE;
+
+use crate::core::Core;
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerAnswer, Reply, answer, refuse};
+use crate::core::replica::pull::{Fetched, Filling, NextFetch};
+use crate::core::replica::{Standing, opening};
+use crate::core::work::{DiskWork, PeerWork, Pulled};
+
+impl Core {
+    /// Starts a pull that the primary has requested.
+    pub(crate) fn take_pull(&mut self, call: CallToken, meta: &ForwardMeta, out: &mut Vec<Effect>) {
+        let chunk = meta.chunk;
+        let me = self.node.me();
+        let id = self.work.number();
+
+        let Some(replica) = self.replicas.get_mut(&chunk) else {
+            return refuse(call, Status::NoChunk, out);
+        };
+        let learner = replica.standing == Standing::Learner;
+        let Some(filling) = replica.filling.as_mut().filter(|_| learner) else {
+            return refuse(call, Status::WrongRole, out);
+        };
+        let whole = |n: u32| n.is_multiple_of(BLOCK_SIZE);
+        if !meta.ranges.iter().all(|range| whole(range.offset) && whole(range.len)) {
+            return refuse(call, Status::Invalid, out);
+        }
+        filling.add_pull(id, call, meta, me, self.node.chunk_size());
+        self.fetch_on(chunk, out);
+    }
+
+    /// Sends fetches until the queue is empty or the sources' windows are full.
+    fn fetch_on(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let mut given_up = Vec::new();
+        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
+        let meta = opening(replica, None);
+        let Some(filling) = replica.filling.as_mut() else { return };
+        while let Some(next) = filling.next_fetch() {
+            match next {
+                NextFetch::From(source, pulled) => {
+                    let meta =
+                        ForwardMeta { kind: ForwardKind::Fetch, ranges: vec![pulled.range], ..meta.clone() };
+                    self.work.forward(source, PeerWork::Pull(pulled), meta, Bytes::new(), out);
+                }
+                NextFetch::Abandon(piece) => given_up.push(piece),
+            }
+        }
+        for piece in given_up {
+            self.piece_over(chunk, piece.pull, out);
+        }
+    }
+
+    /// Handles a source's reply to a fetch, or its timeout.
+    pub(crate) fn pull_answered(&mut self, pulled: Pulled, reply: PeerAnswer, out: &mut Vec<Effect>) {
+        let chunk = pulled.chunk;
+        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
+        let Some(filling) = replica.filling.as_mut() else { return };
+        match filling.record_fetch(pulled, reply) {
+            Fetched::Stale => return,
+            Fetched::Requeued => {}
+            Fetched::Write { ranges, crcs, payload } => {
+                replica.disk_ops += 1;
+                self.disks.charge(replica.disk, &payload);
+                let create = (!replica.made).then(|| replica.header());
+                let op = DiskOp::Write { chunk, create, ranges, crcs, payload };
+                self.work.disk(replica.disk, DiskWork::Pulled(pulled), op, out);
+            }
+        }
+        self.fetch_on(chunk, out);
+    }
+
+    /// Records the disk's result for a pulled piece. Returns the held writes, or `None` if the pull has ended. The
+    /// caller must replay those writes and then call [`Core::continue_pull`].
+    pub(crate) fn record_pulled(
+        &mut self,
+        pulled: Pulled,
+        done: &DiskDone,
+        out: &mut Vec<Effect>,
+    ) -> Option<Vec<(CallToken, ForwardMeta, Bytes)>> {
+        let chunk = pulled.chunk;
+        let replica = self.replicas.get_mut(&chunk)?;
+        if !replica.filling.as_mut()?.finish_write(pulled, !matches!(done, DiskDone::Failed(_))) {
+            return None;
+        }
+        match done {
+            // The primary sends the missing blocks, and gets the error then.
+            DiskDone::Failed(DiskFault::BadChecksum | DiskFault::NoSpace) => {}
+            DiskDone::Failed(fault) => self.fail_replica(chunk, *fault, out),
+            _ => replica.made = true,
+        }
+        Some(self.replicas.filling(chunk).map(Filling::take_held).unwrap_or_default())
+    }
+
+    /// Finishes or retries a piece after its disk write, and sends further fetches.
+    pub(crate) fn continue_pull(&mut self, pulled: Pulled, out: &mut Vec<Effect>) {
+        let chunk = pulled.chunk;
+        if !self.replicas.filling(chunk).is_some_and(|filling| filling.requeue_if_incomplete(pulled)) {
+            self.piece_over(chunk, pulled.pull, out);
+        }
+        self.fetch_on(chunk, out);
+    }
+
+    fn piece_over(&mut self, chunk: ChunkId, pull: u64, out: &mut Vec<Effect>) {
+        if let Some((call, bits)) = self.replicas.filling(chunk).and_then(|filling| filling.piece_over(pull))
+        {
+            answer(call, Reply::Compared(bits), out);
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Chains the learners of a chunk, so that its members send the data once for any number of new replicas.
+//!
+//! A learner with an upstream fetches each part from that learner, once that one has it. This needs no trust: blocks are
+//! checked against the primary's table wherever they come from, and the primary sends any that are missing.
+
+use dfs_proto::ids::ChunkId;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::io::Effect;
+use crate::core::work::FillId;
+
+impl Core {
+    /// Continues all backfills of a chunk after one has finished a part, failed or been promoted.
+    pub(crate) fn advance_fills(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let Some(lead) = self.replicas.get(&chunk).and_then(|replica| replica.lead.as_ref()) else { return };
+        for id in lead.fills.iter().map(|fill| fill.id(chunk)).collect::<Vec<_>>() {
+            self.next_parts(now, id, out);
+        }
+        self.promote_next(now, chunk, out);
+    }
+
+    /// Detaches a backfill from its upstream if that has stalled.
+    pub(super) fn bypass_stalled_upstream(&mut self, now: Micros, id: FillId, out: &mut Vec<Effect>) {
+        if self.replicas.get(&id.chunk).is_some_and(|replica| replica.has_stalled_upstream(now, id))
+            && let Some(fill) = self.fill_of(id)
+        {
+            fill.leave_chain();
+            self.next_parts(now, id, out);
+        }
+    }
+}

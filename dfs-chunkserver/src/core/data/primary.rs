@@ -1,0 +1,376 @@
+//! Replicates a primary's writes.
+//!
+//! A write goes to all members and the local disk in parallel, and completes when all have applied it (I4). Transient
+//! failures are retried. After any other failure, the write stays unacknowledged until a FENCE or a new configuration
+//! resolves it. Its blocks stay locked, so no reader sees its bytes.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use dfs_proto::chunk::{ForwardMeta, Member};
+use dfs_proto::ids::{ChunkId, Seq, ServerNum};
+use dfs_proto::meta::Suspicion;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerAnswer, Reply, answer, refuse};
+use crate::core::replica::blocks::Blocks;
+use crate::core::replica::primary_state::{Ack, AckState, Flight, Lead, Local};
+use crate::core::replica::{Replica, Standing};
+use crate::core::work::timers::Timer;
+use crate::core::work::{AppliedOp, DiskWork, FlightId, PeerWork, Work};
+
+/// How long a commit may wait for a FORWARD to ride on, or for those of other chunks. Until then who reads
+/// the blocks elsewhere is sent here; a message for each file that is made costs every server more.
+pub(crate) const COMMIT_DELAY_US: u64 = 20_000;
+/// First pause before a write is sent again to a member that did not take it, and the longest.
+const RESEND_MIN_MS: u64 = 2;
+const RESEND_MAX_MS: u64 = 200;
+/// A member that answers "not yet" is reported after so many tries, about half a second: configs reach
+/// members at slightly different times.
+const PATIENT_TRIES: u32 = 8;
+/// A learner that does not take a write after so many is given up while that harms nobody.
+const LEARNER_TRIES: u32 = 3;
+
+/// A member's reply to a forwarded write.
+pub(crate) struct AckReport {
+    pub(crate) member: Member,
+    /// The member refused the write for good or failed it too often. A learner is then dropped.
+    pub(crate) is_failing: bool,
+    /// What to report to the master about the member.
+    pub(crate) suspicion: Option<Suspicion>,
+}
+
+/// The result of [`Core::try_complete_write`].
+#[must_use]
+pub(crate) enum WriteOutcome {
+    /// No block lock was released for other requests.
+    Pending,
+    /// The write has ended, and its blocks are unlocked.
+    Unlocked,
+    /// The primary refused the write, but these learners applied it.
+    LearnersDiverged(Vec<Member>),
+}
+
+impl Core {
+    /// Sends a write to all other members, then to the own disk.
+    pub(super) fn launch(
+        &mut self,
+        meta: ForwardMeta,
+        payload: Bytes,
+        blocks: Blocks,
+        calls: Vec<CallToken>,
+        op: DiskOp,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(me) = self.node.me() else { return };
+        let Some(replica) = self.replicas.get_mut(&meta.chunk) else { return };
+        replica.begun.note(&blocks);
+        replica.disk_ops += 1;
+        let id = FlightId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
+        let work = DiskWork::Flight { id, op: AppliedOp::of(&meta) };
+        let disk = replica.disk;
+        let members = std::mem::take(&mut replica.members);
+        let Some(lead) = replica.lead.as_mut() else { return };
+        let learners = lead.learners();
+        let others = members.iter().copied().filter(|member| *member != me).chain(learners);
+        let mut acks = Vec::with_capacity(members.len());
+        // The write itself has its number already but is on no member.
+        let committed = lead.committed().min(Seq(meta.seq.0.saturating_sub(1)));
+        for member in others {
+            send(&mut self.work, lead, member, &meta, &payload, &members, committed, out);
+            acks.push(Ack { member, state: AckState::Sent { tries: 1 } });
+        }
+        lead.told = committed;
+        let seq = meta.seq;
+        let flight = Flight { blocks, meta, payload, local: Local::Running, acks, calls };
+        lead.flights.insert(seq, Box::new(flight));
+        replica.members = members;
+        self.work.disk(disk, work, op, out);
+    }
+
+    /// Records the local disk's result for a write. Returns the fault, if there was one.
+    pub(crate) fn record_local_result(
+        &mut self,
+        now: Micros,
+        id: FlightId,
+        op: AppliedOp,
+        done: &DiskDone,
+        out: &mut Vec<Effect>,
+    ) -> Option<DiskFault> {
+        let FlightId { chunk, version, seq } = id;
+        let fault = match done {
+            DiskDone::Failed(fault) => Some(*fault),
+            _ => None,
+        };
+        if fault.is_none() {
+            self.record_applied((chunk, version, seq), op);
+        }
+        let flight = self
+            .replicas
+            .get_mut(&chunk)
+            .filter(|replica| replica.version == version)
+            .and_then(|replica| replica.lead.as_mut())
+            .and_then(|lead| lead.flights.get_mut(&seq));
+        match (fault, flight) {
+            (None, Some(flight)) => flight.local = Local::Applied,
+            // Nothing changed here; what it was elsewhere, the answers tell.
+            (Some(fault @ (DiskFault::BadChecksum | DiskFault::NoSpace)), Some(flight)) => {
+                flight.local = Local::Refused(fault);
+            }
+            // Nor here; others may have it. It is applied when the block is mended from one of them.
+            (Some(DiskFault::Corrupt { .. }), Some(flight)) => flight.local = Local::Damaged,
+            (Some(DiskFault::BadChecksum | DiskFault::NoSpace | DiskFault::Corrupt { .. }) | None, None) => {}
+            (Some(fault), _) => self.fail_replica(chunk, fault, out),
+        }
+        if let Some(fault) = fault {
+            self.fault_found(now, chunk, fault, out);
+        }
+        fault
+    }
+
+    /// Records a member's reply or timeout, and schedules a resend if that may help. Returns `None` for a stale reply.
+    pub(crate) fn record_ack(
+        &mut self,
+        now: Micros,
+        id: FlightId,
+        server: ServerNum,
+        reply: &PeerAnswer,
+    ) -> Option<AckReport> {
+        let FlightId { chunk, version, seq } = id;
+        let replica = self.replicas.get_mut(&chunk).filter(|replica| replica.version == version)?;
+        let lead = replica.lead.as_mut()?;
+        let ack = lead.flights.get_mut(&seq)?.acks.iter_mut().find(|ack| ack.member.server == server)?;
+        let AckState::Sent { tries } = ack.state else { return None };
+        ack.state = match reply {
+            PeerAnswer::Ok
+            | PeerAnswer::Compared(_)
+            | PeerAnswer::Stock { .. }
+            | PeerAnswer::Synced { .. } => {
+                lead.unmade.remove(&server);
+                AckState::Acked
+            }
+            PeerAnswer::Silent | PeerAnswer::Dead => again(now, tries, None),
+            PeerAnswer::Refused(status) if is_passing(*status) => again(now, tries, Some(*status)),
+            PeerAnswer::Refused(status) => AckState::Refused(*status),
+        };
+        let (member, state) = (ack.member, ack.state);
+        if let AckState::Again { at, .. } = state {
+            self.timers.add(at, Timer::Resend { chunk, seq });
+        }
+        let hopeless = tries >= LEARNER_TRIES || matches!(state, AckState::Refused(_));
+        let is_failing = state != AckState::Acked && hopeless;
+        Some(AckReport { member, is_failing, suspicion: suspicion(reply, tries) })
+    }
+
+    /// Sends a write again to those whose pause is over.
+    pub(crate) fn resend(&mut self, now: Micros, chunk: ChunkId, seq: Seq, out: &mut Vec<Effect>) {
+        let Some(replica) = self.replicas.get_mut(&chunk).filter(|replica| replica.takes_part()) else {
+            return;
+        };
+        let members = replica.members.clone();
+        let Some(lead) = replica.lead.as_mut() else { return };
+        let committed = lead.committed();
+        let Some(mut flight) = lead.flights.remove(&seq) else { return };
+        let refused_here = flight.refused_here().map(DiskFault::status);
+        for ack in &mut flight.acks {
+            // Who refused it as we did must not take it now: it is to be given up.
+            let alike = refused_here.is_some() && ack.refused() == refused_here;
+            if let AckState::Again { tries, at, .. } = ack.state
+                && at <= now
+                && !alike
+            {
+                ack.state = AckState::Sent { tries: tries.saturating_add(1) };
+                send(
+                    &mut self.work,
+                    lead,
+                    ack.member,
+                    &flight.meta,
+                    &flight.payload,
+                    &members,
+                    committed,
+                    out,
+                );
+            }
+        }
+        lead.flights.insert(seq, flight);
+    }
+
+    /// Ends a write if all members have applied it, or if all refused it for the same reason.
+    pub(crate) fn try_complete_write(
+        &mut self,
+        now: Micros,
+        chunk: ChunkId,
+        seq: Seq,
+        out: &mut Vec<Effect>,
+    ) -> WriteOutcome {
+        let Some(replica) = self.replicas.get_mut(&chunk) else { return WriteOutcome::Pending };
+        let Some(lead) = replica.lead.as_mut() else { return WriteOutcome::Pending };
+        let Some(flight) = lead.flights.get(&seq) else { return WriteOutcome::Pending };
+        if let Some(status) = flight.refused_by_all() {
+            // The write took effect nowhere.
+            for call in lead.flights.remove(&seq).into_iter().flat_map(|flight| flight.calls) {
+                refuse(call, status, out);
+            }
+            return WriteOutcome::Unlocked;
+        }
+        if let Some(fault) = flight.refused_here() {
+            if replica.members.iter().any(|member| flight.is_acked_by(member.server)) {
+                // Other members have a write that this replica lacks, so they continue without it.
+                self.fail_replica(chunk, fault, out);
+                return WriteOutcome::Pending;
+            }
+            // A learner cannot continue alone, and this may be the only replica. The learner is dropped or, if it was
+            // reported as ready, the master decides.
+            let acked = flight.acks.iter().filter(|ack| ack.state == AckState::Acked);
+            return WriteOutcome::LearnersDiverged(acked.map(|ack| ack.member).collect());
+        }
+        if !flight.is_done() {
+            return WriteOutcome::Pending;
+        }
+        let Some(flight) = lead.flights.remove(&seq) else { return WriteOutcome::Pending };
+        let committed = lead.committed();
+        let owed = committed > lead.told;
+        replica.commit(committed);
+        let zeroed = flight.meta.kind == dfs_proto::chunk::ForwardKind::Zero;
+        // Without lease or confirmation others may have gone on without us; the retry finds the op.
+        let serving = self.node.is_serving(now) && replica.standing == Standing::Active;
+        if serving {
+            // Whoever is a member now, not whoever was one when it began.
+            let missing = replica.members.iter().skip(1).find(|member| !flight.is_acked_by(member.server));
+            assert!(missing.is_none(), "I4: {missing:?} lacks write {seq} of {chunk}, which is acknowledged");
+        }
+        let reply = match (serving, zeroed) {
+            (true, true) => Reply::Done,
+            (true, false) => Reply::Written { chunk, seq, cut: None },
+            (false, _) => Reply::Failed(Status::NotServing),
+        };
+        for call in flight.calls {
+            answer(call, reply.clone(), out);
+        }
+        if owed && replica.members.len() > 1 {
+            self.owe_commit(now, chunk);
+        }
+        WriteOutcome::Unlocked
+    }
+
+    /// Schedules a commit notice to the secondaries.
+    pub(crate) fn owe_commit(&mut self, now: Micros, chunk: ChunkId) {
+        if self.data.owed_commits.is_empty() {
+            self.timers.add(Micros(now.0 + COMMIT_DELAY_US), Timer::Committed);
+        }
+        self.data.owed_commits.insert(chunk);
+    }
+
+    /// Tells secondaries what is committed and no FORWARD has told them.
+    pub(crate) fn tell_committed(&mut self, out: &mut Vec<Effect>) {
+        let Some(me) = self.node.me() else { return };
+        let mut told: BTreeMap<Member, Vec<_>> = BTreeMap::new();
+        for chunk in std::mem::take(&mut self.data.owed_commits) {
+            let Some(replica) = self.replicas.get_mut(&chunk).filter(|replica| replica.takes_part()) else {
+                continue;
+            };
+            let entry = (chunk, replica.version, replica.committed);
+            let Some(lead) = replica.lead.as_mut().filter(|lead| lead.told < entry.2) else { continue };
+            lead.told = entry.2;
+            for &member in replica.members.iter().filter(|member| **member != me) {
+                told.entry(member).or_default().push(entry);
+            }
+        }
+        out.extend(told.into_iter().map(|(to, chunks)| Effect::Committed { to, chunks }));
+    }
+
+    /// Reports a member again that stalls the chunk's writes.
+    pub(crate) fn report_stalled_write(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let Some(replica) = self.replicas.get(&chunk) else { return };
+        let Some(lead) = replica.lead.as_ref() else { return };
+        let stuck = lead.flights.values().flat_map(|flight| flight.acks.iter()).find(|ack| match ack.state {
+            AckState::Again { tries, .. } | AckState::Sent { tries } => tries > 1,
+            AckState::Refused(_) => true,
+            AckState::Acked => false,
+        });
+        if let Some(member) = stuck.map(|ack| ack.member) {
+            self.suspect(now, chunk, member, Suspicion::Silent, out);
+        }
+    }
+
+    /// Stops writes from waiting for members that have left under the same version. Returns the writes in flight, or
+    /// `None` if there is no primary state.
+    ///
+    /// Members are matched by server. One that has restarted has not left, and writes wait for it until a recovery
+    /// (I4).
+    pub(crate) fn prune_acks(&mut self, chunk: ChunkId) -> Option<Vec<Seq>> {
+        let Replica { members, lead, .. } = self.replicas.get_mut(&chunk)?;
+        let lead = lead.as_mut()?;
+        let learners = lead.learners();
+        // A new member has not been sent the last commit.
+        lead.told = Seq(0);
+        for flight in lead.flights.values_mut() {
+            flight.acks.retain_mut(|ack| {
+                let member = members.iter().find(|member| member.server == ack.member.server);
+                if let Some(member) = member {
+                    ack.member = *member;
+                }
+                member.is_some() || learners.contains(&ack.member)
+            });
+        }
+        Some(lead.flights.keys().copied().collect())
+    }
+}
+
+fn again(now: Micros, tries: u32, why: Option<Status>) -> AckState {
+    let pause = RESEND_MIN_MS.saturating_mul(1 << tries.min(16)).min(RESEND_MAX_MS);
+    AckState::Again { tries, at: now.plus_ms(pause), why }
+}
+
+/// Refusals that a short wait may end: the member does not know the config yet, has too much to do, its disk is
+/// full, the bytes were damaged on the way, or a block there is damaged and will be mended.
+fn is_passing(status: Status) -> bool {
+    matches!(
+        status,
+        Status::NotServing
+            | Status::Recovering
+            | Status::Overloaded
+            | Status::NoSpace
+            | Status::BadChecksum
+            | Status::Corrupt
+            | Status::Deadline
+    )
+}
+
+/// What the master is told at an answer: silence at once, for it judges by its own lease; "not yet" only
+/// when it lasts. A member whose replica failed reports that itself.
+fn suspicion(reply: &PeerAnswer, tries: u32) -> Option<Suspicion> {
+    match reply {
+        PeerAnswer::Ok | PeerAnswer::Compared(_) | PeerAnswer::Stock { .. } | PeerAnswer::Synced { .. } => {
+            None
+        }
+        PeerAnswer::Dead => Some(Suspicion::RefusedUnix),
+        PeerAnswer::Silent => Some(Suspicion::Silent),
+        PeerAnswer::Refused(status) if is_passing(*status) && tries < PATIENT_TRIES => None,
+        // It knows a newer version: the news is on its way to us as well.
+        PeerAnswer::Refused(Status::WrongChunkVersion) => None,
+        PeerAnswer::Refused(_) => Some(Suspicion::Silent),
+    }
+}
+
+#[expect(clippy::too_many_arguments, reason = "borrows of one core's parts, called twice")]
+fn send(
+    work: &mut Work,
+    lead: &Lead,
+    to: Member,
+    meta: &ForwardMeta,
+    payload: &Bytes,
+    members: &[Member],
+    committed: Seq,
+    out: &mut Vec<Effect>,
+) {
+    let unmade = lead.unmade.contains(&to.server);
+    let create = if unmade { members.to_vec() } else { Vec::new() };
+    let note = meta.note.as_ref().filter(|_| unmade).cloned();
+    let id = FlightId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
+    let peer = PeerWork::Flight { id, server: to.server };
+    let meta = ForwardMeta { committed, create, note, ..meta.clone() };
+    work.forward(to, peer, meta, payload.clone(), out);
+}

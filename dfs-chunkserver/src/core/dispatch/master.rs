@@ -1,0 +1,102 @@
+//! Routes the master's registration replies, heartbeat replies and events (L5).
+//!
+//! Events are applied in order, exactly once, and before the lease that came with them is used.
+
+use dfs_proto::control::{Apply, COMMAND_BATCH, HeartbeatReply, Registered, ServerEvent};
+use dfs_proto::ids::SessionId;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::io::{CallToken, Effect, Reply, answer, refuse};
+use crate::core::work::timers::Timer;
+
+/// How long an ended session is remembered, and a replica that was removed: longer than the longest lease that a
+/// session can have (the master's `--session-lease-ms`), after which no capability of before is valid anyway.
+const CAPABILITIES_OVER_US: u64 = 120_000_000;
+/// The durable index moves with every heartbeat; the disks hear of it this often.
+const HIGH_WATER_MS: u64 = 10_000;
+
+impl Core {
+    /// Starts a registration. The master may be a new one, and replica sets may have excluded this server, so every
+    /// replica must be confirmed again.
+    pub(super) fn registered(&mut self, now: Micros, body: &Registered, out: &mut Vec<Effect>) {
+        if !self.node.register(body) {
+            return;
+        }
+        self.replicas.require_confirmation();
+        self.keep_high_water(out);
+        self.forget_what_is_over(now);
+        self.start_scrubs(now);
+    }
+
+    pub(super) fn heartbeat_reply(&mut self, now: Micros, body: &HeartbeatReply, out: &mut Vec<Effect>) {
+        if self.node.is_stopped() || self.node.obey(body.term).is_err() {
+            return;
+        }
+        if !self.node.accept_heartbeat(body) {
+            out.push(Effect::Reregister);
+            return;
+        }
+
+        for (number, event) in &body.events {
+            self.take_event(now, *number, event, out);
+        }
+        // A full batch may leave some for the next reply, and the lease must not be used before all are
+        // applied.
+        if body.events.len() < COMMAND_BATCH {
+            self.node.renew_lease(body);
+        }
+        self.faults.heartbeat_answered(body.t_send);
+        if self.node.raise_durable_index(body.durable) {
+            self.timers.add(now.plus_ms(HIGH_WATER_MS), Timer::HighWater);
+        }
+        self.forget_what_is_over(now);
+    }
+
+    /// Applies pushed events. Those after a gap are left to the next heartbeat reply, which carries them all.
+    pub(super) fn apply_pushed(&mut self, now: Micros, call: CallToken, body: &Apply, out: &mut Vec<Effect>) {
+        if let Err(status) = self.node.obey(body.term) {
+            return refuse(call, status, out);
+        }
+        if self.node.is_stopped() || !self.node.lease().is_registered_at(body.term) {
+            return refuse(call, Status::NotServing, out);
+        }
+        for (number, event) in &body.events {
+            if *number > self.applied_events() + 1 {
+                break;
+            }
+            self.take_event(now, *number, event, out);
+        }
+        answer(call, Reply::Applied { applied: self.applied_events() }, out);
+    }
+
+    fn take_event(&mut self, now: Micros, number: u64, event: &ServerEvent, out: &mut Vec<Effect>) {
+        if !self.node.accept_event(number) {
+            return;
+        }
+        match event {
+            ServerEvent::Active(config) => {
+                if self.become_active(config, out) {
+                    self.members_changed(now, config.chunk, out);
+                }
+            }
+            ServerEvent::NotMember { chunk, version, config } => {
+                self.become_removed(*chunk, *version, *config, out);
+            }
+            ServerEvent::SessionEnded { session } => self.end_session(now, *session),
+        }
+    }
+
+    /// Rejects further writes of the session. Those in flight complete in order, and readers wait for them.
+    fn end_session(&mut self, now: Micros, session: SessionId) {
+        self.node.end_session(now, session);
+        self.replicas.end_session(session);
+    }
+
+    fn forget_what_is_over(&mut self, now: Micros) {
+        let is_recent = |at: Micros| now.0.saturating_sub(at.0) < CAPABILITIES_OVER_US;
+        self.node.expire_sessions(is_recent);
+        self.replicas.expire_removed(is_recent);
+    }
+}

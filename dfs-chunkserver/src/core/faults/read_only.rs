@@ -1,0 +1,105 @@
+//! Handles disks that became read-only after a failed sync.
+//!
+//! Their replicas without unsynced data are intact, and can still be read, fenced and copied. A write is refused before
+//! any member applies it. The master is told, so that it can continue the chunk on writable members.
+
+use dfs_proto::control::ReportTrouble;
+use dfs_proto::ids::ChunkId;
+use dfs_proto::meta::{SuspectReport, Suspicion};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::io::{CallToken, DiskIx, Effect, refuse};
+use crate::core::work::timers::Timer;
+
+/// A writer that waits tries again many times a second; the master needs to hear it once, and again if it
+/// forgot.
+const TELL_EVERY_MS: u64 = 1_000;
+/// Replicas that nobody writes to, told at once and looked at for it, and how long it takes until the first is told again:
+/// what it is told is gone with its process, and nobody answers.
+const STRANDED_BATCH: usize = 512;
+const STRANDED_LOOK: usize = 65_536;
+const STRANDED_AGAIN_MS: u64 = 30_000;
+
+impl Core {
+    /// A sync of the disk failed. It gets no new replicas.
+    pub(crate) fn disk_is_read_only(&mut self, now: Micros, disk: DiskIx) {
+        if self.disks.mark_read_only(disk) {
+            self.timers.add(now.plus_ms(TELL_EVERY_MS), Timer::Stranded);
+        }
+    }
+
+    /// Names the next replicas on such disks, so that they come to be elsewhere. When no disk takes writes the master knows by
+    /// that alone, and counts these twice at worst.
+    pub(crate) fn tell_stranded(&mut self, now: Micros, out: &mut Vec<Effect>) {
+        let looked: Vec<(ChunkId, DiskIx)> = self
+            .replicas
+            .range(self.faults.stranded_cursor..)
+            .take(STRANDED_LOOK)
+            .map(|(&chunk, replica)| (chunk, replica.disk))
+            .collect();
+        let told = looked.iter().filter(|(_, disk)| self.disks.has_failed(*disk)).map(|(chunk, _)| *chunk);
+        let told: Vec<ChunkId> = told.take(STRANDED_BATCH).collect();
+        let last =
+            if told.len() == STRANDED_BATCH { told.last() } else { looked.last().map(|(chunk, _)| chunk) };
+        // A pass may end within a batch: then the next begins with nothing left to look at.
+        let (next, wait) = match last {
+            Some(last) if looked.len() == STRANDED_LOOK || told.len() == STRANDED_BATCH => {
+                (ChunkId(last.0.saturating_add(1)), TELL_EVERY_MS)
+            }
+            Some(_) | None => (ChunkId(0), STRANDED_AGAIN_MS),
+        };
+        self.faults.stranded_cursor = next;
+        self.timers.add(now.plus_ms(wait), Timer::Stranded);
+        let Some(me) = self.node.me() else { return };
+        let report = |chunk| SuspectReport {
+            server: me.server,
+            boot: me.boot,
+            chunk: Some(chunk),
+            what: Suspicion::Stranded,
+        };
+        if !told.is_empty() {
+            let reports = told.into_iter().map(report).collect();
+            out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
+        }
+    }
+
+    /// Returns whether the replica's disk is read-only. False if there is no replica, because its disk is not chosen
+    /// yet.
+    pub(crate) fn is_read_only(&self, chunk: ChunkId) -> bool {
+        self.replicas.get(&chunk).is_some_and(|replica| self.disks.is_read_only(replica.disk))
+    }
+
+    /// # Errors
+    /// `DiskFailed` when the replica's disk takes no writes.
+    pub(crate) fn check_writable(&self, chunk: ChunkId) -> Result<(), Status> {
+        if self.is_read_only(chunk) { Err(Status::DiskFailed) } else { Ok(()) }
+    }
+
+    /// Refuses a write of the chunk. If that is for its disk, the master is told.
+    pub(crate) fn refuse_write(
+        &mut self,
+        now: Micros,
+        call: CallToken,
+        chunk: ChunkId,
+        status: Status,
+        out: &mut Vec<Effect>,
+    ) {
+        if status == Status::DiskFailed {
+            self.tell_read_only(now, chunk, out);
+        }
+        refuse(call, status, out);
+    }
+
+    fn tell_read_only(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let Some(me) = self.node.me() else { return };
+        if self.faults.reported_read_only.get(&chunk).is_some_and(|at| now.ms_since(*at) < TELL_EVERY_MS) {
+            return;
+        }
+        self.faults.reported_read_only.insert(chunk, now);
+        let what = Suspicion::ReadOnly;
+        let report = SuspectReport { server: me.server, boot: me.boot, chunk: Some(chunk), what };
+        out.push(Effect::Trouble(ReportTrouble { reports: vec![report], failed: Vec::new() }));
+    }
+}

@@ -1,0 +1,310 @@
+//! The addresses of the other chunk servers, and one connection to each.
+//!
+//! The master supplies the addresses. They are fetched again when a server is unknown or unreachable at its address.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use dfs_proto::chunk::{
+    AskMend, Committed, ForwardKind, ForwardMeta, ForwardSync, ForwardSyncChunk, Member, Synced,
+    entries_from_bytes,
+};
+use dfs_proto::conn::{CallError, Conn, Handler, Hello, PeerAddr, Pool, Resolver};
+use dfs_proto::frame::{Frame, Outgoing};
+use dfs_proto::header::Words;
+use dfs_proto::ids::{BootId, OsBootId, ServerNum};
+use dfs_proto::meta::Servers;
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use tokio::sync::{Notify, watch};
+
+use crate::clock;
+use crate::core::io::PeerAnswer;
+use crate::core::relay::SOURCE_LIMIT_MS;
+
+/// How long a member may take for a FORWARD or a sync (the I/O deadline of one try).
+const CALL_LIMIT: Duration = Duration::from_secs(5);
+/// Time limit for a learner to fetch a part. It is only a backstop: the learner replies once its sources stop making
+/// progress, and no write waits for it.
+const PULL_LIMIT: Duration = Duration::from_secs(120);
+const DIAL_LIMIT: Duration = Duration::from_secs(2);
+/// How long the master may take to tell of a server that has joined since the table was fetched.
+const TABLE_LIMIT: Duration = Duration::from_secs(1);
+const DOUBT_AGAIN_US: u64 = 1_000_000;
+/// `word0` of a FORWARD_SYNC whose answer shall carry the chunk's digest in its first two words.
+pub(crate) const WITH_DIGEST: u64 = 1;
+
+/// The table and the connections.
+#[derive(Debug)]
+pub(crate) struct Peers {
+    pool: Pool,
+    resolver: Resolver,
+    os_boot: OsBootId,
+    addrs: watch::Sender<BTreeMap<ServerNum, Addrs>>,
+    /// Someone was not found.
+    pub(crate) stale: Notify,
+    /// When the table was last doubted because of an answer.
+    doubted: AtomicU64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Addrs {
+    /// Only for a process under the same kernel.
+    unix: Option<PeerAddr>,
+    /// As advertised: it may be a name.
+    tcp: Arc<str>,
+}
+
+/// Why a peer could not be dialled.
+struct Unreachable {
+    /// Its Unix socket refused the connection, which proves that the process is dead.
+    dead: bool,
+    why: String,
+}
+
+/// A member's blocks, if what came is whole.
+fn stock_of(frame: &Frame) -> PeerAnswer {
+    match entries_from_bytes(&frame.meta, frame.payload.len()) {
+        Some(entries) => PeerAnswer::Stock { entries, data: frame.payload.clone() },
+        None => PeerAnswer::Refused(Status::Malformed),
+    }
+}
+
+impl Peers {
+    /// No peer is known yet.
+    #[must_use]
+    pub(crate) fn new(hello: Hello, handler: Arc<dyn Handler>, os_boot: OsBootId) -> Peers {
+        let pool = Pool::new(hello, handler, DIAL_LIMIT);
+        Peers {
+            pool,
+            resolver: Resolver::default(),
+            os_boot,
+            addrs: watch::Sender::default(),
+            stale: Notify::new(),
+            doubted: AtomicU64::new(0),
+        }
+    }
+
+    /// Introduces itself so from the next dial on.
+    pub(crate) fn set_hello(&self, hello: Hello) {
+        self.pool.set_hello(hello);
+    }
+
+    /// Takes the master's table.
+    pub(crate) fn set_servers(&self, servers: &Servers) {
+        let table = servers.list.iter().map(|server| {
+            let same_kernel = server.os_boot == self.os_boot;
+            let unix = server.unix.as_ref().filter(|_| same_kernel);
+            let addrs =
+                Addrs { unix: unix.map(|path| PeerAddr::Unix(path.into())), tcp: server.tcp.as_str().into() };
+            (server.num, addrs)
+        });
+        self.addrs.send_replace(table.collect());
+    }
+
+    fn addrs(&self, server: ServerNum) -> Option<Addrs> {
+        self.addrs.borrow().get(&server).cloned()
+    }
+
+    /// Of a server that is not in the table, after a new one has come: it is not silent for being new.
+    async fn find(&self, server: ServerNum) -> Option<Addrs> {
+        if self.addrs(server).is_none() {
+            self.stale.notify_one();
+            let mut tables = self.addrs.subscribe();
+            let told = tables.wait_for(|table| table.contains_key(&server));
+            tokio::time::timeout(TABLE_LIMIT, told).await.ok()?.ok()?;
+        }
+        self.addrs(server)
+    }
+
+    /// The connection that stands, without dialling.
+    fn live(&self, server: ServerNum) -> Option<Conn> {
+        let addrs = self.addrs(server)?;
+        let local = addrs.unix.and_then(|unix| self.pool.live(&unix));
+        local.or_else(|| self.resolver.live(&self.pool, &addrs.tcp))
+    }
+
+    /// Returns a connection, or the failure in the form that the core takes.
+    async fn conn(&self, server: ServerNum) -> Result<Conn, PeerAnswer> {
+        if let Some(conn) = self.live(server) {
+            return Ok(conn);
+        }
+        self.dial(server).await.map_err(|Unreachable { dead, why }| {
+            log::debug!(server:%; "{why}");
+            self.stale.notify_one();
+            if dead { PeerAnswer::Dead } else { PeerAnswer::Silent }
+        })
+    }
+
+    async fn dial(&self, server: ServerNum) -> Result<Conn, Unreachable> {
+        let unknown = || Unreachable { dead: false, why: "the master has not sent its address".to_owned() };
+        let addrs = self.find(server).await.ok_or_else(unknown)?;
+        if let Some(unix) = &addrs.unix {
+            match self.pool.get(unix).await {
+                Ok(conn) => return Ok(conn),
+                Err(error) if error.proves_death() => {
+                    return Err(Unreachable { dead: true, why: error.to_string() });
+                }
+                Err(error) => log::debug!("{error}"),
+            }
+        }
+        let conn = self.resolver.get(&self.pool, &addrs.tcp).await;
+        conn.map_err(|error| Unreachable { dead: false, why: error.to_string() })
+    }
+
+    /// Resolves the server's name again in the background.
+    fn refresh(&self, server: ServerNum) {
+        if let Some(addrs) = self.addrs(server) {
+            self.resolver.refresh(&addrs.tcp);
+        }
+    }
+
+    /// Pings the servers concurrently, for `dfs doctor`. Returns the incarnation that replied for each.
+    pub(crate) async fn probe(&self, servers: &[ServerNum]) -> Vec<Result<BootId, String>> {
+        // Fetch the table first, or a server that has just moved would be reported as unreachable.
+        let mut tables = self.addrs.subscribe();
+        self.stale.notify_one();
+        _ = tokio::time::timeout(TABLE_LIMIT, tables.changed()).await;
+        futures_util::future::join_all(servers.iter().map(|server| self.ping(*server))).await
+    }
+
+    async fn ping(&self, server: ServerNum) -> Result<BootId, String> {
+        self.refresh(server);
+        let conn = self.dial(server).await.map_err(|error| error.why)?;
+        conn.call_frame(Outgoing::new(Op::Ping), CALL_LIMIT).await.map_err(|error| error.to_string())?;
+        conn.peer().boot().ok_or_else(|| "the peer did not identify itself".to_owned())
+    }
+
+    /// Sends a FORWARD and waits for its answer.
+    pub(crate) async fn forward(&self, to: Member, meta: ForwardMeta, payload: Bytes) -> PeerAnswer {
+        let words = Words {
+            word0: meta.chunk.0,
+            word1: dfs_proto::chunk::version_word(meta.version, meta.config),
+            word2: meta.ranges.first().map_or(0, |range| range.offset),
+            word3: 0,
+        };
+        let out = Outgoing::new(Op::Forward).with_words(words);
+        let out = out.with_meta(Bytes::from(meta.to_bytes())).with_payload(payload);
+        let limit = if meta.kind == ForwardKind::Pull { PULL_LIMIT } else { CALL_LIMIT };
+        match self.call(to.server, out, limit).await {
+            Ok(frame) if !frame.meta.is_empty() => stock_of(&frame),
+            Ok(frame) if !frame.payload.is_empty() => PeerAnswer::Compared(frame.payload),
+            Ok(_) => PeerAnswer::Ok,
+            Err(answer) => answer,
+        }
+    }
+
+    /// Has a member sync chunks.
+    pub(crate) async fn sync(&self, to: Member, chunks: Vec<ForwardSyncChunk>, digest: bool) -> PeerAnswer {
+        let Ok(out) = Outgoing::request(&ForwardSync { chunks }) else {
+            return PeerAnswer::Refused(Status::Malformed);
+        };
+        let words = Words { word0: if digest { WITH_DIGEST } else { 0 }, ..Words::default() };
+        let frame = match self.call(to.server, out.with_words(words), CALL_LIMIT).await {
+            Ok(frame) => frame,
+            Err(answer) => return answer,
+        };
+        match frame.decode::<Synced>() {
+            Ok(Synced { results }) => {
+                let Words { word0, word1, .. } = frame.header.words;
+                let digest = digest.then_some(u128::from(word1) << 64 | u128::from(word0));
+                PeerAnswer::Synced { results, digest }
+            }
+            Err(error) => {
+                log::warn!("{error}");
+                PeerAnswer::Refused(Status::Malformed)
+            }
+        }
+    }
+
+    /// Reads the source of a copy, which may be here; `None` when that is refused or takes too long.
+    pub(crate) async fn read(&self, from: ServerNum, out: Outgoing) -> Option<Frame> {
+        let limit = Duration::from_millis(SOURCE_LIMIT_MS);
+        tokio::time::timeout(limit, self.call(from, out, limit)).await.ok()?.ok()
+    }
+
+    async fn call(&self, to: ServerNum, out: Outgoing, limit: Duration) -> Result<Frame, PeerAnswer> {
+        let conn = self.conn(to).await?;
+        conn.call_frame(out, limit).await.inspect_err(|_| self.refresh(to)).map_err(|error| match error {
+            CallError::Status(status, _) => {
+                if status == Status::NotServing {
+                    self.doubt();
+                }
+                PeerAnswer::Refused(status)
+            }
+            CallError::Deadline | CallError::Closed | CallError::Connect(_) => PeerAnswer::Silent,
+            CallError::Decode(_) | CallError::Encode(_) | CallError::TooLong(_) => {
+                PeerAnswer::Refused(Status::Malformed)
+            }
+        })
+    }
+
+    /// Another process may have the address by now, and the member another one. Mostly it only starts, so not too often.
+    fn doubt(&self) {
+        let now_us = clock::now().0;
+        let last = self.doubted.load(Ordering::Relaxed);
+        if now_us.saturating_sub(last) >= DOUBT_AGAIN_US {
+            self.doubted.store(now_us, Ordering::Relaxed);
+            self.stale.notify_one();
+        }
+    }
+
+    /// Tells a member what is committed, if a connection stands. A member that misses it learns with the
+    /// next write.
+    pub(crate) fn committed(&self, to: Member, message: Committed) {
+        let Some(conn) = self.live(to.server) else { return };
+        match Outgoing::request(&message) {
+            Ok(out) => {
+                if let Err(error) = conn.notify(out) {
+                    log::debug!("cannot send a commit notice to {}: {error}", to.server);
+                }
+            }
+            Err(error) => log::error!("{error}"),
+        }
+    }
+
+    /// Asks a primary for good blocks. What does not reach it is asked again.
+    pub(crate) async fn ask_mend(&self, to: Member, ask: AskMend) {
+        let Ok(conn) = self.conn(to.server).await else { return };
+        match Outgoing::request(&ask).map(|out| conn.notify(out)) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => log::debug!("cannot request block repair from {}: {error}", to.server),
+            Err(error) => log::error!("{error}"),
+        }
+    }
+
+    /// Ends all connections.
+    pub(crate) fn close(&self) {
+        self.pool.close_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::conn::{CallsOnly, Role};
+    use dfs_proto::ids::ServerId;
+    use dfs_proto::meta::ServerAddr;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_joined_since_the_table_was_fetched_is_dialled_once_the_master_has_told() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (num, os_boot, tcp) = (ServerNum(3), OsBootId(1), listener.local_addr().unwrap().to_string());
+        let list = vec![ServerAddr { num, id: ServerId(3), tcp, unix: None, os_boot }];
+        let peers = Peers::new(Hello::new(Role::ChunkServer, "cs", None), Arc::new(CallsOnly), os_boot);
+        let master = async {
+            peers.stale.notified().await;
+            peers.set_servers(&Servers { epoch: 2, list });
+            listener.accept().await.unwrap()
+        };
+        tokio::select! {
+            biased;
+            found = peers.conn(num) => panic!("given up: {:?}", found.err()),
+            _ = master => {}
+        }
+    }
+}

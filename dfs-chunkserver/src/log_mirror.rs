@@ -1,0 +1,80 @@
+//! Mirrors the master's last two verified checkpoints and the log since the older one, for recovery if the master's
+//! directory is lost.
+//!
+//! Owns `master-copy/` on the disks. Uses only `clock` and the store's space reserve. Serving does not depend on it: a
+//! full or failed disk stops only the mirroring. On disk and in the protocol, a checkpoint is called a snapshot.
+//!
+//! Invariants:
+//! - Data from different logs is never mixed, so a master that returns with the wrong log destroys no mirror.
+//! - A file is deleted only after the log and a later checkpoint were stored and read back.
+//! - Reported progress is on disk.
+
+mod task;
+mod plan;
+mod mirror_set;
+mod slot;
+mod verify;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use dfs_proto::control::CopyReport;
+use dfs_proto::ids::{Generation, LogIndex};
+use dfs_proto::units::Micros;
+
+pub(crate) use mirror_set::{MirrorSet, files, is_file, name, survey};
+pub(crate) use task::keep;
+
+/// What the task that keeps the copy needs of the server around it. Disks are numbered as in the [`MirrorSet`].
+pub(crate) trait Around: Send + Sync + 'static {
+    /// The scrub's.
+    fn scrub_period_ms(&self) -> u64;
+
+    /// Whether the disk has nothing else to do.
+    fn is_idle(&self, on: usize) -> bool;
+
+    /// The copy on this disk has all of a log that is durable up to `index`: a master that comes back with less has lost
+    /// records. Called on a thread that may wait for the disk.
+    fn heard(&self, on: usize, generation: Generation, index: LogIndex);
+}
+
+/// The directory on a disk.
+const DIR: &str = "master-copy";
+
+/// What heartbeats say of the copy.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Said(Arc<Mutex<Known>>);
+
+#[derive(Clone, Debug, Default)]
+struct Known {
+    generation: Generation,
+    index: LogIndex,
+    whole: Option<Micros>,
+    trouble: Option<String>,
+}
+
+impl Said {
+    pub(crate) fn report(&self, now: Micros) -> CopyReport {
+        let Known { generation, index, whole, trouble } = self.with(|known| known.clone());
+        let whole_ms = whole.map(|at| now.0.saturating_sub(at.0) / 1000);
+        CopyReport { generation, index, whole_ms, trouble }
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Known) -> T) -> T {
+        work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// All that the master had is here.
+    fn whole(&self, generation: Generation, index: LogIndex, now: Micros) {
+        self.with(|known| *known = Known { generation, index, whole: Some(now), trouble: None });
+    }
+
+    /// Says once what stands in the way, and again when it is something else.
+    fn trouble(&self, why: &str) {
+        let news = self.with(|known| known.trouble.replace(why.to_owned()).as_deref() != Some(why));
+        if news {
+            log::warn!("cannot update the metadata log mirror: {why}");
+        }
+    }
+}
