@@ -15,6 +15,7 @@
 pub mod client;
 pub mod config;
 pub mod error;
+pub mod fs;
 pub mod net;
 
 mod shared;
