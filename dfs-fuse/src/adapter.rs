@@ -32,7 +32,6 @@ mod retries;
 mod space;
 mod sync_mount;
 mod tasks;
-mod time;
 mod xattrs;
 
 use std::io;
@@ -40,6 +39,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use dfs_client::Client;
+use dfs_client::fs::common::FlagCache;
 use dfs_client::net::tcp::TcpNet;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
@@ -80,7 +80,7 @@ pub(crate) struct Shared {
     dirs: Handles<Arc<OpenDir>>,
     listed: Listed,
     appends: Arc<appends::Appends>,
-    flags: flags::FlagCache,
+    flags: FlagCache,
     max_background: u16,
     busy_poll: bool,
     /// Programs' locks are the cluster's.
@@ -123,7 +123,7 @@ impl Shared {
             dirs: Handles::new(),
             listed: Listed::default(),
             appends: Arc::default(),
-            flags: flags::FlagCache::default(),
+            flags: FlagCache::default(),
             max_background: options.max_background,
             busy_poll: options.busy_poll,
             locks: options.locks,

@@ -12,7 +12,6 @@ mod clock;
 mod config;
 mod daemon;
 mod device;
-mod errno;
 mod handles;
 mod inodes;
 mod mount;

@@ -8,7 +8,6 @@ mod stop;
 mod watch;
 
 use std::fs::File;
-use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -17,14 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use dfs_client::client::ConnectError;
-use dfs_client::net::NetError;
-use dfs_client::net::tcp::{TcpConfig, TcpNet};
+use dfs_client::fs::common::{client_setup, explain};
+use dfs_client::net::tcp::TcpNet;
 use dfs_client::{Caller, Client, Error};
 use dfs_daemon::{logging, memory, notify as manager, reload};
-use dfs_proto::ids::{Ino, OsBootId, SessionId};
+use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::FileKind;
-use dfs_proto::status::Status;
 use dfs_proto::words::{in_words, printable};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
@@ -47,9 +44,6 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 
 /// How long a mount that could not be made takes to end its session.
 const GOODBYE_LIMIT: Duration = Duration::from_secs(2);
-
-/// Longest wait for one connection, so that a dead first master leaves time for the others.
-const DIAL_LIMIT: Duration = Duration::from_secs(3);
 
 /// Exit code of a daemon whose mount broke, and that took it out of the tree: whoever restarts it may mount again.
 /// `EX_TEMPFAIL` of sysexits.h.
@@ -253,20 +247,9 @@ fn serve(
 
 /// A session with the cluster.
 async fn connect(config: &Config, point: &MountPoint, recalls: &Recalls) -> anyhow::Result<Client<TcpNet>> {
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let name = printable(&format!("{host}:{}", point.path().display())).into_owned();
-    let os_boot = os_boot_id().context("cannot read the kernel's boot id")?;
-    let net = TcpNet::new(TcpConfig {
-        masters: config.spec.masters.clone(),
-        name: name.clone(),
-        os_boot,
-        cluster: None,
-        unix: !config.options.tcp_only,
-        dial_timeout: DIAL_LIMIT,
-    });
-    // Two mounts of a machine must not choose alike; the seed of a hash map is as random as that takes.
-    let mut settings =
-        dfs_client::Config::new(name, os_boot, RandomState::new().hash_one(std::process::id()));
+    let (masters, unix) = (config.spec.masters.clone(), !config.options.tcp_only);
+    let (mut settings, net) = client_setup(masters, &point.path().display().to_string(), unix)
+        .context("cannot read the kernel's boot id")?;
     settings.connect_timeout = CONNECT_LIMIT;
     settings.recover = config.options.recover;
     settings.patience = match config.options.patience {
@@ -277,28 +260,7 @@ async fn connect(config: &Config, point: &MountPoint, recalls: &Recalls) -> anyh
         settings.memory_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
     }
     let client = Client::connect(settings, net, Arc::new(recalls.clone())).await;
-    client.map_err(|error| anyhow!(explain(&config.spec.masters, &error)))
-}
-
-/// One line that says what to do.
-fn explain(masters: &[String], error: &ConnectError) -> String {
-    let masters = masters.join(", ");
-    let ConnectError::NoMaster(error) = error;
-    match error {
-        NetError::Status(Status::WrongVersion, text) => {
-            format!(
-                "{masters} uses an incompatible protocol version ({text}); install the master's dfs version"
-            )
-        }
-        NetError::Status(Status::WrongCluster, text) => {
-            format!("{masters} belongs to another cluster ({text}): check the address")
-        }
-        NetError::Status(..) => format!("{masters} refused the mount: {error}"),
-        NetError::Malformed => format!("{masters} is not a dfs master; check the address and port"),
-        NetError::Deadline | NetError::Closed | NetError::Unreachable { .. } => format!(
-            "cannot reach the master at {masters}: {error}; check the address and that dfs-master is running"
-        ),
-    }
+    client.map_err(|error| anyhow!(explain(&config.spec.masters, "mount", &error)))
 }
 
 /// Walks to the directory to mount, with the rights of root: who mounts decides what is mounted.
@@ -319,13 +281,6 @@ async fn root(client: &Client<TcpNet>, config: &Config) -> anyhow::Result<Ino> {
         at = attr.ino;
     }
     Ok(at)
-}
-
-/// The same number that chunk servers of this host show, or another host's does not.
-fn os_boot_id() -> anyhow::Result<OsBootId> {
-    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-    let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
-    Ok(OsBootId(u128::from_str_radix(&digits, 16)?))
 }
 
 fn write_pid_file(config: &Config) -> io::Result<()> {

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use dfs_client::fs::common::to_system_time;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 
 use super::Shared;
-use super::time::shown;
 use crate::clock;
 use crate::config::Atime;
 
@@ -19,9 +19,9 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const WAIT: Duration = Duration::from_secs(1);
 
 fn is_due(attr: &Attr, now: SystemTime) -> bool {
-    let atime = shown(attr.atime);
+    let atime = to_system_time(attr.atime);
     // Every change moves ctime. An mtime that a program has set in the future would make each read a record.
-    atime <= shown(attr.ctime) || now.duration_since(atime).is_ok_and(|age| age >= DAY)
+    atime <= to_system_time(attr.ctime) || now.duration_since(atime).is_ok_and(|age| age >= DAY)
 }
 
 impl Shared {
@@ -76,7 +76,7 @@ mod tests {
     fn it_is_due_after_a_change_and_after_a_day() {
         let due = |times: [i64; 4]| {
             let [atime, mtime, ctime, now] = times.map(|sec| Timespec { sec, nsec: 0 });
-            is_due(&Attr { atime, mtime, ctime, ..Attr::new(Ino(2), FileKind::File) }, shown(now))
+            is_due(&Attr { atime, mtime, ctime, ..Attr::new(Ino(2), FileKind::File) }, to_system_time(now))
         };
         assert!(due([5, 5, 5, 6]) && due([5, 1, 7, 8]) && due([5, 1, 1, 86_405]));
         assert!(!due([5, 4, 4, 86_404]) && !due([5, 4, 4, 0]) && !due([5, 99, 4, 6]));

@@ -1,10 +1,9 @@
 //! Attributes, from the cluster's form to fuser's.
 
+use dfs_client::fs::common::to_system_time;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, NewMode};
 use fuser::{FileAttr, FileType, INodeNo};
-
-use super::time::shown;
 
 /// What stat(2) gives as the best size of an I/O: the page. More would make every stdio stream of every
 /// program buffer that much, and the kernel takes it for the unit of its own page cache.
@@ -17,10 +16,10 @@ pub(crate) fn file_attr(attr: &Attr, number: INodeNo) -> FileAttr {
         ino: number,
         size: attr.size,
         blocks: attr.blocks,
-        atime: shown(attr.atime),
-        mtime: shown(attr.mtime),
-        ctime: shown(attr.ctime),
-        crtime: shown(attr.btime),
+        atime: to_system_time(attr.atime),
+        mtime: to_system_time(attr.mtime),
+        ctime: to_system_time(attr.ctime),
+        crtime: to_system_time(attr.btime),
         kind: file_type(attr.kind),
         perm: attr.mode,
         nlink: attr.nlink,

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_client::fs::common::to_timespec;
 use dfs_client::{CacheState, Caller, Error, Found, SetAttrs, Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, FsStats, NewMode, RenameMode, SetTime};
@@ -18,7 +19,6 @@ use fuser::{
 use super::attr::permissions;
 use super::retries::Cause;
 use super::tasks::code;
-use super::time::told;
 use super::{GENERATION, Shared, empty};
 use crate::inodes::{Lag, Mark, NameHash};
 
@@ -255,7 +255,7 @@ pub(crate) fn wish(
 ) -> SetAttrs {
     let time = |time| match time {
         TimeOrNow::Now => SetTime::Now,
-        TimeOrNow::SpecificTime(time) => SetTime::At(told(time)),
+        TimeOrNow::SpecificTime(time) => SetTime::At(to_timespec(time)),
     };
     SetAttrs { mode: mode.map(permissions), uid, gid, size, atime: atime.map(time), mtime: mtime.map(time) }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_client::fs::common::check_write;
 use dfs_client::{CacheState, Caller, Error, FileHandle as OpenFile, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Attr, InodeFlags, NewMode};
@@ -15,7 +16,6 @@ use fuser::{
     Errno, FileHandle, FopenFlags, LockOwner, ReplyCreate, ReplyData, ReplyEmpty, ReplyOpen, ReplyWrite,
 };
 
-use super::flags::check_write;
 use super::privileges::DataChange;
 use super::tasks::code;
 use super::{GENERATION, Shared, empty};
@@ -82,7 +82,7 @@ impl Shared {
         if !file.access().write {
             return Ok(false);
         }
-        let checked = self.inode_flags(file.ino()).await.and_then(|set| {
+        let checked = self.flags.get(&self.client, file.ino()).await.and_then(|set| {
             check_write(set, flags & libc::O_APPEND != 0)?;
             Ok(set.intersects(InodeFlags::APPEND))
         });

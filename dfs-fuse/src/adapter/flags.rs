@@ -1,21 +1,18 @@
-//! Inode flags (`chattr`, `lsattr`): their ioctls, and their enforcement on file data.
+//! Inode flags (`chattr`, `lsattr`): their ioctls.
 //!
 //! The kernel checks CAP_LINUX_IMMUTABLE but does not enforce the flags of a FUSE inode. The master enforces them on
-//! names and attributes. Data does not pass through the master, so the mount checks each open and write.
+//! names and attributes. Data does not pass through the master, so the mount checks each open and write with
+//! [`dfs_client::fs::common::check_write`].
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use dfs_client::{Caller, Error, Told, ToldAttr};
+use dfs_client::Caller;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{InodeFlags, SetxattrMode};
 use fuser::{Errno, ReplyIoctl};
 
 use super::Shared;
 use crate::procfs::Capability;
-
-/// The most inodes whose flags are cached. Only inodes with extended attributes need an entry.
-const CACHED_MAX: usize = 4096;
 
 /// The size of `struct fsxattr`, whose first field holds the flags.
 const FSXATTR_LEN: usize = 28;
@@ -24,55 +21,6 @@ const FS_IOC_FSSETXATTR: libc::Ioctl = libc::_IOW::<[u8; FSXATTR_LEN]>(b'X' as u
 /// Each flag with its `FS_XFLAG_*` value.
 const XFLAGS: [(InodeFlags, u32); 3] =
     [(InodeFlags::IMMUTABLE, 0x08), (InodeFlags::APPEND, 0x10), (InodeFlags::NODUMP, 0x80)];
-
-/// Flags, each valid for as long as the metadata lease under which it was read.
-#[derive(Debug, Default)]
-pub(super) struct FlagCache(Mutex<HashMap<Ino, (InodeFlags, Told)>>);
-
-impl FlagCache {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Ino, (InodeFlags, Told)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Shared {
-    pub(super) async fn inode_flags(&self, ino: Ino) -> Result<InodeFlags, Error> {
-        if self.client.is_bare(ino) {
-            return Ok(InodeFlags::default());
-        }
-        let attr = Box::pin(self.current_attr(ino)).await?;
-        self.flags_of(&attr).await
-    }
-
-    /// Returns the flags of an inode whose attributes were just read.
-    pub(super) async fn flags_of(&self, attr: &ToldAttr) -> Result<InodeFlags, Error> {
-        if !attr.xattrs {
-            return Ok(InodeFlags::default());
-        }
-        let cached = self.flags.lock().get(&attr.ino).copied();
-        if let Some((flags, _)) = cached.filter(|(_, lease)| !self.client.trust(attr.ino, *lease).is_zero()) {
-            return Ok(flags);
-        }
-        let flags = match Box::pin(self.client.getxattr(attr.ino, InodeFlags::XATTR)).await {
-            Ok(value) => InodeFlags::from_value(&value).ok_or(Error::Io)?,
-            // A master that does not support flags has none.
-            Err(Error::NoData | Error::NotSupported) => InodeFlags::default(),
-            Err(error) => return Err(error),
-        };
-        let mut cache = self.flags.lock();
-        if cache.len() >= CACHED_MAX {
-            cache.clear();
-        }
-        cache.insert(attr.ino, (flags, attr.told));
-        Ok(flags)
-    }
-}
-
-/// Fails with EPERM if the flags forbid a change of the file's data. `appends`: the change keeps all existing bytes.
-pub(super) fn check_write(flags: InodeFlags, appends: bool) -> Result<(), Error> {
-    let forbidden = if appends { InodeFlags::IMMUTABLE } else { InodeFlags::PROTECTED };
-    if flags.intersects(forbidden) { Err(Error::NotPermitted) } else { Ok(()) }
-}
 
 pub(crate) fn ioctl(
     shared: &Arc<Shared>,
@@ -98,9 +46,11 @@ pub(crate) fn ioctl(
 
 fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, encode: fn(InodeFlags) -> Vec<u8>, reply: ReplyIoctl) {
     let reader = Arc::clone(shared);
-    shared.tasks.run(pid, async move { reader.inode_flags(ino).await }, move |result| match result {
-        Ok(flags) => reply.ioctl(0, &encode(flags)),
-        Err(code) => reply.error(code),
+    shared.tasks.run(pid, async move { reader.flags.get(&reader.client, ino).await }, move |result| {
+        match result {
+            Ok(flags) => reply.ioctl(0, &encode(flags)),
+            Err(code) => reply.error(code),
+        }
     });
 }
 

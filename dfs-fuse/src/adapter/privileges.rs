@@ -3,18 +3,14 @@
 //! With HANDLE_KILLPRIV_V2 the kernel leaves this to the filesystem. It reports whether the caller lacks CAP_FSETID
 //! with writes and truncations. For other calls the capability is read from `/proc`.
 
-use dfs_client::{CAPABILITY, Caller, Error, FileHandle as OpenFile, SetAttrs, ToldAttr};
+use dfs_client::fs::common::{SETGID, SETUID, current_attr, prepare_write, without_privileges};
+use dfs_client::{Caller, Error, FileHandle as OpenFile, SetAttrs};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 
 use super::Shared;
-use super::flags::check_write;
 use super::ownership::as_root;
 use crate::procfs::{self, Capability};
-
-const SETUID: u16 = 0o4000;
-const SETGID: u16 = 0o2000;
-const GROUP_EXECUTE: u16 = 0o010;
 
 /// A change of a file's data.
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +55,8 @@ impl Shared {
         caller: Caller,
         change: impl Fn(Caller) -> F,
     ) -> Result<Attr, Error> {
-        let before = if self.client.is_bare(ino) { None } else { Some(self.current_attr(ino).await?) };
+        let before =
+            if self.client.is_bare(ino) { None } else { Some(current_attr(&self.client, ino).await?) };
         let Some(before) = before.filter(|attr| attr.kind != FileKind::Dir && attr.mode & SETGID != 0) else {
             return self.as_owner(ino, caller, Capability::Chown, change).await;
         };
@@ -89,14 +86,6 @@ impl Shared {
         Ok(changed)
     }
 
-    /// Returns the inode's attributes, from the cache if they are leased.
-    pub(super) async fn current_attr(&self, ino: Ino) -> Result<ToldAttr, Error> {
-        match self.client.try_getattr(ino).or_else(|| self.client.try_dir_attr(ino)) {
-            Some(attr) => Ok(attr),
-            None => self.client.getattr(ino).await,
-        }
-    }
-
     /// Checks the inode flags and clears the file's privileges. The kernel does not refresh attributes before a
     /// write, so it misses privileges that another client has added.
     pub(super) async fn before_data_change(
@@ -105,28 +94,14 @@ impl Shared {
         caller: Caller,
         change: DataChange,
     ) -> Result<(), Error> {
-        if self.client.is_bare(ino) {
+        let Some(attr) = prepare_write(&self.client, &self.flags, ino, change.appends).await? else {
             return Ok(());
-        }
-        let attr = self.client.getattr(ino).await?;
-        check_write(self.flags_of(&attr).await?, change.appends)?;
-        if attr.xattrs {
-            self.drop_capability(ino).await?;
-        }
+        };
         let unprivileged = || !procfs::capable(caller, Capability::Fsetid);
         if attr.mode & (SETUID | SETGID) != 0 && change.unprivileged.unwrap_or_else(unprivileged) {
             self.reduce_mode(&attr, without_privileges(attr.mode, || keeps_setgid(caller, &attr))).await?;
         }
         Ok(())
-    }
-
-    async fn drop_capability(&self, ino: Ino) -> Result<(), Error> {
-        let dropped = match self.client.getxattr(ino, CAPABILITY).await {
-            Ok(_) => self.client.removexattr(ino, CAPABILITY, Caller::default()).await,
-            Err(error) => Err(error),
-        };
-        // Two writes at once both take it.
-        if dropped == Err(Error::NoData) { Ok(()) } else { dropped }
     }
 
     async fn reduce_mode(&self, attr: &Attr, mode: u16) -> Result<(), Error> {
@@ -144,24 +119,4 @@ fn keeps_setgid(caller: Caller, attr: &Attr) -> bool {
     caller.gid == attr.gid
         || procfs::groups(caller.pid).is_some_and(|groups| groups.contains(&attr.gid))
         || procfs::capable_for(caller, Capability::Fsetid, attr)
-}
-
-/// `belongs`: whether the writer is in the file's group, which may keep a setgid bit that runs nothing.
-fn without_privileges(mode: u16, belongs: impl FnOnce() -> bool) -> u16 {
-    let runs = mode & GROUP_EXECUTE != 0;
-    let setgid = if mode & SETGID != 0 && (runs || !belongs()) { SETGID } else { 0 };
-    mode & !(SETUID | setgid)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_a_write_takes() {
-        assert_eq!(without_privileges(0o6755, || true), 0o755);
-        assert_eq!(without_privileges(0o2745, || true), 0o2745);
-        assert_eq!(without_privileges(0o2745, || false), 0o745);
-        assert_eq!(without_privileges(0o1777, || false), 0o1777);
-    }
 }

@@ -23,13 +23,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::Error;
+use dfs_client::fs::common::errno;
 use dfs_proto::trace;
 use fuser::Errno;
 use tokio::runtime::Handle;
 
 use super::retries::Retries;
 use crate::config::Patience;
-use crate::errno::errno;
 use crate::inodes::Inodes;
 use crate::procfs;
 use crate::stats::{Kind, Stats};

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
+use dfs_client::fs::common::current_attr;
 use dfs_client::{Caller, Error};
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
@@ -129,7 +130,7 @@ pub(crate) fn set(
     let operation = async move {
         let set = |by| client.setxattr(ino, &name, &value, mode, by);
         if name == acl::ACCESS {
-            let before = then.current_attr(ino).await?;
+            let before = current_attr(&client, ino).await?;
             Box::pin(then.change_setgid_inode(&before, caller, Capability::Fowner, set)).await?;
         } else {
             then.as_owner(ino, caller, Capability::Fowner, set).await?;

@@ -1,19 +1,21 @@
-//! Converts timestamps to and from fuser's type.
+//! Converts timestamps to and from [`SystemTime`].
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dfs_proto::units::Timespec;
 
-/// For a reply. Saturates at what [`SystemTime`] can hold, which on Linux is everything.
-pub(crate) fn shown(time: Timespec) -> SystemTime {
+/// Converts a time from the master. Saturates at what [`SystemTime`] can hold, which on Linux is everything.
+#[must_use]
+pub fn to_system_time(time: Timespec) -> SystemTime {
     let seconds = Duration::from_secs(time.sec.unsigned_abs());
     let whole = if time.sec < 0 { UNIX_EPOCH.checked_sub(seconds) } else { UNIX_EPOCH.checked_add(seconds) };
     let nanos = Duration::from_nanos(u64::from(time.nsec));
     whole.and_then(|whole| whole.checked_add(nanos)).unwrap_or(UNIX_EPOCH)
 }
 
-/// Converts a time from a request. Nanoseconds count forward, also before 1970.
-pub(crate) fn told(time: SystemTime) -> Timespec {
+/// Converts a time for the master. Nanoseconds count forward, also before 1970.
+#[must_use]
+pub fn to_timespec(time: SystemTime) -> Timespec {
     match time.duration_since(UNIX_EPOCH) {
         Ok(after) => {
             Timespec { sec: i64::try_from(after.as_secs()).unwrap_or(i64::MAX), nsec: after.subsec_nanos() }
@@ -46,16 +48,16 @@ mod tests {
             at(-5, 300_000_000),
             at(i64::MAX, 0),
         ] {
-            assert_eq!(told(shown(time)), time);
+            assert_eq!(to_timespec(to_system_time(time)), time);
         }
-        assert_eq!(told(shown(at(i64::MIN, 0))), at(i64::MIN, 0));
+        assert_eq!(to_timespec(to_system_time(at(i64::MIN, 0))), at(i64::MIN, 0));
     }
 
     #[test]
     fn what_is_shown_is_the_time_itself() {
-        assert_eq!(shown(at(7, 5)), UNIX_EPOCH + Duration::new(7, 5));
-        assert_eq!(shown(at(-5, 300_000_000)), UNIX_EPOCH - Duration::from_millis(4700));
-        assert_eq!(shown(at(-1, 999_999_999)), UNIX_EPOCH - Duration::from_nanos(1));
-        assert_eq!(shown(at(i64::MIN, 0)), UNIX_EPOCH - Duration::from_secs(1 << 63));
+        assert_eq!(to_system_time(at(7, 5)), UNIX_EPOCH + Duration::new(7, 5));
+        assert_eq!(to_system_time(at(-5, 300_000_000)), UNIX_EPOCH - Duration::from_millis(4700));
+        assert_eq!(to_system_time(at(-1, 999_999_999)), UNIX_EPOCH - Duration::from_nanos(1));
+        assert_eq!(to_system_time(at(i64::MIN, 0)), UNIX_EPOCH - Duration::from_secs(1 << 63));
     }
 }

@@ -1,11 +1,11 @@
-//! The one place where an outcome becomes an errno. Nothing else in this crate chooses an errno for what
-//! the cluster answered.
+//! Maps the cluster's statuses to errno values. No other module does.
 
 use dfs_proto::status::Status;
 use libc::c_int;
 
-/// What a program sees when an operation ended with `status`; 0 for [`Status::Ok`].
-pub(crate) fn errno(status: Status) -> c_int {
+/// Returns the errno for `status`, or 0 for [`Status::Ok`].
+#[must_use]
+pub fn errno(status: Status) -> c_int {
     match status {
         Status::Ok => 0,
         Status::NotFound => libc::ENOENT,

@@ -1,0 +1,15 @@
+//! Rules that the path API shares with dfs-fuse, so that both behave alike. Not a stable interface.
+//!
+//! May use the public API of [`Client`](crate::Client) only.
+
+mod errno;
+mod flags;
+mod privileges;
+mod setup;
+mod time;
+
+pub use errno::errno;
+pub use flags::{FlagCache, check_write, current_attr};
+pub use privileges::{GROUP_EXECUTE, SETGID, SETUID, prepare_write, without_privileges};
+pub use setup::{client_setup, explain};
+pub use time::{to_system_time, to_timespec};

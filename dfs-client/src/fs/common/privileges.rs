@@ -1,0 +1,63 @@
+//! Decides which privileges a file loses when its data changes: capabilities, and setuid and setgid bits.
+
+use dfs_proto::ids::Ino;
+
+use super::flags::{FlagCache, check_write};
+use crate::net::Net;
+use crate::{CAPABILITY, Caller, Client, Error, Result, ToldAttr};
+
+pub const SETUID: u16 = 0o4000;
+pub const SETGID: u16 = 0o2000;
+pub const GROUP_EXECUTE: u16 = 0o010;
+
+/// Checks the inode flags and removes the file's capabilities before a change of its data. `appends`: the change keeps
+/// all existing bytes.
+///
+/// Returns the attributes, so that the caller can apply [`without_privileges`], or `None` if the file is known to have
+/// no privileges.
+pub async fn prepare_write<N: Net>(
+    client: &Client<N>,
+    flags: &FlagCache,
+    ino: Ino,
+    appends: bool,
+) -> Result<Option<ToldAttr>> {
+    if client.is_bare(ino) {
+        return Ok(None);
+    }
+    let attr = client.getattr(ino).await?;
+    check_write(flags.of(client, &attr).await?, appends)?;
+    if attr.xattrs {
+        drop_capability(client, ino).await?;
+    }
+    Ok(Some(attr))
+}
+
+async fn drop_capability<N: Net>(client: &Client<N>, ino: Ino) -> Result<()> {
+    let dropped = match client.getxattr(ino, CAPABILITY).await {
+        Ok(_) => client.removexattr(ino, CAPABILITY, Caller::default()).await,
+        Err(error) => Err(error),
+    };
+    // A concurrent write may have removed it first.
+    if dropped == Err(Error::NoData) { Ok(()) } else { dropped }
+}
+
+/// Returns the mode after an unprivileged write. `belongs`: the writer is in the file's group, and may therefore keep a
+/// setgid bit without group execute.
+pub fn without_privileges(mode: u16, belongs: impl FnOnce() -> bool) -> u16 {
+    let runs = mode & GROUP_EXECUTE != 0;
+    let setgid = if mode & SETGID != 0 && (runs || !belongs()) { SETGID } else { 0 };
+    mode & !(SETUID | setgid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_write_takes() {
+        assert_eq!(without_privileges(0o6755, || true), 0o755);
+        assert_eq!(without_privileges(0o2745, || true), 0o2745);
+        assert_eq!(without_privileges(0o2745, || false), 0o745);
+        assert_eq!(without_privileges(0o1777, || false), 0o1777);
+    }
+}

@@ -1,0 +1,62 @@
+//! Prepares a client for a real network, and explains a failed connection.
+
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::time::Duration;
+
+use dfs_proto::ids::OsBootId;
+use dfs_proto::status::Status;
+use dfs_proto::words::printable;
+
+use crate::Config;
+use crate::client::ConnectError;
+use crate::net::NetError;
+use crate::net::tcp::{TcpConfig, TcpNet};
+
+/// Deadline of one connection attempt, so that a dead first master leaves time for the others.
+const DIAL_LIMIT: Duration = Duration::from_secs(3);
+
+/// Returns the default settings and the network of a client named `HOST:label`. `unix`: it may use the Unix sockets of
+/// servers on this host.
+///
+/// # Errors
+/// If the kernel's boot id cannot be read.
+pub fn client_setup(masters: Vec<String>, label: &str, unix: bool) -> io::Result<(Config, TcpNet)> {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let name = printable(&format!("{host}:{label}")).into_owned();
+    let os_boot = os_boot_id()?;
+    let net =
+        TcpConfig { masters, name: name.clone(), os_boot, cluster: None, unix, dial_timeout: DIAL_LIMIT };
+    // Two clients on one machine must make different choices. A hash map's seed is random enough for that.
+    let seed = RandomState::new().hash_one(std::process::id());
+    Ok((Config::new(name, os_boot, seed), TcpNet::new(net)))
+}
+
+/// Reads the id that this client shares with the chunk servers on its host, and with no others.
+fn os_boot_id() -> io::Result<OsBootId> {
+    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
+    u128::from_str_radix(&digits, 16).map(OsBootId).map_err(io::Error::other)
+}
+
+/// Describes a failed connection and its remedy in one line. `attempt` names it: "mount" or "connection".
+#[must_use]
+pub fn explain(masters: &[String], attempt: &str, error: &ConnectError) -> String {
+    let masters = masters.join(", ");
+    let ConnectError::NoMaster(error) = error;
+    match error {
+        NetError::Status(Status::WrongVersion, text) => {
+            format!(
+                "{masters} uses an incompatible protocol version ({text}); install the master's dfs version"
+            )
+        }
+        NetError::Status(Status::WrongCluster, text) => {
+            format!("{masters} belongs to another cluster ({text}): check the address")
+        }
+        NetError::Status(..) => format!("{masters} refused the {attempt}: {error}"),
+        NetError::Malformed => format!("{masters} is not a dfs master; check the address and port"),
+        NetError::Deadline | NetError::Closed | NetError::Unreachable { .. } => format!(
+            "cannot reach the master at {masters}: {error}; check the address and that dfs-master is running"
+        ),
+    }
+}

@@ -1,0 +1,184 @@
+//! Resolves paths as path_resolution(7) describes, within the root of a [`View`].
+//!
+//! `..` returns to the directory that the walk came from. It never asks the master for a parent, so a concurrent rename
+//! cannot lead it above the root.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Attr, FileKind};
+use dfs_proto::units::NAME_MAX;
+
+use super::view::View;
+use crate::{Error, Result};
+
+/// Linux's limit on the length of a path, including its terminating NUL.
+const PATH_MAX: usize = 4096;
+/// Linux's limit on the symlinks that one resolution follows.
+const SYMLINKS_MAX: u32 = 40;
+
+/// A path that is resolved up to its last component.
+#[derive(Debug)]
+pub(super) struct Entry {
+    /// The directory that holds a [`Last::Name`]. Otherwise, the directory that the path names.
+    pub(super) dir: Ino,
+    pub(super) last: Last,
+    pub(super) trailing_slash: bool,
+}
+
+/// The last component of a path.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum Last {
+    Name(Vec<u8>),
+    Dot,
+    DotDot,
+    /// The path consists of slashes.
+    Root,
+}
+
+/// The state of one resolution.
+pub(super) struct Walk<'a> {
+    view: &'a View,
+    /// The directories from below the root down to the current one.
+    dirs: Vec<Ino>,
+    symlinks: u32,
+}
+
+impl<'a> Walk<'a> {
+    /// Resolves all but the last component of `path`. The walk can continue with [`Walk::follow`].
+    pub(super) async fn start(view: &'a View, path: &Path) -> Result<(Walk<'a>, Entry)> {
+        let path = path.as_os_str().as_bytes();
+        if path.contains(&0) {
+            return Err(Error::Invalid);
+        }
+        if path.len() >= PATH_MAX {
+            return Err(Error::NameTooLong);
+        }
+        if path.is_empty() {
+            return Err(Error::NotFound);
+        }
+        let mut walk = Walk { view, dirs: Vec::new(), symlinks: 0 };
+        let entry = walk.descend(path).await?;
+        Ok((walk, entry))
+    }
+
+    /// Continues through the symlink that the previous entry names.
+    pub(super) async fn follow(&mut self, symlink: Ino) -> Result<Entry> {
+        let target = self.read_link(symlink).await?;
+        self.descend(&target).await
+    }
+
+    async fn descend(&mut self, path: &[u8]) -> Result<Entry> {
+        // The next component is at the end.
+        let mut pending = Vec::new();
+        self.push_components(path, &mut pending);
+        let mut last = Last::Root;
+        while let Some(name) = pending.pop() {
+            last = self.classify(name).await?;
+            if let Last::Name(name) = &last
+                && !pending.is_empty()
+            {
+                let attr = self.view.lookup(self.dir(), name).await?;
+                match attr.kind {
+                    FileKind::Dir => self.dirs.push(attr.ino),
+                    FileKind::Symlink => {
+                        let target = self.read_link(attr.ino).await?;
+                        self.push_components(&target, &mut pending);
+                    }
+                    _ => return Err(Error::NotDir),
+                }
+            }
+        }
+        Ok(Entry { dir: self.dir(), last, trailing_slash: path.ends_with(b"/") })
+    }
+
+    /// Classifies a component, and performs the step if it is `.` or `..`.
+    async fn classify(&mut self, name: Vec<u8>) -> Result<Last> {
+        if !matches!(&name[..], b"." | b"..") && name.len() <= NAME_MAX {
+            return Ok(Last::Name(name));
+        }
+        self.view.check_search(self.dir()).await?;
+        match &name[..] {
+            b"." => Ok(Last::Dot),
+            b".." => {
+                self.dirs.pop();
+                Ok(Last::DotDot)
+            }
+            _ => Err(Error::NameTooLong),
+        }
+    }
+
+    fn push_components(&mut self, path: &[u8], pending: &mut Vec<Vec<u8>>) {
+        if path.starts_with(b"/") {
+            self.dirs.clear();
+        }
+        pending.extend(path.rsplit(|byte| *byte == b'/').filter(|name| !name.is_empty()).map(<[u8]>::to_vec));
+    }
+
+    async fn read_link(&mut self, symlink: Ino) -> Result<Vec<u8>> {
+        self.symlinks += 1;
+        if self.symlinks > SYMLINKS_MAX {
+            return Err(Error::Loop);
+        }
+        self.view.client().readlink(symlink).await
+    }
+
+    fn dir(&self) -> Ino {
+        self.dirs.last().copied().unwrap_or(self.view.root)
+    }
+}
+
+impl View {
+    /// Resolves all but the last component of a path.
+    pub(super) async fn entry(&self, path: &Path) -> Result<Entry> {
+        Ok(Walk::start(self, path).await?.1)
+    }
+
+    /// Resolves a path, as stat(2) does.
+    pub(super) async fn stat(&self, path: &Path) -> Result<Attr> {
+        self.resolve(path, true).await
+    }
+
+    /// Resolves a path, as lstat(2) does: it follows a final symlink only before a trailing slash.
+    pub(super) async fn lstat(&self, path: &Path) -> Result<Attr> {
+        self.resolve(path, false).await
+    }
+
+    /// Resolves a path that must name a directory.
+    pub(super) async fn stat_dir(&self, path: &Path) -> Result<Attr> {
+        let attr = self.stat(path).await?;
+        if attr.kind == FileKind::Dir { Ok(attr) } else { Err(Error::NotDir) }
+    }
+
+    async fn resolve(&self, path: &Path, follow: bool) -> Result<Attr> {
+        let (mut walk, mut entry) = Walk::start(self, path).await?;
+        let mut needs_dir = false;
+        loop {
+            let Last::Name(name) = &entry.last else {
+                return Ok(self.client().getattr(entry.dir).await?.attr);
+            };
+            needs_dir |= entry.trailing_slash;
+            let attr = self.lookup(entry.dir, name).await?;
+            match attr.kind {
+                FileKind::Symlink if follow || needs_dir => entry = walk.follow(attr.ino).await?,
+                kind if needs_dir && kind != FileKind::Dir => return Err(Error::NotDir),
+                _ => return Ok(attr),
+            }
+        }
+    }
+
+    /// Looks up one name, which requires search permission on `dir`.
+    pub(super) async fn lookup(&self, dir: Ino, name: &[u8]) -> Result<Attr> {
+        let client = self.client();
+        // All users share the negative cache, and it checks no permission. An entry can expire or become valid during the
+        // call, so it is tested on both sides.
+        let is_cached = || client.told_absent(dir, name).is_some();
+        let was_cached = is_cached();
+        let found = client.lookup(dir, name, self.caller()).await;
+        if found == Err(Error::NotFound) && (was_cached || is_cached()) {
+            self.check_search(dir).await?;
+        }
+        Ok(found?.attr)
+    }
+}

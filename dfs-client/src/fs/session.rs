@@ -1,0 +1,137 @@
+//! The session that all handles of one connection share, and the tasks that run its operations.
+//!
+//! A future of [`Client`] must not be dropped midway: it may own a batch of buffered writes, or a handle that the master
+//! has already opened. Every operation that can wait therefore runs as a task, and callers cancel only their wait for it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::{OnceCell, watch};
+use tokio::task::{JoinError, JoinHandle};
+
+use super::common::FlagCache;
+use super::credentials::GroupTable;
+use super::error::{Cause, Error, Result};
+use crate::Client;
+use crate::net::tcp::TcpNet;
+
+/// A client with its running operations. Dropping it ends the session in the background.
+#[derive(Debug)]
+pub(super) struct Session {
+    pub(super) client: Client<TcpNet>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) flags: FlagCache,
+    runtime: Handle,
+    shutdown_limit: Duration,
+    /// Each running task holds a receiver.
+    tasks: watch::Sender<()>,
+    closing: AtomicBool,
+    closed: OnceCell<Result<()>>,
+    /// The first write error of a file that was dropped without `close`.
+    unreported: OnceLock<Error>,
+}
+
+impl Session {
+    pub(super) fn new(client: Client<TcpNet>, groups: Arc<GroupTable>, shutdown_limit: Duration) -> Session {
+        Session {
+            client,
+            groups,
+            flags: FlagCache::default(),
+            runtime: Handle::current(),
+            shutdown_limit,
+            tasks: watch::Sender::new(()),
+            closing: AtomicBool::new(false),
+            closed: OnceCell::new(),
+            unreported: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn check_open(&self) -> Result<(), Cause> {
+        if self.closing.load(Ordering::SeqCst) { Err(Cause::Closed) } else { Ok(()) }
+    }
+
+    /// Starts a task that [`Session::close`] waits for.
+    pub(super) fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        let running = self.tasks.subscribe();
+        let task = Box::pin(task);
+        self.runtime.spawn(async move {
+            let output = task.await;
+            // Last, because a file that the task dropped may have started its own task.
+            drop(running);
+            output
+        })
+    }
+
+    /// Starts an operation unless the session is closing.
+    pub(super) fn start<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = T> + Send + 'static,
+    ) -> Result<JoinHandle<T>, Cause> {
+        // Registered before the check, so that a concurrent `close` either refuses the operation or waits for it.
+        let _starting = self.tasks.subscribe();
+        self.check_open()?;
+        Ok(self.spawn(operation))
+    }
+
+    /// Runs an operation to its end, even if the returned future is dropped.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = crate::Result<T>> + Send + 'static,
+    ) -> Result<T, Cause> {
+        Ok(joined(self.start(operation)?.await)??)
+    }
+
+    /// Logs an error that has no caller, and keeps the first for [`Session::close`].
+    pub(super) fn report_at_close(&self, error: Error) {
+        log::error!("{error}; the file was dropped without close, and its last writes may be lost");
+        _ = self.unreported.set(error);
+    }
+
+    /// Refuses new operations, waits for running ones, writes back all buffers and ends the session.
+    pub(super) async fn close(self: Arc<Self>) -> Result<()> {
+        let failed = |cause: Cause| {
+            Error::without_path(cause.errno(), format!("cannot close the filesystem: {cause}"))
+        };
+        self.closing.store(true, Ordering::SeqCst);
+        let task = self.runtime.clone().spawn(async move {
+            let shut_down = || async {
+                self.tasks.closed().await;
+                let flushed = self.client.shutdown(self.shutdown_limit).await;
+                match self.unreported.get() {
+                    Some(error) => Err(error.clone()),
+                    None => flushed.map_err(|error| failed(error.into())),
+                }
+            };
+            self.closed.get_or_init(shut_down).await.clone()
+        });
+        joined(task.await).map_err(failed)?
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if self.closed.initialized() {
+            return;
+        }
+        // The client's own tasks would keep it and its connections alive.
+        let (client, limit) = (self.client.clone(), self.shutdown_limit);
+        self.runtime.spawn(async move {
+            if let Err(error) = client.shutdown(limit).await {
+                log::error!("cannot close the filesystem: {error}");
+            }
+        });
+    }
+}
+
+/// Returns a task's output, and passes its panic on. Only a runtime that shuts down cancels a task.
+pub(super) fn joined<T>(result: Result<T, JoinError>) -> Result<T, Cause> {
+    result.map_err(|error| match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(_) => Cause::Closed,
+    })
+}
