@@ -19,6 +19,8 @@ use crate::{Client, Patience};
 
 /// Longer timeouts are reduced to this, so that adding one to the current time cannot overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The smallest cache, as for a mount.
+const CACHE_MIN: usize = 8 << 20;
 /// Used if `/proc` does not show the umask of the process.
 const DEFAULT_UMASK: u16 = 0o022;
 
@@ -63,8 +65,9 @@ impl ConnectOptions {
     }
 
     /// Sets the memory for buffered writes and read-ahead, for all files together. The default is 256 MiB.
+    /// Values below 8 MiB are raised to that.
     pub fn cache_size(&mut self, bytes: usize) -> &mut ConnectOptions {
-        self.cache_size = Some(bytes);
+        self.cache_size = Some(bytes.max(CACHE_MIN));
         self
     }
 

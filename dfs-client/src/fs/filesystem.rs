@@ -23,6 +23,9 @@ use crate::SetAttrs;
 ///
 /// Clones are cheap and share the session and its caches, so a program needs only one connection.
 ///
+/// The session runs on the runtime that connected. Do not block all of its threads: other clients would wait for this one,
+/// and the session would expire.
+///
 /// # Paths
 /// A path is any bytes except NUL, and resolves as on Linux. There is no working directory: a relative path starts at
 /// the root. Neither `..` nor a symlink leads above the root.

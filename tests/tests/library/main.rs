@@ -1,0 +1,64 @@
+//! Tests `dfs_client::fs` against real daemons with default settings.
+//!
+//! A blocking call on the mount can wait for the library to return a grant, so most tests need a worker thread.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+mod data;
+mod failures;
+mod lifetime;
+mod oracle;
+mod paths;
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use dfs_client::fs::Filesystem;
+use dfs_tests::cluster::Cluster;
+
+const MIB: usize = 1 << 20;
+
+fn address(cluster: &Cluster) -> String {
+    cluster.dev("addr", &[]).trim().to_owned()
+}
+
+async fn connect(cluster: &Cluster) -> Filesystem {
+    Filesystem::connect(&address(cluster)).await.unwrap()
+}
+
+/// Returns bytes whose period is a prime, so that data at a wrong offset differs.
+fn pattern(len: usize, seed: u32) -> Vec<u8> {
+    let byte = |at: u32| (at ^ seed).wrapping_mul(0x9e37_79b1).rotate_left(at % 13).to_le_bytes()[3];
+    let mut bytes = (0..10_007).map(byte).collect::<Vec<u8>>().repeat(len / 10_007 + 1);
+    bytes.truncate(len);
+    bytes
+}
+
+/// Polls a future once and drops it. Returns its output if it was ready.
+async fn poll_once<F: Future>(future: F) -> Option<F::Output> {
+    let mut future = pin!(future);
+    match poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await {
+        Poll::Ready(output) => Some(output),
+        Poll::Pending => None,
+    }
+}
+
+/// Returns the master's count of open files for each session of this process.
+fn open_files(cluster: &Cluster) -> Vec<u64> {
+    let (list, label) = (cluster.json(&["session", "list"]), format!("[{}]", std::process::id()));
+    let sessions = list["sessions"].as_array().unwrap().iter();
+    let ours = sessions.filter(|session| session["name"].as_str().unwrap().ends_with(&label));
+    ours.map(|session| session["open_files"].as_u64().unwrap()).collect()
+}
+
+async fn eventually(what: &str, holds: impl Fn() -> bool) {
+    for _ in 0..200 {
+        if holds() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    panic!("not within 20 s: {what}");
+}
