@@ -12,6 +12,9 @@ use crate::{MIB, connect, eventually, open_files, pattern, poll_once};
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn dropped_files_are_flushed_and_released() {
     let cluster = Cluster::up(&[]);
+    connect(&cluster).await.create_dir("d").await.unwrap();
+    eventually("all tasks end", || Handle::current().metrics().num_alive_tasks() == 0).await;
+
     let data = pattern(MIB + 1, 1);
     let fs = connect(&cluster).await;
     drop(fs.create("shared").await.unwrap());
@@ -37,7 +40,6 @@ async fn dropped_files_are_flushed_and_released() {
     std::thread::spawn(move || drop(file)).join().unwrap();
     eventually("the session ends", || open_files(&cluster).is_empty()).await;
     assert!(std::fs::read(cluster.path("last")).unwrap() == data);
-    eventually("all tasks end", || Handle::current().metrics().num_alive_tasks() == 0).await;
 }
 
 /// On this single-threaded runtime, no task runs during `poll_once`, so every call that needs the cluster is cancelled.

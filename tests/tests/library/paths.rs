@@ -78,7 +78,9 @@ fn changes(paths: &[PathBuf], file: &str) -> Vec<Vec<Call>> {
     batches.push(sources().map(|(path, new)| (Op::Link(path), new)).collect());
     let there_and_back =
         |(path, new): (PathBuf, PathBuf)| [(Op::Rename(path.clone()), new.clone()), (Op::Rename(new), path)];
-    batches.push(sources().flat_map(there_and_back).collect());
+    // With a missing source and an overlong target, POSIX allows either error.
+    let short = sources().filter(|(path, _)| path.as_os_str().len() != 256);
+    batches.push(short.flat_map(there_and_back).collect());
     for create in [Op::CreateNew, Op::Mkdir] {
         let onto = |(path, new): (PathBuf, PathBuf)| [(create.clone(), new.clone()), (Op::Rename(new), path)];
         batches.push(sources().flat_map(onto).collect());
