@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`config`] (what is wanted), [`daemon`] (one process becomes two), [`supervise`] (a daemon that
 //! crashed has a successor), [`serve`] (the life of a mount), [`mount`] (the kernel's side), [`adapter`] (each
-//! request), [`inodes`], [`page_cache`], [`notify`], [`callbacks`] and [`device`] (what the kernel may remember), [`errno`], [`stats`] and
+//! request), [`inodes`], [`page_cache`], [`notify`], [`callbacks`] and [`device`] (what the kernel may remember), [`stats`] and
 //! [`admin`] (what others may know of it). All knowledge of the cluster is in `dfs-client`.
 
 mod adapter;
