@@ -1,7 +1,12 @@
-//! The dfs client library: sessions, names, open files, caches, writeback, read-ahead, replica selection and retries.
-//! It contains everything in a mount except the kernel interface. The FUSE daemon, the tests and the simulator use it.
+//! The client library of dfs, a distributed POSIX filesystem.
 //!
-//! [`Client`] is the inode-based API. [`config`] has its settings and callbacks, [`error`] its errors, and [`net`] its
+#![doc = include_str!("fs/overview.md")]
+//!
+//! # The inode-based API
+//!
+//! [`Client`] is everything in a mount except the kernel interface. [`fs`], the FUSE daemon and the simulator are built
+//! on it.
+//! [`config`] has its settings and callbacks, [`error`] its errors, and [`net`] its
 //! interface to the network and the clock.
 //!
 //! Each internal folder owns its state and may use only the folders below it. `layers.toml` has the checked order.
@@ -22,7 +27,7 @@
 //! | `lease` | The validity of cached metadata |
 //! | `session` | The session's lease, link state and request ids |
 //!
-//! Invariants:
+//! Invariants of everything below [`fs`]:
 //! - The only clocks are [`net::Net::now`] and tokio's, the only randomness is the seed, and the library starts no
 //!   threads. A simulator can therefore run it.
 //! - No synchronous lock is held across an await.
@@ -32,6 +37,7 @@
 pub mod client;
 pub mod config;
 pub mod error;
+pub mod fs;
 pub mod net;
 
 mod shared;

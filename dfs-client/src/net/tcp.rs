@@ -169,6 +169,14 @@ impl Inner {
     }
 }
 
+/// A connection outlives its last handle, so a program that continues without this client would leak them.
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.servers.close_all();
+        lock(&self.links).values().for_each(Conn::close);
+    }
+}
+
 /// Hands what the master sends to the library.
 struct MasterHandler {
     notices: Notices,
