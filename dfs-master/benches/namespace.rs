@@ -3,8 +3,8 @@
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
-use dfs_master::core::namespace::{Caller, Namespace, RootSpec};
-use dfs_master::core::ops::{Commit, Create, FreeInodes, Mkdir, NsCommand, NsOutcome, Unlink};
+use dfs_master::core::state::namespace::{Caller, Namespace, RootSpec};
+use dfs_master::core::state::ops::{Commit, Create, FreeInodes, Mkdir, NsCommand, NsOutcome, Unlink};
 use dfs_proto::ids::{Ino, SizeEpoch};
 use dfs_proto::meta::SetTime;
 use dfs_proto::units::{ChunkSize, Timespec};

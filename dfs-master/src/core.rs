@@ -12,77 +12,41 @@
 //! [`grants`], [`lease`], [`placement`], [`policy`], `recovery`, `read_only`, `repair`, `leave`, `drain`, `maintenance`, `balance`, `load`, `close`, `holes`, `truncate`, `unshare`, `gc`, `scan`, [`check`]
 //! and `fsck`, `damage`, `unknown`, `events`, `paths` and [`rebuild`].
 
-pub mod contract;
+pub mod io;
 pub mod config;
-pub mod command;
 pub mod state;
-pub mod image;
-pub mod namespace;
-pub mod ops;
-pub mod table;
-pub mod chunks;
-pub mod tombstones;
-pub mod sessions;
-pub mod servers;
 pub mod raft;
 pub mod soft;
-pub mod grants;
-pub mod lease;
 pub mod placement;
 pub mod policy;
-pub mod check;
 pub mod rebuild;
 
-mod start;
-mod pump;
-mod reply;
 mod dispatch;
-mod recovery;
-mod read_only;
-mod repair;
-mod leave;
-mod drain;
-mod maintenance;
-mod balance;
-mod load;
-mod goal;
-mod close;
-mod holes;
-mod sparse;
-mod locks;
-mod truncate;
-mod unsettled;
-mod unshare;
-mod watched;
-mod promises;
-mod readers;
-mod writers;
-mod paths;
-mod gc;
-mod hold;
 mod scan;
-mod scrub;
-mod fsck;
-mod damage;
-mod reports;
-mod events;
-mod unknown;
+mod engine;
+mod coherence;
+mod cluster;
+mod replication;
+mod balancing;
+mod fs;
+mod control;
+mod admin;
 
-use self::hold::Hold;
+use self::engine::safe_mode::Hold;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dfs_proto::ids::{LogIndex, RequestId, ServerNum, SessionId, Term};
 use dfs_proto::units::{MasterMs, Micros};
 
+pub use self::balancing::load::{ChunkSeen, LoadSecond, Rest};
+pub use self::engine::safe_mode::Copyable;
+pub use self::io::{After, CallNum, ConnId, Effect, Input, Now, Peer, ReqId};
 pub use config::{CoreConfig, MetadataSync, Recovered, RecoveredSnapshot, StartError};
-pub use contract::{After, CallNum, ConnId, Effect, Input, Now, Peer, ReqId};
-pub use hold::Copyable;
-pub use load::{ChunkSeen, LoadSecond, Rest};
 
-use pump::{LogProgress, Pending};
+use self::engine::log::{LogProgress, Pending};
+use self::engine::reply::Asked;
 use raft::RaftNode;
-use reply::Asked;
 use soft::Soft;
 use state::State;
 
@@ -133,7 +97,7 @@ struct Link {
 /// A request as it came, to be served later.
 #[derive(Clone, Debug)]
 struct Deferred {
-    caller: reply::Caller,
+    caller: engine::reply::Caller,
     rid: RequestId,
     done: RequestId,
     body: Bytes,
@@ -170,7 +134,7 @@ impl Core {
             }
             Input::Disconnected { conn } => self.disconnected(conn),
             Input::Request { conn, req, op, rid, done, body } => {
-                let caller = reply::Caller::new(conn, req, op, rid);
+                let caller = engine::reply::Caller::new(conn, req, op, rid);
                 if !self.leading && self.raft.leads() && self.early.len() < EARLY_MAX {
                     self.early.push(Deferred { caller, rid, done, body });
                 } else {

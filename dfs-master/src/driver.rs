@@ -6,7 +6,7 @@
 //!
 //! Lock order: the driver's lock is taken before nothing and holds nothing else while it waits.
 
-mod copies;
+mod log_mirror;
 mod held;
 mod load_log;
 mod ops;
@@ -15,6 +15,8 @@ mod snapshots;
 mod stats;
 mod sync;
 mod tool;
+pub(crate) mod clock;
+pub(crate) mod start;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -22,7 +24,7 @@ use std::time::Duration;
 
 use dfs_disk::real::RealDisk;
 use dfs_master::core::{After, CallNum, ConnId, Core, Effect, Input, Now, ReqId};
-use dfs_master::log::{Identity, LogWriter, Record, RecordNum};
+use dfs_master::wal::{Identity, LogWriter, Record, RecordNum};
 use dfs_proto::conn::{Conn, Responder};
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Flags;
@@ -33,7 +35,6 @@ use dfs_proto::status::Status;
 use dfs_proto::trace;
 use dfs_proto::units::Micros;
 
-use crate::clock;
 use crate::driver::held::Held;
 use crate::driver::tool::Tool;
 
@@ -50,7 +51,7 @@ pub(crate) struct Driver {
     disk: RealDisk,
     identity: Identity,
     runtime: tokio::runtime::Handle,
-    copies: copies::Copies,
+    copies: log_mirror::Copies,
     load_log: Option<LoadLog>,
     stats: Stats,
 }
@@ -114,7 +115,7 @@ impl Driver {
             failed: None,
             stopping: false,
         };
-        let (inner, dirty, copies) = (Mutex::new(inner), Condvar::new(), copies::Copies::default());
+        let (inner, dirty, copies) = (Mutex::new(inner), Condvar::new(), log_mirror::Copies::default());
         let stats = Stats::default();
         Arc::new(Driver { inner, dirty, disk, identity, runtime, copies, load_log, stats })
     }

@@ -5,5 +5,4 @@
 
 pub mod core;
 pub mod load_log;
-pub mod log;
-pub mod replay;
+pub mod wal;

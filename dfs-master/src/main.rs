@@ -1,18 +1,10 @@
 //! `dfs-master`: makes a cluster's directory, serves it, checks it, or makes it anew from what servers have. Parses,
 //! recovers, starts the driver, waits for the end; every failure is one line that says what to do, and exit code 1.
 
-mod admin;
-mod backup;
-mod check;
-mod clock;
+mod http;
+mod commands;
 mod config;
 mod driver;
-mod listing;
-mod output;
-mod rebuild;
-mod replayed;
-mod restore;
-mod start;
 
 use std::io::ErrorKind;
 use std::process::ExitCode;
@@ -31,8 +23,9 @@ use dfs_proto::ids::BootId;
 use dfs_proto::words::in_words;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::commands::{backup, fsck, policy_replay, rebuild, restore};
 use crate::config::{Cli, Command, Run};
-use crate::driver::{Driver, LoadLog, Service};
+use crate::driver::{Driver, LoadLog, Service, start};
 
 /// How often the core hears of time.
 const TICK: Duration = Duration::from_millis(50);
@@ -74,11 +67,11 @@ fn main() -> ExitCode {
     let result = match &cli.command {
         Command::Init(init) => start::init(init),
         Command::Run(run) => serve(run, read.settings),
-        Command::Check(check) => return check::run(check),
+        Command::Check(check) => return fsck::run(check),
         Command::Rebuild(args) => rebuild::run(args),
         Command::Restore(args) => restore::run(args),
         Command::Backup(args) => backup::run(args),
-        Command::Replay(args) => replayed::run(args),
+        Command::Replay(args) => policy_replay::run(args),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -126,7 +119,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
-    let admin_port = run.admin.bind(Some(admin::USUAL))?;
+    let admin_port = run.admin.bind(Some(http::USUAL))?;
     let started = start::recover(run, &startup)?;
     let identity = started.identity;
     let load_log = load_log(run)?;
@@ -135,7 +128,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     let sync = driver.start_sync()?;
     driver.input(Input::Tick);
     if let Some(port) = admin_port {
-        admin::serve(port, &driver)?;
+        http::serve(port, &driver)?;
     }
     drop(startup);
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::{ConnId, Core, Effect, Input, Now, Peer, ReqId};
-use dfs_master::log::{EntryId, Identity, LogWriter, Record, SnapshotError, SnapshotStore};
+use dfs_master::wal::{EntryId, Identity, LogWriter, Record, SnapshotError, SnapshotStore};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, LogIndex, OsBootId, RequestId, SessionId};
 use dfs_proto::meta::{KeepAlive, OpenSession};

@@ -10,7 +10,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "a measurement reads the clock")]
 
-#[path = "../../src/clock.rs"]
+#[path = "../../src/driver/clock.rs"]
 mod clock;
 #[allow(dead_code, reason = "the binary's own, of which a measurement uses a part")]
 #[path = "../../src/config.rs"]
@@ -19,7 +19,7 @@ mod live;
 mod meter;
 mod servers;
 #[allow(dead_code, reason = "the binary's own, of which a measurement uses a part")]
-#[path = "../../src/start.rs"]
+#[path = "../../src/driver/start.rs"]
 mod start;
 mod work;
 
@@ -30,7 +30,7 @@ use std::time::Instant;
 use anyhow::bail;
 use clap::Parser;
 use dfs_daemon::notify::Startup;
-use dfs_master::core::sessions::KEPT_MAX;
+use dfs_master::core::state::sessions::KEPT_MAX;
 
 use crate::config::{Cli, Command, Run};
 use crate::live::{Live, Pause, Snapshots};

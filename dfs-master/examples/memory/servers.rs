@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use dfs_master::core::ConnId;
-use dfs_master::core::chunks::ChunkMeta;
+use dfs_master::core::state::chunks::ChunkMeta;
 use dfs_proto::control::{
     Applied, Apply, DiskReport, Heartbeat, INVENTORY_PART, Inventory, Register, ReplicaInfo, ScrubReport,
     ServerEvent, ServerLoad,

@@ -3,15 +3,15 @@
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use dfs_proto::units::ChunkSize;
 
-use super::image::StateImage;
-use crate::log::entry::{ConfState, HardState, LogEntry, NodeId};
+use crate::core::state::checkpoint::StateImage;
+use crate::wal::entry::{ConfState, HardState, LogEntry, NodeId};
 
 /// When an answer may leave, seen from the log (`--metadata-sync` with `auto` resolved).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MetadataSync {
     /// After fdatasync.
     Always,
-    /// After write(2); the driver syncs within 10 ms, and [`super::contract::After::Durable`] waits for it.
+    /// After write(2); the driver syncs within 10 ms, and [`crate::core::io::After::Durable`] waits for it.
     Interval,
 }
 
@@ -56,7 +56,7 @@ pub struct CoreConfig {
     pub secret: [u8; 16],
     /// How long a key seals capabilities before the next one does.
     pub key_life_ms: u64,
-    /// Whether each second of the policy comes out, as [`super::contract::Effect::LogLoad`].
+    /// Whether each second of the policy comes out, as [`crate::core::io::Effect::LogLoad`].
     pub load_log: bool,
     /// This build, for people.
     pub version: String,
@@ -122,7 +122,7 @@ pub enum StartError {
     #[error("records are missing: the log begins at {first}, but the snapshot ends at {snapshot}")]
     Gap { first: LogIndex, snapshot: LogIndex },
     #[error("cannot read log record {index}: {why}")]
-    BadCommand { index: LogIndex, why: super::command::BadCommand },
+    BadCommand { index: LogIndex, why: crate::core::state::command::BadCommand },
     #[error("raft: {0}")]
     Raft(String),
 }

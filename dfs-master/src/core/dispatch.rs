@@ -3,14 +3,8 @@
 //! A mutation is looked up among the kept answers and the proposals under way before anything else, so
 //! a repeated one takes effect once. What fails its check is answered at once and never logged.
 
-mod commit;
-mod names;
-pub(super) mod open;
-mod place;
-mod servers;
-mod sessions;
-mod suspect;
 mod tools;
+pub(crate) mod start;
 
 use dfs_proto::admin;
 use dfs_proto::admin::OrderReport;
@@ -23,19 +17,19 @@ use dfs_proto::units::ChunkIndex;
 use serde::de::DeserializeOwned;
 
 use super::Core;
-use super::command::{Answer, Origin};
-use super::reply::{Caller, SUPERSEDED};
-use super::sessions::{KEPT_MAX, Known};
 use super::state::Outcome;
-use super::truncate::Cut;
+use crate::core::engine::reply::{Caller, SUPERSEDED};
+use crate::core::fs::truncate::Cut;
+use crate::core::state::command::{Answer, Origin};
+use crate::core::state::sessions::{KEPT_MAX, Known};
 
-pub(super) use open::OpenFlow;
-pub(super) use servers::{Promotion, Registration};
-pub(super) use suspect::Doubts;
+pub(crate) use crate::core::control::registration::{Promotion, Registration};
+pub(crate) use crate::core::fs::open::OpenFlow;
+pub(crate) use crate::core::replication::failure_detector::Doubts;
 
 /// What follows when a proposal was applied.
 #[derive(Debug)]
-pub(super) enum Then {
+pub(crate) enum Then {
     /// Nobody waits.
     Nothing,
     /// The answer is the reply.
@@ -71,7 +65,7 @@ pub(super) enum Then {
 
 impl Then {
     /// Who waits.
-    pub(super) fn caller_mut(&mut self) -> Option<&mut Caller> {
+    pub(crate) fn caller_mut(&mut self) -> Option<&mut Caller> {
         match self {
             Then::Nothing => None,
             Then::Reply(caller)
@@ -93,15 +87,15 @@ impl Then {
 
 /// A client's request that passed the gate.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Client {
-    pub(super) caller: Caller,
-    pub(super) session: SessionId,
+pub(crate) struct Client {
+    pub(crate) caller: Caller,
+    pub(crate) session: SessionId,
     /// For mutations that carry a request id.
-    pub(super) origin: Option<Origin>,
+    pub(crate) origin: Option<Origin>,
 }
 
 /// Reads a message.
-pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
+pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
     rmp_serde::from_slice(body).map_err(|_bad| Status::Malformed)
 }
 
@@ -220,7 +214,7 @@ fn role_of(op: Op) -> Option<Role> {
 
 impl Core {
     /// Serves a request, now or when its record is applied.
-    pub(super) fn request(&mut self, caller: Caller, rid: RequestId, done: RequestId, body: &[u8]) {
+    pub(crate) fn request(&mut self, caller: Caller, rid: RequestId, done: RequestId, body: &[u8]) {
         let Some(link) = self.links.get(&caller.conn) else { return };
         let (peer, session) = (link.peer.role, link.session);
         let result = match role_of(caller.op) {
@@ -372,7 +366,7 @@ impl Core {
     }
 
     /// Goes on after a record was applied.
-    pub(super) fn then(&mut self, index: LogIndex, origin: Option<Origin>, then: Then, outcome: &Outcome) {
+    pub(crate) fn then(&mut self, index: LogIndex, origin: Option<Origin>, then: Then, outcome: &Outcome) {
         let answer = &outcome.answer;
         match then {
             Then::Nothing => {}
@@ -409,7 +403,7 @@ impl Core {
     }
 
     /// The reply that is the answer itself.
-    pub(super) fn answer(&mut self, caller: Caller, answer: &Answer, index: LogIndex, durable: bool) {
+    pub(crate) fn answer(&mut self, caller: Caller, answer: &Answer, index: LogIndex, durable: bool) {
         let after = if durable { self.after_durable(index) } else { super::After::Now };
         match answer {
             Answer::Failed(status) => self.fail(caller, *status),
@@ -433,7 +427,7 @@ impl Core {
     }
 
     /// A proposal was overtaken by another leader's record.
-    pub(super) fn not_taken(&mut self, mut then: Then) {
+    pub(crate) fn not_taken(&mut self, mut then: Then) {
         if let Some(caller) = then.caller_mut() {
             let caller = *caller;
             self.fail(caller, Status::NotLeader);

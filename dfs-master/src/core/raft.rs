@@ -26,7 +26,7 @@ pub use start::{RaftConfig, RaftStart};
 
 use dfs_proto::ids::LogIndex;
 
-use crate::log::entry::{ConfState, EntryId, HardState, LogEntry, NodeId};
+use crate::wal::entry::{ConfState, EntryId, HardState, LogEntry, NodeId};
 
 /// What must be persisted, in this order: hard state, snapshot, entries. Entries may replace a tail.
 #[derive(Clone, PartialEq, Eq, Debug)]

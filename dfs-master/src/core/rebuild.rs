@@ -20,10 +20,10 @@ use dfs_proto::ids::{ChunkId, ClusterId, Generation, Ino, LogIndex, ServerId, Se
 use dfs_proto::listing::{ListedDisk, ListedReplica, ListedUnfit};
 use dfs_proto::units::{ChunkSize, Timespec};
 
-use super::chunks::MEMBERS_MAX;
-use super::image::StateImage;
 use super::state::State;
-use crate::log::entry::EntryId;
+use crate::core::state::checkpoint::StateImage;
+use crate::core::state::chunks::MEMBERS_MAX;
+use crate::wal::entry::EntryId;
 
 pub use report::{Remark, RemarkKind, Report};
 

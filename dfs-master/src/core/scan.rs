@@ -8,12 +8,12 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::{BLOCK_SIZE, Micros};
 
 use super::Core;
-use super::balance::Offers;
-use super::chunks::{ChunkMeta, Pointer};
-use super::command::Command;
-use super::gc::Amount;
-use super::recovery::MemberStanding;
-use super::servers::live::{Inventory, Standing};
+use crate::core::balancing::rebalance::Offers;
+use crate::core::cluster::liveness::{Inventory, Standing};
+use crate::core::replication::gc::Amount;
+use crate::core::replication::recovery::MemberStanding;
+use crate::core::state::chunks::{ChunkMeta, Pointer};
+use crate::core::state::command::Command;
 
 /// Chunks looked at in one tick: about two milliseconds.
 const SLICE: usize = 4096;

@@ -3,7 +3,18 @@
 
 mod apply;
 mod membership;
-mod trail;
+mod hash;
+pub mod command;
+pub mod checkpoint;
+pub mod table;
+pub mod namespace;
+pub mod ops;
+pub mod chunks;
+pub mod tombstones;
+pub mod sessions;
+pub mod servers;
+pub(crate) mod sparse;
+pub mod check;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,16 +24,16 @@ use dfs_proto::ids::{ChunkId, ClusterId, Generation, Ino, LogIndex, ServerNum};
 use dfs_proto::units::{ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
 
-use super::chunks::{ChunkMeta, Chunks, MEMBERS_MAX};
-use super::command::Origin;
-use super::namespace::{Namespace, RootSpec};
+use self::chunks::{ChunkMeta, Chunks, MEMBERS_MAX};
+use self::command::Origin;
+use self::namespace::{Namespace, RootSpec};
+use self::servers::Registry;
+use self::sessions::Sessions;
+use self::tombstones::Tombstones;
 use super::policy::Thresholds;
-use super::servers::Registry;
-use super::sessions::Sessions;
-use super::tombstones::Tombstones;
 
+pub use self::hash::{EVERY as HASH_EVERY, Mark, Trail};
 pub use apply::Outcome;
-pub use trail::{EVERY as HASH_EVERY, Mark, Trail};
 
 /// What the cluster is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_master::core::Input;
-use dfs_master::core::image::StateImage;
-use dfs_master::log::{EntryId, LogConfig, SnapshotError, SnapshotStore};
+use dfs_master::core::state::checkpoint::StateImage;
+use dfs_master::wal::{EntryId, LogConfig, SnapshotError, SnapshotStore};
 use dfs_proto::ids::{LogIndex, Term};
 
-use crate::clock;
+use super::clock;
 use crate::driver::{Driver, Inner};
 
 /// Until the next is tried after the first that failed, and twice as long after each further one: a disk that was full is

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use dfs_admin::{Count, Histogram, OpTimes};
 use dfs_proto::units::Micros;
 
-use crate::clock;
+use super::clock;
 
 /// Since the process began.
 #[derive(Debug)]

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_master::log::{LogWriter, SyncHandle};
+use dfs_master::wal::{LogWriter, SyncHandle};
 use dfs_proto::units::Micros;
 
-use crate::clock;
+use super::clock;
 use crate::driver::{Driver, Inner};
 
 /// How long an answer given after write(2) may run ahead of the disk (`interval`).

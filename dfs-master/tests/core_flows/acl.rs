@@ -1,7 +1,7 @@
 //! Access control lists in what clients ask for, and in the log.
 
-use dfs_master::core::command::{Command, Record};
-use dfs_master::core::ops::NsCommand;
+use dfs_master::core::state::command::{Command, Record};
+use dfs_master::core::state::ops::NsCommand;
 use dfs_proto::acl::{ACCESS, Acl, DEFAULT, Named};
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{

@@ -1,7 +1,7 @@
 //! Clean close: chunks that nobody writes, what a restart costs them, and how they are written again.
 
 use dfs_master::core::After;
-use dfs_master::core::namespace::NamespaceReader;
+use dfs_master::core::state::namespace::NamespaceReader;
 use dfs_proto::admin::{ClusterStatus, ServerList};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkVersion, Handle, OpenNum, ServerNum};

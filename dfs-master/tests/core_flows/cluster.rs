@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use dfs_master::core::command::{Command, Record};
-use dfs_master::core::image::ImageReader;
+use dfs_master::core::state::checkpoint::ImageReader;
+use dfs_master::core::state::command::{Command, Record};
 use dfs_master::core::{
     After, ConnId, Core, CoreConfig, Effect, Input, LoadSecond, Now, Peer, Recovered, RecoveredSnapshot,
     ReqId,
 };
-use dfs_master::log::entry::{ConfState, HardState, LogEntry, NodeId};
-use dfs_master::log::snapshot::{BLOCK_MAX, Section};
+use dfs_master::wal::entry::{ConfState, HardState, LogEntry, NodeId};
+use dfs_master::wal::snapshot::{BLOCK_MAX, Section};
 use dfs_proto::chunk::Member;
 use dfs_proto::conn::Role;
 use dfs_proto::control::{Heartbeat, HeartbeatReply, Inventory, LearnerReady, Registered};
@@ -679,7 +679,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn meta(&self, chunk: ChunkId) -> dfs_master::core::chunks::ChunkMeta {
+    pub(crate) fn meta(&self, chunk: ChunkId) -> dfs_master::core::state::chunks::ChunkMeta {
         self.core.state().chunks.get(chunk).unwrap()
     }
 

@@ -3,14 +3,14 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use dfs_master::core::command::{
+use dfs_master::core::policy::Thresholds;
+use dfs_master::core::state::Mark;
+use dfs_master::core::state::command::{
     Activation, BlockCount, CloseDone, Command, CommitFile, Departure, GiveUp, LearnerChange, NewChunk,
     Origin, Record, Unshare, Unused,
 };
-use dfs_master::core::ops;
-use dfs_master::core::policy::Thresholds;
-use dfs_master::core::servers::ServerInfo;
-use dfs_master::core::state::Mark;
+use dfs_master::core::state::ops;
+use dfs_master::core::state::servers::ServerInfo;
 use dfs_proto::admin::{ClusterEvent, Goal, Severity};
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, OpenNum, OsBootId,
@@ -18,7 +18,7 @@ use dfs_proto::ids::{
 };
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 
-fn set_while_making(now: Timespec, by: dfs_master::core::namespace::Caller) -> ops::Setattr {
+fn set_while_making(now: Timespec, by: dfs_master::core::state::namespace::Caller) -> ops::Setattr {
     ops::Setattr {
         ino: Ino(9),
         mode: Some(0o640),
@@ -77,7 +77,7 @@ fn registered() -> Command {
 /// One of every command.
 fn samples() -> Vec<Command> {
     let now = Timespec { sec: 1_700_000_000, nsec: 5 };
-    let by = dfs_master::core::namespace::Caller { uid: 1, gid: 2, groups: None };
+    let by = dfs_master::core::state::namespace::Caller { uid: 1, gid: 2, groups: None };
     let name = dfs_proto::meta::Name::from(b"name".to_vec());
     let chunk = NewChunk { id: ChunkId(77), members: vec![ServerNum(1), ServerNum(2)] };
     let create =

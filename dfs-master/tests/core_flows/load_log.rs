@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use dfs_master::core::LoadSecond;
 use dfs_master::core::policy::{Direction, Memory};
+use dfs_master::load_log::replay::{Replay, Report};
 use dfs_master::load_log::{Begins, Decoder, Encoder};
-use dfs_master::replay::{Replay, Report};
 use dfs_proto::admin::Policy;
 
 use crate::load::hot_logged;

@@ -1,7 +1,7 @@
 //! Registration, leases, placement and what a server's word can do to the master.
 
 use dfs_master::core::Input;
-use dfs_master::core::chunks::ChunkMeta;
+use dfs_master::core::state::chunks::ChunkMeta;
 use dfs_proto::admin::{ClusterStatus, Recover};
 use dfs_proto::conn::Role;
 use dfs_proto::control::{CopyReport, GracefulStop, Heartbeat, ScrubReport, ServerLoad};

@@ -1,6 +1,6 @@
 //! Sessions, and mutations that are sent more than once.
 
-use dfs_master::core::sessions::KEPT_MAX;
+use dfs_master::core::state::sessions::KEPT_MAX;
 use dfs_master::core::{After, Input};
 use dfs_proto::admin::{EvictSession, SessionList};
 use dfs_proto::conn::Role;

@@ -1,8 +1,8 @@
 //! What the log came to, logged and compared: a state that is not the one of before is not gone on with.
 
-use dfs_master::core::command::{Command, Record};
-use dfs_master::core::ops::NsCommand;
 use dfs_master::core::state::HASH_EVERY;
+use dfs_master::core::state::command::{Command, Record};
+use dfs_master::core::state::ops::NsCommand;
 use dfs_proto::admin::Recover;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::Ino;

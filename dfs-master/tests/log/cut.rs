@@ -2,7 +2,7 @@
 //! prunes, and again at each operation of the recovery. What a sync covered is always there.
 
 use dfs_disk::sim::{Call, Rng, SimDisk};
-use dfs_master::log::{
+use dfs_master::wal::{
     ConfState, EntryId, IdentityError, LogWriter, NodeId, Options, RecoverError, Section, SnapshotStore,
     init, recover,
 };

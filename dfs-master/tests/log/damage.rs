@@ -3,10 +3,10 @@
 
 use dfs_disk::Disk;
 use dfs_disk::sim::SimDisk;
-use dfs_master::log::record::{self, Fault};
-use dfs_master::log::recover::Damage;
-use dfs_master::log::segment::{Header, seed};
-use dfs_master::log::{
+use dfs_master::wal::record::{self, Fault};
+use dfs_master::wal::recover::Damage;
+use dfs_master::wal::segment::{Header, seed};
+use dfs_master::wal::{
     ConfState, EntryId, HardState, NodeId, Options, Record, RecordNum, RecoverError, Recovered, Section,
     SnapshotError, SnapshotStore, init, recover,
 };
@@ -223,7 +223,7 @@ fn a_file_of_another_cluster() {
     let swapped = disk.fork(1);
     put(&swapped, &path, &bytes_of(&theirs, &path));
     assert!(matches!(fails(&swapped), RecoverError::Foreign { found: ClusterId(99), .. }));
-    let path = dfs_master::log::snapshot::path(ID.index);
+    let path = dfs_master::wal::snapshot::path(ID.index);
     put(&disk, &path, &bytes_of(&theirs, &path));
     assert!(matches!(fails(&disk), RecoverError::Snapshot(SnapshotError::Foreign { .. })));
 }
@@ -319,7 +319,7 @@ fn loaded(disk: &SimDisk) -> Recovered<SimDisk> {
 fn every_byte_of_the_newest_snapshot() {
     let disk = with_snapshots();
     assert_eq!(loaded(&disk).base(), ID);
-    let path = dfs_master::log::snapshot::path(ID.index);
+    let path = dfs_master::wal::snapshot::path(ID.index);
     let bytes = bytes_of(&disk, &path);
     for at in 0..bytes.len() {
         let recovered = loaded(&flipped(&disk, &path, at as u64));
@@ -344,7 +344,7 @@ fn no_good_snapshot_and_no_log_behind_it() {
     disk.sync_dir("log").unwrap();
     assert_eq!(loaded(&disk).base(), ID);
     for index in [15, 30] {
-        disk.flip_bit(&dfs_master::log::snapshot::path(LogIndex(index)), 30, 1);
+        disk.flip_bit(&dfs_master::wal::snapshot::path(LogIndex(index)), 30, 1);
     }
     let error = fails(&disk);
     assert!(matches!(error, RecoverError::Missing { need: LogIndex(1), .. }), "{error}");
@@ -360,7 +360,7 @@ fn damage_before_the_snapshot_stops_nothing() {
     let recovered = loaded(&disk);
     assert_eq!((recovered.base(), replayed(&recovered).len() as u64), (ID, LAST - 30));
     // It does when the older snapshot is needed and the damage lies behind that.
-    let path = dfs_master::log::snapshot::path(ID.index);
+    let path = dfs_master::wal::snapshot::path(ID.index);
     disk.flip_bit(&path, 70, 1);
     disk.flip_bit(&all[1], 900, 1);
     disk.flip_bit(&all[2], 900, 1);
@@ -372,7 +372,7 @@ fn damage_before_the_snapshot_stops_nothing() {
 fn a_damaged_snapshot_does_not_count_as_kept() {
     let disk = with_snapshots();
     let store = SnapshotStore::new(disk.clone(), &identity());
-    disk.flip_bit(&dfs_master::log::snapshot::path(ID.index), 100, 1);
+    disk.flip_bit(&dfs_master::wal::snapshot::path(ID.index), 100, 1);
     let id = EntryId { index: LogIndex(45), term: Term(1) };
     store.begin(id, ConfState::of(&[NodeId(1)]), Vec::new()).unwrap().finish().unwrap();
     assert_eq!(store.prune(id.index).unwrap(), Some(LogIndex(15)));

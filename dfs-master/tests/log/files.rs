@@ -3,8 +3,8 @@
 
 use dfs_disk::Disk;
 use dfs_disk::sim::SimDisk;
-use dfs_master::log::files::{self, Part, ReadError};
-use dfs_master::log::{
+use dfs_master::wal::files::{self, Part, ReadError};
+use dfs_master::wal::{
     EntryId, Options, Place, RecordNum, SnapshotStore, init, prepare, recover, recover_as,
 };
 use dfs_proto::checksum::crc32c;
@@ -47,7 +47,7 @@ fn copy(disk: &SimDisk, firsts: &[RecordNum], end: Place, verified: LogIndex) ->
 fn write_snapshot(disk: &SimDisk, index: u64) {
     let store = SnapshotStore::new(disk.clone(), &identity());
     let id = EntryId { index: LogIndex(index), term: Term(1) };
-    let conf = dfs_master::log::ConfState::of(&[dfs_master::log::NodeId(1)]);
+    let conf = dfs_master::wal::ConfState::of(&[dfs_master::wal::NodeId(1)]);
     store.begin(id, conf, Vec::new()).unwrap().finish().unwrap();
 }
 

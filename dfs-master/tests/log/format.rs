@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use dfs_disk::Disk;
-use dfs_master::log::record::{self, Decoded, Stored};
-use dfs_master::log::segment::{Header, seed};
-use dfs_master::log::{
+use dfs_master::wal::record::{self, Decoded, Stored};
+use dfs_master::wal::segment::{Header, seed};
+use dfs_master::wal::{
     ConfState, EntryId, EntryKind, HardState, Identity, LogEntry, Marker, NodeId, Options, Record, RecordNum,
     Section, SnapshotStore, recover,
 };

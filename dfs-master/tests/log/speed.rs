@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use dfs_disk::real::RealDisk;
-use dfs_master::log::{LogConfig, Options, Record, init, recover};
+use dfs_master::wal::{LogConfig, Options, Record, init, recover};
 
 use crate::support::{entry, hard_state, identity};
 

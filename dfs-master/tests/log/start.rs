@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use dfs_master::log::record;
+use dfs_master::wal::record;
 
 /// The program, as the other tests of programs find it: what cargo has built last may be another version's by now.
 fn master() -> Command {

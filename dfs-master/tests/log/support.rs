@@ -5,7 +5,7 @@ use std::io::IoSlice;
 use bytes::Bytes;
 use dfs_disk::sim::SimDisk;
 use dfs_disk::{Disk, DiskFile, Open};
-use dfs_master::log::{
+use dfs_master::wal::{
     EntryKind, HardState, Identity, LogConfig, LogEntry, LogWriter, NodeId, Options, Record, Recovered,
     SnapshotError, init, recover,
 };

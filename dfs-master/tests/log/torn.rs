@@ -2,7 +2,7 @@
 //! torn is gone for good, and the log goes on behind it.
 
 use dfs_disk::sim::SimDisk;
-use dfs_master::log::{Options, recover};
+use dfs_master::wal::{Options, recover};
 
 use crate::support::{CONFIG, begun, bytes_of, entries, entry, fresh, put, replayed, segments};
 

@@ -2,7 +2,7 @@
 
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
-use dfs_master::log::{
+use dfs_master::wal::{
     ConfState, EntryId, LogConfig, LogWriter, Marker, NodeId, Options, Record, RecordNum, RecoverError,
     Section, SnapshotStore, init, recover,
 };
@@ -281,7 +281,7 @@ fn a_second_vote_is_a_fault_of_the_program() {
     let mut writer = begun(&fresh(1));
     let mut other = hard_state(1);
     if let Record::HardState(state) = &mut other {
-        state.vote = Some(dfs_master::log::NodeId(2));
+        state.vote = Some(dfs_master::wal::NodeId(2));
     }
     writer.append(&[other]).unwrap();
 }

@@ -1,6 +1,6 @@
 //! What access control lists do on Linux, for the model: who may what, what a change of mode does to one, and what is inherited.
 
-use dfs_master::core::namespace::Caller;
+use dfs_master::core::state::namespace::Caller;
 use dfs_proto::meta::FileKind;
 use dfs_proto::status::Status;
 use proptest::prelude::*;

@@ -1,7 +1,7 @@
 //! Turns random commands into ones that mostly hit: numbers become inodes that are there, of the kind that
 //! the command wants, and names ones that their directory has.
 
-use dfs_master::core::ops::NsCommand;
+use dfs_master::core::state::ops::NsCommand;
 use dfs_proto::ids::{Ino, SizeEpoch};
 use dfs_proto::meta::{FileKind, Name};
 
@@ -57,7 +57,7 @@ fn aim_epoch(model: &Model, ino: Ino, epoch: &mut SizeEpoch) {
     };
 }
 
-fn aim_chunk(model: &Model, op: &mut dfs_master::core::ops::Share) {
+fn aim_chunk(model: &Model, op: &mut dfs_master::core::state::ops::Share) {
     let having = model.nodes.iter().find(|(_, node)| !node.chunks.is_empty());
     if let Some((ino, node)) = having.filter(|_| op.chunk.0 > 1) {
         let (index, chunk) = node.chunks.first_key_value().unwrap();

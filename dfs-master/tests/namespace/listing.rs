@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use dfs_master::core::namespace::Namespace;
-use dfs_master::core::ops::{NsCommand, Rename, Unlink};
+use dfs_master::core::state::namespace::Namespace;
+use dfs_master::core::state::ops::{NsCommand, Rename, Unlink};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::RenameMode;
 use dfs_proto::units::FILE_SIZE_MAX;

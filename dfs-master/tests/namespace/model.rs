@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_master::core::namespace::Caller;
-use dfs_master::core::ops::*;
+use dfs_master::core::state::namespace::Caller;
+use dfs_master::core::state::ops::*;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::meta::{Attr, FileKind, Removed, RenameMode, Renamed, SetTime, SetxattrMode};
 use dfs_proto::status::Status;

@@ -1,7 +1,7 @@
 //! The rules of POSIX and Linux that programs notice, one table or story each.
 
-use dfs_master::core::namespace::{Caller, Namespace, READ, WRITE};
-use dfs_master::core::ops::*;
+use dfs_master::core::state::namespace::{Caller, Namespace, READ, WRITE};
+use dfs_master::core::state::ops::*;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::meta::{Attr, FileKind, Name, RenameMode, SetTime, SetxattrMode};
 use dfs_proto::status::Status;

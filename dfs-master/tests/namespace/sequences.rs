@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use dfs_master::core::namespace::{Caller, Namespace};
-use dfs_master::core::ops::*;
+use dfs_master::core::state::namespace::{Caller, Namespace};
+use dfs_master::core::state::ops::*;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::meta::{FileKind, Name, NewMode, RenameMode, SetTime, SetxattrMode};
 use dfs_proto::status::Status;

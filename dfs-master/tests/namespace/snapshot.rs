@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-use dfs_master::core::namespace::{LoadError, Namespace, NamespaceReader};
-use dfs_master::core::ops::*;
+use dfs_master::core::state::namespace::{LoadError, Namespace, NamespaceReader};
+use dfs_master::core::state::ops::*;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::meta::{Creds, FileKind, InodeFlags, RenameMode, SetTime, SetxattrMode};
 use dfs_proto::status::Status;

@@ -1,7 +1,7 @@
 //! Short ways to say what the tests say often.
 
-use dfs_master::core::namespace::{Caller, Namespace, RootSpec};
-use dfs_master::core::ops::{Create, Mkdir, NsCommand, NsOutcome, Setattr, TruncateBy};
+use dfs_master::core::state::namespace::{Caller, Namespace, RootSpec};
+use dfs_master::core::state::ops::{Create, Mkdir, NsCommand, NsOutcome, Setattr, TruncateBy};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use dfs_proto::status::Status;

@@ -5,7 +5,7 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use dfs_disk::real::RealDisk;
 use dfs_disk::sim::Rng;
-use dfs_master::log::{
+use dfs_master::wal::{
     ConfState, EntryId, EntryKind, HardState, Identity, LogConfig, LogEntry, LogWriter, NodeId, Options,
     Record, Recovered, Section, SnapshotStore, init, recover,
 };

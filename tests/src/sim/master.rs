@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use dfs_disk::sim::SimDisk;
-use dfs_master::core::image::{ImageReader, StateImage};
 use dfs_master::core::state::State;
+use dfs_master::core::state::checkpoint::{ImageReader, StateImage};
 use dfs_master::core::{
     After, CallNum, ConnId, Core, CoreConfig, Effect, Input, MetadataSync, Now, Peer, Recovered,
     RecoveredSnapshot, ReqId,
 };
-use dfs_master::log::{
+use dfs_master::wal::{
     self, EntryId, Identity, LogConfig, LogWriter, Options, Record, RecordNum, SnapshotStore,
 };
 use dfs_proto::frame::{Frame, Outgoing};
@@ -121,7 +121,7 @@ impl Master {
             goal: config.goal,
             created: 0,
         };
-        log::init(&disk, &identity, log_config()).map_err(|error| MasterError::Log(error.to_string()))?;
+        wal::init(&disk, &identity, log_config()).map_err(|error| MasterError::Log(error.to_string()))?;
         // The process that made it is gone, and its lock with it.
         disk.crash_process();
         Ok(Master { disk, config, running: None, unsynced_since: None, wall_zero: 1_700_000_000 })
@@ -156,11 +156,11 @@ impl Master {
         fabric.start(ME, clock);
         let disk = self.disk.reopen();
         let log_error = |error: &dyn std::fmt::Display| MasterError::Log(error.to_string());
-        let mut recovered = log::recover(&disk, Options::default()).map_err(|error| log_error(&error))?;
+        let mut recovered = wal::recover(&disk, Options::default()).map_err(|error| log_error(&error))?;
         let snapshot = loop {
             match load(&recovered) {
                 Ok(snapshot) => break snapshot,
-                Err(error @ log::SnapshotError::Io { .. }) => return Err(log_error(&error)),
+                Err(error @ wal::SnapshotError::Io { .. }) => return Err(log_error(&error)),
                 Err(error) => recovered = recovered.fall_back(error).map_err(|error| log_error(&error))?,
             }
         };
@@ -451,7 +451,7 @@ impl Running {
         disk: &SimDisk,
         id: EntryId,
         image: &StateImage,
-    ) -> Result<(), log::SnapshotError> {
+    ) -> Result<(), wal::SnapshotError> {
         let store = SnapshotStore::new(disk.clone(), &self.identity);
         let mut writer = store.begin(id, image.conf(), image.sections())?;
         image.write(&mut |section, block| writer.block(section, block))?;
@@ -473,10 +473,10 @@ fn result_of(end: CallEnd) -> Result<bytes::Bytes, Status> {
     }
 }
 
-fn load(recovered: &log::Recovered<SimDisk>) -> Result<Option<RecoveredSnapshot>, log::SnapshotError> {
+fn load(recovered: &wal::Recovered<SimDisk>) -> Result<Option<RecoveredSnapshot>, wal::SnapshotError> {
     let Some(mut blocks) = recovered.open_snapshot()? else { return Ok(None) };
     let meta = blocks.meta().clone();
-    let broken = |error: &dyn std::fmt::Display| log::SnapshotError::Io {
+    let broken = |error: &dyn std::fmt::Display| wal::SnapshotError::Io {
         path: "snapshot".into(),
         source: std::io::Error::other(error.to_string()),
     };

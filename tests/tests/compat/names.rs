@@ -16,7 +16,7 @@ fn is_postcard_only(file: &Path) -> bool {
     let under = |stems: &[&str]| {
         stems.iter().any(|stem| file.with_extension("").starts_with(Path::new("dfs-master/src").join(stem)))
     };
-    under(&["core", "log"]) && !under(&["core/policy", "core/rebuild", "log/identity"])
+    under(&["core", "wal"]) && !under(&["core/policy", "core/rebuild", "wal/identity"])
 }
 
 fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {

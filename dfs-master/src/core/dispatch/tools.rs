@@ -6,7 +6,7 @@ use dfs_proto::status::Status;
 
 use super::decode;
 use crate::core::Core;
-use crate::core::reply::Caller;
+use crate::core::engine::reply::Caller;
 
 impl Core {
     pub(super) fn tool_request(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {

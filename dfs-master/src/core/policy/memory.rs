@@ -120,7 +120,7 @@ fn recent(before: &[Option<(Micros, CostRate)>; 4], seen: Seen) -> Option<CostRa
 }
 
 /// Returns the share of a decayed rate that is left after `ms`, interpolated between whole seconds.
-pub(in crate::core) fn left_permille(ms: u64) -> u64 {
+pub(crate) fn left_permille(ms: u64) -> u64 {
     let at = usize::try_from(ms / 1000).unwrap_or(usize::MAX).min(LEFT_PERMILLE.len() - 1);
     let (from, to) = (LEFT_PERMILLE[at], LEFT_PERMILLE[(at + 1).min(LEFT_PERMILLE.len() - 1)]);
     from - (from - to) * (ms % 1000) / 1000

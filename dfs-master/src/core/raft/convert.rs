@@ -9,7 +9,7 @@ use raft::eraftpb as pb;
 
 use super::member::{MemberChange, decode_changes, encode_changes};
 use super::message::{self, MessageKind, RaftMessage, SnapshotOffer};
-use crate::log::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
+use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 /// raft-rs's entry; a conf change gets the protobuf body that raft-rs looks into.
 pub(super) fn entry_in(entry: LogEntry) -> pb::Entry {

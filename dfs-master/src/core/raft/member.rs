@@ -3,7 +3,7 @@
 use postcard::Error;
 use serde::{Deserialize, Serialize};
 
-use crate::log::entry::{ConfState, NodeId};
+use crate::wal::entry::{ConfState, NodeId};
 
 /// One change of the member set; several together go through joint consensus.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

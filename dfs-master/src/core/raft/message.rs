@@ -7,7 +7,7 @@ use dfs_proto::ids::{LogIndex, Term};
 use serde::{Deserialize, Serialize};
 
 use super::member::{BadConf, check_conf, decode_changes};
-use crate::log::entry::{ConfState, EntryId, EntryKind, LogEntry, NodeId};
+use crate::wal::entry::{ConfState, EntryId, EntryKind, LogEntry, NodeId};
 
 /// The kinds that travel. Proposals and reads are not forwarded between masters: clients go to the
 /// leader themselves.

@@ -14,7 +14,7 @@ use super::message::{BadMessage, MessageKind, Ours, RaftMessage, SnapshotOffer};
 use super::start::{self, RaftConfig, RaftStart};
 use super::store::Store;
 use super::{Install, RaftStartError, ReadyOut, Refused};
-use crate::log::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
+use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 /// A member of the group.
 pub struct RaftNode {

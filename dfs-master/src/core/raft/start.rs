@@ -7,7 +7,7 @@ use super::convert;
 use super::member::check_conf;
 use super::message::is_sound;
 use super::store::Store;
-use crate::log::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
+use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 /// A node's options. A tick is whatever the driver's clock makes it; all nodes of a group must agree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -13,7 +13,7 @@ use dfs_proto::listing::{ListedFile, ListedReplica};
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Timespec};
 
 use super::report::{RemarkKind, Remarks};
-use crate::core::chunks::MEMBERS_MAX;
+use crate::core::state::chunks::MEMBERS_MAX;
 
 /// A replica, and where it lies.
 #[derive(Clone, Copy, Debug)]

@@ -13,7 +13,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, FILE_SIZE_MAX, Timespec};
 
 use super::choose::{Chosen, Chunk, Lost};
 use super::report::{RemarkKind, Remarks};
-use crate::core::namespace::INO_END;
+use crate::core::state::namespace::INO_END;
 
 /// A file as its chunks tell of it.
 #[derive(Clone, Debug)]

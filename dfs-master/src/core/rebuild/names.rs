@@ -12,7 +12,7 @@ use dfs_proto::units::NAME_MAX;
 
 use super::files::{File, Files};
 use super::report::{RemarkKind, Remarks};
-use crate::core::namespace::check_name;
+use crate::core::state::namespace::check_name;
 
 const LOST: &[u8] = b"lost+found";
 /// Of a file of whose path nothing is known.

@@ -11,14 +11,14 @@ use super::choose::Chunk;
 use super::files::{File, Files};
 use super::names::Path;
 use super::{Disk, Frame, RebuildError};
-use crate::core::chunks::{ChunkMeta, ChunkState, Members};
 use crate::core::config::CoreConfig;
-use crate::core::hold::session_base;
-use crate::core::image::StateImage;
-use crate::core::namespace::{INO_END, Inode, Namespace, RootSpec};
-use crate::core::servers::{Server, ServerInfo};
+use crate::core::engine::safe_mode::session_base;
+use crate::core::state::checkpoint::StateImage;
+use crate::core::state::chunks::{ChunkMeta, ChunkState, Members};
+use crate::core::state::namespace::{INO_END, Inode, Namespace, RootSpec};
+use crate::core::state::servers::{Server, ServerInfo};
 use crate::core::state::{Cluster, State};
-use crate::log::entry::ConfState;
+use crate::wal::entry::ConfState;
 
 /// Nobody may gain access that he did not have: root gives it out again.
 const DIR_MODE: u16 = 0o700;

@@ -8,7 +8,7 @@ use dfs_proto::note::NotedGoals;
 use dfs_proto::units::ChunkIndex;
 
 use super::*;
-use crate::core::image::ImageReader;
+use crate::core::state::checkpoint::ImageReader;
 
 const CHUNK: u32 = 64 << 10;
 const NOW: Timespec = Timespec { sec: 1000, nsec: 0 };

@@ -11,12 +11,12 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, LogIndex, OpenNum, S
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
+use super::chunks::{ChunkMeta, Members, Pointer};
+use super::command::{Answer, CloseDone, Command, CommitFile, NewChunk, Record, Unshare, Unused};
+use super::ops::{ClearChunk, Create, NsCommand, NsOutcome, SetChunk, Share, TruncateStep};
+use super::servers::Maintenance;
+use super::tombstones::Tombstone;
 use super::{Cluster, State, namespace};
-use crate::core::chunks::{ChunkMeta, Members, Pointer};
-use crate::core::command::{Answer, CloseDone, Command, CommitFile, NewChunk, Record, Unshare, Unused};
-use crate::core::ops::{ClearChunk, Create, NsCommand, NsOutcome, SetChunk, Share, TruncateStep};
-use crate::core::servers::Maintenance;
-use crate::core::tombstones::Tombstone;
 
 /// What a record did.
 #[derive(Clone, PartialEq, Debug)]

@@ -12,8 +12,8 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 
 use super::State;
-use crate::core::chunks::{ChunkMeta, ChunkState, MEMBERS_MAX, Members};
-use crate::core::command::{Activation, Answer, CloseDone, Departure, GiveUp, LearnerChange};
+use super::chunks::{ChunkMeta, ChunkState, MEMBERS_MAX, Members};
+use super::command::{Activation, Answer, CloseDone, Departure, GiveUp, LearnerChange};
 
 impl State {
     pub(super) fn recovering(&mut self, chunks: &[(ChunkId, ChunkVersion)]) -> Answer {

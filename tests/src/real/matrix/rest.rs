@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use dfs_chunkserver::store::{Expect, ReadMode, Store, StoreConfig, StoreError};
 use dfs_disk::real::RealDisk;
-use dfs_master::log::Identity;
+use dfs_master::wal::Identity;
 use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::units::ChunkSize;
 use rustix::process::Signal;

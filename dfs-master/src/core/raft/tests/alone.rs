@@ -4,7 +4,7 @@ use bytes::Bytes;
 use dfs_proto::ids::{LogIndex, Term};
 
 use crate::core::raft::{RaftConfig, RaftNode, RaftStart, RaftStartError, Refused};
-use crate::log::entry::{EntryId, EntryKind, HardState, LogEntry, NodeId};
+use crate::wal::entry::{EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 const ME: NodeId = NodeId(1);
 

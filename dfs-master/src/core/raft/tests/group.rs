@@ -7,7 +7,7 @@ use dfs_disk::sim::Rng;
 use dfs_proto::ids::LogIndex;
 
 use crate::core::raft::{MemberChange, RaftConfig, RaftMessage, RaftNode, RaftStart, ReadyOut, Refused};
-use crate::log::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
+use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 /// What a node has on disk.
 #[derive(Clone, Debug, Default)]

@@ -8,7 +8,7 @@ use crate::core::raft::message::blank;
 use crate::core::raft::{
     BadConf, BadMessage, MessageKind, RaftConfig, RaftMessage, RaftNode, RaftStart, SnapshotOffer,
 };
-use crate::log::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
+use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 const ME: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);

@@ -1,0 +1,130 @@
+//! Events for administrative commands. Requests that only read are not recorded.
+
+use dfs_proto::admin::{
+    DeleteUnknown, DrainServer, EvictSession, MaintainServer, OrderReport, Policy, Recover, RemoveServer,
+    RepairChunk, RepairWay, ScrubNow, SetGoal, Severity,
+};
+use dfs_proto::ids::Ino;
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use dfs_proto::words::path_in_words;
+
+use crate::core::cluster::maintenance::chunks;
+use crate::core::dispatch::decode;
+use crate::core::engine::reply::Caller;
+use crate::core::{Core, Effect};
+
+impl Core {
+    /// Records a tool's request that has just been accepted or refused.
+    pub(crate) fn record_command(&mut self, caller: Caller, body: &[u8], result: Result<(), Status>) {
+        let Some(command) = self.describe(caller, body) else { return };
+        let (severity, message) =
+            match result.err().map(|status| status.to_string()).or_else(|| self.refusal(caller)) {
+                Some(why) => (Severity::Warning, format!("{command}: refused: {why}")),
+                None => (Severity::Info, command),
+            };
+        let name = self.links.get(&caller.conn).map(|link| link.peer.name.clone());
+        self.record_event(severity, "command", &message, name.as_deref());
+        self.flush_events();
+    }
+
+    /// Returns the `refused` field of the reply that was just queued. All replies that can refuse share that field.
+    fn refusal(&self, caller: Caller) -> Option<String> {
+        match self.effects.last()? {
+            Effect::Reply { conn, req, body, .. } if (*conn, *req) == (caller.conn, caller.req) => {
+                decode::<OrderReport>(body).ok()?.refused
+            }
+            _ => None,
+        }
+    }
+
+    fn describe(&mut self, caller: Caller, body: &[u8]) -> Option<String> {
+        let forced = |force| if force { " --force" } else { "" };
+        Some(match caller.op {
+            Op::DrainServer => {
+                let DrainServer { server, drain, force } = decode(body).ok()?;
+                let verb = if drain { "drain" } else { "undrain" };
+                format!("server {verb} {}{}", self.server_label(server), forced(force))
+            }
+            Op::MaintainServer => {
+                let MaintainServer { server, for_ms, force } = decode(body).ok()?;
+                let option =
+                    for_ms.map_or_else(|| "--end".to_owned(), |ms| format!("--for {}s", ms.div_ceil(1000)));
+                format!("server maintenance {} {option}{}", self.server_label(server), forced(force))
+            }
+            Op::RemoveServer => {
+                let RemoveServer { server, force } = decode(body).ok()?;
+                format!("server remove {}{}", self.server_label(server), forced(force))
+            }
+            Op::ScrubNow => match decode::<ScrubNow>(body).ok()?.server {
+                Some(server) => format!("scrub now {}", self.server_label(server)),
+                None => "scrub now".to_owned(),
+            },
+            Op::EvictSession => {
+                let EvictSession { session } = decode(body).ok()?;
+                let name = self.state.sessions.get(session).map_or("unknown", |session| &session.name);
+                format!("session evict {session} ({name})")
+            }
+            Op::Recover => {
+                format!("recover --accept-metadata-loss {}", decode::<Recover>(body).ok()?.accept?)
+            }
+            Op::DeleteUnknown => {
+                let request: DeleteUnknown = decode(body).ok()?;
+                format!(
+                    "recover --delete-unknown{} ({})",
+                    forced(request.force),
+                    chunks(request.chunks.len() as u64)
+                )
+            }
+            Op::RepairChunk => self.describe_discard(decode(body).ok()?),
+            Op::SetGoal => self.describe_goal(caller, decode(body).ok()?)?,
+            Op::Policy => describe_policy(decode(body).ok()?)?,
+            _ => return None,
+        })
+    }
+
+    fn describe_discard(&self, RepairChunk { chunk, way, .. }: RepairChunk) -> String {
+        let path = self.state.chunks.get(chunk).map(|meta| self.path_label(meta.ino)).unwrap_or_default();
+        let action = match way {
+            RepairWay::Zeros => "zero all data".to_owned(),
+            RepairWay::BadBlocks => "zero the corrupt blocks".to_owned(),
+            RepairWay::Stale(server) => {
+                format!("revert to the stale replica on {}", self.server_label(server))
+            }
+        };
+        format!("discard-damaged {path} (chunk {chunk}: {action})")
+    }
+
+    /// Describes a recursive change only once, although it takes at least one request per directory.
+    fn describe_goal(&mut self, caller: Caller, SetGoal { ino, goal, below }: SetGoal) -> Option<String> {
+        let link = self.links.get_mut(&caller.conn)?;
+        if std::mem::replace(&mut link.in_goal_walk, below.is_some()) && below.is_some() {
+            return None;
+        }
+        let count = goal.goal.map_or_else(|| "cluster".to_owned(), |count| count.to_string());
+        let max = goal.max.map(|max| format!(" --max {max}")).unwrap_or_default();
+        let recursive = if below.is_some() { " --recursive" } else { "" };
+        Some(format!("goal set {} {count}{max}{recursive}", self.path_label(ino)))
+    }
+
+    fn path_label(&self, ino: Ino) -> String {
+        self.state.ns.path_of(ino).map_or(format!("inode {ino}"), |path| path_in_words(&path))
+    }
+}
+
+fn describe_policy(policy: Policy) -> Option<String> {
+    let millis = |value: Option<u64>| value.map(|ms| format!("{ms}ms"));
+    let settings = [
+        ("max-threshold", policy.max_threshold),
+        ("min-threshold", policy.min_threshold),
+        ("max-replicas", policy.max_replicas.map(|count| count.to_string())),
+        ("replication-budget", policy.replication_budget),
+        ("raise-after", millis(policy.raise_after_ms)),
+        ("lower-after", millis(policy.lower_after_ms)),
+        ("cooldown", millis(policy.cooldown_ms)),
+        ("surplus", policy.surplus_permille.map(|permille| format!("{}.{}%", permille / 10, permille % 10))),
+    ];
+    let changed: Vec<_> =
+        settings.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?))).collect();
+    (!changed.is_empty()).then(|| format!("policy set {}", changed.join(" ")))
+}

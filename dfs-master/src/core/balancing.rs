@@ -1,0 +1,4 @@
+//! TODO
+
+pub(crate) mod load;
+pub(crate) mod rebalance;

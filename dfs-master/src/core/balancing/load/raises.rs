@@ -1,0 +1,177 @@
+//! Runs the backfills of each raise. They start together and form a pipeline. A failed backfill is retried on the same
+//! server, where it resumes.
+
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::policy::CopyStep;
+use crate::core::replication::recovery::MemberStanding;
+use crate::core::replication::rereplicate::TRIES_IN_A_ROW;
+use crate::core::state::chunks::ChunkMeta;
+use crate::core::state::command::{Command, LearnerChange};
+
+/// Delay before a failed backfill is retried. The learner first has to hear that the previous attempt ended.
+const RETRY_MS: u64 = 1_000;
+/// A raise waits this long for its chunk to be recovered.
+const BLOCKED_MAX_MS: u64 = 20_000;
+
+/// The unfinished copies of one chunk.
+#[derive(Debug)]
+pub(super) struct Raise {
+    copies: Vec<PlannedCopy>,
+    /// When the chunk was last able to take learners.
+    unblocked: Micros,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PlannedCopy {
+    step: CopyStep,
+    failures: u32,
+    not_before: Micros,
+}
+
+impl Raise {
+    pub(super) fn new(steps: Vec<CopyStep>, now: Micros) -> Raise {
+        let copies =
+            steps.into_iter().map(|step| PlannedCopy { step, failures: 0, not_before: now }).collect();
+        Raise { copies, unblocked: now }
+    }
+
+    pub(super) fn steps(&self) -> impl ExactSizeIterator<Item = CopyStep> + '_ {
+        self.copies.iter().map(|copy| copy.step)
+    }
+}
+
+impl Core {
+    /// Starts the backfills that are due.
+    pub(super) fn raise_on(&mut self) {
+        let mut learners = Vec::new();
+        for chunk in self.soft.load.raises.keys().copied().collect::<Vec<_>>() {
+            if let Err(why) = self.advance_raise(chunk, &mut learners) {
+                self.cancel_raise(chunk, why);
+            }
+        }
+        // If the log refuses the record, the next tick tries again.
+        self.begin_copies(&learners, Command::RaiseParallel { learners: learners.clone() });
+    }
+
+    fn advance_raise(
+        &mut self,
+        chunk: ChunkId,
+        learners: &mut Vec<LearnerChange>,
+    ) -> Result<(), &'static str> {
+        let now = self.now.mono;
+        let meta = self.state.chunks.get(chunk).ok_or("the chunk was deleted")?;
+        let allowed = self.most_replicas(meta.ino).saturating_sub(meta.members.len());
+        if allowed == 0 {
+            return Err("the replica limit was reached");
+        }
+        let source = self.backfill_source(chunk, &meta);
+        let Some(raise) = self.soft.load.raises.get_mut(&chunk) else { return Ok(()) };
+        let Some(source) = source else {
+            if now.ms_since(raise.unblocked) > BLOCKED_MAX_MS {
+                return Err("the primary is unavailable");
+            }
+            self.exclude_dead_holders(chunk);
+            return Ok(());
+        };
+        raise.unblocked = now;
+        let copies = raise.copies.clone();
+
+        for PlannedCopy { step: CopyStep { target, .. }, not_before, .. } in copies {
+            if self.soft.repair.is_copying_to(chunk, target) {
+                continue;
+            }
+            if now < not_before || self.soft.repair.targets(chunk).count() >= allowed {
+                break;
+            }
+            if self.can_get(target, chunk, &meta) {
+                self.soft.repair.begin(chunk, source, target, now);
+                learners.push(LearnerChange { chunk, server: target });
+            } else {
+                self.end_copy(
+                    chunk,
+                    target,
+                    format!("skipped the copy to {}, which is unavailable", self.server_name(target)),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the primary, if the chunk can take learners now.
+    fn backfill_source(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
+        let is_stable = meta.is_active() && meta.leaving.is_none() && !self.soft.recovery.is_running(chunk);
+        let serves = |primary: &ServerNum| {
+            matches!(self.member_standing(chunk, meta, 0, *primary), MemberStanding::Serving(_))
+        };
+        meta.members.primary().filter(|primary| is_stable && serves(primary))
+    }
+
+    /// Recovers a hot chunk without holders whose lease has expired. Its readers cannot wait for the repair delay.
+    pub(super) fn exclude_dead_holders(&mut self, chunk: ChunkId) {
+        let Some(meta) = self.state.chunks.get(chunk) else { return };
+        let is_gone =
+            |(at, server)| matches!(self.member_standing(chunk, &meta, at, server), MemberStanding::Gone);
+        if meta.members.iter().enumerate().any(is_gone) {
+            self.recover_in_background(chunk, &meta);
+        }
+    }
+
+    /// Ends a raise and its running backfills, except those that a chunk below its goal needs.
+    pub(super) fn cancel_raise(&mut self, chunk: ChunkId, why: &str) {
+        let Some(raise) = self.soft.load.raises.remove(&chunk) else { return };
+        let what = format!("raise cancelled: {why}");
+        log::info!("chunk {chunk}: {what}");
+        self.soft.load.past.add(chunk, self.now.wall, what);
+        let has_goal =
+            self.state.chunks.get(chunk).is_some_and(|meta| meta.members.len() >= self.state.goal_of(&meta));
+        for step in raise.steps() {
+            if has_goal && self.soft.repair.is_copying_to(chunk, step.target) {
+                self.drop_learner(chunk, step.target);
+            }
+        }
+    }
+
+    /// Records that a learner has become a member.
+    pub(crate) fn raised(&mut self, chunk: ChunkId, meta: &ChunkMeta, target: ServerNum) {
+        if meta.members.len() > self.state.goal_of(meta) {
+            self.soft.load.above.insert(chunk);
+        }
+        self.end_copy(
+            chunk,
+            target,
+            format!("added a replica on {}, now {}", self.server_name(target), meta.members.len()),
+        );
+        self.push_location(chunk, meta);
+    }
+
+    /// Records a failed backfill, and schedules its retry if it belongs to a raise.
+    pub(crate) fn not_raised(&mut self, chunk: ChunkId, target: ServerNum) {
+        let name = self.server_name(target);
+        let Some(raise) = self.soft.load.raises.get_mut(&chunk) else { return };
+        let Some(copy) = raise.copies.iter_mut().find(|copy| copy.step.target == target) else { return };
+        copy.failures += 1;
+        copy.not_before = self.now.mono.plus_ms(RETRY_MS);
+        if copy.failures >= TRIES_IN_A_ROW {
+            self.end_copy(
+                chunk,
+                target,
+                format!("abandoned the copy to {name} after {TRIES_IN_A_ROW} attempts"),
+            );
+        } else {
+            self.soft.load.past.add(chunk, self.now.wall, format!("the copy to {name} was interrupted"));
+        }
+    }
+
+    fn end_copy(&mut self, chunk: ChunkId, target: ServerNum, what: String) {
+        let load = &mut self.soft.load;
+        let Some(raise) = load.raises.get_mut(&chunk) else { return };
+        raise.copies.retain(|copy| copy.step.target != target);
+        if raise.copies.is_empty() {
+            load.raises.remove(&chunk);
+        }
+        load.past.add(chunk, self.now.wall, what);
+    }
+}

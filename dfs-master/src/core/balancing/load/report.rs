@@ -1,0 +1,205 @@
+//! What tools are told of load, and tell the policy.
+
+use dfs_proto::admin::{
+    ChangeReport, ChunkChange, ChunkChanges, ChunkExplained, ChunkHeatReport, ExplainChunk, ExplainedRates,
+    Heat, HeatReport, Policy, PolicyReport,
+};
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::status::Status;
+use dfs_proto::words::path_in_words;
+use serde_bytes::ByteBuf;
+
+use super::Watched;
+use crate::core::Core;
+use crate::core::dispatch::Then;
+use crate::core::engine::reply::Caller;
+use crate::core::policy::{Held, Limits, RequestSize, UnderWay, Wording};
+use crate::core::state::chunks::ChunkMeta;
+use crate::core::state::command::Command;
+
+/// Chunks that one answer names.
+const CHUNKS_MAX: usize = 1_000;
+
+impl Core {
+    pub(crate) fn policy(&mut self, caller: Caller, change: &Policy) -> Result<(), Status> {
+        let changed = self.state.policy.changed_by(change);
+        match changed {
+            Ok(thresholds) if thresholds != self.state.policy => {
+                self.propose(None, Command::SetPolicy(thresholds), Then::Policy(caller))?;
+            }
+            Ok(_) => self.reply_policy(caller, None),
+            Err(why) => self.reply_policy(caller, Some(why)),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn reply_policy(&mut self, caller: Caller, refused: Option<String>) {
+        let limits = self.limits();
+        let scale = limits.scale(RequestSize::default());
+        let report = PolicyReport {
+            refused,
+            set: self.state.policy.as_written(),
+            max_milli: limits.max.0,
+            min_milli: limits.min.0,
+            budget_bytes_per_s: limits.budget_bytes_per_s,
+            pace_permille: self.soft.load.pace.permille(),
+            raising: self.soft.load.raises.values().map(|raise| raise.steps().len() as u64).sum(),
+            lowering: self.soft.load.lowers.len() as u64,
+            effective: Some((scale.format(limits.max), scale.format(limits.min))),
+        };
+        let after = self.after_durable(self.state.applied);
+        self.reply_at(caller, &report, self.state.applied, after);
+    }
+
+    pub(super) fn limits(&self) -> Limits {
+        self.state.policy.limits(&self.server_views())
+    }
+
+    pub(crate) fn heat(&mut self, asked: &Heat) -> Result<HeatReport, Status> {
+        let most = usize::try_from(asked.most).unwrap_or(CHUNKS_MAX).min(CHUNKS_MAX);
+        let chunks: Vec<ChunkId> = match asked.ino {
+            Some(ino) => {
+                let of = self.state.ns.chunks(ino, dfs_proto::units::ChunkIndex(0), u64::MAX)?;
+                of.into_iter().map(|(_, chunk)| chunk).take(most).collect()
+            }
+            None => {
+                let mut busy: Vec<(u64, ChunkId)> = self
+                    .soft
+                    .load
+                    .chunks
+                    .iter()
+                    .map(|(chunk, watched)| (watched.read.0.saturating_add(watched.write.0), *chunk))
+                    .filter(|(cost, _)| *cost > 0)
+                    .collect();
+                let hotter = |a: &(u64, ChunkId), b: &(u64, ChunkId)| b.0.cmp(&a.0).then(a.1.cmp(&b.1));
+                // Of a hundred thousand a few are asked for, every other second: the rest need no order.
+                if busy.len() > most {
+                    busy.select_nth_unstable_by(most, hotter);
+                    busy.truncate(most);
+                }
+                busy.sort_by(hotter);
+                busy.into_iter().map(|(_, chunk)| chunk).take(most).collect()
+            }
+        };
+        let limits = self.limits();
+        let chunks = chunks.into_iter().filter_map(|chunk| self.chunk_heat(chunk, &limits)).collect();
+        Ok(HeatReport { chunks, max_milli: limits.max.0 })
+    }
+
+    fn chunk_heat(&mut self, chunk: ChunkId, limits: &Limits) -> Option<ChunkHeatReport> {
+        let meta = self.state.chunks.get(chunk)?;
+        let path = self.path_in_short(meta.ino);
+        let watched = self.soft.load.chunks.get(&chunk);
+        let read = watched.map(|watched| watched.read).unwrap_or_default();
+        let to_come = self.soft.load.raises.get(&chunk).map_or(0, |raise| raise.steps().len());
+        let (load, profile) = (watched.map(Watched::load).unwrap_or_default(), self.profile(chunk));
+        Some(ChunkHeatReport {
+            chunk,
+            ino: meta.ino,
+            index: meta.index,
+            path: ByteBuf::from(path),
+            read_milli: read.0,
+            recent_milli: load.0,
+            read_bytes_per_s: profile.request_size.bytes_per_s(load),
+            read_requests_per_s: profile.request_size.requests_milli(load) / 1000,
+            hot: load.exceeds(limits.for_chunk(profile).max, meta.members.len()),
+            write_milli: watched.map_or(0, |watched| watched.write.0),
+            goal: u8::try_from(self.state.goal_of(&meta)).unwrap_or(u8::MAX),
+            to_come: u8::try_from(to_come).unwrap_or(u8::MAX),
+            replicas: meta.members.iter().map(|server| self.server_name(server)).collect(),
+        })
+    }
+
+    pub(crate) fn explain_chunk(&mut self, asked: &ExplainChunk) -> Result<ChunkExplained, Status> {
+        let chunk = match *asked {
+            ExplainChunk::Chunk(chunk) => chunk,
+            ExplainChunk::At(ino, index) => self.state.ns.chunk_at(ino, index)?.ok_or(Status::NoChunk)?,
+        };
+        let limits = self.limits().for_chunk(self.profile(chunk));
+        let mut heat = self.chunk_heat(chunk, &limits).ok_or(Status::NoChunk)?;
+        let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
+        // Only a person asks for this: large directories are searched.
+        heat.path = ByteBuf::from(self.state.ns.path_of(meta.ino).unwrap_or_default());
+        let load = |server| self.soft.servers.get(server).map(|live| live.load).unwrap_or_default();
+        let is_unknown =
+            |server| load(server).utilisation_unknown || !self.soft.servers.is_up(server, self.now.mono);
+        let watched = self.soft.load.chunks.get(&chunk);
+        let (read, scale) =
+            (watched.map(Watched::load).unwrap_or_default(), self.wording(chunk, &limits).scale);
+        let [total, per_replica, max, min] =
+            [read, read.spread_over(meta.members.len()), limits.max, limits.min]
+                .map(|rate| scale.format(rate));
+        Ok(ChunkExplained {
+            heat,
+            utilisation: meta.members.iter().map(|server| load(server).utilisation_permille).collect(),
+            utilisation_unknown: meta.members.iter().map(is_unknown).collect(),
+            rates: Some(ExplainedRates { total, per_replica, max, min }),
+            lower_in_ms: watched.and_then(|watched| watched.held.as_ref()?.lower_in_ms()),
+            max_milli: limits.max.0,
+            min_milli: limits.min.0,
+            now: self.current_reason(chunk, &meta, &limits),
+            wall: self.now.wall,
+            past: self.soft.load.past.of(chunk),
+            max_replicas: u8::try_from(self.most_replicas(meta.ino)).unwrap_or(u8::MAX),
+        })
+    }
+
+    pub(super) fn wording(
+        &self,
+        chunk: ChunkId,
+        limits: &Limits,
+    ) -> Wording<impl Fn(ServerNum) -> String + use<'_>> {
+        Wording {
+            scale: limits.scale(self.profile(chunk).request_size),
+            name: |server| self.server_name(server),
+        }
+    }
+
+    /// Explains the chunk's number of replicas. `limits` are the chunk's own.
+    fn current_reason(&self, chunk: ChunkId, meta: &ChunkMeta, limits: &Limits) -> String {
+        let unwatched = Watched::default();
+        let watched = self.soft.load.chunks.get(&chunk).unwrap_or(&unwatched);
+        let (wording, replicas, goal) =
+            (self.wording(chunk, limits), meta.members.len(), self.state.goal_of(meta));
+        let down = meta.members.iter().find(|server| !self.soft.servers.is_up(*server, self.now.mono));
+        match (
+            self.under_way(chunk, meta),
+            watched.held.as_ref().filter(|held| **held != Held::UnderWay),
+            down,
+        ) {
+            (Some(UnderWay::Raise { to_come }), ..) => {
+                format!("raising to {} replicas; copies are in progress", replicas + to_come)
+            }
+            (Some(UnderWay::Lower), ..) => "a surplus replica is being removed".to_owned(),
+            (Some(UnderWay::Other), ..) => "a repair, a recovery or a move is in progress".to_owned(),
+            (None, Some(held @ Held::Written), _) => {
+                let seconds = watched.writes.quiet_in_ms(self.now.mono).div_ceil(1000);
+                format!("{}; it can be raised after another {seconds} s without writes", wording.held(held))
+            }
+            (None, Some(held), _) => wording.held(held),
+            (None, None, Some(server)) => wording.held(&Held::Unsettled { server }),
+            _ if replicas < goal => wording.held(&Held::BelowGoal { replicas, goal }),
+            _ if replicas > goal || watched.load().exceeds(limits.max, replicas) => {
+                "its replicas or settings have just changed; the policy has not evaluated them yet".to_owned()
+            }
+            _ => wording.at_goal(watched.load(), replicas, limits.max),
+        }
+    }
+
+    pub(crate) fn chunk_changes(&mut self, asked: &ChunkChanges) -> ChangeReport {
+        let most = usize::try_from(asked.most).unwrap_or(CHUNKS_MAX).min(CHUNKS_MAX);
+        let newest: Vec<_> = self.soft.load.past.newest().take(most).cloned().collect();
+        let changes = newest.into_iter().map(|(chunk, wall, what)| {
+            let ino = self.state.chunks.get(chunk).map(|meta| meta.ino);
+            let path = ino.map(|ino| self.path_in_short(ino)).filter(|path| !path.is_empty());
+            let path = path.map(|path| path_in_words(&path)).unwrap_or_default();
+            ChunkChange { chunk, path, unix_s: wall.sec, what }
+        });
+        ChangeReport { changes: changes.collect() }
+    }
+
+    /// What people call the server.
+    pub(crate) fn server_name(&self, server: ServerNum) -> String {
+        self.state.servers.get(server).map_or_else(|| server.to_string(), |server| server.info.name.clone())
+    }
+}

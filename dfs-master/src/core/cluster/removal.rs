@@ -1,0 +1,120 @@
+//! Removes servers from the cluster: on request, or because a server with new disks has taken their place.
+//!
+//! Removal is a drain of a server that is down, after which reports omit the server. It deletes no data and bypasses no
+//! lease. The registry keeps the identity, so a server that returns is readmitted with its replicas. A mistaken
+//! replacement, such as a start on an unmounted disk, therefore costs only copies.
+
+use dfs_proto::admin::{OrderReport, RemoveServer, Severity};
+use dfs_proto::ids::ServerNum;
+use dfs_proto::status::Status;
+
+use super::maintenance::chunks;
+use crate::core::Core;
+use crate::core::dispatch::Then;
+use crate::core::engine::reply::Caller;
+use crate::core::state::command::Command;
+use crate::core::state::servers::Server;
+
+impl Core {
+    pub(crate) fn remove_server(&mut self, caller: Caller, request: RemoveServer) -> Result<(), Status> {
+        let server = request.server;
+        let live = self.soft.servers.get(server).ok_or(Status::NotFound)?;
+        if self.hold.stands() {
+            return Err(Status::Hold);
+        }
+        let may_be_connecting = !live.spoke && !live.lease.is_over(self.now.mono);
+        let sole = self.soft.scan.stake(server).filter(|_| !may_be_connecting).map(|stake| stake.sole);
+        let why = match sole {
+            _ if self.soft.servers.is_up(server, self.now.mono) => {
+                format!("it is running; run `dfs server drain {server} --wait`, stop it, then remove it")
+            }
+            None if !request.force => "the master has just started; retry in a few seconds".to_owned(),
+            Some(sole @ 1..) if !request.force && self.state.chunks.replicas_on(server) > 0 => format!(
+                "no other server has an available replica of {}; start it again, or see `dfs damaged` and use --force",
+                chunks(sole)
+            ),
+            _ => {
+                let command = Command::RemoveServer { server, removed: true };
+                return self.propose(None, command, Then::Ordered(caller, Vec::new())).map(drop);
+            }
+        };
+        self.reply(caller, &OrderReport { refused: Some(why), notes: Vec::new() });
+        Ok(())
+    }
+
+    /// Removes servers that were replaced, and readmits removed servers that are up.
+    pub(crate) fn update_removals(&mut self) {
+        let registry = &self.state.servers;
+        let is_up = |server: &Server| self.soft.servers.is_up(server.num, self.now.mono);
+        let mut changes = Vec::new();
+        for old in registry.iter().filter(|server| !self.soft.removals.contains(&server.num)) {
+            match (is_up(old), registry.is_removed(old.num)) {
+                (true, true) => changes.push((old.num, None)),
+                (false, false) => {
+                    let new = registry.iter().find(|new| self.replaces(new, old) && is_up(new));
+                    changes.extend(new.map(|new| (old.num, Some(new.num))));
+                }
+                _ => {}
+            }
+        }
+        for (server, successor) in changes {
+            if !self.propose_own(Command::RemoveServer { server, removed: successor.is_some() }) {
+                return;
+            }
+            self.soft.removals.insert(server);
+            let label = self.server_label(server);
+            let (kind, message) = match successor {
+                Some(new) => (
+                    "server-replaced",
+                    format!("server {label} was replaced by {new}, which has different disks"),
+                ),
+                None => (
+                    "server-readmitted",
+                    format!("removed server {label} is running again and was readmitted"),
+                ),
+            };
+            self.event(Severity::Warning, kind, &message);
+        }
+    }
+
+    /// Returns whether `new` runs in the place of `old`. The name is not enough: it defaults to the host name.
+    fn replaces(&self, new: &Server, old: &Server) -> bool {
+        if new.info.name != old.info.name {
+            return false;
+        }
+        let (Some(new_live), Some(old_live)) =
+            (self.soft.servers.get(new.num), self.soft.servers.get(old.num))
+        else {
+            return false;
+        };
+        let [new_paths, old_paths] =
+            [new_live, old_live].map(|live| live.disks.iter().map(|disk| &disk.path));
+        // Containers on one host can have equal paths, but they run at the same time.
+        let took_over_disks =
+            new_live.boot_registered >= old_live.heard && new.host() == old.host() && new_paths.eq(old_paths);
+        new.info.tcp == old.info.tcp || took_over_disks
+    }
+
+    pub(crate) fn removal_applied(&mut self, server: ServerNum) {
+        self.soft.removals.remove(&server);
+        self.maintenance_applied();
+    }
+
+    /// Returns whether a removed server had the same name.
+    pub(crate) fn is_replacement(&self, server: ServerNum) -> bool {
+        let name = self.server_name(server);
+        self.state.servers.removed().any(|(old, _)| old != server && self.server_name(old) == name)
+    }
+
+    /// Returns whether the server was removed and no chunk depends on it.
+    pub(crate) fn is_unlisted(&self, server: ServerNum) -> bool {
+        self.state.servers.is_removed(server)
+            && self.state.chunks.replicas_on(server) == 0
+            && !self.soft.servers.is_up(server, self.now.mono)
+    }
+
+    /// Returns the servers that reports show.
+    pub(crate) fn listed_servers(&self) -> impl Iterator<Item = &Server> {
+        self.state.servers.iter().filter(|server| !self.is_unlisted(server.num))
+    }
+}

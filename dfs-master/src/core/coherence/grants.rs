@@ -1,0 +1,557 @@
+//! Who has which inode open, and who may cache its data. Soft: a new leader learns it from the sessions
+//! that resume.
+//!
+//! Invariant: while a session holds a Write grant no other holds any, and a Read grant and a foreign
+//! open for writing never stand together.
+//!
+//! Who finds a grant in his way asks again later. Until then none is given anew that would be in his way again: a mount that
+//! opens the file all the time would keep him out for ever. And the file waits for him, should it lose its last name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::{GrantId, Handle, Ino, SessionId};
+use dfs_proto::meta::{Access, Grant, GrantKind, OpenClaim};
+use dfs_proto::units::Micros;
+
+/// No grant.
+pub(crate) const NO_GRANT: Grant = Grant { id: GrantId(0), kind: GrantKind::None };
+
+/// How often a recall is repeated until the grant came back.
+const RECALL_EVERY_MS: u64 = 1000;
+/// For how long it counts that a session was refused: clients ask again within a second.
+const WAITS_MS: u64 = 3000;
+
+/// An open file of a session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct OpenFile {
+    session: SessionId,
+    handle: Handle,
+    read: bool,
+    write: bool,
+    /// `None` once the session has read since.
+    refresh: Option<Refresh>,
+}
+
+/// A callback that has a mount's kernel drop its pages of a file, and take its size.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Refresh {
+    pub(crate) callback: u64,
+    pub(crate) size: u64,
+    /// Others have written since without one.
+    pub(crate) passed: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Held {
+    session: SessionId,
+    grant: Grant,
+    /// When the holder was last told to give it back.
+    recalled: Option<Micros>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Inode {
+    opens: Vec<OpenFile>,
+    held: Vec<Held>,
+}
+
+impl Inode {
+    fn opened_by_others(&self, session: SessionId, writing: bool) -> bool {
+        self.opens.iter().any(|open| open.session != session && (open.write || !writing))
+    }
+
+    fn held_by(&self, session: SessionId) -> Option<Held> {
+        self.held.iter().find(|held| held.session == session).copied()
+    }
+
+    /// Whether the session writes, now or with the open that is asked for. A session that writes through
+    /// one handle and caches through another would miss its own writes.
+    fn writes(&self, session: SessionId, write: bool) -> bool {
+        write || self.opens.iter().any(|open| open.session == session && open.write)
+    }
+
+    /// The best that `session` may hold beside the other opens.
+    fn best_for(&self, session: SessionId, write: bool) -> GrantKind {
+        let write = self.writes(session, write);
+        if self.opened_by_others(session, true) || (write && self.opened_by_others(session, false)) {
+            GrantKind::None
+        } else if write {
+            GrantKind::Write
+        } else {
+            GrantKind::Read
+        }
+    }
+}
+
+/// A session that has found grants in its way.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Waiter {
+    ino: Ino,
+    session: SessionId,
+    write: bool,
+}
+
+/// A recall to be sent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct RecallOf {
+    pub(crate) session: SessionId,
+    pub(crate) ino: Ino,
+    pub(crate) grant: GrantId,
+}
+
+/// The table.
+#[derive(Clone, Debug)]
+pub(crate) struct Grants {
+    inodes: BTreeMap<Ino, Inode>,
+    /// Which inodes a session has something of.
+    by_session: BTreeMap<(SessionId, Ino), ()>,
+    /// How many handles a session has, if any.
+    handles: BTreeMap<SessionId, u64>,
+    /// When each was last refused.
+    waiters: BTreeMap<Waiter, Micros>,
+    next: u64,
+}
+
+impl Grants {
+    /// An empty table whose grant numbers begin at `first`.
+    #[must_use]
+    pub(crate) fn new(first: u64) -> Grants {
+        Grants {
+            inodes: BTreeMap::new(),
+            by_session: BTreeMap::new(),
+            handles: BTreeMap::new(),
+            waiters: BTreeMap::new(),
+            next: first.max(1),
+        }
+    }
+
+    /// Whether the session has the inode open, for writing if `write`.
+    #[must_use]
+    pub(crate) fn is_open(&self, ino: Ino, session: SessionId, write: bool) -> bool {
+        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
+        opens.iter().any(|open| open.session == session && (open.write || !write))
+    }
+
+    /// Whether that handle is open for writing.
+    #[must_use]
+    pub(crate) fn writes(&self, ino: Ino, session: SessionId, handle: Handle) -> bool {
+        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
+        opens.iter().any(|open| open.session == session && open.handle == handle && open.write)
+    }
+
+    /// The sessions that have the inode open or hold a grant on it.
+    #[must_use]
+    pub(crate) fn sessions_of(&self, ino: Ino) -> BTreeSet<SessionId> {
+        let inode = self.inodes.get(&ino).into_iter();
+        inode
+            .flat_map(|inode| {
+                let open = inode.opens.iter().map(|open| open.session);
+                open.chain(inode.held.iter().map(|held| held.session))
+            })
+            .collect()
+    }
+
+    /// The inodes that the session has open for writing. Of one that it closed, every write has an answer.
+    #[must_use]
+    pub(crate) fn written_by(&self, session: SessionId) -> Vec<Ino> {
+        self.inodes_of(session).into_iter().filter(|ino| self.is_open(*ino, session, true)).collect()
+    }
+
+    /// Whether an open would be given more than the session holds.
+    #[must_use]
+    pub(crate) fn would_give(&self, ino: Ino, session: SessionId, write: bool) -> bool {
+        self.best_for(ino, session, write) > self.held(ino, session).kind
+    }
+
+    /// The best that `session` may hold beside the other opens, and beside those who wait.
+    fn best_for(&self, ino: Ino, session: SessionId, write: bool) -> GrantKind {
+        let unused = Inode::default();
+        let inode = self.inodes.get(&ino).unwrap_or(&unused);
+        let best = inode.best_for(session, write);
+        let mut waiters = self.waiters_for(ino);
+        let in_the_way =
+            waiters.any(|waiter| waiter.session != session && (waiter.write || best == GrantKind::Write));
+        // A Read grant is not left to who writes. What takes its place is recalled once.
+        if in_the_way && inode.held_by(session).is_none() { GrantKind::None } else { best }
+    }
+
+    fn waiters_for(&self, ino: Ino) -> impl Iterator<Item = Waiter> + '_ {
+        let from_here = self.waiters.range(Waiter { ino, session: SessionId(0), write: false }..);
+        from_here.map(|(waiter, _)| *waiter).take_while(move |waiter| waiter.ino == ino)
+    }
+
+    /// The session was refused for [`Grants::conflicts`], and will ask again.
+    pub(crate) fn waits(&mut self, ino: Ino, session: SessionId, write: bool, now: Micros) {
+        self.waiters.insert(Waiter { ino, session, write }, now);
+    }
+
+    /// It has, and is through.
+    pub(crate) fn passes(&mut self, ino: Ino, session: SessionId, write: bool) {
+        self.waiters.remove(&Waiter { ino, session, write });
+    }
+
+    /// Forgets those who did not ask again.
+    pub(crate) fn expire_waiters(&mut self, now: Micros) {
+        self.waiters.retain(|_, refused| now.ms_since(*refused) < WAITS_MS);
+    }
+
+    /// How many files the session has open; one that it opened twice counts twice.
+    #[must_use]
+    pub(crate) fn open_files(&self, session: SessionId) -> u64 {
+        self.handles.get(&session).copied().unwrap_or(0)
+    }
+
+    /// Which sessions have which inodes open.
+    pub(crate) fn opens(&self) -> impl Iterator<Item = (SessionId, Ino)> + '_ {
+        self.inodes.iter().flat_map(|(ino, inode)| inode.opens.iter().map(|open| (open.session, *ino)))
+    }
+
+    /// Whether anybody has it open, or waits to.
+    #[must_use]
+    pub(crate) fn is_in_use(&self, ino: Ino) -> bool {
+        self.inodes.get(&ino).is_some_and(|inode| !inode.opens.is_empty())
+            || self.waiters_for(ino).next().is_some()
+    }
+
+    /// Whether anybody has it open for writing.
+    #[must_use]
+    pub(crate) fn is_written(&self, ino: Ino) -> bool {
+        self.inodes.get(&ino).is_some_and(|inode| inode.opens.iter().any(|open| open.write))
+    }
+
+    #[must_use]
+    pub(crate) fn is_open_by_other_writer(&self, ino: Ino, session: SessionId) -> bool {
+        self.inodes.get(&ino).is_some_and(|inode| inode.opened_by_others(session, true))
+    }
+
+    /// The other session that writes the inode and tells the master later.
+    #[must_use]
+    pub(crate) fn hidden_writer(&self, ino: Ino, session: SessionId) -> Option<SessionId> {
+        let mut held = self.inodes.get(&ino)?.held.iter().filter(|held| held.session != session);
+        let writer = held.find(|held| held.grant.kind == GrantKind::Write)?.session;
+        self.is_open(ino, writer, true).then_some(writer)
+    }
+
+    /// For each handle that the inode may be read through: whose it is, and its last refresh.
+    pub(crate) fn readers(&self, ino: Ino) -> impl Iterator<Item = (SessionId, Option<Refresh>)> + '_ {
+        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
+        opens.iter().filter(|open| open.read).map(|open| (open.session, open.refresh))
+    }
+
+    /// Of all handles that the session has of the inode.
+    pub(crate) fn note_refresh(&mut self, ino: Ino, session: SessionId, refresh: Option<Refresh>) {
+        let opens = self.inodes.get_mut(&ino).map_or(&mut [][..], |inode| &mut inode.opens);
+        opens.iter_mut().filter(|open| open.session == session).for_each(|open| open.refresh = refresh);
+    }
+
+    /// What the session holds.
+    #[must_use]
+    pub(crate) fn held(&self, ino: Ino, session: SessionId) -> Grant {
+        self.inodes.get(&ino).and_then(|inode| inode.held_by(session)).map_or(NO_GRANT, |held| held.grant)
+    }
+
+    /// The grants that stand in the way of opening (`write`: for writing or cutting): those of others,
+    /// and the session's own where the inode is to be shared from now on.
+    #[must_use]
+    pub(crate) fn conflicts(&self, ino: Ino, session: SessionId, write: bool) -> Vec<RecallOf> {
+        let Some(inode) = self.inodes.get(&ino) else { return Vec::new() };
+        let write = inode.writes(session, write);
+        let shared = write && inode.opened_by_others(session, false);
+        let conflicts = |held: &&Held| {
+            if held.session == session { shared } else { write || held.grant.kind == GrantKind::Write }
+        };
+        let recall = |held: &Held| RecallOf { session: held.session, ino, grant: held.grant.id };
+        inode.held.iter().filter(conflicts).map(recall).collect()
+    }
+
+    /// Notes an open and gives the grant that goes with it, none if the file may not be cached. Nothing may conflict any
+    /// more.
+    ///
+    /// # Panics
+    /// When something does: the caller recalls first.
+    pub(crate) fn open(
+        &mut self,
+        ino: Ino,
+        session: SessionId,
+        handle: Handle,
+        access: Access,
+        cache: bool,
+    ) -> Grant {
+        let Access { read, write } = access;
+        assert!(self.conflicts(ino, session, write).is_empty(), "{ino} opened against a grant");
+        let held =
+            self.note_open(ino, OpenFile { session, handle, read, write, refresh: None }).held_by(session);
+        let best = if cache { self.best_for(ino, session, write) } else { GrantKind::None };
+        match held {
+            // It is on its way back; a new one in its place would let its holder keep others out for ever.
+            Some(held) if held.recalled.is_some() => NO_GRANT,
+            Some(held) if held.grant.kind >= best => held.grant,
+            Some(_) | None => self.give(ino, session, best),
+        }
+    }
+
+    fn note_open(&mut self, ino: Ino, open: OpenFile) -> &mut Inode {
+        self.close_all_but(ino, open.session, |handle| handle != open.handle);
+        self.by_session.insert((open.session, ino), ());
+        *self.handles.entry(open.session).or_default() += 1;
+        let inode = self.inodes.entry(ino).or_default();
+        inode.opens.push(open);
+        inode
+    }
+
+    /// Closes the handles of the session that do not stay. What is left of the inode is for [`Grants::tidy`].
+    fn close_all_but(&mut self, ino: Ino, session: SessionId, stays: impl Fn(Handle) -> bool) {
+        let Some(inode) = self.inodes.get_mut(&ino) else { return };
+        let before = inode.opens.len();
+        inode.opens.retain(|open| open.session != session || stays(open.handle));
+        let closed = (before - inode.opens.len()) as u64;
+        if let Some(handles) = self.handles.get_mut(&session) {
+            *handles -= closed;
+            if *handles == 0 {
+                self.handles.remove(&session);
+            }
+        }
+    }
+
+    fn give(&mut self, ino: Ino, session: SessionId, kind: GrantKind) -> Grant {
+        let inode = self.inodes.entry(ino).or_default();
+        inode.held.retain(|held| held.session != session);
+        if kind == GrantKind::None {
+            return NO_GRANT;
+        }
+        let grant = Grant { id: GrantId(self.next), kind };
+        self.next += 1;
+        inode.held.push(Held { session, grant, recalled: None });
+        self.by_session.insert((session, ino), ());
+        grant
+    }
+
+    /// Takes up what a resuming session says it holds. The grant it keeps, if any: another session may
+    /// have come first.
+    pub(crate) fn claim(&mut self, session: SessionId, claim: OpenClaim) -> Grant {
+        let OpenClaim { ino, handle, write, write_only, grant: kind } = claim;
+        self.note_open(ino, OpenFile { session, handle, read: !write_only, write, refresh: None });
+        let wanted = kind.max(self.held(ino, session).kind);
+        let foreign = |recall: &RecallOf| recall.session != session;
+        let clash = self.conflicts(ino, session, wanted == GrantKind::Write).iter().any(foreign);
+        let inode = self.inodes.entry(ino).or_default();
+        let open = inode.opened_by_others(session, wanted != GrantKind::Write);
+        if wanted == GrantKind::None || clash || open {
+            return self.give(ino, session, GrantKind::None);
+        }
+        let held = self.held(ino, session);
+        if held.kind == wanted { held } else { self.give(ino, session, wanted) }
+    }
+
+    /// Makes what the session has open be what it says, after its connection broke: a grant on an inode
+    /// that it does not name is one that it no longer knows of. Returns the inodes that it wrote and writes no more.
+    pub(crate) fn keep_opens(&mut self, session: SessionId, opens: &[OpenClaim]) -> Vec<Ino> {
+        let mut written = self.written_by(session);
+        let claims: BTreeSet<(Ino, Handle)> = opens.iter().map(|claim| (claim.ino, claim.handle)).collect();
+        for ino in self.inodes_of(session) {
+            let named = claims.range((ino, Handle(0))..=(ino, Handle(u64::MAX)));
+            let named: Vec<Handle> = named.map(|(_, handle)| *handle).collect();
+            self.close_all_but(ino, session, |handle| named.contains(&handle));
+            if let Some(inode) = self.inodes.get_mut(&ino) {
+                inode.held.retain(|held| held.session != session || !named.is_empty());
+            }
+            self.tidy(ino, session);
+        }
+        for claim in opens {
+            let known = self.inodes.get(&claim.ino).is_some_and(|inode| {
+                inode.opens.iter().any(|open| (open.session, open.handle) == (session, claim.handle))
+            });
+            if !known {
+                self.claim(session, OpenClaim { grant: GrantKind::None, ..*claim });
+            }
+        }
+        let writes = self.written_by(session);
+        written.retain(|ino| writes.binary_search(ino).is_err());
+        written
+    }
+
+    /// The inodes that the session has open or holds a grant on.
+    #[must_use]
+    pub(crate) fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
+        let range = (session, Ino(0))..=(session, Ino(u64::MAX));
+        self.by_session.range(range).map(|((_, ino), ())| *ino).collect()
+    }
+
+    /// Closes a handle; the grant stays.
+    pub(crate) fn release(&mut self, ino: Ino, session: SessionId, handle: Handle) {
+        self.close_all_but(ino, session, |other| other != handle);
+        self.tidy(ino, session);
+    }
+
+    /// Takes a grant back, if it is the one that the session holds.
+    pub(crate) fn give_back(&mut self, ino: Ino, session: SessionId, grant: GrantId) {
+        if let Some(inode) = self.inodes.get_mut(&ino) {
+            inode.held.retain(|held| held.session != session || held.grant.id != grant);
+            self.tidy(ino, session);
+        }
+    }
+
+    /// Whether a recall is due now: at first, then once a second.
+    pub(crate) fn recall(&mut self, recall: &RecallOf, now: Micros) -> bool {
+        let Some(inode) = self.inodes.get_mut(&recall.ino) else { return false };
+        let mine = |held: &&mut Held| held.session == recall.session && held.grant.id == recall.grant;
+        let Some(held) = inode.held.iter_mut().find(mine) else { return false };
+        let due = held.recalled.is_none_or(|last| now.ms_since(last) >= RECALL_EVERY_MS);
+        if due {
+            held.recalled = Some(now);
+        }
+        due
+    }
+
+    /// Ends all that a session has.
+    pub(crate) fn end_session(&mut self, session: SessionId) {
+        for ino in self.inodes_of(session) {
+            self.close_all_but(ino, session, |_| false);
+            if let Some(inode) = self.inodes.get_mut(&ino) {
+                inode.held.retain(|held| held.session != session);
+            }
+            self.tidy(ino, session);
+        }
+    }
+
+    fn tidy(&mut self, ino: Ino, session: SessionId) {
+        let Some(inode) = self.inodes.get(&ino) else { return };
+        let any = inode.opens.iter().any(|open| open.session == session) || inode.held_by(session).is_some();
+        if !any {
+            self.by_session.remove(&(session, ino));
+        }
+        if inode.opens.is_empty() && inode.held.is_empty() {
+            self.inodes.remove(&ino);
+        }
+    }
+
+    /// What the sessions hold of an inode, for assertions and tests.
+    #[must_use]
+    pub(crate) fn kinds(&self, ino: Ino) -> Vec<(SessionId, GrantKind)> {
+        let held = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.held);
+        held.iter().map(|held| (held.session, held.grant.kind)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INO: Ino = Ino(9);
+    const A: SessionId = SessionId(1);
+    const B: SessionId = SessionId(2);
+    const READ: Access = Access { read: true, write: false };
+    const WRITE: Access = Access { read: true, write: true };
+
+    fn claim(ino: Ino, handle: u64, write: bool, grant: GrantKind) -> OpenClaim {
+        OpenClaim { ino, handle: Handle(handle), write, write_only: false, grant }
+    }
+
+    fn recall_all(grants: &mut Grants, session: SessionId, write: bool) -> usize {
+        let found = grants.conflicts(INO, session, write);
+        for recall in &found {
+            assert!(grants.recall(recall, Micros(0)));
+            assert!(!grants.recall(recall, Micros(999_000)));
+            assert!(grants.recall(recall, Micros(1_000_000)));
+            grants.give_back(INO, recall.session, recall.grant);
+        }
+        found.len()
+    }
+
+    #[test]
+    fn many_read_one_writes() {
+        let mut grants = Grants::new(1);
+        assert_eq!(grants.open(INO, A, Handle(1), READ, true).kind, GrantKind::Read);
+        assert_eq!(grants.open(INO, B, Handle(1), READ, true).kind, GrantKind::Read);
+        assert_eq!(recall_all(&mut grants, B, true), 2);
+        // A still has it open for reading: nobody may cache.
+        assert_eq!(grants.open(INO, B, Handle(2), WRITE, true).kind, GrantKind::None);
+        assert_eq!(grants.kinds(INO), []);
+        assert_eq!(grants.open(INO, A, Handle(3), READ, true).kind, GrantKind::None);
+        grants.release(INO, A, Handle(1));
+        grants.release(INO, A, Handle(3));
+        assert_eq!(grants.open(INO, B, Handle(4), WRITE, true).kind, GrantKind::Write);
+    }
+
+    #[test]
+    fn a_writer_never_holds_a_read_grant() {
+        let mut grants = Grants::new(1);
+        grants.open(INO, A, Handle(1), READ, true);
+        assert_eq!(recall_all(&mut grants, B, true), 1);
+        assert_eq!(grants.open(INO, B, Handle(1), WRITE, true).kind, GrantKind::None);
+        assert_eq!(grants.open(INO, B, Handle(2), READ, true).kind, GrantKind::None);
+        grants.release(INO, A, Handle(1));
+        assert_eq!(grants.open(INO, B, Handle(3), READ, true).kind, GrantKind::Write);
+    }
+
+    #[test]
+    fn a_grant_outlives_the_last_close() {
+        let mut grants = Grants::new(1);
+        let first = grants.open(INO, A, Handle(1), WRITE, true);
+        assert_eq!(first.kind, GrantKind::Write);
+        grants.release(INO, A, Handle(1));
+        assert!(!grants.is_in_use(INO));
+        assert_eq!(grants.open(INO, A, Handle(2), READ, true), first);
+        grants.release(INO, A, Handle(2));
+        assert_eq!(recall_all(&mut grants, B, false), 1);
+        assert_eq!(grants.open(INO, B, Handle(1), READ, true).kind, GrantKind::Read);
+    }
+
+    #[test]
+    fn a_recalled_grant_is_not_given_out_again() {
+        let mut grants = Grants::new(1);
+        grants.open(INO, A, Handle(1), WRITE, true);
+        let recall = grants.conflicts(INO, B, false)[0];
+        grants.recall(&recall, Micros(0));
+        assert_eq!(grants.open(INO, A, Handle(2), WRITE, true), NO_GRANT);
+        grants.give_back(INO, A, recall.grant);
+        assert_eq!(grants.open(INO, B, Handle(1), READ, true).kind, GrantKind::None);
+    }
+
+    #[test]
+    fn an_ended_session_leaves_nothing() {
+        let mut grants = Grants::new(1);
+        grants.open(INO, A, Handle(1), WRITE, true);
+        grants.open(Ino(10), A, Handle(2), READ, true);
+        grants.end_session(A);
+        assert!(grants.inodes.is_empty() && grants.by_session.is_empty() && grants.handles.is_empty());
+    }
+
+    #[test]
+    fn open_files_are_counted() {
+        let mut grants = Grants::new(1);
+        let count = |grants: &Grants| {
+            let of = |session| grants.opens().filter(|(of, _)| *of == session).count() as u64;
+            assert_eq!((grants.open_files(A), grants.open_files(B)), (of(A), of(B)));
+            (of(A), of(B))
+        };
+        grants.claim(A, claim(INO, 1, false, GrantKind::None));
+        grants.claim(A, claim(INO, 2, true, GrantKind::None));
+        grants.claim(B, claim(INO, 1, false, GrantKind::None));
+        grants.open(Ino(10), A, Handle(3), WRITE, true);
+        assert_eq!(count(&grants), (3, 1));
+        // The same handle once more, and one that is not open.
+        grants.open(Ino(10), A, Handle(3), READ, true);
+        grants.release(INO, B, Handle(7));
+        assert_eq!(count(&grants), (3, 1));
+        grants.release(INO, A, Handle(1));
+        assert_eq!(count(&grants), (2, 1));
+        let claim = |ino, handle: Handle| claim(ino, handle.0, false, GrantKind::None);
+        grants.keep_opens(A, &[claim(INO, Handle(2)), claim(Ino(11), Handle(4)), claim(Ino(12), Handle(5))]);
+        assert_eq!(count(&grants), (3, 1));
+        grants.end_session(A);
+        assert_eq!(count(&grants), (0, 1));
+    }
+
+    #[test]
+    fn claims_after_a_restart() {
+        let mut grants = Grants::new(100);
+        let write = grants.claim(A, claim(INO, 1, true, GrantKind::Write));
+        assert_eq!(write.kind, GrantKind::Write);
+        // A second handle of the same session keeps it.
+        assert_eq!(grants.claim(A, claim(INO, 2, false, GrantKind::None)), write);
+        assert_eq!(grants.claim(B, claim(INO, 1, false, GrantKind::Read)).kind, GrantKind::None);
+        grants.claim(A, claim(Ino(10), 3, false, GrantKind::Read));
+        assert_eq!(grants.claim(B, claim(Ino(10), 3, false, GrantKind::Read)).kind, GrantKind::Read);
+    }
+}

@@ -1,0 +1,476 @@
+//! What mounts may believe of names and attributes that they were told, and how they are called back before somebody
+//! else's change is answered (docs/protocol.md, "Promises").
+//!
+//! A promise is for an inode, and of a directory for all its names, those that are not there among them. It is soft, and
+//! nobody has to give it back: it ends by itself, [`CoreConfig::promise_ms`](crate::core::CoreConfig) after it was given, and
+//! a session that resumes believes nothing of before. So a silent mount holds a change up for that long and no longer.
+//!
+//! Invariant: no reply to a change leaves before each session that may believe what was before it has said that it does not
+//! any more, or can't.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::{Ino, RequestId, SessionId};
+use dfs_proto::meta::{Callback, CalledBack, Done, Name, RenameMode};
+use dfs_proto::planted;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use super::reader_callbacks;
+use crate::core::Core;
+use crate::core::dispatch::Client;
+use crate::core::engine::lease;
+use crate::core::engine::reply::{Caller, superseded};
+use crate::core::io::Effect;
+use crate::core::state::command::{Answer, Command};
+use crate::core::state::ops::NsCommand;
+use crate::core::state::table::CowTable;
+
+/// Inodes in one generation of promises, some 30 MiB where inodes are dense; beyond, mounts are promised nothing and ask
+/// each time.
+const INODES_MAX: u64 = 1 << 20;
+
+/// After so many callbacks in a row for names of one directory, without a question about it in between, its promise ends.
+const IN_A_ROW: u8 = 8;
+
+/// A client's request: whose, and which.
+pub(crate) type Asked = (SessionId, RequestId);
+
+/// Who was promised to be called.
+#[derive(Clone, Debug)]
+enum Holders {
+    One(SessionId),
+    Many(BTreeSet<SessionId>),
+}
+
+impl Holders {
+    fn add(&mut self, session: SessionId) {
+        match self {
+            Holders::One(one) if *one == session => {}
+            Holders::One(one) => *self = Holders::Many(BTreeSet::from([*one, session])),
+            Holders::Many(many) => {
+                many.insert(session);
+            }
+        }
+    }
+
+    /// Whether somebody is left.
+    fn remove(&mut self, session: SessionId) -> bool {
+        match self {
+            Holders::One(one) => *one != session,
+            Holders::Many(many) => {
+                many.remove(&session);
+                !many.is_empty()
+            }
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = SessionId> + '_ {
+        let (one, many) = match self {
+            Holders::One(one) => (Some(*one), None),
+            Holders::Many(many) => (None, Some(many.iter().copied())),
+        };
+        one.into_iter().chain(many.into_iter().flatten())
+    }
+}
+
+/// A session that answers callbacks.
+#[derive(Clone, Copy, Debug, Default)]
+struct Listener {
+    /// The number of its last callback.
+    last: u64,
+    /// It has let one go unanswered until all that it was told before had ended, and has asked nothing since.
+    deaf: bool,
+}
+
+/// An answer that waits for callbacks.
+#[derive(Debug)]
+struct Held {
+    calls: BTreeSet<(SessionId, u64)>,
+    until: Micros,
+    reply: Option<Effect>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Promises {
+    listeners: BTreeMap<SessionId, Listener>,
+    /// Given since `turned`.
+    young: CowTable<Holders>,
+    /// Given in the life of a promise before.
+    old: CowTable<Holders>,
+    turned: Micros,
+    /// Callbacks that an answer waits for, and when they were made.
+    calls: BTreeMap<(SessionId, u64), (Asked, Micros)>,
+    held: BTreeMap<Asked, Held>,
+    /// Callbacks in a row for names of a directory.
+    in_a_row: BTreeMap<(SessionId, Ino), u8>,
+    /// With which callback the promise of a directory ends, once that is confirmed.
+    ending: BTreeMap<(SessionId, Ino), u64>,
+}
+
+/// What a record changed of what mounts are told.
+#[derive(Debug, Default)]
+pub(crate) struct Touched {
+    inos: Vec<Ino>,
+    names: Vec<(Ino, Name)>,
+    dirs: Vec<Ino>,
+    files: Vec<(Ino, u64)>,
+}
+
+impl Promises {
+    /// Lets promises age: each lives in the tables for one to two times its life.
+    fn turn(&mut self, now: Micros, life_ms: u64) {
+        if now < lease::surely_over(self.turned, life_ms) {
+            return;
+        }
+        let skipped = now >= lease::surely_over(lease::surely_over(self.turned, life_ms), life_ms);
+        let young = std::mem::take(&mut self.young);
+        self.old = if skipped { CowTable::new() } else { young };
+        self.turned = now;
+        self.in_a_row.clear();
+        self.ending.clear();
+    }
+
+    /// Whether the session will be called.
+    fn give(&mut self, session: SessionId, ino: Ino) -> bool {
+        if !self.in_a_row.is_empty() {
+            self.in_a_row.remove(&(session, ino));
+        }
+        if !self.ending.is_empty() {
+            // It hears of the end first, and of this one behind it.
+            self.ending.remove(&(session, ino));
+        }
+        if let Some(holders) = self.young.get_mut(ino.0) {
+            holders.add(session);
+            return true;
+        }
+        let room = self.young.len() < INODES_MAX;
+        if room {
+            self.young.insert(ino.0, Holders::One(session));
+        }
+        room
+    }
+
+    /// One more name of the directory is called back. Whether that is enough.
+    fn ends_dir(&mut self, session: SessionId, dir: Ino) -> bool {
+        let row = self.in_a_row.entry((session, dir)).or_default();
+        *row += 1;
+        if *row < IN_A_ROW {
+            return false;
+        }
+        self.in_a_row.remove(&(session, dir));
+        true
+    }
+
+    /// The session has confirmed a callback. Until then it may have believed what was before of directories that are promised
+    /// no more with it.
+    fn confirmed(&mut self, session: SessionId, number: u64) {
+        let range = (session, Ino(0))..=(session, Ino(u64::MAX));
+        let over = self.ending.extract_if(range, |_, last| *last == number);
+        for ((_, dir), _) in over {
+            for table in [&mut self.young, &mut self.old] {
+                if table.get_mut(dir.0).is_some_and(|holders| !holders.remove(session)) {
+                    table.remove(dir.0);
+                }
+            }
+        }
+    }
+
+    fn holders(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
+        [&self.young, &self.old].into_iter().filter_map(move |table| table.get(ino.0)).flat_map(Holders::iter)
+    }
+
+    pub(crate) fn is_listening(&self, session: SessionId) -> bool {
+        self.listeners.contains_key(&session)
+    }
+
+    /// The session answers callbacks, and believes nothing of before.
+    fn listens(&mut self, session: SessionId) -> Vec<Effect> {
+        let last = self.listeners.get(&session).map_or(0, |listener| listener.last);
+        self.listeners.insert(session, Listener { last, deaf: false });
+        self.all_answered(session)
+    }
+
+    /// The session has ended, and its client believes nothing any more.
+    pub(crate) fn gone(&mut self, session: SessionId) -> Vec<Effect> {
+        self.listeners.remove(&session);
+        self.all_answered(session)
+    }
+
+    /// It has asked for something, and may be told something with the answer.
+    pub(crate) fn asks(&mut self, session: SessionId) {
+        if let Some(listener) = self.listeners.get_mut(&session) {
+            listener.deaf = false;
+        }
+    }
+
+    fn all_answered(&mut self, session: SessionId) -> Vec<Effect> {
+        let range = (session, 0)..=(session, u64::MAX);
+        let calls: Vec<u64> = self.calls.range(range).map(|((_, number), _)| *number).collect();
+        calls.into_iter().filter_map(|number| self.answered(session, number)).collect()
+    }
+
+    /// The answer that waited for this callback alone.
+    fn answered(&mut self, session: SessionId, number: u64) -> Option<Effect> {
+        let (asked, _) = self.calls.remove(&(session, number))?;
+        let held = self.held.get_mut(&asked)?;
+        held.calls.remove(&(session, number));
+        if held.calls.is_empty() { self.held.remove(&asked)?.reply } else { None }
+    }
+
+    /// Keeps a reply if it has to wait; gives it back if not. A retry's takes the place of the one before, which is given back
+    /// as superseded.
+    pub(crate) fn hold(&mut self, asked: Asked, reply: Effect) -> Option<Effect> {
+        match self.held.get_mut(&asked) {
+            Some(held) => held.reply.replace(reply).map(superseded),
+            None => Some(reply),
+        }
+    }
+
+    /// Whether an answer waits for this callback.
+    pub(crate) fn awaits(&self, session: SessionId, number: u64) -> bool {
+        self.calls.contains_key(&(session, number))
+    }
+
+    pub(crate) fn holds_any(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Answers that have waited for as long as anybody can believe what was before.
+    fn overdue(&mut self, now: Micros, heard: impl Fn(SessionId) -> Micros) -> Vec<Effect> {
+        let over: Vec<Asked> =
+            self.held.iter().filter(|(_, held)| now >= held.until).map(|(asked, _)| *asked).collect();
+        let mut replies = Vec::new();
+        for asked in over {
+            let Some(held) = self.held.remove(&asked) else { continue };
+            for call in &held.calls {
+                let made = self.calls.remove(call).map_or(now, |(_, made)| made);
+                let silent = heard(call.0) <= made;
+                log::info!("session {}: cache invalidation {} timed out", call.0, call.1);
+                if let Some(listener) = self.listeners.get_mut(&call.0) {
+                    listener.deaf |= silent;
+                }
+            }
+            replies.extend(held.reply);
+        }
+        replies
+    }
+}
+
+impl Touched {
+    /// Open files, with their sizes.
+    pub(crate) fn files(files: Vec<(Ino, u64)>) -> Touched {
+        Touched { files, ..Touched::default() }
+    }
+
+    /// What mounts were told and is not so any more.
+    fn by(command: &Command, answer: &Answer) -> Touched {
+        let name = |dir: Ino, name: &Name| (dir, name.clone());
+        let (inos, names) = match (command, answer) {
+            (_, Answer::Failed(_)) => return Touched::default(),
+            (Command::Create { create, .. }, _) => (Vec::new(), vec![name(create.parent, &create.name)]),
+            (Command::Commit(file), _) => (vec![file.commit.ino], Vec::new()),
+            (Command::Ns(ns), _) => match ns {
+                NsCommand::Create(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
+                NsCommand::Mkdir(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
+                NsCommand::Mknod(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
+                NsCommand::Symlink(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
+                NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => {
+                    (vec![op.ino], vec![name(op.parent, &op.name)])
+                }
+                NsCommand::Unlink(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
+                NsCommand::Rmdir(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
+                NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
+                    (inos_of(answer), vec![name(op.parent, &op.name), name(op.new_parent, &op.new_name)])
+                }
+                NsCommand::Setattr(op) => (vec![op.ino], Vec::new()),
+                NsCommand::Truncate(op) => (vec![op.ino], Vec::new()),
+                NsCommand::TruncateIntent(op) => (vec![op.ino], Vec::new()),
+                NsCommand::TruncateFinal(op) => (vec![op.ino], Vec::new()),
+                NsCommand::Commit(op) => (vec![op.ino], Vec::new()),
+                NsCommand::Share(op) => (vec![op.ino], Vec::new()),
+                NsCommand::Setxattr(op) => (vec![op.ino], Vec::new()),
+                NsCommand::Removexattr(op) => (vec![op.ino], Vec::new()),
+                // Chunk locations are not attributes, and unnamed inodes are in no directory.
+                NsCommand::SetChunk(_)
+                | NsCommand::ClearChunk(_)
+                | NsCommand::FreeInodes(_)
+                | NsCommand::CreateUnnamed(_) => {
+                    return Touched::default();
+                }
+            },
+            _ => return Touched::default(),
+        };
+        Touched { inos, names, ..Touched::default() }
+    }
+}
+
+/// The inodes that a removal or a rename tells of.
+fn inos_of(answer: &Answer) -> Vec<Ino> {
+    match answer {
+        Answer::Removed(removed) => vec![removed.ino],
+        Answer::Renamed(renamed) => {
+            [renamed.ino].into_iter().chain(renamed.replaced.map(|replaced| replaced.ino)).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+impl Core {
+    /// Whose request somebody waits for, if it is a mutation.
+    pub(crate) fn asked_by(&self, caller: &Caller) -> Option<Asked> {
+        let session = self.links.get(&caller.conn)?.session?;
+        (caller.rid.0 != 0).then_some((session, caller.rid))
+    }
+
+    /// A session has begun, or is back. `promises`: it answers callbacks.
+    pub(crate) fn listens(&mut self, session: SessionId, promises: bool) {
+        let free = if promises && self.config.promise_ms > 0 {
+            self.soft.promises.listens(session)
+        } else {
+            self.soft.promises.gone(session)
+        };
+        self.effects.extend(free);
+    }
+
+    /// The session knew all names of the directory over a connection that has ended, and may not know that yet.
+    pub(crate) fn still_believes(&mut self, session: SessionId, dir: Ino) {
+        self.soft.promises.turn(self.now.mono, self.config.promise_ms);
+        self.soft.promises.give(session, dir);
+    }
+
+    /// Promises whoever asked to call it back when one of these changes. False: it has to ask each time.
+    pub(crate) fn promise(&mut self, to: Caller, inos: impl IntoIterator<Item = Ino>) -> bool {
+        let Some(session) = self.links.get(&to.conn).and_then(|link| link.session) else { return false };
+        // One that has not come back yet may write any file, and tell nobody.
+        let known = !self.hold.stands() && self.soft.sessions.all_spoke();
+        if !known || !self.soft.promises.listeners.contains_key(&session) {
+            return false;
+        }
+        self.soft.promises.turn(self.now.mono, self.config.promise_ms);
+        inos.into_iter().all(|ino| {
+            // What others write is asked for each time: they would call back with each write, or tell later.
+            let written = self.soft.grants.is_open_by_other_writer(ino, session);
+            !written && self.soft.promises.give(session, ino)
+        })
+    }
+
+    /// A record was applied: calls back whoever was told what was before. Its answer waits for them.
+    pub(crate) fn call_back(&mut self, command: &Command, answer: &Answer, asked: Option<Asked>) {
+        if let Some(ino) =
+            reader_callbacks::written_by(command).filter(|_| !matches!(answer, Answer::Failed(_)))
+        {
+            self.call_readers(ino, asked);
+        }
+        let author = asked.map(|(session, _)| session);
+        if self.soft.promises.listeners.keys().all(|session| Some(*session) == author) {
+            return;
+        }
+        let mut touched = Touched::by(command, answer);
+        // The answer to an exchange names one of the two. The other has the first one's name now.
+        if let (Command::Ns(NsCommand::Rename(op)), Answer::Renamed(_)) = (command, answer)
+            && op.mode == RenameMode::Exchange
+        {
+            touched.inos.extend(self.state.ns.child(op.parent, &op.name).map(|(ino, _)| ino));
+        }
+        self.call_holders(touched, asked);
+    }
+
+    /// A session begins to write a file and to tell later: what others were told of it holds no more. The answer to its open
+    /// waits for them.
+    pub(crate) fn writes_hidden(&mut self, ino: Ino, asked: Option<Asked>) {
+        self.call_holders(Touched { inos: vec![ino], ..Touched::default() }, asked);
+    }
+
+    fn call_holders(&mut self, touched: Touched, asked: Option<Asked>) {
+        let author = asked.map(|(session, _)| session);
+        let mut callbacks: BTreeMap<SessionId, Touched> = BTreeMap::new();
+        self.soft.promises.turn(self.now.mono, self.config.promise_ms);
+        for ino in touched.inos {
+            for session in self.soft.promises.holders(ino) {
+                let inos = &mut callbacks.entry(session).or_default().inos;
+                if inos.last() != Some(&ino) {
+                    inos.push(ino);
+                }
+            }
+        }
+        for (dir, name) in touched.names {
+            let watcher = self.stop_watching(dir, author);
+            for session in self.soft.promises.holders(dir).chain(watcher) {
+                let names = &mut callbacks.entry(session).or_default().names;
+                if !names.iter().any(|(at, known)| *at == dir && *known == name) {
+                    names.push((dir, name.clone()));
+                }
+            }
+        }
+        for (session, mut touched) in callbacks {
+            if Some(session) != author {
+                let promises = &mut self.soft.promises;
+                let ends = |(dir, _): &(Ino, Name)| promises.ends_dir(session, *dir).then_some(*dir);
+                touched.dirs = touched.names.iter().filter_map(ends).collect();
+                self.call_session_back(session, touched, asked);
+            }
+        }
+    }
+
+    /// Returns the callback's number if an answer waits for it.
+    pub(crate) fn call_session_back(
+        &mut self,
+        session: SessionId,
+        touched: Touched,
+        asked: Option<Asked>,
+    ) -> Option<u64> {
+        let promises = &mut self.soft.promises;
+        let listener = promises.listeners.get_mut(&session)?;
+        // A promise ends by itself, but pages and sizes stay: it hears of those when it wakes up.
+        if listener.deaf && touched.files.is_empty() {
+            return None;
+        }
+        let asked = asked.filter(|_| !listener.deaf && !planted!(ChangeNotAwaited));
+        listener.last += 1;
+        let number = listener.last;
+        promises.ending.extend(touched.dirs.iter().map(|dir| ((session, *dir), number)));
+        if let Some(asked) = asked {
+            let until = lease::surely_over(self.now.mono, self.config.promise_ms);
+            let held =
+                promises.held.entry(asked).or_insert(Held { calls: BTreeSet::new(), until, reply: None });
+            held.until = until;
+            held.calls.insert((session, number));
+            promises.calls.insert((session, number), (asked, self.now.mono));
+        }
+        // Without a connection it hears of nothing, and believes nothing when it is back.
+        if let Some(conn) = self.soft.sessions.get(session).and_then(|live| live.conn) {
+            let Touched { inos, names, dirs, files } = touched;
+            self.notify(conn, &Callback { number, inos, names, dirs, files });
+        }
+        asked.map(|_| number)
+    }
+
+    pub(crate) fn called_back(&mut self, client: &Client, request: &CalledBack) -> Result<(), Status> {
+        for number in &request.numbers {
+            self.soft.promises.confirmed(client.session, *number);
+            let free = self.soft.promises.answered(client.session, *number);
+            self.effects.extend(free);
+        }
+        self.reply(client.caller, &Done {});
+        Ok(())
+    }
+
+    pub(crate) fn promises_tick(&mut self) {
+        if !self.soft.promises.holds_any() {
+            return;
+        }
+        let sessions = &self.soft.sessions;
+        let heard = |session| sessions.get(session).map_or(Micros(0), |live| live.heard);
+        let free = self.soft.promises.overdue(self.now.mono, heard);
+        self.effects.extend(free);
+    }
+
+    /// Whether a session that has not come back yet may believe what the leader before this one told it. Nothing is changed
+    /// until then.
+    pub(crate) fn old_promises_stand(&self) -> bool {
+        let over = lease::surely_over(self.soft.elected, self.config.promise_ms);
+        self.config.promise_ms > 0 && !self.soft.sessions.all_spoke() && self.now.mono < over
+    }
+}

@@ -1,0 +1,144 @@
+//! Tracks replicas of chunks that have neither a file nor a tombstone, and deletes them on request (D4).
+//!
+//! The request lists the chunks, and the master logs a tombstone for each. Ordinary garbage collection does the rest, so
+//! I17 holds. Only ids that can never be allocated again get a tombstone (I1).
+
+use std::collections::BTreeMap;
+
+use dfs_proto::admin::{
+    DeleteUnknown, ListUnknown, OrderReport, Severity, UNKNOWN_BATCH, UnknownChunk, UnknownChunks,
+};
+use dfs_proto::control::ReplicaInfo;
+use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+use crate::core::cluster::liveness::Inventory;
+use crate::core::cluster::maintenance::chunks;
+use crate::core::dispatch::Then;
+use crate::core::engine::reply::Caller;
+use crate::core::state::command::Command;
+
+/// Most chunks tracked. Servers report the others again when they next register.
+const UNKNOWN_MAX: usize = 1 << 20;
+
+/// Unknown replicas according to each server's latest inventory.
+#[derive(Debug, Default)]
+pub(crate) struct Unknown {
+    chunks: BTreeMap<ChunkId, UnknownChunk>,
+    counts: BTreeMap<ServerNum, u64>,
+}
+
+impl Unknown {
+    pub(crate) fn add(&mut self, server: ServerNum, replica: &ReplicaInfo) {
+        let ReplicaInfo { chunk, ino, index, .. } = *replica;
+        if self.chunks.len() >= UNKNOWN_MAX && !self.chunks.contains_key(&chunk) {
+            return;
+        }
+        let entry =
+            self.chunks.entry(chunk).or_insert(UnknownChunk { chunk, ino, index, servers: Vec::new() });
+        if !entry.servers.contains(&server) {
+            entry.servers.push(server);
+            *self.counts.entry(server).or_default() += 1;
+        }
+    }
+
+    /// Drops a server's entries before it sends a new inventory.
+    pub(crate) fn clear_server(&mut self, server: ServerNum) {
+        if self.counts.remove(&server).is_some() {
+            self.chunks.retain(|_, entry| {
+                entry.servers.retain(|holder| *holder != server);
+                !entry.servers.is_empty()
+            });
+        }
+    }
+
+    pub(crate) fn replicas(&self) -> u64 {
+        self.counts.values().sum()
+    }
+
+    pub(crate) fn list(&self, request: ListUnknown) -> UnknownChunks {
+        let mut rest = self.chunks.range(request.from..);
+        let chunks = rest.by_ref().take(UNKNOWN_BATCH).map(|(_, entry)| entry.clone()).collect();
+        UnknownChunks { chunks, next: rest.next().map(|(chunk, _)| *chunk) }
+    }
+}
+
+impl Core {
+    /// Reports the unknown replicas of a complete inventory.
+    pub(crate) fn report_unknown(&mut self, server: ServerNum) {
+        if let Some(count @ 1..) = self.soft.unknown.counts.get(&server).copied() {
+            let (label, count) = (self.server_label(server), chunks(count));
+            let message =
+                format!("server {label} has unknown replicas of {count}; see `dfs recover --list-unknown`");
+            self.event(Severity::Warning, "unknown-replicas", &message);
+        }
+    }
+
+    pub(crate) fn delete_unknown(&mut self, caller: Caller, request: &DeleteUnknown) -> Result<(), Status> {
+        if request.chunks.len() > UNKNOWN_BATCH {
+            return Err(Status::TooBig);
+        }
+        if self.hold.stands() {
+            return Err(Status::Hold);
+        }
+        let refused = if request.force { None } else { self.why_keep_unknown() };
+        if refused.is_some() {
+            self.reply(caller, &OrderReport { refused, notes: Vec::new() });
+            return Ok(());
+        }
+        let retired = request.chunks.iter().filter(|chunk| self.is_retired_id(**chunk));
+        let entries = retired.filter_map(|chunk| self.soft.unknown.chunks.get(chunk));
+        let chunks = entries.map(|entry| (entry.chunk, entry.servers.clone())).collect();
+        let note = format!(
+            "The servers delete the replicas after --gc-delay ({} s).",
+            self.config.gc_delay_ms / 1000
+        );
+        self.propose(None, Command::DeleteUnknown { chunks }, Then::Ordered(caller, vec![note])).map(drop)
+    }
+
+    /// Returns a reason why the unknown replicas may still be needed.
+    fn why_keep_unknown(&self) -> Option<String> {
+        for (server, live) in self.soft.servers.iter() {
+            let has_reported =
+                self.soft.servers.is_up(server, self.now.mono) && live.inventory == Inventory::Complete;
+            if !has_reported && !self.state.servers.is_removed(server) && !self.is_gone(server) {
+                return Some(format!(
+                    "server {} is not up and may hold newer metadata; start it, remove it, or use --force",
+                    self.server_label(server)
+                ));
+            }
+        }
+        if self.soft.scan.passes() == 0 {
+            return Some("the master is still scanning chunks; retry in a few seconds".to_owned());
+        }
+        let unavailable = self.soft.scan.counts().unavailable;
+        (unavailable > 0).then(|| {
+            format!(
+                "no replica of {} is available, and the unknown replicas may hold newer data of those files; \
+                 see `dfs damaged`, or use --force",
+                chunks(unavailable)
+            )
+        })
+    }
+
+    /// Hands the replicas of chunks that have just received tombstones to garbage collection.
+    pub(crate) fn unknown_deleted(&mut self, index: LogIndex, dropped: &[ChunkId]) {
+        for chunk in dropped {
+            let Some(entry) = self.soft.unknown.chunks.remove(chunk) else { continue };
+            for server in entry.servers {
+                self.soft.unknown.counts.entry(server).and_modify(|count| *count -= 1);
+                self.soft.gc.add_unsized(server, *chunk);
+                // A server can have reported its replica after the record was proposed.
+                if self
+                    .state
+                    .tombstones
+                    .get(*chunk)
+                    .is_some_and(|tombstone| !tombstone.servers.contains(&server))
+                {
+                    self.soft.gc.stale(server, *chunk, index, self.now.mono);
+                }
+            }
+        }
+    }
+}

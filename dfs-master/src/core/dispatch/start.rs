@@ -1,0 +1,132 @@
+//! From what the disk holds to a core, and from a follower to a leader.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::admin::Severity;
+use dfs_proto::ids::{Ino, Term};
+
+use crate::core::Core;
+use crate::core::config::{CoreConfig, Recovered, StartError};
+use crate::core::engine::log::LogProgress;
+use crate::core::engine::safe_mode::Hold;
+use crate::core::io::{CallNum, Now};
+use crate::core::raft::{RaftConfig, RaftNode, RaftStart};
+use crate::core::soft::Soft;
+use crate::core::state::State;
+use crate::core::state::command::{Command, Record};
+use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry};
+
+/// More inodes than can have been made in records that a power cut took.
+const INOS_LOST_MAX: u64 = 1 << 18;
+
+/// Where a sole voter goes on from. Nobody else counts its vote.
+fn pass_terms(old: HardState, skip: u64) -> HardState {
+    if skip == 0 { old } else { HardState { term: Term(old.term.0 + skip), vote: None, ..old } }
+}
+
+impl Core {
+    /// The core as it stands after what the disk holds. An empty log gets its first record with the
+    /// first steps.
+    ///
+    /// # Errors
+    /// When the recovered parts do not fit each other or this build.
+    pub fn new(config: CoreConfig, recovered: Recovered, now: Now) -> Result<Core, StartError> {
+        let Recovered { snapshot, mut entries, mut hard_state } = recovered;
+        let mut terms = snapshot.as_ref().map_or_else(Vec::new, |snapshot| snapshot.image.terms().to_vec());
+        let (mut state, mut base, conf) = match snapshot {
+            Some(snapshot) => {
+                let base = EntryId { index: snapshot.index, term: snapshot.term };
+                (snapshot.image.into_state(), base, snapshot.conf)
+            }
+            None => (State::empty(), EntryId::default(), ConfState::of(&[config.node])),
+        };
+        state.applied = base.index;
+        let mut applied_term = base.term;
+        let snapshot_index = base.index;
+        terms.push(base);
+        terms.extend(entries.iter().map(LogEntry::id));
+        if let Some(first) = entries.first()
+            && first.index.0 != base.index.0 + 1
+        {
+            return Err(StartError::Gap { first: first.index, snapshot: base.index });
+        }
+        if conf.is_sole_voter(config.node) {
+            hard_state = pass_terms(hard_state, config.term_skip);
+            // What a sole voter has written is committed: nobody could replace it. Replayed here, it
+            // need not be held in memory a second time.
+            let plain = entries.iter().take_while(|entry| entry.kind != EntryKind::ConfChange).count();
+            for entry in entries.drain(..plain) {
+                base = entry.id();
+                if entry.kind == EntryKind::Command {
+                    let index = entry.index;
+                    let record =
+                        Record::decode(&entry.data).map_err(|why| StartError::BadCommand { index, why })?;
+                    state.apply(index, &record);
+                    applied_term = entry.term;
+                }
+            }
+        }
+        if let Some(cluster) = state.cluster.filter(|cluster| cluster.id != config.cluster) {
+            return Err(StartError::WrongCluster { found: cluster.id, wanted: config.cluster });
+        }
+        let last = entries.last().map_or(base, |entry| entry.id());
+        let raft_config = RaftConfig::new(config.node, config.seed);
+        let raft = RaftNode::new(&raft_config, RaftStart { base, conf, entries, hard_state })
+            .map_err(|error| StartError::Raft(error.to_string()))?;
+        let soft = Soft::new(&state, now.mono, config.server_lease_ms, hard_state.term, config.seed);
+        let mut log = LogProgress::recovered(last, applied_term, snapshot_index, hard_state);
+        log.records = last.index.0 - snapshot_index.0;
+        terms.into_iter().for_each(|id| log.note_term(id));
+        Ok(Core {
+            raft,
+            state,
+            log,
+            pending: BTreeMap::new(),
+            inflight: BTreeMap::new(),
+            links: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            last_call: CallNum(0),
+            early: Vec::new(),
+            leading: false,
+            soft,
+            hold: Hold::default(),
+            started: now.mono,
+            ticked: now.mono,
+            now,
+            effects: Vec::new(),
+            config,
+        })
+    }
+
+    /// This node leads now, and has applied all that was committed before: it takes over.
+    pub(crate) fn lead(&mut self) {
+        let (elected, lease_ms) = (self.now.mono, self.config.server_lease_ms);
+        self.soft = Soft::new(&self.state, elected, lease_ms, self.term(), self.config.seed);
+        self.leading = true;
+        let (version, term, index) = (&self.config.version, self.term(), self.state.applied);
+        let message = format!("master {version} started, leading in term {term} from record {index}");
+        self.event(Severity::Info, "master-started", &message);
+        self.hold_if_it_differs();
+        if self.state.cluster.is_none() {
+            let CoreConfig { cluster, generation, chunk_size, goal, .. } = self.config;
+            self.propose_own(Command::Genesis { cluster, generation, chunk_size, goal });
+        } else {
+            let below = Ino(self.state.ns.next_ino().0 + INOS_LOST_MAX);
+            self.propose_own(Command::PassInodes { below });
+        }
+        self.reserve_ids();
+        self.take_up_truncations();
+        for early in std::mem::take(&mut self.early) {
+            self.request(early.caller, early.rid, early.done, &early.body);
+        }
+    }
+
+    /// Reserves chunk ids ahead of their use.
+    pub(crate) fn reserve_ids(&mut self) {
+        if let Some(below) = self.soft.ids.wanted()
+            && self.propose_own(Command::ReserveIds { below })
+        {
+            self.soft.ids.ask();
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! Where chunks are, and the right to use them.
+//!
+//! Keeps I11: a capability to write is made only for a chunk that is Active, open in the log, and whose
+//! members are all confirmed.
+
+use dfs_proto::chunk::{Capability, Member, Rights};
+use dfs_proto::ids::{ChunkId, Ino, KeyId, LogIndex, OpenNum, ServerNum, SessionId};
+use dfs_proto::meta::{ChunkPlace, MAP_MAX, MapRead, MapWrite, OpenChunkList, OpenChunks, ReadMap};
+use dfs_proto::status::Status;
+use dfs_proto::units::{ChunkIndex, MasterMs};
+
+use crate::core::Core;
+use crate::core::dispatch::{Client, Then};
+use crate::core::engine::reply::Caller;
+use crate::core::replication::recovery::MemberStanding;
+use crate::core::state::chunks::{ChunkMeta, Pointer};
+use crate::core::state::command::{Command, Unused};
+use crate::core::state::min_write_for;
+
+/// Chunks of a file that one answer about open ones is of: 256 GiB of it.
+const LOOKED_AT: usize = 4096;
+/// Preceding chunks whose servers a new chunk avoids. Clients prefetch from about as many.
+const SPREAD_CHUNKS: u64 = 11;
+
+impl Core {
+    pub(crate) fn map_read(&mut self, client: &Client, request: &MapRead) -> Result<(), Status> {
+        let MapRead { ino, first, count } = *request;
+        let attr = self.state.ns.getattr(ino)?;
+        let mut chunks = self.state.ns.chunks(ino, first, u64::from(count.min(MAP_MAX)))?;
+        if let Some(intent) = self.state.ns.intent(ino) {
+            // Like the size, the map is that of the new epoch: whoever cuts the file keeps its grant, and remembers what
+            // a map of that epoch says for longer than the cut takes.
+            let end = self.state.ns.chunk_size().chunks_for(intent.size);
+            chunks.retain(|(index, _)| index.0 < end);
+        }
+        let mut places = Vec::with_capacity(chunks.len());
+        for (index, chunk) in chunks {
+            // What the log's file table names is in the chunk map (I18).
+            let place =
+                self.place_to_read(client.session, Pointer { ino, index }, chunk).ok_or(Status::Io)?;
+            if index == first {
+                let failed = |meta: ChunkMeta| self.is_failed_everywhere(chunk, &meta);
+                if self.state.chunks.get(chunk).is_some_and(failed) {
+                    return Err(Status::DiskFailed);
+                }
+                if place.members.is_empty() {
+                    return Err(Status::Recovering);
+                }
+            }
+            places.push(place);
+        }
+        // What it reads may go into its kernel's pages.
+        self.soft.grants.note_refresh(ino, client.session, None);
+        let map = ReadMap { size: attr.size, size_epoch: attr.size_epoch, places };
+        self.reply(client.caller, &map);
+        Ok(())
+    }
+
+    /// F3: what an fsync has to sync besides what its own mount wrote.
+    pub(crate) fn open_chunks(&mut self, client: &Client, request: &OpenChunks) -> Result<(), Status> {
+        let OpenChunks { ino, first } = *request;
+        let found = self.state.ns.chunks_after(ino, first, LOOKED_AT + 1)?;
+        let next = found.get(LOOKED_AT).map(|(index, _)| *index);
+        let mut chunks = Vec::new();
+        for (index, chunk) in found.into_iter().take(LOOKED_AT) {
+            let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.open) else { continue };
+            if !self.soft.closing.others_wrote(chunk, client.session) {
+                continue;
+            }
+            chunks.push((index, chunk));
+            // Every member has to sync.
+            if self.serving(chunk, &meta).len() < meta.members.len() {
+                self.recover_on_demand(chunk, &meta);
+            }
+        }
+        self.reply(client.caller, &OpenChunkList { chunks, next });
+        Ok(())
+    }
+
+    pub(crate) fn map_write(&mut self, client: &Client, request: &MapWrite) -> Result<(), Status> {
+        let MapWrite { ino, index, failed, only, acked } = *request;
+        let session = client.session;
+        let grant = self.soft.grants.held(ino, session);
+        if !self.soft.grants.is_open(ino, session, true) && grant.kind != dfs_proto::meta::GrantKind::Write {
+            self.state.ns.getattr(ino)?;
+            return Err(Status::BadHandle);
+        }
+        if self.state.ns.intent(ino).is_some() {
+            return Err(Status::Recovering);
+        }
+        let there = self.state.ns.chunk_at(ino, index)?;
+        if only.is_some() && there != only {
+            return Err(Status::Stale);
+        }
+        if failed.is_some_and(|failed| Some(failed.chunk) != there) {
+            self.write_is_lost(ino, session);
+        }
+        match there {
+            Some(chunk) => {
+                match failed.filter(|failed| failed.chunk == chunk) {
+                    Some(failed) if failed.full => self.leave_full(&failed)?,
+                    Some(failed) => self.place_failed(&failed),
+                    None => {}
+                }
+                if acked.is_some_and(|acked| acked < chunk)
+                    && self.replace_unwritten(Unused { ino, index, chunk }, session)?
+                {
+                    return Err(Status::Recovering);
+                }
+                let place = self.write_place(client.caller, session, ino, (index, only), self.state.applied);
+                if place == Err(Status::DiskFailed)
+                    && acked.is_none()
+                    && self.is_unwritten(ino, index, chunk)?
+                    && self.has_servers_for(ino)
+                {
+                    // With the next question it says what it has written, and may get another chunk.
+                    return Err(Status::Recovering);
+                }
+                place
+            }
+            None => {
+                let before = self.servers_before(ino, index)?;
+                let chunk = self.new_chunk(self.state.goal_at(ino), &before)?;
+                let then = Then::Place { caller: client.caller, session, ino, index, only };
+                self.propose(client.origin, Command::Allocate { ino, index, chunk }, then)?;
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns the servers of the chunks that precede `index`, nearest first.
+    fn servers_before(&self, ino: Ino, index: ChunkIndex) -> Result<Vec<ServerNum>, Status> {
+        let count = index.0.min(SPREAD_CHUNKS);
+        let chunks = self.state.ns.chunks(ino, ChunkIndex(index.0 - count), count)?;
+        let metas = chunks.into_iter().rev().filter_map(|(_, chunk)| self.state.chunks.get(chunk));
+        Ok(metas.flat_map(|meta| meta.members.as_slice().to_vec()).collect())
+    }
+
+    /// Whether a new chunk of the file would find a place.
+    fn has_servers_for(&mut self, ino: Ino) -> bool {
+        let goal = self.state.goal_at(ino);
+        self.soft.choose(&[], goal, min_write_for(goal)).is_ok()
+    }
+
+    /// Whether nobody has committed anything of the chunk.
+    fn is_unwritten(&self, ino: Ino, index: ChunkIndex, chunk: ChunkId) -> Result<bool, Status> {
+        let beyond = index.0 >= self.state.ns.chunk_size().chunks_for(self.state.ns.getattr(ino)?.size);
+        Ok(beyond && self.state.chunks.get(chunk).is_some_and(|meta| !meta.written && !meta.synced))
+    }
+
+    /// Drops a new chunk all of whose servers are gone: its one writer has nothing there, and the next question allocates another
+    /// where there are servers. Whether it does.
+    fn replace_unwritten(&mut self, unused: Unused, session: SessionId) -> Result<bool, Status> {
+        let Unused { ino, index, chunk } = unused;
+        let Some(meta) = self.state.chunks.get(chunk) else { return Ok(false) };
+        let can_take = |server: ServerNum| {
+            self.soft.servers.is_up(server, self.now.mono) && !self.has_failed(chunk, &meta, server)
+        };
+        let gone = !meta.members.iter().any(can_take);
+        // A mount that has not come back since this master began may have written there.
+        let heard = ino >= self.soft.grace_floor || self.soft.sessions.all_spoke();
+        let is_new = self.is_unwritten(ino, index, chunk)? && heard && self.is_unused(&unused, session);
+        let droppable = gone && is_new && !self.soft.dropping.contains(&chunk);
+        if !droppable || !self.has_servers_for(ino) {
+            return Ok(false);
+        }
+        let dropped = self.propose_own(Command::DropUnused { chunks: vec![unused] });
+        if dropped {
+            let members = meta.members;
+            log::warn!(chunk:%, members:?; "the servers of an unwritten chunk are down; allocating a replacement");
+            self.soft.dropping.extend([chunk]);
+        }
+        Ok(dropped)
+    }
+
+    /// Answers with the place of the chunk that is at `at` now, if it is the one that is meant.
+    pub(crate) fn write_place(
+        &mut self,
+        caller: Caller,
+        session: SessionId,
+        ino: Ino,
+        (at, only): (ChunkIndex, Option<ChunkId>),
+        index: LogIndex,
+    ) -> Result<(), Status> {
+        self.session_goes_on(session)?;
+        if self.state.ns.intent(ino).is_some() {
+            return Err(Status::Recovering);
+        }
+        let chunk = self.state.ns.chunk_at(ino, at)?.ok_or(Status::Recovering)?;
+        if only.is_some_and(|only| only != chunk) {
+            return Err(Status::Stale);
+        }
+        let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
+        self.check_disks(chunk, &meta)?;
+        if meta.is_shared() {
+            return Err(self.unshare(Pointer { ino, index: at }, chunk, &meta));
+        }
+        if self.shed(chunk, &meta) {
+            return Err(Status::Recovering);
+        }
+        if self.must_reopen(chunk, &meta) {
+            if !meta.open {
+                self.soft.closing.all_is_synced(chunk);
+            }
+            let open_num = OpenNum(meta.open_num.0 + 1);
+            let then = Then::Place { caller, session, ino, index: at, only };
+            self.propose(None, Command::Reopen { chunk, open_num }, then)?;
+            return Ok(());
+        }
+        let place = self.place_to_write(session, chunk)?;
+        let after = self.after_opening(chunk);
+        self.reply_at(caller, &place, index, after);
+        Ok(())
+    }
+
+    /// A place to read from: the members that serve now, which may be none. `None` for no chunk.
+    pub(crate) fn place_to_read(
+        &mut self,
+        session: SessionId,
+        at: Pointer,
+        chunk: ChunkId,
+    ) -> Option<ChunkPlace> {
+        let meta = self.state.chunks.get(chunk)?;
+        let mut members = if meta.is_active() { self.serving(chunk, &meta) } else { Vec::new() };
+        members.retain(|member| meta.leaving != Some(member.server));
+        if members.is_empty() {
+            self.recover_on_demand(chunk, &meta);
+        }
+        Some(self.place(session, at, chunk, &meta, members, Rights { read: true, write: false }))
+    }
+
+    /// A place to write to. What it is given out after, [`Core::after_opening`] says.
+    ///
+    /// # Errors
+    /// `Recovering` while it is closed, or the members are not all there; `NoServers` when there are too few.
+    pub(crate) fn place_to_write(
+        &mut self,
+        session: SessionId,
+        chunk: ChunkId,
+    ) -> Result<ChunkPlace, Status> {
+        let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
+        if self.soft.dropping.contains(&chunk) || self.must_reopen(chunk, &meta) || meta.is_shared() {
+            return Err(Status::Recovering);
+        }
+        self.soft.closing.touched(chunk, session);
+        let mut members = self.serving(chunk, &meta);
+        if !meta.is_active() || members.len() < meta.members.len() {
+            self.recover_on_demand(chunk, &meta);
+            return Err(Status::Recovering);
+        }
+        if members.len() < self.state.min_write(&meta) {
+            return Err(self.repair_on_demand(chunk, &meta));
+        }
+        assert!(
+            meta.open && !meta.is_shared(),
+            "I11, I19: a capability for {chunk}, which may not be written"
+        );
+        members.retain(|member| meta.leaving != Some(member.server));
+        let rights = Rights { read: true, write: true };
+        let at = Pointer { ino: meta.ino, index: meta.index };
+        let mut place = self.place(session, at, chunk, &meta, members, rights);
+        if place.new {
+            place.note = self.note_of(meta.ino);
+            if let Some(live) = self.soft.sessions.get_mut(session) {
+                live.allocated(meta.ino, meta.index, chunk);
+            }
+        }
+        Ok(place)
+    }
+
+    /// The members that serve now, each with the boot it is confirmed for; the primary first if it does.
+    fn serving(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<Member> {
+        let standing = meta.members.iter().enumerate().map(|(at, server)| {
+            let standing = self.member_standing(chunk, meta, at, server);
+            (server, standing)
+        });
+        let serving = standing.filter_map(|(server, standing)| match standing {
+            MemberStanding::Serving(boot) => Some(Member { server, boot }),
+            MemberStanding::Waiting | MemberStanding::Unconfirmed | MemberStanding::Gone => None,
+        });
+        serving.collect()
+    }
+
+    fn place(
+        &self,
+        session: SessionId,
+        at: Pointer,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        members: Vec<Member>,
+        rights: Rights,
+    ) -> ChunkPlace {
+        let size_epoch = self.state.ns.getattr(at.ino).map(|attr| attr.size_epoch).unwrap_or_default();
+        let heard = self.soft.sessions.get(session).map_or(self.now.mono, |live| live.heard);
+        let capability = Capability {
+            chunk,
+            session,
+            ino: at.ino,
+            index: at.index,
+            // The client's lease counts from when it sent the message that was heard then, so it ends first.
+            expires: MasterMs(heard.ms_since(self.started) + self.config.session_lease_ms),
+            version: meta.version,
+            config: meta.config,
+            open_num: meta.open_num,
+            size_epoch,
+            rights,
+            key: KeyId(0),
+            mac: [0; 16],
+        };
+        // Whoever serves has registered, and so has a key.
+        let key = |member: &Member| self.soft.servers.get(member.server)?.key;
+        let seals = members.iter().filter_map(|member| Some(key(member)?.seal(&capability))).collect();
+        let new = self.is_new(chunk, meta);
+        ChunkPlace { index: at.index, members, capability, seals, new, note: None }
+    }
+
+    /// Whether no file of the chunk is known anywhere.
+    pub(crate) fn is_new(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        !meta.synced && !meta.written && !self.soft.seen.contains(chunk.0)
+    }
+}

@@ -1,0 +1,385 @@
+//! Locks that programs of all mounts have on files, and who waits for which. Soft: a new leader learns the locks from the
+//! sessions that resume; who waited asks again.
+//!
+//! What is unlocked goes to those who wait in the order in which they came, as far as others' locks let them. A new
+//! request that nothing keeps out does not queue behind them, as on a local filesystem.
+
+mod closing;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::locks::{LockClass, LockKind, Locked, Range, RecordLocks};
+use dfs_proto::meta::{CancelLock, LockClaim, LockGiven, LockHeld, LockSet, LockTested, SetLock, TestLock};
+use dfs_proto::planted;
+use dfs_proto::status::Status;
+
+use self::closing::{Closing, Query};
+use crate::core::Core;
+use crate::core::dispatch::Client;
+
+/// Locks and requests that wait, of one session: beyond it ENOLCK. Some hundred bytes each.
+const OF_SESSION_MAX: usize = 65_536;
+
+/// Who locks: an owner of a mount's kernel.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Owner {
+    session: SessionId,
+    owner: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Waiting {
+    number: u64,
+    owner: Owner,
+    pid: u32,
+    range: Range,
+    kind: LockKind,
+}
+
+impl Waiting {
+    fn wanted(&self) -> Locked<Owner> {
+        Locked { owner: self.owner, pid: self.pid, range: self.range, kind: self.kind }
+    }
+}
+
+/// Returns the lock that F_GETLK asks about.
+fn tested_lock(session: SessionId, ask: &TestLock) -> Locked<Owner> {
+    let owner = Owner { session, owner: ask.owner };
+    Locked { owner, pid: LockClass::Fcntl.tag(0), range: ask.range, kind: ask.kind }
+}
+
+#[derive(Clone, Debug, Default)]
+struct Inode {
+    held: RecordLocks<Owner>,
+    /// First come, first.
+    waiting: Vec<Waiting>,
+}
+
+/// A lock came to one who waited.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Given {
+    session: SessionId,
+    notice: LockGiven,
+}
+
+/// The table.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FileLocks {
+    inodes: BTreeMap<Ino, Inode>,
+    /// Which inodes a session has locked, or waits at.
+    by_session: BTreeSet<(SessionId, Ino)>,
+    /// How much of it a session has, of locks and of requests that wait.
+    counts: BTreeMap<SessionId, usize>,
+    closing: Closing,
+}
+
+impl FileLocks {
+    /// See [`SetLock`]. What it brought to others is added to `given`.
+    fn set(&mut self, session: SessionId, ask: &SetLock, given: &mut Vec<Given>) -> Result<LockSet, Status> {
+        let SetLock { ino, owner, pid, range, kind, wait } = *ask;
+        let owner = Owner { session, owner };
+        let Some(kind) = kind else {
+            self.change(ino, session, given, |inode| inode.held.unlock(owner, range));
+            return Ok(LockSet { held: true });
+        };
+        if self.blockers(ino, Locked { owner, pid, range, kind }).next().is_some() {
+            let Some(number) = wait else { return Err(Status::Locked) };
+            let new = Waiting { number, owner, pid, range, kind };
+            if self.inodes.get(&ino).is_some_and(|inode| inode.waiting.contains(&new)) {
+                return Ok(LockSet { held: false });
+            }
+            // As on Linux, flock has no deadlock detection.
+            if LockClass::of(pid) != LockClass::Flock && self.would_wait_for_ever(ino, &new) {
+                return Err(Status::Deadlock);
+            }
+            self.has_room(session)?;
+            self.change(ino, session, given, |inode| {
+                inode.waiting.push(new);
+                false
+            });
+            return Ok(LockSet { held: false });
+        }
+        self.has_room(session)?;
+        self.change(ino, session, given, |inode| {
+            let weaker = kind == LockKind::Read && inode.held.has_any(owner, range);
+            inode.held.lock(owner, pid, range, kind);
+            inode.waiting.retain(|waiting| waiting.owner.session != session || Some(waiting.number) != wait);
+            weaker
+        });
+        Ok(LockSet { held: true })
+    }
+
+    /// See [`CancelLock`].
+    fn cancel(&mut self, session: SessionId, ask: &CancelLock) -> LockSet {
+        let owner = Owner { session, owner: ask.owner };
+        let mut held = false;
+        self.change(ask.ino, session, &mut Vec::new(), |inode| {
+            let before = inode.waiting.len();
+            inode.waiting.retain(|waiting| (waiting.owner.session, waiting.number) != (session, ask.wait));
+            held = inode.waiting.len() == before && inode.held.has(owner, ask.range, ask.kind);
+            false
+        });
+        LockSet { held }
+    }
+
+    fn test(&self, session: SessionId, ask: &TestLock) -> LockTested {
+        let first = self.blockers(ask.ino, tested_lock(session, ask)).min_by_key(|held| held.range.start);
+        let told = |held: &Locked<Owner>| LockHeld {
+            range: held.range,
+            kind: held.kind,
+            pid: if held.owner.session == session { held.pid } else { 0 },
+        };
+        LockTested { held: first.map(told) }
+    }
+
+    /// Makes what the session has locked be what it says; what waited for it asks again.
+    ///
+    /// # Errors
+    /// When another's lock stands against one of them: the session cannot go on as if it held it.
+    fn claim(&mut self, session: SessionId, claims: &[LockClaim], given: &mut Vec<Given>) -> Result<(), ()> {
+        let had = self.inodes_of(session);
+        for ino in &had {
+            self.change(*ino, session, &mut Vec::new(), |inode| {
+                inode.waiting.retain(|waiting| waiting.owner.session != session);
+                inode.held.retain(|held| held.owner.session != session);
+                false
+            });
+        }
+        for claim in claims {
+            let owner = Owner { session, owner: claim.owner };
+            let mut kept_out = false;
+            self.change(claim.ino, session, &mut Vec::new(), |inode| {
+                let wanted = Locked { owner, pid: claim.pid, range: claim.range, kind: claim.kind };
+                kept_out = inode.held.blockers(wanted).next().is_some();
+                if !kept_out {
+                    inode.held.lock(owner, claim.pid, claim.range, claim.kind);
+                }
+                false
+            });
+            if kept_out {
+                return Err(());
+            }
+        }
+        // Only now: what it named was its own all along.
+        for ino in had {
+            self.change(ino, session, given, |_| true);
+        }
+        Ok(())
+    }
+
+    /// The session has the inode open no more.
+    pub(crate) fn closed(&mut self, ino: Ino, session: SessionId, given: &mut Vec<Given>) {
+        if self.by_session.contains(&(session, ino)) {
+            self.change(ino, session, given, |inode| {
+                inode.waiting.retain(|waiting| waiting.owner.session != session);
+                inode.held.retain(|held| held.owner.session != session)
+            });
+        }
+    }
+
+    /// All that it had, others may have.
+    pub(crate) fn end_session(&mut self, session: SessionId, given: &mut Vec<Given>) {
+        for ino in self.inodes_of(session) {
+            self.closed(ino, session, given);
+        }
+    }
+
+    /// Locks that the session holds, and its requests that wait.
+    #[must_use]
+    pub(crate) fn count(&self, session: SessionId) -> usize {
+        self.counts.get(&session).copied().unwrap_or(0)
+    }
+
+    fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
+        self.by_session.range((session, Ino(0))..=(session, Ino(u64::MAX))).map(|(_, ino)| *ino).collect()
+    }
+
+    fn has_room(&self, session: SessionId) -> Result<(), Status> {
+        if self.count(session) < OF_SESSION_MAX { Ok(()) } else { Err(Status::NoLocks) }
+    }
+
+    /// Changes what `session` has of an inode; where that may have freed something, those who wait get it.
+    fn change(
+        &mut self,
+        ino: Ino,
+        session: SessionId,
+        given: &mut Vec<Given>,
+        how: impl FnOnce(&mut Inode) -> bool,
+    ) {
+        let inode = self.inodes.entry(ino).or_default();
+        let before = inode.count_of(session);
+        let freed = how(inode);
+        let after = inode.count_of(session);
+        self.note(ino, session, before, after);
+        if freed {
+            self.pump(ino, given);
+        }
+        if self.inodes.get(&ino).is_some_and(|inode| inode.held.is_empty() && inode.waiting.is_empty()) {
+            self.inodes.remove(&ino);
+        }
+    }
+
+    fn note(&mut self, ino: Ino, session: SessionId, before: usize, after: usize) {
+        let count = self.counts.entry(session).or_default();
+        *count = *count + after - before;
+        if *count == 0 {
+            self.counts.remove(&session);
+        }
+        if after == 0 {
+            self.by_session.remove(&(session, ino));
+        } else {
+            self.by_session.insert((session, ino));
+        }
+    }
+
+    fn pump(&mut self, ino: Ino, given: &mut Vec<Given>) {
+        loop {
+            let Some(inode) = self.inodes.get_mut(&ino) else { return };
+            let free = |next: &Waiting| inode.held.blockers(next.wanted()).next().is_none();
+            let Some(at) = inode.waiting.iter().position(free) else { return };
+            let next = inode.waiting[at];
+            let session = next.owner.session;
+            let before = inode.count_of(session);
+            inode.waiting.remove(at);
+            inode.held.lock(next.owner, next.pid, next.range, next.kind);
+            let after = inode.count_of(session);
+            self.note(ino, session, before, after);
+            given.push(Given { session, notice: LockGiven { ino, wait: next.number } });
+        }
+    }
+
+    /// Whether those whom it would wait for wait, in the end, for its own owner.
+    fn would_wait_for_ever(&self, ino: Ino, new: &Waiting) -> bool {
+        let mut waits: BTreeMap<Owner, Vec<(Ino, &Waiting)>> = BTreeMap::new();
+        for (at, inode) in self.inodes.iter().filter(|(_, inode)| !inode.waiting.is_empty()) {
+            for waiting in &inode.waiting {
+                waits.entry(waiting.owner).or_default().push((*at, waiting));
+            }
+        }
+        let mut seen = BTreeSet::new();
+        let mut next: Vec<Owner> = self.in_the_way(ino, new);
+        while let Some(owner) = next.pop() {
+            if owner == new.owner {
+                return true;
+            }
+            if !seen.insert(owner) {
+                continue;
+            }
+            for (at, waiting) in waits.get(&owner).into_iter().flatten() {
+                next.extend(self.in_the_way(*at, waiting));
+            }
+        }
+        false
+    }
+
+    fn in_the_way(&self, ino: Ino, waiting: &Waiting) -> Vec<Owner> {
+        self.blockers(ino, waiting.wanted()).map(|held| held.owner).collect()
+    }
+
+    fn blockers(&self, ino: Ino, wanted: Locked<Owner>) -> impl Iterator<Item = &Locked<Owner>> {
+        self.inodes.get(&ino).into_iter().flat_map(move |inode| inode.held.blockers(wanted))
+    }
+}
+
+impl Inode {
+    fn count_of(&self, session: SessionId) -> usize {
+        let held = self.held.iter().filter(|held| held.owner.session == session).count();
+        held + self.waiting.iter().filter(|waiting| waiting.owner.session == session).count()
+    }
+}
+
+impl Core {
+    pub(crate) fn set_lock(&mut self, client: &Client, request: &SetLock) -> Result<(), Status> {
+        self.may_lock(client, request.ino, request.range, request.kind.is_some())?;
+        if let SetLock { ino, owner, pid, range, kind: Some(kind), wait: None } = *request {
+            let wanted = Locked { owner: Owner { session: client.session, owner }, pid, range, kind };
+            if self.defer_for_close(client.caller, ino, wanted, Query::Set) {
+                return Ok(());
+            }
+        }
+        let mut given = Vec::new();
+        let set = self.soft.locks.set(client.session, request, &mut given)?;
+        self.locks_given(given);
+        self.reply(client.caller, &set);
+        Ok(())
+    }
+
+    pub(crate) fn cancel_lock(&mut self, client: &Client, request: &CancelLock) -> Result<(), Status> {
+        self.may_lock(client, request.ino, request.range, false)?;
+        if request.wait == CancelLock::CLOSING {
+            self.note_closing(request.ino, Owner { session: client.session, owner: request.owner });
+        }
+        let set = self.soft.locks.cancel(client.session, request);
+        self.reply(client.caller, &set);
+        Ok(())
+    }
+
+    pub(crate) fn test_lock(&mut self, client: &Client, request: &TestLock) -> Result<(), Status> {
+        self.may_lock(client, request.ino, request.range, true)?;
+        let wanted = tested_lock(client.session, request);
+        if self.defer_for_close(client.caller, request.ino, wanted, Query::Test(*request)) {
+            return Ok(());
+        }
+        let tested = self.soft.locks.test(client.session, request);
+        self.reply(client.caller, &tested);
+        Ok(())
+    }
+
+    /// Whether a request about locks counts. `more`: it may ask for what others hold.
+    fn may_lock(&self, client: &Client, ino: Ino, range: Range, more: bool) -> Result<(), Status> {
+        if !range.is_lockable() {
+            return Err(Status::Invalid);
+        }
+        // What was under way on a connection of before was asked again since, or given up.
+        let live = self.soft.sessions.get(client.session).ok_or(Status::NoSession)?;
+        if live.conn != Some(client.caller.conn) {
+            return Err(Status::Overloaded);
+        }
+        if !more {
+            return Ok(());
+        }
+        if !self.soft.grants.is_open(ino, client.session, false) {
+            return Err(Status::Stale);
+        }
+        // A session that has not come back yet may have locked any file of the time before.
+        if ino < self.soft.grace_floor && !self.soft.sessions.all_spoke() && !planted!(LockTooSoon) {
+            return Err(Status::Recalling);
+        }
+        Ok(())
+    }
+
+    /// Takes up the locks of a session that resumes; its opens are known.
+    ///
+    /// # Errors
+    /// `NoSession` when another's lock stands against one of them.
+    pub(crate) fn claim_locks(&mut self, session: SessionId, claims: &[LockClaim]) -> Result<(), Status> {
+        let open = |claim: &&LockClaim| {
+            self.soft.grants.is_open(claim.ino, session, false) && claim.range.is_lockable()
+        };
+        let claims: Vec<LockClaim> = claims.iter().filter(open).copied().collect();
+        let mut given = Vec::new();
+        let claimed = self.soft.locks.claim(session, &claims, &mut given);
+        self.locks_given(given);
+        claimed.map_err(|()| {
+            log::error!(
+                session:%;
+                "cannot resume a session: another session now holds one of its locks"
+            );
+            Status::NoSession
+        })
+    }
+
+    /// Notifies waiting and deferred requests after locks have changed.
+    pub(crate) fn locks_given(&mut self, given: Vec<Given>) {
+        self.answer_deferred_locks();
+        for Given { session, notice } in given {
+            if let Some(conn) = self.soft.sessions.get(session).and_then(|live| live.conn) {
+                self.notify(conn, &notice);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,188 @@
+//! Names and attributes: requests become commands of the namespace, or are read from it.
+
+use std::collections::BTreeSet;
+
+use dfs_proto::meta::{self, FsStats};
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use dfs_proto::units::Timespec;
+
+use super::size_query::Size;
+use crate::core::Core;
+use crate::core::cluster::liveness::Standing;
+use crate::core::dispatch::{Client, Then, decode};
+use crate::core::engine::reply::Caller;
+use crate::core::state::command::Command;
+use crate::core::state::namespace::{Caller as By, Namespace};
+use crate::core::state::ops::{self, NsCommand};
+
+/// Servers that are there have found a new leader by then.
+const SERVERS_BACK_MS: u64 = 3_000;
+/// Inode numbers that statfs calls free: there is no limit, and programs want a number.
+const FREE_INODES: u64 = 1 << 40;
+
+/// The command of a request that changes names or attributes; `None` for a request that changes nothing.
+fn command_of(ns: &Namespace, op: Op, body: &[u8], now: Timespec) -> Result<Option<NsCommand>, Status> {
+    Ok(Some(match op {
+        Op::Mkdir => {
+            let meta::Mkdir { parent, name, mode, umasked, creds } = decode(body)?;
+            let mode = ns.new_mode(parent, mode, umasked);
+            NsCommand::Mkdir(ops::Mkdir { parent, name, mode, now, by: By::from(&creds) })
+        }
+        Op::Mknod => {
+            let meta::Mknod { parent, name, kind, mode, umasked, rdev, creds } = decode(body)?;
+            let mode = ns.new_mode(parent, mode, umasked);
+            NsCommand::Mknod(ops::Mknod { parent, name, kind, mode, rdev, now, by: By::from(&creds) })
+        }
+        Op::Symlink => {
+            let meta::Symlink { parent, name, target, creds } = decode(body)?;
+            NsCommand::Symlink(ops::Symlink { parent, name, target, now, by: By::from(&creds) })
+        }
+        Op::Link | Op::LinkUnnamed => {
+            let meta::Link { ino, parent, name, creds } = decode(body)?;
+            let link = ops::Link { ino, parent, name, now, by: By::from(&creds) };
+            if op == Op::Link { NsCommand::Link(link) } else { NsCommand::LinkUnnamed(link) }
+        }
+        Op::Unlink => {
+            let meta::Unlink { parent, name, creds } = decode(body)?;
+            NsCommand::Unlink(ops::Unlink { parent, name, now, by: By::from(&creds) })
+        }
+        Op::Rmdir => {
+            let meta::Rmdir { parent, name, creds } = decode(body)?;
+            NsCommand::Rmdir(ops::Rmdir { parent, name, now, by: By::from(&creds) })
+        }
+        Op::Rename | Op::RenameWhiteout => {
+            let meta::Rename { parent, name, new_parent, new_name, mode, creds } = decode(body)?;
+            let by = By::from(&creds);
+            let rename = ops::Rename { parent, name, new_parent, new_name, mode, now, by };
+            if op == Op::Rename { NsCommand::Rename(rename) } else { NsCommand::RenameWhiteout(rename) }
+        }
+        Op::Setxattr => {
+            let meta::Setxattr { ino, name, value, mode, creds } = decode(body)?;
+            NsCommand::Setxattr(ops::Setxattr { ino, name, value, mode, now, by: By::from(&creds) })
+        }
+        Op::Removexattr => {
+            let meta::Removexattr { ino, name, creds } = decode(body)?;
+            NsCommand::Removexattr(ops::Removexattr { ino, name, now, by: By::from(&creds) })
+        }
+        _ => return Ok(None),
+    }))
+}
+
+impl Core {
+    pub(crate) fn name_request(&mut self, client: &Client, body: &[u8]) -> Result<(), Status> {
+        match command_of(&self.state.ns, client.caller.op, body, self.now.wall)? {
+            Some(NsCommand::LinkUnnamed(link))
+                if !self.soft.grants.is_open(link.ino, client.session, false) =>
+            {
+                Err(Status::NotFound)
+            }
+            Some(command) => self.change(client, command),
+            None => self.name_read(client, body, Size::Unasked),
+        }
+    }
+
+    /// Checks a change of the namespace and proposes it.
+    pub(crate) fn change(&mut self, client: &Client, command: NsCommand) -> Result<(), Status> {
+        self.state.ns.check(&command)?;
+        let caller = Caller { dirs: command.parents(), ..client.caller };
+        self.propose(client.origin, Command::Ns(command), Then::Reply(caller))?;
+        Ok(())
+    }
+
+    /// Answers a look at names or attributes. `size`: what the file's writer said of it.
+    pub(crate) fn name_read(&mut self, client: &Client, body: &[u8], size: Size) -> Result<(), Status> {
+        let (caller, ns) = (client.caller, &self.state.ns);
+        match caller.op {
+            Op::Lookup => {
+                let meta::Lookup { parent, name, creds } = decode(body)?;
+                let attr = ns.lookup(parent, &name, &By::from(&creds))?;
+                self.soft.paths.learn(attr.kind, attr.ino, &name);
+                if let Some(attr) = self.as_written(client, body, attr, size) {
+                    self.reply_told(caller, &attr, [attr.ino, parent]);
+                }
+            }
+            Op::Getattr => {
+                let meta::Getattr { ino } = decode(body)?;
+                let attr = ns.getattr(ino)?;
+                if let Some(attr) = self.as_written(client, body, attr, size) {
+                    self.reply_told(caller, &attr, [ino]);
+                }
+            }
+            Op::Readlink => {
+                let meta::Readlink { ino } = decode(body)?;
+                let target = ns.readlink(ino)?;
+                self.reply(caller, &target);
+            }
+            Op::Readdir => {
+                let meta::Readdir { dir, cookie, max, plus } = decode(body)?;
+                let mut listing = ns.readdir(dir, cookie, max.min(meta::READDIR_MAX), plus)?;
+                for entry in &mut listing.entries {
+                    // One that is being written is asked for by name, and its writer then.
+                    let written = self.soft.grants.is_open_by_other_writer(entry.ino, client.session);
+                    entry.attr = entry.attr.filter(|_| !written);
+                }
+                let told = listing.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| entry.ino);
+                self.reply_told(caller, &listing, [dir].into_iter().chain(told));
+            }
+            Op::Getxattr => {
+                let meta::Getxattr { ino, name } = decode(body)?;
+                let value = ns.getxattr(ino, &name)?;
+                self.reply(caller, &value);
+            }
+            Op::Listxattr => {
+                let meta::Listxattr { ino } = decode(body)?;
+                let names = ns.listxattr(ino)?;
+                self.reply(caller, &names);
+            }
+            Op::Statfs => {
+                if self.may_have_more_space() {
+                    return Err(Status::Recovering);
+                }
+                let stats = self.statfs();
+                self.reply(caller, &stats);
+            }
+            _ => return Err(Status::UnknownOp),
+        }
+        Ok(())
+    }
+
+    /// Servers are on their way back to a leader that has just begun. What is free without them looks like a full cluster.
+    fn may_have_more_space(&self) -> bool {
+        let now = self.now.mono;
+        let mut untold = self.soft.servers.iter().filter(|(_, live)| live.disks.is_empty());
+        let is_young = now.ms_since(self.soft.elected) < SERVERS_BACK_MS;
+        (is_young || self.space().0 == 0) && untold.any(|(_, live)| live.standing(now) == Standing::Silent)
+    }
+
+    fn statfs(&self) -> FsStats {
+        let (total, free) = (self.space().0, self.available_bytes());
+        let goal = u64::try_from(self.state.goal()).unwrap_or(1).max(1);
+        FsStats {
+            total_bytes: total / goal,
+            free_bytes: free / goal,
+            inodes: self.state.ns.counts().inodes,
+            free_inodes: FREE_INODES,
+        }
+    }
+
+    /// Returns the total and free bytes of the servers that are up. A shared filesystem counts once.
+    pub(crate) fn space(&self) -> (u64, u64) {
+        let (mut total, mut free, mut seen) = (0, 0, BTreeSet::new());
+        for server in self.state.servers.iter() {
+            let live =
+                self.soft.servers.get(server.num).filter(|live| live.standing(self.now.mono) == Standing::Up);
+            for disk in live.iter().flat_map(|live| &live.disks).filter(|disk| disk.failed.is_none()) {
+                // Directories with project quotas have one device but report their own sizes.
+                if disk
+                    .device
+                    .is_none_or(|device| seen.insert((server.info.os_boot, device, disk.total_bytes)))
+                {
+                    total += disk.total_bytes;
+                    free += disk.free_bytes;
+                }
+            }
+        }
+        (total, free)
+    }
+}

@@ -1,0 +1,351 @@
+//! Opening files: made or found, cut or not, with the grant and the first chunk's place in one answer.
+//!
+//! An open may take several records (make, cut, allocate). Each time one is applied the flow goes on
+//! from the state as it is then. Making and cutting are kept under the request's id; the rest can be done
+//! twice.
+
+use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum, SessionId};
+use dfs_proto::meta::{self, Access, Created, FileKind, GrantKind, InodeFlags, Opened, Recall};
+use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
+
+use crate::core::dispatch::{Client, Then};
+use crate::core::engine::reply::Caller;
+use crate::core::replication::abandoned_writes::Settling;
+use crate::core::state::chunks::Pointer;
+use crate::core::state::command::{Answer, Command, NewChunk, Origin};
+use crate::core::state::min_write_for;
+use crate::core::state::namespace::{self, Caller as By};
+use crate::core::state::ops::{self, NsCommand, TruncateBy};
+use crate::core::{After, Core};
+
+/// An open under way.
+#[derive(Clone, Debug)]
+pub(crate) struct OpenFlow {
+    pub(crate) caller: Caller,
+    session: SessionId,
+    origin: Option<Origin>,
+    handle: Handle,
+    access: Access,
+    by: By,
+    /// What is still to be cut away.
+    truncate: bool,
+    /// A chunk for index 0 was asked for.
+    allocated: bool,
+    ino: Option<Ino>,
+    /// The request, when it may make the file.
+    create: Option<meta::Create>,
+    made: bool,
+}
+
+impl OpenFlow {
+    pub(crate) fn of_open(client: &Client, request: &meta::Open) -> OpenFlow {
+        OpenFlow {
+            caller: client.caller,
+            session: client.session,
+            origin: client.origin,
+            handle: request.handle,
+            access: request.access,
+            by: By::from(&request.creds),
+            truncate: request.truncate,
+            allocated: false,
+            ino: Some(request.ino),
+            create: None,
+            made: false,
+        }
+    }
+
+    pub(crate) fn of_create(client: &Client, request: &meta::Create) -> OpenFlow {
+        OpenFlow {
+            caller: client.caller,
+            session: client.session,
+            origin: client.origin,
+            handle: request.handle,
+            access: request.access,
+            by: By::from(&request.creds),
+            truncate: request.truncate,
+            allocated: false,
+            ino: None,
+            create: Some(request.clone()),
+            made: false,
+        }
+    }
+
+    pub(crate) fn of_unnamed(client: &Client, request: &meta::CreateUnnamed) -> OpenFlow {
+        let meta::CreateUnnamed { parent, handle, access, creds, .. } = request.clone();
+        let open = meta::Open { ino: parent, handle, access, truncate: false, creds };
+        // No chunk is allocated: during a second record, the orphan would have no handle and could be freed.
+        OpenFlow { allocated: true, ino: None, ..OpenFlow::of_open(client, &open) }
+    }
+
+    pub(crate) fn writes(&self) -> bool {
+        self.access.write || self.truncate
+    }
+
+    pub(crate) fn caller(&self) -> Caller {
+        self.caller
+    }
+
+    pub(crate) fn by(&self) -> &By {
+        &self.by
+    }
+
+    pub(crate) fn rights(&self) -> u16 {
+        let read = if self.access.read { namespace::READ } else { 0 };
+        let write = if self.access.write || self.truncate { namespace::WRITE } else { 0 };
+        read | write
+    }
+}
+
+impl Core {
+    pub(crate) fn open(&mut self, client: &Client, request: &meta::Open) -> Result<(), Status> {
+        let flow = OpenFlow::of_open(client, request);
+        if self.hold.stands() {
+            return self.open_to_look(&flow, request.ino);
+        }
+        self.open_existing(flow, request.ino)
+    }
+
+    pub(crate) fn create(&mut self, client: &Client, request: &meta::Create) -> Result<(), Status> {
+        let mut flow = OpenFlow::of_create(client, request);
+        match self.state.ns.child(request.parent, &request.name) {
+            Some((ino, _)) if !request.exclusive => {
+                // Whoever can't search the directory must not learn what is in it.
+                self.state.ns.access(request.parent, namespace::SEARCH, &flow.by)?;
+                self.open_existing(flow, ino)
+            }
+            Some(_) | None => {
+                let meta::Create { parent, name, mode, umasked, .. } = request.clone();
+                let mode = self.state.ns.new_mode(parent, mode, umasked);
+                let create = ops::Create { parent, name, mode, now: self.now.wall, by: flow.by.clone() };
+                let command = NsCommand::Create(create.clone());
+                self.state.ns.check(&command)?;
+                flow.caller.dirs[0] = request.parent;
+                // Without servers the file is made all the same, and its first write asks again.
+                // It begins with its directory's goal.
+                let goal = self.state.goal_at(request.parent);
+                let first = if request.access.write { self.new_chunk(goal, &[]).ok() } else { None };
+                self.propose(client.origin, Command::Create { create, first }, Then::Open(Box::new(flow)))?;
+                Ok(())
+            }
+        }
+    }
+
+    pub(crate) fn create_unnamed(
+        &mut self,
+        client: &Client,
+        request: &meta::CreateUnnamed,
+    ) -> Result<(), Status> {
+        let flow = OpenFlow::of_unnamed(client, request);
+        let (parent, mode, now, by) = (request.parent, request.mode, self.now.wall, flow.by.clone());
+        let command = NsCommand::CreateUnnamed(ops::CreateUnnamed { parent, mode, now, by });
+        self.state.ns.check(&command)?;
+        self.propose(client.origin, Command::Ns(command), Then::Open(Box::new(flow)))?;
+        Ok(())
+    }
+
+    fn open_existing(&mut self, mut flow: OpenFlow, ino: Ino) -> Result<(), Status> {
+        let attr = self.state.ns.getattr(ino)?;
+        if self.may_be_freed(&attr) {
+            // The kernel looks the name up again.
+            return Err(Status::Stale);
+        }
+        match attr.kind {
+            FileKind::File => {}
+            FileKind::Dir if flow.access.write || flow.create.is_some() => return Err(Status::IsDir),
+            FileKind::Symlink => return Err(Status::Loop),
+            // The kernel opens these without us.
+            FileKind::Dir | FileKind::Fifo | FileKind::Socket | FileKind::BlockDev | FileKind::CharDev => {
+                return Err(Status::Invalid);
+            }
+        }
+        // A descriptor that was open before the flag was set stays open.
+        if flow.writes() && !flow.handle.is_reopen() {
+            self.state.ns.forbid(ino, InodeFlags::IMMUTABLE)?;
+        }
+        if flow.create.is_some() && flow.by.is_kernel_checked() {
+            // The kernel expected a new file and checked only the directory. `Stale` makes it look this one up.
+            self.state.ns.access(ino, flow.rights(), &flow.by.unchecked()).map_err(|_| Status::Stale)?;
+        }
+        self.state.ns.access(ino, flow.rights(), &flow.by)?;
+        flow.ino = Some(ino);
+        self.open_next(flow, ino)
+    }
+
+    /// The record that frees it may be on its way.
+    pub(crate) fn may_be_freed(&self, attr: &meta::Attr) -> bool {
+        attr.nlink == 0 && !self.soft.grants.is_in_use(attr.ino)
+    }
+
+    /// A record of the flow was applied.
+    pub(crate) fn open_goes_on(&mut self, mut flow: OpenFlow, answer: &Answer) {
+        let caller = flow.caller;
+        let found = match (answer, &flow.create) {
+            // Somebody else made it between the check and the record.
+            (Answer::Failed(Status::Exists), Some(create)) if !create.exclusive && !flow.made => {
+                self.state.ns.child(create.parent, &create.name).map(|(ino, _)| ino)
+            }
+            _ => None,
+        };
+        let result = match (answer, found) {
+            (_, Some(ino)) => self.open_existing(flow, ino),
+            (Answer::Failed(status), None) => Err(*status),
+            (Answer::Created(attr), None) => {
+                (flow.made, flow.truncate, flow.allocated) = (true, false, true);
+                flow.ino = Some(attr.ino);
+                self.open_next(flow, attr.ino)
+            }
+            // The file was truncated or created without a name, now or by an earlier attempt.
+            (Answer::Attr(attr), None) => {
+                flow.truncate = false;
+                flow.ino = Some(attr.ino);
+                self.open_next(flow, attr.ino)
+            }
+            (
+                Answer::Done
+                | Answer::Placed(_)
+                | Answer::Removed(_)
+                | Answer::Renamed(_)
+                | Answer::Session(_)
+                | Answer::Server(_)
+                | Answer::Intended,
+                None,
+            ) => match flow.ino {
+                Some(ino) => self.open_next(flow, ino),
+                None => Err(Status::Stale),
+            },
+        };
+        if let Err(status) = result {
+            self.fail(caller, status);
+        }
+    }
+
+    fn open_next(&mut self, mut flow: OpenFlow, ino: Ino) -> Result<(), Status> {
+        self.session_goes_on(flow.session)?;
+        let attr = self.state.ns.getattr(ino)?;
+        let writes = flow.access.write || flow.truncate;
+        if writes && self.state.ns.intent(ino).is_some() {
+            return Err(Status::Recovering);
+        }
+        self.clear_grants(ino, flow.session, writes)?;
+        // What is cut away is over with its chunks.
+        let cache = flow.truncate || self.may_cache(ino, flow.session, flow.access.write)?;
+        if flow.truncate {
+            let by = TruncateBy { caller: flow.by.clone(), by_handle: false };
+            let command = NsCommand::Truncate(ops::Truncate { ino, size: 0, now: self.now.wall, by });
+            self.state.ns.check(&command)?;
+            self.propose(flow.origin, Command::Ns(command), Then::Open(Box::new(flow)))?;
+            return Ok(());
+        }
+        let empty = attr.size == 0 && self.state.ns.chunk_at(ino, ChunkIndex(0))?.is_none();
+        if flow.access.write
+            && empty
+            && !flow.allocated
+            && let Ok(chunk) = self.new_chunk(self.state.goal_at(ino), &[])
+        {
+            flow.allocated = true;
+            let command = Command::Allocate { ino, index: ChunkIndex(0), chunk };
+            self.propose(None, command, Then::Open(Box::new(flow)))?;
+            return Ok(());
+        }
+        self.finish_open(&flow, ino, attr, cache)
+    }
+
+    /// Whether a grant may be given.
+    ///
+    /// # Errors
+    /// `Recalling` while writes that were left under way are waited for.
+    fn may_cache(&mut self, ino: Ino, session: SessionId, write: bool) -> Result<bool, Status> {
+        if !self.soft.grants.would_give(ino, session, write) {
+            return Ok(true);
+        }
+        match self.settle(ino, write) {
+            Settling::Settled => Ok(true),
+            Settling::Wait => Err(Status::Recalling),
+            Settling::InDoubt => Ok(false),
+        }
+    }
+
+    fn finish_open(
+        &mut self,
+        flow: &OpenFlow,
+        ino: Ino,
+        attr: meta::Attr,
+        cache: bool,
+    ) -> Result<(), Status> {
+        let write = flow.access.write;
+        self.soft.grants.passes(ino, flow.session, write);
+        let grant = self.soft.grants.open(ino, flow.session, flow.handle, flow.access, cache);
+        if write && grant.kind == GrantKind::Write {
+            self.writes_hidden(ino, self.asked_by(&flow.caller));
+        }
+        let first = match self.state.ns.chunk_at(ino, ChunkIndex(0))? {
+            // The first write asks for its location, which removes the surplus replicas.
+            Some(chunk) if write && self.state.for_load.contains(&chunk) => None,
+            Some(chunk) if write && self.after_opening(chunk) == After::Now => {
+                self.place_to_write(flow.session, chunk).ok()
+            }
+            Some(_) if write => None,
+            Some(chunk) => {
+                let at = Pointer { ino, index: ChunkIndex(0) };
+                self.place_to_read(flow.session, at, chunk).filter(|place| !place.members.is_empty())
+            }
+            None => None,
+        };
+        let opened = Opened { attr, grant, first };
+        if flow.create.is_some() {
+            self.reply_told(flow.caller, &Created { opened, new: flow.made }, [ino]);
+        } else {
+            self.reply_told(flow.caller, &opened, [ino]);
+        }
+        Ok(())
+    }
+
+    /// Makes sure that no other session's grant stands in the way; recalls those that do.
+    ///
+    /// # Errors
+    /// `Recalling`: the client repeats, and counts as waiting until the caller says that it passes.
+    pub(crate) fn clear_grants(&mut self, ino: Ino, session: SessionId, writes: bool) -> Result<(), Status> {
+        // A session that has not come back yet may hold a grant on any inode of the time before.
+        if ino < self.soft.grace_floor && !self.soft.sessions.all_spoke() {
+            return Err(Status::Recalling);
+        }
+        let conflicts = self.soft.grants.conflicts(ino, session, writes);
+        for recall in &conflicts {
+            if !self.soft.grants.recall(recall, self.now.mono) {
+                continue;
+            }
+            let holder = self.soft.sessions.get(recall.session).and_then(|live| live.conn);
+            if let Some(conn) = holder {
+                self.notify(conn, &Recall { ino, grant: recall.grant });
+            }
+        }
+        if conflicts.is_empty() {
+            return Ok(());
+        }
+        if self.state.ns.getattr(ino).is_ok_and(|attr| !self.may_be_freed(&attr)) {
+            self.soft.grants.waits(ino, session, writes, self.now.mono);
+        }
+        Err(Status::Recalling)
+    }
+
+    /// A chunk that can be put on so many servers, or on enough for writing: its id and its place.
+    ///
+    /// # Errors
+    /// `NoServers`, `NoSpace`; `Overloaded` while no id is free; `Recovering` while deletions are freeing space.
+    pub(crate) fn new_chunk(&mut self, goal: usize, before: &[ServerNum]) -> Result<NewChunk, Status> {
+        self.reclaim_for_new_chunk(goal)?;
+        let members = self.soft.choose_after(&[], before, goal, min_write_for(goal))?;
+        Ok(NewChunk { id: self.new_id()?, members })
+    }
+
+    /// A chunk's id, given out once (I1).
+    ///
+    /// # Errors
+    /// `Overloaded` while none is free.
+    pub(crate) fn new_id(&mut self) -> Result<ChunkId, Status> {
+        let counter = self.soft.ids.take(self.log.durable).ok_or(Status::Overloaded)?;
+        self.reserve_ids();
+        Ok(ChunkId::new(self.generation(), counter))
+    }
+}

@@ -1,0 +1,118 @@
+//! Files that a mount writes and caches under its Write grant: only that mount knows how long they are, and when they were
+//! written. So it is asked before another one is told, each time.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::meta::{AskSize, Attr, Done, TellSize};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::dispatch::Client;
+use crate::core::engine::lease;
+
+/// How often the question is repeated.
+const ASK_EVERY_MS: u64 = 1_000;
+
+/// A look at a file that waits for its writer's word.
+#[derive(Debug)]
+struct Question {
+    client: Client,
+    body: Bytes,
+    ino: Ino,
+    writer: SessionId,
+    since: Micros,
+    asked: Micros,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Writers {
+    last: u64,
+    questions: BTreeMap<u64, Question>,
+}
+
+/// What a writer has said of a file's size.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Size {
+    Unasked,
+    Told(Ino, u64),
+    /// It is silent: what is committed has to do.
+    Unsaid(Ino),
+}
+
+impl Core {
+    /// The attributes as another mount than the file's writer has to see them. `None`: the request is served when the writer
+    /// has been heard.
+    pub(crate) fn as_written(
+        &mut self,
+        client: &Client,
+        body: &[u8],
+        mut attr: Attr,
+        size: Size,
+    ) -> Option<Attr> {
+        let writer = self.soft.grants.hidden_writer(attr.ino, client.session);
+        let Some(writer) = writer.filter(|writer| self.soft.promises.is_listening(*writer)) else {
+            return Some(attr);
+        };
+        match size {
+            Size::Told(ino, size) if ino == attr.ino => {
+                attr.size = attr.size.max(size);
+                Some(attr)
+            }
+            Size::Unsaid(ino) if ino == attr.ino => Some(attr),
+            Size::Unasked | Size::Told(..) | Size::Unsaid(_) => {
+                let (ino, now) = (attr.ino, self.now.mono);
+                let body = Bytes::copy_from_slice(body);
+                self.soft.writers.last += 1;
+                let number = self.soft.writers.last;
+                let question = Question { client: *client, body, ino, writer, since: now, asked: now };
+                self.soft.writers.questions.insert(number, question);
+                self.ask_size(writer, AskSize { ino, number });
+                None
+            }
+        }
+    }
+
+    fn ask_size(&mut self, writer: SessionId, question: AskSize) {
+        if let Some(conn) = self.soft.sessions.get(writer).and_then(|live| live.conn) {
+            self.notify(conn, &question);
+        }
+    }
+
+    pub(crate) fn size_told(&mut self, client: &Client, told: TellSize) -> Result<(), Status> {
+        let TellSize { ino, number, size } = told;
+        self.reply(client.caller, &Done {});
+        let questions = &mut self.soft.writers.questions;
+        if questions.get(&number).is_some_and(|question| question.writer == client.session) {
+            self.look_again(number, Size::Told(ino, size));
+        }
+        Ok(())
+    }
+
+    fn look_again(&mut self, number: u64, size: Size) {
+        let Some(question) = self.soft.writers.questions.remove(&number) else { return };
+        if let Err(status) = self.name_read(&question.client, &question.body, size) {
+            self.fail(question.client.caller, status);
+        }
+    }
+
+    /// Calls may be lost, and writers with their answers.
+    pub(crate) fn writers_tick(&mut self) {
+        let now = self.now.mono;
+        let numbers: Vec<u64> = self.soft.writers.questions.keys().copied().collect();
+        for number in numbers {
+            let Some(question) = self.soft.writers.questions.get_mut(&number) else { continue };
+            let (ino, writer) = (question.ino, question.writer);
+            let over = now >= lease::surely_over(question.since, self.config.promise_ms);
+            if over || self.soft.grants.hidden_writer(ino, question.client.session) != Some(writer) {
+                self.look_again(number, Size::Unsaid(ino));
+            } else if now.ms_since(question.asked) >= ASK_EVERY_MS {
+                question.asked = now;
+                self.ask_size(writer, AskSize { ino, number });
+            }
+        }
+    }
+}

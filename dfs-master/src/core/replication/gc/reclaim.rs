@@ -1,0 +1,348 @@
+//! Makes space that awaits deletion usable: `df` counts it, and a writer that needs it expedites the deletion and waits.
+//!
+//! Expediting skips only the deletion delay. A replica still needs a tombstone in a durable snapshot (I17).
+//! A writer waits only if the deletions can free enough space and make progress; otherwise it gets ENOSPC.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::admin::DataUsage;
+use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::status::Status;
+use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Micros};
+
+use super::backlog::{Backlog, Size};
+use crate::core::Core;
+use crate::core::placement::{self, FULL_PARTS, SPARE_PARTS};
+use crate::core::state::command::Command;
+use crate::core::state::ops::NsCommand;
+
+/// A server's deletions stay expedited for this long after a writer's last request.
+const EXPEDITE_MS: u64 = 3_000;
+/// An allocation expedites deletions on servers that have space for fewer chunks than this, so writers rarely wait.
+const HEADROOM_CHUNKS: u64 = 2;
+/// Writers stop waiting if nothing is deleted for this long, plus an allowance for the snapshot.
+const STALL_MS: u64 = 30_000;
+/// An unlinked file that is still open counts as deleted for this long, because clients release handles asynchronously.
+const RELEASE_MS: u64 = 1_500;
+/// Most orphans, and most chunks of orphans, that one request examines.
+const ORPHAN_SCAN_MAX: usize = 4096;
+/// Blocks of a chunk file besides its data: two headers and the start of the checksum table.
+const OVERHEAD_BLOCKS: u32 = 3;
+/// Chunk servers omit one part in this many from the free space that they report.
+const RESERVE_PARTS: u64 = 20;
+/// If a primary refuses a write although its heartbeat shows free space, the writer waits this long for a newer figure.
+const MISMATCH_WAIT_MS: u64 = 3_000;
+/// The writer then retries until this time, because the server may have emptied its trash.
+const MISMATCH_RETRY_MS: u64 = 5_000;
+/// Longest wait for deletions that may not help the writer, because they may be on other disks or servers.
+const UNCERTAIN_WAIT_MS: u64 = 10_000;
+
+/// Estimated replica sizes of the chunks that a record may drop.
+pub(crate) type ChunkSizes = BTreeMap<ChunkId, u32>;
+
+/// An unbroken series of requests.
+#[derive(Clone, Copy, Debug)]
+struct Streak {
+    first: Micros,
+    last: Micros,
+}
+
+/// Extends the streak, or starts a new one after a gap of `gap_ms`. Returns its age in milliseconds.
+fn extend(streak: &mut Option<Streak>, now: Micros, gap_ms: u64) -> u64 {
+    let first = streak.filter(|streak| now.ms_since(streak.last) < gap_ms).map_or(now, |streak| streak.first);
+    *streak = Some(Streak { first, last: now });
+    now.ms_since(first)
+}
+
+#[derive(Clone, Debug, Default)]
+struct ServerState {
+    backlog: Backlog,
+    expedited_until: Micros,
+    /// Requests that have waited since the last deletion.
+    waiting: Option<Streak>,
+    /// Refusals that the heartbeat contradicts.
+    mismatch: Option<Streak>,
+    /// Requests that wait under [`UNCERTAIN_WAIT_MS`].
+    uncertain: Option<Streak>,
+}
+
+/// Pending deletions and the demand for them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Reclaim {
+    servers: BTreeMap<ServerNum, ServerState>,
+    /// When each open orphan was first seen. Bounded by the number of open files.
+    pub(super) open_orphans: BTreeMap<Ino, Micros>,
+}
+
+impl Reclaim {
+    fn server(&mut self, server: ServerNum) -> &mut ServerState {
+        self.servers.entry(server).or_default()
+    }
+
+    pub(super) fn add(&mut self, server: ServerNum, chunk: ChunkId, bytes: Option<u32>) {
+        self.server(server).backlog.add(chunk, bytes);
+    }
+
+    pub(super) fn deleted(&mut self, server: ServerNum, chunks: &[ChunkId], now: Micros, free_before: u64) {
+        if !chunks.is_empty() {
+            let state = self.server(server);
+            state.backlog.deleted(chunks, now, free_before);
+            (state.waiting, state.mismatch) = (None, None);
+        }
+    }
+
+    /// Drops a chunk whose tombstone has expired.
+    pub(super) fn expire(&mut self, chunk: ChunkId) {
+        for state in self.servers.values_mut() {
+            state.backlog.remove(chunk);
+        }
+    }
+
+    /// Returns the servers that delete without delay.
+    pub(super) fn expedited(&self, now: Micros) -> BTreeSet<ServerNum> {
+        self.servers
+            .iter()
+            .filter(|(_, state)| now < state.expedited_until)
+            .map(|(server, _)| *server)
+            .collect()
+    }
+
+    /// Returns whether an expedited server has replicas to delete.
+    pub(super) fn is_urgent(&self, now: Micros) -> bool {
+        self.servers
+            .values()
+            .any(|state| now < state.expedited_until && state.backlog.pending() != Size::default())
+    }
+}
+
+/// How much free space a caller needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Need {
+    /// Enough to accept writes.
+    Write,
+    /// Enough to take over a replica from a full server.
+    Takeover,
+}
+
+impl Need {
+    /// Returns how many more bytes a disk or server has to free.
+    fn deficit(self, (total, free): (u64, u64)) -> u64 {
+        let spare = match self {
+            Need::Write => 0,
+            Need::Takeover => total / SPARE_PARTS,
+        };
+        (total / FULL_PARTS + spare + 1).saturating_sub(free)
+    }
+}
+
+impl Core {
+    /// Estimates the chunks that `command` may drop. Call it before the command is applied, while their files have sizes.
+    pub(crate) fn sizes_before(&self, command: &Command) -> ChunkSizes {
+        let ns = &self.state.ns;
+        let beyond = |ino, size| self.replica_sizes(ino, ChunkIndex(ns.chunk_size().chunks_for(size)));
+        match command {
+            Command::FreeInodes(free) => free.inos.iter().flat_map(|ino| beyond(*ino, 0)).collect(),
+            Command::Ns(NsCommand::Truncate(truncate)) => beyond(truncate.ino, truncate.size).collect(),
+            Command::Ns(NsCommand::TruncateFinal(end)) => {
+                ns.intent(end.ino).into_iter().flat_map(|intent| beyond(end.ino, intent.size)).collect()
+            }
+            Command::Ns(NsCommand::Share(share)) => {
+                self.replica_sizes(share.ino, share.index).take(1).collect()
+            }
+            // Other commands drop unwritten chunks and holes.
+            _ => ChunkSizes::new(),
+        }
+    }
+
+    /// Estimates the disk usage of one replica of each chunk from `first` on, in the way that `st_blocks` does.
+    fn replica_sizes(&self, ino: Ino, first: ChunkIndex) -> impl Iterator<Item = (ChunkId, u32)> {
+        let ns = &self.state.ns;
+        ns.file(ino).into_iter().flat_map(move |inode| {
+            ns.chunks_from(ino, &inode, first).map(move |(index, chunk)| {
+                let blocks = ns.filled.get(ino, index).unwrap_or(ns.blocks_below(inode.size, index));
+                (chunk, (blocks + OVERHEAD_BLOCKS) * BLOCK_SIZE)
+            })
+        })
+    }
+
+    /// Adds the replicas of a chunk that has just received its tombstone to their servers' backlogs.
+    pub(super) fn add_to_backlogs(&mut self, chunk: ChunkId, bytes: u32) {
+        let Some(tombstone) = self.state.tombstones.get(chunk) else { return };
+        let gc = &mut self.soft.gc;
+        let may_have_stale = !gc.stale.is_empty() && !self.state.given_up.contains_key(&chunk);
+        let stale = self.state.servers.iter().take_while(|_| may_have_stale).map(|server| server.num);
+        let stale = stale.filter(|server| gc.stale.contains_key(&(*server, chunk)));
+        for server in tombstone.servers.iter().copied().chain(stale) {
+            gc.reclaim.add(server, chunk, Some(bytes));
+        }
+    }
+
+    /// Returns, per server, the bytes of unlinked files that are about to receive tombstones.
+    fn orphan_bytes(&self) -> BTreeMap<ServerNum, u64> {
+        let is_closing = |ino: &Ino| {
+            let seen = self.soft.gc.reclaim.open_orphans.get(ino);
+            !self.soft.grants.is_in_use(*ino)
+                || seen.is_none_or(|seen| self.now.mono.ms_since(*seen) < RELEASE_MS)
+        };
+        let orphans = self.state.ns.orphans().take(ORPHAN_SCAN_MAX).filter(is_closing);
+        let mut totals = BTreeMap::new();
+        for (chunk, bytes) in
+            orphans.flat_map(|ino| self.replica_sizes(ino, ChunkIndex(0))).take(ORPHAN_SCAN_MAX)
+        {
+            let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.is_shared()) else { continue };
+            meta.members.iter().for_each(|server| *totals.entry(server).or_default() += u64::from(bytes));
+        }
+        totals
+    }
+
+    /// Returns the amounts of data that are stored and that await deletion.
+    pub(crate) fn data_usage(&self) -> DataUsage {
+        let listed = self.soft.gc.reclaim.servers.iter().filter(|(server, _)| !self.is_unlisted(**server));
+        let pending = listed.fold(Size::default(), |size, (_, state)| size.plus(state.backlog.pending()));
+        let counts = self.soft.scan.counts();
+        DataUsage {
+            stored_bytes: counts.stored_bytes,
+            replica_bytes: counts.replica_bytes,
+            deleting_chunks: self.soft.gc.unfinished.len() as u64,
+            deleting_bytes: pending.bytes,
+            deleting_unsized: pending.unknown,
+        }
+    }
+
+    /// Returns the bytes that are free or await deletion on all servers that are up.
+    pub(crate) fn available_bytes(&self) -> u64 {
+        let (now, orphans, none) = (self.now.mono, self.orphan_bytes(), Backlog::default());
+        let chunk_size = u64::from(self.state.ns.chunk_size().bytes());
+        let (mut sum, mut reported_sum) = (0_u64, 0_u64);
+        for (server, live) in
+            self.soft.servers.iter().filter(|(server, _)| self.soft.servers.is_up(*server, now))
+        {
+            let backlog = self.soft.gc.reclaim.servers.get(&server).map_or(&none, |state| &state.backlog);
+            let (total, reported) = live.space();
+            reported_sum += reported;
+            let capacity = (total - total / RESERVE_PARTS).max(reported);
+            let known =
+                backlog.free(reported, now) + backlog.pending().bytes + orphans.get(&server).unwrap_or(&0);
+            // Replicas of unknown size occupy at most the used space that live files do not explain.
+            let overhead = self.state.chunks.replicas_on(server) * u64::from(OVERHEAD_BLOCKS * BLOCK_SIZE);
+            let in_files = self.soft.scan.stake(server).map_or(capacity, |stake| stake.bytes + overhead);
+            let unknown = backlog.pending().plus(backlog.unreported(now)).unknown.saturating_mul(chunk_size);
+            sum += (known + unknown.min(capacity.saturating_sub(known + in_files))).min(capacity);
+        }
+        // The sum includes the free space of a shared filesystem once per disk.
+        let (total, free) = self.space();
+        sum.saturating_sub(reported_sum.saturating_sub(free)).min(total)
+    }
+
+    /// Returns the smallest deficit among the server's working disks that lack space, or `None` if none does.
+    fn disk_deficit(&self, server: ServerNum) -> Option<u64> {
+        let disks = self.soft.servers.get(server)?.disks.iter().filter(|disk| disk.failed.is_none());
+        disks
+            .map(|disk| Need::Write.deficit((disk.total_bytes, disk.free_bytes)))
+            .filter(|deficit| *deficit > 0)
+            .min()
+    }
+
+    fn expedite(&mut self, server: ServerNum) {
+        self.soft.gc.reclaim.server(server).expedited_until = self.now.mono.plus_ms(EXPEDITE_MS);
+    }
+
+    /// Expedites the server's deletions. Returns whether they may free `deficit` bytes and are making progress.
+    fn try_to_free(&mut self, server: ServerNum, deficit: u64, orphans: &BTreeMap<ServerNum, u64>) -> bool {
+        self.expedite(server);
+        let (now, chunk_size) = (self.now.mono, u64::from(self.state.ns.chunk_size().bytes()));
+        let stall_ms = STALL_MS + self.snapshot_pause_ms();
+        let state = self.soft.gc.reclaim.server(server);
+        let size = state.backlog.pending().plus(state.backlog.unreported(now));
+        // Preallocation can double the disk usage of a recently written chunk.
+        let at_most = 2 * (size.bytes + orphans.get(&server).unwrap_or(&0)) + size.unknown * chunk_size;
+        if at_most < deficit {
+            state.waiting = None;
+            return false;
+        }
+        extend(&mut state.waiting, now, STALL_MS) < stall_ms
+    }
+
+    /// Expedites deletions on the selected servers that lack space. Returns whether a writer should wait for any of them.
+    pub(crate) fn awaits_space(&mut self, need: Need, selected: impl Fn(ServerNum) -> bool) -> bool {
+        let servers = &self.soft.servers;
+        let up =
+            servers.iter().filter(|(server, _)| selected(*server) && servers.is_up(*server, self.now.mono));
+        let writable = up.filter(|(_, live)| !live.is_read_only());
+        let deficits = writable.map(|(server, live)| (server, need.deficit(live.space())));
+        let lacking: Vec<_> = deficits.filter(|(_, deficit)| *deficit > 0).collect();
+        if lacking.is_empty() {
+            return false;
+        }
+        let (orphans, mut waits) = (self.orphan_bytes(), false);
+        for (server, deficit) in lacking {
+            waits |= self.try_to_free(server, deficit, &orphans);
+        }
+        waits
+    }
+
+    /// Expedites deletions on a server that had no space to copy a shared chunk. Returns whether the writer should wait.
+    pub(crate) fn awaits_space_for_clone(&mut self, server: ServerNum) -> bool {
+        // A copy can also fail on a server that is not full.
+        self.awaits_space(Need::Write, |other| other == server)
+            || (!self.is_full(server)
+                && self.try_to_free(server, 1, &self.orphan_bytes())
+                && self.may_wait_uncertain(server))
+    }
+
+    /// Expedites deletions on servers that could take over from a full primary. Returns whether the writer should wait.
+    pub(crate) fn awaits_space_for_takeover(&mut self, primary: ServerNum) -> bool {
+        self.awaits_space(Need::Takeover, |other| other != primary) && self.may_wait_uncertain(primary)
+    }
+
+    /// Bounds a wait that a steady stream of unrelated deletions would otherwise prolong forever.
+    fn may_wait_uncertain(&mut self, server: ServerNum) -> bool {
+        extend(&mut self.soft.gc.reclaim.server(server).uncertain, self.now.mono, EXPEDITE_MS)
+            < UNCERTAIN_WAIT_MS
+    }
+
+    /// Prepares the allocation of a chunk with `goal` replicas.
+    ///
+    /// # Errors
+    /// `Recovering` if the chunk would lack replicas now, and deletions are about to change that.
+    pub(crate) fn reclaim_for_new_chunk(&mut self, goal: usize) -> Result<(), Status> {
+        let headroom = HEADROOM_CHUNKS * u64::from(self.state.ns.chunk_size().bytes());
+        let low = self.soft.candidates.iter().filter(|candidate| candidate.room() < headroom);
+        let low: Vec<ServerNum> = low.map(|candidate| candidate.server).collect();
+        low.iter().for_each(|server| self.expedite(*server));
+        let too_few = !low.is_empty() && placement::takers(&self.soft.candidates).0 < goal;
+        if too_few && self.awaits_space(Need::Write, |server| low.contains(&server)) {
+            return Err(Status::Recovering);
+        }
+        Ok(())
+    }
+
+    /// Handles a write that `server` refused for lack of space. Returns whether the writer should retry there.
+    ///
+    /// # Errors
+    /// `Recovering` while the writer should wait.
+    pub(crate) fn reclaim_for_write(&mut self, server: ServerNum) -> Result<bool, Status> {
+        let (now, deficit) = (self.now.mono, self.disk_deficit(server));
+        let is_freeing = self.try_to_free(server, deficit.unwrap_or(1), &self.orphan_bytes());
+        let heard = self.soft.servers.get(server).map(|live| live.heard).unwrap_or_default();
+        let is_full = self.is_full(server);
+        let is_partly_full = !is_full && deficit.is_some();
+        let is_freeing = is_freeing && (!is_partly_full || self.may_wait_uncertain(server));
+        let state = self.soft.gc.reclaim.server(server);
+        // The master does not know which disk holds the replica, so only a retry can tell whether it has space.
+        if !is_full && state.backlog.deleted_before(heard, now) && is_freeing {
+            return Ok(true);
+        }
+        if is_freeing {
+            return Err(Status::Recovering);
+        }
+        if deficit.is_some() {
+            state.mismatch = None;
+            return Ok(false);
+        }
+        match extend(&mut state.mismatch, now, MISMATCH_WAIT_MS) {
+            ..MISMATCH_WAIT_MS => Err(Status::Recovering),
+            age_ms => Ok(age_ms < MISMATCH_RETRY_MS),
+        }
+    }
+}

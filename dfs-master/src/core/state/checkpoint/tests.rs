@@ -1,0 +1,41 @@
+//! What a state's size has to do with its snapshot.
+
+use dfs_proto::ids::Generation;
+use dfs_proto::units::ChunkIndex;
+
+use super::*;
+use crate::core::state::chunks::Members;
+use crate::wal::snapshot::BLOCK_MAX;
+
+#[test]
+fn however_many_chunks_were_given_up_a_block_holds_them_and_all_come_back() {
+    for count in [0, 3, GIVEN_UP_AT_ONCE as u64, GIVEN_UP_AT_ONCE as u64 + 1] {
+        let id = |counter| (ChunkId::new(Generation(9), (1 << 47) + counter), vec![ServerNum(u16::MAX)]);
+        let state = State { given_up: Arc::new((0..count).map(id).collect()), ..State::empty() };
+        let image = StateImage::new(state, ConfState::default());
+        let mut reader = ImageReader::new(&image.sections()).unwrap();
+        let mut heads = 0;
+        image
+            .write(&mut |section, block| {
+                assert!(block.len() <= BLOCK_MAX);
+                heads += u32::from(section == HEAD);
+                reader.block(section, block)
+            })
+            .unwrap();
+        // As builds wrote it that knew of one head.
+        assert_eq!(heads, if count > GIVEN_UP_AT_ONCE as u64 { 2 } else { 1 });
+        assert!(reader.finish().unwrap().state.given_up == image.state.given_up, "{count}");
+    }
+}
+
+#[test]
+fn a_large_state_is_written_after_more_records() {
+    let mut state = State::empty();
+    let entries = 3200 - state.ns.counts().inodes;
+    for counter in 0..entries {
+        let meta = ChunkMeta::new(Ino(2), ChunkIndex(counter), Members::of(&[ServerNum(1)]));
+        state.chunks.insert(ChunkId::new(Generation(1), counter), &meta);
+    }
+    assert_eq!(state.log_between_snapshots(64 << 20, 400_000), (64 << 20, 400_000));
+    assert_eq!(state.log_between_snapshots(4096, 40), (32_000, 200));
+}

@@ -1,0 +1,47 @@
+//! Makes a directory.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Attr, FileKind, Name, NewMode};
+use dfs_proto::status::Status;
+use dfs_proto::units::Timespec;
+use serde::{Deserialize, Serialize};
+
+use super::node::NewNode;
+use crate::core::state::namespace::{Caller, Namespace, Payload};
+
+/// Makes a directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Mkdir {
+    pub parent: Ino,
+    pub name: Name,
+    /// As of [`Create`](super::Create); setuid and setgid are not the caller's to choose.
+    pub mode: NewMode,
+    pub now: Timespec,
+    pub by: Caller,
+}
+
+/// What Linux takes over from mkdir's mode.
+const MKDIR_MODE: u16 = 0o1777;
+
+impl Mkdir {
+    fn node(&self) -> NewNode<'_> {
+        NewNode {
+            parent: self.parent,
+            name: &self.name,
+            kind: FileKind::Dir,
+            mode: self.mode & MKDIR_MODE,
+            payload: Payload::Nothing,
+            size: 0,
+            now: self.now,
+            by: &self.by,
+        }
+    }
+
+    pub(super) fn check(&self, ns: &Namespace) -> Result<(), Status> {
+        self.node().check(ns).map(drop)
+    }
+
+    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
+        self.node().apply(ns)
+    }
+}

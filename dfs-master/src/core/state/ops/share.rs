@@ -1,0 +1,71 @@
+//! A copy without a byte moved: a place of one file gets the chunk that another file has. Whoever writes to one of the two
+//! first gets a chunk of its own (`core/unshare.rs`).
+
+use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
+use dfs_proto::status::Status;
+use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX, Timespec};
+use serde::{Deserialize, Serialize};
+
+use super::NsOutcome;
+use super::commit::check_epoch;
+use super::truncate::next_epoch;
+use crate::core::state::namespace::{Inode, Namespace, advance, check_time};
+
+/// Puts a chunk of `from` in the place of what `ino` has at `index`, and lengthens the file to `size_at_least`. Like a cut it
+/// raises the size epoch, so that nothing that was sent to the chunk before counts. `Busy` when `from` has another there.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Share {
+    pub ino: Ino,
+    pub index: ChunkIndex,
+    /// `OldEpoch` if the file was cut since.
+    pub size_epoch: SizeEpoch,
+    pub size_at_least: u64,
+    pub from: Ino,
+    pub from_index: ChunkIndex,
+    pub chunk: ChunkId,
+    pub now: Timespec,
+}
+
+impl Share {
+    /// The inode as it will be, but for what it has at the index.
+    pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
+        check_time(self.now)?;
+        let inode = ns.file(self.ino)?;
+        ns.file(self.from)?;
+        check_epoch(ns, self.ino, &inode, self.size_epoch)?;
+        if ns.intent(self.from).is_some() {
+            return Err(Status::Recovering);
+        }
+        if self.size_at_least > FILE_SIZE_MAX {
+            return Err(Status::TooBig);
+        }
+        if self.index.0 >= ns.chunk_size.chunks_for(self.size_at_least) {
+            return Err(Status::Invalid);
+        }
+        if ns.chunk_at(self.from, self.from_index)? != Some(self.chunk) {
+            return Err(Status::Busy);
+        }
+        Ok(Inode {
+            size: inode.size.max(self.size_at_least),
+            size_epoch: next_epoch(inode.size_epoch)?,
+            mtime: advance(inode.mtime, self.now),
+            ctime: self.now,
+            ..inode
+        })
+    }
+
+    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<NsOutcome, Status> {
+        let mut inode = self.check(ns)?;
+        let there = ns.chunk_at(self.ino, self.index)?;
+        let filled = ns.filled.get(self.from, self.from_index);
+        if there.is_some() {
+            ns.take_chunk(self.ino, &mut inode, self.index);
+        }
+        ns.put_chunk(self.ino, &mut inode, self.index, self.chunk);
+        ns.filled.set(self.ino, self.index, filled);
+        ns.take_capability(self.ino, &mut inode);
+        ns.inodes.set(self.ino, &inode);
+        let dropped = there.into_iter().filter(|there| *there != self.chunk).collect();
+        Ok(NsOutcome::Truncated { attr: ns.attr(self.ino, &inode), dropped })
+    }
+}

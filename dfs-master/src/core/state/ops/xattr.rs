@@ -1,0 +1,112 @@
+//! Sets and removes extended attributes.
+
+use std::borrow::Cow;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{InodeFlags, Name, SetxattrMode};
+use dfs_proto::status::Status;
+use dfs_proto::units::{Timespec, XATTR_VALUE_MAX};
+use serde::{Deserialize, Serialize};
+
+use crate::core::state::namespace::{Caller, Inode, Namespace, Space, check_time, fits, set_acl};
+
+/// The value to keep, if one is.
+type Kept<'a> = Option<Cow<'a, [u8]>>;
+
+/// Sets an extended attribute; with an access ACL the mode, too.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Setxattr {
+    pub ino: Ino,
+    pub name: Name,
+    pub value: Name,
+    pub mode: SetxattrMode,
+    pub now: Timespec,
+    pub by: Caller,
+}
+
+/// Removes an extended attribute. A mode stays as its ACL has made it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Removexattr {
+    pub ino: Ino,
+    pub name: Name,
+    pub now: Timespec,
+    pub by: Caller,
+}
+
+impl Setxattr {
+    /// The inode as it will be, and the value, if one is to be kept.
+    pub(super) fn check(&self, ns: &Namespace) -> Result<(Inode, Kept<'_>), Status> {
+        check_time(self.now)?;
+        let inode = ns.inode(self.ino)?;
+        let space = Space::of(&self.name)?;
+        if self.value.len() > XATTR_VALUE_MAX {
+            return Err(Status::ValueTooBig);
+        }
+        space.may_write(ns, self.ino, &inode, &self.by)?;
+        let all = ns.xattrs.get(self.ino.0);
+        let there = all.is_some_and(|all| all.contains_key(self.name.as_slice()));
+        match self.mode {
+            SetxattrMode::Create if there => return Err(Status::Exists),
+            SetxattrMode::Replace if !there => return Err(Status::NoData),
+            SetxattrMode::Any | SetxattrMode::Create | SetxattrMode::Replace => {}
+        }
+        if !fits(all, &self.name, self.value.len()) {
+            return Err(Status::NoSpace);
+        }
+        match space {
+            Space::User | Space::Trusted | Space::Security => {
+                Ok((inode, Some(Cow::from(self.value.as_slice()))))
+            }
+            Space::Flags => {
+                let flags = InodeFlags::from_value(&self.value).ok_or(Status::NotSupported)?;
+                let changed = flags.bits() ^ ns.flags(self.ino).bits();
+                if changed & InodeFlags::PROTECTED.bits() != 0 && !self.by.is_capable() {
+                    return Err(Status::NotPermitted);
+                }
+                Ok((inode, (flags.bits() != 0).then(|| Cow::from(self.value.as_slice()))))
+            }
+            Space::Acl(kind) => {
+                let (inode, value) = set_acl(kind, inode, &self.value, &self.by)?;
+                Ok((inode, value.map(Cow::from)))
+            }
+        }
+    }
+
+    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<(), Status> {
+        let (mut inode, value) = self.check(ns)?;
+        match value {
+            Some(value) => ns.put_xattr(self.ino, &mut inode, &self.name, &value),
+            None => ns.take_xattr(self.ino, &mut inode, &self.name),
+        }
+        inode.ctime = self.now;
+        ns.inodes.set(self.ino, &inode);
+        Ok(())
+    }
+}
+
+impl Removexattr {
+    pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
+        check_time(self.now)?;
+        let inode = ns.inode(self.ino)?;
+        let space = Space::of(&self.name)?;
+        space.may_write(ns, self.ino, &inode, &self.by)?;
+        let there = self.is_there(ns);
+        // Programs take ACLs away without a look whether there is one.
+        if there || matches!(space, Space::Acl(_)) { Ok(inode) } else { Err(Status::NoData) }
+    }
+
+    fn is_there(&self, ns: &Namespace) -> bool {
+        ns.xattrs.get(self.ino.0).is_some_and(|all| all.contains_key(self.name.as_slice()))
+    }
+
+    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<(), Status> {
+        let mut inode = self.check(ns)?;
+        if !self.is_there(ns) {
+            return Ok(());
+        }
+        ns.take_xattr(self.ino, &mut inode, &self.name);
+        inode.ctime = self.now;
+        ns.inodes.set(self.ino, &inode);
+        Ok(())
+    }
+}

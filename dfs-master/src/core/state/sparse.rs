@@ -1,0 +1,69 @@
+//! What sparse files count as their blocks. Only chunk servers know where a chunk has holes; they say how many at its close,
+//! and the log has that where it is not what the file's size suggests. Nothing is decided by it.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::units::ChunkIndex;
+
+use super::State;
+use super::chunks::Pointer;
+use super::command::{Answer, BlockCount, Command, CommitFile};
+use super::ops::NsCommand;
+use crate::core::Core;
+
+impl State {
+    pub(crate) fn count_blocks(&mut self, chunks: &[BlockCount]) -> Answer {
+        for count in chunks {
+            for (place, filled) in self.miscounted(count) {
+                self.ns.filled.set(place.ino, place.index, filled);
+            }
+        }
+        Answer::Done
+    }
+
+    /// The chunk's places that have another entry than they should, each with the right one.
+    fn miscounted(&self, count: &BlockCount) -> Vec<(Pointer, Option<u32>)> {
+        let meta = self.chunks.get(count.chunk).filter(|meta| meta.open_num == count.open_num);
+        // tar takes a file without blocks for zeros, unread; and a chunk that a recovery opened is written without a record.
+        let blocks = count.blocks.max(1);
+        let wrong = |place: Pointer| {
+            let size = self.ns.file(place.ino).ok()?.size;
+            let filled = (blocks < self.ns.blocks_below(size, place.index)).then_some(blocks);
+            (filled != self.ns.filled.get(place.ino, place.index)).then_some((place, filled))
+        };
+        meta.map_or(Vec::new(), |meta| meta.pointers().filter_map(wrong).collect())
+    }
+
+    /// Before a command is applied: the closed chunk that its file ends in, if the file may grow. What it gains there are holes, and
+    /// no close will say so.
+    pub(crate) fn outgrown_by(&self, command: &Command) -> Option<BlockCount> {
+        let (ino, new_size) = size_set_by(command)?;
+        let size = self.ns.file(ino).ok()?.size;
+        let last = self.ns.chunk_size().chunks_for(size).checked_sub(1).filter(|_| new_size > size)?;
+        let index = ChunkIndex(last);
+        let chunk = self.ns.chunk_at(ino, index).ok()??;
+        let meta = self.chunks.get(chunk).filter(|meta| !meta.open)?;
+        let blocks = self.ns.filled.get(ino, index).unwrap_or(self.ns.blocks_below(size, index));
+        Some(BlockCount { chunk, open_num: meta.open_num, blocks })
+    }
+}
+
+fn size_set_by(command: &Command) -> Option<(Ino, u64)> {
+    match command {
+        Command::Commit(CommitFile { commit, .. }) | Command::Ns(NsCommand::Commit(commit)) => {
+            Some((commit.ino, commit.size_at_least?))
+        }
+        Command::Ns(NsCommand::Truncate(truncate)) => Some((truncate.ino, truncate.size)),
+        _ => None,
+    }
+}
+
+impl Core {
+    /// Logs those that change something. Where the log takes none, files go on counting holes as blocks.
+    pub(crate) fn log_counts(&mut self, counts: impl IntoIterator<Item = BlockCount>) {
+        let news = counts.into_iter().filter(|count| !self.state.miscounted(count).is_empty());
+        let chunks: Vec<BlockCount> = news.collect();
+        if !chunks.is_empty() {
+            self.propose_own(Command::CountBlocks { chunks });
+        }
+    }
+}
