@@ -42,7 +42,7 @@ use dfs_proto::units::{MasterMs, Micros};
 pub use self::balancing::load::{ChunkSeen, LoadSecond, Rest};
 pub use self::engine::safe_mode::Copyable;
 pub use self::io::{After, CallNum, ConnId, Effect, Input, Now, Peer, ReqId};
-pub use config::{CoreConfig, MetadataSync, Recovered, RecoveredSnapshot, StartError};
+pub use config::{CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint, StartError};
 
 use self::engine::log::{LogProgress, Pending};
 use self::engine::reply::Asked;
@@ -144,8 +144,8 @@ impl Core {
             Input::Answer { call, result } => self.answered(call, result),
             Input::Persisted { number } => self.persisted(number),
             Input::Durable { index } => self.durable(index),
-            Input::SnapshotDone { index, term } => self.snapshot_done(index, term),
-            Input::SnapshotFailed { index } => self.snapshot_failed(index),
+            Input::CheckpointDone { index, term } => self.checkpoint_done(index, term),
+            Input::CheckpointFailed { index } => self.checkpoint_failed(index),
             Input::Tick => self.tick(),
         }
         self.pump();
@@ -217,7 +217,7 @@ impl Core {
         self.scrub_tick();
         self.gc_tick();
         self.flush_events();
-        self.snapshot_tick();
+        self.checkpoint_tick();
     }
 
     fn disconnected(&mut self, conn: ConnId) {

@@ -2,7 +2,7 @@
 //!
 //! One lock holds the core, the log's writer and what waits. Requests are stepped on the connection's own
 //! reading task, so that an answer costs no hop between threads; everything in one step, the write to the
-//! log included, takes microseconds. Only fdatasync and snapshots run elsewhere ([`sync`], [`snapshots`]).
+//! log included, takes microseconds. Only fdatasync and checkpoints run elsewhere ([`sync`], [`checkpoints`]).
 //!
 //! Lock order: the driver's lock is taken before nothing and holds nothing else while it waits.
 
@@ -11,7 +11,7 @@ mod held;
 mod load_log;
 mod ops;
 mod service;
-mod snapshots;
+mod checkpoints;
 mod stats;
 mod sync;
 mod tool;
@@ -42,7 +42,7 @@ pub(crate) use load_log::LoadLog;
 pub(crate) use service::Service;
 pub(crate) use stats::Stats;
 
-/// The driver, shared by the connections' tasks, the clock's task and the sync and snapshot threads.
+/// The driver, shared by the connections' tasks, the clock's task and the sync and checkpoint threads.
 #[derive(Debug)]
 pub(crate) struct Driver {
     inner: Mutex<Inner>,
@@ -71,9 +71,9 @@ struct Inner {
     /// Requests by connection that were handed to the core, to number the next.
     next_req: u64,
     sync: sync::Want,
-    snapshot_running: bool,
+    checkpoint_running: bool,
     /// One after the other, without one that was written.
-    snapshots_failed: u32,
+    checkpoints_failed: u32,
     /// Why the master can't go on.
     failed: Option<String>,
     stopping: bool,
@@ -110,8 +110,8 @@ impl Driver {
             inputs: VecDeque::new(),
             next_req: 0,
             sync: sync::Want::Nothing,
-            snapshot_running: false,
-            snapshots_failed: 0,
+            checkpoint_running: false,
+            checkpoints_failed: 0,
             failed: None,
             stopping: false,
         };
@@ -189,7 +189,7 @@ impl Driver {
             Effect::Notify { conn, op, body, after } => {
                 self.send(inner, conn, after, Send::Notify { out: Outgoing::new(op).with_meta(body) });
             }
-            Effect::Snapshot { index, term, image } => self.start_snapshot(inner, index, term, image),
+            Effect::Checkpoint { index, term, image } => self.start_checkpoint(inner, index, term, image),
             Effect::LogLoad { second } => {
                 if let Some(log) = &self.load_log {
                     log.push(second);

@@ -1,17 +1,17 @@
-//! The master's log on disk: what a commit appends to and a restart reads, with the snapshots that keep
+//! The master's log on disk: what a commit appends to and a restart reads, with the checkpoints that keep
 //! it short and the identity that it belongs to. It works over [`dfs_disk::Disk`] alone, so that the
 //! simulator cuts the power under the code that runs in production. Payloads are bytes to it: commands
 //! and tables are the core's.
 //!
 //! Invariants: what a finished sync covered is recovered, whole and in order, or the log refuses to
-//! start (I25); after one failed write or sync nothing is durable any more (I22); nothing a snapshot
+//! start (I25); after one failed write or sync nothing is durable any more (I22); nothing a checkpoint
 //! stands for goes before two good ones are there.
 //!
 //! Reading order: [`entry`] (the words), [`record`] and [`segment`] (the bytes), [`order`] (what may
-//! follow what), [`writer`] and [`sync`], [`snapshot`], [`mod@recover`] and [`reader`], [`identity`], [`files`].
+//! follow what), [`writer`] and [`sync`], [`checkpoint`], [`mod@recover`] and [`reader`], [`identity`], [`files`].
 //!
-//! A life: [`init`] once; then [`recover()`], load its snapshot's blocks, apply its replay,
-//! [`Recovered::into_writer`], and from then on append, sync, and now and then snapshot and prune.
+//! A life: [`init`] once; then [`recover()`], load its checkpoint's blocks, apply its replay,
+//! [`Recovered::into_writer`], and from then on append, sync, and now and then checkpoint and prune.
 
 pub mod entry;
 pub mod files;
@@ -21,18 +21,18 @@ pub mod reader;
 pub mod record;
 pub mod recover;
 pub mod segment;
-pub mod snapshot;
+pub mod checkpoint;
 pub mod sync;
 pub mod writer;
 
+pub use checkpoint::{
+    Block, CheckpointError, CheckpointMeta, CheckpointReader, CheckpointStore, CheckpointWriter, Section,
+};
 pub use entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId, Position, RecordNum};
 pub use identity::{Identity, IdentityError, PATH as IDENTITY};
 pub use reader::{Replay, ReplayError};
 pub use record::{Marker, Record};
 pub use recover::{Options, RecoverError, Recovered, TornTail, recover, recover_as};
-pub use snapshot::{
-    Block, Section, SnapshotError, SnapshotMeta, SnapshotReader, SnapshotStore, SnapshotWriter,
-};
 pub use sync::{Place, SyncHandle, Synced};
 pub use writer::{LogWriter, Prune};
 
@@ -77,7 +77,7 @@ pub fn init<D: Disk>(disk: &D, identity: &Identity, config: LogConfig) -> Result
     complete(disk, identity, config, EntryId::default())
 }
 
-/// Makes a directory ready for a log, and for snapshots that the log is to go on from.
+/// Makes a directory ready for a log, and for checkpoints that the log is to go on from.
 ///
 /// # Errors
 /// As [`init`].
@@ -87,12 +87,12 @@ pub fn prepare<D: Disk>(disk: &D) -> Result<(), IdentityError> {
         return Err(IdentityError::Exists);
     }
     disk.create_dir_all(DIR)?;
-    disk.create_dir_all(snapshot::DIR)?;
+    disk.create_dir_all(checkpoint::DIR)?;
     Ok(disk.sync_dir("")?)
 }
 
 /// Makes a prepared directory a cluster's, with a log without entries that goes on from `before`: nothing, or the entry
-/// of the snapshot that is there.
+/// of the checkpoint that is there.
 ///
 /// # Errors
 /// As [`init`].

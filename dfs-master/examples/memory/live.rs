@@ -1,4 +1,4 @@
-//! A master in this process: the real core over the real log and snapshots, driven as the binary drives
+//! A master in this process: the real core over the real log and checkpoints, driven as the binary drives
 //! it, on one thread and without sockets. Its three servers and its client are only the messages that they
 //! would send.
 //!
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::{ConnId, Core, Effect, Input, Now, Peer, ReqId};
-use dfs_master::wal::{EntryId, Identity, LogWriter, Record, SnapshotError, SnapshotStore};
+use dfs_master::wal::{CheckpointError, CheckpointStore, EntryId, Identity, LogWriter, Record};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, LogIndex, OsBootId, RequestId, SessionId};
 use dfs_proto::meta::{KeepAlive, OpenSession};
@@ -31,7 +31,7 @@ const BEAT: Duration = Duration::from_secs(1);
 /// The time of day runs ahead so that stamps use all their digits: one step of it a request.
 const WALL_STEP_NS: u64 = 1_234_567;
 
-/// Steps that were taken while a snapshot was taken and written.
+/// Steps that were taken while a checkpoint was taken and written.
 #[derive(Debug, Default)]
 pub(crate) struct Pause {
     pub(crate) wall: Samples,
@@ -39,15 +39,15 @@ pub(crate) struct Pause {
     pub(crate) cpu: Samples,
 }
 
-/// What becomes of a snapshot that is due.
+/// What becomes of a checkpoint that is due.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Snapshots {
+pub(crate) enum Checkpoints {
     Write,
     /// Never written: the process is about to end.
     Lose,
 }
 
-type Written = (LogIndex, Result<EntryId, SnapshotError>);
+type Written = (LogIndex, Result<EntryId, CheckpointError>);
 
 #[derive(Debug)]
 pub(crate) struct Live {
@@ -68,11 +68,11 @@ pub(crate) struct Live {
     core_time: Duration,
     log_time: Duration,
     pub(crate) pause: Option<Pause>,
-    pub(crate) snapshots: Snapshots,
+    pub(crate) checkpoints: Checkpoints,
     writing: Option<JoinHandle<Written>>,
-    /// Snapshots asked for.
+    /// Checkpoints asked for.
     pub(crate) due: u32,
-    pub(crate) snapshot_at: LogIndex,
+    pub(crate) checkpoint_at: LogIndex,
     ticked: Instant,
     beaten: Instant,
 }
@@ -98,10 +98,10 @@ impl Live {
             core_time: Duration::ZERO,
             log_time: Duration::ZERO,
             pause: None,
-            snapshots: Snapshots::Write,
+            checkpoints: Checkpoints::Write,
             writing: None,
             due: 0,
-            snapshot_at: LogIndex(0),
+            checkpoint_at: LogIndex(0),
             ticked: Instant::now(),
             beaten: Instant::now(),
         };
@@ -242,13 +242,13 @@ impl Live {
                 self.inputs.push_back(Input::Answer { call, result });
             }
             Effect::Notify { .. } | Effect::CloseConn { .. } | Effect::LogLoad { .. } => {}
-            Effect::Snapshot { index, term, image } => {
+            Effect::Checkpoint { index, term, image } => {
                 self.due += 1;
-                if self.snapshots == Snapshots::Lose {
+                if self.checkpoints == Checkpoints::Lose {
                     return;
                 }
                 let id = EntryId { index, term };
-                let store = SnapshotStore::new(self.disk.clone(), &self.identity);
+                let store = CheckpointStore::new(self.disk.clone(), &self.identity);
                 self.writing = Some(std::thread::spawn(move || {
                     let write = || {
                         let mut writer = store.begin(id, image.conf(), image.sections())?;
@@ -275,7 +275,7 @@ impl Live {
     /// What other threads of the binary do between requests.
     fn housekeeping(&mut self) {
         if self.writing.as_ref().is_some_and(JoinHandle::is_finished) {
-            self.end_snapshot();
+            self.end_checkpoint();
         }
         if self.ticked.elapsed() >= TICK {
             self.tick();
@@ -306,16 +306,16 @@ impl Live {
         self.writing.is_some()
     }
 
-    /// Waits for the snapshot that is being written, if one is.
-    pub(crate) fn end_snapshot(&mut self) {
+    /// Waits for the checkpoint that is being written, if one is.
+    pub(crate) fn end_checkpoint(&mut self) {
         let Some(thread) = self.writing.take() else { return };
         let (older, written) = thread.join().expect("the snapshot's thread");
         let EntryId { index, term } = written.expect("the snapshot is written");
         if older != LogIndex(0) {
             self.log.prune(older).run().expect("old segments go");
         }
-        self.snapshot_at = index;
-        self.input(Input::SnapshotDone { index, term });
+        self.checkpoint_at = index;
+        self.input(Input::CheckpointDone { index, term });
     }
 
     /// Ends as a crash does. What is left: nothing but the files.

@@ -1,11 +1,11 @@
-//! The master at a million files, on the real core with its real log, snapshots and start: bytes a file,
-//! steps while a snapshot is written, a restart, and what single requests take.
+//! The master at a million files, on the real core with its real log, checkpoints and start: bytes a file,
+//! steps while a checkpoint is written, a restart, and what single requests take.
 //!
 //! `cargo run --release -p dfs-master --example memory [FILES] [FILES_PER_DIRECTORY]`
 //!
 //! Each file has a 12-byte name, one chunk of three replicas, and times as a file has that was written
 //! after it was made. Works in a temporary directory. Exits 1 when a promise is not kept: 160 bytes a
-//! file, 3 s for a restart, 10 ms for a step while a snapshot is taken. A processor that other programs
+//! file, 3 s for a restart, 10 ms for a step while a checkpoint is taken. A processor that other programs
 //! use shows in the wall-clock times; the steps' own time is what the promise is held against.
 
 #![allow(clippy::disallowed_methods, reason = "a measurement reads the clock")]
@@ -33,7 +33,7 @@ use dfs_daemon::notify::Startup;
 use dfs_master::core::state::sessions::KEPT_MAX;
 
 use crate::config::{Cli, Command, Run};
-use crate::live::{Live, Pause, Snapshots};
+use crate::live::{Checkpoints, Live, Pause};
 use crate::meter::{Cost, allocated, resident};
 use crate::work::Work;
 
@@ -41,7 +41,7 @@ use crate::work::Work;
 const BYTES_MAX: usize = 160;
 /// Seconds from the files on the disk to a core that can lead.
 const RESTART_MAX_S: f64 = 3.0;
-/// Milliseconds of a step while a snapshot is taken and written.
+/// Milliseconds of a step while a checkpoint is taken and written.
 const STEP_MAX_MS: f64 = 10.0;
 
 /// Requests of each kind that are timed after the files were made.
@@ -90,7 +90,7 @@ fn fill(live: &mut Live, work: &mut Work, files: u64, before: (usize, usize)) ->
             work.commit(live, &mut commit, n - lag);
         }
     }
-    live.end_snapshot();
+    live.end_checkpoint();
     let files = usize::try_from(files).unwrap_or(usize::MAX);
     let secs = start.elapsed().as_secs_f64();
     let (each, resident) = ((allocated() - before.0) / files, resident().saturating_sub(before.1) / files);
@@ -137,10 +137,10 @@ fn requests(live: &mut Live, work: &mut Work, files: u64, mut costs: Vec<(&'stat
     }
 }
 
-/// The steps while a snapshot is taken and written, and files are made, written and removed all over.
+/// The steps while a checkpoint is taken and written, and files are made, written and removed all over.
 fn pause(live: &mut Live, work: &mut Work, files: u64) -> bool {
     let mut other = Cost::default();
-    live.end_snapshot();
+    live.end_checkpoint();
     let due = live.due;
     live.unacknowledged = KEPT_MAX / 2;
     let before = allocated();
@@ -170,10 +170,10 @@ fn pause(live: &mut Live, work: &mut Work, files: u64) -> bool {
     cpu_max <= STEP_MAX_MS && wall_999 <= STEP_MAX_MS
 }
 
-/// A crash just before the next snapshot, as far from the last as there can be. The state's hash.
+/// A crash just before the next checkpoint, as far from the last as there can be. The state's hash.
 fn crash(mut live: Live, work: &mut Work, files: u64, before: usize) -> (u64, bool) {
     let mut other = Cost::default();
-    (live.snapshots, live.unacknowledged) = (Snapshots::Lose, 0);
+    (live.checkpoints, live.unacknowledged) = (Checkpoints::Lose, 0);
     let due = live.due;
     let mut n = files;
     while live.due == due {
@@ -187,13 +187,13 @@ fn crash(mut live: Live, work: &mut Work, files: u64, before: usize) -> (u64, bo
     for _ in 0..KEPT_MAX {
         work.commit_any(&mut live, &mut other);
     }
-    let snapshot_at = live.snapshot_at;
+    let checkpoint_at = live.checkpoint_at;
     let core = live.crash();
     let start = Instant::now();
     let state = core.state().clone();
     row("a clone of the state, ms", &format!("{:.3}", start.elapsed().as_secs_f64() * 1e3));
     drop(core);
-    row("log behind the snapshot, records", &format!("{}", state.applied.0 - snapshot_at.0));
+    row("log behind the snapshot, records", &format!("{}", state.applied.0 - checkpoint_at.0));
     let (hash, count) = (state.hash(), state.ns.counts().inodes);
     assert!(state.chunks.len() >= n, "every file has its chunk");
     let all = allocated().saturating_sub(before);

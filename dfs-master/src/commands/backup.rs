@@ -1,4 +1,4 @@
-//! `dfs-master backup`: the snapshots and the log of a master that runs, copied into a directory as chunk servers copy them, read
+//! `dfs-master backup`: the checkpoints and the log of a master that runs, copied into a directory as chunk servers copy them, read
 //! back as a start would read them, and only then called a backup. Only what is durable at the master is in it.
 
 use std::io::IoSlice;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use dfs_disk::real::RealDisk;
 use dfs_disk::{Disk, DiskFile, Open, replace_file};
-use dfs_master::wal::{self, RecordNum, segment, snapshot};
+use dfs_master::wal::{self, RecordNum, checkpoint, segment};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::conn::{CallError, Conn, Hello, Reply, Role};
 use dfs_proto::control::{LOG_READ_MAX, ListLog, LogBytes, LogFile, LogListing, ReadLog};
@@ -29,7 +29,7 @@ const FORMAT: u32 = 1;
 const PATIENCE: Duration = Duration::from_secs(15);
 /// The master gives so many bytes a second to all who copy its log, chunk servers first of all.
 const OVERLOADED: Duration = Duration::from_millis(100);
-/// The master takes a snapshot and prunes while it is copied. Once is rare, this often is another fault.
+/// The master takes a checkpoint and prunes while it is copied. Once is rare, this often is another fault.
 const TIMES: usize = 5;
 
 /// What was made.
@@ -116,16 +116,16 @@ async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<(Backup, u64)> {
 
 /// The bytes that were written; `None` when a file went meanwhile.
 async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> anyhow::Result<Option<u64>> {
-    let snapshots = listing
+    let checkpoints = listing
         .snapshots
         .iter()
-        .map(|one| (LogFile::Snapshot(one.index), snapshot::path(one.index), one.len));
+        .map(|one| (LogFile::Snapshot(one.index), checkpoint::path(one.index), one.len));
     let segments = listing
         .segments
         .iter()
         .map(|one| (LogFile::Segment(one.first), segment::path(RecordNum(one.first)), one.len));
     let mut written = 0;
-    for (file, path, len) in snapshots.chain(segments) {
+    for (file, path, len) in checkpoints.chain(segments) {
         let out = disk.open(&path, Open::New).with_context(|| path.clone())?;
         let mut offset = 0;
         while offset < len {
@@ -148,7 +148,7 @@ async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> anyhow
         out.sync_data().with_context(|| path.clone())?;
         written += len;
     }
-    for dir in [wal::DIR, snapshot::DIR] {
+    for dir in [wal::DIR, checkpoint::DIR] {
         disk.sync_dir(dir)?;
     }
     Ok(Some(written))
@@ -164,7 +164,7 @@ async fn ask<R: Request>(conn: &Conn, request: &R) -> Result<Reply<R::Reply>, Ca
 }
 
 fn clear(disk: &RealDisk) -> anyhow::Result<()> {
-    for dir in [wal::DIR, snapshot::DIR] {
+    for dir in [wal::DIR, checkpoint::DIR] {
         for entry in disk.list(dir)? {
             disk.remove(&format!("{dir}/{}", entry.name))?;
         }

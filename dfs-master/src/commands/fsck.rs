@@ -1,4 +1,4 @@
-//! `dfs-master check`: whether the state that a directory's snapshot and log come to is whole. It reads what a
+//! `dfs-master check`: whether the state that a directory's checkpoint and log come to is whole. It reads what a
 //! start would read, and writes nothing.
 
 use std::path::Path;

@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use dfs_disk::Disk as _;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::rebuild::{Disk, Options, Rebuilt, RemarkKind, Report, rebuild};
-use dfs_master::wal::{self, Identity, LogConfig, SnapshotStore};
+use dfs_master::wal::{self, CheckpointStore, Identity, LogConfig};
 use dfs_proto::listing::{Line, ListedDisk};
 
 use super::fsck;
@@ -124,7 +124,7 @@ fn write(dir: &Path, rebuilt: &Rebuilt) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir)?;
     let disk = RealDisk::new(dir)?;
     wal::prepare(&disk)?;
-    let store = SnapshotStore::new(disk.clone(), &identity);
+    let store = CheckpointStore::new(disk.clone(), &identity);
     let mut writer = store.begin(*at, image.conf(), image.sections())?;
     image.write(&mut |section, block| writer.block(section, block))?;
     writer.finish()?;

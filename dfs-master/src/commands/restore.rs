@@ -65,7 +65,7 @@ struct Found {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum State {
-    Usable { index: LogIndex, term: dfs_proto::ids::Term, snapshot: LogIndex },
+    Usable { index: LogIndex, term: dfs_proto::ids::Term, checkpoint: LogIndex },
     Unusable { why: String },
 }
 
@@ -203,7 +203,7 @@ fn look(server: Option<ServerId>, dir: PathBuf, copy: ListedCopy) -> Found {
     let state = match recovered(&found) {
         Ok(log) => {
             let EntryId { index, term } = log.last().entry;
-            State::Usable { index, term, snapshot: log.base().index }
+            State::Usable { index, term, checkpoint: log.base().index }
         }
         Err(error) => State::Unusable { why: in_words(error.as_ref()) },
     };

@@ -42,9 +42,9 @@ pub struct CoreConfig {
     /// How long a tombstone waits before its replicas are deleted.
     pub gc_delay_ms: u64,
     pub metadata_sync: MetadataSync,
-    /// A snapshot is taken when so much was logged since the last.
-    pub snapshot_bytes: u64,
-    pub snapshot_records: u64,
+    /// A checkpoint is taken when so much was logged since the last.
+    pub checkpoint_bytes: u64,
+    pub checkpoint_records: u64,
     /// Most mutations proposed and not yet applied; more are answered `Overloaded`.
     pub inflight_max: usize,
     /// Of every choice that is not determined otherwise.
@@ -82,8 +82,8 @@ impl CoreConfig {
             lossy_wait_ms: 30_000,
             gc_delay_ms: 3_600_000,
             metadata_sync: MetadataSync::Interval,
-            snapshot_bytes: 256 << 20,
-            snapshot_records: 1_000_000,
+            checkpoint_bytes: 256 << 20,
+            checkpoint_records: 1_000_000,
             inflight_max: 4096,
             seed: 1,
             term_skip: 0,
@@ -98,16 +98,16 @@ impl CoreConfig {
 /// What the disk holds when the process starts.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// The newest snapshot, decoded.
-    pub snapshot: Option<RecoveredSnapshot>,
+    /// The newest checkpoint, decoded.
+    pub checkpoint: Option<RecoveredCheckpoint>,
     /// Every entry after it, in order.
     pub entries: Vec<LogEntry>,
     pub hard_state: HardState,
 }
 
-/// A snapshot with the place in the log that it stands for.
+/// A checkpoint with the place in the log that it stands for.
 #[derive(Debug)]
-pub struct RecoveredSnapshot {
+pub struct RecoveredCheckpoint {
     pub index: LogIndex,
     pub term: Term,
     pub conf: ConfState,
@@ -119,8 +119,8 @@ pub struct RecoveredSnapshot {
 pub enum StartError {
     #[error("the log belongs to cluster {found}, but this master is configured for {wanted}")]
     WrongCluster { found: ClusterId, wanted: ClusterId },
-    #[error("records are missing: the log begins at {first}, but the snapshot ends at {snapshot}")]
-    Gap { first: LogIndex, snapshot: LogIndex },
+    #[error("records are missing: the log begins at {first}, but the snapshot ends at {checkpoint}")]
+    Gap { first: LogIndex, checkpoint: LogIndex },
     #[error("cannot read log record {index}: {why}")]
     BadCommand { index: LogIndex, why: crate::core::state::command::BadCommand },
     #[error("raft: {0}")]

@@ -80,13 +80,13 @@ pub enum Input {
     Durable {
         index: LogIndex,
     },
-    /// The snapshot taken at this index is on the disk and was read back.
-    SnapshotDone {
+    /// The checkpoint taken at this index is on the disk and was read back.
+    CheckpointDone {
         index: LogIndex,
         term: Term,
     },
     /// It could not be written; the core asks again later.
-    SnapshotFailed {
+    CheckpointFailed {
         index: LogIndex,
     },
     /// Time passed; every 50 to 100 ms.
@@ -133,9 +133,9 @@ pub enum Effect {
     Call { conn: ConnId, call: CallNum, op: Op, body: Bytes, deadline_ms: u32, after: After },
     /// One way.
     Notify { conn: ConnId, op: Op, body: Bytes, after: After },
-    /// Write the image as a snapshot, on another thread, then [`Input::SnapshotDone`]. The log is on the
+    /// Write the image as a checkpoint, on another thread, then [`Input::CheckpointDone`]. The log is on the
     /// disk up to it.
-    Snapshot { index: LogIndex, term: Term, image: StateImage },
+    Checkpoint { index: LogIndex, term: Term, image: StateImage },
     /// Write it down for whoever looks at loads later. Nothing rests on it: it may be lost.
     LogLoad { second: Box<LoadSecond> },
     /// Close the connection after what was sent before.

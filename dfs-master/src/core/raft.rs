@@ -20,7 +20,7 @@ mod store;
 mod tests;
 
 pub use member::{BadConf, MemberChange};
-pub use message::{BadMessage, MessageKind, RaftMessage, SnapshotOffer};
+pub use message::{BadMessage, CheckpointOffer, MessageKind, RaftMessage};
 pub use node::RaftNode;
 pub use start::{RaftConfig, RaftStart};
 
@@ -28,13 +28,13 @@ use dfs_proto::ids::LogIndex;
 
 use crate::wal::entry::{ConfState, EntryId, HardState, LogEntry, NodeId};
 
-/// What must be persisted, in this order: hard state, snapshot, entries. Entries may replace a tail.
+/// What must be persisted, in this order: hard state, checkpoint, entries. Entries may replace a tail.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadyOut {
     /// For [`RaftNode::on_persisted`].
     pub number: u64,
     pub hard_state: Option<HardState>,
-    /// The state comes from this snapshot now, which the driver has on disk; load it before persisting
+    /// The state comes from this checkpoint now, which the driver has on disk; load it before persisting
     /// is reported.
     pub install: Option<Install>,
     pub entries: Vec<LogEntry>,
@@ -42,7 +42,7 @@ pub struct ReadyOut {
     pub must_sync: bool,
 }
 
-/// A snapshot that takes the place of all entries up to its own.
+/// A checkpoint that takes the place of all entries up to its own.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Install {
     pub id: EntryId,

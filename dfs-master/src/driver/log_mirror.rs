@@ -124,10 +124,10 @@ impl Driver {
             goal: self.identity.goal,
             created: self.identity.created,
         };
-        match files::list(&self.disk, &segments, end, copyable.snapshot) {
-            Ok(files::Files { snapshots, segments }) => {
+        match files::list(&self.disk, &segments, end, copyable.checkpoint) {
+            Ok(files::Files { checkpoints, segments }) => {
                 let generation = copyable.generation;
-                let listing = LogListing { generation, about, snapshots, segments, durable };
+                let listing = LogListing { generation, about, snapshots: checkpoints, segments, durable };
                 reply.send(Outgoing::reply(header, &listing));
             }
             Err(error) => reply.fail(Status::Io, &error.to_string()),

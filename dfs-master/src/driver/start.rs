@@ -7,8 +7,8 @@ use dfs_daemon::notify::Startup;
 use dfs_disk::Disk;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::state::checkpoint::ImageReader;
-use dfs_master::core::{Core, CoreConfig, MetadataSync, Recovered, RecoveredSnapshot};
-use dfs_master::wal::{self, Identity, IdentityError, LogConfig, LogWriter, Options, SnapshotError};
+use dfs_master::core::{Core, CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint};
+use dfs_master::wal::{self, CheckpointError, Identity, IdentityError, LogConfig, LogWriter, Options};
 use dfs_proto::ids::{ClusterId, Generation, LogIndex};
 use dfs_proto::words::printable;
 
@@ -84,9 +84,9 @@ fn read_with<D: Disk>(at: &Path, disk: &D, options: Options, startup: &Startup) 
 
 /// What a recovered log comes to.
 pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) -> anyhow::Result<Read<D>> {
-    let snapshot = loop {
+    let checkpoint = loop {
         match load(&log, startup) {
-            Ok(snapshot) => break snapshot,
+            Ok(checkpoint) => break checkpoint,
             Err(Unloaded::Damaged(error)) => {
                 log::error!("{error}; falling back to the previous snapshot");
                 log = log.fall_back(error)?;
@@ -100,7 +100,7 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
     startup.stage("reading the log");
     let entries = log.replay(log.base().index).inspect(|_| startup.step()).collect::<Result<Vec<_>, _>>()?;
     let hard_state = log.hard_state();
-    Ok(Read { log, state: Recovered { snapshot, entries, hard_state } })
+    Ok(Read { log, state: Recovered { checkpoint, entries, hard_state } })
 }
 
 /// Recovers the log and builds the core from it.
@@ -123,15 +123,15 @@ pub(crate) fn recover(run: &Run, startup: &Startup) -> anyhow::Result<Started> {
 }
 
 enum Unloaded {
-    Damaged(SnapshotError),
+    Damaged(CheckpointError),
     Other(anyhow::Error),
 }
 
 fn load<D: Disk>(
     recovered: &wal::Recovered<D>,
     startup: &Startup,
-) -> Result<Option<RecoveredSnapshot>, Unloaded> {
-    let Some(mut blocks) = recovered.open_snapshot().map_err(Unloaded::Damaged)? else { return Ok(None) };
+) -> Result<Option<RecoveredCheckpoint>, Unloaded> {
+    let Some(mut blocks) = recovered.open_checkpoint().map_err(Unloaded::Damaged)? else { return Ok(None) };
     let meta = blocks.meta().clone();
     let mut image = ImageReader::new(&meta.sections).map_err(|error| Unloaded::Other(anyhow!(error)))?;
     while let Some(block) = blocks.next_block().map_err(Unloaded::Damaged)? {
@@ -139,7 +139,7 @@ fn load<D: Disk>(
         image.block(block.section, &block.bytes).map_err(|error| Unloaded::Other(anyhow!(error)))?;
     }
     let image = image.finish().map_err(|error| Unloaded::Other(anyhow!(error)))?;
-    Ok(Some(RecoveredSnapshot { index: meta.id.index, term: meta.id.term, conf: meta.conf, image }))
+    Ok(Some(RecoveredCheckpoint { index: meta.id.index, term: meta.id.term, conf: meta.conf, image }))
 }
 
 fn config(run: &Run, identity: &Identity) -> anyhow::Result<CoreConfig> {
@@ -158,8 +158,8 @@ fn config(run: &Run, identity: &Identity) -> anyhow::Result<CoreConfig> {
             Sync::Always => MetadataSync::Always,
             Sync::Auto | Sync::Interval => MetadataSync::Interval,
         },
-        snapshot_bytes: run.snapshot_bytes,
-        snapshot_records: run.snapshot_records,
+        checkpoint_bytes: run.snapshot_bytes,
+        checkpoint_records: run.snapshot_records,
         load_log: run.load_log_bytes > 0,
         seed: random()?,
         term_skip: random()? % TERM_SKIP,

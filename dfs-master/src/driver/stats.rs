@@ -1,4 +1,4 @@
-//! What the driver counts: how long answers, syncs of the log and snapshots take.
+//! What the driver counts: how long answers, syncs of the log and checkpoints take.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,10 +15,10 @@ pub(crate) struct Stats {
     pub(crate) log_syncs: Histogram,
     /// Records that were appended to the log.
     pub(crate) records: Count,
-    pub(crate) snapshots: Histogram,
+    pub(crate) checkpoints: Histogram,
     pub(crate) began: Micros,
-    /// When the last snapshot of this process was on the disk; 0 before the first.
-    snapshot_at: AtomicU64,
+    /// When the last checkpoint of this process was on the disk; 0 before the first.
+    checkpoint_at: AtomicU64,
 }
 
 impl Default for Stats {
@@ -27,22 +27,22 @@ impl Default for Stats {
             ops: OpTimes::default(),
             log_syncs: Histogram::new(),
             records: Count::new(),
-            snapshots: Histogram::new(),
+            checkpoints: Histogram::new(),
             began: clock::mono(),
-            snapshot_at: AtomicU64::new(0),
+            checkpoint_at: AtomicU64::new(0),
         }
     }
 }
 
 impl Stats {
-    pub(super) fn snapshot_written(&self, began: Micros, now: Micros) {
-        self.snapshots.took_us(now.0.saturating_sub(began.0));
-        self.snapshot_at.store(now.0, Ordering::Relaxed);
+    pub(super) fn checkpoint_written(&self, began: Micros, now: Micros) {
+        self.checkpoints.took_us(now.0.saturating_sub(began.0));
+        self.checkpoint_at.store(now.0, Ordering::Relaxed);
     }
 
-    /// Since the last snapshot, or since this process began if it has written none.
-    pub(crate) fn snapshot_age_ms(&self) -> u64 {
-        let at = Micros(self.snapshot_at.load(Ordering::Relaxed).max(self.began.0));
+    /// Since the last checkpoint, or since this process began if it has written none.
+    pub(crate) fn checkpoint_age_ms(&self) -> u64 {
+        let at = Micros(self.checkpoint_at.load(Ordering::Relaxed).max(self.began.0));
         clock::mono().ms_since(at)
     }
 }

@@ -75,12 +75,12 @@ fn process(page: &mut Page<'_>, driver: &Driver) -> fmt::Result {
     page.times(
         "dfs_master_snapshot_write_seconds",
         "Time to write and verify a metadata snapshot",
-        [(Vec::new(), &stats.snapshots)],
+        [(Vec::new(), &stats.checkpoints)],
     )?;
     page.gauge(
         "dfs_master_snapshot_age_seconds",
         "Time since the last metadata snapshot, or since startup if none was written",
-        ms(stats.snapshot_age_ms()),
+        ms(stats.checkpoint_age_ms()),
     )
 }
 

@@ -243,7 +243,7 @@ impl View {
             sessions,
             master: MasterNow {
                 queue: driver.queue() as u64,
-                snapshot_age_ms: stats.snapshot_age_ms(),
+                snapshot_age_ms: stats.checkpoint_age_ms(),
                 ..MasterNow::default()
             },
             sample: None,

@@ -1,4 +1,4 @@
-//! The log and the snapshots as files to be copied elsewhere: which there are, and bytes of them; and a copy put back. Of
+//! The log and the checkpoints as files to be copied elsewhere: which there are, and bytes of them; and a copy put back. Of
 //! the segments of a master that runs it reads only what the writer calls durable, so that no copy has a record that the
 //! master could still lose.
 
@@ -11,16 +11,16 @@ use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::control::{LOG_FILES_MAX, LOG_READ_MAX, LOG_TAIL, ListedSegment, ListedSnapshot, LogFile};
 use dfs_proto::ids::LogIndex;
 
+use super::checkpoint::{CheckpointError, CheckpointStore};
 use super::entry::RecordNum;
 use super::identity::Identity;
-use super::snapshot::{SnapshotError, SnapshotStore};
 use super::sync::Place;
-use super::{DIR, segment, snapshot};
+use super::{DIR, checkpoint, segment};
 
 /// What may be copied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Files {
-    pub snapshots: Vec<ListedSnapshot>,
+    pub checkpoints: Vec<ListedSnapshot>,
     pub segments: Vec<ListedSegment>,
 }
 
@@ -40,7 +40,7 @@ pub enum Part {
     Differs,
 }
 
-/// The files of `segments`, whose durable part ends at `end`, and snapshots up to the verified one.
+/// The files of `segments`, whose durable part ends at `end`, and checkpoints up to the verified one.
 ///
 /// # Errors
 /// The failing call's; `InvalidData` when there are more than a listing takes.
@@ -57,19 +57,19 @@ pub fn list<D: Disk>(disk: &D, segments: &[RecordNum], end: Place, verified: Log
     };
     // One that a prune took meanwhile is the oldest.
     let segments: Vec<ListedSegment> = segments.iter().filter_map(listed).collect();
-    let snapshots: Vec<ListedSnapshot> = disk
-        .list(snapshot::DIR)?
+    let checkpoints: Vec<ListedSnapshot> = disk
+        .list(checkpoint::DIR)?
         .iter()
         .filter(|entry| !entry.is_dir)
         .filter_map(|entry| {
-            Some(ListedSnapshot { index: snapshot::parse_name(&entry.name)?, len: entry.len })
+            Some(ListedSnapshot { index: checkpoint::parse_name(&entry.name)?, len: entry.len })
         })
-        .filter(|snapshot| snapshot.index <= verified)
+        .filter(|checkpoint| checkpoint.index <= verified)
         .collect();
-    if segments.len().max(snapshots.len()) > LOG_FILES_MAX {
+    if segments.len().max(checkpoints.len()) > LOG_FILES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "too many files to list"));
     }
-    Ok(Files { snapshots, segments })
+    Ok(Files { checkpoints, segments })
 }
 
 /// Up to `len` bytes at `offset`, if what is before them has the checksum `before`.
@@ -84,7 +84,7 @@ pub fn read<D: Disk>(
     before: Option<Crc>,
 ) -> Result<Part, ReadError> {
     let path = match file {
-        LogFile::Snapshot(index) => snapshot::path(index),
+        LogFile::Snapshot(index) => checkpoint::path(index),
         LogFile::Segment(first) => segment::path(RecordNum(first)),
     };
     // A segment that is begun, and not durable, is not there yet.
@@ -109,29 +109,29 @@ pub fn read<D: Disk>(
     Ok(Part::Bytes(bytes_at(&opened, offset, u64::from(len.min(LOG_READ_MAX)).min(whole - offset))?))
 }
 
-/// Puts the segments and the good snapshots of a copy into a directory that [`super::prepare`] made.
+/// Puts the segments and the good checkpoints of a copy into a directory that [`super::prepare`] made.
 ///
 /// # Errors
 /// The first failing call's.
-pub fn put_back<F: Disk, T: Disk>(from: &F, to: &T, identity: &Identity) -> Result<(), SnapshotError> {
+pub fn put_back<F: Disk, T: Disk>(from: &F, to: &T, identity: &Identity) -> Result<(), CheckpointError> {
     let io = |path: &str| {
         let path = path.to_owned();
-        move |source| SnapshotError::Io { path, source }
+        move |source| CheckpointError::Io { path, source }
     };
     for first in segment::list(from).map_err(io(DIR))? {
         let path = segment::path(first);
         copy_file(from, to, &path).map_err(io(&path))?;
     }
-    let store = SnapshotStore::new(from.clone(), identity);
-    for index in store.list().map_err(io(snapshot::DIR))? {
+    let store = CheckpointStore::new(from.clone(), identity);
+    for index in store.list().map_err(io(checkpoint::DIR))? {
         // One that is damaged is not put back: the other, and the log behind it, stand in.
         if store.verify(index).is_ok() {
-            let path = snapshot::path(index);
+            let path = checkpoint::path(index);
             copy_file(from, to, &path).map_err(io(&path))?;
         }
     }
     to.sync_dir(DIR).map_err(io(DIR))?;
-    to.sync_dir(snapshot::DIR).map_err(io(snapshot::DIR))
+    to.sync_dir(checkpoint::DIR).map_err(io(checkpoint::DIR))
 }
 
 fn copy_file<F: Disk, T: Disk>(from: &F, to: &T, path: &str) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! `cluster.json`: which cluster a master's directory belongs to. Written once, last of all files at
 //! init, so that a directory that has one was made completely.
 //!
-//! It reads no log. Its id is what every segment and snapshot is checked against.
+//! It reads no log. Its id is what every segment and checkpoint is checked against.
 
 use std::io;
 

@@ -60,7 +60,7 @@ pub enum Marker {
     /// Written when a log falls idle after a sync: lets damage to the last synced batch be told from a
     /// torn tail.
     Synced,
-    /// A snapshot replaced everything before; the next entry follows this one.
+    /// A checkpoint replaced everything before; the next entry follows this one.
     Installed(EntryId),
 }
 

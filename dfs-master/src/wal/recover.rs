@@ -1,4 +1,4 @@
-//! From the files of a log to a state to start from: which snapshot, which entries, which hard state;
+//! From the files of a log to a state to start from: which checkpoint, which entries, which hard state;
 //! or the reason why not. It decides between damage and a torn tail, and repairs the tail only.
 //!
 //! Invariant: a record that some later record vouches for as durable is never dropped, unless the
@@ -16,12 +16,12 @@ use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::LogIndex;
 
 use self::scan::{Scan, Stop, Verdict};
+use super::checkpoint::{self, CheckpointError, CheckpointMeta, CheckpointReader, CheckpointStore};
 use super::entry::{EntryId, HardState, Position, RecordNum};
 use super::identity::Identity;
 use super::reader::Replay;
 use super::record::{Marker, Record};
 use super::segment;
-use super::snapshot::{self, SnapshotError, SnapshotMeta, SnapshotReader, SnapshotStore};
 use super::writer::{LogWriter, Tail};
 use super::{DIR, LogConfig};
 
@@ -54,9 +54,9 @@ pub struct Recovered<D: Disk> {
     disk: D,
     identity: Identity,
     options: Options,
-    /// Snapshots not to be used, and why.
-    skipped: Vec<(LogIndex, SnapshotError)>,
-    snapshot: Option<SnapshotMeta>,
+    /// Checkpoints not to be used, and why.
+    skipped: Vec<(LogIndex, CheckpointError)>,
+    checkpoint: Option<CheckpointMeta>,
     scan: Scan,
     torn: Option<TornTail>,
     /// The last segment's end of records, and its length.
@@ -98,10 +98,10 @@ fn recover_without<D: Disk>(
     disk: &D,
     identity: Identity,
     options: Options,
-    mut skipped: Vec<(LogIndex, SnapshotError)>,
+    mut skipped: Vec<(LogIndex, CheckpointError)>,
 ) -> Result<Recovered<D>, RecoverError> {
-    let snapshot = newest_usable(disk, &identity, &mut skipped)?;
-    let base = snapshot.as_ref().map_or(EntryId::default(), |meta| meta.id);
+    let checkpoint = newest_usable(disk, &identity, &mut skipped)?;
+    let base = checkpoint.as_ref().map_or(EntryId::default(), |meta| meta.id);
     let mut scan = Scan::open(disk, identity.cluster)?;
     let start = scan.start_for(base.index).map_err(|error| error.with_skipped(&skipped))?;
     let stop = scan.walk(disk, start, base)?;
@@ -115,16 +115,16 @@ fn recover_without<D: Disk>(
     };
     scan.check_against(&base).map_err(|error| error.with_skipped(&skipped))?;
     let (at, len) = settle(disk, &scan)?;
-    Ok(Recovered { disk: disk.clone(), identity, options, skipped, snapshot, scan, torn, at, len })
+    Ok(Recovered { disk: disk.clone(), identity, options, skipped, checkpoint, scan, torn, at, len })
 }
 
-/// The newest snapshot that looks whole and was not found wanting.
+/// The newest checkpoint that looks whole and was not found wanting.
 fn newest_usable<D: Disk>(
     disk: &D,
     identity: &Identity,
-    skipped: &mut Vec<(LogIndex, SnapshotError)>,
-) -> Result<Option<SnapshotMeta>, RecoverError> {
-    let store = SnapshotStore::new(disk.clone(), identity);
+    skipped: &mut Vec<(LogIndex, CheckpointError)>,
+) -> Result<Option<CheckpointMeta>, RecoverError> {
+    let store = CheckpointStore::new(disk.clone(), identity);
     let io = |source| RecoverError::Io { what: "cannot access the snapshots".to_owned(), source };
     for index in store.list().map_err(io)?.into_iter().rev() {
         if skipped.iter().any(|(bad, _)| *bad == index) {
@@ -132,10 +132,10 @@ fn newest_usable<D: Disk>(
         }
         match store.check(index) {
             Ok(meta) => return Ok(Some(meta)),
-            Err(error @ (SnapshotError::Foreign { .. } | SnapshotError::Newer { .. })) => {
-                return Err(RecoverError::Snapshot(error));
+            Err(error @ (CheckpointError::Foreign { .. } | CheckpointError::Newer { .. })) => {
+                return Err(RecoverError::Checkpoint(error));
             }
-            Err(error @ (SnapshotError::Damaged { .. } | SnapshotError::Io { .. })) => {
+            Err(error @ (CheckpointError::Damaged { .. } | CheckpointError::Io { .. })) => {
                 skipped.push((index, error));
             }
         }
@@ -222,35 +222,35 @@ impl<D: Disk> Recovered<D> {
         &self.identity
     }
 
-    /// The snapshot to load before the replay; `None` to start from nothing.
+    /// The checkpoint to load before the replay; `None` to start from nothing.
     #[must_use]
-    pub fn snapshot(&self) -> Option<&SnapshotMeta> {
-        self.snapshot.as_ref()
+    pub fn checkpoint(&self) -> Option<&CheckpointMeta> {
+        self.checkpoint.as_ref()
     }
 
-    /// Opens the snapshot's blocks. Each is verified as it is read; if one is damaged, throw away what
+    /// Opens the checkpoint's blocks. Each is verified as it is read; if one is damaged, throw away what
     /// was loaded and go on with [`Recovered::fall_back`].
     ///
     /// # Errors
-    /// As [`SnapshotReader::next_block`].
-    pub fn open_snapshot(&self) -> Result<Option<SnapshotReader<D>>, SnapshotError> {
-        let store = SnapshotStore::new(self.disk.clone(), &self.identity);
-        self.snapshot.as_ref().map(|meta| store.open(meta.id.index)).transpose()
+    /// As [`CheckpointReader::next_block`].
+    pub fn open_checkpoint(&self) -> Result<Option<CheckpointReader<D>>, CheckpointError> {
+        let store = CheckpointStore::new(self.disk.clone(), &self.identity);
+        self.checkpoint.as_ref().map(|meta| store.open(meta.id.index)).transpose()
     }
 
-    /// The same log without its present snapshot, which turned out to be damaged.
+    /// The same log without its present checkpoint, which turned out to be damaged.
     ///
     /// # Errors
-    /// As [`recover`]; `Missing` when the log does not reach back to an older snapshot.
-    pub fn fall_back(self, why: SnapshotError) -> Result<Recovered<D>, RecoverError> {
+    /// As [`recover`]; `Missing` when the log does not reach back to an older checkpoint.
+    pub fn fall_back(self, why: CheckpointError) -> Result<Recovered<D>, RecoverError> {
         let mut skipped = self.skipped;
-        skipped.extend(self.snapshot.map(|meta| (meta.id.index, why)));
+        skipped.extend(self.checkpoint.map(|meta| (meta.id.index, why)));
         recover_without(&self.disk, self.identity, self.options, skipped)
     }
 
-    /// Snapshots that were passed over, newest first: for the log and the status page.
+    /// Checkpoints that were passed over, newest first: for the log and the status page.
     #[must_use]
-    pub fn skipped(&self) -> &[(LogIndex, SnapshotError)] {
+    pub fn skipped(&self) -> &[(LogIndex, CheckpointError)] {
         &self.skipped
     }
 
@@ -260,10 +260,10 @@ impl<D: Disk> Recovered<D> {
         self.torn.as_ref()
     }
 
-    /// The entry that the replay continues from: the snapshot's.
+    /// The entry that the replay continues from: the checkpoint's.
     #[must_use]
     pub fn base(&self) -> EntryId {
-        self.snapshot.as_ref().map_or(EntryId::default(), |meta| meta.id)
+        self.checkpoint.as_ref().map_or(EntryId::default(), |meta| meta.id)
     }
 
     /// Where the log ends. All of it is durable.
@@ -274,12 +274,12 @@ impl<D: Disk> Recovered<D> {
         Position { record: self.scan.shape.record, entry }
     }
 
-    /// Term, vote and commit, brought into line with the snapshot and the entries that are there.
+    /// Term, vote and commit, brought into line with the checkpoint and the entries that are there.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         let (hard, base, last) = (self.scan.shape.hard, self.base(), self.last().entry);
         let commit = hard.commit.min(last.index).max(base.index);
-        // Only a sole voter that syncs at intervals can have a snapshot ahead of its hard state, and it
+        // Only a sole voter that syncs at intervals can have a checkpoint ahead of its hard state, and it
         // has nobody else to vote for.
         if base.term > hard.term {
             HardState { term: base.term, vote: None, commit }
@@ -288,10 +288,10 @@ impl<D: Disk> Recovered<D> {
         }
     }
 
-    /// The entries after `after` (at least the snapshot's index), in order, read as they are asked for.
+    /// The entries after `after` (at least the checkpoint's index), in order, read as they are asked for.
     ///
     /// # Panics
-    /// When `after` is before the snapshot: those entries may be gone.
+    /// When `after` is before the checkpoint: those entries may be gone.
     #[must_use]
     pub fn replay(&self, after: LogIndex) -> Replay<'_, D> {
         assert!(after >= self.base().index, "a replay from before the snapshot");
@@ -332,10 +332,10 @@ impl<D: Disk> Recovered<D> {
     }
 }
 
-/// Removes files that were to become segments or a snapshot: nobody needs them, and what is written next may need their
+/// Removes files that were to become segments or a checkpoint: nobody needs them, and what is written next may need their
 /// room.
 fn remove_temps<D: Disk>(disk: &D) -> io::Result<()> {
-    for (dir, temp) in [(DIR, segment::TEMP), (snapshot::DIR, snapshot::TEMP)] {
+    for (dir, temp) in [(DIR, segment::TEMP), (checkpoint::DIR, checkpoint::TEMP)] {
         for entry in disk.list(dir)? {
             if !entry.is_dir && entry.name.ends_with(temp) {
                 disk.remove(&format!("{dir}/{}", entry.name))?;

@@ -191,7 +191,7 @@ impl<D: Disk> LogWriter<D> {
             Ok(void) => void,
             Err(disorder) => panic!("log records out of order: {disorder}"),
         };
-        // What an installed snapshot voids is in the snapshot, and that is durable.
+        // What an installed checkpoint voids is in the checkpoint, and that is durable.
         if let (Some(from), Record::Entry(_)) = (void, record) {
             self.cuts.push(Cut { by: self.shape.record, from });
             self.lower_durable(from);
@@ -322,7 +322,7 @@ impl<D: Disk> LogWriter<D> {
     }
 
     /// Takes the segments that hold nothing after entry `upto` out of the log; the files go when the
-    /// result is run. `upto` is the index of the older of the two snapshots that are kept.
+    /// result is run. `upto` is the index of the older of the two checkpoints that are kept.
     #[must_use]
     pub fn prune(&mut self, upto: LogIndex) -> Prune<D> {
         // A segment may stand at the front only if a power cut cannot take it away again.

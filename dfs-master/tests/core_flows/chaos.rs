@@ -47,7 +47,7 @@ impl Chaos {
             config.gc_delay_ms = 2_000;
             config.server_lease_ms = 2_000;
             config.heartbeat_ms = 300;
-            config.snapshot_records = 60;
+            config.checkpoint_records = 60;
         });
         let client = cluster.client();
         Chaos { cluster, client, rng: Rng(seed), files: BTreeMap::new(), writes: 0, acked: 0 }
@@ -183,7 +183,7 @@ impl Chaos {
     }
 
     fn restart_master(&mut self) {
-        self.cluster.snapshot_is_equal(self.cluster.core.state().hash());
+        self.cluster.checkpoint_is_equal(self.cluster.core.state().hash());
         self.cluster.restart(0);
         let opens = self.files.values().map(|file| OpenClaim {
             ino: file.ino,

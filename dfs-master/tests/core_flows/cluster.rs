@@ -6,11 +6,11 @@ use bytes::Bytes;
 use dfs_master::core::state::checkpoint::ImageReader;
 use dfs_master::core::state::command::{Command, Record};
 use dfs_master::core::{
-    After, ConnId, Core, CoreConfig, Effect, Input, LoadSecond, Now, Peer, Recovered, RecoveredSnapshot,
+    After, ConnId, Core, CoreConfig, Effect, Input, LoadSecond, Now, Peer, Recovered, RecoveredCheckpoint,
     ReqId,
 };
+use dfs_master::wal::checkpoint::{BLOCK_MAX, Section};
 use dfs_master::wal::entry::{ConfState, HardState, LogEntry, NodeId};
-use dfs_master::wal::snapshot::{BLOCK_MAX, Section};
 use dfs_proto::chunk::Member;
 use dfs_proto::conn::Role;
 use dfs_proto::control::{Heartbeat, HeartbeatReply, Inventory, LearnerReady, Registered};
@@ -59,7 +59,7 @@ pub(crate) struct Cluster {
     pub(crate) clients: Vec<Client>,
     pub(crate) entries: Vec<LogEntry>,
     pub(crate) hard_state: HardState,
-    pub(crate) snapshot: Option<Blocks>,
+    pub(crate) checkpoint: Option<Blocks>,
     pub(crate) notified: Vec<(ConnId, Op, Bytes)>,
     pub(crate) closed: Vec<ConnId>,
     pub(crate) loads: Vec<LoadSecond>,
@@ -77,8 +77,8 @@ pub(crate) struct Cluster {
     pub(crate) ticking: bool,
     /// Records wait for [`Cluster::write_log`].
     pub(crate) log_held: bool,
-    /// Snapshots never finish.
-    pub(crate) snapshots_hang: bool,
+    /// Checkpoints never finish.
+    pub(crate) checkpoints_hang: bool,
     unwritten: VecDeque<Input>,
 }
 
@@ -158,7 +158,7 @@ impl Cluster {
             clients: Vec::new(),
             entries: Vec::new(),
             hard_state: HardState::default(),
-            snapshot: None,
+            checkpoint: None,
             notified: Vec::new(),
             closed: Vec::new(),
             loads: Vec::new(),
@@ -171,7 +171,7 @@ impl Cluster {
             power_held: false,
             ticking: false,
             log_held: false,
-            snapshots_hang: false,
+            checkpoints_hang: false,
             unwritten: VecDeque::new(),
         };
         cluster.input(Input::Tick);
@@ -238,8 +238,8 @@ impl Cluster {
                 }
                 self.notified.push((conn, op, body));
             }
-            Effect::Snapshot { .. } if self.snapshots_hang => {}
-            Effect::Snapshot { index, term, image } => {
+            Effect::Checkpoint { .. } if self.checkpoints_hang => {}
+            Effect::Checkpoint { index, term, image } => {
                 let mut blocks = Vec::new();
                 let written: Result<(), ()> = image.write(&mut |section, block| {
                     assert!(block.len() <= BLOCK_MAX, "{} bytes of section {section}", block.len());
@@ -247,8 +247,8 @@ impl Cluster {
                     Ok(())
                 });
                 written.unwrap();
-                self.snapshot = Some((index, term, image.sections(), blocks));
-                self.inputs.push_back(Input::SnapshotDone { index, term });
+                self.checkpoint = Some((index, term, image.sections(), blocks));
+                self.inputs.push_back(Input::CheckpointDone { index, term });
             }
             Effect::CloseConn { conn } => self.closed.push(conn),
             Effect::LogLoad { second } => self.loads.push(*second),
@@ -623,7 +623,7 @@ impl Cluster {
 
     // ------------------------------------------------------------ the master's restart
 
-    /// The process dies and starts again from its snapshot and log; every connection breaks. The last
+    /// The process dies and starts again from its checkpoint and log; every connection breaks. The last
     /// `lost` records were not on the disk.
     pub(crate) fn restart(&mut self, lost: usize) {
         self.entries.truncate(self.entries.len() - lost);
@@ -635,34 +635,34 @@ impl Cluster {
         assert!(self.core.is_leading());
     }
 
-    /// The master starts twice: the second time from a snapshot of the term that the first began.
-    pub(crate) fn restart_from_snapshot(&mut self) {
-        let records = std::mem::replace(&mut self.config.snapshot_records, 1);
+    /// The master starts twice: the second time from a checkpoint of the term that the first began.
+    pub(crate) fn restart_from_checkpoint(&mut self) {
+        let records = std::mem::replace(&mut self.config.checkpoint_records, 1);
         self.restart(0);
         self.rejoin_all();
         self.client();
         self.run(1_000);
-        assert_eq!(self.snapshot.as_ref().map(|(_, term, ..)| *term), Some(self.hard_state.term));
-        self.config.snapshot_records = records;
+        assert_eq!(self.checkpoint.as_ref().map(|(_, term, ..)| *term), Some(self.hard_state.term));
+        self.config.checkpoint_records = records;
         self.restart(0);
     }
 
     /// A process that starts from what is on the disk now has a state of this hash.
-    pub(crate) fn snapshot_is_equal(&self, hash: u64) {
+    pub(crate) fn checkpoint_is_equal(&self, hash: u64) {
         let core = Core::new(self.config.clone(), self.recovered(), now_at(self.now_ms)).unwrap();
         assert_eq!(core.state().hash(), hash);
     }
 
     fn recovered(&self) -> Recovered {
-        let snapshot = self.snapshot.as_ref().map(|(index, term, sections, blocks)| {
+        let checkpoint = self.checkpoint.as_ref().map(|(index, term, sections, blocks)| {
             let mut reader = ImageReader::new(sections).unwrap();
             blocks.iter().for_each(|(section, block)| reader.block(*section, block).unwrap());
             let conf = ConfState::of(&[NodeId(1)]);
-            RecoveredSnapshot { index: *index, term: *term, conf, image: reader.finish().unwrap() }
+            RecoveredCheckpoint { index: *index, term: *term, conf, image: reader.finish().unwrap() }
         });
-        let base = snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.index);
+        let base = checkpoint.as_ref().map_or(LogIndex(0), |checkpoint| checkpoint.index);
         let entries = self.entries.iter().filter(|entry| entry.index > base).cloned().collect();
-        Recovered { snapshot, entries, hard_state: self.hard_state }
+        Recovered { checkpoint, entries, hard_state: self.hard_state }
     }
 
     /// Counts the logged commands other than events.

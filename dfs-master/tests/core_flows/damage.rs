@@ -131,7 +131,7 @@ fn a_chunk_that_is_given_up_begins_as_zeros_elsewhere() {
     assert_eq!(check(&mut cluster, tool).0, []);
     // A restart forgets none of it.
     let hash = cluster.core.state().hash();
-    cluster.snapshot_is_equal(hash);
+    cluster.checkpoint_is_equal(hash);
 }
 
 #[test]

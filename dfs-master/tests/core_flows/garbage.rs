@@ -71,7 +71,10 @@ fn replicas_are_deleted_after_the_delay_and_a_snapshot() {
     cluster.run(10_000);
     let tombstone = cluster.core.state().tombstones.get(place.chunk()).unwrap();
     assert!(tombstone.done);
-    assert!(cluster.snapshot.as_ref().unwrap().0 >= tombstone.index, "the decision was in a snapshot first");
+    assert!(
+        cluster.checkpoint.as_ref().unwrap().0 >= tombstone.index,
+        "the decision was in a snapshot first"
+    );
     for member in &place.members {
         assert_eq!(cluster.server(member.server).deleted, [place.chunk()]);
     }
@@ -94,7 +97,7 @@ fn nothing_is_deleted_before_its_time_or_without_a_snapshot() {
     cluster.run(18_000);
     assert_eq!(cluster.core.state().tombstones.len(), 1);
     assert!(cluster.servers.iter().all(|server| server.deleted.is_empty()));
-    assert!(cluster.snapshot.is_none());
+    assert!(cluster.checkpoint.is_none());
     cluster.run(6_000);
     assert!(cluster.servers.iter().all(|server| server.deleted == [place.chunk()]));
 }
@@ -147,18 +150,18 @@ fn one_record_frees_no_more_chunks_than_take_a_moment() {
 
 #[test]
 fn a_snapshot_does_not_outrun_its_log() {
-    let mut cluster = Cluster::with(3, 3, |config| config.snapshot_records = 5);
+    let mut cluster = Cluster::with(3, 3, |config| config.checkpoint_records = 5);
     cluster.run(1_000);
-    let before = cluster.snapshot.as_ref().map(|snapshot| snapshot.0);
+    let before = cluster.checkpoint.as_ref().map(|checkpoint| checkpoint.0);
     cluster.power_held = true;
     let client = cluster.client();
     for n in 0..10 {
         cluster.create(client, &format!("f{n}"), n).unwrap();
     }
     cluster.run(500);
-    assert_eq!(cluster.snapshot.as_ref().map(|snapshot| snapshot.0), before);
+    assert_eq!(cluster.checkpoint.as_ref().map(|checkpoint| checkpoint.0), before);
     cluster.sync();
-    assert!(cluster.snapshot.as_ref().map(|snapshot| snapshot.0) > before);
+    assert!(cluster.checkpoint.as_ref().map(|checkpoint| checkpoint.0) > before);
 }
 
 #[test]

@@ -83,7 +83,7 @@ fn explained(cluster: &mut Cluster, chunk: ChunkId) -> dfs_proto::admin::ChunkEx
 
 #[test]
 fn what_is_made_in_a_directory_begins_with_its_goal() {
-    let mut cluster = Cluster::with(5, 2, |config| config.snapshot_records = 20);
+    let mut cluster = Cluster::with(5, 2, |config| config.checkpoint_records = 20);
     let client = cluster.client();
     let dir = mkdir(&mut cluster, client, Ino::ROOT, "dir");
     let (old, chunk) = file_in(&mut cluster, client, dir, "old");
@@ -98,7 +98,7 @@ fn what_is_made_in_a_directory_begins_with_its_goal() {
         let goals = [dir, old.ino, sub, inner.ino, outside.ino].map(|ino| show(&mut cluster, ino).goal);
         assert_eq!(goals, [4, 2, 4, 4, 2]);
         cluster.run(2_000);
-        assert!(cluster.snapshot.is_some());
+        assert!(cluster.checkpoint.is_some());
         cluster.restart(0);
         cluster.rejoin_all();
     }

@@ -96,14 +96,14 @@ fn who_heard_of_one_master_is_not_taken_in_by_another_that_began_with_a_copy_of_
 fn a_snapshot_does_not_hide_that_the_log_lacks_a_term() {
     let mut cluster = Cluster::with(1, 1, |config| config.term_skip = 3);
     let passed_over = Term(cluster.hard_state.term.0 + 1);
-    cluster.restart_from_snapshot();
+    cluster.restart_from_checkpoint();
     cluster.servers[0].max_term = passed_over;
     assert_eq!(cluster.join(0), Err(Status::Behind));
 }
 
 #[test]
 fn a_term_that_a_snapshot_covers_is_none_that_the_log_lacks() {
-    let mut cluster = Cluster::with(1, 1, |config| (config.term_skip, config.snapshot_records) = (3, 5));
+    let mut cluster = Cluster::with(1, 1, |config| (config.term_skip, config.checkpoint_records) = (3, 5));
     cluster.servers[0].max_term = cluster.entries.last().unwrap().term;
     assert!(cluster.servers[0].max_term > Term(3));
     for _ in 0..3 {
@@ -111,9 +111,9 @@ fn a_term_that_a_snapshot_covers_is_none_that_the_log_lacks() {
         cluster.rejoin_all();
         cluster.run(1_000);
     }
-    // Log a record after the last snapshot.
+    // Log a record after the last checkpoint.
     cluster.client();
-    let (index, ..) = cluster.snapshot.as_ref().unwrap();
+    let (index, ..) = cluster.checkpoint.as_ref().unwrap();
     assert!(cluster.entries.iter().any(|entry| entry.index > *index));
     cluster.restart(0);
     cluster.rejoin_all();

@@ -111,12 +111,12 @@ fn a_snapshot_knows_of_it() {
     let Still { mut cluster, away, .. } = still();
     order(&mut cluster, away, Some(AWAY_MS), false);
     let hash = cluster.core.state().hash();
-    cluster.snapshot_is_equal(hash);
-    cluster.config.snapshot_records = 1;
+    cluster.checkpoint_is_equal(hash);
+    cluster.config.checkpoint_records = 1;
     cluster.restart(0);
     cluster.rejoin_all();
     cluster.run(5_000);
-    assert!(cluster.snapshot.is_some());
+    assert!(cluster.checkpoint.is_some());
     cluster.restart(0);
     assert!(report(&mut cluster, away).maintenance_ms.is_some());
 }

@@ -124,7 +124,7 @@ fn the_wait_ends_if_the_deletion_frees_nothing() {
 fn without_a_snapshot_nothing_is_deleted_and_the_wait_ends() {
     let (mut cluster, client) = cluster();
     let (_, place) = cluster.written_file(client, "f");
-    cluster.snapshots_hang = true;
+    cluster.checkpoints_hang = true;
     deleted_file(&mut cluster);
     leave(&mut cluster, &ALL, 1);
     assert_eq!(is_refused(&mut cluster, client, &place), Err(Status::Recovering));

@@ -1,4 +1,4 @@
-//! The master dies and comes back: from its snapshot and log, to the same state, without giving anything
+//! The master dies and comes back: from its checkpoint and log, to the same state, without giving anything
 //! away that somebody may still hold.
 
 use dfs_proto::ids::{ChunkVersion, Handle};
@@ -19,21 +19,21 @@ pub(crate) fn claim(place: &ChunkPlace) -> OpenClaim {
 
 #[test]
 fn snapshot_and_log_give_the_same_state() {
-    let mut cluster = Cluster::with(4, 3, |config| config.snapshot_records = 40);
+    let mut cluster = Cluster::with(4, 3, |config| config.checkpoint_records = 40);
     let client = cluster.client();
     let places: Vec<ChunkPlace> = (0..30).map(|n| cluster.written_file(client, &format!("f{n}")).1).collect();
     cluster.kill(places[0].members[0].server);
     cluster.run(70_000);
     let hash = cluster.core.state().hash();
     let applied = cluster.core.state().applied;
-    let (index, ..) = cluster.snapshot.as_ref().unwrap();
+    let (index, ..) = cluster.checkpoint.as_ref().unwrap();
     assert!(*index < applied && index.0 > 40, "a snapshot in the middle: {index} of {applied}");
     cluster.core.state().check().unwrap();
     // What is applied at the start of a process is exactly what was applied before it.
-    cluster.snapshot_is_equal(hash);
-    let snapshot = cluster.snapshot.take();
-    cluster.snapshot_is_equal(hash);
-    cluster.snapshot = snapshot;
+    cluster.checkpoint_is_equal(hash);
+    let checkpoint = cluster.checkpoint.take();
+    cluster.checkpoint_is_equal(hash);
+    cluster.checkpoint = checkpoint;
 }
 
 #[test]
@@ -44,15 +44,15 @@ fn a_master_that_is_alone_does_not_log_with_each_record_how_much_is_committed() 
     (0..30).for_each(|n| drop(cluster.written_file(client, &format!("f{n}"))));
     assert_eq!(cluster.hard_state, before);
     // The next process needs it as little.
-    cluster.snapshot_is_equal(cluster.core.state().hash());
+    cluster.checkpoint_is_equal(cluster.core.state().hash());
     cluster.restart(0);
     assert!(cluster.hard_state.term > before.term);
 }
 
 #[test]
 fn a_snapshot_names_the_term_of_the_record_it_stands_at() {
-    let mut cluster = Cluster::with(0, 3, |config| config.snapshot_records = 5);
-    let mut snapshots = 0;
+    let mut cluster = Cluster::with(0, 3, |config| config.checkpoint_records = 5);
+    let mut checkpoints = 0;
     cluster.ticking = true;
     for n in 0..40 {
         // An election's entry follows each restart, and is no record.
@@ -62,12 +62,12 @@ fn a_snapshot_names_the_term_of_the_record_it_stands_at() {
         }
         cluster.restart(0);
         cluster.run(300);
-        let Some((index, term, ..)) = cluster.snapshot else { continue };
+        let Some((index, term, ..)) = cluster.checkpoint else { continue };
         let entry = cluster.entries.iter().find(|entry| entry.index == index).unwrap();
         assert_eq!(entry.term, term, "the snapshot at {index}");
-        snapshots += 1;
+        checkpoints += 1;
     }
-    assert!(snapshots > 20);
+    assert!(checkpoints > 20);
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn the_wrong_cluster_is_refused() {
     let mut cluster = Cluster::new(1, 1);
     cluster.config.cluster = dfs_proto::ids::ClusterId(1);
     let entries = cluster.entries.clone();
-    let recovered = dfs_master::core::Recovered { snapshot: None, entries, hard_state: cluster.hard_state };
+    let recovered = dfs_master::core::Recovered { checkpoint: None, entries, hard_state: cluster.hard_state };
     let started = dfs_master::core::Core::new(cluster.config.clone(), recovered, crate::cluster::now_at(0));
     assert!(matches!(started, Err(dfs_master::core::StartError::WrongCluster { .. })));
 }

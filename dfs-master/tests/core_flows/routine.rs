@@ -38,7 +38,7 @@ fn events_are_bounded_escaped_and_survive_a_snapshot() {
     for _ in 0..EVENTS_MAX {
         ask(&mut cluster, &Policy { max_replicas: Some(99), ..Policy::default() });
     }
-    cluster.restart_from_snapshot();
+    cluster.restart_from_checkpoint();
     let events = &cluster.core.state().events;
     assert_eq!(events.len(), EVENTS_MAX as usize);
     assert!(events[0].message.starts_with("policy set max-replicas=99: refused"), "{:?}", events[0]);
@@ -78,7 +78,7 @@ fn mistaken_replacement_loses_nothing() {
     let new = add_namesake(&mut cluster, "10.0.0.1:7000");
     cluster.run(60_000);
     cluster.kill(new);
-    cluster.restart_from_snapshot();
+    cluster.restart_from_checkpoint();
     assert!(ask(&mut cluster, &ServerList {}).servers[0].removed);
     cluster.revive(old, false);
     cluster.run(20_000);

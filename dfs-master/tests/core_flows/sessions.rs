@@ -200,9 +200,9 @@ fn who_missed_a_whole_term_hears_the_truth_of_records_that_a_snapshot_covers() {
         let words = cluster.answer(client.conn, made).unwrap().words;
         let (seen_term, seen_index) = (Term(u64::from(words.word2)), LogIndex(words.word0));
         cluster.restart(records_lost);
-        // The second snapshot has it from the first.
+        // The second checkpoint has it from the first.
         for _ in 0..2 {
-            cluster.restart_from_snapshot();
+            cluster.restart_from_checkpoint();
             let conn = cluster.connect(Role::Client);
             let resume = ResumeSession { seen_term, seen_index, ..resume_of(client.session) };
             assert_eq!(cluster.ask(conn, &resume).unwrap().tail_lost, lost);
@@ -342,17 +342,17 @@ fn only_a_mutation_that_can_work_is_logged() {
 fn a_session_that_keeps_many_answers_fits_into_a_snapshot() {
     /// More than a mebibyte of them.
     const KEPT: u64 = 12_000;
-    let mut cluster = Cluster::with(0, 1, |config| config.snapshot_records = 1_000_000);
+    let mut cluster = Cluster::with(0, 1, |config| config.checkpoint_records = 1_000_000);
     let client = cluster.client();
     // The first has no answer yet, for the client.
     for n in 1..=KEPT {
         let req = cluster.send(client.conn, &mkdir(&format!("d{n}")), n, 1);
         assert_eq!(cluster.answer(client.conn, req).unwrap().status, Status::Ok);
     }
-    cluster.config.snapshot_records = 1;
+    cluster.config.checkpoint_records = 1;
     cluster.restart(0);
     cluster.run(200);
-    assert!(cluster.snapshot.is_some());
+    assert!(cluster.checkpoint.is_some());
     assert_eq!(cluster.core.state().sessions.get(client.session).unwrap().kept_len() as u64, KEPT);
 }
 

@@ -20,8 +20,8 @@ fn mkdir(cluster: &mut Cluster, client: Client, name: &str) -> Result<MadeDir, S
 }
 
 /// A log that has passed its first number.
-fn long_log(snapshot_records: u64) -> Cluster {
-    let mut cluster = Cluster::with(2, 2, |config| config.snapshot_records = snapshot_records);
+fn long_log(checkpoint_records: u64) -> Cluster {
+    let mut cluster = Cluster::with(2, 2, |config| config.checkpoint_records = checkpoint_records);
     let client = cluster.client();
     for n in 0..HASH_EVERY {
         mkdir(&mut cluster, client, &format!("d{n}")).unwrap();
@@ -40,10 +40,10 @@ fn logged(cluster: &Cluster) -> usize {
 
 #[test]
 fn a_log_applied_again_comes_to_the_same() {
-    for snapshot_records in [u64::MAX, 3_000] {
-        let mut cluster = long_log(snapshot_records);
+    for checkpoint_records in [u64::MAX, 3_000] {
+        let mut cluster = long_log(checkpoint_records);
         assert_eq!(logged(&cluster), 1);
-        assert_eq!(cluster.snapshot.is_some(), snapshot_records < u64::MAX);
+        assert_eq!(cluster.checkpoint.is_some(), checkpoint_records < u64::MAX);
         cluster.restart(0);
         assert_eq!(cluster.core.hold(), None);
         let client = cluster.client();

@@ -156,7 +156,7 @@ fn it_stays_until_the_last_place_is_gone_and_is_never_written_as_another_files()
     // Its replicas know the size epochs of the file that is gone.
     assert_eq!(meta.headed().ino, from.ino);
     let hash = cluster.core.state().hash();
-    cluster.snapshot_is_equal(hash);
+    cluster.checkpoint_is_equal(hash);
     let own = written(&mut cluster, client, to.ino).unwrap();
     assert_ne!(own, place.chunk());
     assert!(cluster.core.state().tombstones.get(place.chunk()).is_some());

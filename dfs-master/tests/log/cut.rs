@@ -1,9 +1,9 @@
-//! The power fails at each operation of a workload of appends, syncs, new segments, snapshots and
+//! The power fails at each operation of a workload of appends, syncs, new segments, checkpoints and
 //! prunes, and again at each operation of the recovery. What a sync covered is always there.
 
 use dfs_disk::sim::{Call, Rng, SimDisk};
 use dfs_master::wal::{
-    ConfState, EntryId, IdentityError, LogWriter, NodeId, Options, RecoverError, Section, SnapshotStore,
+    CheckpointStore, ConfState, EntryId, IdentityError, LogWriter, NodeId, Options, RecoverError, Section,
     init, recover,
 };
 use dfs_proto::ids::{LogIndex, Term};
@@ -18,7 +18,7 @@ struct Told {
     durable_term: u64,
     written: u64,
     durable: u64,
-    snapshot: u64,
+    checkpoint: u64,
 }
 
 const SECTION: Section = Section { id: 3, version: 1 };
@@ -31,7 +31,7 @@ fn work(disk: &SimDisk, seed: u64, told: &mut Told) -> Option<()> {
         told.initialised = true;
     }
     let recovered = recover(disk, Options::default()).ok()?;
-    let store = SnapshotStore::new(disk.clone(), recovered.identity());
+    let store = CheckpointStore::new(disk.clone(), recovered.identity());
     let mut next = recovered.last().entry.index.0 + 1;
     let term = recovered.hard_state().term.0 + 1;
     let mut writer = recovered.into_writer(CONFIG).ok()?;
@@ -55,7 +55,7 @@ fn work(disk: &SimDisk, seed: u64, told: &mut Told) -> Option<()> {
             writer.note_idle().ok()?;
         }
         if round % 9 == 8 {
-            snapshot(&store, &mut writer, told, next - 1 - rng.below(3).min(next - 2))?;
+            checkpoint(&store, &mut writer, told, next - 1 - rng.below(3).min(next - 2))?;
         }
     }
     sync(&mut writer, told)
@@ -67,14 +67,14 @@ fn sync(writer: &mut LogWriter<SimDisk>, told: &mut Told) -> Option<()> {
     Some(())
 }
 
-/// A snapshot of the entries up to `index`, some of which may not be durable yet.
-fn snapshot(
-    store: &SnapshotStore<SimDisk>,
+/// A checkpoint of the entries up to `index`, some of which may not be durable yet.
+fn checkpoint(
+    store: &CheckpointStore<SimDisk>,
     writer: &mut LogWriter<SimDisk>,
     told: &mut Told,
     index: u64,
 ) -> Option<()> {
-    if index <= told.snapshot {
+    if index <= told.checkpoint {
         return Some(());
     }
     let id = EntryId { index: LogIndex(index), term: Term(told.term) };
@@ -82,7 +82,7 @@ fn snapshot(
     out.block(SECTION.id, &payload(index, told.term)).ok()?;
     out.block(SECTION.id, &index.to_le_bytes()).ok()?;
     out.finish().ok()?;
-    told.snapshot = index;
+    told.checkpoint = index;
     if let Some(older) = store.prune(id.index).ok()? {
         writer.prune(older).run().ok()?;
     }
@@ -99,7 +99,7 @@ fn check(disk: &SimDisk, told: &Told, at_least: u64) -> Option<Vec<(u64, u64)>> 
     };
     let last = recovered.last().entry.index.0;
     assert!(last >= at_least, "entries up to {last}, told {told:?}");
-    assert!(recovered.base().index.0 >= told.snapshot, "{told:?}");
+    assert!(recovered.base().index.0 >= told.checkpoint, "{told:?}");
     let hard = recovered.hard_state();
     assert!(hard.term.0 >= told.durable_term && hard.commit.0 <= last);
     assert!(hard.term.0 == 0 || hard.vote == Some(NodeId(1)) || hard.term == recovered.base().term);
@@ -147,7 +147,7 @@ fn run(seed: u64, nested: bool) {
     let mut told = Told::default();
     let whole = SimDisk::new(seed, 16 << 20);
     work(&whole, seed, &mut told).unwrap();
-    assert!(told.snapshot > 0 && told.durable > 60);
+    assert!(told.checkpoint > 0 && told.durable > 60);
     for ops in 0..whole.ops() {
         let disk = SimDisk::new(seed.wrapping_mul(1_000_003) ^ ops, 16 << 20);
         let mut told = Told::default();

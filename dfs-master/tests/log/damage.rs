@@ -7,8 +7,8 @@ use dfs_master::wal::record::{self, Fault};
 use dfs_master::wal::recover::Damage;
 use dfs_master::wal::segment::{Header, seed};
 use dfs_master::wal::{
-    ConfState, EntryId, HardState, NodeId, Options, Record, RecordNum, RecoverError, Recovered, Section,
-    SnapshotError, SnapshotStore, init, recover,
+    CheckpointError, CheckpointStore, ConfState, EntryId, HardState, NodeId, Options, Record, RecordNum,
+    RecoverError, Recovered, Section, init, recover,
 };
 use dfs_proto::ids::{ClusterId, LogIndex, Term};
 
@@ -217,15 +217,15 @@ fn a_file_of_another_cluster() {
     identity.cluster = ClusterId(99);
     let theirs = SimDisk::new(1, 1 << 20);
     init(&theirs, &identity, CONFIG).unwrap();
-    let store = SnapshotStore::new(theirs.clone(), &identity);
+    let store = CheckpointStore::new(theirs.clone(), &identity);
     store.begin(ID, ConfState::of(&[NodeId(1)]), Vec::new()).unwrap().finish().unwrap();
     let path = segments(&disk)[0].clone();
     let swapped = disk.fork(1);
     put(&swapped, &path, &bytes_of(&theirs, &path));
     assert!(matches!(fails(&swapped), RecoverError::Foreign { found: ClusterId(99), .. }));
-    let path = dfs_master::wal::snapshot::path(ID.index);
+    let path = dfs_master::wal::checkpoint::path(ID.index);
     put(&disk, &path, &bytes_of(&theirs, &path));
-    assert!(matches!(fails(&disk), RecoverError::Snapshot(SnapshotError::Foreign { .. })));
+    assert!(matches!(fails(&disk), RecoverError::Checkpoint(CheckpointError::Foreign { .. })));
 }
 
 /// Replaces the first segment by one of these records.
@@ -284,10 +284,10 @@ fn a_newer_version_wrote_it() {
 
 const ID: EntryId = EntryId { index: LogIndex(30), term: Term(1) };
 
-/// Snapshots at 15 and 30 of that log.
-fn with_snapshots() -> SimDisk {
+/// Checkpoints at 15 and 30 of that log.
+fn with_checkpoints() -> SimDisk {
     let (disk, _) = long();
-    let store = SnapshotStore::new(disk.clone(), &identity());
+    let store = CheckpointStore::new(disk.clone(), &identity());
     for index in [15u64, 30] {
         let id = EntryId { index: LogIndex(index), term: Term(1) };
         let sections = vec![Section { id: 1, version: 1 }];
@@ -301,13 +301,13 @@ fn with_snapshots() -> SimDisk {
     disk
 }
 
-/// Recovers as a master does: falls back from a snapshot whose blocks turn out damaged.
+/// Recovers as a master does: falls back from a checkpoint whose blocks turn out damaged.
 fn loaded(disk: &SimDisk) -> Recovered<SimDisk> {
     let recovered = recover(disk, Options::default()).unwrap();
     match load(&recovered) {
         Ok(_) => recovered,
         Err(error) => {
-            assert!(matches!(error, SnapshotError::Damaged { .. }), "{error}");
+            assert!(matches!(error, CheckpointError::Damaged { .. }), "{error}");
             let recovered = recovered.fall_back(error).unwrap();
             load(&recovered).unwrap();
             recovered
@@ -317,9 +317,9 @@ fn loaded(disk: &SimDisk) -> Recovered<SimDisk> {
 
 #[test]
 fn every_byte_of_the_newest_snapshot() {
-    let disk = with_snapshots();
+    let disk = with_checkpoints();
     assert_eq!(loaded(&disk).base(), ID);
-    let path = dfs_master::wal::snapshot::path(ID.index);
+    let path = dfs_master::wal::checkpoint::path(ID.index);
     let bytes = bytes_of(&disk, &path);
     for at in 0..bytes.len() {
         let recovered = loaded(&flipped(&disk, &path, at as u64));
@@ -338,13 +338,13 @@ fn every_byte_of_the_newest_snapshot() {
 
 #[test]
 fn no_good_snapshot_and_no_log_behind_it() {
-    let disk = with_snapshots();
+    let disk = with_checkpoints();
     let first = segments(&disk)[0].clone();
     disk.remove(&first).unwrap();
     disk.sync_dir("log").unwrap();
     assert_eq!(loaded(&disk).base(), ID);
     for index in [15, 30] {
-        disk.flip_bit(&dfs_master::wal::snapshot::path(LogIndex(index)), 30, 1);
+        disk.flip_bit(&dfs_master::wal::checkpoint::path(LogIndex(index)), 30, 1);
     }
     let error = fails(&disk);
     assert!(matches!(error, RecoverError::Missing { need: LogIndex(1), .. }), "{error}");
@@ -353,14 +353,14 @@ fn no_good_snapshot_and_no_log_behind_it() {
 
 #[test]
 fn damage_before_the_snapshot_stops_nothing() {
-    let disk = with_snapshots();
+    let disk = with_checkpoints();
     let all = segments(&disk);
     let first = &all[0];
     disk.flip_bit(first, 500, 1);
     let recovered = loaded(&disk);
     assert_eq!((recovered.base(), replayed(&recovered).len() as u64), (ID, LAST - 30));
-    // It does when the older snapshot is needed and the damage lies behind that.
-    let path = dfs_master::wal::snapshot::path(ID.index);
+    // It does when the older checkpoint is needed and the damage lies behind that.
+    let path = dfs_master::wal::checkpoint::path(ID.index);
     disk.flip_bit(&path, 70, 1);
     disk.flip_bit(&all[1], 900, 1);
     disk.flip_bit(&all[2], 900, 1);
@@ -370,9 +370,9 @@ fn damage_before_the_snapshot_stops_nothing() {
 
 #[test]
 fn a_damaged_snapshot_does_not_count_as_kept() {
-    let disk = with_snapshots();
-    let store = SnapshotStore::new(disk.clone(), &identity());
-    disk.flip_bit(&dfs_master::wal::snapshot::path(ID.index), 100, 1);
+    let disk = with_checkpoints();
+    let store = CheckpointStore::new(disk.clone(), &identity());
+    disk.flip_bit(&dfs_master::wal::checkpoint::path(ID.index), 100, 1);
     let id = EntryId { index: LogIndex(45), term: Term(1) };
     store.begin(id, ConfState::of(&[NodeId(1)]), Vec::new()).unwrap().finish().unwrap();
     assert_eq!(store.prune(id.index).unwrap(), Some(LogIndex(15)));
@@ -381,9 +381,9 @@ fn a_damaged_snapshot_does_not_count_as_kept() {
 
 #[test]
 fn a_snapshot_and_a_log_that_disagree() {
-    let disk = with_snapshots();
-    let store = SnapshotStore::new(disk.clone(), &identity());
+    let disk = with_checkpoints();
+    let store = CheckpointStore::new(disk.clone(), &identity());
     let id = EntryId { index: LogIndex(40), term: Term(7) };
     store.begin(id, ConfState::of(&[NodeId(1)]), Vec::new()).unwrap().finish().unwrap();
-    assert!(matches!(fails(&disk), RecoverError::SnapshotDisagrees { .. }));
+    assert!(matches!(fails(&disk), RecoverError::CheckpointDisagrees { .. }));
 }

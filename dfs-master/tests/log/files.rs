@@ -5,7 +5,7 @@ use dfs_disk::Disk;
 use dfs_disk::sim::SimDisk;
 use dfs_master::wal::files::{self, Part, ReadError};
 use dfs_master::wal::{
-    EntryId, Options, Place, RecordNum, SnapshotStore, init, prepare, recover, recover_as,
+    CheckpointStore, EntryId, Options, Place, RecordNum, init, prepare, recover, recover_as,
 };
 use dfs_proto::checksum::crc32c;
 use dfs_proto::control::LogFile;
@@ -37,15 +37,15 @@ fn copy(disk: &SimDisk, firsts: &[RecordNum], end: Place, verified: LogIndex) ->
         assert_eq!(read.len() as u64, segment.len);
         put(format!("log/{:016x}.seg", segment.first), read);
     }
-    for snapshot in listed.snapshots {
-        let read = bytes(disk, LogFile::Snapshot(snapshot.index), end, 0);
-        put(format!("snapshot/{:016x}.snap", snapshot.index.0), read);
+    for checkpoint in listed.checkpoints {
+        let read = bytes(disk, LogFile::Snapshot(checkpoint.index), end, 0);
+        put(format!("snapshot/{:016x}.snap", checkpoint.index.0), read);
     }
     to
 }
 
-fn write_snapshot(disk: &SimDisk, index: u64) {
-    let store = SnapshotStore::new(disk.clone(), &identity());
+fn write_checkpoint(disk: &SimDisk, index: u64) {
+    let store = CheckpointStore::new(disk.clone(), &identity());
     let id = EntryId { index: LogIndex(index), term: Term(1) };
     let conf = dfs_master::wal::ConfState::of(&[dfs_master::wal::NodeId(1)]);
     store.begin(id, conf, Vec::new()).unwrap().finish().unwrap();
@@ -118,7 +118,7 @@ fn a_copy_put_back_is_the_log_without_snapshots_that_are_damaged() {
     let mut writer = begun(&disk);
     writer.append(&entries(1..=60, 1)).unwrap();
     writer.sync().unwrap();
-    [20, 40, 55].iter().for_each(|index| write_snapshot(&disk, *index));
+    [20, 40, 55].iter().for_each(|index| write_checkpoint(&disk, *index));
     let (firsts, end) = writer.durable_files();
     // The last one was not read back yet.
     let copied = copy(&disk, &firsts, end, LogIndex(40));

@@ -6,8 +6,8 @@ use dfs_disk::Disk;
 use dfs_master::wal::record::{self, Decoded, Stored};
 use dfs_master::wal::segment::{Header, seed};
 use dfs_master::wal::{
-    ConfState, EntryId, EntryKind, HardState, Identity, LogEntry, Marker, NodeId, Options, Record, RecordNum,
-    Section, SnapshotStore, recover,
+    CheckpointStore, ConfState, EntryId, EntryKind, HardState, Identity, LogEntry, Marker, NodeId, Options,
+    Record, RecordNum, Section, recover,
 };
 use dfs_proto::ids::{LogIndex, Term};
 
@@ -74,7 +74,7 @@ fn records_and_segment_header() {
 #[test]
 fn snapshot_file() {
     let disk = fresh(1);
-    let store = SnapshotStore::new(disk.clone(), &identity());
+    let store = CheckpointStore::new(disk.clone(), &identity());
     let id = EntryId { index: LogIndex(0x1234), term: Term(5) };
     let sections = vec![Section { id: 1, version: 1 }, Section { id: 2, version: 3 }];
     let mut writer = store.begin(id, conf(), sections.clone()).unwrap();

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use dfs_disk::sim::SimDisk;
 use dfs_disk::{Disk, DiskFile, Open};
 use dfs_master::wal::{
-    EntryKind, HardState, Identity, LogConfig, LogEntry, LogWriter, NodeId, Options, Record, Recovered,
-    SnapshotError, init, recover,
+    CheckpointError, EntryKind, HardState, Identity, LogConfig, LogEntry, LogWriter, NodeId, Options, Record,
+    Recovered, init, recover,
 };
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use dfs_proto::units::ChunkSize;
@@ -75,9 +75,9 @@ pub(crate) fn replayed(recovered: &Recovered<SimDisk>) -> Vec<(u64, u64)> {
     recovered.replay(recovered.base().index).map(|entry| check(entry.unwrap())).collect()
 }
 
-/// Reads the snapshot's blocks, if there is one.
-pub(crate) fn load(recovered: &Recovered<SimDisk>) -> Result<Vec<Bytes>, SnapshotError> {
-    let Some(mut reader) = recovered.open_snapshot()? else { return Ok(Vec::new()) };
+/// Reads the checkpoint's blocks, if there is one.
+pub(crate) fn load(recovered: &Recovered<SimDisk>) -> Result<Vec<Bytes>, CheckpointError> {
+    let Some(mut reader) = recovered.open_checkpoint()? else { return Ok(Vec::new()) };
     let mut blocks = Vec::new();
     while let Some(block) = reader.next_block()? {
         blocks.push(block.bytes);

@@ -3,8 +3,8 @@
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_master::wal::{
-    ConfState, EntryId, LogConfig, LogWriter, Marker, NodeId, Options, Record, RecordNum, RecoverError,
-    Section, SnapshotStore, init, recover,
+    CheckpointStore, ConfState, EntryId, LogConfig, LogWriter, Marker, NodeId, Options, Record, RecordNum,
+    RecoverError, Section, init, recover,
 };
 use dfs_proto::ids::{LogIndex, Term};
 
@@ -161,7 +161,7 @@ fn a_spare_is_made_ahead_only_where_it_has_room() {
 fn a_snapshot_that_does_not_fit_leaves_nothing_behind() {
     const SECTION: Section = Section { id: 3, version: 1 };
     let disk = fresh(1);
-    let store = SnapshotStore::new(disk.clone(), &identity());
+    let store = CheckpointStore::new(disk.clone(), &identity());
     let begin = |index| {
         let id = EntryId { index: LogIndex(index), term: Term(1) };
         store.begin(id, ConfState::of(&[NodeId(1)]), vec![SECTION]).unwrap()
@@ -318,7 +318,7 @@ fn an_installed_snapshot_begins_the_log_anew() {
     writer.append(&[Record::Marker(Marker::Installed(id)), entry(101, 1)]).unwrap();
     writer.sync().unwrap();
     drop(writer);
-    // Without the snapshot the log has a hole.
+    // Without the checkpoint the log has a hole.
     match recover(&disk, Options::default()) {
         Err(RecoverError::Missing { need, have, .. }) => {
             assert_eq!((need, have), (LogIndex(1), LogIndex(101)));

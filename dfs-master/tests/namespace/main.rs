@@ -1,4 +1,4 @@
-//! The namespace from outside: against a reference model, rule by rule, and as a snapshot.
+//! The namespace from outside: against a reference model, rule by rule, and as a checkpoint.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on stops there")]
 
@@ -8,5 +8,5 @@ mod listing;
 mod model;
 mod rules;
 mod sequences;
-mod snapshot;
+mod checkpoint;
 mod support;

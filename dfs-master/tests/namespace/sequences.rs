@@ -15,8 +15,8 @@ use proptest::prelude::*;
 
 use crate::acl;
 use crate::aim::aim;
+use crate::checkpoint::reloaded;
 use crate::model::Model;
-use crate::snapshot::reloaded;
 use crate::support::{CHUNK, at, fresh};
 
 /// What [`aim`] makes an inode of.

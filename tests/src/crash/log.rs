@@ -6,8 +6,8 @@ use bytes::Bytes;
 use dfs_disk::real::RealDisk;
 use dfs_disk::sim::Rng;
 use dfs_master::wal::{
-    ConfState, EntryId, EntryKind, HardState, Identity, LogConfig, LogEntry, LogWriter, NodeId, Options,
-    Record, Recovered, Section, SnapshotStore, init, recover,
+    CheckpointStore, ConfState, EntryId, EntryKind, HardState, Identity, LogConfig, LogEntry, LogWriter,
+    NodeId, Options, Record, Recovered, Section, init, recover,
 };
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use dfs_proto::units::ChunkSize;
@@ -27,8 +27,8 @@ pub enum LogStep {
     Append(u64),
     /// Entries up to here were synced.
     Sync(u64),
-    /// A snapshot up to here, and older ones and segments removed.
-    Snapshot(u64),
+    /// A checkpoint up to here, and older ones and segments removed.
+    Checkpoint(u64),
 }
 
 fn identity() -> Identity {
@@ -69,7 +69,7 @@ pub fn prepare(disk: &RealDisk) -> anyhow::Result<()> {
 struct Work<'a> {
     device: &'a Device,
     writer: LogWriter<RealDisk>,
-    store: SnapshotStore<RealDisk>,
+    store: CheckpointStore<RealDisk>,
     steps: Vec<Step<LogStep>>,
     last: u64,
 }
@@ -100,9 +100,9 @@ impl Work<'_> {
         self.step(LogStep::Sync(self.last), |work| Ok(work.writer.sync().map(drop)?))
     }
 
-    fn snapshot(&mut self) -> anyhow::Result<()> {
+    fn checkpoint(&mut self) -> anyhow::Result<()> {
         let index = self.last;
-        self.step(LogStep::Snapshot(index), |work| {
+        self.step(LogStep::Checkpoint(index), |work| {
             let id = EntryId { index: LogIndex(index), term: TERM };
             let mut out = work.store.begin(id, ConfState::of(&[NodeId(1)]), vec![SECTION])?;
             out.block(SECTION.id, &payload(index))?;
@@ -115,7 +115,7 @@ impl Work<'_> {
     }
 }
 
-/// `rounds` of appends, syncs, new segments and snapshots.
+/// `rounds` of appends, syncs, new segments and checkpoints.
 ///
 /// # Errors
 /// The failing call's.
@@ -126,7 +126,7 @@ pub fn work(
     rng: &mut Rng,
 ) -> anyhow::Result<Vec<Step<LogStep>>> {
     let recovered = recover(disk, Options::default())?;
-    let store = SnapshotStore::new(disk.clone(), recovered.identity());
+    let store = CheckpointStore::new(disk.clone(), recovered.identity());
     let writer = recovered.into_writer(CONFIG)?;
     let mut work = Work { device, writer, store, steps: Vec::new(), last: 0 };
     work.writer.append(&[Record::HardState(voted())])?;
@@ -145,7 +145,7 @@ pub fn work(
             work.writer.note_idle()?;
         }
         if rng.below(24) == 0 {
-            work.snapshot()?;
+            work.checkpoint()?;
         }
     }
     work.sync()?;
@@ -157,16 +157,16 @@ pub fn work(
 /// # Errors
 /// What does not hold.
 pub fn judge(disk: &RealDisk, steps: &[Step<LogStep>], at: usize) -> anyhow::Result<()> {
-    let (mut synced, mut snapshot, mut written) = (0, 0, 0);
+    let (mut synced, mut checkpoint, mut written) = (0, 0, 0);
     for step in steps {
         match step.what {
             LogStep::Append(last) if step.begin <= at => written = last,
             LogStep::Sync(last) if step.end <= at => synced = last,
-            LogStep::Snapshot(last) if step.end <= at => snapshot = last,
-            LogStep::Append(_) | LogStep::Sync(_) | LogStep::Snapshot(_) => {}
+            LogStep::Checkpoint(last) if step.end <= at => checkpoint = last,
+            LogStep::Append(_) | LogStep::Sync(_) | LogStep::Checkpoint(_) => {}
         }
     }
-    let last = look(disk, synced, snapshot, written)?;
+    let last = look(disk, synced, checkpoint, written)?;
     // It goes on, and what was found is found again.
     let recovered = recover(disk, Options::default()).context("the log does not open again")?;
     let mut writer = recovered.into_writer(CONFIG).context("the log does not go on")?;
@@ -174,18 +174,18 @@ pub fn judge(disk: &RealDisk, steps: &[Step<LogStep>], at: usize) -> anyhow::Res
     writer.append(&batch).context("the log takes no entry")?;
     writer.sync().context("the log does not sync")?;
     drop(writer);
-    look(disk, last + 1, snapshot, last + 1).context("the second time")?;
+    look(disk, last + 1, checkpoint, last + 1).context("the second time")?;
     Ok(())
 }
 
 /// The last entry.
-fn look(disk: &RealDisk, synced: u64, snapshot: u64, written: u64) -> anyhow::Result<u64> {
+fn look(disk: &RealDisk, synced: u64, checkpoint: u64, written: u64) -> anyhow::Result<u64> {
     let recovered = recover(disk, Options::default()).context("the log does not open")?;
     let (base, last) = (recovered.base().index.0, recovered.last().entry.index.0);
     ensure!(last.max(base) >= synced, "entries up to {last}, snapshot {base}; synced were {synced}");
     ensure!(last <= written, "entries up to {last}, written were {written}");
-    ensure!(base >= snapshot, "snapshot {base}, {snapshot} was finished");
-    check_snapshot(&recovered, base)?;
+    ensure!(base >= checkpoint, "snapshot {base}, {checkpoint} was finished");
+    check_checkpoint(&recovered, base)?;
     let mut next = base + 1;
     for found in recovered.replay(recovered.base().index) {
         let found = found.context("an entry can't be read")?;
@@ -198,8 +198,8 @@ fn look(disk: &RealDisk, synced: u64, snapshot: u64, written: u64) -> anyhow::Re
     Ok(last.max(base))
 }
 
-fn check_snapshot(recovered: &Recovered<RealDisk>, base: u64) -> anyhow::Result<()> {
-    if let Some(mut reader) = recovered.open_snapshot()? {
+fn check_checkpoint(recovered: &Recovered<RealDisk>, base: u64) -> anyhow::Result<()> {
+    if let Some(mut reader) = recovered.open_checkpoint()? {
         let block = reader.next_block()?.context("an empty snapshot")?;
         ensure!(block.bytes == payload(base), "snapshot {base} holds something else");
         ensure!(reader.next_block()?.is_none(), "snapshot {base} holds more");

@@ -8,10 +8,10 @@ use dfs_master::core::state::State;
 use dfs_master::core::state::checkpoint::{ImageReader, StateImage};
 use dfs_master::core::{
     After, CallNum, ConnId, Core, CoreConfig, Effect, Input, MetadataSync, Now, Peer, Recovered,
-    RecoveredSnapshot, ReqId,
+    RecoveredCheckpoint, ReqId,
 };
 use dfs_master::wal::{
-    self, EntryId, Identity, LogConfig, LogWriter, Options, Record, RecordNum, SnapshotStore,
+    self, CheckpointStore, EntryId, Identity, LogConfig, LogWriter, Options, Record, RecordNum,
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{CallId, Flags};
@@ -33,7 +33,7 @@ const INTERVAL_US: u64 = 10_000;
 
 const TIMER_TICK: u64 = 0;
 const TIMER_SYNC: u64 = 1;
-const TIMER_SNAPSHOT: u64 = 2;
+const TIMER_CHECKPOINT: u64 = 2;
 
 /// The log's settings in every run.
 #[must_use]
@@ -64,7 +64,7 @@ struct Running {
     unsynced: VecDeque<(RecordNum, u64)>,
     held: Vec<Held>,
     sync: Sync,
-    snapshot: Option<(LogIndex, Term, StateImage)>,
+    checkpoint: Option<(LogIndex, Term, StateImage)>,
     inputs: VecDeque<Input>,
     /// When each record that may not be on the disk was written.
     written: VecDeque<(LogIndex, Tick)>,
@@ -157,10 +157,10 @@ impl Master {
         let disk = self.disk.reopen();
         let log_error = |error: &dyn std::fmt::Display| MasterError::Log(error.to_string());
         let mut recovered = wal::recover(&disk, Options::default()).map_err(|error| log_error(&error))?;
-        let snapshot = loop {
+        let checkpoint = loop {
             match load(&recovered) {
-                Ok(snapshot) => break snapshot,
-                Err(error @ wal::SnapshotError::Io { .. }) => return Err(log_error(&error)),
+                Ok(checkpoint) => break checkpoint,
+                Err(error @ wal::CheckpointError::Io { .. }) => return Err(log_error(&error)),
                 Err(error) => recovered = recovered.fall_back(error).map_err(|error| log_error(&error))?,
             }
         };
@@ -170,7 +170,7 @@ impl Master {
         let hard_state = recovered.hard_state();
         let log = recovered.into_writer(log_config()).map_err(|error| log_error(&error))?;
         let config = CoreConfig { seed: fabric.rng.bits(), ..self.config.clone() };
-        let recovered = Recovered { snapshot, entries, hard_state };
+        let recovered = Recovered { checkpoint, entries, hard_state };
         let now = self.now(fabric);
         let core = Core::new(config, recovered, now).map_err(|error| MasterError::Core(error.to_string()))?;
         self.running = Some(Running {
@@ -183,7 +183,7 @@ impl Master {
             unsynced: VecDeque::new(),
             held: Vec::new(),
             sync: Sync::Idle,
-            snapshot: None,
+            checkpoint: None,
             inputs: VecDeque::new(),
             written: VecDeque::new(),
         });
@@ -251,7 +251,7 @@ impl Master {
                 running.inputs.push_back(Input::Tick);
             }
             Happening::Timer(TIMER_SYNC) => running.sync_due(fabric),
-            Happening::Timer(TIMER_SNAPSHOT) => running.write_snapshot(&self.disk),
+            Happening::Timer(TIMER_CHECKPOINT) => running.write_checkpoint(&self.disk),
             Happening::Timer(_) | Happening::Dialled { .. } => {}
         }
         running.drive(fabric, now, tick, &self.disk);
@@ -316,14 +316,14 @@ impl Running {
             Effect::Notify { conn, op, body, after } => {
                 self.send(fabric, conn, after, Send::Notify { out: Outgoing::new(op).with_meta(body) });
             }
-            Effect::Snapshot { index, term, image } => {
-                if self.snapshot.is_some() {
-                    self.inputs.push_back(Input::SnapshotFailed { index });
+            Effect::Checkpoint { index, term, image } => {
+                if self.checkpoint.is_some() {
+                    self.inputs.push_back(Input::CheckpointFailed { index });
                     return;
                 }
-                self.snapshot = Some((index, term, image));
+                self.checkpoint = Some((index, term, image));
                 let delay = fabric.between(100, 100_000);
-                fabric.timer(ME, delay, TIMER_SNAPSHOT);
+                fabric.timer(ME, delay, TIMER_CHECKPOINT);
             }
             Effect::CloseConn { conn } => fabric.close(ME, ConnRef(conn.0)),
             // Nothing rests on it.
@@ -437,27 +437,27 @@ impl Running {
         }
     }
 
-    fn write_snapshot(&mut self, disk: &SimDisk) {
-        let Some((index, term, image)) = self.snapshot.take() else { return };
-        let input = match self.try_snapshot(disk, EntryId { index, term }, &image) {
-            Ok(()) => Input::SnapshotDone { index, term },
-            Err(_) => Input::SnapshotFailed { index },
+    fn write_checkpoint(&mut self, disk: &SimDisk) {
+        let Some((index, term, image)) = self.checkpoint.take() else { return };
+        let input = match self.try_checkpoint(disk, EntryId { index, term }, &image) {
+            Ok(()) => Input::CheckpointDone { index, term },
+            Err(_) => Input::CheckpointFailed { index },
         };
         self.inputs.push_back(input);
     }
 
-    fn try_snapshot(
+    fn try_checkpoint(
         &mut self,
         disk: &SimDisk,
         id: EntryId,
         image: &StateImage,
-    ) -> Result<(), wal::SnapshotError> {
-        let store = SnapshotStore::new(disk.clone(), &self.identity);
+    ) -> Result<(), wal::CheckpointError> {
+        let store = CheckpointStore::new(disk.clone(), &self.identity);
         let mut writer = store.begin(id, image.conf(), image.sections())?;
         image.write(&mut |section, block| writer.block(section, block))?;
         writer.finish()?;
         if let Some(older) = store.prune(id.index)? {
-            // A segment that could not be removed is tried again with the next snapshot.
+            // A segment that could not be removed is tried again with the next checkpoint.
             let _ = self.log.prune(older).run();
         }
         Ok(())
@@ -473,10 +473,10 @@ fn result_of(end: CallEnd) -> Result<bytes::Bytes, Status> {
     }
 }
 
-fn load(recovered: &wal::Recovered<SimDisk>) -> Result<Option<RecoveredSnapshot>, wal::SnapshotError> {
-    let Some(mut blocks) = recovered.open_snapshot()? else { return Ok(None) };
+fn load(recovered: &wal::Recovered<SimDisk>) -> Result<Option<RecoveredCheckpoint>, wal::CheckpointError> {
+    let Some(mut blocks) = recovered.open_checkpoint()? else { return Ok(None) };
     let meta = blocks.meta().clone();
-    let broken = |error: &dyn std::fmt::Display| wal::SnapshotError::Io {
+    let broken = |error: &dyn std::fmt::Display| wal::CheckpointError::Io {
         path: "snapshot".into(),
         source: std::io::Error::other(error.to_string()),
     };
@@ -485,5 +485,5 @@ fn load(recovered: &wal::Recovered<SimDisk>) -> Result<Option<RecoveredSnapshot>
         image.block(block.section, &block.bytes).map_err(|error| broken(&error))?;
     }
     let image = image.finish().map_err(|error| broken(&error))?;
-    Ok(Some(RecoveredSnapshot { index: meta.id.index, term: meta.id.term, conf: meta.conf, image }))
+    Ok(Some(RecoveredCheckpoint { index: meta.id.index, term: meta.id.term, conf: meta.conf, image }))
 }

@@ -176,7 +176,7 @@ fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
         close_after_ms: 200 + fabric.rng.below(2_000),
         gc_delay_ms: 1_000 + fabric.rng.below(3_000),
         metadata_sync: shape.metadata_sync,
-        snapshot_records: 20 + fabric.rng.below(300),
+        checkpoint_records: 20 + fabric.rng.below(300),
         ..CoreConfig::new(ClusterId(0x0df5))
     }
 }

@@ -22,11 +22,11 @@ pub(super) fn show(args: &Restore, report: &Report) -> anyhow::Result<()> {
 fn line(found: &Found) -> String {
     let about = &found.copy.about;
     let what = match &found.state {
-        State::Usable { index, snapshot, .. } => {
-            let snapshot =
-                if snapshot.0 == 0 { "no snapshot".into() } else { format!("snapshot at {snapshot}") };
+        State::Usable { index, checkpoint, .. } => {
+            let checkpoint =
+                if checkpoint.0 == 0 { "no snapshot".into() } else { format!("snapshot at {checkpoint}") };
             let early = if about.whole { "" } else { ", initial sync incomplete" };
-            format!("up to record {index}, {snapshot}, last written {}{early}", utc(found.copy.written))
+            format!("up to record {index}, {checkpoint}, last written {}{early}", utc(found.copy.written))
         }
         State::Unusable { why } => format!("unusable: {why}"),
     };

@@ -32,7 +32,7 @@ impl Core {
             term: self.term(),
             last_index: self.raft.last(),
             durable_index: self.log.durable,
-            snapshot_index: self.log.snapshot,
+            snapshot_index: self.log.checkpoint,
             uptime_ms: self.now.mono.ms_since(self.started),
             chunk_size: self.state.ns.chunk_size(),
             goal: u8::try_from(self.state.goal()).unwrap_or(u8::MAX),

@@ -31,24 +31,25 @@ impl Core {
     /// # Errors
     /// When the recovered parts do not fit each other or this build.
     pub fn new(config: CoreConfig, recovered: Recovered, now: Now) -> Result<Core, StartError> {
-        let Recovered { snapshot, mut entries, mut hard_state } = recovered;
-        let mut terms = snapshot.as_ref().map_or_else(Vec::new, |snapshot| snapshot.image.terms().to_vec());
-        let (mut state, mut base, conf) = match snapshot {
-            Some(snapshot) => {
-                let base = EntryId { index: snapshot.index, term: snapshot.term };
-                (snapshot.image.into_state(), base, snapshot.conf)
+        let Recovered { checkpoint, mut entries, mut hard_state } = recovered;
+        let mut terms =
+            checkpoint.as_ref().map_or_else(Vec::new, |checkpoint| checkpoint.image.terms().to_vec());
+        let (mut state, mut base, conf) = match checkpoint {
+            Some(checkpoint) => {
+                let base = EntryId { index: checkpoint.index, term: checkpoint.term };
+                (checkpoint.image.into_state(), base, checkpoint.conf)
             }
             None => (State::empty(), EntryId::default(), ConfState::of(&[config.node])),
         };
         state.applied = base.index;
         let mut applied_term = base.term;
-        let snapshot_index = base.index;
+        let checkpoint_index = base.index;
         terms.push(base);
         terms.extend(entries.iter().map(LogEntry::id));
         if let Some(first) = entries.first()
             && first.index.0 != base.index.0 + 1
         {
-            return Err(StartError::Gap { first: first.index, snapshot: base.index });
+            return Err(StartError::Gap { first: first.index, checkpoint: base.index });
         }
         if conf.is_sole_voter(config.node) {
             hard_state = pass_terms(hard_state, config.term_skip);
@@ -74,8 +75,8 @@ impl Core {
         let raft = RaftNode::new(&raft_config, RaftStart { base, conf, entries, hard_state })
             .map_err(|error| StartError::Raft(error.to_string()))?;
         let soft = Soft::new(&state, now.mono, config.server_lease_ms, hard_state.term, config.seed);
-        let mut log = LogProgress::recovered(last, applied_term, snapshot_index, hard_state);
-        log.records = last.index.0 - snapshot_index.0;
+        let mut log = LogProgress::recovered(last, applied_term, checkpoint_index, hard_state);
+        log.records = last.index.0 - checkpoint_index.0;
         terms.into_iter().for_each(|id| log.note_term(id));
         Ok(Core {
             raft,

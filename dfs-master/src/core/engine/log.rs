@@ -1,5 +1,5 @@
 //! From a proposal to its effects: what is persisted, what is committed, what it did, who waits for it,
-//! and when a snapshot is due.
+//! and when a checkpoint is due.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,13 +19,13 @@ use crate::core::state::chunks::Pointer;
 use crate::core::state::command::{Command, Origin, Record};
 use crate::wal::entry::{EntryId, EntryKind, HardState, LogEntry};
 
-/// A snapshot that is wanted early, to free space, waits for a millisecond for so many inodes since the last: each server
+/// A checkpoint that is wanted early, to free space, waits for a millisecond for so many inodes since the last: each server
 /// copies every one.
 const INODES_A_MS: u64 = 100;
 /// That pause is this many times shorter while a writer needs the space.
 const URGENT_SPEEDUP: u64 = 10;
 
-/// A snapshot keeps where so many terms began. Who was away for more starts of the master is taken to have seen lost records.
+/// A checkpoint keeps where so many terms began. Who was away for more starts of the master is taken to have seen lost records.
 const TERMS_KEPT: usize = 4096;
 
 /// A proposal that is not applied.
@@ -42,25 +42,25 @@ pub(crate) struct LogProgress {
     /// On the disk up to here.
     pub(crate) durable: LogIndex,
     pub(crate) applied_term: Term,
-    /// Where each term that is known begins; before the first is what snapshots forgot, of that term or lower ones.
+    /// Where each term that is known begins; before the first is what checkpoints forgot, of that term or lower ones.
     terms: BTreeMap<LogIndex, Term>,
     /// The term and vote written last.
     voted: HardState,
     /// Persist effects under way that are synced: when they are done the log is durable up to there.
     syncing: VecDeque<(u64, LogIndex)>,
-    /// Logged since the last snapshot was taken.
+    /// Logged since the last checkpoint was taken.
     pub(crate) bytes: u64,
     pub(crate) records: u64,
-    /// The newest snapshot on the disk.
-    pub(crate) snapshot: LogIndex,
+    /// The newest checkpoint on the disk.
+    pub(crate) checkpoint: LogIndex,
     /// One is being written, or waits to be.
-    snapshotting: bool,
-    /// Taken, and waiting for the log to be on the disk up to it: a snapshot must not outrun its log.
+    checkpointing: bool,
+    /// Taken, and waiting for the log to be on the disk up to it: a checkpoint must not outrun its log.
     held: Option<(LogIndex, Term, StateImage)>,
     /// One is wanted though little was logged.
-    pub(crate) snapshot_wanted: bool,
+    pub(crate) checkpoint_wanted: bool,
     /// When the last one was begun.
-    snapshot_at: Micros,
+    checkpoint_at: Micros,
 }
 
 impl LogProgress {
@@ -68,10 +68,10 @@ impl LogProgress {
     pub(crate) fn recovered(
         last: EntryId,
         applied_term: Term,
-        snapshot: LogIndex,
+        checkpoint: LogIndex,
         voted: HardState,
     ) -> LogProgress {
-        LogProgress { durable: last.index, applied_term, voted, snapshot, ..LogProgress::default() }
+        LogProgress { durable: last.index, applied_term, voted, checkpoint, ..LogProgress::default() }
     }
 
     /// Takes note of an entry's term.
@@ -81,7 +81,7 @@ impl LogProgress {
         }
     }
 
-    /// The first entries of the terms that a snapshot at `index` keeps.
+    /// The first entries of the terms that a checkpoint at `index` keeps.
     fn terms_up_to(&self, index: LogIndex) -> Vec<EntryId> {
         let firsts = self.terms.range(..=index).map(|(index, term)| EntryId { index: *index, term: *term });
         let mut kept: Vec<EntryId> = firsts.rev().take(TERMS_KEPT).collect();
@@ -198,7 +198,7 @@ impl Core {
 
     pub(crate) fn durable(&mut self, index: LogIndex) {
         self.log.durable = self.log.durable.max(index);
-        self.release_snapshot();
+        self.release_checkpoint();
     }
 
     fn take_entry(&mut self, entry: &LogEntry) {
@@ -309,50 +309,50 @@ impl Core {
         }
     }
 
-    /// Returns the minimum time between a snapshot and an early one that deletions need.
-    pub(crate) fn snapshot_pause_ms(&self) -> u64 {
+    /// Returns the minimum time between a checkpoint and an early one that deletions need.
+    pub(crate) fn checkpoint_pause_ms(&self) -> u64 {
         self.state.ns.counts().inodes / INODES_A_MS
     }
 
-    /// Takes a snapshot if enough was logged since the last, or if one is wanted.
-    pub(crate) fn snapshot_tick(&mut self) {
-        let CoreConfig { snapshot_bytes, snapshot_records, .. } = self.config;
-        let (bytes, records) = self.state.log_between_snapshots(snapshot_bytes, snapshot_records);
+    /// Takes a checkpoint if enough was logged since the last, or if one is wanted.
+    pub(crate) fn checkpoint_tick(&mut self) {
+        let CoreConfig { checkpoint_bytes, checkpoint_records, .. } = self.config;
+        let (bytes, records) = self.state.log_between_checkpoints(checkpoint_bytes, checkpoint_records);
         let speedup = if self.soft.gc.is_urgent(self.now.mono) { URGENT_SPEEDUP } else { 1 };
-        let pause_ms = self.snapshot_pause_ms() / speedup;
-        let rested = self.now.mono.ms_since(self.log.snapshot_at) >= pause_ms;
+        let pause_ms = self.checkpoint_pause_ms() / speedup;
+        let rested = self.now.mono.ms_since(self.log.checkpoint_at) >= pause_ms;
         let due =
-            self.log.bytes >= bytes || self.log.records >= records || (self.log.snapshot_wanted && rested);
-        if !due || self.log.snapshotting || self.state.applied <= self.log.snapshot {
+            self.log.bytes >= bytes || self.log.records >= records || (self.log.checkpoint_wanted && rested);
+        if !due || self.log.checkpointing || self.state.applied <= self.log.checkpoint {
             return;
         }
-        self.log.snapshotting = true;
-        self.log.snapshot_at = self.now.mono;
-        self.log.snapshot_wanted = false;
+        self.log.checkpointing = true;
+        self.log.checkpoint_at = self.now.mono;
+        self.log.checkpoint_wanted = false;
         self.log.bytes = 0;
         self.log.records = 0;
         let terms = self.log.terms_up_to(self.state.applied);
         let image = StateImage::new(self.state.clone(), self.raft.conf()).with_terms(terms);
         self.log.held = Some((self.state.applied, self.log.applied_term, image));
-        self.release_snapshot();
+        self.release_checkpoint();
     }
 
-    fn release_snapshot(&mut self) {
+    fn release_checkpoint(&mut self) {
         let durable = self.log.durable;
         if let Some((index, term, image)) = self.log.held.take_if(|(index, ..)| *index <= durable) {
-            self.effects.push(Effect::Snapshot { index, term, image });
+            self.effects.push(Effect::Checkpoint { index, term, image });
         }
     }
 
-    pub(crate) fn snapshot_done(&mut self, index: LogIndex, term: Term) {
-        self.log.snapshotting = false;
-        self.log.snapshot = self.log.snapshot.max(index);
-        self.raft.snapshot_done(EntryId { index, term }, self.raft.conf());
+    pub(crate) fn checkpoint_done(&mut self, index: LogIndex, term: Term) {
+        self.log.checkpointing = false;
+        self.log.checkpoint = self.log.checkpoint.max(index);
+        self.raft.checkpoint_done(EntryId { index, term }, self.raft.conf());
     }
 
-    pub(crate) fn snapshot_failed(&mut self, index: LogIndex) {
+    pub(crate) fn checkpoint_failed(&mut self, index: LogIndex) {
         log::warn!("the snapshot at record {index} failed; retrying");
-        self.log.snapshotting = false;
-        self.log.snapshot_wanted = true;
+        self.log.checkpointing = false;
+        self.log.checkpoint_wanted = true;
     }
 }

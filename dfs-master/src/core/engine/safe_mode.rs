@@ -82,8 +82,8 @@ impl Hold {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Copyable {
     pub generation: Generation,
-    /// The last snapshot that was read back.
-    pub snapshot: LogIndex,
+    /// The last checkpoint that was read back.
+    pub checkpoint: LogIndex,
 }
 
 impl Core {
@@ -105,7 +105,8 @@ impl Core {
     /// `None` on hold: a server's copy may be the better log, and must not follow this one.
     #[must_use]
     pub fn copyable(&self) -> Option<Copyable> {
-        (!self.hold.stands()).then(|| Copyable { generation: self.generation(), snapshot: self.log.snapshot })
+        (!self.hold.stands())
+            .then(|| Copyable { generation: self.generation(), checkpoint: self.log.checkpoint })
     }
 
     /// Raised by each acceptance of a loss; the high bits of every new chunk id.

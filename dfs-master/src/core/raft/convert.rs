@@ -8,7 +8,7 @@ use protobuf::Message as _;
 use raft::eraftpb as pb;
 
 use super::member::{MemberChange, decode_changes, encode_changes};
-use super::message::{self, MessageKind, RaftMessage, SnapshotOffer};
+use super::message::{self, CheckpointOffer, MessageKind, RaftMessage};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 /// raft-rs's entry; a conf change gets the protobuf body that raft-rs looks into.
@@ -124,7 +124,7 @@ pub(super) fn conf_out(conf: &pb::ConfState) -> ConfState {
     }
 }
 
-pub(super) fn snapshot_in(offer: &SnapshotOffer) -> pb::Snapshot {
+pub(super) fn checkpoint_in(offer: &CheckpointOffer) -> pb::Snapshot {
     let mut out = pb::Snapshot::default();
     let meta = out.mut_metadata();
     meta.index = offer.id.index.0;
@@ -133,9 +133,9 @@ pub(super) fn snapshot_in(offer: &SnapshotOffer) -> pb::Snapshot {
     out
 }
 
-pub(super) fn snapshot_out(snapshot: &pb::Snapshot) -> SnapshotOffer {
-    let meta = snapshot.get_metadata();
-    SnapshotOffer {
+pub(super) fn checkpoint_out(checkpoint: &pb::Snapshot) -> CheckpointOffer {
+    let meta = checkpoint.get_metadata();
+    CheckpointOffer {
         id: EntryId { index: LogIndex(meta.index), term: Term(meta.term) },
         conf: conf_out(meta.get_conf_state()),
     }
@@ -147,7 +147,7 @@ pub(super) fn message_in(message: RaftMessage) -> pb::Message {
         MessageKind::AppendResponse => pb::MessageType::MsgAppendResponse,
         MessageKind::RequestVote => pb::MessageType::MsgRequestVote,
         MessageKind::RequestVoteResponse => pb::MessageType::MsgRequestVoteResponse,
-        MessageKind::Snapshot => pb::MessageType::MsgSnapshot,
+        MessageKind::Checkpoint => pb::MessageType::MsgSnapshot,
         MessageKind::Heartbeat => pb::MessageType::MsgHeartbeat,
         MessageKind::HeartbeatResponse => pb::MessageType::MsgHeartbeatResponse,
         MessageKind::TimeoutNow => pb::MessageType::MsgTimeoutNow,
@@ -170,8 +170,8 @@ pub(super) fn message_in(message: RaftMessage) -> pb::Message {
     };
     let entries: Vec<pb::Entry> = message.entries.into_iter().map(entry_in).collect();
     out.set_entries(entries.into());
-    if let Some(offer) = &message.snapshot {
-        out.set_snapshot(snapshot_in(offer));
+    if let Some(offer) = &message.checkpoint {
+        out.set_snapshot(checkpoint_in(offer));
     }
     out
 }
@@ -183,7 +183,7 @@ pub(super) fn message_out(message: &pb::Message) -> Option<RaftMessage> {
         pb::MessageType::MsgAppendResponse => MessageKind::AppendResponse,
         pb::MessageType::MsgRequestVote => MessageKind::RequestVote,
         pb::MessageType::MsgRequestVoteResponse => MessageKind::RequestVoteResponse,
-        pb::MessageType::MsgSnapshot => MessageKind::Snapshot,
+        pb::MessageType::MsgSnapshot => MessageKind::Checkpoint,
         pb::MessageType::MsgHeartbeat => MessageKind::Heartbeat,
         pb::MessageType::MsgHeartbeatResponse => MessageKind::HeartbeatResponse,
         pb::MessageType::MsgTimeoutNow => MessageKind::TimeoutNow,
@@ -205,7 +205,7 @@ pub(super) fn message_out(message: &pb::Message) -> Option<RaftMessage> {
     out.entries = message.get_entries().iter().map(entry_out).collect();
     out.commit = LogIndex(message.commit);
     out.commit_term = Term(message.commit_term);
-    out.snapshot = message.snapshot.as_ref().map(snapshot_out);
+    out.checkpoint = message.snapshot.as_ref().map(checkpoint_out);
     out.reject = message.reject;
     out.reject_hint = LogIndex(message.reject_hint);
     out.context = message.context.to_vec();

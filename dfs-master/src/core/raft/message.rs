@@ -1,5 +1,5 @@
 //! What masters say to each other, as a type of our own, and the one validator between a peer and
-//! raft-rs. raft-rs's own messages have 16 fields; three of them (a snapshot's request and two
+//! raft-rs. raft-rs's own messages have 16 fields; three of them (a checkpoint's request and two
 //! priorities) belong to features that are not used, stay zero and do not travel.
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ pub enum MessageKind {
     AppendResponse,
     RequestVote,
     RequestVoteResponse,
-    Snapshot,
+    Checkpoint,
     Heartbeat,
     HeartbeatResponse,
     TimeoutNow,
@@ -25,9 +25,9 @@ pub enum MessageKind {
     RequestPreVoteResponse,
 }
 
-/// A snapshot that the leader offers; its file travels apart, and must be here before this is stepped.
+/// A checkpoint that the leader offers; its file travels apart, and must be here before this is stepped.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct SnapshotOffer {
+pub struct CheckpointOffer {
     pub id: EntryId,
     pub conf: ConfState,
 }
@@ -50,7 +50,7 @@ pub struct RaftMessage {
     #[serde(default)]
     pub commit_term: Term,
     #[serde(default)]
-    pub snapshot: Option<SnapshotOffer>,
+    pub checkpoint: Option<CheckpointOffer>,
     #[serde(default)]
     pub reject: bool,
     #[serde(default)]
@@ -79,10 +79,10 @@ pub enum BadMessage {
     #[error("its entries are not in order")]
     Entries,
     #[error("its snapshot: {0}")]
-    Snapshot(#[from] BadConf),
+    Checkpoint(#[from] BadConf),
     /// The leader must take one after the change that added this node.
     #[error("its snapshot does not include this node")]
-    NotInSnapshot,
+    NotInCheckpoint,
     /// A leader says that this node has acknowledged entries that it does not have: its log was rolled
     /// back. It must not vote; empty its directory and let it be refilled.
     #[error("it requires entry {said}, but the local log is truncated at {ours}")]
@@ -131,9 +131,9 @@ impl RaftMessage {
 
     fn check_stray(&self) -> Result<(), BadMessage> {
         let entries = self.kind != MessageKind::Append && !self.entries.is_empty();
-        let snapshot = (self.kind == MessageKind::Snapshot) != self.snapshot.is_some();
+        let checkpoint = (self.kind == MessageKind::Checkpoint) != self.checkpoint.is_some();
         let vote = self.kind == MessageKind::RequestVote && self.context == HANDED_OVER;
-        if entries || snapshot || !(vote || self.context.is_empty()) {
+        if entries || checkpoint || !(vote || self.context.is_empty()) {
             return Err(BadMessage::StrayField);
         }
         Ok(())
@@ -151,7 +151,7 @@ impl RaftMessage {
             {
                 Err(BadMessage::AheadOfLeader { said: self.index, ours: ours.last })
             }
-            MessageKind::Snapshot => self.check_snapshot(ours),
+            MessageKind::Checkpoint => self.check_checkpoint(ours),
             MessageKind::Heartbeat
             | MessageKind::AppendResponse
             | MessageKind::RequestVote
@@ -180,8 +180,8 @@ impl RaftMessage {
         Ok(())
     }
 
-    fn check_snapshot(&self, ours: Ours) -> Result<(), BadMessage> {
-        let Some(SnapshotOffer { id, conf }) = &self.snapshot else { return Err(BadMessage::StrayField) };
+    fn check_checkpoint(&self, ours: Ours) -> Result<(), BadMessage> {
+        let Some(CheckpointOffer { id, conf }) = &self.checkpoint else { return Err(BadMessage::StrayField) };
         let named = id.index.0 > 0 && id.index.0 <= NUMBER_MAX && id.term.0 > 0 && id.term <= self.term;
         if !named {
             return Err(BadMessage::Number);
@@ -189,7 +189,7 @@ impl RaftMessage {
         check_conf(conf)?;
         let member = [&conf.voters, &conf.learners, &conf.voters_outgoing];
         if !member.iter().any(|set| set.contains(&ours.id)) {
-            return Err(BadMessage::NotInSnapshot);
+            return Err(BadMessage::NotInCheckpoint);
         }
         Ok(())
     }
@@ -216,7 +216,7 @@ pub(super) fn blank(kind: MessageKind, to: NodeId, from: NodeId, term: Term) -> 
         entries: Vec::new(),
         commit: LogIndex(0),
         commit_term: Term(0),
-        snapshot: None,
+        checkpoint: None,
         reject: false,
         reject_hint: LogIndex(0),
         context: Bytes::new().to_vec(),

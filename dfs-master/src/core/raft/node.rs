@@ -10,7 +10,7 @@ use raft::{RawNode, StateRole, Storage as _};
 
 use super::convert;
 use super::member::{MemberChange, decode_changes};
-use super::message::{BadMessage, MessageKind, Ours, RaftMessage, SnapshotOffer};
+use super::message::{BadMessage, CheckpointOffer, MessageKind, Ours, RaftMessage};
 use super::start::{self, RaftConfig, RaftStart};
 use super::store::Store;
 use super::{Install, RaftStartError, ReadyOut, Refused};
@@ -28,7 +28,7 @@ pub struct RaftNode {
     newest: u64,
     /// Messages that promise something that is not persisted yet, by number.
     held: VecDeque<(u64, Vec<pb::Message>)>,
-    /// Snapshots being installed, by number.
+    /// Checkpoints being installed, by number.
     installs: VecDeque<(u64, u64)>,
     messages: Vec<RaftMessage>,
     committed: Vec<LogEntry>,
@@ -97,7 +97,7 @@ impl RaftNode {
     }
 
     /// Is nothing being persisted or installed? Raft-rs panics over an election in the middle of either:
-    /// a sole voter must have persisted its log, and a snapshot has replaced entries that it looks for.
+    /// a sole voter must have persisted its log, and a checkpoint has replaced entries that it looks for.
     /// So none is begun, and the clock of an election stands still meanwhile.
     fn is_settled(&self) -> bool {
         let log = &self.raw.raft.raft_log;
@@ -143,7 +143,7 @@ impl RaftNode {
         Ok(EntryId { index: self.last(), term: self.term() })
     }
 
-    /// Takes a peer's message. A snapshot's file must be on disk before its message comes here.
+    /// Takes a peer's message. A checkpoint's file must be on disk before its message comes here.
     ///
     /// # Errors
     /// When the message is nonsense. Nothing has changed then.
@@ -161,8 +161,8 @@ impl RaftNode {
         self.raw.report_unreachable(peer.0);
     }
 
-    /// How the transfer of a snapshot's file to `peer` ended.
-    pub fn snapshot_sent(&mut self, peer: NodeId, arrived: bool) {
+    /// How the transfer of a checkpoint's file to `peer` ended.
+    pub fn checkpoint_sent(&mut self, peer: NodeId, arrived: bool) {
         use raft::SnapshotStatus::{Failure, Finish};
         self.raw.report_snapshot(peer.0, if arrived { Finish } else { Failure });
     }
@@ -232,13 +232,13 @@ impl RaftNode {
         std::mem::take(&mut self.messages)
     }
 
-    /// A snapshot of this node is on disk, or was found there at the start: followers that lag behind the
+    /// A checkpoint of this node is on disk, or was found there at the start: followers that lag behind the
     /// entries in memory get it.
-    pub fn snapshot_done(&mut self, id: EntryId, conf: ConfState) {
-        self.raw.mut_store().offer(convert::snapshot_in(&SnapshotOffer { id, conf }));
+    pub fn checkpoint_done(&mut self, id: EntryId, conf: ConfState) {
+        self.raw.mut_store().offer(convert::checkpoint_in(&CheckpointOffer { id, conf }));
     }
 
-    /// Forgets applied entries up to `index`. With peers, leave those after the last snapshot, and some
+    /// Forgets applied entries up to `index`. With peers, leave those after the last checkpoint, and some
     /// before it for followers that are only a little behind.
     pub fn compact(&mut self, index: LogIndex) {
         let applied = self.raw.raft.raft_log.applied();
@@ -262,7 +262,7 @@ impl RaftNode {
         let now = ready.take_messages();
         let held = ready.take_persisted_messages();
         self.committed.extend(ready.take_committed_entries().iter().map(convert::entry_out));
-        let install = (!ready.snapshot().is_empty()).then(|| convert::snapshot_out(ready.snapshot()));
+        let install = (!ready.snapshot().is_empty()).then(|| convert::checkpoint_out(ready.snapshot()));
         if install.is_some() {
             self.raw.mut_store().install(ready.snapshot());
             self.committed.clear();
@@ -284,9 +284,9 @@ impl RaftNode {
     }
 
     /// Queues what must be persisted, together with what the driver has not taken yet.
-    fn queue(&mut self, number: u64, install: Option<SnapshotOffer>, entries: Vec<LogEntry>) {
+    fn queue(&mut self, number: u64, install: Option<CheckpointOffer>, entries: Vec<LogEntry>) {
         let hard_state = self.lazy.take();
-        let install = install.map(|SnapshotOffer { id, conf }| Install { id, conf });
+        let install = install.map(|CheckpointOffer { id, conf }| Install { id, conf });
         if let Some(offer) = &install {
             self.installs.push_back((number, offer.id.index.0));
         }

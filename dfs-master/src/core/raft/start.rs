@@ -43,7 +43,7 @@ impl RaftConfig {
 /// What was recovered.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RaftStart {
-    /// The last entry that the applied state includes: the snapshot's, or that of a replay done since.
+    /// The last entry that the applied state includes: the checkpoint's, or that of a replay done since.
     pub base: EntryId,
     /// The members after `base`.
     pub conf: ConfState,

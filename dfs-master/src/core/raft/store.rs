@@ -19,13 +19,13 @@ pub(super) struct Store {
     /// Index and term of the last entry that is not here any more.
     base: (u64, u64),
     entries: VecDeque<pb::Entry>,
-    /// The newest snapshot that can be given to a follower.
-    snapshot: Option<pb::Snapshot>,
+    /// The newest checkpoint that can be given to a follower.
+    checkpoint: Option<pb::Snapshot>,
 }
 
 impl Store {
     pub(super) fn new(hard_state: pb::HardState, conf: pb::ConfState, base: (u64, u64)) -> Store {
-        Store { hard_state, conf, base, entries: VecDeque::new(), snapshot: None }
+        Store { hard_state, conf, base, entries: VecDeque::new(), checkpoint: None }
     }
 
     fn last(&self) -> u64 {
@@ -60,13 +60,13 @@ impl Store {
         self.entries.drain(..=at);
     }
 
-    /// The state comes from a snapshot now; nothing before it is left.
-    pub(super) fn install(&mut self, snapshot: &pb::Snapshot) {
-        let meta = snapshot.get_metadata();
+    /// The state comes from a checkpoint now; nothing before it is left.
+    pub(super) fn install(&mut self, checkpoint: &pb::Snapshot) {
+        let meta = checkpoint.get_metadata();
         self.base = (meta.index, meta.term);
         self.entries.clear();
         self.conf = meta.get_conf_state().clone();
-        self.snapshot = Some(snapshot.clone());
+        self.checkpoint = Some(checkpoint.clone());
     }
 
     /// Is there nobody but `id` who could ever want an entry?
@@ -75,9 +75,9 @@ impl Store {
         *voters == [id] && learners.is_empty() && voters_outgoing.is_empty()
     }
 
-    /// A newer snapshot is on disk.
-    pub(super) fn offer(&mut self, snapshot: pb::Snapshot) {
-        self.snapshot = Some(snapshot);
+    /// A newer checkpoint is on disk.
+    pub(super) fn offer(&mut self, checkpoint: pb::Snapshot) {
+        self.checkpoint = Some(checkpoint);
     }
 }
 
@@ -132,9 +132,9 @@ impl Storage for Store {
     }
 
     fn snapshot(&self, request_index: u64, _to: u64) -> Result<pb::Snapshot> {
-        match &self.snapshot {
-            Some(snapshot) if snapshot.get_metadata().index >= request_index.max(self.base.0) => {
-                Ok(snapshot.clone())
+        match &self.checkpoint {
+            Some(checkpoint) if checkpoint.get_metadata().index >= request_index.max(self.base.0) => {
+                Ok(checkpoint.clone())
             }
             Some(_) | None => Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable)),
         }

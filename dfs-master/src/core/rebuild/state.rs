@@ -65,7 +65,7 @@ pub(super) fn build(
     Ok(state)
 }
 
-/// The state as a snapshot holds it, of a group of one.
+/// The state as a checkpoint holds it, of a group of one.
 pub(super) fn image(cluster: ClusterId, state: State) -> StateImage {
     StateImage::new(state, ConfState::of(&[CoreConfig::new(cluster).node]))
 }

@@ -1,7 +1,7 @@
 //! What goes away: inodes that lost their last name and handle, replicas of chunks that have a
 //! tombstone, replicas that a configuration left behind.
 //!
-//! Keeps the master's part of I17: a replica is deleted only for a logged decision that a snapshot on the
+//! Keeps the master's part of I17: a replica is deleted only for a logged decision that a checkpoint on the
 //! disk contains, and after its delay unless a writer needs the space ([`reclaim`]).
 //! What an inventory lacks or has too much decides nothing.
 
@@ -258,11 +258,11 @@ impl Core {
 
     fn delete_round(&mut self) {
         let mut orders: BTreeMap<ServerNum, Vec<DeleteChunk>> = BTreeMap::new();
-        let (mut done, mut wants_snapshot) = (Vec::new(), false);
+        let (mut done, mut wants_checkpoint) = (Vec::new(), false);
         let (now, applied, delay_ms) = (self.now.mono, self.state.applied, self.config.gc_delay_ms);
         let old = self.soft.gc.old.look(now, applied, delay_ms);
         let soon = self.soft.gc.soon.look(now, applied, delay_ms.min(SHORT_DELAY_MS));
-        let (short, checkpoint) = (self.short_of_space(), self.log.snapshot);
+        let (short, checkpoint) = (self.short_of_space(), self.log.checkpoint);
         let expedited = self.soft.gc.reclaim.expedited(now);
         let limit = if short.is_empty() { old } else { soon };
         let limit = if expedited.is_empty() { limit } else { applied };
@@ -278,7 +278,7 @@ impl Core {
                 continue;
             }
             if index > checkpoint {
-                wants_snapshot = true;
+                wants_checkpoint = true;
                 continue;
             }
             let gone = self.soft.gc.deleted.get(&chunk);
@@ -298,8 +298,8 @@ impl Core {
                 done.push(chunk);
             }
         }
-        wants_snapshot |= self.order_stale(&short, &expedited, &mut orders);
-        self.log.snapshot_wanted |= wants_snapshot;
+        wants_checkpoint |= self.order_stale(&short, &expedited, &mut orders);
+        self.log.checkpoint_wanted |= wants_checkpoint;
         self.send_orders(orders);
         let forget = self.past_horizon();
         self.finish_tombstones(done, forget);
@@ -330,14 +330,14 @@ impl Core {
         short.map(|(server, _)| server).collect()
     }
 
-    /// Adds orders for replicas that configurations left behind. Whether a snapshot is needed first.
+    /// Adds orders for replicas that configurations left behind. Whether a checkpoint is needed first.
     fn order_stale(
         &mut self,
         short: &BTreeSet<ServerNum>,
         expedited: &BTreeSet<ServerNum>,
         orders: &mut BTreeMap<ServerNum, Vec<DeleteChunk>>,
     ) -> bool {
-        let mut wants_snapshot = false;
+        let mut wants_checkpoint = false;
         let (now, from) = (self.now.mono, self.soft.gc.stale_cursor);
         let (all, chunk_size) = (self.soft.scan.amount(), u64::from(self.state.ns.chunk_size().bytes()));
         let under_way = self.soft.gc.braked_under_way();
@@ -359,8 +359,8 @@ impl Core {
             }
             let tombstone = self.state.tombstones.get(*chunk);
             let index = tombstone.map_or(stale.index, |tombstone| tombstone.index);
-            if index > self.log.snapshot {
-                wants_snapshot = true;
+            if index > self.log.checkpoint {
+                wants_checkpoint = true;
                 continue;
             }
             let up_to = match meta {
@@ -386,7 +386,7 @@ impl Core {
         let ended = looked < OLD;
         self.soft.gc.stale_cursor = if ended { (ServerNum(0), ChunkId(0)) } else { last };
         self.soft.gc.brake.hold(room.held, ended);
-        wants_snapshot
+        wants_checkpoint
     }
 
     /// D5: whether a replica that is no member's can go. Until every member has all of it on its disk, and the log what it
@@ -408,7 +408,7 @@ impl Core {
     }
 
     fn send_orders(&mut self, orders: BTreeMap<ServerNum, Vec<DeleteChunk>>) {
-        let (term, checkpoint) = (self.term(), self.log.snapshot);
+        let (term, checkpoint) = (self.term(), self.log.checkpoint);
         for (server, mut chunks) in orders {
             let up = self.soft.servers.is_up(server, self.now.mono);
             if !up || self.soft.gc.busy.contains_key(&server) {

@@ -1,4 +1,4 @@
-//! A frozen copy of the state, written as a snapshot's blocks while the core goes on, and read back.
+//! A frozen copy of the state, written as a checkpoint's blocks while the core goes on, and read back.
 //!
 //! One section a table, each with a version of its own. Equal states give equal blocks, on which
 //! [`State::hash`] rests.
@@ -21,8 +21,8 @@ use super::sessions::Session;
 use super::tombstones::Tombstone;
 use super::{Cluster, State, Trail};
 use crate::core::policy::Thresholds;
+use crate::wal::checkpoint::Section;
 use crate::wal::entry::{ConfState, EntryId};
-use crate::wal::snapshot::Section;
 
 const HEAD: u16 = 1;
 const NAMESPACE: u16 = 2;
@@ -64,7 +64,7 @@ const ALL: [u16; 14] = [
     REMOVED,
     TERMS,
 ];
-/// Later builds made these: a snapshot without them is an older one.
+/// Later builds made these: a checkpoint without them is an older one.
 const LATER: [u16; 7] = [POLICY, MAINTENANCE, FOR_LOAD, SHARED, EVENTS, REMOVED, TERMS];
 
 /// A block is closed when it has grown to this: far below a block's limit, whatever one entry takes.
@@ -74,8 +74,8 @@ const BLOCK_BYTES: usize = 128 << 10;
 /// one head only, and would read the last of several.
 const GIVEN_UP_AT_ONCE: usize = 1 << 20;
 
-/// Before the next snapshot of a large state so many bytes are logged for each inode and chunk that it has, and one record for
-/// so many of them: what is written anew each time stays in proportion to what was changed, and servers that copy a snapshot are
+/// Before the next checkpoint of a large state so many bytes are logged for each inode and chunk that it has, and one record for
+/// so many of them: what is written anew each time stays in proportion to what was changed, and servers that copy a checkpoint are
 /// through before the master drops it. Below 3 million files this is less than what is asked for by default.
 const LOG_BYTES_EACH: u64 = 10;
 const EACH_RECORD: u64 = 16;
@@ -266,9 +266,9 @@ impl State {
         }
     }
 
-    /// How many bytes and records are logged before the next snapshot, where so many are asked for: more for a large state.
+    /// How many bytes and records are logged before the next checkpoint, where so many are asked for: more for a large state.
     #[must_use]
-    pub fn log_between_snapshots(&self, bytes: u64, records: u64) -> (u64, u64) {
+    pub fn log_between_checkpoints(&self, bytes: u64, records: u64) -> (u64, u64) {
         let entries = self.ns.counts().inodes + self.chunks.len();
         (bytes.max(entries * LOG_BYTES_EACH), records.max(entries / EACH_RECORD))
     }
@@ -289,7 +289,7 @@ impl State {
     }
 }
 
-/// A chunk's entry as a snapshot stores it. Fields are only ever appended, under a new version.
+/// A chunk's entry as a checkpoint stores it. Fields are only ever appended, under a new version.
 #[derive(Serialize, Deserialize)]
 struct ChunkEntry {
     version: dfs_proto::ids::ChunkVersion,
@@ -355,14 +355,14 @@ impl From<ChunkEntry> for ChunkMeta {
     }
 }
 
-/// What a snapshot stores of a chunk that was shared.
+/// What a checkpoint stores of a chunk that was shared.
 #[derive(Serialize, Deserialize)]
 struct Places {
     others: Vec<Pointer>,
     made_for: Option<Pointer>,
 }
 
-/// Builds an image from a snapshot's blocks, in their order.
+/// Builds an image from a checkpoint's blocks, in their order.
 #[derive(Debug)]
 pub struct ImageReader {
     state: State,
@@ -372,7 +372,7 @@ pub struct ImageReader {
 }
 
 impl ImageReader {
-    /// A reader for a snapshot of these sections.
+    /// A reader for a checkpoint of these sections.
     ///
     /// # Errors
     /// When a section is of a newer build.
@@ -444,7 +444,7 @@ impl ImageReader {
         }
     }
 
-    /// The image, after the last block. The group's members are the snapshot's own affair.
+    /// The image, after the last block. The group's members are the checkpoint's own affair.
     ///
     /// # Errors
     /// When blocks are missing.

@@ -4,7 +4,7 @@
 //! memory has bent, is found before anything is decided by it (I25).
 //!
 //! It is not a hash of the whole state: a change that no answer shows is not seen by it, but for the chunk map's.
-//! What a snapshot holds is compared by its checksums.
+//! What a checkpoint holds is compared by its checksums.
 
 use dfs_proto::ids::LogIndex;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 //!
 //! A deterministic state machine without I/O: reads are here and in `read`, every change is a command in
 //! [`super::ops`]. All tables are copy-on-write, so a clone costs microseconds and stays as it was: that is
-//! how a snapshot is taken while changes go on. Which handles are open is not its business: an inode that
+//! how a checkpoint is taken while changes go on. Which handles are open is not its business: an inode that
 //! lost its last name stays as an orphan until `FreeInodes` names it.
 
 mod access;
@@ -14,7 +14,7 @@ mod goals;
 mod inode;
 mod inodes;
 mod read;
-mod snapshot;
+mod checkpoint;
 mod time;
 mod varint;
 mod xattr;
@@ -28,7 +28,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkSize, Timespec};
 
 pub use access::{Caller, READ, SEARCH, WRITE};
-pub use snapshot::{LoadError, NamespaceReader};
+pub use checkpoint::{LoadError, NamespaceReader};
 
 pub(crate) use acl::{AclKind, set_acl};
 pub(crate) use directory::{Directory, NameEntry};
@@ -110,7 +110,7 @@ impl Namespace {
         namespace
     }
 
-    /// Not even a root: what a snapshot is loaded into.
+    /// Not even a root: what a checkpoint is loaded into.
     fn empty(chunk_size: ChunkSize) -> Namespace {
         Namespace {
             chunk_size,

@@ -208,7 +208,7 @@ impl Registry {
         Servers { epoch: self.epoch, list: self.iter().map(address).collect() }
     }
 
-    /// Puts back what a snapshot held.
+    /// Puts back what a checkpoint held.
     pub(crate) fn restore(&mut self, server: Server) {
         self.last = self.last.max(server.num);
         self.by_id.insert(server.info.id, server.num);

@@ -130,7 +130,7 @@ impl Sessions {
         }
     }
 
-    /// Puts back what a snapshot held.
+    /// Puts back what a checkpoint held.
     pub(crate) fn restore(&mut self, id: SessionId, session: Session) {
         self.table.insert(id, Arc::new(session));
     }

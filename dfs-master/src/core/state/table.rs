@@ -1,7 +1,7 @@
 //! A copy-on-write table keyed by 64-bit ids that are mostly dense: the shape of every large map of the
 //! master's state.
 //!
-//! Cloning a table costs one reference count per 32,768 ids, and a clone never changes: a snapshot is a
+//! Cloning a table costs one reference count per 32,768 ids, and a clone never changes: a checkpoint is a
 //! clone that another thread reads while mutations go on, each copying the page it touches once. The
 //! table knows nothing of what it stores. Invariant: iteration is in the order of the ids, and no page or
 //! node without an entry is kept, so equal contents always look equal.

@@ -5,11 +5,11 @@ use std::io;
 
 use dfs_proto::ids::{ClusterId, LogIndex};
 
+use super::super::checkpoint::CheckpointError;
 use super::super::entry::{EntryId, RecordNum};
 use super::super::identity::IdentityError;
 use super::super::order::Disorder;
 use super::super::record::Fault;
-use super::super::snapshot::SnapshotError;
 
 /// What helps when this directory's own files don't: in every text that is about lost ones.
 const FROM_SERVERS: &str = "restore from the chunk servers' log mirrors with `dfs recover --from-servers` \
@@ -95,20 +95,20 @@ pub enum RecoverError {
     )]
     Empty,
     #[error(transparent)]
-    Snapshot(SnapshotError),
+    Checkpoint(CheckpointError),
     #[error(
         "the snapshot at entry {} has term {}, but the log has term {}. Remove the file that does not \
          belong here, or {FROM_SERVERS}",
-        snapshot.index,
-        snapshot.term,
+        checkpoint.index,
+        checkpoint.term,
         log.term
     )]
-    SnapshotDisagrees { snapshot: EntryId, log: EntryId },
+    CheckpointDisagrees { checkpoint: EntryId, log: EntryId },
 }
 
 impl RecoverError {
-    /// Adds to a gap in the log why no snapshot covers it.
-    pub(super) fn with_skipped(mut self, passed_over: &[(LogIndex, SnapshotError)]) -> RecoverError {
+    /// Adds to a gap in the log why no checkpoint covers it.
+    pub(super) fn with_skipped(mut self, passed_over: &[(LogIndex, CheckpointError)]) -> RecoverError {
         if let RecoverError::Missing { skipped, .. } = &mut self {
             let texts: Vec<String> = passed_over.iter().map(|(_, why)| why.to_string()).collect();
             *skipped = if texts.is_empty() { "none".to_owned() } else { texts.join("; ") };

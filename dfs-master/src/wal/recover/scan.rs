@@ -29,7 +29,7 @@ pub(super) struct Scan {
     pub(super) ends: Vec<u64>,
     pub(super) shape: Shape,
     pub(super) cuts: Vec<Cut>,
-    /// The log's own entry at the snapshot's index.
+    /// The log's own entry at the checkpoint's index.
     at_base: Option<EntryId>,
     /// Records that no other says were durable, in their order: the last ones.
     unvouched: VecDeque<Unvouched>,
@@ -196,7 +196,7 @@ impl Scan {
     }
 
     /// The bytes of a segment that hold records for which none vouches; its header is among them if all do. What lies
-    /// before the first segment that was walked was durable before the snapshot was begun.
+    /// before the first segment that was walked was durable before the checkpoint was begun.
     pub(super) fn unvouched(&self, segment: usize) -> Option<Range<u64>> {
         let first = self.unvouched.front().filter(|first| first.segment <= segment)?;
         let end = *self.ends.get(segment.checked_sub(self.start)?)?;
@@ -260,7 +260,7 @@ impl Scan {
         self.firsts.split_off(keep)
     }
 
-    /// The log must continue the snapshot, and agree with it on the entry that it ends with.
+    /// The log must continue the checkpoint, and agree with it on the entry that it ends with.
     pub(super) fn check_against(&self, base: &EntryId) -> Result<(), RecoverError> {
         if self.shape.floor > base.index {
             let have = LogIndex(self.shape.floor.0 + 1);
@@ -268,7 +268,7 @@ impl Scan {
             return Err(RecoverError::Missing { need, have, skipped: String::new() });
         }
         match self.at_base {
-            Some(log) if log != *base => Err(RecoverError::SnapshotDisagrees { snapshot: *base, log }),
+            Some(log) if log != *base => Err(RecoverError::CheckpointDisagrees { checkpoint: *base, log }),
             Some(_) | None => Ok(()),
         }
     }

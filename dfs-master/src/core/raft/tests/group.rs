@@ -54,7 +54,7 @@ impl Member {
     fn new(id: NodeId, disk: Disk, seed: u64) -> Member {
         let mut node = RaftNode::new(&RaftConfig::new(id, seed), disk.start()).unwrap();
         if disk.base.index > LogIndex(0) {
-            node.snapshot_done(disk.base, disk.conf.clone());
+            node.checkpoint_done(disk.base, disk.conf.clone());
         }
         Member { id, node, disk, pending: Vec::new() }
     }
@@ -90,7 +90,7 @@ impl Group {
             26..=33 => self.persist(at),
             34..=38 => self.apply(at),
             _ if self.lossy && self.rng.below(4) == 0 => self.crash(at),
-            _ => self.snapshot(at),
+            _ => self.checkpoint(at),
         }
         self.collect(at);
     }
@@ -163,14 +163,14 @@ impl Group {
         self.members[at] = Member::new(*id, disk.clone(), self.seed);
     }
 
-    /// The node takes a snapshot of what it has applied, and forgets what came before.
-    fn snapshot(&mut self, at: usize) {
+    /// The node takes a checkpoint of what it has applied, and forgets what came before.
+    fn checkpoint(&mut self, at: usize) {
         let member = &mut self.members[at];
         let index = member.node.applied();
         let Some(entry) = member.disk.entries.iter().find(|entry| entry.index == index).cloned() else {
             return;
         };
-        member.node.snapshot_done(entry.id(), member.node.conf());
+        member.node.checkpoint_done(entry.id(), member.node.conf());
         member.node.compact(index);
         member.disk.entries.retain(|entry| entry.index > index);
         (member.disk.base, member.disk.conf) = (entry.id(), member.node.conf());
@@ -184,7 +184,7 @@ impl Group {
                 self.members[at].node.tick();
                 for peer in 0..self.members.len() {
                     let peer = self.members[peer].id;
-                    self.members[at].node.snapshot_sent(peer, true);
+                    self.members[at].node.checkpoint_sent(peer, true);
                 }
                 self.collect(at);
             }
@@ -250,8 +250,8 @@ fn one_grows_into_three() {
         let node = NodeId(id);
         group.leader().node.propose_members(&[MemberChange::AddLearner(node)]).unwrap();
         group.heal(7);
-        group.snapshot(0);
-        // A new master starts from nothing and is sent the snapshot; until then it has no members.
+        group.checkpoint(0);
+        // A new master starts from nothing and is sent the checkpoint; until then it has no members.
         let conf = ConfState { learners: vec![node], ..ConfState::of(&[NodeId(1)]) };
         let disk = Disk { conf, ..Disk::default() };
         let seed = group.seed;

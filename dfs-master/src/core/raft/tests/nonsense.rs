@@ -6,7 +6,7 @@ use dfs_proto::ids::{LogIndex, Term};
 
 use crate::core::raft::message::blank;
 use crate::core::raft::{
-    BadConf, BadMessage, MessageKind, RaftConfig, RaftMessage, RaftNode, RaftStart, SnapshotOffer,
+    BadConf, BadMessage, CheckpointOffer, MessageKind, RaftConfig, RaftMessage, RaftNode, RaftStart,
 };
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
@@ -44,7 +44,7 @@ fn conf(voters: &[u64], learners: &[u64]) -> ConfState {
 
 #[test]
 fn each_kind_of_nonsense_has_a_name() {
-    use MessageKind::{Append, Heartbeat, RequestVote, Snapshot, TimeoutNow};
+    use MessageKind::{Append, Checkpoint, Heartbeat, RequestVote, TimeoutNow};
     let append = |entries: Vec<LogEntry>| RaftMessage {
         index: LogIndex(5),
         log_term: Term(2),
@@ -53,7 +53,7 @@ fn each_kind_of_nonsense_has_a_name() {
     };
     let offer = |index, term, conf| {
         let id = EntryId { index: LogIndex(index), term: Term(term) };
-        RaftMessage { snapshot: Some(SnapshotOffer { id, conf }), ..message(Snapshot) }
+        RaftMessage { checkpoint: Some(CheckpointOffer { id, conf }), ..message(Checkpoint) }
     };
     let change = LogEntry { kind: EntryKind::ConfChange, ..entry(6, 2) };
     let empty = LogEntry { data: Bytes::new(), ..entry(6, 2) };
@@ -68,9 +68,9 @@ fn each_kind_of_nonsense_has_a_name() {
         (RaftMessage { entries: vec![entry(1, 1)], ..message(Heartbeat) }, BadMessage::StrayField),
         (RaftMessage { context: vec![1], ..message(Heartbeat) }, BadMessage::StrayField),
         (RaftMessage { context: vec![1], ..message(RequestVote) }, BadMessage::StrayField),
-        (message(Snapshot), BadMessage::StrayField),
+        (message(Checkpoint), BadMessage::StrayField),
         (
-            RaftMessage { snapshot: offer(9, 2, conf(&[1], &[])).snapshot, ..message(TimeoutNow) },
+            RaftMessage { checkpoint: offer(9, 2, conf(&[1], &[])).checkpoint, ..message(TimeoutNow) },
             BadMessage::StrayField,
         ),
         (append(vec![entry(7, 2)]), BadMessage::Entries),
@@ -85,12 +85,12 @@ fn each_kind_of_nonsense_has_a_name() {
         ),
         (offer(0, 1, conf(&[1], &[])), BadMessage::Number),
         (offer(9, 3, conf(&[1], &[])), BadMessage::Number),
-        (offer(9, 2, conf(&[], &[1])), BadMessage::Snapshot(BadConf::Empty)),
-        (offer(9, 2, conf(&[1, 0], &[])), BadMessage::Snapshot(BadConf::Nobody)),
-        (offer(9, 2, conf(&[1, 1], &[])), BadMessage::Snapshot(BadConf::Twice(ME))),
-        (offer(9, 2, conf(&[1, 2], &[1])), BadMessage::Snapshot(BadConf::Twice(ME))),
-        (offer(9, 2, half), BadMessage::Snapshot(BadConf::HalfJoint)),
-        (offer(9, 2, conf(&[2, 3], &[])), BadMessage::NotInSnapshot),
+        (offer(9, 2, conf(&[], &[1])), BadMessage::Checkpoint(BadConf::Empty)),
+        (offer(9, 2, conf(&[1, 0], &[])), BadMessage::Checkpoint(BadConf::Nobody)),
+        (offer(9, 2, conf(&[1, 1], &[])), BadMessage::Checkpoint(BadConf::Twice(ME))),
+        (offer(9, 2, conf(&[1, 2], &[1])), BadMessage::Checkpoint(BadConf::Twice(ME))),
+        (offer(9, 2, half), BadMessage::Checkpoint(BadConf::HalfJoint)),
+        (offer(9, 2, conf(&[2, 3], &[])), BadMessage::NotInCheckpoint),
         (RaftMessage { index: LogIndex(9), ..message(Append) }, BadMessage::Entries),
         (RaftMessage { log_term: Term(1), ..message(Append) }, BadMessage::Entries),
     ];
@@ -113,7 +113,7 @@ const KINDS: [MessageKind; 10] = [
     MessageKind::AppendResponse,
     MessageKind::RequestVote,
     MessageKind::RequestVoteResponse,
-    MessageKind::Snapshot,
+    MessageKind::Checkpoint,
     MessageKind::Heartbeat,
     MessageKind::HeartbeatResponse,
     MessageKind::TimeoutNow,
@@ -137,7 +137,7 @@ fn random(rng: &mut Rng) -> RaftMessage {
         let next = |at| message.index.0.saturating_add(at);
         message.entries = (1..=rng.below(4)).map(|at| entry(next(at), term + rng.below(2))).collect();
     }
-    if kind == MessageKind::Snapshot {
+    if kind == MessageKind::Checkpoint {
         let id = EntryId { index: LogIndex(small(rng)), term: Term(small(rng)) };
         let ids: Vec<u64> = (1..=rng.below(4)).collect();
         let mut conf = conf(&ids, &[5]);
@@ -145,7 +145,7 @@ fn random(rng: &mut Rng) -> RaftMessage {
             conf.voters_outgoing = vec![NodeId(1), NodeId(6)];
             conf.learners_next = vec![NodeId(6)];
         }
-        message.snapshot = Some(SnapshotOffer { id, conf });
+        message.checkpoint = Some(CheckpointOffer { id, conf });
     }
     message
 }

@@ -1,6 +1,6 @@
 //! Makes space that awaits deletion usable: `df` counts it, and a writer that needs it expedites the deletion and waits.
 //!
-//! Expediting skips only the deletion delay. A replica still needs a tombstone in a durable snapshot (I17).
+//! Expediting skips only the deletion delay. A replica still needs a tombstone in a durable checkpoint (I17).
 //! A writer waits only if the deletions can free enough space and make progress; otherwise it gets ENOSPC.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ use crate::core::state::ops::NsCommand;
 const EXPEDITE_MS: u64 = 3_000;
 /// An allocation expedites deletions on servers that have space for fewer chunks than this, so writers rarely wait.
 const HEADROOM_CHUNKS: u64 = 2;
-/// Writers stop waiting if nothing is deleted for this long, plus an allowance for the snapshot.
+/// Writers stop waiting if nothing is deleted for this long, plus an allowance for the checkpoint.
 const STALL_MS: u64 = 30_000;
 /// An unlinked file that is still open counts as deleted for this long, because clients release handles asynchronously.
 const RELEASE_MS: u64 = 1_500;
@@ -251,7 +251,7 @@ impl Core {
     fn try_to_free(&mut self, server: ServerNum, deficit: u64, orphans: &BTreeMap<ServerNum, u64>) -> bool {
         self.expedite(server);
         let (now, chunk_size) = (self.now.mono, u64::from(self.state.ns.chunk_size().bytes()));
-        let stall_ms = STALL_MS + self.snapshot_pause_ms();
+        let stall_ms = STALL_MS + self.checkpoint_pause_ms();
         let state = self.soft.gc.reclaim.server(server);
         let size = state.backlog.pending().plus(state.backlog.unreported(now));
         // Preallocation can double the disk usage of a recently written chunk.

@@ -1,11 +1,11 @@
-//! What a state's size has to do with its snapshot.
+//! What a state's size has to do with its checkpoint.
 
 use dfs_proto::ids::Generation;
 use dfs_proto::units::ChunkIndex;
 
 use super::*;
 use crate::core::state::chunks::Members;
-use crate::wal::snapshot::BLOCK_MAX;
+use crate::wal::checkpoint::BLOCK_MAX;
 
 #[test]
 fn however_many_chunks_were_given_up_a_block_holds_them_and_all_come_back() {
@@ -36,6 +36,6 @@ fn a_large_state_is_written_after_more_records() {
         let meta = ChunkMeta::new(Ino(2), ChunkIndex(counter), Members::of(&[ServerNum(1)]));
         state.chunks.insert(ChunkId::new(Generation(1), counter), &meta);
     }
-    assert_eq!(state.log_between_snapshots(64 << 20, 400_000), (64 << 20, 400_000));
-    assert_eq!(state.log_between_snapshots(4096, 40), (32_000, 200));
+    assert_eq!(state.log_between_checkpoints(64 << 20, 400_000), (64 << 20, 400_000));
+    assert_eq!(state.log_between_checkpoints(4096, 40), (32_000, 200));
 }

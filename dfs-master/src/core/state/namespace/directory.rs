@@ -14,12 +14,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::varint::{Reader, put};
 use crate::core::state::table::packed::Packed;
 
-/// Of the cookies' hash. Part of the snapshot format: another seed would give other cookies.
+/// Of the cookies' hash. Part of the checkpoint format: another seed would give other cookies.
 const SEED: u64 = 0x6466_735F_6E61_6D65;
 /// Bits that tell entries of one hash apart.
 const SAME_HASH_BITS: u32 = 7;
 /// At 128 entries a leaf of usual names is one page of memory, which is what a change has to copy while a
-/// snapshot holds the old one.
+/// checkpoint holds the old one.
 const LEAF_MAX: usize = 128;
 /// Leaves are loaded not quite full, so that the first new entries do not split them all.
 const LEAF_LOADED: usize = 104;
@@ -189,7 +189,7 @@ impl Directory {
         }
     }
 
-    /// Adds a record of a snapshot behind all others; `None` if it cannot be one.
+    /// Adds a record of a checkpoint behind all others; `None` if it cannot be one.
     pub(crate) fn load<'a>(&mut self, cookie: u64, record: &'a [u8]) -> Option<NameEntry<'a>> {
         let entry = NameEntry::of(cookie, record)?;
         let last = self.leaves.last().and_then(|(_, leaf)| leaf.keys.last());

@@ -69,7 +69,7 @@ impl InodeTable {
         }
     }
 
-    /// Puts a record that a snapshot holds; `None` if it is none.
+    /// Puts a record that a checkpoint holds; `None` if it is none.
     pub(crate) fn load(&mut self, ino: Ino, record: &[u8]) -> Option<Inode> {
         let inode = Inode::decode(record)?;
         self.set_record(ino, record);

@@ -1,4 +1,4 @@
-//! Snapshots on a thread of their own, and then the log's segments that nobody needs any more.
+//! Checkpoints on a thread of their own, and then the log's segments that nobody needs any more.
 //!
 //! After one that came to nothing the core is told late: as soon as it knows, it may ask for the next, each second while
 //! deletions wait for one, and each writes the whole state.
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dfs_master::core::Input;
 use dfs_master::core::state::checkpoint::StateImage;
-use dfs_master::wal::{EntryId, LogConfig, SnapshotError, SnapshotStore};
+use dfs_master::wal::{CheckpointError, CheckpointStore, EntryId, LogConfig};
 use dfs_proto::ids::{LogIndex, Term};
 
 use super::clock;
@@ -21,29 +21,29 @@ const AGAIN: Duration = Duration::from_secs(60);
 const DOUBLED_MAX: u32 = 4;
 
 impl Driver {
-    pub(super) fn start_snapshot(
+    pub(super) fn start_checkpoint(
         self: &Arc<Driver>,
         inner: &mut Inner,
         index: LogIndex,
         term: Term,
         image: StateImage,
     ) {
-        if inner.snapshot_running {
-            inner.inputs.push_back(Input::SnapshotFailed { index });
+        if inner.checkpoint_running {
+            inner.inputs.push_back(Input::CheckpointFailed { index });
             return;
         }
-        inner.snapshot_running = true;
+        inner.checkpoint_running = true;
         let driver = Arc::clone(self);
         let thread = std::thread::Builder::new().name("snapshot".into()).spawn(move || {
             let began = clock::mono();
-            let written = driver.write_snapshot(EntryId { index, term }, &image);
+            let written = driver.write_checkpoint(EntryId { index, term }, &image);
             if written.is_ok() {
-                driver.stats.snapshot_written(began, clock::mono());
+                driver.stats.checkpoint_written(began, clock::mono());
             }
             // The image's pages go before the core is told: they cost memory while they are shared.
             drop(image);
             let input = match written {
-                Ok(()) => Input::SnapshotDone { index, term },
+                Ok(()) => Input::CheckpointDone { index, term },
                 Err(error) => {
                     let pause = driver.pause_after_failure();
                     log::error!(
@@ -51,39 +51,39 @@ impl Driver {
                         pause.as_secs()
                     );
                     std::thread::sleep(pause);
-                    Input::SnapshotFailed { index }
+                    Input::CheckpointFailed { index }
                 }
             };
             let mut inner = driver.lock();
-            inner.snapshot_running = false;
-            if matches!(input, Input::SnapshotDone { .. }) {
-                inner.snapshots_failed = 0;
+            inner.checkpoint_running = false;
+            if matches!(input, Input::CheckpointDone { .. }) {
+                inner.checkpoints_failed = 0;
             }
             inner.inputs.push_back(input);
             driver.drive(&mut inner);
         });
         if let Err(error) = thread {
             log::error!("snapshot at {index} failed: cannot start a thread: {error}");
-            inner.snapshot_running = false;
-            inner.inputs.push_back(Input::SnapshotFailed { index });
+            inner.checkpoint_running = false;
+            inner.inputs.push_back(Input::CheckpointFailed { index });
         }
     }
 
     fn pause_after_failure(&self) -> Duration {
         let mut inner = self.lock();
-        let before = inner.snapshots_failed;
-        inner.snapshots_failed = before.saturating_add(1);
+        let before = inner.checkpoints_failed;
+        inner.checkpoints_failed = before.saturating_add(1);
         AGAIN * (1 << before.min(DOUBLED_MAX))
     }
 
-    fn write_snapshot(&self, id: EntryId, image: &StateImage) -> Result<(), SnapshotError> {
-        let store = SnapshotStore::new(self.disk.clone(), &self.identity);
+    fn write_checkpoint(&self, id: EntryId, image: &StateImage) -> Result<(), CheckpointError> {
+        let store = CheckpointStore::new(self.disk.clone(), &self.identity);
         // Beside it the log goes on.
         store.check_room(LogConfig::default().segment_bytes)?;
         let mut writer = store.begin(id, image.conf(), image.sections())?;
         image.write(&mut |section, block| writer.block(section, block))?;
         writer.finish()?;
-        // The log must reach the disk up to the snapshot before the older snapshot's log may go.
+        // The log must reach the disk up to the checkpoint before the older checkpoint's log may go.
         if let Some(older) = store.prune(id.index)? {
             let prune = self.lock().log.prune(older);
             match prune.run() {

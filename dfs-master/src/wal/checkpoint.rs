@@ -1,11 +1,11 @@
-//! Snapshots: the whole state at one entry, as a file of checked blocks. What is in the blocks is the
-//! state machine's business; which snapshot to load is [`mod@super::recover`]'s.
+//! Checkpoints: the whole state at one entry, as a file of checked blocks. What is in the blocks is the
+//! state machine's business; which checkpoint to load is [`mod@super::recover`]'s.
 //!
-//! Invariant: a file with a snapshot's name was complete, synced and read back before its maker said so,
+//! Invariant: a file with a checkpoint's name was complete, synced and read back before its maker said so,
 //! and nothing older goes before that. Two are kept: the older one and the log behind it stand in when
 //! the newest turns out to be damaged.
 //!
-//! A snapshot is written on a thread of its own while the log goes on: nothing here is shared with the
+//! A checkpoint is written on a thread of its own while the log goes on: nothing here is shared with the
 //! log's writer.
 
 mod format;
@@ -13,8 +13,8 @@ mod reader;
 mod writer;
 
 pub use format::Section;
-pub use reader::{Block, SnapshotReader};
-pub use writer::SnapshotWriter;
+pub use reader::{Block, CheckpointReader};
+pub use writer::CheckpointWriter;
 
 use std::io;
 
@@ -29,12 +29,12 @@ pub const DIR: &str = "snapshot";
 /// The longest payload of a block in bytes. Blocks are closed at a small part of it, and an entry is never divided: a session
 /// with all the answers that may be kept takes some 10 MiB.
 pub const BLOCK_MAX: usize = 64 << 20;
-/// How many good snapshots are kept.
+/// How many good checkpoints are kept.
 const KEPT: usize = 2;
 
-/// What a snapshot is of.
+/// What a checkpoint is of.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SnapshotMeta {
+pub struct CheckpointMeta {
     /// The last entry that the state includes.
     pub id: EntryId,
     /// The group's members after that entry.
@@ -44,9 +44,9 @@ pub struct SnapshotMeta {
     pub sections: Vec<Section>,
 }
 
-/// What is wrong with a snapshot file.
+/// What is wrong with a checkpoint file.
 #[derive(Debug, thiserror::Error)]
-pub enum SnapshotError {
+pub enum CheckpointError {
     #[error("{path}: {source}")]
     Io { path: String, source: io::Error },
     #[error("{path} is corrupt at offset {offset}: {what}")]
@@ -57,21 +57,21 @@ pub enum SnapshotError {
     Newer { path: String, format: u32 },
 }
 
-/// The snapshots of one directory.
+/// The checkpoints of one directory.
 #[derive(Clone, Debug)]
-pub struct SnapshotStore<D> {
+pub struct CheckpointStore<D> {
     disk: D,
     cluster: ClusterId,
     generation: Generation,
 }
 
-/// The path of the snapshot at `index`.
+/// The path of the checkpoint at `index`.
 #[must_use]
 pub fn path(index: LogIndex) -> String {
     format!("{DIR}/{:016x}.snap", index.0)
 }
 
-/// How the name of the file ends that is to become a snapshot, and that a start may remove.
+/// How the name of the file ends that is to become a checkpoint, and that a start may remove.
 pub(super) const TEMP: &str = ".tmp";
 
 pub(super) fn parse_name(name: &str) -> Option<LogIndex> {
@@ -79,13 +79,13 @@ pub(super) fn parse_name(name: &str) -> Option<LogIndex> {
     u64::from_str_radix(hex, 16).ok().map(LogIndex)
 }
 
-impl<D: Disk> SnapshotStore<D> {
-    /// The snapshots of the cluster in `disk`.
-    pub fn new(disk: D, identity: &Identity) -> SnapshotStore<D> {
-        SnapshotStore { disk, cluster: identity.cluster, generation: identity.generation }
+impl<D: Disk> CheckpointStore<D> {
+    /// The checkpoints of the cluster in `disk`.
+    pub fn new(disk: D, identity: &Identity) -> CheckpointStore<D> {
+        CheckpointStore { disk, cluster: identity.cluster, generation: identity.generation }
     }
 
-    /// The snapshots there are, oldest first, good or not.
+    /// The checkpoints there are, oldest first, good or not.
     ///
     /// # Errors
     /// The failing call's.
@@ -96,17 +96,17 @@ impl<D: Disk> SnapshotStore<D> {
         Ok(found)
     }
 
-    /// Whether the disk takes another snapshot as long as the newest, and `beside` bytes of log. One that fills the disk
-    /// comes to nothing and stops the log too, so ask before [`SnapshotStore::begin`].
+    /// Whether the disk takes another checkpoint as long as the newest, and `beside` bytes of log. One that fills the disk
+    /// comes to nothing and stops the log too, so ask before [`CheckpointStore::begin`].
     ///
     /// A small one need leave no more than it takes: it is written before the log needs a segment, and lets old ones go.
     ///
     /// # Errors
     /// `StorageFull`, with what to do; else the failing call's.
-    pub fn check_room(&self, beside: u64) -> Result<(), SnapshotError> {
-        let io = |source| SnapshotError::Io { path: DIR.to_owned(), source };
-        let snapshots = self.disk.list(DIR).map_err(io)?.into_iter().filter(|entry| !entry.is_dir);
-        let newest = snapshots.filter_map(|entry| Some((parse_name(&entry.name)?, entry.len))).max();
+    pub fn check_room(&self, beside: u64) -> Result<(), CheckpointError> {
+        let io = |source| CheckpointError::Io { path: DIR.to_owned(), source };
+        let checkpoints = self.disk.list(DIR).map_err(io)?.into_iter().filter(|entry| !entry.is_dir);
+        let newest = checkpoints.filter_map(|entry| Some((parse_name(&entry.name)?, entry.len))).max();
         let need = newest.map_or(0, |(_, len)| len + beside.min(len));
         let free = self.disk.space().map_err(io)?.free;
         if free >= need {
@@ -122,7 +122,7 @@ impl<D: Disk> SnapshotStore<D> {
         Err(io(io::Error::new(io::ErrorKind::StorageFull, why)))
     }
 
-    /// Begins the snapshot of the state after `id`.
+    /// Begins the checkpoint of the state after `id`.
     ///
     /// # Errors
     /// The failing call's.
@@ -131,49 +131,49 @@ impl<D: Disk> SnapshotStore<D> {
         id: EntryId,
         conf: ConfState,
         sections: Vec<Section>,
-    ) -> Result<SnapshotWriter<D>, SnapshotError> {
-        let meta = SnapshotMeta { id, conf, generation: self.generation, sections };
-        SnapshotWriter::begin(self.clone(), meta)
+    ) -> Result<CheckpointWriter<D>, CheckpointError> {
+        let meta = CheckpointMeta { id, conf, generation: self.generation, sections };
+        CheckpointWriter::begin(self.clone(), meta)
     }
 
-    /// Opens a snapshot for reading.
+    /// Opens a checkpoint for reading.
     ///
     /// # Errors
-    /// As [`SnapshotReader::next_block`].
-    pub fn open(&self, index: LogIndex) -> Result<SnapshotReader<D>, SnapshotError> {
-        SnapshotReader::open(&self.disk, self.cluster, path(index), Some(index))
+    /// As [`CheckpointReader::next_block`].
+    pub fn open(&self, index: LogIndex) -> Result<CheckpointReader<D>, CheckpointError> {
+        CheckpointReader::open(&self.disk, self.cluster, path(index), Some(index))
     }
 
-    /// Looks at a snapshot's two ends: is it ours, whole in length, and of which state?
+    /// Looks at a checkpoint's two ends: is it ours, whole in length, and of which state?
     ///
     /// # Errors
-    /// As [`SnapshotReader::next_block`].
-    pub fn check(&self, index: LogIndex) -> Result<SnapshotMeta, SnapshotError> {
+    /// As [`CheckpointReader::next_block`].
+    pub fn check(&self, index: LogIndex) -> Result<CheckpointMeta, CheckpointError> {
         let reader = self.open(index)?;
         reader.check_footer()?;
         Ok(reader.meta().clone())
     }
 
-    /// Reads a snapshot from end to end.
+    /// Reads a checkpoint from end to end.
     ///
     /// # Errors
-    /// As [`SnapshotReader::next_block`].
-    pub fn verify(&self, index: LogIndex) -> Result<SnapshotMeta, SnapshotError> {
+    /// As [`CheckpointReader::next_block`].
+    pub fn verify(&self, index: LogIndex) -> Result<CheckpointMeta, CheckpointError> {
         let mut reader = self.open(index)?;
         while reader.next_block()?.is_some() {}
         Ok(reader.meta().clone())
     }
 
-    /// Removes what is older than the two newest good snapshots, and what was never finished.
+    /// Removes what is older than the two newest good checkpoints, and what was never finished.
     /// `verified` is one just finished; others are read through before they count as good. Returns the
     /// older of the two: the log may be pruned up to there. `None` while there is only one.
     ///
     /// # Errors
     /// The failing call's.
-    pub fn prune(&self, verified: LogIndex) -> Result<Option<LogIndex>, SnapshotError> {
+    pub fn prune(&self, verified: LogIndex) -> Result<Option<LogIndex>, CheckpointError> {
         let io = |path: &str| {
             let path = path.to_owned();
-            move |source| SnapshotError::Io { path, source }
+            move |source| CheckpointError::Io { path, source }
         };
         let all = self.list().map_err(io(DIR))?;
         let good = |index: &&LogIndex| **index == verified || self.verify(**index).is_ok();

@@ -1,17 +1,17 @@
-//! Writing a snapshot: block by block into a temporary file, which gets its name when it is whole.
+//! Writing a checkpoint: block by block into a temporary file, which gets its name when it is whole.
 
 use std::io::{self, IoSlice};
 
 use dfs_disk::{Disk, DiskFile, Open};
 
 use super::format::{self, Head, Totals};
-use super::{BLOCK_MAX, DIR, SnapshotError, SnapshotMeta, SnapshotStore, TEMP, path};
+use super::{BLOCK_MAX, CheckpointError, CheckpointMeta, CheckpointStore, DIR, TEMP, path};
 
 /// Written bytes are handed to the device in steps of this size: one sync of gigabytes at the end would
 /// stall the log's own.
 const WRITEBACK_STEP: u64 = 8 << 20;
 
-/// The name of a file that is no snapshot yet. The file goes with this: what came to nothing must not take the room that
+/// The name of a file that is no checkpoint yet. The file goes with this: what came to nothing must not take the room that
 /// the log needs.
 #[derive(Debug)]
 struct Temp<D: Disk> {
@@ -30,11 +30,11 @@ impl<D: Disk> Drop for Temp<D> {
     }
 }
 
-/// A snapshot being written. Dropped before it is finished, it leaves nothing.
+/// A checkpoint being written. Dropped before it is finished, it leaves nothing.
 #[derive(Debug)]
-pub struct SnapshotWriter<D: Disk> {
-    store: SnapshotStore<D>,
-    meta: SnapshotMeta,
+pub struct CheckpointWriter<D: Disk> {
+    store: CheckpointStore<D>,
+    meta: CheckpointMeta,
     temp: Temp<D>,
     file: D::File,
     at: u64,
@@ -43,13 +43,13 @@ pub struct SnapshotWriter<D: Disk> {
     totals: Totals,
 }
 
-impl<D: Disk> SnapshotWriter<D> {
+impl<D: Disk> CheckpointWriter<D> {
     pub(super) fn begin(
-        store: SnapshotStore<D>,
-        meta: SnapshotMeta,
-    ) -> Result<SnapshotWriter<D>, SnapshotError> {
+        store: CheckpointStore<D>,
+        meta: CheckpointMeta,
+    ) -> Result<CheckpointWriter<D>, CheckpointError> {
         let path = format!("{DIR}/writing{TEMP}");
-        let io = |source| SnapshotError::Io { path: path.clone(), source };
+        let io = |source| CheckpointError::Io { path: path.clone(), source };
         let (header, seed) = format::encode_header(store.cluster, &meta)
             .map_err(|error| io(io::Error::new(io::ErrorKind::InvalidInput, error)))?;
         if store.disk.exists(&path).map_err(io)? {
@@ -59,17 +59,17 @@ impl<D: Disk> SnapshotWriter<D> {
         let temp = Temp { disk: store.disk.clone(), path: path.clone(), is_there: true };
         file.write_at(&[IoSlice::new(&header)], 0).map_err(io)?;
         let at = header.len() as u64;
-        Ok(SnapshotWriter { store, meta, temp, file, at, handed_over: 0, seed, totals: Totals::default() })
+        Ok(CheckpointWriter { store, meta, temp, file, at, handed_over: 0, seed, totals: Totals::default() })
     }
 
     /// Appends a block of `section`.
     ///
     /// # Errors
-    /// The failing call's. Drop the writer then, and the file goes; the next snapshot begins anew.
+    /// The failing call's. Drop the writer then, and the file goes; the next checkpoint begins anew.
     ///
     /// # Panics
     /// When the block is over [`BLOCK_MAX`] or of a section that was not declared.
-    pub fn block(&mut self, section: u16, payload: &[u8]) -> Result<(), SnapshotError> {
+    pub fn block(&mut self, section: u16, payload: &[u8]) -> Result<(), CheckpointError> {
         assert!(payload.len() <= BLOCK_MAX, "a snapshot block of {} bytes", payload.len());
         assert!(self.meta.sections.iter().any(|s| s.id == section), "undeclared section {section}");
         let head = Head::encode(self.seed, self.totals.blocks, section, false, payload);
@@ -78,8 +78,8 @@ impl<D: Disk> SnapshotWriter<D> {
         Ok(())
     }
 
-    fn put(&mut self, head: &[u8], payload: &[u8]) -> Result<(), SnapshotError> {
-        let io = |source| SnapshotError::Io { path: self.temp.path.clone(), source };
+    fn put(&mut self, head: &[u8], payload: &[u8]) -> Result<(), CheckpointError> {
+        let io = |source| CheckpointError::Io { path: self.temp.path.clone(), source };
         self.file.write_at(&[IoSlice::new(head), IoSlice::new(payload)], self.at).map_err(io)?;
         self.at += (head.len() + payload.len()) as u64;
         if self.at - self.handed_over >= WRITEBACK_STEP {
@@ -89,18 +89,18 @@ impl<D: Disk> SnapshotWriter<D> {
         Ok(())
     }
 
-    /// Makes the snapshot one: footer, sync, name, directory sync, and all of it read back. Then
-    /// [`SnapshotStore::prune`] may run.
+    /// Makes the checkpoint one: footer, sync, name, directory sync, and all of it read back. Then
+    /// [`CheckpointStore::prune`] may run.
     ///
     /// # Errors
     /// The failing call's, or what the reading back found: the file is removed then.
-    pub fn finish(mut self) -> Result<SnapshotMeta, SnapshotError> {
+    pub fn finish(mut self) -> Result<CheckpointMeta, CheckpointError> {
         let footer = self.totals.encode();
         let head = Head::encode(self.seed, self.totals.blocks, 0, true, &footer);
         self.put(&head, &footer)?;
-        let SnapshotWriter { store, meta, mut temp, file, .. } = self;
+        let CheckpointWriter { store, meta, mut temp, file, .. } = self;
         let path = path(meta.id.index);
-        let io = |source| SnapshotError::Io { path: path.clone(), source };
+        let io = |source| CheckpointError::Io { path: path.clone(), source };
         file.sync_data().map_err(io)?;
         store.disk.rename(&temp.path, &path).map_err(io)?;
         temp.is_there = false;

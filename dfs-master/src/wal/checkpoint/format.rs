@@ -1,4 +1,4 @@
-//! A snapshot's bytes: the header, a block's head, the footer. No files.
+//! A checkpoint's bytes: the header, a block's head, the footer. No files.
 //!
 //! Little-endian. Header: `dfs-snp\n`, format u32 = 1, CRC32C u32 of all other header bytes, body length
 //! u32, zero u32, body (postcard). Then blocks, then one footer, and the file ends there. Block or
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::super::entry::{ConfState, EntryId};
 use super::super::record::{u32_at, u64_at};
-use super::{BLOCK_MAX, SnapshotMeta};
+use super::{BLOCK_MAX, CheckpointMeta};
 
 const MAGIC: &[u8; 8] = b"dfs-snp\n";
 const FORMAT: u32 = 1;
@@ -67,9 +67,9 @@ pub(super) enum BadHeader {
 /// The header's bytes, and what every block's checksum begins with.
 pub(super) fn encode_header(
     cluster: ClusterId,
-    meta: &SnapshotMeta,
+    meta: &CheckpointMeta,
 ) -> Result<(Vec<u8>, u32), postcard::Error> {
-    let SnapshotMeta { id, conf, generation, sections } = meta.clone();
+    let CheckpointMeta { id, conf, generation, sections } = meta.clone();
     let body = postcard::to_stdvec(&Body { cluster, generation, id, conf, sections })?;
     let mut out = Vec::with_capacity(PREFIX_LEN + body.len());
     out.extend_from_slice(MAGIC);
@@ -90,7 +90,7 @@ pub(super) fn body_len(prefix: &[u8]) -> Option<usize> {
 }
 
 /// The meta data and the seed of a whole header.
-pub(super) fn decode_header(bytes: &[u8], cluster: ClusterId) -> Result<(SnapshotMeta, u32), BadHeader> {
+pub(super) fn decode_header(bytes: &[u8], cluster: ClusterId) -> Result<(CheckpointMeta, u32), BadHeader> {
     let crc = u32_at(bytes, 12);
     if crc32c_of_two(&bytes[..12], &bytes[16..]).0 != crc {
         return Err(BadHeader::Damaged);
@@ -104,7 +104,7 @@ pub(super) fn decode_header(bytes: &[u8], cluster: ClusterId) -> Result<(Snapsho
         return Err(BadHeader::Foreign(body.cluster));
     }
     let Body { generation, id, conf, sections, .. } = body;
-    Ok((SnapshotMeta { id, conf, generation, sections }, crc))
+    Ok((CheckpointMeta { id, conf, generation, sections }, crc))
 }
 
 /// What a head says of the payload behind it.

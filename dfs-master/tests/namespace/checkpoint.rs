@@ -1,4 +1,4 @@
-//! Snapshots: they come back whole, damage is refused, and their bytes are those of version 1.
+//! Checkpoints: they come back whole, damage is refused, and their bytes are those of version 1.
 
 use std::fmt::Write;
 
@@ -25,7 +25,7 @@ pub(crate) fn load(blocks: &[Vec<u8>]) -> Result<Namespace, LoadError> {
     reader.finish()
 }
 
-/// What a snapshot makes of a namespace.
+/// What a checkpoint makes of a namespace.
 pub(crate) fn reloaded(ns: &Namespace) -> Namespace {
     load(&blocks(ns)).unwrap()
 }

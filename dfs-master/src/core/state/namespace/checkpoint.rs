@@ -1,9 +1,9 @@
-//! The namespace as bytes: blocks that a snapshot file holds, and the hash that replicas compare.
+//! The namespace as bytes: blocks that a checkpoint file holds, and the hash that replicas compare.
 //!
 //! A block is one byte that says what it holds, then items to its end; numbers are varints, inode numbers
 //! differences to the item before. The encoding depends on the contents alone, never on how they came to
 //! be, so equal namespaces give equal blocks: the state hash rests on that. Framing, checksums and files
-//! are the snapshot writer's business. `tests/fixtures/namespace.v1` pins the bytes.
+//! are the checkpoint writer's business. `tests/fixtures/namespace.v1` pins the bytes.
 
 mod load;
 

@@ -1,4 +1,4 @@
-//! Reading a snapshot: every block verified before it is handed out, in order and complete.
+//! Reading a checkpoint: every block verified before it is handed out, in order and complete.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::{ClusterId, LogIndex};
 
 use super::format::{self, BadHeader, FOOTER_LEN, HEAD_LEN, Head, PREFIX_LEN, Totals};
-use super::{SnapshotError, SnapshotMeta};
+use super::{CheckpointError, CheckpointMeta};
 
 /// A verified block.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -16,28 +16,28 @@ pub struct Block {
     pub bytes: Bytes,
 }
 
-/// A snapshot being read.
+/// A checkpoint being read.
 #[derive(Debug)]
-pub struct SnapshotReader<D: Disk> {
+pub struct CheckpointReader<D: Disk> {
     path: String,
     file: D::File,
     len: u64,
     at: u64,
     seed: u32,
-    meta: SnapshotMeta,
+    meta: CheckpointMeta,
     totals: Totals,
     ended: bool,
 }
 
-impl<D: Disk> SnapshotReader<D> {
+impl<D: Disk> CheckpointReader<D> {
     pub(super) fn open(
         disk: &D,
         cluster: ClusterId,
         path: String,
         named: Option<LogIndex>,
-    ) -> Result<SnapshotReader<D>, SnapshotError> {
-        let io = |source| SnapshotError::Io { path: path.clone(), source };
-        let damaged = |what| SnapshotError::Damaged { path: path.clone(), offset: 0, what };
+    ) -> Result<CheckpointReader<D>, CheckpointError> {
+        let io = |source| CheckpointError::Io { path: path.clone(), source };
+        let damaged = |what| CheckpointError::Damaged { path: path.clone(), offset: 0, what };
         let file = disk.open(&path, Open::Existing).map_err(io)?;
         let len = file.len().map_err(io)?;
         let mut header = vec![0; PREFIX_LEN];
@@ -51,19 +51,21 @@ impl<D: Disk> SnapshotReader<D> {
         }
         let (meta, seed) = format::decode_header(&header, cluster).map_err(|bad| match bad {
             BadHeader::Damaged => damaged("invalid header"),
-            BadHeader::Foreign(found) => SnapshotError::Foreign { path: path.clone(), found, ours: cluster },
-            BadHeader::Newer(format) => SnapshotError::Newer { path: path.clone(), format },
+            BadHeader::Foreign(found) => {
+                CheckpointError::Foreign { path: path.clone(), found, ours: cluster }
+            }
+            BadHeader::Newer(format) => CheckpointError::Newer { path: path.clone(), format },
         })?;
         if named.is_some_and(|index| index != meta.id.index) {
             return Err(damaged("the index does not match the file name"));
         }
         let at = header.len() as u64;
-        Ok(SnapshotReader { path, file, len, at, seed, meta, totals: Totals::default(), ended: false })
+        Ok(CheckpointReader { path, file, len, at, seed, meta, totals: Totals::default(), ended: false })
     }
 
-    /// What the snapshot is of.
+    /// What the checkpoint is of.
     #[must_use]
-    pub fn meta(&self) -> &SnapshotMeta {
+    pub fn meta(&self) -> &CheckpointMeta {
         &self.meta
     }
 
@@ -71,7 +73,7 @@ impl<D: Disk> SnapshotReader<D> {
     ///
     /// # Errors
     /// `Damaged` with the offset; what was read before is then of no use.
-    pub fn next_block(&mut self) -> Result<Option<Block>, SnapshotError> {
+    pub fn next_block(&mut self) -> Result<Option<Block>, CheckpointError> {
         if self.ended {
             return Ok(None);
         }
@@ -96,14 +98,14 @@ impl<D: Disk> SnapshotReader<D> {
     }
 
     /// Is there a footer where the file ends?
-    pub(super) fn check_footer(&self) -> Result<(), SnapshotError> {
+    pub(super) fn check_footer(&self) -> Result<(), CheckpointError> {
         let from = self.len.saturating_sub((HEAD_LEN + FOOTER_LEN) as u64);
         let (head, _) = self.read_part(from.max(self.at))?;
         if head.footer { Ok(()) } else { Err(self.damaged(from, "missing footer")) }
     }
 
-    fn read_part(&self, at: u64) -> Result<(Head, Bytes), SnapshotError> {
-        let io = |source: io::Error| SnapshotError::Io { path: self.path.clone(), source };
+    fn read_part(&self, at: u64) -> Result<(Head, Bytes), CheckpointError> {
+        let io = |source: io::Error| CheckpointError::Io { path: self.path.clone(), source };
         let mut bytes = [0; HEAD_LEN];
         if self.file.read_at(&mut bytes, at).map_err(io)? < HEAD_LEN {
             return Err(self.damaged(at, "truncated before the footer"));
@@ -119,7 +121,7 @@ impl<D: Disk> SnapshotReader<D> {
         Ok((head, Bytes::from(payload)))
     }
 
-    fn damaged(&self, offset: u64, what: &'static str) -> SnapshotError {
-        SnapshotError::Damaged { path: self.path.clone(), offset, what }
+    fn damaged(&self, offset: u64, what: &'static str) -> CheckpointError {
+        CheckpointError::Damaged { path: self.path.clone(), offset, what }
     }
 }
