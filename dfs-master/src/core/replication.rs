@@ -6,7 +6,6 @@ pub(crate) mod rereplicate;
 pub(crate) mod repair_events;
 pub(crate) mod remove_member;
 pub(crate) mod finalize;
-pub(crate) mod abandoned_writes;
 pub(crate) mod failure_detector;
 pub(crate) mod read_only;
 pub(crate) mod damage;

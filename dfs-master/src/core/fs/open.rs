@@ -9,9 +9,9 @@ use dfs_proto::meta::{self, Access, Created, FileKind, GrantKind, InodeFlags, Op
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use crate::core::coherence::abandoned_writes::Settling;
 use crate::core::dispatch::{Client, Then};
 use crate::core::engine::reply::Caller;
-use crate::core::replication::abandoned_writes::Settling;
 use crate::core::state::chunks::Pointer;
 use crate::core::state::command::{Answer, Command, NewChunk, Origin};
 use crate::core::state::min_write_for;

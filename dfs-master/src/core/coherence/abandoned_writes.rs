@@ -16,8 +16,8 @@ use dfs_proto::ids::{ChunkId, Ino, ServerNum, SessionId};
 use dfs_proto::planted;
 use dfs_proto::units::{ChunkIndex, Micros};
 
-use super::finalize::Why;
 use crate::core::Core;
+use crate::core::replication::finalize::Why;
 
 /// How long an open waits for chunks to be closed.
 const WAIT_MS: u64 = 1_000;
