@@ -1,4 +1,4 @@
-//! TODO
+//! The one-shot subcommands: all but `init` and `run`. They may use the library and `driver`'s startup code.
 
 pub(crate) mod backup;
 pub(crate) mod restore;

@@ -1,5 +1,6 @@
-//! The master's admin port: is it alive, does it serve, its figures, what it knows of the cluster as JSON, and a page
-//! that shows it.
+//! The master's admin port: health and readiness checks, metrics, the JSON API and the status page.
+//!
+//! It reaches the core only through `driver`, with the same requests as the operator's tools.
 
 mod api;
 mod alerts;

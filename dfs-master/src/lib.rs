@@ -1,7 +1,11 @@
-//! The dfs master: the namespace, the chunk map, leases, placement and the log that makes them last.
+//! The dfs master: the namespace, the chunk map, leases, placement, and the log that makes them durable.
 //!
-//! Reading order: [`core`] (all decisions, a state machine without I/O), [`load_log`] (what it saw of loads, for later), [`log`] (segments, checkpoints,
-//! recovery). The binary's driver feeds the core with what happens and does what it asks for.
+//! - [`core`] makes all decisions. It is a state machine without I/O.
+//! - [`wal`] stores the log and its checkpoints.
+//! - [`load_log`] records the inputs of the load policy, and replays them.
+//!
+//! The binary adds `driver` (sockets, threads, clock), `http` (the admin port) and `commands` (one-shot
+//! subcommands).
 
 pub mod core;
 pub mod load_log;

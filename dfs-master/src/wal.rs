@@ -1,17 +1,20 @@
-//! The master's log on disk: what a commit appends to and a restart reads, with the checkpoints that keep
-//! it short and the identity that it belongs to. It works over [`dfs_disk::Disk`] alone, so that the
-//! simulator cuts the power under the code that runs in production. Payloads are bytes to it: commands
-//! and tables are the core's.
+//! The write-ahead log on disk, with the checkpoints that keep it short and the identity of its cluster.
 //!
-//! Invariants: what a finished sync covered is recovered, whole and in order, or the log refuses to
-//! start (I25); after one failed write or sync nothing is durable any more (I22); nothing a checkpoint
-//! stands for goes before two good ones are there.
+//! It may use only [`dfs_disk::Disk`] for I/O, so that the simulator can cut the power under production code.
+//! It treats payloads as bytes; commands and tables belong to the core.
 //!
-//! Reading order: [`entry`] (the words), [`record`] and [`segment`] (the bytes), [`order`] (what may
-//! follow what), [`writer`] and [`sync`], [`checkpoint`], [`mod@recover`] and [`reader`], [`identity`], [`files`].
+//! Invariants:
+//! - Everything that a completed sync covered is recovered intact and in order, or the log refuses to start
+//!   (I25).
+//! - After one failed write or sync, nothing more is reported as durable (I22).
+//! - Records that a checkpoint covers are deleted only once two good checkpoints exist.
 //!
-//! A life: [`init`] once; then [`recover()`], load its checkpoint's blocks, apply its replay,
-//! [`Recovered::into_writer`], and from then on append, sync, and now and then checkpoint and prune.
+//! Reading order: [`entry`] (types), [`record`] and [`segment`] (encoding), [`order`] (valid sequences),
+//! [`writer`] and [`sync`], [`checkpoint`], [`mod@recover`] and [`reader`], [`identity`], [`files`].
+//!
+//! Usage: call [`init`] once. At each start, call [`recover()`], load the checkpoint's blocks, apply the
+//! replay, and call [`Recovered::into_writer`]. Then append and sync, and occasionally write a checkpoint and
+//! prune.
 
 pub mod entry;
 pub mod files;

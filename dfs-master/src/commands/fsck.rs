@@ -1,5 +1,5 @@
-//! `dfs-master check`: whether the state that a directory's checkpoint and log come to is whole. It reads what a
-//! start would read, and writes nothing.
+//! `dfs-master check`: checks the consistency of the state in a directory's checkpoint and log. It reads the
+//! same files as a start, and writes nothing.
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! The listings that `dfs-chunkserver headers` prints of disks, one disk's behind the other, as they come in.
+//! Parses the output of `dfs-chunkserver headers` as a stream: one listing per disk.
 
 use std::io::BufRead;
 

@@ -1,5 +1,5 @@
-//! `dfs-master replay`: what other thresholds would have done with a log of loads. `dfs policy replay` runs it. Reads files and
-//! prints; [`dfs_master::load_log::replay`] does the rest.
+//! `dfs-master replay`, which `dfs policy replay` runs: evaluates other thresholds against a load log. This
+//! module reads the files and prints the report; [`dfs_master::load_log::replay`] computes it.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};

@@ -1,4 +1,65 @@
-//! TODO
+//! Decides how many replicas a chunk has beyond its goal, and moves replicas to even out disk usage.
+//!
+//! Owns the load measurements, the raises and moves in progress, and recent goal changes. It runs the pure
+//! planners, and changes replica sets only through `replication`. May also use the folders below that.
 
 pub(crate) mod load;
 pub(crate) mod rebalance;
+pub(crate) mod goals;
+
+use dfs_proto::control::{ChunkHeat, HeatDetail};
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::units::Micros;
+
+use self::goals::ChangedGoals;
+use self::load::LoadPolicy;
+use self::rebalance::Balance;
+
+/// The state of the load policy and the rebalancer.
+#[derive(Debug, Default)]
+pub(crate) struct Balancing {
+    load: LoadPolicy,
+    rebalance: Balance,
+    goals: ChangedGoals,
+}
+
+impl Balancing {
+    /// Drops everything that is known of a chunk, except its history.
+    pub(crate) fn forget_chunk(&mut self, chunk: ChunkId) {
+        self.load.forget(chunk);
+        self.rebalance.forget(chunk);
+    }
+
+    pub(crate) fn load(&self) -> &LoadPolicy {
+        &self.load
+    }
+
+    pub(crate) fn rebalance(&self) -> &Balance {
+        &self.rebalance
+    }
+
+    pub(crate) fn goals(&self) -> &ChangedGoals {
+        &self.goals
+    }
+
+    /// Stores the chunk loads of a server's heartbeat.
+    pub(crate) fn note_chunk_loads(
+        &mut self,
+        server: ServerNum,
+        hot: &[ChunkHeat],
+        details: &[HeatDetail],
+        now: Micros,
+    ) {
+        self.load.heard(server, hot, details, now);
+    }
+
+    /// Records that a chunk has replicas above its goal because of its load.
+    pub(crate) fn note_raised(&mut self, chunk: ChunkId) {
+        self.load.is_above(chunk);
+    }
+
+    /// Selects the goal changes that the new pass of the chunk scan looks for.
+    pub(crate) fn begin_scan_pass(&mut self) {
+        self.goals.begin_pass();
+    }
+}

@@ -1,7 +1,84 @@
-//! TODO
+//! The leader's view of the chunk servers: liveness, leases, free space, and the operator's states. Sends
+//! them calls and events.
+//!
+//! Also stores the results of the chunk scan, which the folders above read. May use `engine`. Knows nothing
+//! of clients or of changes to replica sets.
 
 pub(crate) mod liveness;
 pub(crate) mod event_queue;
 pub(crate) mod candidates;
 pub(crate) mod maintenance;
 pub(crate) mod removal;
+pub(crate) mod calls;
+pub(crate) mod status;
+pub(crate) mod census;
+pub(crate) mod latency;
+pub(crate) mod heartbeat;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::{LogIndex, ServerNum, Term};
+use dfs_proto::units::Micros;
+
+use self::census::Census;
+use self::liveness::LiveServers;
+use self::maintenance::Until;
+use crate::core::config::CoreConfig;
+use crate::core::placement::{Candidate, Rng};
+use crate::core::policy::Usual;
+use crate::core::state::State;
+
+/// The leader's view of the chunk servers.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    servers: LiveServers,
+    /// Servers that accept new replicas.
+    candidates: Vec<Candidate>,
+    rng: Rng,
+    maintenance: BTreeMap<ServerNum, Until>,
+    /// Servers whose replacement or readmission is proposed and not applied.
+    removals: BTreeSet<ServerNum>,
+    latency: BTreeMap<ServerNum, Usual>,
+    census: Census,
+}
+
+impl Cluster {
+    /// Returns a new leader's view: no server has registered, and each may still hold a lease.
+    pub(super) fn new(state: &State, config: &CoreConfig, term: Term, elected: Micros) -> Cluster {
+        let mut servers = LiveServers::new(elected, config.server_lease_ms);
+        for server in state.servers.iter() {
+            servers.expect(server.num);
+        }
+        Cluster {
+            servers,
+            candidates: Vec::new(),
+            rng: Rng(config.seed ^ term.0),
+            maintenance: BTreeMap::new(),
+            removals: BTreeSet::new(),
+            latency: BTreeMap::new(),
+            census: Census::default(),
+        }
+    }
+
+    pub(crate) fn servers(&self) -> &LiveServers {
+        &self.servers
+    }
+
+    pub(crate) fn candidates(&self) -> &[Candidate] {
+        &self.candidates
+    }
+
+    pub(crate) fn census(&self) -> &Census {
+        &self.census
+    }
+
+    /// Queues an event for a server, to be sent once record `index` is durable.
+    pub(crate) fn tell(
+        &mut self,
+        server: ServerNum,
+        index: LogIndex,
+        event: dfs_proto::control::ServerEvent,
+    ) {
+        self.servers.tell(server, index, event);
+    }
+}

@@ -1,4 +1,7 @@
-//! TODO
+//! Client sessions and what they hold: open handles, grants, locks and metadata leases. Keeps the clients'
+//! caches coherent.
+//!
+//! May use `cluster` and `engine`. Knows nothing of replicas.
 
 pub(crate) mod session_table;
 pub(crate) mod grants;
@@ -8,3 +11,132 @@ pub(crate) mod reader_callbacks;
 pub(crate) mod abandoned_writes;
 pub(crate) mod locks;
 pub(crate) mod sessions;
+pub(crate) mod replies;
+pub(crate) mod recall;
+
+use dfs_proto::ids::{ChunkId, Handle, Ino, SessionId, Term};
+use dfs_proto::meta::{Access, Grant};
+use dfs_proto::units::Micros;
+
+use self::abandoned_writes::Unsettled;
+use self::complete_dirs::Watched;
+use self::grants::{Grants, Refresh};
+use self::locks::FileLocks;
+use self::metadata_leases::Promises;
+use self::session_table::LiveSessions;
+use crate::core::state::State;
+use crate::core::state::chunks::Pointer;
+
+/// Grant numbers of a term begin here, so that none is ever given twice.
+const GRANT_TERM_SHIFT: u32 = 40;
+
+/// Client sessions and everything that they hold.
+#[derive(Debug)]
+pub(crate) struct Coherence {
+    sessions: LiveSessions,
+    grants: Grants,
+    locks: FileLocks,
+    leases: Promises,
+    complete_dirs: Watched,
+    abandoned: Unsettled,
+    /// Inodes below this one existed before the election.
+    grace_floor: Ino,
+}
+
+impl Coherence {
+    /// Returns a new leader's view: every logged session has a fresh lease and has yet to resume.
+    pub(super) fn new(state: &State, term: Term, elected: Micros) -> Coherence {
+        let mut sessions = LiveSessions::default();
+        for (session, _) in state.sessions.iter() {
+            sessions.expect(session, elected);
+        }
+        Coherence {
+            sessions,
+            grants: Grants::new(term.0 << GRANT_TERM_SHIFT),
+            locks: FileLocks::default(),
+            leases: Promises::default(),
+            complete_dirs: Watched::default(),
+            abandoned: Unsettled::default(),
+            grace_floor: state.ns.next_ino(),
+        }
+    }
+
+    /// Returns whether a session that has not resumed yet may hold an open, a grant or a lock on the inode.
+    pub(crate) fn is_in_grace(&self, ino: Ino) -> bool {
+        ino < self.grace_floor && !self.sessions.all_spoke()
+    }
+
+    /// Remembers a new chunk, so that it can be dropped if the session ends without writing it.
+    pub(crate) fn note_allocation(&mut self, session: SessionId, at: Pointer, chunk: ChunkId) {
+        if let Some(live) = self.sessions.get_mut(session) {
+            live.allocated(at.ino, at.index, chunk);
+        }
+    }
+
+    pub(crate) fn sessions(&self) -> &LiveSessions {
+        &self.sessions
+    }
+
+    pub(crate) fn grants(&self) -> &Grants {
+        &self.grants
+    }
+
+    pub(crate) fn locks(&self) -> &FileLocks {
+        &self.locks
+    }
+
+    pub(crate) fn leases(&self) -> &Promises {
+        &self.leases
+    }
+
+    pub(crate) fn abandoned(&self) -> &Unsettled {
+        &self.abandoned
+    }
+
+    /// Extends all session leases after the master has stalled for `ms`.
+    pub(crate) fn extend_leases(&mut self, ms: u64) {
+        self.sessions.stood_still(ms);
+    }
+
+    /// Gives every session a fresh lease.
+    pub(crate) fn restart_leases(&mut self, now: Micros) {
+        self.sessions.begin_anew(now);
+    }
+
+    /// Records that the session has written a chunk that was allocated for it.
+    pub(crate) fn allocation_used(&mut self, session: SessionId, chunk: ChunkId) {
+        self.sessions.used(session, chunk);
+    }
+
+    /// Records an open handle and returns the session's grant on the inode.
+    pub(crate) fn open_handle(
+        &mut self,
+        ino: Ino,
+        session: SessionId,
+        handle: Handle,
+        access: Access,
+        cache: bool,
+    ) -> Grant {
+        self.grants.open(ino, session, handle, access, cache)
+    }
+
+    /// Records that the session no longer waits for other sessions' grants.
+    pub(crate) fn end_grant_wait(&mut self, ino: Ino, session: SessionId, write: bool) {
+        self.grants.passes(ino, session, write);
+    }
+
+    /// Drops the waiters that have stopped retrying.
+    pub(crate) fn expire_grant_waits(&mut self, now: Micros) {
+        self.grants.expire_waiters(now);
+    }
+
+    /// Records the session's last page cache invalidation for the inode. `None` means that it has read since.
+    pub(crate) fn note_refresh(&mut self, ino: Ino, session: SessionId, refresh: Option<Refresh>) {
+        self.grants.note_refresh(ino, session, refresh);
+    }
+
+    /// Records that no abandoned write can reach the chunk any more.
+    pub(crate) fn settle_chunk(&mut self, chunk: ChunkId) {
+        self.abandoned.settled(chunk);
+    }
+}

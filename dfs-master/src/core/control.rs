@@ -1,5 +1,31 @@
-//! TODO
+//! Handlers for the control protocol of chunk servers: registration, heartbeats and inventories.
+//!
+//! Owns the table of unknown replicas and the observations behind server events. Passes everything else to
+//! `balancing`, `replication` and `cluster`, and may use any folder below it.
 
 pub(crate) mod registration;
 pub(crate) mod unknown;
 pub(crate) mod server_events;
+pub(crate) mod heartbeat;
+pub(crate) mod inventory;
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::ServerNum;
+
+use self::server_events::Observed;
+use self::unknown::Unknown;
+
+/// Observations from registrations, heartbeats and inventories.
+#[derive(Debug, Default)]
+pub(crate) struct Control {
+    /// The last state of each server that the event log reported.
+    observed: BTreeMap<ServerNum, Observed>,
+    unknown: Unknown,
+}
+
+impl Control {
+    pub(crate) fn unknown(&self) -> &Unknown {
+        &self.unknown
+    }
+}

@@ -1,7 +1,169 @@
-//! TODO
+//! The services that every handler needs: proposing a command, replying, calling a peer, and recording an
+//! event.
+//!
+//! Owns the Raft node, the log's progress, the connections, the outgoing effects and safe mode. May use only
+//! the replicated state and the modules without state of their own (`raft`, `io`, `config`).
 
 pub(crate) mod log;
 pub(crate) mod reply;
 pub(crate) mod safe_mode;
 pub(crate) mod events;
 pub(crate) mod lease;
+pub(crate) mod links;
+pub(crate) mod request;
+pub(crate) mod checkpoints;
+pub(crate) mod chunk_ids;
+pub(crate) mod labels;
+pub(crate) mod held_replies;
+
+use std::collections::BTreeMap;
+
+use dfs_proto::control::Register;
+use dfs_proto::ids::{Generation, LogIndex, RequestId, ServerNum, SessionId, Term};
+use dfs_proto::units::{MasterMs, Micros};
+
+use self::chunk_ids::Ids;
+use self::events::Recorder;
+use self::held_replies::HeldReplies;
+use self::links::Link;
+use self::log::{LogProgress, Pending};
+use self::safe_mode::Hold;
+use crate::core::Core;
+use crate::core::dispatch::continuations::Asked;
+use crate::core::io::{CallNum, ConnId, Effect};
+use crate::core::raft::RaftNode;
+use crate::core::state::State;
+
+/// The state of consensus and messaging.
+#[derive(Debug)]
+pub(crate) struct Engine {
+    raft: RaftNode,
+    log: LogProgress,
+    /// Proposals that are not applied yet.
+    pending: BTreeMap<LogIndex, Pending>,
+    /// The client mutations among them.
+    inflight: BTreeMap<(SessionId, RequestId), LogIndex>,
+    links: BTreeMap<ConnId, Link>,
+    /// Calls that have no result yet.
+    calls: BTreeMap<CallNum, Asked>,
+    last_call: CallNum,
+    /// The output of the current step.
+    effects: Vec<Effect>,
+    hold: Hold,
+    /// When this node became the leader. This field and those below are reset then.
+    elected: Micros,
+    ids: Ids,
+    events: Recorder,
+    replies: HeldReplies,
+}
+
+impl Engine {
+    pub(super) fn new(raft: RaftNode, log: LogProgress, state: &State, now: Micros) -> Engine {
+        Engine {
+            raft,
+            log,
+            pending: BTreeMap::new(),
+            inflight: BTreeMap::new(),
+            links: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            last_call: CallNum(0),
+            effects: Vec::new(),
+            hold: Hold::default(),
+            elected: now,
+            ids: Ids::of(state),
+            events: Recorder::default(),
+            replies: HeldReplies::default(),
+        }
+    }
+
+    /// Resets the fields that belong to one leader.
+    pub(super) fn start_term(&mut self, state: &State, now: Micros) {
+        self.elected = now;
+        self.ids = Ids::of(state);
+        self.events = Recorder::default();
+        self.replies = HeldReplies::default();
+    }
+
+    /// Queues an effect that is not a reply, a call or a log write.
+    pub(crate) fn emit(&mut self, effect: Effect) {
+        self.effects.push(effect);
+    }
+
+    pub(crate) fn last_effect(&self) -> Option<&Effect> {
+        self.effects.last()
+    }
+
+    pub(crate) fn take_effects(&mut self, out: &mut Vec<Effect>) {
+        out.append(&mut self.effects);
+    }
+
+    /// Removes an outstanding call and returns its continuation.
+    pub(crate) fn end_call(&mut self, call: CallNum) -> Option<Asked> {
+        self.calls.remove(&call)
+    }
+
+    pub(crate) fn raft(&self) -> &RaftNode {
+        &self.raft
+    }
+
+    pub(crate) fn log(&self) -> &LogProgress {
+        &self.log
+    }
+
+    pub(crate) fn hold(&self) -> &Hold {
+        &self.hold
+    }
+
+    pub(crate) fn elected(&self) -> Micros {
+        self.elected
+    }
+
+    pub(crate) fn ids(&self) -> &Ids {
+        &self.ids
+    }
+
+    pub(crate) fn replies(&self) -> &HeldReplies {
+        &self.replies
+    }
+
+    /// Records that a server tried to register, if the master is on hold.
+    pub(crate) fn note_registration_attempt(&mut self, server: ServerNum, now: Micros) {
+        self.hold.note_attempt(server, now);
+    }
+
+    /// Records that a server was refused because it has seen a newer log.
+    pub(crate) fn note_server_ahead(&mut self, server: &Register, why: String) {
+        self.hold.ahead(server, why);
+    }
+
+    /// Records that a server no longer waits for the hold to end.
+    pub(crate) fn end_registration_attempts(&mut self, server: ServerNum) {
+        self.hold.note_heartbeat(server);
+    }
+
+    /// Handles an applied `ReserveIds` record.
+    pub(crate) fn ids_reserved(&mut self, index: LogIndex, below: u64) {
+        self.ids.reserved(index, below);
+    }
+
+    /// Handles an applied `LogEvents` record.
+    pub(crate) fn events_logged(&mut self) {
+        self.events.applied();
+    }
+}
+
+impl Core {
+    pub(crate) fn term(&self) -> Term {
+        self.engine.raft.term()
+    }
+
+    /// The master's clock.
+    pub(crate) fn clock(&self) -> MasterMs {
+        MasterMs(self.now.mono.ms_since(self.started))
+    }
+
+    /// Raised by each acceptance of a loss; the high bits of every new chunk id.
+    pub(crate) fn generation(&self) -> Generation {
+        self.state.cluster.map_or(self.config.generation, |cluster| cluster.generation)
+    }
+}

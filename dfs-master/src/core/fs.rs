@@ -1,4 +1,7 @@
-//! TODO
+//! Handlers for POSIX requests: names, attributes, opens, chunk locations, sizes and copies.
+//!
+//! Owns the file operations that span several log records or calls. May use `balancing`, `replication` and
+//! the folders below them.
 
 pub(crate) mod namei;
 pub(crate) mod size_query;
@@ -8,3 +11,33 @@ pub(crate) mod commit;
 pub(crate) mod truncate;
 pub(crate) mod reflink;
 pub(crate) mod holes;
+pub(crate) mod allocation;
+
+use std::collections::BTreeSet;
+
+use dfs_proto::ids::ChunkId;
+
+use self::holes::Drops;
+use self::reflink::Unsharing;
+use self::size_query::Writers;
+use self::truncate::Truncates;
+use crate::core::engine::request::Caller;
+use crate::core::state::command::Origin;
+
+/// File operations that are in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Fs {
+    /// Allocations that a proposed record drops. Their locations must not be handed out.
+    dropping: BTreeSet<ChunkId>,
+    truncations: Truncates,
+    unsharing: Unsharing,
+    hole_waiters: Drops,
+    size_queries: Writers,
+}
+
+impl Fs {
+    /// Returns the caller of a truncation in progress, so that a retry can replace it.
+    pub(crate) fn truncation_caller(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
+        self.truncations.caller_of(origin)
+    }
+}

@@ -1,10 +1,9 @@
-//! What crosses the border of the core: the inputs that its driver hands in and the effects that it
-//! wants done. Plain values; nothing here decides anything.
+//! The core's interface to its driver: inputs and effects, as plain values.
 //!
-//! Order matters. The driver performs the effects of one step in the order given, and feeds inputs in
-//! the order in which they happened. An effect that rests on the log says so in [`After`], and the
-//! driver holds it until the log is durable up to there; effects held on one connection keep their order
-//! among themselves and with those that follow.
+//! Order matters. The driver feeds inputs in the order in which they happened, and performs the effects of a
+//! step in the order given. An effect that depends on the log says so in [`After`], and the driver holds it
+//! until the log is durable up to that record. Held effects of one connection keep their order, among
+//! themselves and with later effects.
 
 use bytes::Bytes;
 use dfs_proto::conn::Role;
@@ -14,7 +13,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::{Micros, Timespec};
 
-use crate::core::balancing::load::LoadSecond;
+use crate::core::policy::LoadSecond;
 use crate::core::state::checkpoint::StateImage;
 use crate::wal::entry::{HardState, LogEntry};
 

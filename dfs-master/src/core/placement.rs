@@ -8,8 +8,6 @@ use std::collections::BTreeSet;
 
 use dfs_proto::ids::ServerNum;
 
-use super::policy::median;
-
 /// A server that can take replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Candidate {
@@ -40,6 +38,8 @@ const NOISE: u64 = 20;
 /// How much fuller, and how much busier, than the median a server can be and keep its turn among a file's chunks.
 const FULLER_PERMILLE: u64 = 50;
 const BUSIER_PERMILLE: u64 = 600;
+/// Most members of a configuration: the goal's and the surplus replicas' bound.
+pub const MEMBERS_MAX: usize = dfs_proto::admin::GOAL_MAX as usize;
 
 /// Why there is no place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -243,6 +243,13 @@ pub fn least_useful(cluster: &[Candidate], members: &[ServerNum]) -> Option<Serv
     };
     let may_go = known.iter().filter(|candidate| members.first() != Some(&candidate.server));
     may_go.min_by_key(misses).map(|candidate| candidate.server)
+}
+
+/// Returns the median; the lower one if the count is even.
+pub(crate) fn median(of: impl Iterator<Item = u64>) -> Option<u64> {
+    let mut sorted: Vec<u64> = of.collect();
+    sorted.sort_unstable();
+    sorted.get(sorted.len().saturating_sub(1) / 2).copied()
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ mod settings;
 mod thresholds;
 mod units;
 mod wording;
+mod record;
 #[cfg(test)]
 mod tests;
 
@@ -31,18 +32,17 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 use serde::{Deserialize, Serialize};
 
-use super::placement::Site;
+use self::planner::Planner;
+use crate::core::placement::Site;
 
 pub use budget::{Pace, Purse, Usual, is_disturbed};
 pub(super) use memory::left_permille;
 pub use memory::{Memory, Seconds, look, observe};
 pub use reason::{Held, Lack, Reason};
-pub(super) use thresholds::median;
+pub use record::{ChunkSeen, LoadSecond, Rest};
 pub use thresholds::{BadThresholds, Limits, Thresholds};
 pub use units::{BadThreshold, CopyBudget, RequestSize, Scale, Threshold, Unit};
 pub use wording::Wording;
-
-use planner::Planner;
 
 /// Copies that a server takes in at once for the sake of load: repairs come beside them.
 pub const COPIES_IN: usize = 2;

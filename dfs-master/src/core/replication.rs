@@ -1,4 +1,8 @@
-//! TODO
+//! Replica sets: recovers them, adds and removes members, finalizes idle chunks, and deletes replicas.
+//!
+//! Owns the leader's knowledge of each replica and all membership changes in progress. May use `coherence`,
+//! `cluster` and `engine`. The balancing folder above requests removals through [`intents`], and learns of
+//! results through [`ReplicaEvent`].
 
 pub(crate) mod confirmations;
 pub(crate) mod recovery;
@@ -11,3 +15,210 @@ pub(crate) mod read_only;
 pub(crate) mod damage;
 pub(crate) mod gc;
 pub(crate) mod backrefs;
+pub(crate) mod maintenance;
+pub(crate) mod drain;
+pub(crate) mod configs;
+pub(crate) mod promotion;
+pub(crate) mod queries;
+pub(crate) mod intents;
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
+use dfs_proto::meta::FileKind;
+use dfs_proto::units::Micros;
+
+use self::backrefs::Paths;
+use self::confirmations::Confirmed;
+use self::damage::Damage;
+use self::failure_detector::Doubts;
+use self::finalize::Closing;
+use self::gc::Gc;
+use self::intents::Intents;
+use self::maintenance::Away;
+use self::read_only::ReadOnly;
+use self::recovery::Recovery;
+use self::remove_member::Leaving;
+use self::repair_events::Run;
+use self::rereplicate::Repair;
+use crate::core::state::State;
+use crate::core::state::chunks::ChunkMeta;
+use crate::core::state::table::CowTable;
+
+/// Takes all that a table has of a chunk's members out of it.
+fn forget_members<T>(table: &mut BTreeMap<(ChunkId, ServerNum), T>, chunk: ChunkId) {
+    let range = (chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX));
+    let keys: Vec<_> = table.range(range).map(|(key, _)| *key).collect();
+    for key in keys {
+        table.remove(&key);
+    }
+}
+
+/// A change of a chunk's replicas that the dispatcher passes on to the balancing folder. `meta` is the chunk afterwards.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ReplicaEvent<'a> {
+    /// A learner became a member.
+    Added { meta: &'a ChunkMeta, server: ServerNum },
+    /// A backfill ended without a new member.
+    BackfillFailed { server: ServerNum },
+    /// A member left gracefully.
+    Removed { meta: &'a ChunkMeta, server: ServerNum },
+    /// A recovery activated a new configuration.
+    Recovered { meta: &'a ChunkMeta, excluded: &'a [ServerNum] },
+}
+
+/// The leader's knowledge of replicas, and the changes to them that are in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Replication {
+    confirmed: Confirmed,
+    /// Chunks of which some server is known to have a file.
+    seen: CowTable<()>,
+    suspicions: Doubts,
+    damage: Damage,
+    read_only: ReadOnly,
+    recovery: Recovery,
+    backfills: Repair,
+    repair_run: Option<Run>,
+    removals: Leaving,
+    intents: Intents,
+    maintenance: Away,
+    finalizer: Closing,
+    backrefs: Paths,
+    gc: Gc,
+}
+
+impl Replication {
+    pub(super) fn new(state: &State) -> Replication {
+        Replication { gc: Gc::new(&state.tombstones), ..Replication::default() }
+    }
+
+    /// Drops everything that is known of a chunk, except its pending deletions.
+    pub(crate) fn forget_chunk(&mut self, chunk: ChunkId) {
+        self.confirmed.forget(chunk);
+        self.seen.remove(chunk.0);
+        self.suspicions.forget(chunk);
+        self.damage.forget(chunk);
+        self.read_only.forget(chunk);
+        self.recovery.forget(chunk);
+        self.backfills.forget(chunk);
+        self.removals.forget(chunk);
+        self.intents.forget(chunk);
+        self.maintenance.forget(chunk);
+        self.finalizer.forget(chunk);
+    }
+
+    /// Returns whether some server is known to have a file of the chunk.
+    pub(crate) fn has_file(&self, chunk: ChunkId) -> bool {
+        self.seen.contains(chunk.0)
+    }
+
+    pub(crate) fn recovery(&self) -> &Recovery {
+        &self.recovery
+    }
+
+    pub(crate) fn backfills(&self) -> &Repair {
+        &self.backfills
+    }
+
+    pub(crate) fn removals(&self) -> &Leaving {
+        &self.removals
+    }
+
+    pub(crate) fn intents(&self) -> &Intents {
+        &self.intents
+    }
+
+    pub(crate) fn finalizer(&self) -> &Closing {
+        &self.finalizer
+    }
+
+    pub(crate) fn gc(&self) -> &Gc {
+        &self.gc
+    }
+
+    /// Queues a chunk that is below its goal for re-replication.
+    pub(crate) fn request_repair(&mut self, chunk: ChunkId, members: usize, urgent: bool) {
+        self.backfills.want(chunk, members, urgent);
+    }
+
+    /// Counts a backfill whose learner is about to be proposed.
+    pub(crate) fn track_backfill(
+        &mut self,
+        chunk: ChunkId,
+        source: ServerNum,
+        target: ServerNum,
+        now: Micros,
+    ) {
+        self.backfills.begin(chunk, source, target, now);
+    }
+
+    /// Queues a member for graceful removal.
+    pub(crate) fn request_removal(&mut self, chunk: ChunkId, server: ServerNum) {
+        self.removals.want(chunk, server);
+    }
+
+    /// Makes the chunk's next recovery replace its unrecoverable blocks with zeros.
+    pub(crate) fn zero_bad_blocks(&mut self, chunk: ChunkId) {
+        self.recovery.zero_bad_blocks(chunk);
+    }
+
+    /// Schedules an idle chunk for finalization. Returns false if the queue is full.
+    pub(crate) fn schedule_finalize(&mut self, chunk: ChunkId, due: Micros) -> bool {
+        self.finalizer.seen_idle(chunk, due)
+    }
+
+    /// Schedules new back-references for a finalized chunk. Returns false if the queue is full.
+    pub(crate) fn schedule_backref_update(&mut self, chunk: ChunkId, now: Micros) -> bool {
+        self.finalizer.tell_anew(chunk, now)
+    }
+
+    /// Records that the session is about to write the chunk.
+    pub(crate) fn note_writer(&mut self, chunk: ChunkId, session: SessionId) {
+        self.finalizer.touched(chunk, session);
+    }
+
+    /// Records that all writes to the chunk are on its members' disks.
+    pub(crate) fn note_synced(&mut self, chunk: ChunkId) {
+        self.finalizer.all_is_synced(chunk);
+    }
+
+    /// Records that record `index` began a new write epoch of the chunk.
+    pub(crate) fn note_reopened(&mut self, chunk: ChunkId, index: LogIndex) {
+        self.finalizer.opened(chunk, index);
+    }
+
+    /// Caches an inode's name for back-references.
+    pub(crate) fn remember_name(&mut self, kind: FileKind, ino: Ino, name: &[u8]) {
+        self.backrefs.learn(kind, ino, name);
+    }
+
+    /// Records a replica that no configuration includes, as of record `index`.
+    pub(crate) fn mark_stale(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
+        self.gc.stale(server, chunk, index, now);
+    }
+
+    /// Records that a stale replica is a member again.
+    pub(crate) fn unmark_stale(&mut self, server: ServerNum, chunk: ChunkId) {
+        self.gc.not_stale(server, chunk);
+    }
+
+    /// Exempts a stale replica from the deletion delay, because it was above the goal.
+    pub(crate) fn mark_surplus(&mut self, server: ServerNum, chunk: ChunkId) {
+        self.gc.surplus(server, chunk);
+    }
+
+    /// Adds a replica of unknown size to a server's pending deletions.
+    pub(crate) fn add_unsized_deletion(&mut self, server: ServerNum, chunk: ChunkId) {
+        self.gc.add_unsized(server, chunk);
+    }
+
+    /// Handles an applied `FreeInodes` record.
+    pub(crate) fn orphans_freed(&mut self) {
+        self.gc.freed();
+    }
+
+    /// Handles an applied `Tombstones` record.
+    pub(crate) fn tombstones_updated(&mut self) {
+        self.gc.finished();
+    }
+}

@@ -1,5 +1,8 @@
-//! A walk over the chunk map in slices, over and over: what needs a recovery, what needs a repair, and
-//! how the cluster stands. Nothing on the way of a request depends on it.
+//! The chunk scan: a repeated pass over the chunk map, in slices. It finds chunks that need recovery,
+//! re-replication, removal of a replica or finalization, and publishes cluster-wide counts. No request waits
+//! for it.
+//!
+//! Owns the pass in progress. May use `fs` and the folders below it.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +10,11 @@ use dfs_proto::admin::ServerStake;
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::{BLOCK_SIZE, Micros};
 
-use super::Core;
+use crate::core::Core;
 use crate::core::balancing::rebalance::Offers;
+use crate::core::cluster::census::Counts;
 use crate::core::cluster::liveness::{Inventory, Standing};
-use crate::core::replication::gc::Amount;
+use crate::core::placement::{self, NoPlace};
 use crate::core::replication::recovery::MemberStanding;
 use crate::core::state::chunks::{ChunkMeta, Pointer};
 use crate::core::state::command::Command;
@@ -22,39 +26,24 @@ const REST_MS: u64 = 2_000;
 /// The same while all is well: each new file is looked at by every pass until it is closed.
 const CALM_REST_MS: u64 = 10_000;
 
-/// What a pass counted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Counts {
-    pub(super) below_goal: u64,
-    pub(super) recovering: u64,
-    /// May hold bytes that are not on every member's disk.
-    pub(super) open: u64,
-    /// No member is alive.
-    pub(super) unavailable: u64,
-    pub(super) all: Amount,
-    /// File data without known holes: once per chunk, and once per replica.
-    pub(super) stored_bytes: u64,
-    pub(super) replica_bytes: u64,
-}
-
 /// The walk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scan {
     /// Where the pass under way goes on.
     cursor: Option<ChunkId>,
     next: Micros,
-    woken: bool,
+
     /// The pass has found more than chunks to close.
     busy: bool,
     /// It had not, and the next one need not begin before, as long as all is well.
     calm_until: Micros,
     counting: Counts,
-    counted: Counts,
+
     /// Of each server, by its number.
     staking: Vec<ServerStake>,
-    staked: Vec<ServerStake>,
+
     offers: Offers,
-    passes: u64,
+
     /// Servers that have unconfirmed members, as far as the pass has come.
     unsettled: BTreeSet<ServerNum>,
     /// Chunks with more members than their goal for their load, of the slice.
@@ -85,39 +74,6 @@ enum Need {
 }
 
 impl Scan {
-    /// Something happened that a pass should look at soon.
-    pub(super) fn wake(&mut self) {
-        self.woken = true;
-    }
-
-    #[must_use]
-    pub(super) fn counts(&self) -> Counts {
-        self.counted
-    }
-
-    /// Returns the chunks below their goal that the current or latest pass has found.
-    pub(super) fn below_goal_so_far(&self) -> u64 {
-        self.counting.below_goal
-    }
-
-    /// All chunks, by the last pass.
-    #[must_use]
-    pub(super) fn amount(&self) -> Amount {
-        self.counted.all
-    }
-
-    /// What hangs on a server, by the last pass; `None` before the first.
-    #[must_use]
-    pub(super) fn stake(&self, server: ServerNum) -> Option<ServerStake> {
-        let known = self.staked.get(usize::from(server.0)).copied();
-        (self.passes > 0).then(|| known.unwrap_or_default())
-    }
-
-    #[must_use]
-    pub(super) fn passes(&self) -> u64 {
-        self.passes
-    }
-
     fn stake_mut(&mut self, server: ServerNum) -> &mut ServerStake {
         let at = usize::from(server.0);
         if self.staking.len() <= at {
@@ -128,31 +84,30 @@ impl Scan {
 }
 
 impl Core {
-    pub(super) fn scan_slice(&mut self) {
+    pub(crate) fn scan_slice(&mut self) {
         let now = self.now.mono;
-        if self.soft.scan.cursor.is_none() {
-            let rests = now < self.soft.scan.next || (now < self.soft.scan.calm_until && self.is_well());
-            if rests && !self.soft.scan.woken {
+        if self.scan.cursor.is_none() {
+            let rests = now < self.scan.next || (now < self.scan.calm_until && self.is_well());
+            if rests && !self.cluster.census().is_stale() {
                 return;
             }
-            let Scan { counted, staked, passes, .. } = std::mem::take(&mut self.soft.scan);
-            self.soft.goals.begin_pass();
-            self.soft.scan =
-                Scan { cursor: Some(ChunkId(0)), next: now, counted, staked, passes, ..Scan::default() };
+            self.cluster.scan_started();
+            self.balancing.begin_scan_pass();
+            self.scan = Scan { cursor: Some(ChunkId(0)), next: now, ..Scan::default() };
         }
-        let from = self.soft.scan.cursor.unwrap_or_default();
+        let from = self.scan.cursor.unwrap_or_default();
         let mut needs = Vec::new();
         let mut last = None;
         let all = self.state.servers.iter().map(|server| server.num);
         let takes_nothing = |server: &ServerNum| self.is_emptied(*server) || self.is_maintained(*server);
         let idle_up =
-            all.filter(|server| takes_nothing(server) && self.soft.servers.is_up(*server, now)).count();
-        let takers = self.soft.servers.up(now) - idle_up;
-        let mut scan = std::mem::take(&mut self.soft.scan);
+            all.filter(|server| takes_nothing(server) && self.cluster.servers().is_up(*server, now)).count();
+        let takers = self.cluster.servers().up(now) - idle_up;
+        let mut scan = std::mem::take(&mut self.scan);
         let mut open = Vec::new();
         for (chunk, meta) in self.state.chunks.iter_from(from).take(SLICE) {
             last = Some(chunk);
-            if scan.passes == 0 && meta.open {
+            if self.cluster.census().passes() == 0 && meta.open {
                 open.push((meta.ino, chunk));
             }
             let spare = meta.index.is_spare().then_some(Need::Spare);
@@ -160,22 +115,23 @@ impl Core {
                 needs.push((chunk, meta, need));
             }
         }
-        std::mem::take(&mut scan.above).into_iter().for_each(|chunk| self.soft.load.is_above(chunk));
+        std::mem::take(&mut scan.above).into_iter().for_each(|chunk| self.balancing.note_raised(chunk));
         let left_over = std::mem::take(&mut scan.left_over);
         let noted_wrong = std::mem::take(&mut scan.noted_wrong);
-        self.soft.scan = scan;
+        self.cluster.scan_progressed(scan.counting.below_goal);
+        self.scan = scan;
         open.into_iter().for_each(|(ino, chunk)| self.unsettle_from_before(ino, chunk));
         self.give_back(&left_over);
         self.tell_anew(&noted_wrong);
         for (chunk, meta, need) in needs {
-            self.soft.scan.busy |= !matches!(need, Need::Close);
+            self.scan.busy |= !matches!(need, Need::Close);
             match need {
                 Need::Recovery => self.recover_in_background(chunk, &meta),
-                Need::Repair { urgent } => self.soft.repair.want(chunk, meta.members.len(), urgent),
+                Need::Repair { urgent } => self.replication.request_repair(chunk, meta.members.len(), urgent),
                 Need::Close => {
                     let due = self.now.mono.plus_ms(self.config.close_after_ms);
                     // Of those for which there was no room a pass has to come by again.
-                    self.soft.scan.busy |= !self.soft.closing.seen_idle(chunk, due);
+                    self.scan.busy |= !self.replication.schedule_finalize(chunk, due);
                 }
                 Need::Learner(server) => self.adopt_learner(chunk, &meta, server),
                 Need::HandOver => self.recover_in_background(chunk, &meta),
@@ -186,7 +142,7 @@ impl Core {
             }
         }
         match last {
-            Some(last) if last.0 < u64::MAX => self.soft.scan.cursor = Some(ChunkId(last.0 + 1)),
+            Some(last) if last.0 < u64::MAX => self.scan.cursor = Some(ChunkId(last.0 + 1)),
             Some(_) | None => self.end_pass(),
         }
     }
@@ -195,14 +151,14 @@ impl Core {
     /// no replica moves or leaves.
     fn is_well(&self) -> bool {
         let stays = |server: ServerNum| {
-            if self.soft.servers.is_up(server, self.now.mono) {
+            if self.cluster.servers().is_up(server, self.now.mono) {
                 !self.is_emptied(server) && !self.is_maintained(server)
             } else {
                 self.state.chunks.replicas_on(server) == 0
             }
         };
-        !self.soft.balance.is_active()
-            && !self.soft.load.is_shedding()
+        !self.balancing.rebalance().is_active()
+            && !self.replication.intents().is_shedding()
             && self.state.servers.iter().all(|server| stays(server.num))
     }
 
@@ -223,7 +179,7 @@ impl Core {
                 }
                 MemberStanding::Gone => {
                     gone += 1;
-                    let live = self.soft.servers.get(server);
+                    let live = self.cluster.servers().get(server);
                     // One that is to be emptied is not expected back.
                     let late = self.state.servers.is_draining(server)
                         || live.is_none_or(|live| now.ms_since(live.heard) >= self.config.repair_delay_ms);
@@ -250,15 +206,16 @@ impl Core {
             return Some(Need::Recovery);
         }
         if let Some(learner) = meta.learners.first() {
-            let is_lower = self.soft.goals.is_lower(meta.ino);
-            if is_lower && meta.members.len() >= goal && !self.soft.load.is_raising(chunk) {
+            let is_lower = self.balancing.goals().is_lower(meta.ino);
+            if is_lower && meta.members.len() >= goal && !self.balancing.load().is_raising(chunk) {
                 return Some(Need::NoLearner(*learner));
             }
-            let is_untracked = |learner: &ServerNum| !self.soft.repair.is_copying_to(chunk, *learner);
+            let is_untracked =
+                |learner: &ServerNum| !self.replication.backfills().is_copying_to(chunk, *learner);
             return meta.learners.iter().copied().find(is_untracked).map(Need::Learner);
         }
         if meta.leaving.is_some() {
-            return (!self.soft.leaving.is_running(chunk)).then_some(Need::Departure);
+            return (!self.replication.removals().is_running(chunk)).then_some(Need::Departure);
         }
         if meta.members.len() > goal && self.state.for_load.contains(&chunk) {
             scan.above.insert(chunk);
@@ -286,7 +243,7 @@ impl Core {
             scan.noted_wrong.push(chunk);
         }
         let is_above = meta.members.len() > self.state.goal_of(meta);
-        if is_above && (self.soft.goals.is_lower(meta.ino) || self.is_left_over(chunk, meta)) {
+        if is_above && (self.balancing.goals().is_lower(meta.ino) || self.is_left_over(chunk, meta)) {
             scan.left_over.push(chunk);
         }
     }
@@ -324,26 +281,24 @@ impl Core {
 
     fn end_pass(&mut self) {
         let now = self.now.mono;
-        let unsettled = std::mem::take(&mut self.soft.scan.unsettled);
-        let began = self.soft.scan.next;
-        self.soft.scan.counted = self.soft.scan.counting;
-        self.soft.scan.staked = std::mem::take(&mut self.soft.scan.staking);
-        self.soft.scan.passes += 1;
+        let unsettled = std::mem::take(&mut self.scan.unsettled);
+        let began = self.scan.next;
+        self.cluster.scan_finished(self.scan.counting, std::mem::take(&mut self.scan.staking));
         self.observe_repair_end(began);
-        let offers = std::mem::take(&mut self.soft.scan.offers);
+        let offers = std::mem::take(&mut self.scan.offers);
         self.balance(&offers);
-        self.soft.scan.cursor = None;
+        self.scan.cursor = None;
         // A pass over many chunks takes a while, and then rests in proportion.
-        self.soft.scan.next = now.plus_ms(REST_MS.max(2 * now.ms_since(began)));
-        if !self.soft.scan.busy && unsettled.is_empty() {
+        self.scan.next = now.plus_ms(REST_MS.max(2 * now.ms_since(began)));
+        if !self.scan.busy && unsettled.is_empty() {
             // What is to be closed after a second is not to wait for ten.
-            self.soft.scan.calm_until = now.plus_ms(CALM_REST_MS.min(self.config.close_after_ms / 3));
+            self.scan.calm_until = now.plus_ms(CALM_REST_MS.min(self.config.close_after_ms / 3));
         }
-        if self.soft.scan.woken {
+        if self.cluster.census().is_stale() {
             // Something changed behind the pass's back: the next one decides.
             return;
         }
-        let settled = self.soft.servers.iter().filter_map(|(server, live)| {
+        let settled = self.cluster.servers().iter().filter_map(|(server, live)| {
             let known = self.state.servers.get(server)?;
             let boot = live.boot.filter(|boot| *boot == known.info.boot && !known.settled)?;
             let up = live.standing(now) == Standing::Up && live.inventory == Inventory::Complete;
@@ -352,6 +307,23 @@ impl Core {
         let settled: Vec<_> = settled.collect();
         for (server, boot) in settled {
             self.propose_own(Command::SettleServer { server, boot });
+        }
+    }
+
+    /// Notes of a chunk on a server that is drained what keeps it there.
+    fn note_what_stays(&self, meta: &ChunkMeta, ready: bool, stake: &mut ServerStake) {
+        let holders: Vec<ServerNum> = meta.members.iter().collect();
+        if !ready {
+            stake.unready += 1;
+        } else if meta.learners.is_empty() && meta.leaving.is_none() {
+            match placement::has_place(self.cluster.candidates(), &holders) {
+                // As many as the goal stay without it.
+                _ if meta.members.len() > self.state.goal_of(meta) => {}
+                Ok(()) => {}
+                Err(NoPlace::Servers) => stake.no_server += 1,
+                Err(NoPlace::Space) => stake.no_space += 1,
+                Err(NoPlace::Disks) => stake.no_disk += 1,
+            }
         }
     }
 }

@@ -1,5 +1,7 @@
-//! The logged state: everything that applying the log makes, and nothing else. Equal logs give equal
-//! states; time, liveness and connections have no place here.
+//! The replicated state: everything that applying the log produces, and nothing else. Equal logs give equal
+//! states, so it contains no clock, liveness or connection.
+//!
+//! May use only `policy` and `placement`, and never `Core`.
 
 mod apply;
 mod membership;
@@ -15,6 +17,7 @@ pub mod sessions;
 pub mod servers;
 pub(crate) mod sparse;
 pub mod check;
+pub(crate) mod events;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -30,7 +33,7 @@ use self::namespace::{Namespace, RootSpec};
 use self::servers::Registry;
 use self::sessions::Sessions;
 use self::tombstones::Tombstones;
-use super::policy::Thresholds;
+use crate::core::policy::Thresholds;
 
 pub use self::hash::{EVERY as HASH_EVERY, Mark, Trail};
 pub use apply::Outcome;

@@ -1,7 +1,7 @@
-//! Checkpoints on a thread of their own, and then the log's segments that nobody needs any more.
+//! Writes checkpoints on a separate thread, and then prunes the log segments that they cover.
 //!
-//! After one that came to nothing the core is told late: as soon as it knows, it may ask for the next, each second while
-//! deletions wait for one, and each writes the whole state.
+//! A failure is reported to the core after a delay. While deletions wait for a checkpoint, the core would
+//! otherwise request one every second, and each writes the whole state.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,7 @@
-//! Gives chunk servers the files of which they keep a copy. Reads happen on blocking threads, some at a time and so many
-//! bytes a second at most: whoever gets none asks again, and what a copy then lags is shown in `dfs status`.
+//! Serves the log and checkpoint files to the chunk servers that mirror them.
+//!
+//! Reads run on blocking threads, with limits on concurrency and bytes per second. A server that is refused
+//! retries, and `dfs status` shows how far its mirror lags.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

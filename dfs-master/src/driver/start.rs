@@ -1,4 +1,4 @@
-//! From a directory to a core: init, recovery, loading.
+//! Initializes a master's directory, and recovers a core from it.
 
 use std::path::Path;
 

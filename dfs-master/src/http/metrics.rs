@@ -1,4 +1,4 @@
-//! The master's figures: what this process counted, and what it knows of the cluster while it leads.
+//! Prometheus metrics: this process's counters and, while it leads, the state of the cluster.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -9,9 +9,8 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
-use crate::core::cluster::maintenance::chunks;
-use crate::core::dispatch::decode;
-use crate::core::engine::reply::Caller;
+use crate::core::engine::labels::chunks;
+use crate::core::engine::request::{Caller, decode};
 use crate::core::{Core, Effect};
 
 impl Core {
@@ -23,14 +22,14 @@ impl Core {
                 Some(why) => (Severity::Warning, format!("{command}: refused: {why}")),
                 None => (Severity::Info, command),
             };
-        let name = self.links.get(&caller.conn).map(|link| link.peer.name.clone());
+        let name = self.engine.link(caller.conn).map(|link| link.peer.name.clone());
         self.record_event(severity, "command", &message, name.as_deref());
         self.flush_events();
     }
 
     /// Returns the `refused` field of the reply that was just queued. All replies that can refuse share that field.
     fn refusal(&self, caller: Caller) -> Option<String> {
-        match self.effects.last()? {
+        match self.engine.last_effect()? {
             Effect::Reply { conn, req, body, .. } if (*conn, *req) == (caller.conn, caller.req) => {
                 decode::<OrderReport>(body).ok()?.refused
             }
@@ -97,8 +96,7 @@ impl Core {
 
     /// Describes a recursive change only once, although it takes at least one request per directory.
     fn describe_goal(&mut self, caller: Caller, SetGoal { ino, goal, below }: SetGoal) -> Option<String> {
-        let link = self.links.get_mut(&caller.conn)?;
-        if std::mem::replace(&mut link.in_goal_walk, below.is_some()) && below.is_some() {
+        if self.engine.set_goal_walk(caller.conn, below.is_some())? && below.is_some() {
             return None;
         }
         let count = goal.goal.map_or_else(|| "cluster".to_owned(), |count| count.to_string());

@@ -1,19 +1,16 @@
-//! An operator's order to empty a server: what has to be there for it, and how far it is. The emptying itself is the
-//! scan's, the repair's and [`crate::core::replication::remove_member`]'s.
-//!
-//! Keeps: a server is called removable when durably no configuration of the log names it.
+//! Validates and logs an order to drain a server. The chunk scan, re-replication and graceful removal then
+//! empty it.
 
 use std::collections::BTreeSet;
 
-use dfs_proto::admin::{DrainServer, OrderReport, ServerStake};
+use dfs_proto::admin::{DrainServer, OrderReport};
 use dfs_proto::ids::ServerNum;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::dispatch::Then;
-use crate::core::engine::reply::Caller;
-use crate::core::placement::{self, Candidate, NoPlace};
-use crate::core::state::chunks::ChunkMeta;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::Caller;
+use crate::core::placement::Candidate;
 use crate::core::state::command::Command;
 use crate::core::state::min_write_for;
 
@@ -58,7 +55,7 @@ impl Core {
     fn who_takes_nothing(&self, server: ServerNum) -> String {
         let idle = |other: &&crate::core::state::servers::Server| {
             let kept_out = self.is_emptied(other.num) || self.is_maintained(other.num);
-            other.num != server && kept_out && self.soft.servers.is_up(other.num, self.now.mono)
+            other.num != server && kept_out && self.cluster.servers().is_up(other.num, self.now.mono)
         };
         let names: Vec<&str> =
             self.state.servers.iter().filter(idle).map(|other| other.info.name.as_str()).collect();
@@ -71,7 +68,7 @@ impl Core {
 
     /// Whether replicas would share a rack, or a host, that do not have to with the server.
     fn why_spread_is_worse(&self, server: ServerNum, goal: usize) -> Option<String> {
-        let all = &self.soft.candidates;
+        let all = self.cluster.candidates();
         let racks = |of: &Candidate| of.rack.clone();
         let hosts = |of: &Candidate| Some(of.host.clone());
         let worse = |what: &str, of: &dyn Fn(&Candidate) -> Option<String>| {
@@ -91,8 +88,8 @@ impl Core {
     }
 
     fn why_no_room(&self, server: ServerNum) -> Option<String> {
-        let bytes = self.soft.scan.stake(server)?.bytes;
-        let others = self.soft.candidates.iter().filter(|other| other.server != server);
+        let bytes = self.cluster.census().stake(server)?.bytes;
+        let others = self.cluster.candidates().iter().filter(|other| other.server != server);
         let free: u64 = others.map(Candidate::room).sum();
         (bytes > free).then(|| {
             format!(
@@ -102,44 +99,5 @@ impl Core {
                 free >> 20
             )
         })
-    }
-
-    /// Whether durably no configuration names the server, which is drained.
-    pub(crate) fn is_removable(&self, server: ServerNum) -> bool {
-        if !self.state.servers.is_draining(server) || self.state.chunks.replicas_on(server) != 0 {
-            return false;
-        }
-        // Copies that were begun before the order: by this leader, or by one before as a walk found them.
-        let copying = self.soft.repair.copies_to().contains_key(&server)
-            || self.soft.scan.stake(server).is_none_or(|stake| stake.coming > 0);
-        !copying
-    }
-
-    /// Whether the server was emptied on purpose, is down, and nobody misses it: it is not waited for.
-    pub(crate) fn is_gone(&self, server: ServerNum) -> bool {
-        let is_empty = || self.is_removable(server) && self.given_up_on(server) == 0;
-        !self.soft.servers.is_up(server, self.now.mono) && (self.is_unlisted(server) || is_empty())
-    }
-
-    /// Replicas there that are for a person to look at.
-    pub(crate) fn given_up_on(&self, server: ServerNum) -> u64 {
-        self.state.given_up.values().filter(|servers| servers.contains(&server)).count() as u64
-    }
-
-    /// Notes of a chunk on a server that is drained what keeps it there.
-    pub(crate) fn note_what_stays(&self, meta: &ChunkMeta, ready: bool, stake: &mut ServerStake) {
-        let holders: Vec<ServerNum> = meta.members.iter().collect();
-        if !ready {
-            stake.unready += 1;
-        } else if meta.learners.is_empty() && meta.leaving.is_none() {
-            match placement::has_place(&self.soft.candidates, &holders) {
-                // As many as the goal stay without it.
-                _ if meta.members.len() > self.state.goal_of(meta) => {}
-                Ok(()) => {}
-                Err(NoPlace::Servers) => stake.no_server += 1,
-                Err(NoPlace::Space) => stake.no_space += 1,
-                Err(NoPlace::Disks) => stake.no_disk += 1,
-            }
-        }
     }
 }

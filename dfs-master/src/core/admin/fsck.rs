@@ -1,5 +1,5 @@
-//! Checks that an operator asked for: of the state, a slice a question, and of what servers have. They change
-//! nothing, take no part in any decision, and work on hold too.
+//! Runs online consistency checks: of the state, one slice per request, and of the replicas on each server.
+//! They change nothing, influence no decision, and also work on hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,9 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::engine::reply::{Asked, COMMAND_DEADLINE_MS, Caller};
+use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
+use crate::core::dispatch::continuations::Asked;
+use crate::core::engine::request::Caller;
 use crate::core::io::ConnId;
 use crate::core::state::State;
 use crate::core::state::check::{Checker, Held, end_of};
@@ -43,7 +45,7 @@ pub(crate) struct Looking {
 
 impl Core {
     pub(crate) fn fsck(&mut self, caller: Caller, request: Fsck) -> Result<(), Status> {
-        let checks = &mut self.soft.checks.table;
+        let checks = &mut self.admin.checks.table;
         if request.begin {
             if checks.len() >= CHECKS_MAX && !checks.contains_key(&caller.conn) {
                 return Err(Status::Overloaded);
@@ -71,7 +73,7 @@ impl Core {
     /// What sessions have open, against the sessions and inodes that are there.
     fn check_opens(&self) -> Vec<Finding> {
         let mut gone = BTreeSet::new();
-        for (session, ino) in self.soft.grants.opens() {
+        for (session, ino) in self.coherence.grants().opens() {
             if self.state.sessions.get(session).is_none() {
                 gone.insert((session, ino, "the session has ended"));
             }

@@ -1,55 +1,16 @@
-//! Goals of files and directories: what tools set and are shown, and what follows when one is lowered.
-//!
-//! A raised goal needs nothing of its own: the next pass of the scan finds the chunks below it. Of a lowered one the
-//! chunks that have more members give them up at once, by the way that replicas of a load that is over go; the pass
-//! finds them by their files, which are remembered here for so long. It has the headers of closed chunks told of the
-//! new goal, too.
-
-use std::collections::BTreeMap;
+//! Sets and shows the goals of files and directories.
 
 use dfs_proto::admin::{GOAL_BATCH, GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, ShowGoal};
-use dfs_proto::ids::{ChunkId, Ino};
+use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
 use serde_bytes::ByteBuf;
 
-use crate::core::Core;
-use crate::core::dispatch::Then;
-use crate::core::engine::reply::Caller;
-use crate::core::placement;
-use crate::core::state::chunks::ChunkMeta;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::Caller;
 use crate::core::state::command::Command;
-use crate::core::state::namespace::{Namespace, has_goal};
+use crate::core::state::namespace::has_goal;
 use crate::core::state::ops;
-
-/// Files and directories whose goal was changed, and whether it is lower than before.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ChangedGoals {
-    /// Since the pass of the scan began that is under way.
-    new: BTreeMap<Ino, bool>,
-    /// Before, so that this pass meets all of their chunks.
-    looked_for: BTreeMap<Ino, bool>,
-}
-
-impl ChangedGoals {
-    pub(crate) fn begin_pass(&mut self) {
-        self.looked_for = std::mem::take(&mut self.new);
-    }
-
-    fn add(&mut self, ino: Ino, lower: bool) {
-        *self.new.entry(ino).or_default() |= lower;
-    }
-
-    #[must_use]
-    pub(crate) fn is_lower(&self, ino: Ino) -> bool {
-        self.looked_for.get(&ino).is_some_and(|lower| *lower)
-    }
-
-    /// Whether notes of the file say another goal, of its own or of its directory.
-    fn is_noted_wrong(&self, ino: Ino, ns: &Namespace) -> bool {
-        let in_changed = || ns.inode(ino).is_ok_and(|inode| self.looked_for.contains_key(&inode.parent));
-        !self.looked_for.is_empty() && (self.looked_for.contains_key(&ino) || in_changed())
-    }
-}
+use crate::core::{Core, placement};
 
 /// What a request names.
 struct Part {
@@ -113,7 +74,7 @@ impl Core {
     /// Why a goal can't be, and what can. `now`: servers that take replicas count; a walk that was begun goes on when one
     /// of them goes.
     fn refuse_goal(&self, asked: Goal, now: bool) -> Option<String> {
-        let (servers, _) = placement::takers(&self.soft.candidates);
+        let (servers, _) = placement::takers(self.cluster.candidates());
         let known = self.listed_servers().count();
         let goal = asked.goal.map_or(self.state.goal(), usize::from);
         let most = servers.min(usize::from(GOAL_MAX));
@@ -136,7 +97,7 @@ impl Core {
     }
 
     fn note_on_hosts(&self, goal: Goal) -> Option<String> {
-        let (servers, hosts) = placement::takers(&self.soft.candidates);
+        let (servers, hosts) = placement::takers(self.cluster.candidates());
         let goal = goal.goal.map(usize::from).filter(|goal| *goal > hosts && hosts < servers)?;
         Some(format!(
             "the {servers} available servers are on {hosts} hosts, so some of the {goal} replicas \
@@ -152,7 +113,7 @@ impl Core {
     pub(crate) fn show_goal(&self, request: ShowGoal) -> Result<GoalReport, Status> {
         let ns = &self.state.ns;
         let kind = ns.getattr(request.ino).map_err(|_gone| Status::NotFound)?.kind;
-        let (servers, hosts) = placement::takers(&self.soft.candidates);
+        let (servers, hosts) = placement::takers(self.cluster.candidates());
         let small = |number: usize| u8::try_from(number).unwrap_or(u8::MAX);
         let goal = self.state.goal_at(request.ino);
         Ok(GoalReport {
@@ -166,40 +127,5 @@ impl Core {
             servers: u32::try_from(servers).unwrap_or(u32::MAX),
             hosts: u32::try_from(hosts).unwrap_or(u32::MAX),
         })
-    }
-
-    /// What load can bring a file's chunks to.
-    pub(crate) fn most_replicas(&self, ino: Ino) -> usize {
-        let own = self.state.max_at(ino).unwrap_or(usize::MAX);
-        own.min(self.state.policy.max_replicas).max(self.state.goal_at(ino))
-    }
-
-    /// A record that is about to be applied changes goals.
-    pub(crate) fn goals_change(&mut self, set: &ops::SetGoal) {
-        let goal = set.goal.goal.map_or(self.state.goal(), usize::from);
-        for ino in &set.inos {
-            let lower = self.state.goal_at(*ino) > goal;
-            self.soft.goals.add(*ino, lower);
-        }
-        self.soft.scan.wake();
-    }
-
-    /// Whether the headers of the chunk's replicas say another goal than its file has. Those of an open one are told when it
-    /// is closed.
-    pub(crate) fn has_old_note(&self, meta: &ChunkMeta) -> bool {
-        !meta.open && self.soft.goals.is_noted_wrong(meta.ino, &self.state.ns)
-    }
-
-    /// A pass found chunks with such headers.
-    pub(crate) fn tell_anew(&mut self, chunks: &[ChunkId]) {
-        let now = self.now.mono;
-        for chunk in chunks {
-            if !self.soft.closing.tell_anew(*chunk, now)
-                && let Some(meta) = self.state.chunks.get(*chunk)
-            {
-                // There are many: the next pass finds the rest.
-                self.soft.goals.add(meta.ino, false);
-            }
-        }
     }
 }

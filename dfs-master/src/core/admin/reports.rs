@@ -1,4 +1,4 @@
-//! The master's own view of itself, for people and tools. It changes nothing.
+//! Read-only reports on the cluster, its servers, sessions and files.
 
 use dfs_proto::admin::{
     ChunkReport, ClusterReport, FileReport, LogCopy, ReplicaReport, ServerReport, ServerReports,
@@ -17,11 +17,11 @@ const FILE_CHUNKS_MAX: usize = 1_000;
 impl Core {
     pub(crate) fn cluster_report(&self) -> ClusterReport {
         let (total_bytes, free_bytes) = self.space();
-        let counts = self.soft.scan.counts();
+        let counts = self.cluster.census().counts();
         let (blocks_damaged, blocks_hopeless) = self.damaged_blocks();
         let known: Vec<&Server> =
             self.state.servers.iter().filter(|server| !self.is_gone(server.num)).collect();
-        let away = known.iter().filter(|server| !self.soft.servers.is_up(server.num, self.now.mono));
+        let away = known.iter().filter(|server| !self.cluster.servers().is_up(server.num, self.now.mono));
         let waiting = known.iter().filter(|server| self.is_waiting(server.num)).count();
         let away = away.filter(|server| !self.is_waiting(server.num));
         let replicas_away = away.map(|server| self.state.chunks.replicas_on(server.num)).sum();
@@ -30,16 +30,16 @@ impl Core {
             generation: self.generation(),
             version: self.config.version.clone(),
             term: self.term(),
-            last_index: self.raft.last(),
-            durable_index: self.log.durable,
-            snapshot_index: self.log.checkpoint,
+            last_index: self.engine.raft().last(),
+            durable_index: self.engine.log().durable,
+            snapshot_index: self.engine.log().checkpoint,
             uptime_ms: self.now.mono.ms_since(self.started),
             chunk_size: self.state.ns.chunk_size(),
             goal: u8::try_from(self.state.goal()).unwrap_or(u8::MAX),
-            hold: self.hold.why().map(str::to_owned),
+            hold: self.engine.hold().why().map(str::to_owned),
             inodes: self.state.ns.counts().inodes,
             sessions: count(self.state.sessions.len()),
-            servers_up: u32::try_from(self.soft.servers.up(self.now.mono)).unwrap_or(u32::MAX),
+            servers_up: u32::try_from(self.cluster.servers().up(self.now.mono)).unwrap_or(u32::MAX),
             servers_known: u32::try_from(known.len()).unwrap_or(u32::MAX),
             total_bytes,
             free_bytes,
@@ -48,32 +48,32 @@ impl Core {
             chunks_below_goal: counts.below_goal,
             chunks_recovering: counts.recovering,
             chunks_open: counts.open,
-            replicas_diverged: self.soft.closing.diverged(),
+            replicas_diverged: self.replication.finalizer().diverged(),
             chunks_unavailable: counts.unavailable,
             tombstones: self.state.tombstones.len(),
-            replicas_unknown: self.soft.unknown.replicas(),
+            replicas_unknown: self.control.unknown().replicas(),
             blocks_damaged,
             blocks_hopeless,
             copies: known.into_iter().map(|server| self.log_copy(server)).collect(),
             maintained: self.maintained_servers(),
-            moving: self.soft.balance.moving(),
+            moving: self.balancing.rebalance().moving(),
             goals_own: self.state.ns.goals.len(),
             goal_highest: u8::try_from(self.state.highest_goal()).unwrap_or(u8::MAX),
-            deletions_held: self.soft.gc.held(),
+            deletions_held: self.replication.gc().held(),
             servers_waiting: u32::try_from(waiting).unwrap_or(u32::MAX),
             data: Some(self.data_usage()),
         }
     }
 
     fn log_copy(&self, server: &Server) -> LogCopy {
-        let said = self.soft.servers.get(server.num).map(|live| &live.copy);
+        let said = self.cluster.servers().get(server.num).map(|live| &live.copy);
         let ours = said.filter(|copy| copy.generation == self.generation());
         let index = ours.map_or(LogIndex(0), |copy| copy.index);
         LogCopy {
             server: server.info.name.clone(),
-            up: self.soft.servers.is_up(server.num, self.now.mono),
+            up: self.cluster.servers().is_up(server.num, self.now.mono),
             index,
-            behind: self.log.durable.0.saturating_sub(index.0),
+            behind: self.engine.log().durable.0.saturating_sub(index.0),
             whole_ms: ours.and_then(|copy| copy.whole_ms),
             trouble: said.and_then(|copy| copy.trouble.clone()),
         }
@@ -82,12 +82,12 @@ impl Core {
     pub(crate) fn server_reports(&self) -> ServerReports {
         let now = self.now.mono;
         let report = |server: &Server| {
-            let live = self.soft.servers.get(server.num);
+            let live = self.cluster.servers().get(server.num);
             let load = live.map(|live| live.load).unwrap_or_default();
             ServerReport {
                 addr: address(server),
                 name: server.info.name.clone(),
-                up: self.soft.servers.is_up(server.num, now),
+                up: self.cluster.servers().is_up(server.num, now),
                 silent_ms: live.filter(|live| live.spoke).map(|live| now.ms_since(live.heard)),
                 labels: server.info.labels.clone(),
                 version: server.info.version.clone(),
@@ -103,7 +103,7 @@ impl Core {
                 waiting: self.is_waiting(server.num),
                 removed: self.state.servers.is_removed(server.num),
                 maintenance_ms: self.maintenance_left_ms(server.num),
-                stake: self.soft.scan.stake(server.num),
+                stake: self.cluster.census().stake(server.num),
                 removable: self.is_removable(server.num),
                 given_up: self.given_up_on(server.num),
                 traffic: Traffic {
@@ -116,20 +116,20 @@ impl Core {
             }
         };
         let servers = self.listed_servers().map(report).collect();
-        ServerReports { servers, now: self.clock(), passes: self.soft.scan.passes() }
+        ServerReports { servers, now: self.clock(), passes: self.cluster.census().passes() }
     }
 
     pub(crate) fn session_reports(&self) -> SessionReports {
         let sessions = self.state.sessions.iter().map(|(session, logged)| {
-            let live = self.soft.sessions.get(session);
+            let live = self.coherence.sessions().get(session);
             SessionReport {
                 session,
                 name: logged.name.clone(),
                 os_boot: logged.os_boot,
                 connected: live.is_some_and(|live| live.conn.is_some()),
                 silent_ms: live.map_or(0, |live| self.now.mono.ms_since(live.heard)),
-                open_files: self.soft.grants.open_files(session),
-                locks: self.soft.locks.count(session) as u64,
+                open_files: self.coherence.grants().open_files(session),
+                locks: self.coherence.locks().count(session) as u64,
                 evicted: live.is_some_and(|live| live.evicted),
             }
         });
@@ -167,7 +167,7 @@ impl Core {
             server,
             name: info.map(|info| info.name.clone()).unwrap_or_default(),
             tcp: info.map(|info| info.tcp.clone()).unwrap_or_default(),
-            up: self.soft.servers.is_up(server, self.now.mono),
+            up: self.cluster.servers().is_up(server, self.now.mono),
         }
     }
 }

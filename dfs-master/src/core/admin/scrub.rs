@@ -1,8 +1,8 @@
-//! Scrubs as the master knows them: what servers said last of what their disks lost, and the order to look at all
-//! replicas now. The servers scrub and mend by themselves; the master decides nothing here.
+//! Reports the servers' scrub results, and forwards orders to scrub now. The servers scrub and repair blocks
+//! on their own.
 //!
-//! A server that is away when the order is given, or whose answer got lost, is told when it is back: an order given
-//! twice begins a pass anew, which costs reading.
+//! An order is repeated if the server was offline or its reply was lost. A duplicate order restarts the pass,
+//! which costs only reads.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,8 @@ use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::engine::reply::{Asked, CALL_DEADLINE_MS};
+use crate::core::cluster::calls::CALL_DEADLINE_MS;
+use crate::core::dispatch::continuations::Asked;
 
 /// Servers that are to scrub and have not said yet that they will. Lost with the process.
 #[derive(Clone, Debug, Default)]
@@ -32,8 +33,8 @@ impl Core {
         let report = |server: &crate::core::state::servers::Server| ServerScrub {
             server: server.num,
             name: server.info.name.clone(),
-            up: self.soft.servers.is_up(server.num, self.now.mono),
-            scrub: self.soft.servers.get(server.num).map(|live| live.scrub.clone()).unwrap_or_default(),
+            up: self.cluster.servers().is_up(server.num, self.now.mono),
+            scrub: self.cluster.servers().get(server.num).map(|live| live.scrub.clone()).unwrap_or_default(),
         };
         ScrubReports { servers: self.listed_servers().map(report).collect() }
     }
@@ -49,7 +50,7 @@ impl Core {
             Some(server) => vec![server],
             None => self.listed_servers().map(|server| server.num).collect(),
         };
-        self.soft.scrubs.owed.extend(wanted.iter().map(|server| (*server, Order::Owed)));
+        self.admin.scrubs.owed.extend(wanted.iter().map(|server| (*server, Order::Owed)));
         let servers: Vec<ServerNum> = wanted.into_iter().filter(|server| self.order_scrub(*server)).collect();
         if servers.is_empty() { Err(Status::NoServers) } else { Ok(ScrubStarted { servers }) }
     }
@@ -59,28 +60,28 @@ impl Core {
         let asked = Asked::StartScrub { server };
         let sent = self.call(server, &request, asked, CALL_DEADLINE_MS, self.state.applied);
         if sent {
-            self.soft.scrubs.owed.insert(server, Order::Given);
+            self.admin.scrubs.owed.insert(server, Order::Given);
         }
         sent
     }
 
     pub(crate) fn scrub_ordered(&mut self, server: ServerNum, result: Result<Done, Status>) {
         match result {
-            Ok(Done {}) => drop(self.soft.scrubs.owed.remove(&server)),
+            Ok(Done {}) => drop(self.admin.scrubs.owed.remove(&server)),
             Err(status) => {
                 log::info!("cannot start a scrub on {server}: {status}; retrying");
-                self.soft.scrubs.owed.insert(server, Order::Owed);
+                self.admin.scrubs.owed.insert(server, Order::Owed);
             }
         }
     }
 
     pub(crate) fn scrub_tick(&mut self) {
-        let owed = self.soft.scrubs.owed.iter();
+        let owed = self.admin.scrubs.owed.iter();
         let again: Vec<ServerNum> =
             owed.filter(|(_, order)| **order == Order::Owed).map(|(server, _)| *server).collect();
         for server in again {
             if self.state.servers.get(server).is_none() {
-                self.soft.scrubs.owed.remove(&server);
+                self.admin.scrubs.owed.remove(&server);
             } else {
                 self.order_scrub(server);
             }
@@ -88,8 +89,8 @@ impl Core {
     }
 
     /// Blocks that are damaged on some server, and those of which no member has a good copy.
-    pub(crate) fn damaged_blocks(&self) -> (u64, u64) {
-        let listed = self.soft.servers.iter().filter(|(server, _)| !self.is_unlisted(*server));
+    pub(super) fn damaged_blocks(&self) -> (u64, u64) {
+        let listed = self.cluster.servers().iter().filter(|(server, _)| !self.is_unlisted(*server));
         let each = listed.map(|(_, live)| (live.scrub.damaged, live.scrub.hopeless));
         each.fold((0, 0), |(damaged, hopeless), (more, lost)| (damaged + more, hopeless + lost))
     }

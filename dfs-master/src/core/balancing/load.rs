@@ -1,9 +1,11 @@
-//! The second of the policy: what servers say of load comes in, [`crate::core::policy`] decides, and its decisions are carried out.
-//! Copies go the way that repairs go (a learner, which the primary fills), replicas leave the way that those of a drained
-//! server do: nothing here touches who may serve what.
+//! Runs the load policy once a second: collects the servers' load reports, calls [`crate::core::policy`], and
+//! carries out its decisions.
 //!
-//! Keeps: a chunk has as many replicas as its goal besides; a writer does not pay for those that serve load alone, they leave
-//! with its first write.
+//! A raise uses the same backfill as re-replication, and a lower uses the same graceful removal as a drain.
+//! This module never decides which replicas may serve.
+//!
+//! Invariants: a chunk keeps as many replicas as its goal. Replicas that exist only for load leave at the
+//! first write, so that writers do not pay for them.
 
 mod act;
 mod heat;
@@ -20,28 +22,22 @@ use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::{Micros, Timespec};
 
-use crate::core::Core;
-use crate::core::placement;
+use self::heat::{Heat, Reported};
+use self::history::History;
+use self::raises::Raise;
+use self::record::Seen;
+use self::usage::{Pass, Writes};
 use crate::core::policy::{
     CostRate, Decision, Held, Kind, Limits, Memory, Pace, Profile, Purse, RequestSize, Seconds, ServerView,
-    Usual, decide, is_disturbed, look,
+    decide, look,
 };
 use crate::core::state::chunks::ChunkMeta;
-
-pub use record::{ChunkSeen, LoadSecond, Rest};
-
-use heat::{Heat, Reported};
-use history::History;
-use raises::Raise;
-use record::Seen;
-use usage::{Pass, Writes};
+use crate::core::{Core, placement};
 
 /// What a server was busy at most is forgotten by this part in a second: from full to five sixths in five.
 const LATELY_PART: u16 = 32;
 /// The policy's second.
 const STEP_MS: u64 = 1_000;
-/// Nobody feels waits that are shorter.
-const FELT_US: u32 = 10_000;
 /// A replica that was to leave and did not: the policy looks again.
 const LOWER_MS: u64 = 30_000;
 /// Below this request rate, the reported rates are too coarse to derive a request size.
@@ -55,15 +51,13 @@ pub(crate) struct LoadPolicy {
     /// Chunks that have more members than their goal, or had, for their load or on their way out. The policy looks at
     /// each every second: of very many whose goal was lowered only those are here whose turn it is.
     above: BTreeSet<ChunkId>,
-    usual: BTreeMap<ServerNum, Usual>,
+
     /// How busy servers were in the last seconds, at most.
     lately: BTreeMap<ServerNum, u16>,
     purse: Option<Purse>,
     pace: Pace,
     raises: BTreeMap<ChunkId, Raise>,
-    lowers: BTreeMap<ChunkId, Going>,
-    /// Written, or their goal lowered, while they have more members than it says.
-    shed: BTreeSet<ChunkId>,
+
     past: History,
     /// Of which the last second's record says that they had more members than their goal, or that they changed: the next one
     /// says what has become of them.
@@ -89,13 +83,6 @@ struct Watched {
 struct Holders {
     count: usize,
     capacity: Option<CostRate>,
-}
-
-/// A replica that leaves because the load does not need it.
-#[derive(Clone, Copy, Debug)]
-struct Going {
-    server: ServerNum,
-    since: Micros,
 }
 
 impl Watched {
@@ -125,7 +112,7 @@ impl Watched {
 
 impl LoadPolicy {
     /// A server's heartbeat.
-    pub(crate) fn heard(
+    pub(super) fn heard(
         &mut self,
         server: ServerNum,
         hot: &[ChunkHeat],
@@ -136,13 +123,8 @@ impl LoadPolicy {
     }
 
     /// The chunk has more members than its goal, for its load.
-    pub(crate) fn is_above(&mut self, chunk: ChunkId) {
+    pub(super) fn is_above(&mut self, chunk: ChunkId) {
         self.above.insert(chunk);
-    }
-
-    /// Whether the policy has decided that this replica goes.
-    pub(crate) fn is_lowering(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        self.lowers.get(&chunk).is_some_and(|going| going.server == server)
     }
 
     /// Whether a copy of the chunk is made, or to be made, for its load.
@@ -150,18 +132,13 @@ impl LoadPolicy {
         self.raises.contains_key(&chunk)
     }
 
-    /// Whether chunks have members that are to leave since somebody writes, or their goal is lower.
-    pub(crate) fn is_shedding(&self) -> bool {
-        !self.shed.is_empty()
-    }
-
     /// What reading the chunk costs a second, as its servers say.
-    pub(crate) fn read_milli(&self, chunk: ChunkId) -> u64 {
+    pub(super) fn read_milli(&self, chunk: ChunkId) -> u64 {
         self.chunks.get(&chunk).map_or(0, |watched| watched.read.0)
     }
 
     /// Takes what a copy moves out of the budget. Whether it was there: decisions for the load come first, once a second.
-    pub(crate) fn pay(&mut self, bytes: u64) -> bool {
+    pub(super) fn pay(&mut self, bytes: u64) -> bool {
         let enough = self.purse.is_some_and(|purse| purse.bytes() >= bytes);
         if enough {
             self.purse = self.purse.map(|purse| purse.spend(bytes));
@@ -186,16 +163,19 @@ impl LoadPolicy {
         self.chunks.remove(&chunk);
         self.above.remove(&chunk);
         self.raises.remove(&chunk);
-        self.lowers.remove(&chunk);
-        self.shed.remove(&chunk);
+    }
+
+    /// Returns the chunks that have a raise in progress.
+    pub(crate) fn raising(&self) -> BTreeSet<ChunkId> {
+        self.raises.keys().copied().collect()
     }
 }
 
 impl Core {
     pub(crate) fn load_tick(&mut self) {
         let now = self.now.mono;
-        if now >= self.soft.load.next {
-            self.soft.load.next = now.plus_ms(STEP_MS);
+        if now >= self.balancing.load.next {
+            self.balancing.load.next = now.plus_ms(STEP_MS);
             self.decide_on_load();
         }
         self.raise_on();
@@ -204,19 +184,19 @@ impl Core {
     /// At each second, and between two where a change that was carried out makes way for the next.
     fn decide_on_load(&mut self) {
         let now = self.now.mono;
-        let second = self.soft.load.seconds.is_new(now);
+        let second = self.balancing.load.seconds.is_new(now);
         self.forget_the_past();
         self.note_usual_times();
         let thresholds = self.state.policy;
         let mut servers = self.server_views();
         for server in &mut servers {
-            server.lately_permille = self.soft.load.busy_lately(server, second);
+            server.lately_permille = self.balancing.load.busy_lately(server, second);
         }
         let limits = thresholds.limits(&servers);
         self.note_loads(&limits);
         self.shed_written();
         let mut view = self.load_view(servers, &limits);
-        let load = &mut self.soft.load;
+        let load = &mut self.balancing.load;
         if second {
             load.pace = load.pace.observe(&view.chunks, &view.servers);
         }
@@ -231,7 +211,7 @@ impl Core {
             self.log_load(view, Seen { first, limits, decisions, held });
         }
         for (chunk, held) in outcome.held {
-            self.soft.load.chunks.entry(chunk).or_default().held = Some(held);
+            self.balancing.load.chunks.entry(chunk).or_default().held = Some(held);
         }
         outcome.blocked.into_iter().for_each(|chunk| self.exclude_dead_holders(chunk));
         outcome.decisions.into_iter().for_each(|decision| self.carry_out(decision, &limits));
@@ -239,37 +219,39 @@ impl Core {
 
     fn carry_out(&mut self, decision: Decision, limits: &Limits) {
         let (chunk, now) = (decision.chunk, self.now.mono);
-        let watched = self.soft.load.chunks.entry(chunk).or_default();
+        let watched = self.balancing.load.chunks.entry(chunk).or_default();
         watched.memory = watched.memory.changed(decision.direction(), now);
         let why = self.wording(chunk, limits).reason(&decision.reason);
         let what = match decision.kind {
             Kind::Raise { copies } => {
                 let targets: Vec<String> = copies.iter().map(|copy| self.server_name(copy.target)).collect();
-                self.soft.load.raises.insert(chunk, Raise::new(copies, now));
+                self.balancing.load.raises.insert(chunk, Raise::new(copies, now));
                 format!("raise, to {}: {why}", targets.join(" "))
             }
             Kind::Lower { server } => {
-                self.soft.load.lowers.insert(chunk, Going { server, since: now });
-                self.soft.leaving.want(chunk, server);
+                self.replication.begin_lower(chunk, server, now);
                 format!("lower, on {}: {why}", self.server_name(server))
             }
         };
         log::info!("chunk {chunk}: {what}");
-        self.soft.load.past.add(chunk, self.now.wall, what);
+        self.balancing.load.past.add(chunk, self.now.wall, what);
     }
 
     /// Takes in what every chunk's load is now. Those of which nothing is said, and nothing has to be remembered, are forgotten.
     fn note_loads(&mut self, limits: &Limits) {
         let now = self.now.mono;
-        let capacities =
-            self.soft.servers.iter().map(|(server, live)| (server, CostRate(live.load.read_capacity_milli)));
+        let capacities = self
+            .cluster
+            .servers()
+            .iter()
+            .map(|(server, live)| (server, CostRate(live.load.read_capacity_milli)));
         let capacities: BTreeMap<ServerNum, CostRate> =
             capacities.filter(|(_, capacity)| capacity.0 > 0).collect();
         let holders = |meta: &ChunkMeta| Holders {
             count: meta.members.len(),
             capacity: meta.members.iter().filter_map(|server| capacities.get(&server).copied()).min(),
         };
-        let load = &mut self.soft.load;
+        let load = &mut self.balancing.load;
         for chunk in &load.above {
             load.chunks.entry(*chunk).or_default();
         }
@@ -295,43 +277,26 @@ impl Core {
         }
     }
 
-    /// What each server's service time is as a rule.
-    fn note_usual_times(&mut self) {
-        let now = self.now.mono;
-        for (server, live) in self.soft.servers.iter() {
-            let usual = self.soft.load.usual.entry(server).or_default();
-            *usual = std::mem::take(usual).observe(live.load.service_p99_us, now);
-        }
-    }
-
-    /// Whether programs wait for the server markedly longer than as a rule.
-    pub(crate) fn is_slower_than_usual(&self, server: ServerNum) -> bool {
-        let now_us = self.soft.servers.get(server).map_or(0, |live| live.load.service_p99_us);
-        let usual_us = self.soft.load.usual.get(&server).map_or(0, Usual::median);
-        usual_us > 0 && now_us > FELT_US && is_disturbed(now_us, usual_us)
-    }
-
     /// Drops what has come to its end.
     fn forget_the_past(&mut self) {
         let now = self.now.mono;
         let state = &self.state;
         let chunks = &state.chunks;
-        let load = &mut self.soft.load;
+        let load = &mut self.balancing.load;
         let is_above = |meta: ChunkMeta| meta.members.len() > state.goal_of(&meta);
         load.above.retain(|chunk| chunks.get(*chunk).is_some_and(is_above));
-        load.lowers.retain(|_, going| now.ms_since(going.since) < LOWER_MS);
-        let above = &load.above;
-        load.shed.retain(|chunk| above.contains(chunk));
+        self.replication.expire_lowers(now, LOWER_MS);
+        self.replication.limit_shed_to(&load.above);
     }
 
     /// Who should leave of the members that a chunk has for its load.
-    pub(crate) fn leaves_for_load(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
-        let decided = self.soft.load.lowers.get(&chunk).map(|going| going.server);
+    fn leaves_for_load(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
+        let decided = self.replication.intents().lowering(chunk);
         let member =
             |server: &ServerNum| meta.members.contains(*server) && meta.members.primary() != Some(*server);
         let shed = || {
-            let sheds = self.soft.load.shed.contains(&chunk);
-            let goes = || placement::least_useful(&self.soft.candidates, meta.members.as_slice());
+            let sheds = self.replication.intents().is_shed(chunk);
+            let goes = || placement::least_useful(self.cluster.candidates(), meta.members.as_slice());
             sheds.then(goes).flatten()
         };
         decided.filter(member).or_else(shed)

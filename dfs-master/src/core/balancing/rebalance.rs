@@ -1,13 +1,17 @@
-//! Space evens out without being asked: replicas move from servers that are fuller than others by their share to those
-//! that are emptier. [`plan`] decides; a move is a learner on the new server, which the chunk's primary fills, and then the
-//! old member leaves as one of a drained server does: copied, verified, committed, then removed.
+//! Evens out disk usage by moving replicas from relatively full servers to emptier ones. [`plan`] chooses the
+//! moves.
 //!
-//! What counts as used is what the files have there by the chunk map, not what is on disks: replicas that wait to be
-//! deleted, and the trash, are not counted, and neither is what a move takes away once it is decided.
+//! A move adds a learner on the new server, which the primary backfills. The old member then leaves as in a
+//! drain: the replica is copied, verified and committed before it is removed.
 //!
-//! Comes after everything else: no move begins while a copy for a repair, a drained server or a hot chunk is made. Keeps: a
-//! chunk that somebody writes, or that is not whole, is not moved. A leader that takes over forgets the moves: it ends the
-//! copy, and of one replica too many that was not made for a load the least useful goes at once.
+//! Usage is computed from the chunk map, not from the disks. It excludes replicas that await deletion, the
+//! trash, and replicas whose move is already decided.
+//!
+//! Rebalancing has the lowest priority: no move begins during a backfill for a repair, a drain or a hot
+//! chunk. Chunks that are being written or are not intact are never moved.
+//!
+//! A new leader does not know of earlier moves. It completes their backfills, and then at once removes the
+//! least useful surplus replica that was not added for load.
 
 mod plan;
 
@@ -16,12 +20,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
+use self::plan::{END_PERMILLE, Movable, Move, Shelf, plan, spread};
 use crate::core::Core;
 use crate::core::policy::{COPIES_IN, COPIES_OUT};
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::LearnerChange;
-
-use plan::{END_PERMILLE, Movable, Move, Shelf, plan, spread};
 
 /// Moves decided on and not done: a few seconds' of a fast cluster, a few minutes' of a slow one.
 const MOVES_MAX: usize = 64;
@@ -121,7 +124,7 @@ impl Balance {
 impl Core {
     /// A walk comes by a chunk.
     pub(crate) fn note_space(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, offers: &mut Offers) {
-        let moving = self.soft.balance.moves.get(&chunk).map(|moving| &moving.what);
+        let moving = self.balancing.rebalance.moves.get(&chunk).map(|moving| &moving.what);
         let stays = |server: &ServerNum| moving.is_none_or(|what| what.from != *server);
         meta.members.iter().filter(stays).for_each(|server| offers.use_more(server, bytes));
         let coming = moving.map(|what| what.to).filter(|to| !meta.members.contains(*to));
@@ -131,12 +134,12 @@ impl Core {
 
     /// A walk came by a chunk that is whole and has nothing to be done.
     pub(crate) fn offer_to_move(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, offers: &mut Offers) {
-        let balance = &self.soft.balance;
+        let balance = &self.balancing.rebalance;
         if balance.sources.is_empty() || balance.moves.contains_key(&chunk) || !self.may_move(chunk, meta) {
             return;
         }
         for from in meta.members.iter().filter(|server| balance.sources.contains(server)) {
-            let read_milli = self.soft.load.read_milli(chunk);
+            let read_milli = self.balancing.load.read_milli(chunk);
             offers.offer(Movable { chunk, bytes, members: meta.members.iter().collect(), read_milli, from });
         }
     }
@@ -147,27 +150,27 @@ impl Core {
             && meta.learners.is_empty()
             && meta.leaving.is_none()
             && meta.members.len() == self.state.goal_of(meta)
-            && !self.soft.recovery.is_running(chunk)
-            && !self.soft.repair.is_running(chunk)
+            && !self.replication.recovery().is_running(chunk)
+            && !self.replication.backfills().is_running(chunk)
             && self.all_serve(chunk, meta, None)
     }
 
     /// A walk is through: decides on what it found.
     pub(crate) fn balance(&mut self, offers: &Offers) {
         let shelves = self.shelves(offers);
-        let room = MOVES_MAX.saturating_sub(self.soft.balance.moves.len());
+        let room = MOVES_MAX.saturating_sub(self.balancing.rebalance.moves.len());
         let movable: Vec<Movable> = offers.movable.values().flat_map(|(_, of)| of.iter().cloned()).collect();
         let emptiest = shelves.iter().map(Shelf::permille).min().unwrap_or(0);
         let full = |shelf: &&Shelf| shelf.permille() > emptiest + END_PERMILLE;
         let sources = shelves.iter().filter(full).map(|shelf| shelf.server).collect();
         let before = spread(&shelves);
-        let next = plan(shelves, &movable, self.soft.balance.active, room);
-        if next.active != self.soft.balance.active {
+        let next = plan(shelves, &movable, self.balancing.rebalance.active, room);
+        if next.active != self.balancing.rebalance.active {
             let what = if next.active { "started" } else { "finished" };
             log::info!("rebalancing {what}: disk usage differs by {before} permille between servers");
         }
         let now = self.now.mono;
-        let balance = &mut self.soft.balance;
+        let balance = &mut self.balancing.rebalance;
         balance.sources = if next.active { sources } else { BTreeSet::new() };
         balance.active = next.active;
         for what in next.moves {
@@ -178,7 +181,7 @@ impl Core {
     fn shelves(&self, offers: &Offers) -> Vec<Shelf> {
         let coming = |server: ServerNum| -> u64 {
             let planned = |moving: &&Moving| matches!(moving.stage, Stage::Planned(_) | Stage::Copying(_));
-            let to = self.soft.balance.moves.values().filter(planned).filter(|m| m.what.to == server);
+            let to = self.balancing.rebalance.moves.values().filter(planned).filter(|m| m.what.to == server);
             to.map(|moving| moving.what.bytes).sum()
         };
         let shelf = |candidate: &crate::core::placement::Candidate| Shelf {
@@ -190,11 +193,11 @@ impl Core {
             free: candidate.free_bytes.saturating_sub(coming(candidate.server)),
             utilisation_permille: candidate.utilisation_permille,
         };
-        self.soft.candidates.iter().map(shelf).collect()
+        self.cluster.candidates().iter().map(shelf).collect()
     }
 
     pub(crate) fn balance_tick(&mut self) {
-        if self.soft.balance.moves.is_empty() {
+        if self.balancing.rebalance.moves.is_empty() {
             return;
         }
         self.follow_moves();
@@ -205,18 +208,18 @@ impl Core {
     fn follow_moves(&mut self) {
         let now = self.now.mono;
         let all: Vec<(ChunkId, Moving)> =
-            self.soft.balance.moves.iter().map(|(chunk, moving)| (*chunk, moving.clone())).collect();
+            self.balancing.rebalance.moves.iter().map(|(chunk, moving)| (*chunk, moving.clone())).collect();
         for (chunk, Moving { what, stage }) in all {
             let Some(meta) = self.state.chunks.get(chunk) else {
-                self.soft.balance.forget(chunk);
+                self.forget_move(chunk);
                 continue;
             };
             let (has_old, has_new) = (meta.members.contains(what.from), meta.members.contains(what.to));
             match stage {
-                Stage::Planned(since) if now.ms_since(since) > BEGIN_MS => self.soft.balance.forget(chunk),
+                Stage::Planned(since) if now.ms_since(since) > BEGIN_MS => self.forget_move(chunk),
                 Stage::Planned(_) => {}
                 Stage::Copying(_) if has_new => self.enter_stage(chunk, Stage::Leaving(now)),
-                Stage::Copying(_) if self.soft.repair.is_running(chunk) => {}
+                Stage::Copying(_) if self.replication.backfills().is_running(chunk) => {}
                 Stage::Copying(_) => self.move_over(chunk, "move abandoned: the copy failed"),
                 Stage::Leaving(_) if !has_old => {
                     let names = (self.server_name(what.to), self.server_name(what.from));
@@ -234,53 +237,60 @@ impl Core {
     }
 
     fn enter_stage(&mut self, chunk: ChunkId, stage: Stage) {
-        if let Some(moving) = self.soft.balance.moves.get_mut(&chunk) {
+        if let Some(moving) = self.balancing.rebalance.moves.get_mut(&chunk) {
             moving.stage = stage;
-            self.soft.scan.wake();
+            self.cluster.request_scan();
         }
     }
 
     fn move_over(&mut self, chunk: ChunkId, what: &str) {
         log::info!("chunk {chunk}: {what}");
-        self.soft.load.note(chunk, self.now.wall, what.to_owned());
-        self.soft.balance.forget(chunk);
+        self.balancing.load.note(chunk, self.now.wall, what.to_owned());
+        self.forget_move(chunk);
     }
 
     /// Begins what has its turn, within what copies may move.
     fn begin_moves(&mut self) {
-        let copies: usize = self.soft.repair.copies_to().values().sum();
-        if copies > self.soft.balance.copying().count() {
+        let copies: usize = self.replication.backfills().copies_to().values().sum();
+        if copies > self.balancing.rebalance.copying().count() {
             // Others are at work, and come first.
             return;
         }
         let planned = |moving: &&Moving| matches!(moving.stage, Stage::Planned(_));
-        let planned: Vec<Move> =
-            self.soft.balance.moves.values().filter(planned).map(|moving| moving.what.clone()).collect();
+        let planned: Vec<Move> = self
+            .balancing
+            .rebalance
+            .moves
+            .values()
+            .filter(planned)
+            .map(|moving| moving.what.clone())
+            .collect();
         let mut learners = Vec::new();
         for what in planned {
             let Some(meta) = self.state.chunks.get(what.chunk) else { continue };
             if !self.may_move(what.chunk, &meta) || !self.takes_now(&what, &meta) {
-                self.soft.balance.forget(what.chunk);
+                self.forget_move(what.chunk);
                 continue;
             }
             let Some(source) = meta.members.primary().filter(|source| self.has_turn(*source, what.to)) else {
                 continue;
             };
-            if !self.soft.load.pay(what.bytes) {
+            if !self.balancing.load.pay(what.bytes) {
                 break;
             }
-            self.soft.repair.begin(what.chunk, source, what.to, self.now.mono);
-            if let Some(moving) = self.soft.balance.moves.get_mut(&what.chunk) {
+            self.replication.track_backfill(what.chunk, source, what.to, self.now.mono);
+            if let Some(moving) = self.balancing.rebalance.moves.get_mut(&what.chunk) {
                 moving.stage = Stage::Copying(source);
+                self.replication.begin_move(what.chunk, what.from, what.to);
             }
             let names = (self.server_name(what.from), self.server_name(what.to));
             let text = format!("move, from {} to {}: {}", names.0, names.1, what.why);
             log::info!("chunk {}: {text}", what.chunk);
-            self.soft.load.note(what.chunk, self.now.wall, text);
+            self.balancing.load.note(what.chunk, self.now.wall, text);
             learners.push(LearnerChange { chunk: what.chunk, server: what.to });
         }
         if !self.add_learners(&learners) {
-            learners.iter().for_each(|learner| self.soft.balance.forget(learner.chunk));
+            learners.iter().for_each(|learner| self.forget_move(learner.chunk));
         }
     }
 
@@ -292,20 +302,18 @@ impl Core {
     /// Whether both have time for another copy.
     fn has_turn(&self, source: ServerNum, target: ServerNum) -> bool {
         let idle = |server: ServerNum| {
-            let load = self.soft.servers.get(server).map_or(u16::MAX, |live| live.load.utilisation_permille);
+            let load =
+                self.cluster.servers().get(server).map_or(u16::MAX, |live| live.load.utilisation_permille);
             load <= BUSY_PERMILLE
         };
-        let copying = || self.soft.balance.copying();
+        let copying = || self.balancing.rebalance.copying();
         let incoming = copying().filter(|(moving, _)| moving.what.to == target).count();
         let outgoing = copying().filter(|(_, from)| *from == source).count();
         idle(source) && idle(target) && incoming < COPIES_IN && outgoing < COPIES_OUT
     }
 
-    /// The member that a chunk has besides the one that took its place.
-    pub(crate) fn moved_off(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
-        let moving = self.soft.balance.moves.get(&chunk)?;
-        let Move { from, to, .. } = moving.what;
-        let leaves = matches!(moving.stage, Stage::Leaving(_) | Stage::Copying(_));
-        (leaves && meta.members.contains(to) && meta.members.contains(from)).then_some(from)
+    fn forget_move(&mut self, chunk: ChunkId) {
+        self.balancing.rebalance.forget(chunk);
+        self.replication.end_move(chunk);
     }
 }

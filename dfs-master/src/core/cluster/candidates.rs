@@ -1,18 +1,49 @@
-//! What a leader does about servers on every tick: who can take new replicas, and who was lost.
+//! Tracks the servers that accept new replicas, and selects among them. Resets servers that have been down
+//! for too long.
 
 use dfs_proto::ids::ServerNum;
+use dfs_proto::status::Status;
 
-use super::liveness::{Inventory, LiveServer, Standing};
+use super::Cluster;
+use super::liveness::{Incarnation, Inventory, Standing};
 use crate::core::Core;
-use crate::core::placement::Candidate;
-use crate::core::replication::confirmations::Incarnation;
+use crate::core::placement::{self, Candidate, NoPlace};
+
+impl Cluster {
+    /// Servers for `want` more replicas beside `holders`.
+    pub(crate) fn choose(
+        &mut self,
+        holders: &[ServerNum],
+        want: usize,
+        least: usize,
+    ) -> Result<Vec<ServerNum>, Status> {
+        self.choose_after(holders, &[], want, least)
+    }
+
+    /// Chooses servers for a chunk whose predecessors in the file are on `before`, nearest first.
+    pub(crate) fn choose_after(
+        &mut self,
+        holders: &[ServerNum],
+        before: &[ServerNum],
+        want: usize,
+        least: usize,
+    ) -> Result<Vec<ServerNum>, Status> {
+        placement::choose_after(&self.candidates, holders, before, want, least, &mut self.rng).map_err(
+            |why| match why {
+                NoPlace::Servers => Status::NoServers,
+                NoPlace::Space => Status::NoSpace,
+                NoPlace::Disks => Status::DiskFailed,
+            },
+        )
+    }
+}
 
 impl Core {
     /// Who can take new replicas now.
     pub(crate) fn refresh_candidates(&mut self) {
         let now = self.now.mono;
         let candidate = |server: &crate::core::state::servers::Server| {
-            let live = self.soft.servers.get(server.num)?;
+            let live = self.cluster.servers.get(server.num)?;
             // What it has may show that this log is not the newest, and then no id must be given out.
             let told = live.inventory == Inventory::Complete && !server.draining;
             let told = told && !self.is_maintained(server.num);
@@ -30,20 +61,14 @@ impl Core {
                 stalled: live.disks.iter().filter(|disk| disk.failed.is_none()).all(|disk| disk.stalled),
             })
         };
-        self.soft.candidates = self.state.servers.iter().filter_map(candidate).collect();
-    }
-
-    /// Whether what the server has is to go elsewhere: an operator drains it, or no disk of it takes writes.
-    pub(crate) fn is_emptied(&self, server: ServerNum) -> bool {
-        let read_only = self.soft.servers.get(server).is_some_and(LiveServer::is_read_only);
-        read_only || self.state.servers.is_draining(server)
+        self.cluster.candidates = self.state.servers.iter().filter_map(candidate).collect();
     }
 
     /// A server that was gone for long enough to be repaired around begins anew when it comes back: what
     /// waited to be told to it would only grow.
     pub(crate) fn settle_lost_servers(&mut self) {
         let (now, delay_ms) = (self.now.mono, self.config.repair_delay_ms);
-        for (_, live) in self.soft.servers.iter_mut() {
+        for (_, live) in self.cluster.servers.iter_mut() {
             let gone = live.standing(now) == Standing::Gone && live.conn.is_none();
             if gone && live.boot.is_some() && now.ms_since(live.heard) >= delay_ms {
                 live.boot = None;

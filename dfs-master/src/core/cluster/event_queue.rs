@@ -1,5 +1,5 @@
-//! The events that wait for a server: numbered from 1 since its registration, in order, kept until the
-//! server says that it applied them (L5).
+//! The undelivered events of one chunk server. They are numbered from 1 at each registration, delivered in
+//! order, and kept until the server reports that it has applied them (L5).
 
 use std::collections::VecDeque;
 
@@ -43,7 +43,7 @@ impl EventQueue {
     }
 
     /// What has not been pushed yet, at most a batch.
-    pub(crate) fn to_push(&mut self) -> Option<EventBatch> {
+    pub(super) fn to_push(&mut self) -> Option<EventBatch> {
         let from = self.pushed;
         let batch = self.batch(from)?;
         self.pushed = batch.events.last().map_or(from, |(number, _)| *number);
@@ -66,7 +66,7 @@ impl EventQueue {
 
     /// The server registered and counts from 1 again. What it was to be told of configs is of before, and may be
     /// outdated: its inventory is answered with what is true now. Sessions that ended stay ended.
-    pub(crate) fn renumber(&mut self) {
+    pub(super) fn renumber(&mut self) {
         (self.last, self.pushed) = (0, 0);
         self.waiting.retain(|waiting| matches!(waiting.event, ServerEvent::SessionEnded { .. }));
         for waiting in &mut self.waiting {

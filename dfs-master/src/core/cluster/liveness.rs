@@ -1,5 +1,4 @@
-//! What a server is to this leader: its incarnation, its lease, its load, and the events it has to be
-//! told.
+//! The leader's record of each chunk server: incarnation, lease, load and undelivered events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +10,6 @@ use dfs_proto::units::Micros;
 use super::event_queue::EventQueue;
 use crate::core::engine::lease::Lease;
 use crate::core::io::ConnId;
-use crate::core::replication::confirmations::Incarnation;
 
 /// How far a registered server has told what it holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -102,7 +100,7 @@ impl LiveServer {
     }
 
     /// Takes up a registration. `boot_is_new` as the log says, which knows the boot by now.
-    pub(crate) fn registered(&mut self, conn: ConnId, boot: BootId, boot_is_new: bool) {
+    pub(super) fn registered(&mut self, conn: ConnId, boot: BootId, boot_is_new: bool) {
         self.incarnation = Incarnation(self.incarnation.0.wrapping_add(1).max(1));
         if self.boot != Some(boot) {
             if let Some(dead) = self.boot {
@@ -130,7 +128,7 @@ impl LiveServer {
     }
 
     /// Takes note that a boot is dead.
-    pub(crate) fn bury(&mut self, boot: BootId) {
+    pub(super) fn bury(&mut self, boot: BootId) {
         if self.dead_boots.len() >= DEAD_BOOTS_MAX {
             self.dead_boots.pop_first();
         }
@@ -238,12 +236,16 @@ impl LiveServers {
     }
 
     /// Events of this server may be pushed now.
-    pub(crate) fn push_soon(&mut self, server: ServerNum) {
+    pub(super) fn push_soon(&mut self, server: ServerNum) {
         self.untold.insert(server);
     }
 
     /// Servers that may have events to be pushed; the next call names others.
-    pub(crate) fn take_untold(&mut self) -> BTreeSet<ServerNum> {
+    pub(super) fn take_untold(&mut self) -> BTreeSet<ServerNum> {
         std::mem::take(&mut self.untold)
     }
 }
+
+/// Which boot of a server, counted by this leader from 1.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Incarnation(pub u16);

@@ -4,50 +4,20 @@
 //! lease. The registry keeps the identity, so a server that returns is readmitted with its replicas. A mistaken
 //! replacement, such as a start on an unmounted disk, therefore costs only copies.
 
-use dfs_proto::admin::{OrderReport, RemoveServer, Severity};
+use dfs_proto::admin::Severity;
 use dfs_proto::ids::ServerNum;
-use dfs_proto::status::Status;
 
-use super::maintenance::chunks;
 use crate::core::Core;
-use crate::core::dispatch::Then;
-use crate::core::engine::reply::Caller;
 use crate::core::state::command::Command;
 use crate::core::state::servers::Server;
 
 impl Core {
-    pub(crate) fn remove_server(&mut self, caller: Caller, request: RemoveServer) -> Result<(), Status> {
-        let server = request.server;
-        let live = self.soft.servers.get(server).ok_or(Status::NotFound)?;
-        if self.hold.stands() {
-            return Err(Status::Hold);
-        }
-        let may_be_connecting = !live.spoke && !live.lease.is_over(self.now.mono);
-        let sole = self.soft.scan.stake(server).filter(|_| !may_be_connecting).map(|stake| stake.sole);
-        let why = match sole {
-            _ if self.soft.servers.is_up(server, self.now.mono) => {
-                format!("it is running; run `dfs server drain {server} --wait`, stop it, then remove it")
-            }
-            None if !request.force => "the master has just started; retry in a few seconds".to_owned(),
-            Some(sole @ 1..) if !request.force && self.state.chunks.replicas_on(server) > 0 => format!(
-                "no other server has an available replica of {}; start it again, or see `dfs damaged` and use --force",
-                chunks(sole)
-            ),
-            _ => {
-                let command = Command::RemoveServer { server, removed: true };
-                return self.propose(None, command, Then::Ordered(caller, Vec::new())).map(drop);
-            }
-        };
-        self.reply(caller, &OrderReport { refused: Some(why), notes: Vec::new() });
-        Ok(())
-    }
-
     /// Removes servers that were replaced, and readmits removed servers that are up.
     pub(crate) fn update_removals(&mut self) {
         let registry = &self.state.servers;
-        let is_up = |server: &Server| self.soft.servers.is_up(server.num, self.now.mono);
+        let is_up = |server: &Server| self.cluster.servers.is_up(server.num, self.now.mono);
         let mut changes = Vec::new();
-        for old in registry.iter().filter(|server| !self.soft.removals.contains(&server.num)) {
+        for old in registry.iter().filter(|server| !self.cluster.removals.contains(&server.num)) {
             match (is_up(old), registry.is_removed(old.num)) {
                 (true, true) => changes.push((old.num, None)),
                 (false, false) => {
@@ -61,7 +31,7 @@ impl Core {
             if !self.propose_own(Command::RemoveServer { server, removed: successor.is_some() }) {
                 return;
             }
-            self.soft.removals.insert(server);
+            self.cluster.removals.insert(server);
             let label = self.server_label(server);
             let (kind, message) = match successor {
                 Some(new) => (
@@ -83,7 +53,7 @@ impl Core {
             return false;
         }
         let (Some(new_live), Some(old_live)) =
-            (self.soft.servers.get(new.num), self.soft.servers.get(old.num))
+            (self.cluster.servers.get(new.num), self.cluster.servers.get(old.num))
         else {
             return false;
         };
@@ -96,7 +66,7 @@ impl Core {
     }
 
     pub(crate) fn removal_applied(&mut self, server: ServerNum) {
-        self.soft.removals.remove(&server);
+        self.cluster.removals.remove(&server);
         self.maintenance_applied();
     }
 
@@ -110,7 +80,7 @@ impl Core {
     pub(crate) fn is_unlisted(&self, server: ServerNum) -> bool {
         self.state.servers.is_removed(server)
             && self.state.chunks.replicas_on(server) == 0
-            && !self.soft.servers.is_up(server, self.now.mono)
+            && !self.cluster.servers.is_up(server, self.now.mono)
     }
 
     /// Returns the servers that reports show.

@@ -1,9 +1,11 @@
-//! New directories whose names one client knows all of, because it made them and was told of every change by
-//! others since. It answers its programs' look-ups of names that are not there by itself: before a program
-//! makes a file its kernel asks for the name, and in a new tree that is half of what it asks.
+//! Complete directories ("watched" in the protocol): new directories of which one client knows every entry.
 //!
-//! Soft, and of one connection: when that ends, so does what the client believes, after as long as a promise holds at most.
-//! A change by another client ends it as well, and waits for the holder as for any that was promised to be called back.
+//! The client created the directory and has seen every change since, so it answers negative lookups itself.
+//! The kernel looks a name up before it creates a file, which makes up half of the requests in a new tree.
+//!
+//! The status is not logged and belongs to one connection. It ends in two cases:
+//! - The connection closes. The client may rely on the status for one more lease period.
+//! - Another client changes the directory. That change waits for the holder, as for any lease holder.
 
 use std::collections::BTreeMap;
 
@@ -37,25 +39,25 @@ impl Watched {
 impl Core {
     /// A directory was made over this connection. Whether its client may take it for empty until it is told.
     /// A kept answer may come late: what counts is what is there now.
-    pub(crate) fn watch(&mut self, conn: ConnId, dir: Ino) -> bool {
-        let Some(session) = self.links.get(&conn).and_then(|link| link.session) else { return false };
+    pub(super) fn watch(&mut self, conn: ConnId, dir: Ino) -> bool {
+        let Some(session) = self.engine.link(conn).and_then(|link| link.session) else { return false };
         let is_empty =
             self.state.ns.readdir(dir, 0, 1, false).is_ok_and(|listing| listing.entries.is_empty());
-        let room = self.soft.watched.dirs.len() < WATCHED_MAX;
-        let watched = is_empty && room && self.soft.promises.is_listening(session);
+        let room = self.coherence.complete_dirs.dirs.len() < WATCHED_MAX;
+        let watched = is_empty && room && self.coherence.leases.is_listening(session);
         if watched {
-            self.soft.watched.dirs.insert(dir, (conn, session));
+            self.coherence.complete_dirs.dirs.insert(dir, (conn, session));
         }
         watched
     }
 
     /// A name was made there, or taken away, by `author`: whoever else watched the directory has to hear of it.
-    pub(crate) fn stop_watching(&mut self, dir: Ino, author: Option<SessionId>) -> Option<SessionId> {
-        let (_, holder) = *self.soft.watched.dirs.get(&dir)?;
+    pub(super) fn stop_watching(&mut self, dir: Ino, author: Option<SessionId>) -> Option<SessionId> {
+        let (_, holder) = *self.coherence.complete_dirs.dirs.get(&dir)?;
         if Some(holder) == author {
             return None;
         }
-        self.soft.watched.forget(dir);
+        self.coherence.complete_dirs.forget(dir);
         Some(holder)
     }
 }

@@ -1,11 +1,12 @@
-//! Who has which inode open, and who may cache its data. Soft: a new leader learns it from the sessions
-//! that resume.
+//! The table of open handles and grants (delegations to cache a file's data). A new leader rebuilds it from
+//! the sessions that resume.
 //!
-//! Invariant: while a session holds a Write grant no other holds any, and a Read grant and a foreign
-//! open for writing never stand together.
+//! Invariant: a Write grant excludes every other grant, and a Read grant excludes another session's open for
+//! writing.
 //!
-//! Who finds a grant in his way asks again later. Until then none is given anew that would be in his way again: a mount that
-//! opens the file all the time would keep him out for ever. And the file waits for him, should it lose its last name.
+//! A session that meets a conflicting grant retries later. Until then:
+//! - No new conflicting grant is issued. Otherwise a client that keeps opening the file would starve it.
+//! - The file is not freed, even if it loses its last name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -153,7 +154,7 @@ impl Grants {
 
     /// The inodes that the session has open for writing. Of one that it closed, every write has an answer.
     #[must_use]
-    pub(crate) fn written_by(&self, session: SessionId) -> Vec<Ino> {
+    pub(super) fn written_by(&self, session: SessionId) -> Vec<Ino> {
         self.inodes_of(session).into_iter().filter(|ino| self.is_open(*ino, session, true)).collect()
     }
 
@@ -181,7 +182,7 @@ impl Grants {
     }
 
     /// The session was refused for [`Grants::conflicts`], and will ask again.
-    pub(crate) fn waits(&mut self, ino: Ino, session: SessionId, write: bool, now: Micros) {
+    pub(super) fn waits(&mut self, ino: Ino, session: SessionId, write: bool, now: Micros) {
         self.waiters.insert(Waiter { ino, session, write }, now);
     }
 
@@ -191,7 +192,7 @@ impl Grants {
     }
 
     /// Forgets those who did not ask again.
-    pub(crate) fn expire_waiters(&mut self, now: Micros) {
+    pub(super) fn expire_waiters(&mut self, now: Micros) {
         self.waiters.retain(|_, refused| now.ms_since(*refused) < WAITS_MS);
     }
 
@@ -233,7 +234,7 @@ impl Grants {
     }
 
     /// For each handle that the inode may be read through: whose it is, and its last refresh.
-    pub(crate) fn readers(&self, ino: Ino) -> impl Iterator<Item = (SessionId, Option<Refresh>)> + '_ {
+    pub(super) fn readers(&self, ino: Ino) -> impl Iterator<Item = (SessionId, Option<Refresh>)> + '_ {
         let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
         opens.iter().filter(|open| open.read).map(|open| (open.session, open.refresh))
     }
@@ -253,7 +254,7 @@ impl Grants {
     /// The grants that stand in the way of opening (`write`: for writing or cutting): those of others,
     /// and the session's own where the inode is to be shared from now on.
     #[must_use]
-    pub(crate) fn conflicts(&self, ino: Ino, session: SessionId, write: bool) -> Vec<RecallOf> {
+    pub(super) fn conflicts(&self, ino: Ino, session: SessionId, write: bool) -> Vec<RecallOf> {
         let Some(inode) = self.inodes.get(&ino) else { return Vec::new() };
         let write = inode.writes(session, write);
         let shared = write && inode.opened_by_others(session, false);
@@ -328,7 +329,7 @@ impl Grants {
 
     /// Takes up what a resuming session says it holds. The grant it keeps, if any: another session may
     /// have come first.
-    pub(crate) fn claim(&mut self, session: SessionId, claim: OpenClaim) -> Grant {
+    pub(super) fn claim(&mut self, session: SessionId, claim: OpenClaim) -> Grant {
         let OpenClaim { ino, handle, write, write_only, grant: kind } = claim;
         self.note_open(ino, OpenFile { session, handle, read: !write_only, write, refresh: None });
         let wanted = kind.max(self.held(ino, session).kind);
@@ -345,7 +346,7 @@ impl Grants {
 
     /// Makes what the session has open be what it says, after its connection broke: a grant on an inode
     /// that it does not name is one that it no longer knows of. Returns the inodes that it wrote and writes no more.
-    pub(crate) fn keep_opens(&mut self, session: SessionId, opens: &[OpenClaim]) -> Vec<Ino> {
+    pub(super) fn keep_opens(&mut self, session: SessionId, opens: &[OpenClaim]) -> Vec<Ino> {
         let mut written = self.written_by(session);
         let claims: BTreeSet<(Ino, Handle)> = opens.iter().map(|claim| (claim.ino, claim.handle)).collect();
         for ino in self.inodes_of(session) {
@@ -372,7 +373,7 @@ impl Grants {
 
     /// The inodes that the session has open or holds a grant on.
     #[must_use]
-    pub(crate) fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
+    pub(super) fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
         let range = (session, Ino(0))..=(session, Ino(u64::MAX));
         self.by_session.range(range).map(|((_, ino), ())| *ino).collect()
     }
@@ -392,7 +393,7 @@ impl Grants {
     }
 
     /// Whether a recall is due now: at first, then once a second.
-    pub(crate) fn recall(&mut self, recall: &RecallOf, now: Micros) -> bool {
+    pub(super) fn recall(&mut self, recall: &RecallOf, now: Micros) -> bool {
         let Some(inode) = self.inodes.get_mut(&recall.ino) else { return false };
         let mine = |held: &&mut Held| held.session == recall.session && held.grant.id == recall.grant;
         let Some(held) = inode.held.iter_mut().find(mine) else { return false };
@@ -404,7 +405,7 @@ impl Grants {
     }
 
     /// Ends all that a session has.
-    pub(crate) fn end_session(&mut self, session: SessionId) {
+    pub(super) fn end_session(&mut self, session: SessionId) {
         for ino in self.inodes_of(session) {
             self.close_all_but(ino, session, |_| false);
             if let Some(inode) = self.inodes.get_mut(&ino) {

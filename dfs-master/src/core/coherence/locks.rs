@@ -1,8 +1,8 @@
-//! Locks that programs of all mounts have on files, and who waits for which. Soft: a new leader learns the locks from the
-//! sessions that resume; who waited asks again.
+//! File locks across all clients, and their wait queues. A new leader learns the locks from the sessions that
+//! resume, and waiters repeat their requests.
 //!
-//! What is unlocked goes to those who wait in the order in which they came, as far as others' locks let them. A new
-//! request that nothing keeps out does not queue behind them, as on a local filesystem.
+//! A released range goes to the waiters in arrival order, as far as other locks allow. As on a local
+//! filesystem, a new request without a conflict does not queue behind them.
 
 mod closing;
 
@@ -16,7 +16,7 @@ use dfs_proto::status::Status;
 
 use self::closing::{Closing, Query};
 use crate::core::Core;
-use crate::core::dispatch::Client;
+use crate::core::engine::request::Client;
 
 /// Locks and requests that wait, of one session: beyond it ENOLCK. Some hundred bytes each.
 const OF_SESSION_MAX: usize = 65_536;
@@ -179,7 +179,7 @@ impl FileLocks {
     }
 
     /// All that it had, others may have.
-    pub(crate) fn end_session(&mut self, session: SessionId, given: &mut Vec<Given>) {
+    pub(super) fn end_session(&mut self, session: SessionId, given: &mut Vec<Given>) {
         for ino in self.inodes_of(session) {
             self.closed(ino, session, given);
         }
@@ -299,7 +299,7 @@ impl Core {
             }
         }
         let mut given = Vec::new();
-        let set = self.soft.locks.set(client.session, request, &mut given)?;
+        let set = self.coherence.locks.set(client.session, request, &mut given)?;
         self.locks_given(given);
         self.reply(client.caller, &set);
         Ok(())
@@ -310,7 +310,7 @@ impl Core {
         if request.wait == CancelLock::CLOSING {
             self.note_closing(request.ino, Owner { session: client.session, owner: request.owner });
         }
-        let set = self.soft.locks.cancel(client.session, request);
+        let set = self.coherence.locks.cancel(client.session, request);
         self.reply(client.caller, &set);
         Ok(())
     }
@@ -321,7 +321,7 @@ impl Core {
         if self.defer_for_close(client.caller, request.ino, wanted, Query::Test(*request)) {
             return Ok(());
         }
-        let tested = self.soft.locks.test(client.session, request);
+        let tested = self.coherence.locks.test(client.session, request);
         self.reply(client.caller, &tested);
         Ok(())
     }
@@ -332,18 +332,18 @@ impl Core {
             return Err(Status::Invalid);
         }
         // What was under way on a connection of before was asked again since, or given up.
-        let live = self.soft.sessions.get(client.session).ok_or(Status::NoSession)?;
+        let live = self.coherence.sessions.get(client.session).ok_or(Status::NoSession)?;
         if live.conn != Some(client.caller.conn) {
             return Err(Status::Overloaded);
         }
         if !more {
             return Ok(());
         }
-        if !self.soft.grants.is_open(ino, client.session, false) {
+        if !self.coherence.grants.is_open(ino, client.session, false) {
             return Err(Status::Stale);
         }
         // A session that has not come back yet may have locked any file of the time before.
-        if ino < self.soft.grace_floor && !self.soft.sessions.all_spoke() && !planted!(LockTooSoon) {
+        if self.coherence.is_in_grace(ino) && !planted!(LockTooSoon) {
             return Err(Status::Recalling);
         }
         Ok(())
@@ -353,13 +353,13 @@ impl Core {
     ///
     /// # Errors
     /// `NoSession` when another's lock stands against one of them.
-    pub(crate) fn claim_locks(&mut self, session: SessionId, claims: &[LockClaim]) -> Result<(), Status> {
+    pub(super) fn claim_locks(&mut self, session: SessionId, claims: &[LockClaim]) -> Result<(), Status> {
         let open = |claim: &&LockClaim| {
-            self.soft.grants.is_open(claim.ino, session, false) && claim.range.is_lockable()
+            self.coherence.grants.is_open(claim.ino, session, false) && claim.range.is_lockable()
         };
         let claims: Vec<LockClaim> = claims.iter().filter(open).copied().collect();
         let mut given = Vec::new();
-        let claimed = self.soft.locks.claim(session, &claims, &mut given);
+        let claimed = self.coherence.locks.claim(session, &claims, &mut given);
         self.locks_given(given);
         claimed.map_err(|()| {
             log::error!(
@@ -371,10 +371,10 @@ impl Core {
     }
 
     /// Notifies waiting and deferred requests after locks have changed.
-    pub(crate) fn locks_given(&mut self, given: Vec<Given>) {
+    pub(super) fn locks_given(&mut self, given: Vec<Given>) {
         self.answer_deferred_locks();
         for Given { session, notice } in given {
-            if let Some(conn) = self.soft.sessions.get(session).and_then(|live| live.conn) {
+            if let Some(conn) = self.coherence.sessions.get(session).and_then(|live| live.conn) {
                 self.notify(conn, &notice);
             }
         }

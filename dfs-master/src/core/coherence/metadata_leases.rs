@@ -1,16 +1,17 @@
-//! What mounts may believe of names and attributes that they were told, and how they are called back before somebody
-//! else's change is answered (docs/protocol.md, "Promises").
+//! Metadata leases ("promises" in the protocol) on cached names and attributes, and the callbacks that revoke
+//! them.
 //!
-//! A promise is for an inode, and of a directory for all its names, those that are not there among them. It is soft, and
-//! nobody has to give it back: it ends by itself, [`CoreConfig::promise_ms`](crate::core::CoreConfig) after it was given, and
-//! a session that resumes believes nothing of before. So a silent mount holds a change up for that long and no longer.
+//! A lease covers one inode. For a directory it also covers all entries, including negative ones. Leases are
+//! not logged and need not be returned. Each expires after
+//! [`CoreConfig::promise_ms`](crate::core::CoreConfig), and a session that resumes drops its cache. An
+//! unresponsive client therefore delays a change for at most that long.
 //!
-//! Invariant: no reply to a change leaves before each session that may believe what was before it has said that it does not
-//! any more, or can't.
+//! Invariant: the reply to a change is sent only after each session that may cache the old value has
+//! acknowledged the callback, or its lease has expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::ids::{Ino, RequestId, SessionId};
+use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::{Callback, CalledBack, Done, Name, RenameMode};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
@@ -18,10 +19,8 @@ use dfs_proto::units::Micros;
 
 use super::reader_callbacks;
 use crate::core::Core;
-use crate::core::dispatch::Client;
 use crate::core::engine::lease;
-use crate::core::engine::reply::{Caller, superseded};
-use crate::core::io::Effect;
+use crate::core::engine::request::{Caller, Client, RequestKey};
 use crate::core::state::command::{Answer, Command};
 use crate::core::state::ops::NsCommand;
 use crate::core::state::table::CowTable;
@@ -32,9 +31,6 @@ const INODES_MAX: u64 = 1 << 20;
 
 /// After so many callbacks in a row for names of one directory, without a question about it in between, its promise ends.
 const IN_A_ROW: u8 = 8;
-
-/// A client's request: whose, and which.
-pub(crate) type Asked = (SessionId, RequestId);
 
 /// Who was promised to be called.
 #[derive(Clone, Debug)]
@@ -83,14 +79,6 @@ struct Listener {
     deaf: bool,
 }
 
-/// An answer that waits for callbacks.
-#[derive(Debug)]
-struct Held {
-    calls: BTreeSet<(SessionId, u64)>,
-    until: Micros,
-    reply: Option<Effect>,
-}
-
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
@@ -100,9 +88,7 @@ pub(crate) struct Promises {
     /// Given in the life of a promise before.
     old: CowTable<Holders>,
     turned: Micros,
-    /// Callbacks that an answer waits for, and when they were made.
-    calls: BTreeMap<(SessionId, u64), (Asked, Micros)>,
-    held: BTreeMap<Asked, Held>,
+
     /// Callbacks in a row for names of a directory.
     in_a_row: BTreeMap<(SessionId, Ino), u8>,
     /// With which callback the promise of a directory ends, once that is confirmed.
@@ -185,82 +171,17 @@ impl Promises {
         self.listeners.contains_key(&session)
     }
 
-    /// The session answers callbacks, and believes nothing of before.
-    fn listens(&mut self, session: SessionId) -> Vec<Effect> {
-        let last = self.listeners.get(&session).map_or(0, |listener| listener.last);
-        self.listeners.insert(session, Listener { last, deaf: false });
-        self.all_answered(session)
-    }
-
-    /// The session has ended, and its client believes nothing any more.
-    pub(crate) fn gone(&mut self, session: SessionId) -> Vec<Effect> {
-        self.listeners.remove(&session);
-        self.all_answered(session)
-    }
-
     /// It has asked for something, and may be told something with the answer.
-    pub(crate) fn asks(&mut self, session: SessionId) {
+    pub(super) fn asks(&mut self, session: SessionId) {
         if let Some(listener) = self.listeners.get_mut(&session) {
             listener.deaf = false;
         }
-    }
-
-    fn all_answered(&mut self, session: SessionId) -> Vec<Effect> {
-        let range = (session, 0)..=(session, u64::MAX);
-        let calls: Vec<u64> = self.calls.range(range).map(|((_, number), _)| *number).collect();
-        calls.into_iter().filter_map(|number| self.answered(session, number)).collect()
-    }
-
-    /// The answer that waited for this callback alone.
-    fn answered(&mut self, session: SessionId, number: u64) -> Option<Effect> {
-        let (asked, _) = self.calls.remove(&(session, number))?;
-        let held = self.held.get_mut(&asked)?;
-        held.calls.remove(&(session, number));
-        if held.calls.is_empty() { self.held.remove(&asked)?.reply } else { None }
-    }
-
-    /// Keeps a reply if it has to wait; gives it back if not. A retry's takes the place of the one before, which is given back
-    /// as superseded.
-    pub(crate) fn hold(&mut self, asked: Asked, reply: Effect) -> Option<Effect> {
-        match self.held.get_mut(&asked) {
-            Some(held) => held.reply.replace(reply).map(superseded),
-            None => Some(reply),
-        }
-    }
-
-    /// Whether an answer waits for this callback.
-    pub(crate) fn awaits(&self, session: SessionId, number: u64) -> bool {
-        self.calls.contains_key(&(session, number))
-    }
-
-    pub(crate) fn holds_any(&self) -> bool {
-        !self.held.is_empty()
-    }
-
-    /// Answers that have waited for as long as anybody can believe what was before.
-    fn overdue(&mut self, now: Micros, heard: impl Fn(SessionId) -> Micros) -> Vec<Effect> {
-        let over: Vec<Asked> =
-            self.held.iter().filter(|(_, held)| now >= held.until).map(|(asked, _)| *asked).collect();
-        let mut replies = Vec::new();
-        for asked in over {
-            let Some(held) = self.held.remove(&asked) else { continue };
-            for call in &held.calls {
-                let made = self.calls.remove(call).map_or(now, |(_, made)| made);
-                let silent = heard(call.0) <= made;
-                log::info!("session {}: cache invalidation {} timed out", call.0, call.1);
-                if let Some(listener) = self.listeners.get_mut(&call.0) {
-                    listener.deaf |= silent;
-                }
-            }
-            replies.extend(held.reply);
-        }
-        replies
     }
 }
 
 impl Touched {
     /// Open files, with their sizes.
-    pub(crate) fn files(files: Vec<(Ino, u64)>) -> Touched {
+    pub(super) fn files(files: Vec<(Ino, u64)>) -> Touched {
         Touched { files, ..Touched::default() }
     }
 
@@ -318,53 +239,53 @@ fn inos_of(answer: &Answer) -> Vec<Ino> {
 }
 
 impl Core {
-    /// Whose request somebody waits for, if it is a mutation.
-    pub(crate) fn asked_by(&self, caller: &Caller) -> Option<Asked> {
-        let session = self.links.get(&caller.conn)?.session?;
-        (caller.rid.0 != 0).then_some((session, caller.rid))
+    /// A session has begun, or is back. `promises`: it answers callbacks.
+    pub(super) fn listens(&mut self, session: SessionId, promises: bool) {
+        if promises && self.config.promise_ms > 0 {
+            self.coherence.leases.listeners.entry(session).or_default().deaf = false;
+            self.engine.cancel_callbacks(session);
+        } else {
+            self.end_callbacks(session);
+        }
     }
 
-    /// A session has begun, or is back. `promises`: it answers callbacks.
-    pub(crate) fn listens(&mut self, session: SessionId, promises: bool) {
-        let free = if promises && self.config.promise_ms > 0 {
-            self.soft.promises.listens(session)
-        } else {
-            self.soft.promises.gone(session)
-        };
-        self.effects.extend(free);
+    /// Stops calling back a session whose client caches no metadata any more.
+    pub(super) fn end_callbacks(&mut self, session: SessionId) {
+        self.coherence.leases.listeners.remove(&session);
+        self.engine.cancel_callbacks(session);
     }
 
     /// The session knew all names of the directory over a connection that has ended, and may not know that yet.
-    pub(crate) fn still_believes(&mut self, session: SessionId, dir: Ino) {
-        self.soft.promises.turn(self.now.mono, self.config.promise_ms);
-        self.soft.promises.give(session, dir);
+    pub(super) fn still_believes(&mut self, session: SessionId, dir: Ino) {
+        self.coherence.leases.turn(self.now.mono, self.config.promise_ms);
+        self.coherence.leases.give(session, dir);
     }
 
     /// Promises whoever asked to call it back when one of these changes. False: it has to ask each time.
-    pub(crate) fn promise(&mut self, to: Caller, inos: impl IntoIterator<Item = Ino>) -> bool {
-        let Some(session) = self.links.get(&to.conn).and_then(|link| link.session) else { return false };
+    pub(super) fn promise(&mut self, to: Caller, inos: impl IntoIterator<Item = Ino>) -> bool {
+        let Some(session) = self.engine.link(to.conn).and_then(|link| link.session) else { return false };
         // One that has not come back yet may write any file, and tell nobody.
-        let known = !self.hold.stands() && self.soft.sessions.all_spoke();
-        if !known || !self.soft.promises.listeners.contains_key(&session) {
+        let known = !self.engine.hold().stands() && self.coherence.sessions.all_spoke();
+        if !known || !self.coherence.leases.listeners.contains_key(&session) {
             return false;
         }
-        self.soft.promises.turn(self.now.mono, self.config.promise_ms);
+        self.coherence.leases.turn(self.now.mono, self.config.promise_ms);
         inos.into_iter().all(|ino| {
             // What others write is asked for each time: they would call back with each write, or tell later.
-            let written = self.soft.grants.is_open_by_other_writer(ino, session);
-            !written && self.soft.promises.give(session, ino)
+            let written = self.coherence.grants.is_open_by_other_writer(ino, session);
+            !written && self.coherence.leases.give(session, ino)
         })
     }
 
     /// A record was applied: calls back whoever was told what was before. Its answer waits for them.
-    pub(crate) fn call_back(&mut self, command: &Command, answer: &Answer, asked: Option<Asked>) {
+    pub(crate) fn call_back(&mut self, command: &Command, answer: &Answer, asked: Option<RequestKey>) {
         if let Some(ino) =
             reader_callbacks::written_by(command).filter(|_| !matches!(answer, Answer::Failed(_)))
         {
             self.call_readers(ino, asked);
         }
         let author = asked.map(|(session, _)| session);
-        if self.soft.promises.listeners.keys().all(|session| Some(*session) == author) {
+        if self.coherence.leases.listeners.keys().all(|session| Some(*session) == author) {
             return;
         }
         let mut touched = Touched::by(command, answer);
@@ -379,16 +300,16 @@ impl Core {
 
     /// A session begins to write a file and to tell later: what others were told of it holds no more. The answer to its open
     /// waits for them.
-    pub(crate) fn writes_hidden(&mut self, ino: Ino, asked: Option<Asked>) {
+    pub(crate) fn writes_hidden(&mut self, ino: Ino, asked: Option<RequestKey>) {
         self.call_holders(Touched { inos: vec![ino], ..Touched::default() }, asked);
     }
 
-    fn call_holders(&mut self, touched: Touched, asked: Option<Asked>) {
+    fn call_holders(&mut self, touched: Touched, asked: Option<RequestKey>) {
         let author = asked.map(|(session, _)| session);
         let mut callbacks: BTreeMap<SessionId, Touched> = BTreeMap::new();
-        self.soft.promises.turn(self.now.mono, self.config.promise_ms);
+        self.coherence.leases.turn(self.now.mono, self.config.promise_ms);
         for ino in touched.inos {
-            for session in self.soft.promises.holders(ino) {
+            for session in self.coherence.leases.holders(ino) {
                 let inos = &mut callbacks.entry(session).or_default().inos;
                 if inos.last() != Some(&ino) {
                     inos.push(ino);
@@ -397,7 +318,7 @@ impl Core {
         }
         for (dir, name) in touched.names {
             let watcher = self.stop_watching(dir, author);
-            for session in self.soft.promises.holders(dir).chain(watcher) {
+            for session in self.coherence.leases.holders(dir).chain(watcher) {
                 let names = &mut callbacks.entry(session).or_default().names;
                 if !names.iter().any(|(at, known)| *at == dir && *known == name) {
                     names.push((dir, name.clone()));
@@ -406,7 +327,7 @@ impl Core {
         }
         for (session, mut touched) in callbacks {
             if Some(session) != author {
-                let promises = &mut self.soft.promises;
+                let promises = &mut self.coherence.leases;
                 let ends = |(dir, _): &(Ino, Name)| promises.ends_dir(session, *dir).then_some(*dir);
                 touched.dirs = touched.names.iter().filter_map(ends).collect();
                 self.call_session_back(session, touched, asked);
@@ -415,13 +336,13 @@ impl Core {
     }
 
     /// Returns the callback's number if an answer waits for it.
-    pub(crate) fn call_session_back(
+    pub(super) fn call_session_back(
         &mut self,
         session: SessionId,
         touched: Touched,
-        asked: Option<Asked>,
+        asked: Option<RequestKey>,
     ) -> Option<u64> {
-        let promises = &mut self.soft.promises;
+        let promises = &mut self.coherence.leases;
         let listener = promises.listeners.get_mut(&session)?;
         // A promise ends by itself, but pages and sizes stay: it hears of those when it wakes up.
         if listener.deaf && touched.files.is_empty() {
@@ -433,14 +354,10 @@ impl Core {
         promises.ending.extend(touched.dirs.iter().map(|dir| ((session, *dir), number)));
         if let Some(asked) = asked {
             let until = lease::surely_over(self.now.mono, self.config.promise_ms);
-            let held =
-                promises.held.entry(asked).or_insert(Held { calls: BTreeSet::new(), until, reply: None });
-            held.until = until;
-            held.calls.insert((session, number));
-            promises.calls.insert((session, number), (asked, self.now.mono));
+            self.engine.hold_reply(asked, (session, number), self.now.mono, until);
         }
         // Without a connection it hears of nothing, and believes nothing when it is back.
-        if let Some(conn) = self.soft.sessions.get(session).and_then(|live| live.conn) {
+        if let Some(conn) = self.coherence.sessions.get(session).and_then(|live| live.conn) {
             let Touched { inos, names, dirs, files } = touched;
             self.notify(conn, &Callback { number, inos, names, dirs, files });
         }
@@ -449,28 +366,26 @@ impl Core {
 
     pub(crate) fn called_back(&mut self, client: &Client, request: &CalledBack) -> Result<(), Status> {
         for number in &request.numbers {
-            self.soft.promises.confirmed(client.session, *number);
-            let free = self.soft.promises.answered(client.session, *number);
-            self.effects.extend(free);
+            self.coherence.leases.confirmed(client.session, *number);
+            self.engine.callback_acknowledged(client.session, *number);
         }
         self.reply(client.caller, &Done {});
         Ok(())
     }
 
     pub(crate) fn promises_tick(&mut self) {
-        if !self.soft.promises.holds_any() {
-            return;
+        for (session, sent) in self.engine.release_overdue_replies(self.now.mono) {
+            let heard = self.coherence.sessions.get(session).map_or(Micros(0), |live| live.heard);
+            if let Some(listener) = self.coherence.leases.listeners.get_mut(&session) {
+                listener.deaf |= heard <= sent;
+            }
         }
-        let sessions = &self.soft.sessions;
-        let heard = |session| sessions.get(session).map_or(Micros(0), |live| live.heard);
-        let free = self.soft.promises.overdue(self.now.mono, heard);
-        self.effects.extend(free);
     }
 
     /// Whether a session that has not come back yet may believe what the leader before this one told it. Nothing is changed
     /// until then.
     pub(crate) fn old_promises_stand(&self) -> bool {
-        let over = lease::surely_over(self.soft.elected, self.config.promise_ms);
-        self.config.promise_ms > 0 && !self.soft.sessions.all_spoke() && self.now.mono < over
+        let over = lease::surely_over(self.engine.elected(), self.config.promise_ms);
+        self.config.promise_ms > 0 && !self.coherence.sessions.all_spoke() && self.now.mono < over
     }
 }

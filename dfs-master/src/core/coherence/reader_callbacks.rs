@@ -1,9 +1,11 @@
-//! Mounts that read a file which others write. Each of their reads asks, but not all reach them: the kernel serves sendfile and
-//! splice out of the pages that it has, and ends those, copy_file_range and asynchronous reads at the size that it has. So they
-//! are called back before a change of the file's bytes is answered (docs/protocol.md, "Promises").
+//! Invalidates the page cache and size of clients that read a file while others write it.
 //!
-//! Invariant: a change is answered without a callback only to a mount that has confirmed one with the same size, or was waited for
-//! in vain, and has not read since that was sent.
+//! These clients send every read to the servers, but not every read reaches the client. The kernel serves
+//! sendfile and splice from cached pages, and ends those, copy_file_range and asynchronous reads at its
+//! cached size. Readers are therefore called back before a change of the file's data is answered.
+//!
+//! Invariant: a callback is skipped only for a client that has acknowledged one with the same size, or let it
+//! time out, and has not read since it was sent.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +13,9 @@ use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::GrantKind;
 
 use super::grants::Refresh;
-use super::metadata_leases::{Asked, Touched};
+use super::metadata_leases::Touched;
 use crate::core::Core;
+use crate::core::engine::request::RequestKey;
 use crate::core::state::command::{Command, CommitFile};
 use crate::core::state::ops::NsCommand;
 
@@ -34,10 +37,10 @@ pub(crate) fn written_by(command: &Command) -> Option<Ino> {
 
 impl Core {
     /// The file was written: calls back who may have pages of it, or another size. The answer waits for them.
-    pub(crate) fn call_readers(&mut self, ino: Ino, asked: Option<Asked>) {
+    pub(super) fn call_readers(&mut self, ino: Ino, asked: Option<RequestKey>) {
         let author = asked.map(|(session, _)| session);
         let mut readers: BTreeMap<SessionId, Option<Refresh>> = BTreeMap::new();
-        for (session, last) in self.soft.grants.readers(ino) {
+        for (session, last) in self.coherence.grants.readers(ino) {
             // A handle that is newer than the last refresh has none.
             let of_all = readers.entry(session).or_insert(last);
             *of_all = last.and(*of_all);
@@ -49,7 +52,7 @@ impl Core {
         let touched = || Touched::files(vec![(ino, size)]);
         for (session, last) in readers {
             let stands =
-                |last: &Refresh| last.size == size && !self.soft.promises.awaits(session, last.callback);
+                |last: &Refresh| last.size == size && !self.engine.replies().awaits(session, last.callback);
             let next = if Some(session) == author {
                 if last.is_some_and(|last| last.passed) {
                     // Its kernel keeps what it wrote, which one of those may have overwritten. Not waited for: the write holds it.
@@ -63,15 +66,15 @@ impl Core {
                 let awaited = self.call_session_back(session, touched(), asked);
                 awaited.map(|callback| Refresh { callback, size, passed: false })
             };
-            self.soft.grants.note_refresh(ino, session, next);
+            self.coherence.grants.note_refresh(ino, session, next);
         }
     }
 
     /// The session is back, and may have missed callbacks.
-    pub(crate) fn reader_resumed(&mut self, session: SessionId) {
+    pub(super) fn reader_resumed(&mut self, session: SessionId) {
         let mut files = Vec::new();
-        for ino in self.soft.grants.inodes_of(session) {
-            let grants = &mut self.soft.grants;
+        for ino in self.coherence.grants.inodes_of(session) {
+            let grants = &mut self.coherence.grants;
             grants.note_refresh(ino, session, None);
             let reads = grants.readers(ino).any(|(reader, _)| reader == session);
             if reads && grants.held(ino, session).kind == GrantKind::None {

@@ -1,5 +1,5 @@
-//! What a session is to this leader: its connection, when it was last heard of, and the chunks that were
-//! allocated for it and are not known to be written.
+//! The leader's record of each session: its connection, its last message, and its allocations that are not
+//! known to be written.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ impl LiveSession {
 
     /// Whether it is answered.
     #[must_use]
-    pub(crate) fn goes_on(&self) -> bool {
+    pub(super) fn goes_on(&self) -> bool {
         !self.ending && !self.evicted
     }
 
@@ -97,7 +97,7 @@ impl LiveSessions {
     }
 
     /// A session is there again on a connection. Whether for the first time since this leader began.
-    pub(crate) fn resumed(&mut self, id: SessionId, conn: ConnId, now: Micros) -> Option<bool> {
+    pub(super) fn resumed(&mut self, id: SessionId, conn: ConnId, now: Micros) -> Option<bool> {
         let live = self.table.get_mut(&id).filter(|live| live.goes_on())?;
         let first = !live.spoken;
         self.silent -= usize::from(first);
@@ -106,7 +106,7 @@ impl LiveSessions {
     }
 
     /// This leader has heard nobody for so long, because it stood still.
-    pub(crate) fn stood_still(&mut self, ms: u64) {
+    pub(super) fn stood_still(&mut self, ms: u64) {
         self.table.values_mut().for_each(|live| live.heard = live.heard.plus_ms(ms));
     }
 
@@ -127,7 +127,7 @@ impl LiveSessions {
 
     /// Sessions whose lease has surely ended and whose end is not under way.
     #[must_use]
-    pub(crate) fn expired(&self, now: Micros, lease_ms: u64) -> Vec<SessionId> {
+    pub(super) fn expired(&self, now: Micros, lease_ms: u64) -> Vec<SessionId> {
         let lease_ms = if planted!(SessionCutShort) { lease_ms / 2 } else { lease_ms };
         let over = |live: &LiveSession| !live.ending && now >= lease::surely_over(live.heard, lease_ms);
         self.table.iter().filter(|(_, live)| over(live)).map(|(id, _)| *id).collect()

@@ -1,28 +1,30 @@
-//! A session's life: opened, taken up again, kept alive, closed, expired.
+//! The session life cycle: open, resume, renew, close, evict and expire. Also releases handles and grants.
 
 use dfs_proto::admin::EvictSession;
 use dfs_proto::control::ServerEvent;
-use dfs_proto::ids::{ChunkId, Ino, LogIndex, SessionId, Term};
-use dfs_proto::meta::Done;
+use dfs_proto::ids::{Ino, LogIndex, SessionId, Term};
 use dfs_proto::meta::{
-    Alive, CloseSession, Grant, GrantBack, GrantKind, KeepAlive, OpenSession, Release, ResumeSession,
+    Alive, CloseSession, Done, Grant, GrantBack, GrantKind, KeepAlive, OpenSession, Release, ResumeSession,
     SessionOpened, SessionResumed,
 };
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::dispatch::{Client, Then};
+use crate::core::dispatch::continuations::Then;
 use crate::core::engine::lease;
-use crate::core::engine::reply::{Caller, low_half};
+use crate::core::engine::reply::low_half;
+use crate::core::engine::request::{Caller, Client};
+use crate::core::io::ConnId;
 use crate::core::state::command::{Answer, Command, Unused};
+
+/// Session ids that no log gives out.
+const LOOK_ONLY: u64 = 1 << 63;
 
 impl Core {
     pub(crate) fn open_session(&mut self, caller: Caller, request: &OpenSession) -> Result<(), Status> {
         let OpenSession { name, os_boot, recover, promises, seen_term, seen_index } = request.clone();
-        if let Some(link) = self.links.get_mut(&caller.conn) {
-            (link.recover, link.promises) = (recover, promises);
-        }
-        if recover && self.hold.stands() {
+        self.engine.set_client_options(caller.conn, recover, promises);
+        if recover && self.engine.hold().stands() {
             self.look_only_session(caller);
             return Ok(());
         }
@@ -41,20 +43,20 @@ impl Core {
         index: LogIndex,
     ) {
         let Answer::Session(session) = answer else { return self.fail(caller, Status::NoSession) };
-        let Some(link) = self.links.get_mut(&caller.conn) else {
+        let Some(link) = self.engine.bind_session(caller.conn, *session) else {
             // Nobody will ever use it.
             self.propose_own(Command::EndSession { session: *session });
             return;
         };
-        link.session = Some(*session);
+
         let promises = link.promises;
-        self.soft.sessions.opened(*session, caller.conn, self.now.mono);
+        self.coherence.sessions.opened(*session, caller.conn, self.now.mono);
         self.listens(*session, promises);
         let after = self.after_durable(index);
         self.reply_at(caller, &SessionOpened { tail_kept, ..self.opened(*session) }, index, after);
     }
 
-    pub(crate) fn opened(&self, session: SessionId) -> SessionOpened {
+    fn opened(&self, session: SessionId) -> SessionOpened {
         SessionOpened {
             session,
             cluster: self.config.cluster,
@@ -81,11 +83,9 @@ impl Core {
             return Err(Status::NoSession);
         }
         self.check_newest(session, caller)?;
-        let resumed = self.soft.sessions.resumed(session, caller.conn, self.now.mono);
+        let resumed = self.coherence.sessions.resumed(session, caller.conn, self.now.mono);
         let first = resumed.ok_or(Status::NoSession)?;
-        if let Some(link) = self.links.get_mut(&caller.conn) {
-            (link.session, link.recover) = (Some(session), request.recover);
-        }
+        self.engine.bind_resumed_session(caller.conn, session, request.recover);
         self.listens(session, request.promises);
         let grants = if first { self.claim(session, &request) } else { self.reclaim(session, &request) };
         self.claim_locks(session, &request.locks)?;
@@ -106,8 +106,8 @@ impl Core {
     /// servers had time to say that this log is an old one.
     fn may_be_of_a_later_log(&self, session: SessionId) -> bool {
         let was_never_given = session > self.state.sessions.last();
-        let servers_come = lease::surely_over(self.soft.elected, self.config.server_lease_ms);
-        self.hold.stands() || (was_never_given && self.now.mono < servers_come)
+        let servers_come = lease::surely_over(self.engine.elected(), self.config.server_lease_ms);
+        self.engine.hold().stands() || (was_never_given && self.now.mono < servers_come)
     }
 
     /// What was delayed on a connection that the client has given up is not done: a change that was answered since over a newer
@@ -116,16 +116,16 @@ impl Core {
     /// # Errors
     /// `Overloaded`, which nobody hears.
     pub(crate) fn check_newest(&self, session: SessionId, caller: Caller) -> Result<(), Status> {
-        let late = self.soft.sessions.get(session).is_some_and(|live| live.last_conn > caller.conn);
+        let late = self.coherence.sessions.get(session).is_some_and(|live| live.last_conn > caller.conn);
         if late { Err(Status::Overloaded) } else { Ok(()) }
     }
 
     /// Takes up what a session held under the leader before.
-    fn claim(&mut self, session: SessionId, request: &ResumeSession) -> Vec<(Ino, Grant)> {
+    pub(super) fn claim(&mut self, session: SessionId, request: &ResumeSession) -> Vec<(Ino, Grant)> {
         for open in &request.opens {
             // An inode that the log lost with its tail can't be open.
             if self.state.ns.getattr(open.ino).is_ok() {
-                self.soft.grants.claim(session, *open);
+                self.coherence.grants.claim(session, *open);
             }
         }
         self.held_grants(session, request)
@@ -134,7 +134,7 @@ impl Core {
     /// A session whose connection broke, with this leader all along: what the client names is open, what
     /// it does not name it has closed, and grants are as this leader knows them.
     fn reclaim(&mut self, session: SessionId, request: &ResumeSession) -> Vec<(Ino, Grant)> {
-        for ino in self.soft.grants.keep_opens(session, &request.opens) {
+        for ino in self.coherence.grants.keep_opens(session, &request.opens) {
             // What it said of their writes when it closed them was lost with the connection.
             self.unsettle(ino);
         }
@@ -145,7 +145,7 @@ impl Core {
         let mut inos: Vec<Ino> = request.opens.iter().map(|open| open.ino).collect();
         inos.sort_unstable();
         inos.dedup();
-        let held = inos.into_iter().map(|ino| (ino, self.soft.grants.held(ino, session)));
+        let held = inos.into_iter().map(|ino| (ino, self.coherence.grants.held(ino, session)));
         held.filter(|(_, grant)| grant.kind != GrantKind::None).collect()
     }
 
@@ -153,15 +153,15 @@ impl Core {
     fn lost_tail(&self, term: Term, index: LogIndex) -> bool {
         // What the leader of that term had there is there still, unless a later one has put something else in its
         // place, whose term is higher. Of terms that are forgotten, only that they are not higher than the first known.
-        index > self.raft.last()
-            || low_half(self.log.term_at(index).0) > low_half(term.0)
-            || !self.log.may_have_had(term)
+        index > self.engine.raft().last()
+            || low_half(self.engine.log().term_at(index).0) > low_half(term.0)
+            || !self.engine.log().may_have_had(term)
     }
 
     pub(crate) fn close_session(&mut self, client: &Client, request: CloseSession) -> Result<(), Status> {
         let session = client.session;
         self.propose(None, Command::EndSession { session }, Then::CloseSession(client.caller))?;
-        if let Some(live) = self.soft.sessions.get_mut(session) {
+        if let Some(live) = self.coherence.sessions.get_mut(session) {
             (live.ending, live.settled) = (true, request.settled);
         }
         Ok(())
@@ -177,9 +177,9 @@ impl Core {
         let mut given = Vec::new();
         request.unsettled.iter().for_each(|ino| self.unsettle(*ino));
         for (ino, handle) in &request.handles {
-            self.soft.grants.release(*ino, client.session, *handle);
-            if !self.soft.grants.is_open(*ino, client.session, false) {
-                self.soft.locks.closed(*ino, client.session, &mut given);
+            self.coherence.grants.release(*ino, client.session, *handle);
+            if !self.coherence.grants.is_open(*ino, client.session, false) {
+                self.coherence.locks.closed(*ino, client.session, &mut given);
             }
         }
         self.locks_given(given);
@@ -190,7 +190,7 @@ impl Core {
     pub(crate) fn grant_back(&mut self, client: &Client, request: &GrantBack) -> Result<(), Status> {
         request.unsettled.iter().for_each(|ino| self.unsettle(*ino));
         for (ino, grant) in &request.grants {
-            self.soft.grants.give_back(*ino, client.session, *grant);
+            self.coherence.grants.give_back(*ino, client.session, *grant);
         }
         self.reply(client.caller, &Done {});
         Ok(())
@@ -202,13 +202,13 @@ impl Core {
     /// # Errors
     /// `NoSession` when it has ended.
     pub(crate) fn session_goes_on(&self, session: SessionId) -> Result<(), Status> {
-        self.soft.sessions.get(session).map(|_| ()).ok_or(Status::NoSession)
+        self.coherence.sessions.get(session).map(|_| ()).ok_or(Status::NoSession)
     }
 
     /// An operator has a session end: it hears no answer from here on, so that its lease runs out.
     pub(crate) fn evict_session(&mut self, caller: Caller, request: EvictSession) -> Result<(), Status> {
         let session = request.session;
-        let live = self.soft.sessions.get_mut(session).ok_or(Status::NotFound)?;
+        let live = self.coherence.sessions.get_mut(session).ok_or(Status::NotFound)?;
         live.evicted = true;
         log::info!("session {session} was evicted and ends when its lease expires");
         self.reply(caller, &Done {});
@@ -219,60 +219,85 @@ impl Core {
     /// a switch that dies takes very many mounts with it.
     pub(crate) fn expire_sessions(&mut self) {
         const AT_ONCE: usize = 8;
-        let expired = self.soft.sessions.expired(self.now.mono, self.config.session_lease_ms);
+        let expired = self.coherence.sessions.expired(self.now.mono, self.config.session_lease_ms);
         for session in expired.into_iter().take(AT_ONCE) {
             if self.state.sessions.get(session).is_none() {
-                self.soft.sessions.remove(session);
+                self.coherence.sessions.remove(session);
                 continue;
             }
             if !self.propose_own(Command::EndSession { session }) {
                 return;
             }
             log::info!("session {session} expired: the client did not renew its lease");
-            if let Some(live) = self.soft.sessions.get_mut(session) {
+            if let Some(live) = self.coherence.sessions.get_mut(session) {
                 live.ending = true;
             }
         }
     }
 
-    /// A session's end is in the log: what it had ends with it.
-    pub(crate) fn session_ended(&mut self, index: LogIndex, session: SessionId) {
-        let live = self.soft.sessions.remove(session);
+    /// Releases everything that an ended session held. Returns its allocations that are not known to be written.
+    pub(crate) fn session_ended(&mut self, index: LogIndex, session: SessionId) -> Vec<Unused> {
+        let live = self.coherence.sessions.remove(session);
         if !live.as_ref().is_some_and(|live| live.settled) {
             self.unsettle_all_of(session);
         }
-        self.soft.grants.end_session(session);
-        let free = self.soft.promises.gone(session);
-        self.effects.extend(free);
+        self.coherence.grants.end_session(session);
+        self.end_callbacks(session);
         let mut given = Vec::new();
-        self.soft.locks.end_session(session, &mut given);
+        self.coherence.locks.end_session(session, &mut given);
         self.locks_given(given);
-        for link in self.links.values_mut().filter(|link| link.session == Some(session)) {
-            link.session = None;
-        }
-        let servers: Vec<_> = self.soft.servers.iter().map(|(server, _)| server).collect();
+        self.engine.unbind_session(session);
+        let servers: Vec<_> = self.cluster.servers().iter().map(|(server, _)| server).collect();
         for server in servers {
-            self.soft.servers.tell(server, index, ServerEvent::SessionEnded { session });
+            self.cluster.tell(server, index, ServerEvent::SessionEnded { session });
         }
-        let fresh = live.map(|live| live.fresh).unwrap_or_default();
-        let chunks: Vec<Unused> =
-            fresh.into_values().filter(|unused| self.is_unused(unused, session)).collect();
-        if !chunks.is_empty() {
-            let dropping: Vec<ChunkId> = chunks.iter().map(|unused| unused.chunk).collect();
-            if self.propose_own(Command::DropUnused { chunks }) {
-                self.soft.dropping.extend(dropping);
-            }
+        live.map(|live| live.fresh.into_values().collect()).unwrap_or_default()
+    }
+
+    /// A client that is to read on hold has a session that no record makes: the log is to stay as it is.
+    fn look_only_session(&mut self, caller: Caller) {
+        let session = SessionId(LOOK_ONLY | caller.conn.0);
+        self.engine.bind_session(caller.conn, session);
+        self.coherence.sessions.opened(session, caller.conn, self.now.mono);
+        let opened = self.opened(session);
+        self.reply(caller, &opened);
+    }
+
+    /// Sessions that are in no log end with the hold that they were opened on.
+    pub(crate) fn end_look_only_sessions(&mut self) {
+        let all: Vec<SessionId> = self.coherence.sessions.iter().map(|(session, _)| session).collect();
+        for session in all.into_iter().filter(|session| self.state.sessions.get(*session).is_none()) {
+            self.coherence.sessions.remove(session);
+            self.engine.unbind_session(session);
         }
     }
 
-    /// Whether nobody can have put, or put later, bytes that count into an allocation.
-    pub(crate) fn is_unused(&self, unused: &Unused, session: SessionId) -> bool {
-        !self.soft.seen.contains(unused.chunk.0)
-            && !self.soft.grants.is_open_by_other_writer(unused.ino, session)
-            // A write grant outlives the last close, and places are remembered under it.
-            && !self.soft.grants.kinds(unused.ino).iter().any(|(holder, kind)| {
-                *holder != session && *kind == GrantKind::Write
-            })
-            && self.state.ns.intent(unused.ino).is_none()
+    /// Renews the lease of a session that has sent a request.
+    ///
+    /// # Errors
+    /// `NoSession` if the session is unknown, ending or evicted.
+    pub(crate) fn renew_session(&mut self, session: SessionId) -> Result<(), Status> {
+        let live = self
+            .coherence
+            .sessions
+            .get_mut(session)
+            .filter(|live| live.goes_on())
+            .ok_or(Status::NoSession)?;
+        live.heard = self.now.mono;
+        self.coherence.leases.asks(session);
+        Ok(())
+    }
+
+    /// Detaches a closed connection from its session and its complete directories.
+    pub(crate) fn client_disconnected(&mut self, conn: ConnId, session: Option<SessionId>) {
+        for (dir, session) in self.coherence.complete_dirs.end_conn(conn) {
+            self.still_believes(session, dir);
+        }
+        if let Some(session) = session
+            && let Some(live) = self.coherence.sessions.get_mut(session)
+            && live.conn == Some(conn)
+        {
+            live.conn = None;
+        }
     }
 }

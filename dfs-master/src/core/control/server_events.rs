@@ -27,15 +27,11 @@ pub(crate) struct Observed {
 
 impl Core {
     fn observed(&mut self, server: ServerNum) -> &mut Observed {
-        let last_alive = self.soft.elected;
-        self.soft
-            .events
-            .servers
-            .entry(server)
-            .or_insert_with(|| Observed { last_alive, ..Observed::default() })
+        let last_alive = self.engine.elected();
+        self.control.observed.entry(server).or_insert_with(|| Observed { last_alive, ..Observed::default() })
     }
 
-    pub(crate) fn observe_join(&mut self, server: ServerNum) {
+    pub(super) fn observe_join(&mut self, server: ServerNum) {
         let Some(info) = self.state.servers.get(server).map(|server| &server.info) else { return };
         let message = format!("server {} joined at {}", self.server_label(server), info.tcp);
         let (reported, last_alive) = (Reported::Up(Some(info.boot)), self.now.mono);
@@ -50,8 +46,8 @@ impl Core {
     }
 
     /// Reports a server's return and its newly failed disks.
-    pub(crate) fn observe_heartbeat(&mut self, server: ServerNum) {
-        let Some(live) = self.soft.servers.get(server) else { return };
+    pub(super) fn observe_heartbeat(&mut self, server: ServerNum) {
+        let Some(live) = self.cluster.servers().get(server) else { return };
         let (now, up) = (self.now.mono, Reported::Up(live.boot));
         let failed: Vec<_> =
             live.disks.iter().filter_map(|disk| Some((disk.path.clone(), disk.failed.clone()?))).collect();
@@ -82,12 +78,12 @@ impl Core {
     pub(crate) fn observe_outages(&mut self) {
         let now = self.now.mono;
         for server in self.state.servers.iter().map(|server| server.num).collect::<Vec<_>>() {
-            if self.soft.servers.is_up(server, now) || self.is_waiting(server) {
+            if self.cluster.servers().is_up(server, now) || self.is_waiting(server) {
                 self.observed(server).last_alive = now;
                 continue;
             }
             let Observed { reported, last_alive, .. } = *self.observed(server);
-            let Some(live) = self.soft.servers.get(server) else { continue };
+            let Some(live) = self.cluster.servers().get(server) else { continue };
             let why = match reported {
                 Reported::Down => continue,
                 _ if now.ms_since(last_alive) < GRACE_MS || self.state.servers.is_removed(server) => continue,

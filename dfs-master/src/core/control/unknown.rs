@@ -14,9 +14,9 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::cluster::liveness::Inventory;
-use crate::core::cluster::maintenance::chunks;
-use crate::core::dispatch::Then;
-use crate::core::engine::reply::Caller;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::labels::chunks;
+use crate::core::engine::request::Caller;
 use crate::core::state::command::Command;
 
 /// Most chunks tracked. Servers report the others again when they next register.
@@ -44,7 +44,7 @@ impl Unknown {
     }
 
     /// Drops a server's entries before it sends a new inventory.
-    pub(crate) fn clear_server(&mut self, server: ServerNum) {
+    pub(super) fn clear_server(&mut self, server: ServerNum) {
         if self.counts.remove(&server).is_some() {
             self.chunks.retain(|_, entry| {
                 entry.servers.retain(|holder| *holder != server);
@@ -66,8 +66,8 @@ impl Unknown {
 
 impl Core {
     /// Reports the unknown replicas of a complete inventory.
-    pub(crate) fn report_unknown(&mut self, server: ServerNum) {
-        if let Some(count @ 1..) = self.soft.unknown.counts.get(&server).copied() {
+    pub(super) fn report_unknown(&mut self, server: ServerNum) {
+        if let Some(count @ 1..) = self.control.unknown.counts.get(&server).copied() {
             let (label, count) = (self.server_label(server), chunks(count));
             let message =
                 format!("server {label} has unknown replicas of {count}; see `dfs recover --list-unknown`");
@@ -79,7 +79,7 @@ impl Core {
         if request.chunks.len() > UNKNOWN_BATCH {
             return Err(Status::TooBig);
         }
-        if self.hold.stands() {
+        if self.engine.hold().stands() {
             return Err(Status::Hold);
         }
         let refused = if request.force { None } else { self.why_keep_unknown() };
@@ -88,7 +88,7 @@ impl Core {
             return Ok(());
         }
         let retired = request.chunks.iter().filter(|chunk| self.is_retired_id(**chunk));
-        let entries = retired.filter_map(|chunk| self.soft.unknown.chunks.get(chunk));
+        let entries = retired.filter_map(|chunk| self.control.unknown.chunks.get(chunk));
         let chunks = entries.map(|entry| (entry.chunk, entry.servers.clone())).collect();
         let note = format!(
             "The servers delete the replicas after --gc-delay ({} s).",
@@ -99,9 +99,9 @@ impl Core {
 
     /// Returns a reason why the unknown replicas may still be needed.
     fn why_keep_unknown(&self) -> Option<String> {
-        for (server, live) in self.soft.servers.iter() {
+        for (server, live) in self.cluster.servers().iter() {
             let has_reported =
-                self.soft.servers.is_up(server, self.now.mono) && live.inventory == Inventory::Complete;
+                self.cluster.servers().is_up(server, self.now.mono) && live.inventory == Inventory::Complete;
             if !has_reported && !self.state.servers.is_removed(server) && !self.is_gone(server) {
                 return Some(format!(
                     "server {} is not up and may hold newer metadata; start it, remove it, or use --force",
@@ -109,10 +109,10 @@ impl Core {
                 ));
             }
         }
-        if self.soft.scan.passes() == 0 {
+        if self.cluster.census().passes() == 0 {
             return Some("the master is still scanning chunks; retry in a few seconds".to_owned());
         }
-        let unavailable = self.soft.scan.counts().unavailable;
+        let unavailable = self.cluster.census().counts().unavailable;
         (unavailable > 0).then(|| {
             format!(
                 "no replica of {} is available, and the unknown replicas may hold newer data of those files; \
@@ -125,10 +125,10 @@ impl Core {
     /// Hands the replicas of chunks that have just received tombstones to garbage collection.
     pub(crate) fn unknown_deleted(&mut self, index: LogIndex, dropped: &[ChunkId]) {
         for chunk in dropped {
-            let Some(entry) = self.soft.unknown.chunks.remove(chunk) else { continue };
+            let Some(entry) = self.control.unknown.chunks.remove(chunk) else { continue };
             for server in entry.servers {
-                self.soft.unknown.counts.entry(server).and_modify(|count| *count -= 1);
-                self.soft.gc.add_unsized(server, *chunk);
+                self.control.unknown.counts.entry(server).and_modify(|count| *count -= 1);
+                self.replication.add_unsized_deletion(server, *chunk);
                 // A server can have reported its replica after the record was proposed.
                 if self
                     .state
@@ -136,9 +136,23 @@ impl Core {
                     .get(*chunk)
                     .is_some_and(|tombstone| !tombstone.servers.contains(&server))
                 {
-                    self.soft.gc.stale(server, *chunk, index, self.now.mono);
+                    self.replication.mark_stale(server, *chunk, index, self.now.mono);
                 }
             }
         }
+    }
+
+    /// Returns whether the id belongs to a range from which no more chunks are allocated.
+    pub(super) fn is_retired_id(&self, chunk: ChunkId) -> bool {
+        chunk.generation() < self.generation()
+            || self.is_of_leaders_before(chunk)
+            || self.replication.gc().may_have_forgotten(chunk)
+    }
+
+    /// An id of a range that a leader before this one reserved: it may have been given out by a record that a power
+    /// cut took back. One of this leader's own range that is nowhere was given out by a log that is lost, which
+    /// reserved the same range.
+    fn is_of_leaders_before(&self, chunk: ChunkId) -> bool {
+        self.state.knows_id(chunk) && !self.engine.ids().is_ours(chunk.counter())
     }
 }

@@ -1,17 +1,24 @@
-//! From what the disk holds to a core, and from a follower to a leader.
-
-use std::collections::BTreeMap;
+//! Builds a core from the recovered checkpoint and log, and takes over after an election.
 
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::{Ino, Term};
 
+use super::Dispatcher;
+use super::apply::AppliedState;
 use crate::core::Core;
+use crate::core::admin::Admin;
+use crate::core::balancing::Balancing;
+use crate::core::cluster::Cluster;
+use crate::core::coherence::Coherence;
 use crate::core::config::{CoreConfig, Recovered, StartError};
+use crate::core::control::Control;
+use crate::core::engine::Engine;
 use crate::core::engine::log::LogProgress;
-use crate::core::engine::safe_mode::Hold;
-use crate::core::io::{CallNum, Now};
+use crate::core::fs::Fs;
+use crate::core::io::Now;
 use crate::core::raft::{RaftConfig, RaftNode, RaftStart};
-use crate::core::soft::Soft;
+use crate::core::replication::Replication;
+use crate::core::scan::Scan;
 use crate::core::state::State;
 use crate::core::state::command::{Command, Record};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry};
@@ -74,36 +81,32 @@ impl Core {
         let raft_config = RaftConfig::new(config.node, config.seed);
         let raft = RaftNode::new(&raft_config, RaftStart { base, conf, entries, hard_state })
             .map_err(|error| StartError::Raft(error.to_string()))?;
-        let soft = Soft::new(&state, now.mono, config.server_lease_ms, hard_state.term, config.seed);
+
         let mut log = LogProgress::recovered(last, applied_term, checkpoint_index, hard_state);
         log.records = last.index.0 - checkpoint_index.0;
         terms.into_iter().for_each(|id| log.note_term(id));
         Ok(Core {
-            raft,
-            state,
-            log,
-            pending: BTreeMap::new(),
-            inflight: BTreeMap::new(),
-            links: BTreeMap::new(),
-            calls: BTreeMap::new(),
-            last_call: CallNum(0),
-            early: Vec::new(),
-            leading: false,
-            soft,
-            hold: Hold::default(),
+            dispatcher: Dispatcher { leading: false, deferred: Vec::new(), last_tick: now.mono },
+            admin: Admin::default(),
+            control: Control::default(),
+            scan: Scan::default(),
+            fs: Fs::default(),
+            balancing: Balancing::default(),
+            replication: Replication::new(&state),
+            coherence: Coherence::new(&state, hard_state.term, now.mono),
+            cluster: Cluster::new(&state, &config, hard_state.term, now.mono),
+            engine: Engine::new(raft, log, &state, now.mono),
+            state: AppliedState::new(state),
             started: now.mono,
-            ticked: now.mono,
             now,
-            effects: Vec::new(),
             config,
         })
     }
 
     /// This node leads now, and has applied all that was committed before: it takes over.
-    pub(crate) fn lead(&mut self) {
-        let (elected, lease_ms) = (self.now.mono, self.config.server_lease_ms);
-        self.soft = Soft::new(&self.state, elected, lease_ms, self.term(), self.config.seed);
-        self.leading = true;
+    pub(super) fn lead(&mut self) {
+        self.reset_folders();
+        self.dispatcher.leading = true;
         let (version, term, index) = (&self.config.version, self.term(), self.state.applied);
         let message = format!("master {version} started, leading in term {term} from record {index}");
         self.event(Severity::Info, "master-started", &message);
@@ -117,17 +120,39 @@ impl Core {
         }
         self.reserve_ids();
         self.take_up_truncations();
-        for early in std::mem::take(&mut self.early) {
+        for early in std::mem::take(&mut self.dispatcher.deferred) {
             self.request(early.caller, early.rid, early.done, &early.body);
         }
     }
 
-    /// Reserves chunk ids ahead of their use.
-    pub(crate) fn reserve_ids(&mut self) {
-        if let Some(below) = self.soft.ids.wanted()
-            && self.propose_own(Command::ReserveIds { below })
-        {
-            self.soft.ids.ask();
-        }
+    /// Gives every folder the state of a newly elected leader.
+    fn reset_folders(&mut self) {
+        let term = self.term();
+        // No `..`, so that a new folder cannot be forgotten here.
+        let Core {
+            config,
+            state,
+            started: _,
+            now,
+            dispatcher: _,
+            admin,
+            control,
+            scan,
+            fs,
+            balancing,
+            replication,
+            coherence,
+            cluster,
+            engine,
+        } = self;
+        *admin = Admin::default();
+        *control = Control::default();
+        *scan = Scan::default();
+        *fs = Fs::default();
+        *balancing = Balancing::default();
+        *replication = Replication::new(state);
+        *coherence = Coherence::new(state, term, now.mono);
+        *cluster = Cluster::new(state, config, term, now.mono);
+        engine.start_term(state, now.mono);
     }
 }

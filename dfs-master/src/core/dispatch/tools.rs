@@ -1,12 +1,11 @@
-//! What the operator's tools ask.
+//! Routes operator requests, and records them in the event log.
 
 use dfs_proto::admin::{FileInfo, ScrubNow};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
-use super::decode;
 use crate::core::Core;
-use crate::core::engine::reply::Caller;
+use crate::core::engine::request::{Caller, decode};
 
 impl Core {
     pub(super) fn tool_request(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
@@ -69,7 +68,7 @@ impl Core {
             Op::DrainServer => return self.drain_server(caller, decode(body)?),
             Op::RemoveServer => return self.remove_server(caller, decode(body)?),
             Op::Events => self.reply(caller, &self.list_events(decode(body)?)),
-            Op::ListUnknown => self.reply(caller, &self.soft.unknown.list(decode(body)?)),
+            Op::ListUnknown => self.reply(caller, &self.control.unknown().list(decode(body)?)),
             Op::DeleteUnknown => return self.delete_unknown(caller, &decode(body)?),
             _ => return Err(Status::UnknownOp),
         }

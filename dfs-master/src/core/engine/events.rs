@@ -3,44 +3,32 @@
 //! An event goes to the process log at once and to the metadata log with the next tick. During a hold the metadata log must
 //! not change, so events stay in memory until the hold ends. No decision depends on an event.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::collections::VecDeque;
 
 use dfs_proto::admin::{ClusterEvent, EVENTS_MAX, EventList, Events, Severity};
-use dfs_proto::ids::ServerNum;
 use dfs_proto::words::printable;
 
 use crate::core::Core;
-use crate::core::state::State;
 use crate::core::state::command::Command;
+use crate::core::state::events::push_bounded;
 
-const CAPACITY: usize = EVENTS_MAX as usize;
 /// Most events in one log record.
 const BATCH: usize = 32;
 /// Longer messages and callers are shortened to about this many bytes.
 const TEXT_MAX: usize = 600;
 
-/// Events that are not logged yet, and the observations that new events are derived from.
+/// Events that are not logged yet.
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     /// Proposed and not applied.
     in_flight: Vec<ClusterEvent>,
     queued: VecDeque<ClusterEvent>,
-    pub(crate) servers: BTreeMap<ServerNum, crate::core::control::server_events::Observed>,
-    pub(crate) repair: Option<crate::core::replication::repair_events::Run>,
 }
 
 impl Recorder {
     pub(crate) fn applied(&mut self) {
         self.in_flight.clear();
     }
-}
-
-fn push_bounded(events: &mut VecDeque<ClusterEvent>, event: ClusterEvent) {
-    if events.len() >= CAPACITY {
-        events.pop_front();
-    }
-    events.push_back(event);
 }
 
 /// Escapes the text and shortens it in the middle, because a command's outcome is at the end.
@@ -51,12 +39,6 @@ fn sanitize(text: &str) -> String {
     }
     let boundary = |from| (from..text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(text.len());
     format!("{}...{}", &text[..boundary(TEXT_MAX / 2)], &text[boundary(text.len() - TEXT_MAX / 2)..])
-}
-
-impl State {
-    pub(crate) fn add_event(&mut self, event: ClusterEvent) {
-        push_bounded(Arc::make_mut(&mut self.events), event);
-    }
 }
 
 impl Core {
@@ -85,31 +67,27 @@ impl Core {
         let seconds = u64::try_from(self.now.wall.sec).unwrap_or(0);
         let time_ms = seconds.saturating_mul(1000).saturating_add(u64::from(self.now.wall.nsec / 1_000_000));
         let event = ClusterEvent { time_ms, severity, kind: kind.to_owned(), message, caller };
-        push_bounded(&mut self.soft.events.queued, event);
+        push_bounded(&mut self.engine.events.queued, event);
     }
 
     /// Proposes the queued events, one record at a time.
     pub(crate) fn flush_events(&mut self) {
-        let Recorder { in_flight, queued, .. } = &self.soft.events;
-        if queued.is_empty() || !in_flight.is_empty() || self.hold.stands() {
+        let Recorder { in_flight, queued, .. } = &self.engine.events;
+        if queued.is_empty() || !in_flight.is_empty() || self.engine.hold.stands() {
             return;
         }
         let events: Vec<_> = queued.iter().take(BATCH).cloned().collect();
         let count = events.len();
         if self.propose_own(Command::LogEvents { events }) {
-            self.soft.events.in_flight = self.soft.events.queued.drain(..count).collect();
+            self.engine.events.in_flight = self.engine.events.queued.drain(..count).collect();
         }
     }
 
     pub(crate) fn list_events(&self, request: Events) -> EventList {
-        let all = self.state.events.iter().chain(&self.soft.events.in_flight).chain(&self.soft.events.queued);
+        let all =
+            self.state.events.iter().chain(&self.engine.events.in_flight).chain(&self.engine.events.queued);
         let mut events: Vec<_> = all.rev().take(request.most.min(EVENTS_MAX) as usize).cloned().collect();
         events.reverse();
         EventList { events }
-    }
-
-    /// Returns the name and the number, because names need not be unique.
-    pub(crate) fn server_label(&self, server: ServerNum) -> String {
-        format!("{} ({server})", self.server_name(server))
     }
 }

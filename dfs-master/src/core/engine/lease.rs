@@ -1,5 +1,5 @@
-//! The arithmetic of leases, on the master's side: over-estimates, so that nothing is taken from a server
-//! or a session that may still believe in its right (L2, L4, L7, I8). Pure.
+//! Lease arithmetic on the master's side. It overestimates expiry, so that no right is revoked while a server
+//! or session may still treat it as valid (L2, L4, L7, I8).
 
 use dfs_proto::planted;
 use dfs_proto::units::Micros;

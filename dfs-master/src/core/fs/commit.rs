@@ -1,4 +1,4 @@
-//! What writers commit: size, times, what is on the disks, what was not used.
+//! Serves commits from writers: size, timestamps, synced chunks and unused allocations.
 
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::{Commit, CommitSet, InodeFlags, SetTime};
@@ -6,7 +6,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 use crate::core::Core;
-use crate::core::dispatch::{Client, Then};
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::Client;
 use crate::core::state::command::{Answer, Command, CommitFile, Origin, Unused};
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand};
@@ -40,7 +41,7 @@ impl Core {
             self.state.ns.check(&NsCommand::Setattr(set.clone()))?;
         }
         // While the session has the file open for writing, an answer on its way may name the chunk again.
-        let writes = self.soft.grants.is_open(ino, client.session, true);
+        let writes = self.coherence.grants().is_open(ino, client.session, true);
         let droppable = |(index, chunk): &(ChunkIndex, ChunkId)| {
             !writes && self.is_unused(&Unused { ino, index: *index, chunk: *chunk }, client.session)
         };
@@ -67,7 +68,7 @@ impl Core {
         };
         let dropping: Vec<ChunkId> = unused.iter().map(|(_, chunk)| *chunk).collect();
         self.propose(client.origin, Command::Commit(CommitFile { commit, synced, unused, set }), then)?;
-        self.soft.dropping.extend(dropping);
+        self.fs.dropping.extend(dropping);
         Ok(())
     }
 
@@ -96,16 +97,16 @@ impl Core {
     /// being dropped.
     pub(crate) fn committed_sizes(&mut self, origin: Option<Origin>, file: &CommitFile) {
         for (_, chunk) in &file.unused {
-            self.soft.dropping.remove(chunk);
+            self.fs.dropping.remove(chunk);
         }
         let Some(origin) = origin else { return };
         for chunk in &file.synced {
-            self.soft.sessions.used(origin.session, *chunk);
+            self.coherence.allocation_used(origin.session, *chunk);
         }
         if let Some(last) = file.commit.size_at_least.and_then(|size| size.checked_sub(1)) {
             let (index, _) = self.state.ns.chunk_size().locate(last);
             if let Ok(Some(chunk)) = self.state.ns.chunk_at(file.commit.ino, index) {
-                self.soft.sessions.used(origin.session, chunk);
+                self.coherence.allocation_used(origin.session, chunk);
             }
         }
     }

@@ -1,13 +1,13 @@
-//! Chunks that a punch left nothing but holes in: they leave their file's map.
+//! Removes chunks from their files when hole punching has left no data in them.
 //!
-//! The zeros themselves are ordered writes, acknowledged before this begins, so that a chunk goes changes nothing of
-//! what anybody reads: it is closed to all capabilities given for it, and goes only if every member then
-//! says that it has holes alone. Who still knows its place reads zeros there, which is the truth until somebody writes
-//! to the index, and is refused when it writes. A close of a chunk that nobody writes any more ends the same way.
+//! The zeros are ordinary writes that were acknowledged earlier, so the removal changes no read. The chunk is
+//! first finalized, and is removed only if every member reports nothing but holes. A client with the old
+//! location reads zeros, which is correct until the index is written again; its writes are refused.
+//! Finalizing an idle, empty chunk has the same result.
 //!
-//! Invariant: a write takes effect once (I23). A chunk takes along which operations it has applied, so it goes only
-//! while nobody can be about to repeat one: of its file no other session has a grant or an open, and of its own the
-//! session that asks has answers.
+//! Invariant (I23): a write takes effect once. A chunk stores the ids of its applied operations, so it is
+//! removed only when no retry is possible: no other session has a grant or an open on the file, and the
+//! requesting session has all its replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +17,7 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::dispatch::Client;
-use crate::core::engine::reply::Caller;
+use crate::core::engine::request::{Caller, Client};
 use crate::core::replication::finalize::Why;
 use crate::core::state::command::CloseDone;
 
@@ -43,7 +42,7 @@ impl Core {
             return Err(Status::TooLarge);
         }
         self.state.ns.getattr(*ino)?;
-        let alone = self.soft.grants.held(*ino, client.session).kind == GrantKind::Write
+        let alone = self.coherence.grants().held(*ino, client.session).kind == GrantKind::Write
             || planted!(DropBesideOthers);
         let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for hole in chunks.iter().filter(|_| alone) {
@@ -53,7 +52,7 @@ impl Core {
         }
         self.ask_to_close(asks);
         let left = chunks.iter().map(|hole| hole.chunk).collect();
-        self.soft.drops.waiting.push(Waiting { caller: client.caller, ino: *ino, left });
+        self.fs.hole_waiters.waiting.push(Waiting { caller: client.caller, ino: *ino, left });
         Ok(())
     }
 
@@ -62,25 +61,25 @@ impl Core {
         let there = self.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
         let meta = self.state.chunks.get(chunk).filter(|meta| there && meta.version == version)?;
         let may = meta.closes_at(version, meta.open_num)
-            && !self.soft.closing.is_closing(chunk)
-            && !self.soft.recovery.is_running(chunk)
-            && self.soft.sessions.all_spoke()
-            && !self.hold.stands()
+            && !self.replication.finalizer().is_closing(chunk)
+            && !self.replication.recovery().is_running(chunk)
+            && self.coherence.sessions().all_spoke()
+            && !self.engine.hold().stands()
             && self.state.ns.intent(ino).is_none();
         if may { self.begin_close(chunk, &meta, Why::Hole) } else { None }
     }
 
     /// Answers those of whose chunks none is being closed any more.
     pub(crate) fn answer_drops(&mut self) {
-        if self.soft.drops.waiting.is_empty() {
+        if self.fs.hole_waiters.waiting.is_empty() {
             return;
         }
-        let closing = &self.soft.closing;
+        let closing = self.replication.finalizer();
         let over = |waiting: &mut Waiting| {
             waiting.left.retain(|chunk| closing.is_closing(*chunk));
             waiting.left.is_empty()
         };
-        let over: Vec<Waiting> = self.soft.drops.waiting.extract_if(.., over).collect();
+        let over: Vec<Waiting> = self.fs.hole_waiters.waiting.extract_if(.., over).collect();
         for Waiting { caller, ino, .. } in over {
             match self.state.ns.getattr(ino) {
                 Ok(attr) => self.reply(caller, &attr),

@@ -1,7 +1,7 @@
-//! Where chunks are, and the right to use them.
+//! Serves chunk locations and issues capabilities.
 //!
-//! Keeps I11: a capability to write is made only for a chunk that is Active, open in the log, and whose
-//! members are all confirmed.
+//! Invariant (I11): a write capability is issued only for a chunk that is Active, is open in the log, and has
+//! only confirmed members.
 
 use dfs_proto::chunk::{Capability, Member, Rights};
 use dfs_proto::ids::{ChunkId, Ino, KeyId, LogIndex, OpenNum, ServerNum, SessionId};
@@ -10,8 +10,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, MasterMs};
 
 use crate::core::Core;
-use crate::core::dispatch::{Client, Then};
-use crate::core::engine::reply::Caller;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::{Caller, Client};
 use crate::core::replication::recovery::MemberStanding;
 use crate::core::state::chunks::{ChunkMeta, Pointer};
 use crate::core::state::command::{Command, Unused};
@@ -50,7 +50,7 @@ impl Core {
             places.push(place);
         }
         // What it reads may go into its kernel's pages.
-        self.soft.grants.note_refresh(ino, client.session, None);
+        self.coherence.note_refresh(ino, client.session, None);
         let map = ReadMap { size: attr.size, size_epoch: attr.size_epoch, places };
         self.reply(client.caller, &map);
         Ok(())
@@ -64,7 +64,7 @@ impl Core {
         let mut chunks = Vec::new();
         for (index, chunk) in found.into_iter().take(LOOKED_AT) {
             let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.open) else { continue };
-            if !self.soft.closing.others_wrote(chunk, client.session) {
+            if !self.replication.finalizer().others_wrote(chunk, client.session) {
                 continue;
             }
             chunks.push((index, chunk));
@@ -80,8 +80,10 @@ impl Core {
     pub(crate) fn map_write(&mut self, client: &Client, request: &MapWrite) -> Result<(), Status> {
         let MapWrite { ino, index, failed, only, acked } = *request;
         let session = client.session;
-        let grant = self.soft.grants.held(ino, session);
-        if !self.soft.grants.is_open(ino, session, true) && grant.kind != dfs_proto::meta::GrantKind::Write {
+        let grant = self.coherence.grants().held(ino, session);
+        if !self.coherence.grants().is_open(ino, session, true)
+            && grant.kind != dfs_proto::meta::GrantKind::Write
+        {
             self.state.ns.getattr(ino)?;
             return Err(Status::BadHandle);
         }
@@ -139,7 +141,7 @@ impl Core {
     /// Whether a new chunk of the file would find a place.
     fn has_servers_for(&mut self, ino: Ino) -> bool {
         let goal = self.state.goal_at(ino);
-        self.soft.choose(&[], goal, min_write_for(goal)).is_ok()
+        self.cluster.choose(&[], goal, min_write_for(goal)).is_ok()
     }
 
     /// Whether nobody has committed anything of the chunk.
@@ -154,13 +156,13 @@ impl Core {
         let Unused { ino, index, chunk } = unused;
         let Some(meta) = self.state.chunks.get(chunk) else { return Ok(false) };
         let can_take = |server: ServerNum| {
-            self.soft.servers.is_up(server, self.now.mono) && !self.has_failed(chunk, &meta, server)
+            self.cluster.servers().is_up(server, self.now.mono) && !self.has_failed(chunk, &meta, server)
         };
         let gone = !meta.members.iter().any(can_take);
         // A mount that has not come back since this master began may have written there.
-        let heard = ino >= self.soft.grace_floor || self.soft.sessions.all_spoke();
+        let heard = !self.coherence.is_in_grace(ino);
         let is_new = self.is_unwritten(ino, index, chunk)? && heard && self.is_unused(&unused, session);
-        let droppable = gone && is_new && !self.soft.dropping.contains(&chunk);
+        let droppable = gone && is_new && !self.fs.dropping.contains(&chunk);
         if !droppable || !self.has_servers_for(ino) {
             return Ok(false);
         }
@@ -168,7 +170,7 @@ impl Core {
         if dropped {
             let members = meta.members;
             log::warn!(chunk:%, members:?; "the servers of an unwritten chunk are down; allocating a replacement");
-            self.soft.dropping.extend([chunk]);
+            self.fs.dropping.extend([chunk]);
         }
         Ok(dropped)
     }
@@ -200,7 +202,7 @@ impl Core {
         }
         if self.must_reopen(chunk, &meta) {
             if !meta.open {
-                self.soft.closing.all_is_synced(chunk);
+                self.replication.note_synced(chunk);
             }
             let open_num = OpenNum(meta.open_num.0 + 1);
             let then = Then::Place { caller, session, ino, index: at, only };
@@ -214,7 +216,7 @@ impl Core {
     }
 
     /// A place to read from: the members that serve now, which may be none. `None` for no chunk.
-    pub(crate) fn place_to_read(
+    pub(super) fn place_to_read(
         &mut self,
         session: SessionId,
         at: Pointer,
@@ -233,16 +235,16 @@ impl Core {
     ///
     /// # Errors
     /// `Recovering` while it is closed, or the members are not all there; `NoServers` when there are too few.
-    pub(crate) fn place_to_write(
+    pub(super) fn place_to_write(
         &mut self,
         session: SessionId,
         chunk: ChunkId,
     ) -> Result<ChunkPlace, Status> {
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
-        if self.soft.dropping.contains(&chunk) || self.must_reopen(chunk, &meta) || meta.is_shared() {
+        if self.fs.dropping.contains(&chunk) || self.must_reopen(chunk, &meta) || meta.is_shared() {
             return Err(Status::Recovering);
         }
-        self.soft.closing.touched(chunk, session);
+        self.replication.note_writer(chunk, session);
         let mut members = self.serving(chunk, &meta);
         if !meta.is_active() || members.len() < meta.members.len() {
             self.recover_on_demand(chunk, &meta);
@@ -261,9 +263,7 @@ impl Core {
         let mut place = self.place(session, at, chunk, &meta, members, rights);
         if place.new {
             place.note = self.note_of(meta.ino);
-            if let Some(live) = self.soft.sessions.get_mut(session) {
-                live.allocated(meta.ino, meta.index, chunk);
-            }
+            self.coherence.note_allocation(session, at, chunk);
         }
         Ok(place)
     }
@@ -291,7 +291,7 @@ impl Core {
         rights: Rights,
     ) -> ChunkPlace {
         let size_epoch = self.state.ns.getattr(at.ino).map(|attr| attr.size_epoch).unwrap_or_default();
-        let heard = self.soft.sessions.get(session).map_or(self.now.mono, |live| live.heard);
+        let heard = self.coherence.sessions().get(session).map_or(self.now.mono, |live| live.heard);
         let capability = Capability {
             chunk,
             session,
@@ -308,14 +308,9 @@ impl Core {
             mac: [0; 16],
         };
         // Whoever serves has registered, and so has a key.
-        let key = |member: &Member| self.soft.servers.get(member.server)?.key;
+        let key = |member: &Member| self.cluster.servers().get(member.server)?.key;
         let seals = members.iter().filter_map(|member| Some(key(member)?.seal(&capability))).collect();
         let new = self.is_new(chunk, meta);
         ChunkPlace { index: at.index, members, capability, seals, new, note: None }
-    }
-
-    /// Whether no file of the chunk is known anywhere.
-    pub(crate) fn is_new(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        !meta.synced && !meta.written && !self.soft.seen.contains(chunk.0)
     }
 }

@@ -1,6 +1,5 @@
-//! Names and attributes: requests become commands of the namespace, or are read from it.
-
-use std::collections::BTreeSet;
+//! Serves requests for names and attributes: turns changes into namespace commands, and answers reads from
+//! the namespace.
 
 use dfs_proto::meta::{self, FsStats};
 use dfs_proto::request::Op;
@@ -10,8 +9,8 @@ use dfs_proto::units::Timespec;
 use super::size_query::Size;
 use crate::core::Core;
 use crate::core::cluster::liveness::Standing;
-use crate::core::dispatch::{Client, Then, decode};
-use crate::core::engine::reply::Caller;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::{Caller, Client, decode};
 use crate::core::state::command::Command;
 use crate::core::state::namespace::{Caller as By, Namespace};
 use crate::core::state::ops::{self, NsCommand};
@@ -73,7 +72,7 @@ impl Core {
     pub(crate) fn name_request(&mut self, client: &Client, body: &[u8]) -> Result<(), Status> {
         match command_of(&self.state.ns, client.caller.op, body, self.now.wall)? {
             Some(NsCommand::LinkUnnamed(link))
-                if !self.soft.grants.is_open(link.ino, client.session, false) =>
+                if !self.coherence.grants().is_open(link.ino, client.session, false) =>
             {
                 Err(Status::NotFound)
             }
@@ -91,13 +90,13 @@ impl Core {
     }
 
     /// Answers a look at names or attributes. `size`: what the file's writer said of it.
-    pub(crate) fn name_read(&mut self, client: &Client, body: &[u8], size: Size) -> Result<(), Status> {
+    pub(super) fn name_read(&mut self, client: &Client, body: &[u8], size: Size) -> Result<(), Status> {
         let (caller, ns) = (client.caller, &self.state.ns);
         match caller.op {
             Op::Lookup => {
                 let meta::Lookup { parent, name, creds } = decode(body)?;
                 let attr = ns.lookup(parent, &name, &By::from(&creds))?;
-                self.soft.paths.learn(attr.kind, attr.ino, &name);
+                self.replication.remember_name(attr.kind, attr.ino, &name);
                 if let Some(attr) = self.as_written(client, body, attr, size) {
                     self.reply_told(caller, &attr, [attr.ino, parent]);
                 }
@@ -119,7 +118,7 @@ impl Core {
                 let mut listing = ns.readdir(dir, cookie, max.min(meta::READDIR_MAX), plus)?;
                 for entry in &mut listing.entries {
                     // One that is being written is asked for by name, and its writer then.
-                    let written = self.soft.grants.is_open_by_other_writer(entry.ino, client.session);
+                    let written = self.coherence.grants().is_open_by_other_writer(entry.ino, client.session);
                     entry.attr = entry.attr.filter(|_| !written);
                 }
                 let told = listing.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| entry.ino);
@@ -150,8 +149,8 @@ impl Core {
     /// Servers are on their way back to a leader that has just begun. What is free without them looks like a full cluster.
     fn may_have_more_space(&self) -> bool {
         let now = self.now.mono;
-        let mut untold = self.soft.servers.iter().filter(|(_, live)| live.disks.is_empty());
-        let is_young = now.ms_since(self.soft.elected) < SERVERS_BACK_MS;
+        let mut untold = self.cluster.servers().iter().filter(|(_, live)| live.disks.is_empty());
+        let is_young = now.ms_since(self.engine.elected()) < SERVERS_BACK_MS;
         (is_young || self.space().0 == 0) && untold.any(|(_, live)| live.standing(now) == Standing::Silent)
     }
 
@@ -164,25 +163,5 @@ impl Core {
             inodes: self.state.ns.counts().inodes,
             free_inodes: FREE_INODES,
         }
-    }
-
-    /// Returns the total and free bytes of the servers that are up. A shared filesystem counts once.
-    pub(crate) fn space(&self) -> (u64, u64) {
-        let (mut total, mut free, mut seen) = (0, 0, BTreeSet::new());
-        for server in self.state.servers.iter() {
-            let live =
-                self.soft.servers.get(server.num).filter(|live| live.standing(self.now.mono) == Standing::Up);
-            for disk in live.iter().flat_map(|live| &live.disks).filter(|disk| disk.failed.is_none()) {
-                // Directories with project quotas have one device but report their own sizes.
-                if disk
-                    .device
-                    .is_none_or(|device| seen.insert((server.info.os_boot, device, disk.total_bytes)))
-                {
-                    total += disk.total_bytes;
-                    free += disk.free_bytes;
-                }
-            }
-        }
-        (total, free)
     }
 }

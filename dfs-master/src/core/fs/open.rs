@@ -1,20 +1,19 @@
-//! Opening files: made or found, cut or not, with the grant and the first chunk's place in one answer.
+//! Opens, creates and truncates files. One reply carries the attributes, the grant and the first chunk's
+//! location.
 //!
-//! An open may take several records (make, cut, allocate). Each time one is applied the flow goes on
-//! from the state as it is then. Making and cutting are kept under the request's id; the rest can be done
-//! twice.
+//! An open can take several records: create, truncate and allocate. After each, it continues from the current
+//! state. The create and the truncation are logged under the request id; the other steps are idempotent.
 
-use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum, SessionId};
-use dfs_proto::meta::{self, Access, Created, FileKind, GrantKind, InodeFlags, Opened, Recall};
+use dfs_proto::ids::{GrantId, Handle, Ino, SessionId};
+use dfs_proto::meta::{self, Access, Created, FileKind, Grant, GrantKind, InodeFlags, Opened};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
-use crate::core::coherence::abandoned_writes::Settling;
-use crate::core::dispatch::{Client, Then};
-use crate::core::engine::reply::Caller;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::{Caller, Client};
+use crate::core::replication::finalize::abandoned::Settling;
 use crate::core::state::chunks::Pointer;
-use crate::core::state::command::{Answer, Command, NewChunk, Origin};
-use crate::core::state::min_write_for;
+use crate::core::state::command::{Answer, Command, Origin};
 use crate::core::state::namespace::{self, Caller as By};
 use crate::core::state::ops::{self, NsCommand, TruncateBy};
 use crate::core::{After, Core};
@@ -82,7 +81,7 @@ impl OpenFlow {
         self.access.write || self.truncate
     }
 
-    pub(crate) fn caller(&self) -> Caller {
+    fn caller(&self) -> Caller {
         self.caller
     }
 
@@ -90,7 +89,7 @@ impl OpenFlow {
         &self.by
     }
 
-    pub(crate) fn rights(&self) -> u16 {
+    fn rights(&self) -> u16 {
         let read = if self.access.read { namespace::READ } else { 0 };
         let write = if self.access.write || self.truncate { namespace::WRITE } else { 0 };
         read | write
@@ -100,7 +99,7 @@ impl OpenFlow {
 impl Core {
     pub(crate) fn open(&mut self, client: &Client, request: &meta::Open) -> Result<(), Status> {
         let flow = OpenFlow::of_open(client, request);
-        if self.hold.stands() {
+        if self.engine.hold().stands() {
             return self.open_to_look(&flow, request.ino);
         }
         self.open_existing(flow, request.ino)
@@ -170,11 +169,6 @@ impl Core {
         self.state.ns.access(ino, flow.rights(), &flow.by)?;
         flow.ino = Some(ino);
         self.open_next(flow, ino)
-    }
-
-    /// The record that frees it may be on its way.
-    pub(crate) fn may_be_freed(&self, attr: &meta::Attr) -> bool {
-        attr.nlink == 0 && !self.soft.grants.is_in_use(attr.ino)
     }
 
     /// A record of the flow was applied.
@@ -256,7 +250,7 @@ impl Core {
     /// # Errors
     /// `Recalling` while writes that were left under way are waited for.
     fn may_cache(&mut self, ino: Ino, session: SessionId, write: bool) -> Result<bool, Status> {
-        if !self.soft.grants.would_give(ino, session, write) {
+        if !self.coherence.grants().would_give(ino, session, write) {
             return Ok(true);
         }
         match self.settle(ino, write) {
@@ -274,8 +268,8 @@ impl Core {
         cache: bool,
     ) -> Result<(), Status> {
         let write = flow.access.write;
-        self.soft.grants.passes(ino, flow.session, write);
-        let grant = self.soft.grants.open(ino, flow.session, flow.handle, flow.access, cache);
+        self.coherence.end_grant_wait(ino, flow.session, write);
+        let grant = self.coherence.open_handle(ino, flow.session, flow.handle, flow.access, cache);
         if write && grant.kind == GrantKind::Write {
             self.writes_hidden(ino, self.asked_by(&flow.caller));
         }
@@ -301,51 +295,17 @@ impl Core {
         Ok(())
     }
 
-    /// Makes sure that no other session's grant stands in the way; recalls those that do.
-    ///
-    /// # Errors
-    /// `Recalling`: the client repeats, and counts as waiting until the caller says that it passes.
-    pub(crate) fn clear_grants(&mut self, ino: Ino, session: SessionId, writes: bool) -> Result<(), Status> {
-        // A session that has not come back yet may hold a grant on any inode of the time before.
-        if ino < self.soft.grace_floor && !self.soft.sessions.all_spoke() {
-            return Err(Status::Recalling);
+    /// No grant: nothing is cached of what may be old.
+    fn open_to_look(&mut self, flow: &OpenFlow, ino: Ino) -> Result<(), Status> {
+        if flow.writes() {
+            return Err(Status::Hold);
         }
-        let conflicts = self.soft.grants.conflicts(ino, session, writes);
-        for recall in &conflicts {
-            if !self.soft.grants.recall(recall, self.now.mono) {
-                continue;
-            }
-            let holder = self.soft.sessions.get(recall.session).and_then(|live| live.conn);
-            if let Some(conn) = holder {
-                self.notify(conn, &Recall { ino, grant: recall.grant });
-            }
-        }
-        if conflicts.is_empty() {
-            return Ok(());
-        }
-        if self.state.ns.getattr(ino).is_ok_and(|attr| !self.may_be_freed(&attr)) {
-            self.soft.grants.waits(ino, session, writes, self.now.mono);
-        }
-        Err(Status::Recalling)
-    }
-
-    /// A chunk that can be put on so many servers, or on enough for writing: its id and its place.
-    ///
-    /// # Errors
-    /// `NoServers`, `NoSpace`; `Overloaded` while no id is free; `Recovering` while deletions are freeing space.
-    pub(crate) fn new_chunk(&mut self, goal: usize, before: &[ServerNum]) -> Result<NewChunk, Status> {
-        self.reclaim_for_new_chunk(goal)?;
-        let members = self.soft.choose_after(&[], before, goal, min_write_for(goal))?;
-        Ok(NewChunk { id: self.new_id()?, members })
-    }
-
-    /// A chunk's id, given out once (I1).
-    ///
-    /// # Errors
-    /// `Overloaded` while none is free.
-    pub(crate) fn new_id(&mut self) -> Result<ChunkId, Status> {
-        let counter = self.soft.ids.take(self.log.durable).ok_or(Status::Overloaded)?;
-        self.reserve_ids();
-        Ok(ChunkId::new(self.generation(), counter))
+        let attr = self.state.ns.getattr(ino)?;
+        self.state.ns.access(ino, flow.rights(), flow.by())?;
+        self.reply(
+            flow.caller(),
+            &Opened { attr, grant: Grant { id: GrantId(0), kind: GrantKind::None }, first: None },
+        );
+        Ok(())
     }
 }

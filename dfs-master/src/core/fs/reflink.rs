@@ -1,12 +1,12 @@
-//! Copies without a byte moved. Places of several files can have one chunk, which is then never written: whoever
-//! would write to one of the places, or cut a file in it, is told to come again, while the chunk's members make another out
-//! of it, each of its own replica and on its own disk. When all have, that one takes the place.
+//! Shares chunks between files, and copies them on write.
 //!
-//! The other chunk is allocated first, at a spare index that no file reaches, so that no replica is ever of a chunk that the
-//! log does not know. What a leader leaves there when it goes is an allocation that was never written: a walk over the chunks
-//! drops it.
+//! A shared chunk is never written (I19: it gets no write capability). A client that wants to write or
+//! truncate it is told to retry. Meanwhile each member clones its own replica on its own disk. When all have
+//! finished, the clone takes the chunk's slot in that file.
 //!
-//! Keeps I19: what several places have, no capability to write is of.
+//! The clone is allocated first, at a spare index beyond any file size, so that no replica belongs to a chunk
+//! that the log does not know. If the leader fails, it remains as an unwritten allocation, which the chunk
+//! scan drops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +17,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::dispatch::{Client, Then};
-use crate::core::engine::reply::Asked;
+use crate::core::dispatch::continuations::{Asked, Then};
+use crate::core::engine::request::Client;
 use crate::core::replication::finalize::Why;
 use crate::core::state::chunks::{ChunkMeta, Pointer};
 use crate::core::state::command::{Answer, Command, NewChunk, Unshare, Unused};
@@ -65,7 +65,7 @@ impl Unsharing {
 impl Core {
     pub(crate) fn share_chunk(&mut self, client: &Client, request: &ShareChunk) -> Result<(), Status> {
         let ShareChunk { ino, index, size_epoch, size_at_least, from, from_index } = *request;
-        let grants = &self.soft.grants;
+        let grants = self.coherence.grants();
         if !grants.is_open(ino, client.session, true) || !grants.is_open(from, client.session, false) {
             return Err(Status::BadHandle);
         }
@@ -92,12 +92,12 @@ impl Core {
     }
 
     /// Has the chunk's members make the place one of its own. Returns what whoever waits for it is told.
-    pub(crate) fn unshare(&mut self, place: Pointer, chunk: ChunkId, meta: &ChunkMeta) -> Status {
-        match self.soft.unsharing.jobs.get(&place) {
+    pub(super) fn unshare(&mut self, place: Pointer, chunk: ChunkId, meta: &ChunkMeta) -> Status {
+        match self.fs.unsharing.jobs.get(&place) {
             Some(Job::Failed { status, until }) if self.now.mono < *until => return *status,
             Some(Job::Failed { .. }) | None => {}
             Some(Job::Cloning { own, waits, .. })
-                if waits.iter().any(|server| !self.soft.servers.is_up(*server, self.now.mono)) =>
+                if waits.iter().any(|server| !self.cluster.servers().is_up(*server, self.now.mono)) =>
             {
                 // It may be long until it answers, or never. A recovery goes on without it.
                 let own = *own;
@@ -124,13 +124,13 @@ impl Core {
             chunk: NewChunk { id: own, members },
         };
         if self.propose_own(allocate) {
-            self.soft.unsharing.jobs.insert(place, Job::Placing(own));
+            self.fs.unsharing.jobs.insert(place, Job::Placing(own));
         }
         Status::Recovering
     }
 
     fn close_shared(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        let primary = if self.can_close(chunk, meta) && !self.hold.stands() {
+        let primary = if self.can_close(chunk, meta) && !self.engine.hold().stands() {
             self.begin_close(chunk, meta, Why::Idle)
         } else {
             None
@@ -143,7 +143,7 @@ impl Core {
 
     /// A chunk was allocated. If it is to take this place, its members make it.
     pub(crate) fn spare_allocated(&mut self, index: LogIndex, place: Pointer, own: ChunkId) {
-        if self.soft.unsharing.jobs.get(&place) != Some(&Job::Placing(own)) {
+        if self.fs.unsharing.jobs.get(&place) != Some(&Job::Placing(own)) {
             return;
         }
         let Pointer { ino, index: at } = place;
@@ -159,7 +159,7 @@ impl Core {
         (to.index, to.closed) = (at, true);
         let note = self.note_of(ino);
         let waits: BTreeSet<ServerNum> = meta.members.iter().collect();
-        self.soft.unsharing.jobs.insert(place, Job::Cloning { own, digest, waits: waits.clone() });
+        self.fs.unsharing.jobs.insert(place, Job::Cloning { own, digest, waits: waits.clone() });
         for server in waits {
             let (term, to, note) = (self.term(), to.clone(), note.clone());
             let request = CloneChunk { term, from, version, digest, to, note };
@@ -178,7 +178,7 @@ impl Core {
         server: ServerNum,
         result: Result<Done, Status>,
     ) {
-        let Some(Job::Cloning { own, digest, waits }) = self.soft.unsharing.jobs.get_mut(&place) else {
+        let Some(Job::Cloning { own, digest, waits }) = self.fs.unsharing.jobs.get_mut(&place) else {
             return;
         };
         if *own != chunk {
@@ -197,7 +197,7 @@ impl Core {
         let Pointer { ino, index } = place;
         let unshare = Unshare { ino, index, own: chunk, digest: *digest };
         if self.propose_own(Command::Unshare(unshare)) {
-            self.soft.unsharing.jobs.insert(place, Job::Placed(chunk));
+            self.fs.unsharing.jobs.insert(place, Job::Placed(chunk));
         } else {
             self.not_unshared(place, chunk, Status::Recovering);
         }
@@ -208,7 +208,7 @@ impl Core {
         let Unshare { ino, index, own, .. } = *unshare;
         let place = Pointer { ino, index };
         if *answer == Answer::Done {
-            self.soft.unsharing.jobs.remove(&place);
+            self.fs.unsharing.jobs.remove(&place);
         } else {
             self.not_unshared(place, own, Status::Recovering);
         }
@@ -216,7 +216,7 @@ impl Core {
 
     fn not_unshared(&mut self, place: Pointer, own: ChunkId, status: Status) {
         let now = self.now.mono;
-        let jobs = &mut self.soft.unsharing.jobs;
+        let jobs = &mut self.fs.unsharing.jobs;
         jobs.remove(&place);
         jobs.retain(|_, job| !matches!(job, Job::Failed { until, .. } if *until <= now));
         if jobs.len() < FAILED_MAX {
@@ -227,7 +227,7 @@ impl Core {
 
     /// Drops an allocation at a spare index that nobody is at, if it is there.
     pub(crate) fn drop_spare(&mut self, place: Pointer, own: ChunkId) {
-        if !self.soft.unsharing.is_running(place) {
+        if !self.fs.unsharing.is_running(place) {
             let unused = Unused { ino: place.ino, index: place.index.spare(), chunk: own };
             self.propose_own(Command::DropUnused { chunks: vec![unused] });
         }

@@ -1,5 +1,5 @@
-//! Files that a mount writes and caches under its Write grant: only that mount knows how long they are, and when they were
-//! written. So it is asked before another one is told, each time.
+//! Asks the holder of a Write grant for a file's size on each stat by another client. Only the holder knows
+//! the size and time of its buffered writes.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::dispatch::Client;
 use crate::core::engine::lease;
+use crate::core::engine::request::Client;
 
 /// How often the question is repeated.
 const ASK_EVERY_MS: u64 = 1_000;
@@ -46,15 +46,15 @@ pub(crate) enum Size {
 impl Core {
     /// The attributes as another mount than the file's writer has to see them. `None`: the request is served when the writer
     /// has been heard.
-    pub(crate) fn as_written(
+    pub(super) fn as_written(
         &mut self,
         client: &Client,
         body: &[u8],
         mut attr: Attr,
         size: Size,
     ) -> Option<Attr> {
-        let writer = self.soft.grants.hidden_writer(attr.ino, client.session);
-        let Some(writer) = writer.filter(|writer| self.soft.promises.is_listening(*writer)) else {
+        let writer = self.coherence.grants().hidden_writer(attr.ino, client.session);
+        let Some(writer) = writer.filter(|writer| self.coherence.leases().is_listening(*writer)) else {
             return Some(attr);
         };
         match size {
@@ -66,10 +66,10 @@ impl Core {
             Size::Unasked | Size::Told(..) | Size::Unsaid(_) => {
                 let (ino, now) = (attr.ino, self.now.mono);
                 let body = Bytes::copy_from_slice(body);
-                self.soft.writers.last += 1;
-                let number = self.soft.writers.last;
+                self.fs.size_queries.last += 1;
+                let number = self.fs.size_queries.last;
                 let question = Question { client: *client, body, ino, writer, since: now, asked: now };
-                self.soft.writers.questions.insert(number, question);
+                self.fs.size_queries.questions.insert(number, question);
                 self.ask_size(writer, AskSize { ino, number });
                 None
             }
@@ -77,7 +77,7 @@ impl Core {
     }
 
     fn ask_size(&mut self, writer: SessionId, question: AskSize) {
-        if let Some(conn) = self.soft.sessions.get(writer).and_then(|live| live.conn) {
+        if let Some(conn) = self.coherence.sessions().get(writer).and_then(|live| live.conn) {
             self.notify(conn, &question);
         }
     }
@@ -85,7 +85,7 @@ impl Core {
     pub(crate) fn size_told(&mut self, client: &Client, told: TellSize) -> Result<(), Status> {
         let TellSize { ino, number, size } = told;
         self.reply(client.caller, &Done {});
-        let questions = &mut self.soft.writers.questions;
+        let questions = &mut self.fs.size_queries.questions;
         if questions.get(&number).is_some_and(|question| question.writer == client.session) {
             self.look_again(number, Size::Told(ino, size));
         }
@@ -93,7 +93,7 @@ impl Core {
     }
 
     fn look_again(&mut self, number: u64, size: Size) {
-        let Some(question) = self.soft.writers.questions.remove(&number) else { return };
+        let Some(question) = self.fs.size_queries.questions.remove(&number) else { return };
         if let Err(status) = self.name_read(&question.client, &question.body, size) {
             self.fail(question.client.caller, status);
         }
@@ -102,12 +102,12 @@ impl Core {
     /// Calls may be lost, and writers with their answers.
     pub(crate) fn writers_tick(&mut self) {
         let now = self.now.mono;
-        let numbers: Vec<u64> = self.soft.writers.questions.keys().copied().collect();
+        let numbers: Vec<u64> = self.fs.size_queries.questions.keys().copied().collect();
         for number in numbers {
-            let Some(question) = self.soft.writers.questions.get_mut(&number) else { continue };
+            let Some(question) = self.fs.size_queries.questions.get_mut(&number) else { continue };
             let (ino, writer) = (question.ino, question.writer);
             let over = now >= lease::surely_over(question.since, self.config.promise_ms);
-            if over || self.soft.grants.hidden_writer(ino, question.client.session) != Some(writer) {
+            if over || self.coherence.grants().hidden_writer(ino, question.client.session) != Some(writer) {
                 self.look_again(number, Size::Unsaid(ino));
             } else if now.ms_since(question.asked) >= ASK_EVERY_MS {
                 question.asked = now;

@@ -1,8 +1,8 @@
-//! Setting a size. Cutting inside a chunk takes two records with a ZERO at the chunk's primary between
-//! them; everything else takes one.
+//! Serves setattr and truncation. A truncation inside a chunk takes two records, with a ZERO call to the
+//! chunk's primary between them. Every other change takes one.
 //!
-//! Invariant: from the first record to the second no capability of the inode is given out and no size is
-//! committed; a new leader takes the second half up from the log, and zeroing twice does no harm.
+//! Invariant: between the two records, no capability is issued for the inode and no size is committed. A new
+//! leader resumes the truncation from the log; zeroing is idempotent.
 
 mod queue;
 
@@ -16,8 +16,9 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::dispatch::{Client, Then};
-use crate::core::engine::reply::{Asked, COMMAND_DEADLINE_MS, Caller};
+use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
+use crate::core::dispatch::continuations::{Asked, Then};
+use crate::core::engine::request::{Caller, Client};
 use crate::core::replication::recovery::MemberStanding;
 use crate::core::state::chunks::Pointer;
 use crate::core::state::command::{Answer, Command, Origin};
@@ -56,7 +57,7 @@ pub(crate) struct Truncates {
 
 impl Truncates {
     /// Who waits for a request, if it is one of these.
-    pub(crate) fn caller_of(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
+    pub(super) fn caller_of(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
         let same = |cut: &&mut (Cut, Phase)| {
             cut.0.origin.is_some_and(|other| (other.session, other.rid) == (origin.session, origin.rid))
         };
@@ -79,8 +80,8 @@ impl Core {
         let Some(size) = size else {
             let command = NsCommand::Setattr(rest);
             let hidden = || {
-                let writer = self.soft.grants.hidden_writer(ino, client.session);
-                writer.is_some() || !self.soft.sessions.all_spoke()
+                let writer = self.coherence.grants().hidden_writer(ino, client.session);
+                writer.is_some() || !self.coherence.sessions().all_spoke()
             };
             if matches!(mtime, Some(SetTime::At(_))) && hidden() {
                 self.state.ns.check(&command)?;
@@ -88,7 +89,7 @@ impl Core {
                 self.clear_grants(ino, client.session, false)?;
             }
             if mtime.is_some() {
-                self.soft.grants.passes(ino, client.session, false);
+                self.coherence.end_grant_wait(ino, client.session, false);
             }
             return self.change(client, command);
         };
@@ -96,7 +97,8 @@ impl Core {
         if !alone {
             self.state.ns.check(&NsCommand::Setattr(rest.clone()))?;
         }
-        let by_handle = handle.is_some_and(|handle| self.soft.grants.writes(ino, client.session, handle));
+        let by_handle =
+            handle.is_some_and(|handle| self.coherence.grants().writes(ino, client.session, handle));
         let by = TruncateBy { caller: by, by_handle };
         let step = self.state.ns.truncate_step(ino, size)?;
         if let TruncateStep::Boundary { chunk, .. } = step
@@ -118,7 +120,7 @@ impl Core {
             return Err(self.unshare(Pointer { ino, index }, chunk, &meta));
         }
         self.clear_grants(ino, client.session, true)?;
-        self.soft.grants.passes(ino, client.session, true);
+        self.coherence.end_grant_wait(ino, client.session, true);
         if alone && !cuts {
             self.propose(client.origin, Command::Ns(command), Then::Reply(client.caller))?;
             return Ok(());
@@ -128,7 +130,7 @@ impl Core {
         // With attributes to follow, the answer is theirs.
         let origin = if alone { client.origin } else { None };
         let index = self.propose(origin, Command::Ns(command), Then::Cut(Box::new(cut)))?;
-        self.soft.truncate.queues.cut_begins(ino, index);
+        self.fs.truncations.queues.cut_begins(ino, index);
         Ok(())
     }
 
@@ -139,18 +141,18 @@ impl Core {
             Answer::Intended => {
                 if let Some(intent) = self.state.ns.intent(ino) {
                     let chunk = intent.boundary.chunk;
-                    self.soft.closing.opened(chunk, index);
+                    self.replication.note_reopened(chunk, index);
                 }
-                self.soft.truncate.jobs.insert(ino, (cut, Phase::Waiting(self.now.mono)));
+                self.fs.truncations.jobs.insert(ino, (cut, Phase::Waiting(self.now.mono)));
                 self.zero(ino);
                 return;
             }
             Answer::Failed(status) => {
-                let mine = self.soft.truncate.end(ino, cut.origin).is_some();
+                let mine = self.fs.truncations.end(ino, cut.origin).is_some();
                 if mine && self.state.ns.intent(ino).is_some() {
                     // The session's end came into the log before the cut's: nobody waits for it, and it ends all the same.
                     let cut = Cut { caller: None, ino, rest: None, origin: None };
-                    self.soft.truncate.jobs.insert(ino, (cut, Phase::Waiting(self.now.mono)));
+                    self.fs.truncations.jobs.insert(ino, (cut, Phase::Waiting(self.now.mono)));
                 }
                 if let Some(caller) = cut.caller {
                     self.fail(caller, *status);
@@ -167,7 +169,7 @@ impl Core {
             | Answer::Server(_) => {}
         }
         // A caller that asked again meanwhile waits in the job.
-        let caller = self.soft.truncate.end(ino, cut.origin).and_then(|job| job.caller).or(cut.caller);
+        let caller = self.fs.truncations.end(ino, cut.origin).and_then(|job| job.caller).or(cut.caller);
         match (cut.rest, caller) {
             (Some(rest), Some(caller)) => {
                 let command = Command::Ns(NsCommand::Setattr(rest));
@@ -182,7 +184,7 @@ impl Core {
 
     /// Sends the ZERO, if the boundary chunk's primary serves.
     fn zero(&mut self, ino: Ino) {
-        let Some((_, phase)) = self.soft.truncate.jobs.get(&ino) else { return };
+        let Some((_, phase)) = self.fs.truncations.jobs.get(&ino) else { return };
         if !matches!(phase, Phase::Waiting(_)) {
             return;
         }
@@ -205,7 +207,7 @@ impl Core {
             let asked = Asked::Zero { ino, size_epoch, version };
             self.call(primary, &request, asked, COMMAND_DEADLINE_MS, self.state.applied)
         });
-        if let Some((_, phase)) = self.soft.truncate.jobs.get_mut(&ino) {
+        if let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
             *phase = if sent { Phase::Zeroing(meta.version) } else { Phase::Waiting(self.now.mono) };
         }
         if !sent {
@@ -215,7 +217,7 @@ impl Core {
 
     /// The inode went while it was being cut.
     fn cut_is_void(&mut self, ino: Ino) {
-        if let Some((Cut { caller: Some(caller), .. }, _)) = self.soft.truncate.jobs.remove(&ino) {
+        if let Some((Cut { caller: Some(caller), .. }, _)) = self.fs.truncations.jobs.remove(&ino) {
             self.fail(caller, Status::Stale);
         }
     }
@@ -228,7 +230,7 @@ impl Core {
     ) {
         let intent = self.state.ns.intent(ino).map(|intent| intent.boundary);
         let Some(boundary) = intent.filter(|boundary| boundary.size_epoch == size_epoch) else { return };
-        let Some((_, phase)) = self.soft.truncate.jobs.get_mut(&ino) else { return };
+        let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) else { return };
         if *phase != Phase::Zeroing(version) {
             return;
         }
@@ -248,14 +250,14 @@ impl Core {
     }
 
     fn end_cut(&mut self, ino: Ino, size_epoch: SizeEpoch) {
-        let Some((cut, _)) = self.soft.truncate.jobs.get(&ino) else { return };
+        let Some((cut, _)) = self.fs.truncations.jobs.get(&ino) else { return };
         let cut = cut.clone();
         let origin = if cut.rest.is_none() { cut.origin } else { None };
         let ends = NsCommand::TruncateFinal(ops::TruncateFinal { ino, size_epoch, now: self.now.wall });
         // The record's answer is the client's, whose session may have ended: the cut ends all the same.
         let origin = origin.filter(|origin| self.state.sessions.get(origin.session).is_some());
         let proposed = self.propose(origin, Command::Ns(ends), Then::Cut(Box::new(cut))).is_ok();
-        if proposed && let Some((_, phase)) = self.soft.truncate.jobs.get_mut(&ino) {
+        if proposed && let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
             *phase = Phase::Ending;
         }
     }
@@ -263,7 +265,7 @@ impl Core {
     pub(crate) fn truncate_tick(&mut self) {
         self.queues_tick();
         let now = self.now.mono;
-        let jobs: Vec<_> = self.soft.truncate.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect();
+        let jobs: Vec<_> = self.fs.truncations.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect();
         for (ino, phase) in jobs {
             match phase {
                 Phase::Waiting(until) if until <= now => self.zero(ino),
@@ -279,7 +281,7 @@ impl Core {
             && let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.version == asked)
         {
             self.recover_on_demand(chunk, &meta);
-        } else if let Some((_, phase)) = self.soft.truncate.jobs.get_mut(&ino) {
+        } else if let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
             *phase = Phase::Waiting(self.now.mono);
             self.zero(ino);
         }
@@ -292,7 +294,7 @@ impl Core {
         for ino in inos {
             let origin = self.state.cuts.get(&ino).copied();
             let cut = Cut { caller: None, ino, rest: None, origin };
-            self.soft.truncate.jobs.insert(ino, (cut, Phase::Waiting(now)));
+            self.fs.truncations.jobs.insert(ino, (cut, Phase::Waiting(now)));
         }
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::budget::Pace;
 use super::units::{CopyBudget, RequestSize, Scale, Threshold, Unit};
 use super::{Condition, CostRate, Profile, ServerView};
-use crate::core::state::chunks::MEMBERS_MAX;
+use crate::core::placement::{MEMBERS_MAX, median};
 
 /// `auto` is this part of the median server's capacity: four chunks as hot as that fill a server. Of those whose capacity is
 /// known, if there are any: in a young cluster the first that is full tells more than what is assumed of all others.
@@ -143,13 +143,6 @@ impl Thresholds {
             surplus_permille: self.surplus_permille,
         }
     }
-}
-
-/// Of two in the middle the lower.
-pub(crate) fn median(of: impl Iterator<Item = u64>) -> Option<u64> {
-    let mut sorted: Vec<u64> = of.collect();
-    sorted.sort_unstable();
-    sorted.get(sorted.len().saturating_sub(1) / 2).copied()
 }
 
 pub(super) fn permille_of(whole: u64, permille: u64) -> u64 {

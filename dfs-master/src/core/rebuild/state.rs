@@ -12,11 +12,11 @@ use super::files::{File, Files};
 use super::names::Path;
 use super::{Disk, Frame, RebuildError};
 use crate::core::config::CoreConfig;
-use crate::core::engine::safe_mode::session_base;
 use crate::core::state::checkpoint::StateImage;
 use crate::core::state::chunks::{ChunkMeta, ChunkState, Members};
 use crate::core::state::namespace::{INO_END, Inode, Namespace, RootSpec};
 use crate::core::state::servers::{Server, ServerInfo};
+use crate::core::state::sessions::session_base;
 use crate::core::state::{Cluster, State};
 use crate::wal::entry::ConfState;
 

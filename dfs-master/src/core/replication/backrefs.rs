@@ -1,8 +1,8 @@
-//! What replicas keep of their files: the path and the size that the master tells them with a new chunk's place and
-//! with a close. Nothing rests on it while a master lives; it is for the day when none does.
+//! Builds back-references: the path, size and goal that replicas store in their headers. They are sent with a
+//! new chunk's location and at finalization, and are used only to rebuild a lost master.
 //!
-//! A directory finds an entry by its name and not by its inode, so names seen lately are remembered by inode. They are
-//! hints: each is looked up in its directory before it is used, so a rename makes none wrong.
+//! Directories are indexed by name, so recently seen names are cached by inode. Each cached name is checked
+//! against its directory before use, so a rename cannot make one wrong.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    pub(crate) fn learn(&mut self, kind: FileKind, ino: Ino, name: &[u8]) {
+    pub(super) fn learn(&mut self, kind: FileKind, ino: Ino, name: &[u8]) {
         match kind {
             FileKind::Dir => self.dirs.learn(ino, name),
             FileKind::File => self.files.learn(ino, name),
@@ -92,7 +92,7 @@ impl Paths {
 impl Core {
     /// The path for people, empty for a file that has no name. Of what is not found soon `/...` takes the place.
     pub(crate) fn path_in_short(&mut self, ino: Ino) -> Vec<u8> {
-        let path = self.soft.paths.path_of(&self.state.ns, ino);
+        let path = self.replication.backrefs.path_of(&self.state.ns, ino);
         let named = || self.state.ns.inode(ino).is_ok_and(|inode| inode.nlink > 0);
         if path.starts_with(b"/") || !named() { path } else { [b"/.../", &path[..]].concat() }
     }
@@ -100,7 +100,7 @@ impl Core {
     /// What a replica of the file is to keep of it now.
     pub(crate) fn note_of(&mut self, ino: Ino) -> Option<FileNote> {
         let attr = self.state.ns.getattr(ino).ok()?;
-        let path = self.soft.paths.path_of(&self.state.ns, ino);
+        let path = self.replication.backrefs.path_of(&self.state.ns, ino);
         let note = FileNote::new(&path, attr.size, attr.size_epoch, self.state.ns.chunk_size());
         let goal = |ino: Ino| self.state.ns.goals.get(ino);
         let dir = self.state.ns.inode(ino).ok()?.parent;
@@ -121,7 +121,7 @@ impl Core {
             _ => return,
         };
         if let Ok(inode) = self.state.ns.inode(ino) {
-            self.soft.paths.learn(inode.kind, ino, name);
+            self.replication.backrefs.learn(inode.kind, ino, name);
         }
     }
 }

@@ -1,19 +1,16 @@
-//! Which members are confirmed, for the incarnation of their server that is registered now (L5). Soft:
-//! a new leader knows of none until inventories, recoveries and allocations tell it.
+//! Records which members are confirmed for the current incarnation of their server (L5). A new leader learns
+//! this from inventories, recoveries and allocations.
 //!
-//! An incarnation is a small number that a server gets with every new boot, so a restart of a server
-//! takes back all of its confirmations at once, without a walk over its chunks.
+//! An incarnation is a small number that changes with every boot of a server. A restart therefore revokes all
+//! of the server's confirmations without a pass over its chunks.
 
 use std::collections::BTreeMap;
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 
+use crate::core::cluster::liveness::Incarnation;
 use crate::core::state::chunks::Members;
 use crate::core::state::table::CowTable;
-
-/// Which boot of a server, counted by this leader from 1.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Incarnation(pub u16);
 
 /// Slots in the table's own entry; further members go into a map of their own.
 const INLINE: usize = 4;
@@ -54,7 +51,7 @@ impl Confirmed {
     }
 
     /// Confirms the members of a new configuration: `incarnation` tells each one's, or none.
-    pub(crate) fn set_all(
+    pub(super) fn set_all(
         &mut self,
         chunk: ChunkId,
         members: &Members,
@@ -69,7 +66,7 @@ impl Confirmed {
     }
 
     /// The member that was at place `at` has left `members`: the others are confirmed as before.
-    pub(crate) fn leave(&mut self, chunk: ChunkId, members: &Members, at: usize) {
+    pub(super) fn leave(&mut self, chunk: ChunkId, members: &Members, at: usize) {
         let then = |n: usize| self.get(chunk, n + usize::from(n >= at));
         let kept: Vec<_> = members.iter().enumerate().map(|(n, server)| (server, then(n))).collect();
         let of = |server| kept.iter().find(|(kept, _)| *kept == server).and_then(|(_, then)| *then);

@@ -1,5 +1,8 @@
-//! Who did not answer whom, and what follows: proof of death ends a lease, a lost replica is excluded, and a
-//! member that lives but stays silent to its peers is excluded after a while.
+//! Acts on failure reports from clients and chunk servers.
+//!
+//! - Proof that a process has exited ends its lease.
+//! - A lost replica is excluded.
+//! - A member whose server sends heartbeats but does not respond to its peers is excluded after a delay.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +10,9 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::meta::{FailedPlace, SuspectReport, Suspicion};
 use dfs_proto::units::Micros;
 
+use super::forget_members;
 use super::gc::Need;
 use crate::core::Core;
-use crate::core::io::Effect;
-use crate::core::soft::forget_members;
 
 /// How long a member that lives must have been silent to its chunk's primary, or the primary to a
 /// client, before it is excluded: longer than a retry, shorter than a user's patience.
@@ -135,7 +137,7 @@ impl Core {
 
     /// A size that was committed covers a chunk that no member has: what was written was lost with the log's tail and
     /// every kernel. A recovery finds out, and the chunk begins empty; or goes on with those that have it.
-    pub(crate) fn missing(&mut self, chunk: ChunkId, server: ServerNum) {
+    pub(super) fn missing(&mut self, chunk: ChunkId, server: ServerNum) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         if meta.is_active() && meta.members.contains(server) {
             self.recover_anyway(chunk, &meta);
@@ -152,11 +154,11 @@ impl Core {
 
     fn silent_to_peer(&mut self, chunk: ChunkId, server: ServerNum, by: Option<ServerNum>) {
         let now = self.now.mono;
-        let is_known = by.is_some_and(|by| self.soft.doubts.are_apart(by, server, now));
+        let is_known = by.is_some_and(|by| self.replication.suspicions.are_apart(by, server, now));
         let is_excluded = self.doubt(chunk, server, if is_known { 0 } else { SILENT_TO_PRIMARY_MS }, false);
         // Who has no room has answered.
         if let Some(by) = by.filter(|_| is_excluded && !self.is_full(server)) {
-            self.soft.doubts.found_apart(by, server, now);
+            self.replication.suspicions.found_apart(by, server, now);
         }
     }
 
@@ -168,7 +170,7 @@ impl Core {
         if !meta.members.contains(server) || meta.leaving == Some(server) {
             return false;
         }
-        let all_up = meta.members.iter().all(|member| self.soft.servers.is_up(member, now));
+        let all_up = meta.members.iter().all(|member| self.cluster.servers().is_up(member, now));
         if !all_up {
             // A member's lease is running out, and recovery follows by itself.
             self.recover_on_demand(chunk, &meta);
@@ -176,19 +178,19 @@ impl Core {
         }
         // A primary reports a full secondary as unresponsive. Excluding it would cost a replica for no reason.
         if self.is_full(server) && self.awaits_space(Need::Write, |other| other == server) {
-            self.soft.doubts.forget(chunk);
+            self.replication.suspicions.forget(chunk);
             return false;
         }
-        let doubted_ms = self.soft.doubts.add(chunk, server, now);
+        let doubted_ms = self.replication.suspicions.add(chunk, server, now);
         // A primary waits for its secondaries, so its own word about one of them counts for more.
-        let blame_elsewhere = yields && self.soft.doubts.other(chunk, server, now);
+        let blame_elsewhere = yields && self.replication.suspicions.other(chunk, server, now);
         let excludes = doubted_ms >= enough_ms && !blame_elsewhere && meta.members.len() > 1;
         if excludes {
             let is_full = self.is_full(server);
             let why = if is_full { "out of space" } else { "unresponsive" };
             log::warn!(chunk:%, server:%; "excluding a replica: its server sends heartbeats but was reported {why} (first report \
              {doubted_ms} ms ago)");
-            self.soft.doubts.forget(chunk);
+            self.replication.suspicions.forget(chunk);
             if is_full && meta.members.len() > self.state.min_write(&meta) {
                 self.exclude_full(chunk, server);
             } else {
@@ -200,17 +202,8 @@ impl Core {
 
     /// A process of the same host was refused by the server's socket: that incarnation is dead (L6).
     fn proven_dead(&mut self, report: &SuspectReport) {
-        let Some(live) = self.soft.servers.get_mut(report.server) else { return };
-        if live.boot != Some(report.boot) || live.dead_boots.contains(&report.boot) {
-            return;
-        }
-        log::info!("server {}: process {} has exited", report.server, report.boot);
-        live.bury(report.boot);
-        if let Some(conn) = live.conn.take() {
-            self.effects.push(Effect::CloseConn { conn });
-        }
-        self.soft.scan.wake();
-        if let Some(chunk) = report.chunk
+        if self.server_exited(report.server, report.boot)
+            && let Some(chunk) = report.chunk
             && let Some(meta) = self.state.chunks.get(chunk)
         {
             self.recover_on_demand(chunk, &meta);

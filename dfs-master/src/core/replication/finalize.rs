@@ -1,14 +1,18 @@
-//! Clean close: chunks that nobody writes any more. First the primary, then the other members refuse
-//! writes of the opening, make what they have durable and say what it hashes to; if all say the same, the log says
-//! that the chunk is closed and what every replica must hash to, or, of a chunk that has nothing but holes, that its
-//! file has a hole there (see [`crate::core::fs::holes`]). A server that comes back with such a replica is
-//! confirmed by its header alone, so a restart costs a recovery only for what was being written.
+//! Finalizes ("closes") idle chunks.
 //!
-//! Keeps I10: a capability after a close that was begun is of a higher opening, logged before, and on the disk
-//! before it is given out: with the master's last milliseconds lost, honest bytes would look like corruption.
+//! First the primary, then the other members refuse writes of the current write epoch, sync their replicas
+//! and report a digest. If all digests match, the log records the chunk as finalized with that digest. A
+//! chunk that has only holes leaves its file instead (see `fs::holes`).
+//!
+//! A finalized replica is confirmed by its header alone, so a restart needs recoveries only for chunks that
+//! were being written.
+//!
+//! Invariant (I10): once finalization has begun, the next write capability has a higher write epoch, which is
+//! durably logged first. Otherwise a lost log tail would make valid data look corrupt.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+pub(crate) mod abandoned;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::control::{COMMAND_BATCH, Close, CloseAnswer, CloseChunk, Closed};
@@ -17,7 +21,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::engine::reply::{Asked, COMMAND_DEADLINE_MS};
+use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
+use crate::core::dispatch::continuations::Asked;
 use crate::core::io::After;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{BlockCount, CloseDone, Command};
@@ -151,7 +156,7 @@ impl Closing {
     }
 
     /// All that was ever written to the chunk is on its members' disks.
-    pub(crate) fn all_is_synced(&mut self, chunk: ChunkId) {
+    pub(super) fn all_is_synced(&mut self, chunk: ChunkId) {
         self.writers.insert(chunk, Writers::Nobody);
     }
 
@@ -172,12 +177,12 @@ impl Closing {
     }
 
     /// The record at `index` has opened the chunk anew, if it was closed.
-    pub(crate) fn may_be_opened(&mut self, chunk: ChunkId, index: LogIndex) {
+    pub(super) fn may_be_opened(&mut self, chunk: ChunkId, index: LogIndex) {
         self.opened.insert(chunk, index);
     }
 
     /// Somebody is about to write it.
-    pub(crate) fn touched(&mut self, chunk: ChunkId, session: SessionId) {
+    pub(super) fn touched(&mut self, chunk: ChunkId, session: SessionId) {
         self.idle.remove(chunk);
         if let Some(writers) = self.writers.get_mut(&chunk) {
             *writers = match *writers {
@@ -189,17 +194,17 @@ impl Closing {
     }
 
     /// Whether members may refuse writes of the opening that the log names.
-    pub(crate) fn is_refused(&self, chunk: ChunkId) -> bool {
+    fn is_refused(&self, chunk: ChunkId) -> bool {
         self.tried.contains(&chunk)
     }
 
     /// Nobody writes the chunk now. Whether there is room to remember it.
-    pub(crate) fn seen_idle(&mut self, chunk: ChunkId, due: Micros) -> bool {
+    pub(super) fn seen_idle(&mut self, chunk: ChunkId, due: Micros) -> bool {
         self.idle.add(chunk, due)
     }
 
     /// Nobody writes the chunk, and it is to be closed with the next ones.
-    pub(crate) fn hurry(&mut self, chunk: ChunkId, now: Micros) {
+    fn hurry(&mut self, chunk: ChunkId, now: Micros) {
         self.idle.remove(chunk);
         self.idle.add(chunk, now);
     }
@@ -218,7 +223,7 @@ impl Closing {
 impl Core {
     /// Whether nobody writes the chunk, or could without asking first.
     pub(crate) fn is_idle(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        self.can_close(chunk, meta) && (meta.is_shared() || !self.soft.grants.is_written(meta.ino))
+        self.can_close(chunk, meta) && (meta.is_shared() || !self.coherence.grants().is_written(meta.ino))
     }
 
     /// Whether the chunk can be closed now, though somebody may have to ask for another opening of it then.
@@ -228,9 +233,9 @@ impl Core {
             && meta.learners.is_empty()
             && meta.leaving.is_none()
             && self.may_hold_bytes(meta)
-            && !self.soft.closing.is_closing(chunk)
-            && !self.soft.recovery.is_running(chunk)
-            && self.soft.sessions.all_spoke()
+            && !self.replication.finalizer.is_closing(chunk)
+            && !self.replication.recovery.is_running(chunk)
+            && self.coherence.sessions().all_spoke()
             && self.state.ns.intent(meta.ino).is_none()
     }
 
@@ -244,35 +249,37 @@ impl Core {
 
     /// A writer needs another opening of the chunk.
     pub(crate) fn must_reopen(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        !meta.open || self.soft.closing.is_refused(chunk)
+        !meta.open || self.replication.finalizer.is_refused(chunk)
     }
 
     /// What a capability to write has to wait for.
     pub(crate) fn after_opening(&self, chunk: ChunkId) -> After {
-        self.soft.closing.opened.get(&chunk).map_or(After::Now, |index| self.after_durable(*index))
+        self.replication.finalizer.opened.get(&chunk).map_or(After::Now, |index| self.after_durable(*index))
     }
 
     pub(crate) fn close_tick(&mut self) {
-        let durable = self.log.durable;
-        self.soft.closing.opened.retain(|_, index| *index > durable);
+        let durable = self.engine.log().durable;
+        self.replication.finalizer.opened.retain(|_, index| *index > durable);
         // Those that a mount waits for do not keep a wave of others from beginning.
-        let under_way = self.soft.closing.jobs.values().any(|job| matches!(job.why, Why::Idle | Why::Noted));
-        if self.hold.stands() || under_way {
+        let under_way =
+            self.replication.finalizer.jobs.values().any(|job| matches!(job.why, Why::Idle | Why::Noted));
+        if self.engine.hold().stands() || under_way {
             return;
         }
         let now = self.now.mono;
-        if now < self.soft.closing.next {
+        if now < self.replication.finalizer.next {
             return;
         }
-        let busy = self.soft.servers.iter().any(|(_, live)| live.load.utilisation_permille > BUSY_PERMILLE);
+        let busy =
+            self.cluster.servers().iter().any(|(_, live)| live.load.utilisation_permille > BUSY_PERMILLE);
         let most = if busy { JOBS_WHILE_BUSY } else { JOBS_MAX };
-        let idle = &mut self.soft.closing.idle;
+        let idle = &mut self.replication.finalizer.idle;
         let due: Vec<ChunkId> = std::iter::from_fn(|| idle.take_due(now)).take(most).collect();
         if due.is_empty() {
             return;
         }
         if busy || due.len() < JOBS_MAX {
-            self.soft.closing.next = now.plus_ms(GATHER_MS);
+            self.replication.finalizer.next = now.plus_ms(GATHER_MS);
         }
         let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for chunk in due {
@@ -281,7 +288,7 @@ impl Core {
             match self.begin_close(chunk, &meta, why) {
                 Some(primary) => asks.entry(primary).or_default().push(chunk),
                 None => {
-                    self.soft.closing.seen_idle(chunk, now.plus_ms(AGAIN_MS));
+                    self.replication.finalizer.seen_idle(chunk, now.plus_ms(AGAIN_MS));
                 }
             }
         }
@@ -289,7 +296,7 @@ impl Core {
     }
 
     fn why_to_close(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<Why> {
-        let noted_wrong = !meta.open && self.soft.closing.noted_wrong.contains(&chunk);
+        let noted_wrong = !meta.open && self.replication.finalizer.noted_wrong.contains(&chunk);
         if noted_wrong { Some(Why::Noted) } else { self.is_idle(chunk, meta).then_some(Why::Idle) }
     }
 
@@ -298,7 +305,7 @@ impl Core {
         let primary = meta.members.primary().filter(|_| self.all_serve(chunk, meta, None))?;
         let of = Opening { version: meta.version, open_num: meta.open_num };
         let job = Job { of, waits: meta.members.iter().collect(), spread: false, held: None, why };
-        self.soft.closing.jobs.insert(chunk, job);
+        self.replication.finalizer.jobs.insert(chunk, job);
         Some(primary)
     }
 
@@ -309,12 +316,14 @@ impl Core {
                 let mut named: Vec<(ChunkId, Opening)> = Vec::with_capacity(part.len());
                 let mut chunks = Vec::with_capacity(part.len());
                 for chunk in part {
-                    let Some(Job { of, held, why, .. }) = self.soft.closing.jobs.get(chunk) else { continue };
+                    let Some(Job { of, held, why, .. }) = self.replication.finalizer.jobs.get(chunk) else {
+                        continue;
+                    };
                     let (of, seq, anew) = (*of, held.map(|(_, seq)| seq), *why == Why::Noted);
                     let ino = self.state.chunks.get(*chunk).map(|meta| meta.ino);
                     let note = ino.and_then(|ino| self.note_of(ino));
                     if !anew {
-                        self.soft.closing.tried.insert(*chunk);
+                        self.replication.finalizer.tried.insert(*chunk);
                     }
                     let Opening { version, open_num } = of;
                     chunks.push(CloseChunk { chunk: *chunk, version, open_num, seq, note, anew });
@@ -330,17 +339,17 @@ impl Core {
     }
 
     /// A close under way is in vain.
-    pub(crate) fn end_close(&mut self, chunk: ChunkId) {
-        if self.soft.closing.jobs.contains_key(&chunk) {
+    pub(super) fn end_close(&mut self, chunk: ChunkId) {
+        if self.replication.finalizer.jobs.contains_key(&chunk) {
             self.close_failed(chunk);
         }
     }
 
     /// Members may have closed it; the scan finds it again.
     pub(crate) fn close_failed(&mut self, chunk: ChunkId) {
-        self.soft.closing.jobs.remove(&chunk);
+        self.replication.finalizer.jobs.remove(&chunk);
         let due = self.now.mono.plus_ms(AGAIN_MS);
-        self.soft.closing.seen_idle(chunk, due);
+        self.replication.finalizer.seen_idle(chunk, due);
     }
 
     pub(crate) fn closed(
@@ -354,7 +363,7 @@ impl Core {
         let (mut done, mut holes, mut counts) = (Vec::new(), Vec::new(), Vec::new());
         for (chunk, of) in chunks {
             let answer = answers.next();
-            let Some(job) = self.soft.closing.jobs.get_mut(chunk).filter(|job| job.of == *of) else {
+            let Some(job) = self.replication.finalizer.jobs.get_mut(chunk).filter(|job| job.of == *of) else {
                 continue;
             };
             let Some(CloseAnswer::Closed { digest, seq, blocks }) = answer else {
@@ -385,10 +394,10 @@ impl Core {
                     Why::Unsettled if empty => {
                         // It would go if it were closed, but somebody may be about to repeat a write. All members
                         // refuse what was sent before, which is what matters here.
-                        self.soft.unsettled.settled(*chunk);
+                        self.coherence.settle_chunk(*chunk);
                         self.close_failed(*chunk);
                     }
-                    Why::Noted => self.soft.closing.forget(*chunk),
+                    Why::Noted => self.replication.finalizer.forget(*chunk),
                     Why::Hole => holes.push(all),
                     Why::Idle if empty && self.becomes_hole(*chunk) => holes.push(all),
                     Why::Idle | Why::Unsettled => {
@@ -425,7 +434,7 @@ impl Core {
 
     /// Members that have the same writes have not the same bytes.
     fn replicas_differ(&mut self, chunk: ChunkId, server: ServerNum) {
-        self.soft.closing.diverged += 1;
+        self.replication.finalizer.diverged += 1;
         log::error!(
             chunk:%, server:%;
             "a replica differs from its primary although both applied every write; starting recovery"
@@ -441,11 +450,20 @@ impl Core {
         for done in chunks {
             let meta = self.state.chunks.get(done.chunk);
             if meta.is_some_and(|meta| !meta.open && meta.open_num == done.open_num) {
-                self.soft.closing.forget(done.chunk);
-                self.soft.unsettled.settled(done.chunk);
+                self.replication.finalizer.forget(done.chunk);
+                self.coherence.settle_chunk(done.chunk);
             } else {
                 self.close_failed(done.chunk);
             }
+        }
+    }
+
+    /// Logs those that change something. Where the log takes none, files go on counting holes as blocks.
+    pub(crate) fn log_counts(&mut self, counts: impl IntoIterator<Item = BlockCount>) {
+        let news = counts.into_iter().filter(|count| !self.state.miscounted(count).is_empty());
+        let chunks: Vec<BlockCount> = news.collect();
+        if !chunks.is_empty() {
+            self.propose_own(Command::CountBlocks { chunks });
         }
     }
 }

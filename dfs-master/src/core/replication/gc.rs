@@ -1,9 +1,9 @@
-//! What goes away: inodes that lost their last name and handle, replicas of chunks that have a
-//! tombstone, replicas that a configuration left behind.
+//! Garbage collection of inodes without names and handles, replicas of chunks with a tombstone, and stale
+//! replicas.
 //!
-//! Keeps the master's part of I17: a replica is deleted only for a logged decision that a checkpoint on the
-//! disk contains, and after its delay unless a writer needs the space ([`reclaim`]).
-//! What an inventory lacks or has too much decides nothing.
+//! Invariant (the master's part of I17): a replica is deleted only for a logged decision that a durable
+//! checkpoint contains. The deletion also waits for its delay, unless a writer needs the space ([`reclaim`]).
+//! A missing or extra replica in an inventory never causes a deletion by itself.
 
 mod aged;
 mod backlog;
@@ -23,13 +23,13 @@ use self::rate_limit::Brake;
 use self::reclaim::Reclaim;
 use super::recovery::MemberStanding;
 use crate::core::Core;
-use crate::core::engine::reply::{Asked, COMMAND_DEADLINE_MS};
+use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
+use crate::core::dispatch::continuations::Asked;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::Command;
 use crate::core::state::ops::FreeInodes;
 use crate::core::state::tombstones::Tombstones;
 
-pub(crate) use self::rate_limit::Amount;
 pub(crate) use self::reclaim::{ChunkSizes, Need};
 
 /// Orphans looked at in a tick.
@@ -112,7 +112,7 @@ impl Gc {
     }
 
     /// Adds a replica of unknown size to a server's pending deletions.
-    pub(crate) fn add_unsized(&mut self, server: ServerNum, chunk: ChunkId) {
+    pub(super) fn add_unsized(&mut self, server: ServerNum, chunk: ChunkId) {
         self.reclaim.add(server, chunk, None);
     }
 
@@ -132,14 +132,14 @@ impl Gc {
     }
 
     /// A server has a replica that it should not have.
-    pub(crate) fn stale(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
+    pub(super) fn stale(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
         if self.stale.len() < STALE_MAX {
             self.stale.entry((server, chunk)).or_insert(Stale { index, since: now, why: Why::LeftBehind });
         }
     }
 
     /// The log had it leave.
-    pub(crate) fn left(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
+    pub(super) fn left(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
         self.stale(server, chunk, index, now);
         self.is_stale_for(server, chunk, Why::Left);
     }
@@ -171,7 +171,7 @@ impl Gc {
     }
 
     /// It became a member again.
-    pub(crate) fn not_stale(&mut self, server: ServerNum, chunk: ChunkId) {
+    pub(super) fn not_stale(&mut self, server: ServerNum, chunk: ChunkId) {
         self.stale.remove(&(server, chunk));
     }
 
@@ -202,46 +202,47 @@ impl Gc {
         chunk <= self.forgotten
     }
 
-    pub(crate) fn freed(&mut self) {
+    pub(super) fn freed(&mut self) {
         self.freeing = false;
     }
 
-    pub(crate) fn finished(&mut self) {
+    pub(super) fn finished(&mut self) {
         self.finishing = false;
     }
 }
 
 impl Core {
-    pub(crate) fn gc_tick(&mut self) {
-        if self.hold.stands() {
+    /// Frees orphans and deletes replicas. Stale replicas of `raising` chunks stay, because a backfill may resume from them.
+    pub(crate) fn gc_tick(&mut self, raising: &BTreeSet<ChunkId>) {
+        if self.engine.hold().stands() {
             return;
         }
         self.free_orphans();
         let now = self.now.mono;
-        let interval_ms = if self.soft.gc.is_urgent(now) { URGENT_ROUND_MS } else { ROUND_MS };
-        if now.ms_since(self.soft.gc.last_round) >= interval_ms {
-            self.soft.gc.last_round = now;
-            self.soft
+        let interval_ms = if self.replication.gc.is_urgent(now) { URGENT_ROUND_MS } else { ROUND_MS };
+        if now.ms_since(self.replication.gc.last_round) >= interval_ms {
+            self.replication.gc.last_round = now;
+            self.replication
                 .gc
                 .reclaim
                 .open_orphans
                 .retain(|ino, _| self.state.ns.inode(*ino).is_ok_and(|inode| inode.nlink == 0));
-            self.delete_round();
+            self.delete_round(raising);
         }
     }
 
     /// Frees nameless inodes that nobody has open. Until every session has spoken, one that has not may
     /// have any of them open.
     fn free_orphans(&mut self) {
-        if self.soft.gc.freeing || !self.soft.sessions.all_spoke() {
+        if self.replication.gc.freeing || !self.coherence.sessions().all_spoke() {
             return;
         }
-        let from = self.soft.gc.orphan_cursor;
+        let from = self.replication.gc.orphan_cursor;
         let (mut inos, mut chunks, mut next) = (Vec::new(), 0, Ino(0));
         for ino in self.state.ns.orphans().skip_while(|ino| *ino < from).take(ORPHANS) {
             next = Ino(ino.0 + 1);
-            if self.soft.grants.is_in_use(ino) || self.state.ns.intent(ino).is_some() {
-                self.soft.gc.reclaim.open_orphans.entry(ino).or_insert(self.now.mono);
+            if self.coherence.grants().is_in_use(ino) || self.state.ns.intent(ino).is_some() {
+                self.replication.gc.reclaim.open_orphans.entry(ino).or_insert(self.now.mono);
                 continue;
             }
             inos.push(ino);
@@ -250,25 +251,25 @@ impl Core {
                 break;
             }
         }
-        self.soft.gc.orphan_cursor = next;
+        self.replication.gc.orphan_cursor = next;
         if !inos.is_empty() {
-            self.soft.gc.freeing = self.propose_own(Command::FreeInodes(FreeInodes { inos }));
+            self.replication.gc.freeing = self.propose_own(Command::FreeInodes(FreeInodes { inos }));
         }
     }
 
-    fn delete_round(&mut self) {
+    fn delete_round(&mut self, raising: &BTreeSet<ChunkId>) {
         let mut orders: BTreeMap<ServerNum, Vec<DeleteChunk>> = BTreeMap::new();
         let (mut done, mut wants_checkpoint) = (Vec::new(), false);
         let (now, applied, delay_ms) = (self.now.mono, self.state.applied, self.config.gc_delay_ms);
-        let old = self.soft.gc.old.look(now, applied, delay_ms);
-        let soon = self.soft.gc.soon.look(now, applied, delay_ms.min(SHORT_DELAY_MS));
-        let (short, checkpoint) = (self.short_of_space(), self.log.checkpoint);
-        let expedited = self.soft.gc.reclaim.expedited(now);
+        let old = self.replication.gc.old.look(now, applied, delay_ms);
+        let soon = self.replication.gc.soon.look(now, applied, delay_ms.min(SHORT_DELAY_MS));
+        let (short, checkpoint) = (self.short_of_space(), self.engine.log().checkpoint);
+        let expedited = self.replication.gc.reclaim.expedited(now);
         let limit = if short.is_empty() { old } else { soon };
         let limit = if expedited.is_empty() { limit } else { applied };
-        for (index, chunk) in self.soft.gc.next_unfinished(limit) {
+        for (index, chunk) in self.replication.gc.next_unfinished(limit) {
             let Some(tombstone) = self.state.tombstones.get(chunk).filter(|tombstone| !tombstone.done) else {
-                self.soft.gc.unfinished.remove(&(index, chunk));
+                self.replication.gc.unfinished.remove(&(index, chunk));
                 continue;
             };
             let is_due = |server: &ServerNum| {
@@ -281,7 +282,7 @@ impl Core {
                 wants_checkpoint = true;
                 continue;
             }
-            let gone = self.soft.gc.deleted.get(&chunk);
+            let gone = self.replication.gc.deleted.get(&chunk);
             let left =
                 tombstone.servers.iter().filter(|server| !gone.is_some_and(|gone| gone.contains(server)));
             let mut any = false;
@@ -298,8 +299,10 @@ impl Core {
                 done.push(chunk);
             }
         }
-        wants_checkpoint |= self.order_stale(&short, &expedited, &mut orders);
-        self.log.checkpoint_wanted |= wants_checkpoint;
+        wants_checkpoint |= self.order_stale(&short, &expedited, raising, &mut orders);
+        if wants_checkpoint {
+            self.engine.request_checkpoint();
+        }
         self.send_orders(orders);
         let forget = self.past_horizon();
         self.finish_tombstones(done, forget);
@@ -310,7 +313,7 @@ impl Core {
     /// deleted for that.
     fn past_horizon(&mut self) -> Vec<ChunkId> {
         let keep_s = HORIZON_S.saturating_add_unsigned(self.config.gc_delay_ms / 1000);
-        let (from, mut past, mut next) = (self.soft.gc.horizon_cursor, Vec::new(), ChunkId(0));
+        let (from, mut past, mut next) = (self.replication.gc.horizon_cursor, Vec::new(), ChunkId(0));
         for (chunk, tombstone) in self.state.tombstones.iter_from(from).take(TOMBSTONES) {
             next = ChunkId(chunk.0.saturating_add(1));
             // What a person is to look at must not come back as a chunk that nobody knows.
@@ -319,14 +322,14 @@ impl Core {
                 past.push(chunk);
             }
         }
-        self.soft.gc.horizon_cursor = next;
+        self.replication.gc.horizon_cursor = next;
         past
     }
 
     /// Servers whose disks are about to be full.
     fn short_of_space(&self) -> BTreeSet<ServerNum> {
         let is_short = |(total, free): (u64, u64)| free < total / SHORT_PARTS;
-        let short = self.soft.servers.iter().filter(|(_, live)| is_short(live.space()));
+        let short = self.cluster.servers().iter().filter(|(_, live)| is_short(live.space()));
         short.map(|(server, _)| server).collect()
     }
 
@@ -335,15 +338,17 @@ impl Core {
         &mut self,
         short: &BTreeSet<ServerNum>,
         expedited: &BTreeSet<ServerNum>,
+        raising: &BTreeSet<ChunkId>,
         orders: &mut BTreeMap<ServerNum, Vec<DeleteChunk>>,
     ) -> bool {
         let mut wants_checkpoint = false;
-        let (now, from) = (self.now.mono, self.soft.gc.stale_cursor);
-        let (all, chunk_size) = (self.soft.scan.amount(), u64::from(self.state.ns.chunk_size().bytes()));
-        let under_way = self.soft.gc.braked_under_way();
-        let mut room = self.soft.gc.brake.room(now, all, chunk_size, under_way);
+        let (now, from) = (self.now.mono, self.replication.gc.stale_cursor);
+        let (all, chunk_size) =
+            (self.cluster.census().amount(), u64::from(self.state.ns.chunk_size().bytes()));
+        let under_way = self.replication.gc.braked_under_way();
+        let mut room = self.replication.gc.brake.room(now, all, chunk_size, under_way);
         let (mut last, mut looked) = (from, 0);
-        for ((server, chunk), stale) in self.soft.gc.stale.range(from..).take(OLD) {
+        for ((server, chunk), stale) in self.replication.gc.stale.range(from..).take(OLD) {
             (last, looked) = ((*server, ChunkId(chunk.0.saturating_add(1))), looked + 1);
             let kept = self.state.given_up.contains_key(chunk);
             let meta = self.state.chunks.get(*chunk);
@@ -354,12 +359,12 @@ impl Core {
                 continue;
             }
             // Who can't be told must not use up what may go.
-            if !self.soft.servers.is_up(*server, now) {
+            if !self.cluster.servers().is_up(*server, now) {
                 continue;
             }
             let tombstone = self.state.tombstones.get(*chunk);
             let index = tombstone.map_or(stale.index, |tombstone| tombstone.index);
-            if index > self.log.checkpoint {
+            if index > self.engine.log().checkpoint {
                 wants_checkpoint = true;
                 continue;
             }
@@ -367,7 +372,7 @@ impl Core {
                 None if tombstone.is_some() || planted!(DeleteFromInventory) => None,
                 None => continue,
                 Some(meta) => {
-                    if !self.is_spare(*server, *chunk, &meta) {
+                    if raising.contains(chunk) || !self.is_spare(*server, *chunk, &meta) {
                         continue;
                     }
                     // Where there is no room, programs would be told so for the sake of old bytes.
@@ -384,8 +389,8 @@ impl Core {
             orders.entry(*server).or_default().push(order);
         }
         let ended = looked < OLD;
-        self.soft.gc.stale_cursor = if ended { (ServerNum(0), ChunkId(0)) } else { last };
-        self.soft.gc.brake.hold(room.held, ended);
+        self.replication.gc.stale_cursor = if ended { (ServerNum(0), ChunkId(0)) } else { last };
+        self.replication.gc.brake.hold(room.held, ended);
         wants_checkpoint
     }
 
@@ -394,9 +399,8 @@ impl Core {
     fn is_spare(&self, server: ServerNum, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let holds = meta.members.contains(server) || meta.learners.contains(&server);
         // A learner whose record is on its way to the log may be this server.
-        let holds = holds || self.soft.repair.is_running(chunk);
-        // An interrupted backfill resumes from the blocks that it has.
-        let holds = holds || self.soft.load.is_raising(chunk);
+        let holds = holds || self.replication.backfills.is_running(chunk);
+
         let serves = |(at, member): (usize, ServerNum)| {
             matches!(self.member_standing(chunk, meta, at, member), MemberStanding::Serving(_))
         };
@@ -408,10 +412,10 @@ impl Core {
     }
 
     fn send_orders(&mut self, orders: BTreeMap<ServerNum, Vec<DeleteChunk>>) {
-        let (term, checkpoint) = (self.term(), self.log.checkpoint);
+        let (term, checkpoint) = (self.term(), self.engine.log().checkpoint);
         for (server, mut chunks) in orders {
-            let up = self.soft.servers.is_up(server, self.now.mono);
-            if !up || self.soft.gc.busy.contains_key(&server) {
+            let up = self.cluster.servers().is_up(server, self.now.mono);
+            if !up || self.replication.gc.busy.contains_key(&server) {
                 continue;
             }
             chunks.truncate(COMMAND_BATCH);
@@ -419,13 +423,13 @@ impl Core {
             let request = Delete { term, checkpoint, chunks };
             let asked = Asked::Delete { server, chunks: named.clone() };
             if self.call(server, &request, asked, COMMAND_DEADLINE_MS, checkpoint) {
-                self.soft.gc.busy.insert(server, named);
+                self.replication.gc.busy.insert(server, named);
             }
         }
     }
 
     pub(crate) fn deleted(&mut self, server: ServerNum, chunks: &[ChunkId], result: Result<Deleted, Status>) {
-        self.soft.gc.busy.remove(&server);
+        self.replication.gc.busy.remove(&server);
         let results = result.map(|deleted| deleted.results).unwrap_or_default();
         let mut removed = Vec::new();
         for (chunk, status) in chunks.iter().zip(results) {
@@ -434,49 +438,46 @@ impl Core {
                 continue;
             }
             removed.push(*chunk);
-            let stale = self.soft.gc.stale.remove(&(server, *chunk));
+            let stale = self.replication.gc.stale.remove(&(server, *chunk));
             if let Some(meta) = self.state.chunks.get(*chunk)
                 && stale.is_some_and(|stale| stale.why == Why::LeftBehind)
             {
                 let bytes = self.chunk_bytes(&meta);
-                self.soft.gc.brake.deleted(bytes);
+                self.replication.gc.brake.deleted(bytes);
             }
             if self.state.tombstones.get(*chunk).is_some_and(|tombstone| !tombstone.done) {
-                self.soft.gc.deleted.entry(*chunk).or_default().insert(server);
+                self.replication.gc.deleted.entry(*chunk).or_default().insert(server);
             }
         }
-        let free = self.soft.servers.get(server).map_or(0, |live| live.space().1);
-        self.soft.gc.reclaim.deleted(server, &removed, self.now.mono, free);
+        let free = self.cluster.servers().get(server).map_or(0, |live| live.space().1);
+        self.replication.gc.reclaim.deleted(server, &removed, self.now.mono, free);
     }
 
     fn finish_tombstones(&mut self, done: Vec<ChunkId>, forget: Vec<ChunkId>) {
-        if self.soft.gc.finishing || (done.is_empty() && forget.is_empty()) {
+        if self.replication.gc.finishing || (done.is_empty() && forget.is_empty()) {
             return;
         }
-        forget.iter().for_each(|chunk| self.soft.gc.reclaim.expire(*chunk));
+        forget.iter().for_each(|chunk| self.replication.gc.reclaim.expire(*chunk));
         let forgotten = forget.iter().max().copied().unwrap_or_default();
         if self.propose_own(Command::Tombstones { done: done.clone(), forget }) {
-            self.soft.gc.finishing = true;
-            self.soft.gc.forgotten = self.soft.gc.forgotten.max(forgotten);
+            self.replication.gc.finishing = true;
+            self.replication.gc.forgotten = self.replication.gc.forgotten.max(forgotten);
             done.iter().for_each(|chunk| {
-                self.soft.gc.deleted.remove(chunk);
+                self.replication.gc.deleted.remove(chunk);
                 if let Some(tombstone) = self.state.tombstones.get(*chunk) {
-                    self.soft.gc.unfinished.remove(&(tombstone.index, *chunk));
+                    self.replication.gc.unfinished.remove(&(tombstone.index, *chunk));
                 }
             });
         }
     }
 
-    /// Chunks have their tombstones: whatever was under way for them is void.
-    pub(crate) fn forget_chunks(&mut self, chunks: &[ChunkId], sizes: &ChunkSizes) {
-        for chunk in chunks {
-            if let Some(bytes) = sizes.get(chunk) {
-                self.add_to_backlogs(*chunk, *bytes);
-            }
-            self.soft.forget_chunk(*chunk);
-            let made = self.state.tombstones.get(*chunk).map(|tombstone| (tombstone.index, *chunk));
-            self.soft.gc.unfinished.extend(made);
+    /// Queues the replicas of a chunk that has just received its tombstone for deletion.
+    pub(crate) fn schedule_deletion(&mut self, chunk: ChunkId, sizes: &ChunkSizes) {
+        if let Some(bytes) = sizes.get(&chunk) {
+            self.add_to_backlogs(chunk, *bytes);
         }
+        let made = self.state.tombstones.get(chunk).map(|tombstone| (tombstone.index, chunk));
+        self.replication.gc.unfinished.extend(made);
     }
 }
 

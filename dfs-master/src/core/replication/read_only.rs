@@ -1,8 +1,9 @@
-//! Members whose disks take no writes any more, or none that needs room, and what a writer of their chunks gets:
-//! members that can, where there are servers for it; else an error, and the chunk stays as it is, for readers.
+//! Handles members on read-only or full disks. A writer gets other members if servers are available.
+//! Otherwise it gets an error, and the chunk stays readable.
 //!
-//! What is known of them is soft: a server says it of its disks, and when it refuses a write; its next process may find
-//! the disk well. So nothing is tried again until a server changes, but what costs a writer's question.
+//! This knowledge is not logged. Servers report it for their disks and when they refuse a write, and their
+//! next process may find the disk healthy. Until a server changes, only a writer's request causes another
+//! attempt.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +13,10 @@ use dfs_proto::meta::FailedPlace;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::confirmations::Incarnation;
-use crate::core::Core;
-use crate::core::cluster::liveness::LiveServer;
-use crate::core::placement;
-use crate::core::soft::forget_members;
+use super::forget_members;
+use crate::core::cluster::liveness::{Incarnation, LiveServer};
 use crate::core::state::chunks::ChunkMeta;
+use crate::core::{Core, placement};
 
 /// Notes kept; a server whose note was dropped refuses the next write, and is noted again.
 const NOTES_MAX: usize = 65_536;
@@ -48,7 +47,7 @@ impl ReadOnly {
     }
 
     /// The server has a new replica of the chunk. Those are on disks that take writes.
-    pub(crate) fn made_anew(&mut self, chunk: ChunkId, server: ServerNum) {
+    pub(super) fn made_anew(&mut self, chunk: ChunkId, server: ServerNum) {
         self.noted.remove(&(chunk, server));
     }
 }
@@ -66,15 +65,15 @@ enum Writable {
 
 impl Core {
     /// A server refused a write, because its disk takes none. Of the disk of its next process that says nothing.
-    pub(crate) fn refused_by_disk(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
-        if self.soft.servers.get(server).is_none_or(|live| live.boot != Some(boot)) {
+    pub(super) fn refused_by_disk(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
+        if self.cluster.servers().get(server).is_none_or(|live| live.boot != Some(boot)) {
             return;
         }
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         if meta.learners.contains(&server) {
             return self.drop_learner(chunk, server);
         }
-        let Some(live) = self.soft.servers.get(server).filter(|_| meta.members.contains(server)) else {
+        let Some(live) = self.cluster.servers().get(server).filter(|_| meta.members.contains(server)) else {
             return;
         };
         let incarnation = live.incarnation;
@@ -85,29 +84,27 @@ impl Core {
     }
 
     /// A server has a replica on a disk that takes no writes, and nobody writes to it: it is copied elsewhere, and leaves.
-    pub(crate) fn stranded(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
-        let Some(live) = self.soft.servers.get(server).filter(|live| live.boot == Some(boot)) else { return };
+    pub(super) fn stranded(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
+        let Some(live) = self.cluster.servers().get(server).filter(|live| live.boot == Some(boot)) else {
+            return;
+        };
         let incarnation = live.incarnation;
         if self.is_member(chunk, server) && self.note(chunk, server, (incarnation, Refuses::Writes)) {
-            self.soft.scan.wake();
+            self.cluster.request_scan();
         }
-    }
-
-    pub(crate) fn is_member(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        self.state.chunks.get(chunk).is_some_and(|meta| meta.members.contains(server))
     }
 
     /// Whether that is news.
     fn note(&mut self, chunk: ChunkId, server: ServerNum, what: (Incarnation, Refuses)) -> bool {
-        if self.soft.read_only.noted.len() >= NOTES_MAX {
-            let mut noted = std::mem::take(&mut self.soft.read_only.noted);
+        if self.replication.read_only.noted.len() >= NOTES_MAX {
+            let mut noted = std::mem::take(&mut self.replication.read_only.noted);
             noted.retain(|&(chunk, server), _| self.is_member(chunk, server));
             // Those that are dropped are told again.
             let most = noted.keys().nth(NOTES_MAX / 2).copied();
             most.into_iter().for_each(|most| drop(noted.split_off(&most)));
-            self.soft.read_only.noted = noted;
+            self.replication.read_only.noted = noted;
         }
-        self.soft.read_only.noted.insert((chunk, server), what) != Some(what)
+        self.replication.read_only.noted.insert((chunk, server), what) != Some(what)
     }
 
     /// Whether the server's replica is to go elsewhere: an operator drains it, or its disk refuses writes to it.
@@ -116,19 +113,19 @@ impl Core {
     }
 
     /// Whether the replica moves because a writer found no room there.
-    pub(crate) fn lacks_room(&self, chunk: ChunkId, server: ServerNum) -> bool {
+    pub(super) fn lacks_room(&self, chunk: ChunkId, server: ServerNum) -> bool {
         matches!(self.noted(chunk, server), Some(Refuses::Growth(_)))
     }
 
     fn noted(&self, chunk: ChunkId, server: ServerNum) -> Option<Refuses> {
-        let (then, refuses) = self.soft.read_only.noted.get(&(chunk, server))?;
+        let (then, refuses) = self.replication.read_only.noted.get(&(chunk, server))?;
         let is_over = matches!(refuses, Refuses::Growth(at) if self.now.mono.ms_since(*at) > GROWTH_FADES_MS);
-        (self.soft.servers.get(server)?.is_of_boot(*then) && !is_over).then_some(*refuses)
+        (self.cluster.servers().get(server)?.is_of_boot(*then) && !is_over).then_some(*refuses)
     }
 
     /// Whether the disk of the server's replica takes no writes, by its word; or none of its disks does.
     fn is_read_only(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        self.soft.servers.get(server).is_some_and(LiveServer::is_read_only)
+        self.cluster.servers().get(server).is_some_and(LiveServer::is_read_only)
             || self.noted(chunk, server) == Some(Refuses::Writes)
     }
 
@@ -145,22 +142,16 @@ impl Core {
         };
         if rest.is_empty() {
             let holders: Vec<ServerNum> = meta.members.iter().collect();
-            if self.has_failed(chunk, meta, source) || self.soft.choose(&holders, 1, 1).is_err() {
+            if self.has_failed(chunk, meta, source) || self.cluster.choose(&holders, 1, 1).is_err() {
                 return Writable::No;
             }
         }
         let others = stuck.into_iter().filter(|server| !rest.is_empty() || *server != source);
         others.collect::<Vec<_>>().into_iter().for_each(|server| self.exclude(chunk, server));
         if rest.is_empty() && meta.members.len() == 1 {
-            self.soft.repair.want(chunk, 1, true);
+            self.replication.backfills.want(chunk, 1, true);
         }
         Writable::Soon
-    }
-
-    /// Whether the server has disks that take writes, and none of them has room.
-    pub(crate) fn is_full(&self, server: ServerNum) -> bool {
-        let candidate = self.soft.candidates.iter().find(|candidate| candidate.server == server);
-        candidate.is_some_and(|candidate| candidate.total_bytes > 0 && candidate.room() == 0)
     }
 
     /// Handles a write that a chunk's primary refused for lack of space. Pending deletions come first, then other servers.
@@ -185,7 +176,7 @@ impl Core {
     /// If fewer than two replicas would remain, the replica is copied first.
     fn replace_full_primary(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> Status {
         let others: Vec<ServerNum> = meta.members.iter().filter(|member| *member != server).collect();
-        let roomy = placement::roomy(&self.soft.candidates);
+        let roomy = placement::roomy(self.cluster.candidates());
         let is_replaced = roomy.iter().any(|server| !others.contains(server));
         if !is_replaced && !others.iter().all(|other| roomy.contains(other)) {
             return Status::NoSpace;
@@ -197,7 +188,7 @@ impl Core {
         }
         if roomy.iter().any(|server| !meta.members.contains(*server))
             && !self.is_read_only(chunk, server)
-            && let Some(incarnation) = self.soft.servers.get(server).map(|live| live.incarnation)
+            && let Some(incarnation) = self.cluster.servers().get(server).map(|live| live.incarnation)
         {
             if !self.lacks_room(chunk, server) {
                 log::info!(chunk:%, server:%; "the primary's disk is full; moving its replica");
@@ -218,7 +209,7 @@ impl Core {
     /// `Recovering` while members that take writes are sought, `DiskFailed` when there are none to be found.
     pub(crate) fn check_disks(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Result<(), Status> {
         let read_only = meta.members.iter().any(|server| self.is_read_only(chunk, server));
-        if !read_only && self.soft.damage.is_empty() && meta.is_active() {
+        if !read_only && self.replication.damage.is_empty() && meta.is_active() {
             return Ok(());
         }
         match self.leave_read_only(chunk, meta) {
@@ -230,7 +221,7 @@ impl Core {
 
     /// Whether every member is there, and none has a replica that its disk did not fail: to wait is of no use.
     pub(crate) fn is_failed_everywhere(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let known = !self.soft.damage.is_empty() || !meta.is_active();
+        let known = !self.replication.damage.is_empty() || !meta.is_active();
         known
             && !meta.members.is_empty()
             && meta.members.iter().all(|server| self.has_failed(chunk, meta, server))

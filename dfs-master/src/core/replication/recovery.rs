@@ -1,12 +1,16 @@
-//! Unclean changes: a member is lost, or restarted, or excluded, and the chunk goes on without what it
-//! can't vouch for.
+//! Recovery: reconfigures a chunk after a member was lost, restarted or excluded.
 //!
-//! For each chunk: log `Recovering(v')`, fence every member that can be reached at v', choose a base
-//! among what they hold, log `Active(v', c+1)` with those equal to it, tell them. Many chunks share a
-//! record and a message. A crash anywhere starts again with v'+1.
+//! 1. Log `Recovering(v')`.
+//! 2. Fence every reachable member at v'.
+//! 3. Choose a base among their replicas.
+//! 4. Log `Active(v', c+1)` with the members that equal the base, and notify them.
 //!
-//! Keeps I7: nobody is excluded before it is fenced, by its own word, a lease that is over, or a new boot
-//! that nobody confirmed. Keeps I14: the base is a member of the last active configuration.
+//! Many chunks share each record and message. After a crash at any step, recovery starts again with v'+1.
+//!
+//! Invariants:
+//! - I7: a member is excluded only once it is fenced: by its own reply, an expired lease, or a new boot that
+//!   was never confirmed.
+//! - I14: the base is a member of the last active configuration.
 
 mod base;
 mod decide;
@@ -21,14 +25,15 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::confirmations::Incarnation;
+use self::base::{Base, choose, most_alike};
 use crate::core::Core;
-use crate::core::engine::reply::{Asked, COMMAND_DEADLINE_MS};
+use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
+use crate::core::cluster::liveness::Incarnation;
+use crate::core::dispatch::continuations::Asked;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Activation, Command};
 
 pub(crate) use self::member_state::MemberStanding;
-use base::{Base, choose, most_alike};
 
 /// Recoveries that a scan keeps under way; more wait for the next pass. Those that somebody waits for
 /// are not bounded by it.
@@ -122,7 +127,7 @@ impl Recovery {
 
     /// How many are under way.
     #[must_use]
-    pub(crate) fn running(&self) -> usize {
+    fn running(&self) -> usize {
         self.jobs.len()
     }
 
@@ -135,7 +140,7 @@ impl Recovery {
     }
 
     /// What a member answered that is the same process still.
-    pub(crate) fn answer_of(&self, chunk: ChunkId, server: ServerNum) -> Option<(&Process, &FenceAnswer)> {
+    pub(super) fn answer_of(&self, chunk: ChunkId, server: ServerNum) -> Option<(&Process, &FenceAnswer)> {
         let Phase::Asking(asking) = self.jobs.get(&chunk)? else { return None };
         asking.answers.get(&server).map(|(process, answer)| (process, answer))
     }
@@ -171,42 +176,42 @@ impl Recovery {
 impl Core {
     /// Somebody waits for the chunk: recovers it if that is needed and can begin now.
     pub(crate) fn recover_on_demand(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        if !self.soft.recovery.is_running(chunk)
+        if !self.replication.recovery.is_running(chunk)
             && self.needs_recovery(chunk, meta)
             && self.can_recover(chunk, meta)
         {
-            self.soft.recovery.start(chunk);
+            self.replication.recovery.start(chunk);
         }
     }
 
     /// The chunk has other members now: whatever was asked of those before is void.
     pub(crate) fn recover_anew(&mut self, chunk: ChunkId) {
-        self.soft.recovery.forget(chunk);
-        self.soft.recovery.start(chunk);
+        self.replication.recovery.forget(chunk);
+        self.replication.recovery.start(chunk);
     }
 
     /// The chunk needs a new version although its members are well.
     pub(crate) fn recover_anyway(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         if self.can_recover(chunk, meta) {
-            self.soft.recovery.start(chunk);
+            self.replication.recovery.start(chunk);
         }
     }
 
     /// A scan found that the chunk needs it.
     pub(crate) fn recover_in_background(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        let room = self.soft.recovery.running() < BACKGROUND_JOBS_MAX;
-        if room && !self.soft.recovery.is_running(chunk) && self.can_recover(chunk, meta) {
-            self.soft.recovery.start(chunk);
+        let room = self.replication.recovery.running() < BACKGROUND_JOBS_MAX;
+        if room && !self.replication.recovery.is_running(chunk) && self.can_recover(chunk, meta) {
+            self.replication.recovery.start(chunk);
         }
     }
 
     /// A replica is lost, corrupt or out of its peers' reach: the chunk goes on without it.
-    pub(crate) fn exclude(&mut self, chunk: ChunkId, server: ServerNum) {
+    pub(super) fn exclude(&mut self, chunk: ChunkId, server: ServerNum) {
         self.leave_out(chunk, server, false);
     }
 
     /// A member has no room for a write: the chunk goes on without it, if enough others have the same bytes.
-    pub(crate) fn exclude_full(&mut self, chunk: ChunkId, server: ServerNum) {
+    pub(super) fn exclude_full(&mut self, chunk: ChunkId, server: ServerNum) {
         self.leave_out(chunk, server, true);
     }
 
@@ -215,7 +220,7 @@ impl Core {
         if meta.learners.contains(&server) {
             self.drop_learner(chunk, server);
         } else if meta.members.contains(server) && meta.members.len() > 1 {
-            let excluded = self.soft.recovery.excluded.entry(chunk).or_default();
+            let excluded = self.replication.recovery.excluded.entry(chunk).or_default();
             *excluded.entry(server).or_insert(is_full) &= is_full;
             self.recover_on_demand(chunk, &meta);
         } else if meta.members.contains(server) {
@@ -225,9 +230,9 @@ impl Core {
 
     /// Logs what is ready to be logged.
     pub(crate) fn recovery_pump(&mut self) {
-        while !self.soft.recovery.starting.is_empty() {
+        while !self.replication.recovery.starting.is_empty() {
             let batch: Vec<ChunkId> =
-                self.soft.recovery.starting.iter().take(COMMAND_BATCH).copied().collect();
+                self.replication.recovery.starting.iter().take(COMMAND_BATCH).copied().collect();
             let generation = self.generation();
             let versioned = batch.iter().filter_map(|chunk| {
                 let meta = self.state.chunks.get(*chunk)?;
@@ -238,7 +243,7 @@ impl Core {
             if !self.propose_own(Command::Recovering { chunks: chunks.clone() }) {
                 break;
             }
-            let recovery = &mut self.soft.recovery;
+            let recovery = &mut self.replication.recovery;
             for chunk in &batch {
                 recovery.starting.remove(chunk);
                 recovery.jobs.remove(chunk);
@@ -247,14 +252,14 @@ impl Core {
                 recovery.jobs.insert(chunk, Phase::Logged(version));
             }
         }
-        while !self.soft.recovery.decided.is_empty() {
-            let decided = self.soft.recovery.decided.iter().take(COMMAND_BATCH);
+        while !self.replication.recovery.decided.is_empty() {
+            let decided = self.replication.recovery.decided.iter().take(COMMAND_BATCH);
             let chunks: Vec<Activation> = decided.map(|(_, activation)| activation.clone()).collect();
             if !self.propose_own(Command::Activate { chunks: chunks.clone() }) {
                 break;
             }
             for activation in chunks {
-                self.soft.recovery.decided.remove(&activation.chunk);
+                self.replication.recovery.decided.remove(&activation.chunk);
             }
         }
     }
@@ -265,11 +270,11 @@ impl Core {
         let mut to_ask = Vec::new();
         for (chunk, version) in chunks {
             self.learners_lost(*chunk);
-            self.soft.leaving.forget(*chunk);
-            self.soft.closing.opened(*chunk, index);
+            self.replication.removals.forget(*chunk);
+            self.replication.finalizer.opened(*chunk, index);
             let (asked, answers, mute) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
             let asking = Asking { version: *version, index, since, asked, answers, mute, synced: None };
-            if let Some(phase) = self.soft.recovery.jobs.get_mut(chunk)
+            if let Some(phase) = self.replication.recovery.jobs.get_mut(chunk)
                 && matches!(phase, Phase::Logged(logged) if logged == version)
             {
                 *phase = Phase::Asking(asking);
@@ -285,9 +290,9 @@ impl Core {
         let mut index = LogIndex(0);
         for chunk in chunks {
             let Some(meta) = self.state.chunks.get(*chunk) else { continue };
-            let Some(Phase::Asking(asking)) = self.soft.recovery.jobs.get_mut(chunk) else { continue };
+            let Some(Phase::Asking(asking)) = self.replication.recovery.jobs.get_mut(chunk) else { continue };
             for server in meta.members.iter() {
-                let live = self.soft.servers.get(server);
+                let live = self.cluster.servers().get(server);
                 let reachable = live.is_some_and(|live| live.is_reachable() && live.boot.is_some());
                 if reachable && !asking.answers.contains_key(&server) && asking.asked.insert(server) {
                     by_server.entry(server).or_default().push((*chunk, asking.version));
@@ -311,8 +316,8 @@ impl Core {
     }
 
     /// What runs on the server now.
-    pub(crate) fn process(&self, server: ServerNum) -> Option<Process> {
-        let live = self.soft.servers.get(server)?;
+    pub(super) fn process(&self, server: ServerNum) -> Option<Process> {
+        let live = self.cluster.servers().get(server)?;
         Some(Process { server, boot: live.boot?, incarnation: live.incarnation })
     }
 
@@ -325,11 +330,11 @@ impl Core {
     ) {
         let server = process.server;
         let current = self.process(server) == Some(process);
-        let is_restored = self.soft.servers.get(server).is_some_and(|live| live.is_restored);
+        let is_restored = self.cluster.servers().get(server).is_some_and(|live| live.is_restored);
         let mut answers = result.map(|fenced| fenced.answers).unwrap_or_default().into_iter();
         for (chunk, version) in chunks {
             let answer = answers.next();
-            let job = self.soft.recovery.jobs.get_mut(chunk);
+            let job = self.replication.recovery.jobs.get_mut(chunk);
             let Some(asking) = job.and_then(Phase::asking_mut) else { continue };
             if asking.version != *version {
                 continue;
@@ -358,7 +363,7 @@ impl Core {
     pub(crate) fn recovery_tick(&mut self) {
         let mut waiting = Vec::new();
         let mut over = Vec::new();
-        for (chunk, phase) in &self.soft.recovery.jobs {
+        for (chunk, phase) in &self.replication.recovery.jobs {
             match phase {
                 Phase::Asking(_) => waiting.push(*chunk),
                 Phase::Reconciling { base, .. } if self.process(base.server) != Some(*base) => {
@@ -373,8 +378,8 @@ impl Core {
         }
         for chunk in over {
             // Its answer would come with the deadline, and from a process that is gone.
-            if let Some(Phase::Reconciling { asking, .. }) = self.soft.recovery.jobs.remove(&chunk) {
-                self.soft.recovery.jobs.insert(chunk, Phase::Asking(asking));
+            if let Some(Phase::Reconciling { asking, .. }) = self.replication.recovery.jobs.remove(&chunk) {
+                self.replication.recovery.jobs.insert(chunk, Phase::Asking(asking));
                 waiting.push(chunk);
             }
         }
@@ -383,19 +388,19 @@ impl Core {
         }
         self.ask(&waiting);
         waiting.iter().for_each(|chunk| self.decide(*chunk));
-        let excluded: Vec<ChunkId> = self.soft.recovery.excluded.keys().copied().collect();
+        let excluded: Vec<ChunkId> = self.replication.recovery.excluded.keys().copied().collect();
         for chunk in excluded {
             match self.state.chunks.get(chunk) {
                 Some(meta) => self.recover_on_demand(chunk, &meta),
-                None => self.soft.recovery.forget(chunk),
+                None => self.replication.recovery.forget(chunk),
             }
         }
     }
 
     /// An answer of a process that has ended says nothing of the next one.
     fn drop_old_answers(&mut self, chunk: ChunkId) {
-        let Some(Phase::Asking(asking)) = self.soft.recovery.jobs.get_mut(&chunk) else { return };
-        let servers = &self.soft.servers;
+        let Some(Phase::Asking(asking)) = self.replication.recovery.jobs.get_mut(&chunk) else { return };
+        let servers = self.cluster.servers();
         let current = |process: &Process| {
             servers.get(process.server).is_some_and(|live| live.incarnation == process.incarnation)
         };

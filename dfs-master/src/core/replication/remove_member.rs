@@ -1,10 +1,13 @@
-//! Members that leave a chunk while reads and writes go on: of a server that an operator drains, on a
-//! disk that takes no writes, and those that the load needs no more.
+//! Graceful removal of a member while reads and writes continue: from a draining server, from a read-only
+//! disk, or after its load has dropped.
 //!
-//! In the log: who leaves. Then that member says that it serves nothing more, or surely can't. Then, in the log, the
-//! next configuration without it. What its primary had under way meanwhile waits, and is complete without it.
+//! 1. Log which member leaves.
+//! 2. Wait until it has stopped serving the chunk, by its own reply or because it is fenced.
+//! 3. Log the next configuration without it. Writes in flight at the primary wait, and then complete without
+//!    it.
 //!
-//! Keeps I7 (nobody is left out who may still serve), I15 (as many as the goal stay, each confirmed now) and I16.
+//! Invariants: I7 (no member that may still serve is excluded), I15 (as many confirmed members as the goal
+//! remain) and I16.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +17,11 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use super::ReplicaEvent;
 use super::recovery::Process;
 use crate::core::Core;
-use crate::core::engine::reply::{Asked, CALL_DEADLINE_MS};
+use crate::core::cluster::calls::CALL_DEADLINE_MS;
+use crate::core::dispatch::continuations::Asked;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Command, Departure};
 
@@ -47,7 +52,7 @@ pub(crate) struct Leaving {
 }
 
 impl Leaving {
-    pub(crate) fn want(&mut self, chunk: ChunkId, server: ServerNum) {
+    pub(super) fn want(&mut self, chunk: ChunkId, server: ServerNum) {
         if !self.jobs.contains_key(&chunk) {
             self.wanted.insert(chunk, server);
         }
@@ -79,30 +84,19 @@ impl Leaving {
 }
 
 impl Core {
-    /// Who should leave a chunk that has more members than its goal: whoever is drained, then whose place
-    /// another has taken, then whom the load does not need.
-    pub(crate) fn surplus(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
-        if meta.members.len() <= self.state.goal_of(meta) {
-            return None;
-        }
-        let drained = meta.members.iter().filter(|server| self.should_leave(chunk, *server)).last();
-        let moved = || self.moved_off(chunk, meta);
-        drained.or_else(moved).or_else(|| self.leaves_for_load(chunk, meta))
-    }
-
     /// A scan found that this member should leave. All members serve.
     pub(crate) fn let_go(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
         if meta.members.primary() == Some(server) {
             // Writes that it has numbered are known to it alone; the recovery goes on without it.
             self.recover_in_background(chunk, meta);
         } else {
-            self.soft.leaving.want(chunk, server);
+            self.replication.removals.want(chunk, server);
         }
     }
 
     /// A scan found a departure that nobody follows: the leader before had chosen it.
     pub(crate) fn adopt_departure(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        self.soft.leaving.begin(chunk, meta, self.now.mono);
+        self.replication.removals.begin(chunk, meta, self.now.mono);
     }
 
     pub(crate) fn leave_tick(&mut self) {
@@ -112,14 +106,16 @@ impl Core {
     }
 
     fn begin_departures(&mut self) {
-        let room = JOBS_MAX.saturating_sub(self.soft.leaving.jobs.len());
-        let wanted = std::mem::take(&mut self.soft.leaving.wanted);
+        let room = JOBS_MAX.saturating_sub(self.replication.removals.jobs.len());
+        let wanted = std::mem::take(&mut self.replication.removals.wanted);
         let mut leaving = Vec::new();
         for (chunk, server) in wanted {
             match self.departure(chunk, server).filter(|_| !self.is_busy(chunk)) {
                 Some(departure) if leaving.len() < room => leaving.push(departure),
                 // The others have not heard of the last change yet, as a rule.
-                None if self.soft.load.is_lowering(chunk, server) => self.soft.leaving.want(chunk, server),
+                None if self.replication.intents.lowering(chunk) == Some(server) => {
+                    self.replication.removals.want(chunk, server)
+                }
                 // A pass of the scan names the others again.
                 Some(_) | None => {}
             }
@@ -130,7 +126,7 @@ impl Core {
     }
 
     fn is_busy(&self, chunk: ChunkId) -> bool {
-        self.soft.recovery.is_running(chunk) || self.soft.repair.is_running(chunk)
+        self.replication.recovery.is_running(chunk) || self.replication.backfills.is_running(chunk)
     }
 
     /// What is logged of the member, if the others are as many as the goal and all serve.
@@ -149,7 +145,7 @@ impl Core {
             if let Some(meta) = meta.filter(|meta| meta.leaving == Some(*server)) {
                 // A close that was begun would wait for it.
                 self.end_close(*chunk);
-                self.soft.leaving.begin(*chunk, &meta, self.now.mono);
+                self.replication.removals.begin(*chunk, &meta, self.now.mono);
             }
         }
         self.ask_to_withdraw();
@@ -157,7 +153,7 @@ impl Core {
 
     fn ask_to_withdraw(&mut self) {
         let mut asks: BTreeMap<ServerNum, Vec<WithdrawChunk>> = BTreeMap::new();
-        for (chunk, job) in &self.soft.leaving.jobs {
+        for (chunk, job) in &self.replication.removals.jobs {
             let waits = !self.has_withdrawn(job) && job.asked.is_none() && !job.ending;
             let meta = self.state.chunks.get(*chunk).filter(|meta| waits && meta.leaving == Some(job.server));
             if let Some(meta) = meta {
@@ -174,7 +170,7 @@ impl Core {
                 let asked = Asked::Withdraw { process, chunks: part.to_vec() };
                 if self.call(server, &request, asked, CALL_DEADLINE_MS, self.state.applied) {
                     for ask in part {
-                        if let Some(job) = self.soft.leaving.jobs.get_mut(&ask.chunk) {
+                        if let Some(job) = self.replication.removals.jobs.get_mut(&ask.chunk) {
                             job.asked = Some(process);
                         }
                     }
@@ -199,7 +195,7 @@ impl Core {
         for (at, asked) in chunks.iter().enumerate() {
             let Some(meta) = self.state.chunks.get(asked.chunk) else { continue };
             let current = (meta.version, meta.config.0 + 1) == (asked.version, asked.config.0);
-            let Some(job) = self.soft.leaving.jobs.get_mut(&asked.chunk) else { continue };
+            let Some(job) = self.replication.removals.jobs.get_mut(&asked.chunk) else { continue };
             if !current || job.asked != Some(process) {
                 continue;
             }
@@ -209,7 +205,7 @@ impl Core {
                 // It has no file that it could refuse to write: a recovery goes on without it.
                 Some(Status::NoChunk) => {
                     let server = job.server;
-                    self.soft.leaving.forget(asked.chunk);
+                    self.replication.removals.forget(asked.chunk);
                     self.exclude(asked.chunk, server);
                 }
                 Some(_) | None => {}
@@ -222,7 +218,7 @@ impl Core {
         let now = self.now.mono;
         let mut left = Vec::new();
         let mut late = Vec::new();
-        for (chunk, job) in &self.soft.leaving.jobs {
+        for (chunk, job) in &self.replication.removals.jobs {
             let meta = self.state.chunks.get(*chunk).filter(|meta| meta.leaving == Some(job.server));
             let Some(meta) = meta.filter(|_| !job.ending) else { continue };
             let gone = self.has_withdrawn(job)
@@ -239,7 +235,7 @@ impl Core {
         }
         if !left.is_empty() && self.propose_own(Command::Left { left: left.clone() }) {
             for departure in left {
-                if let Some(job) = self.soft.leaving.jobs.get_mut(&departure.chunk) {
+                if let Some(job) = self.replication.removals.jobs.get_mut(&departure.chunk) {
                     job.ending = true;
                 }
             }
@@ -249,7 +245,7 @@ impl Core {
     /// Members have left: the others are told, and then it.
     pub(crate) fn left_applied(&mut self, index: LogIndex, left: &[Departure]) {
         for Departure { chunk, config, server, .. } in left {
-            let Some(job) = self.soft.leaving.jobs.remove(chunk) else { continue };
+            let Some(job) = self.replication.removals.jobs.remove(chunk) else { continue };
             let meta = self.state.chunks.get(*chunk);
             // Passed over, if a recovery came first.
             let Some(meta) = meta.filter(|meta| {
@@ -257,14 +253,14 @@ impl Core {
             }) else {
                 continue;
             };
-            self.soft.confirmed.leave(*chunk, &meta.members, job.at);
+            self.replication.confirmed.leave(*chunk, &meta.members, job.at);
             let active = self.active_config(*chunk, &meta, Vec::new(), Seq(0));
             self.tell_confirmed(index, &active, &meta.members, None);
             let (chunk, version, config) = (*chunk, meta.version, meta.config);
-            self.soft.servers.tell(*server, index, ServerEvent::NotMember { chunk, version, config });
-            self.soft.gc.left(*server, chunk, index, self.now.mono);
-            self.soft.doubts.forget(chunk);
-            self.lowered(chunk, &meta, *server);
+            self.cluster.tell(*server, index, ServerEvent::NotMember { chunk, version, config });
+            self.replication.gc.left(*server, chunk, index, self.now.mono);
+            self.replication.suspicions.forget(chunk);
+            self.replica_event(chunk, ReplicaEvent::Removed { meta: &meta, server: *server });
         }
     }
 }

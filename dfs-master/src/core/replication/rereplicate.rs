@@ -13,14 +13,15 @@ use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::confirmations::Incarnation;
+use super::ReplicaEvent;
 use super::gc::Need;
 use super::recovery::MemberStanding;
-use crate::core::Core;
-use crate::core::engine::reply::{Asked, CALL_DEADLINE_MS};
-use crate::core::placement;
+use crate::core::cluster::calls::CALL_DEADLINE_MS;
+use crate::core::cluster::liveness::Incarnation;
+use crate::core::dispatch::continuations::Asked;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Command, LearnerChange};
+use crate::core::{Core, placement};
 
 /// Copies that a server takes in, and gives out, at once, while it has time for them.
 const COPIES_PER_SERVER: usize = 4;
@@ -84,7 +85,7 @@ pub(crate) struct Repair {
 }
 
 impl Repair {
-    pub(crate) fn want(&mut self, chunk: ChunkId, members: usize, urgent: bool) {
+    pub(super) fn want(&mut self, chunk: ChunkId, members: usize, urgent: bool) {
         let rank = if urgent { 0 } else { members };
         match self.ranks.insert(chunk, rank) {
             Some(old) if old != rank => drop(self.wanted.remove(&(old, chunk))),
@@ -120,17 +121,17 @@ impl Repair {
     }
 
     /// Repeats the requests for a chunk whose primary has registered again and may have lost them.
-    pub(crate) fn ask_soon(&mut self, chunk: ChunkId) {
+    pub(super) fn ask_soon(&mut self, chunk: ChunkId) {
         self.copies.range_mut(copies_of_chunk(chunk)).for_each(|(_, copy)| copy.ask_at = Micros(0));
     }
 
     /// Notes a copy, so that it counts: one that is about to begin, or that a leader before this one has begun.
-    pub(crate) fn begin(&mut self, chunk: ChunkId, source: ServerNum, target: ServerNum, now: Micros) {
+    pub(super) fn begin(&mut self, chunk: ChunkId, source: ServerNum, target: ServerNum, now: Micros) {
         self.copies.insert((chunk, target), Copy::new(source, target, now));
     }
 
     /// The target's process has all of the chunk, and a record is to make it a member.
-    pub(crate) fn filled(&mut self, chunk: ChunkId, target: ServerNum, by: Incarnation) {
+    pub(super) fn filled(&mut self, chunk: ChunkId, target: ServerNum, by: Incarnation) {
         if let Some(copy) = self.copies.get_mut(&(chunk, target)) {
             copy.filled = Some(by);
         }
@@ -170,9 +171,9 @@ impl Repair {
 impl Core {
     /// A writer waits for the chunk to have members enough. What it is told.
     pub(crate) fn repair_on_demand(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Status {
-        self.soft.repair.want(chunk, meta.members.len(), true);
+        self.replication.backfills.want(chunk, meta.members.len(), true);
         let holders: Vec<ServerNum> = meta.members.iter().collect();
-        match self.soft.choose(&holders, 1, 1) {
+        match self.cluster.choose(&holders, 1, 1) {
             Ok(_) => Status::Recovering,
             Err(Status::NoSpace) if self.awaits_space(Need::Write, |server| !holders.contains(&server)) => {
                 Status::Recovering
@@ -187,7 +188,7 @@ impl Core {
         let mut learners = Vec::new();
         let mut skip = BTreeSet::new();
         while learners.len() < BATCH
-            && let Some(chunk) = self.soft.repair.next(&skip)
+            && let Some(chunk) = self.replication.backfills.next(&skip)
         {
             match self.repair_step(chunk) {
                 Step::Begin(server) => {
@@ -197,7 +198,7 @@ impl Core {
                 Step::Later => {
                     skip.insert(chunk);
                 }
-                Step::Done => self.soft.repair.is_wanted_no_more(chunk),
+                Step::Done => self.replication.backfills.is_wanted_no_more(chunk),
             }
             if skip.len() >= 4 * BATCH {
                 break;
@@ -205,7 +206,7 @@ impl Core {
         }
         if self.add_learners(&learners) {
             self.observe_repair_copies(&learners);
-            learners.iter().for_each(|learner| self.soft.repair.is_wanted_no_more(learner.chunk));
+            learners.iter().for_each(|learner| self.replication.backfills.is_wanted_no_more(learner.chunk));
         }
     }
 
@@ -217,8 +218,8 @@ impl Core {
         }
         if !meta.is_active()
             || meta.leaving.is_some()
-            || self.soft.recovery.is_running(chunk)
-            || self.soft.repair.is_running(chunk)
+            || self.replication.recovery.is_running(chunk)
+            || self.replication.backfills.is_running(chunk)
         {
             return Step::Later;
         }
@@ -235,12 +236,14 @@ impl Core {
             return Step::Later;
         }
         let mut holders: Vec<ServerNum> = meta.members.iter().collect();
-        let busy = self.soft.candidates.iter().map(|candidate| candidate.server);
+        let busy = self.cluster.candidates().iter().map(|candidate| candidate.server);
         // An order to delete an old replica that is under way would hit the new one.
-        let unfit = |server: &ServerNum| has_enough(*server) || self.soft.gc.is_deleting(*server, chunk);
+        let unfit =
+            |server: &ServerNum| has_enough(*server) || self.replication.gc.is_deleting(*server, chunk);
         let busy: Vec<ServerNum> = busy.filter(|server| unfit(server) && !holders.contains(server)).collect();
         // Wait for the server that has the blocks of an interrupted attempt.
-        let interrupted = self.soft.repair.failed.get(&chunk).filter(|(_, times)| *times < TRIES_IN_A_ROW);
+        let interrupted =
+            self.replication.backfills.failed.get(&chunk).filter(|(_, times)| *times < TRIES_IN_A_ROW);
         if interrupted.is_some_and(|(server, _)| busy.contains(server)) {
             return Step::Later;
         }
@@ -248,7 +251,7 @@ impl Core {
         holders.extend(self.keeps_given_up(chunk));
         match self.repair_target(chunk, &holders) {
             Some(target) => {
-                self.soft.repair.begin(chunk, source, target, self.now.mono);
+                self.replication.backfills.begin(chunk, source, target, self.now.mono);
                 Step::Begin(target)
             }
             None => Step::Later,
@@ -265,7 +268,7 @@ impl Core {
         let begun = learners.is_empty() || self.propose_own(command);
         if !begun {
             for learner in learners {
-                self.soft.repair.copies.remove(&(learner.chunk, learner.server));
+                self.replication.backfills.copies.remove(&(learner.chunk, learner.server));
             }
         }
         begun
@@ -274,27 +277,28 @@ impl Core {
     /// Whether the server takes replicas, and this one now. An order to delete an old replica that is under way would hit
     /// the new one.
     pub(crate) fn can_get(&self, server: ServerNum, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        self.soft.candidates.iter().any(|candidate| candidate.server == server)
+        self.cluster.candidates().iter().any(|candidate| candidate.server == server)
             && !meta.members.contains(server)
-            && !self.soft.gc.is_deleting(server, chunk)
+            && !self.replication.gc.is_deleting(server, chunk)
     }
 
     fn is_copying_enough(&self, server: ServerNum, most: usize) -> bool {
-        let load = self.soft.servers.get(server).map_or(0, |live| live.load.utilisation_permille);
+        let load = self.cluster.servers().get(server).map_or(0, |live| live.load.utilisation_permille);
         let is_busy = load > BUSY_PERMILLE || self.is_slower_than_usual(server);
         let most = if is_busy { most.min(COPIES_WHILE_BUSY) } else { most };
-        self.soft.repair.copies_of(server) >= most
+        self.replication.backfills.copies_of(server) >= most
     }
 
     fn rests_for_programs(&self, server: ServerNum) -> bool {
         // Service times are of what programs asked in the last second.
-        let is_used = self.soft.servers.get(server).is_some_and(|live| live.load.service_p50_us > 0);
-        is_used && self.soft.repair.rests.get(&server).is_some_and(|until| self.now.mono < *until)
+        let is_used = self.cluster.servers().get(server).is_some_and(|live| live.load.service_p50_us > 0);
+        is_used && self.replication.backfills.rests.get(&server).is_some_and(|until| self.now.mono < *until)
     }
 
     /// One that can't take the chunk, because the disk of its old replica hangs, say, comes after all others.
     fn repair_target(&mut self, chunk: ChunkId, holders: &[ServerNum]) -> Option<ServerNum> {
-        let failed = self.soft.repair.failed.get(&chunk).filter(|(_, times)| *times >= TRIES_IN_A_ROW);
+        let failed =
+            self.replication.backfills.failed.get(&chunk).filter(|(_, times)| *times >= TRIES_IN_A_ROW);
         let apart: Vec<ServerNum> =
             holders.iter().copied().chain(failed.map(|(server, _)| *server)).collect();
         self.best_target(chunk, &apart).or_else(|| self.best_target(chunk, holders))
@@ -302,11 +306,12 @@ impl Core {
 
     /// A server that has an old replica needs only what changed since.
     fn best_target(&mut self, chunk: ChunkId, holders: &[ServerNum]) -> Option<ServerNum> {
-        let candidates = &self.soft.candidates;
+        let candidates = self.cluster.candidates();
         let servers = candidates.iter().map(|candidate| candidate.server);
-        let old: Vec<ServerNum> = servers.filter(|server| self.soft.gc.has_stale(*server, chunk)).collect();
+        let old: Vec<ServerNum> =
+            servers.filter(|server| self.replication.gc.has_stale(*server, chunk)).collect();
         placement::prefer(candidates, holders, &old)
-            .or_else(|| self.soft.choose(holders, 1, 1).ok().and_then(|chosen| chosen.first().copied()))
+            .or_else(|| self.cluster.choose(holders, 1, 1).ok().and_then(|chosen| chosen.first().copied()))
     }
 
     /// Learners are in the log: their primaries begin to fill them.
@@ -320,15 +325,15 @@ impl Core {
                     self.begin_copy(index, *chunk, &meta, *server);
                 }
                 None => {
-                    self.soft.repair.copies.remove(&(*chunk, *server));
-                    self.not_raised(*chunk, *server);
+                    self.replication.backfills.copies.remove(&(*chunk, *server));
+                    self.replica_event(*chunk, ReplicaEvent::BackfillFailed { server: *server });
                 }
             }
         }
     }
 
     fn begin_copy(&mut self, index: LogIndex, chunk: ChunkId, meta: &ChunkMeta, target: ServerNum) {
-        let boot = self.soft.servers.get(target).and_then(|live| live.boot);
+        let boot = self.cluster.servers().get(target).and_then(|live| live.boot);
         let (Some(boot), Some(source)) = (boot, meta.members.primary()) else {
             return self.drop_learner(chunk, target);
         };
@@ -344,9 +349,9 @@ impl Core {
 
     /// The primary has taken a learner on, or has not.
     pub(crate) fn learner_taken(&mut self, chunk: ChunkId, learner: Member, result: Result<Done, Status>) {
-        let has_siblings = self.soft.repair.targets(chunk).count() > 1;
+        let has_siblings = self.replication.backfills.targets(chunk).count() > 1;
         if let Err(status) = result
-            && let Some(copy) = self.soft.repair.copies.get_mut(&(chunk, learner.server))
+            && let Some(copy) = self.replication.backfills.copies.get_mut(&(chunk, learner.server))
         {
             // A 0.2.0 primary backfills one learner at a time, and any primary can lag behind a sibling's promotion.
             if has_siblings && matches!(status, Status::Busy | Status::Recovering) {
@@ -367,7 +372,7 @@ impl Core {
     pub(crate) fn drop_learner(&mut self, chunk: ChunkId, server: ServerNum) {
         let learners = vec![LearnerChange { chunk, server }];
         if self.propose_own(Command::DropLearners { learners })
-            && let Some(copy) = self.soft.repair.copies.get_mut(&(chunk, server))
+            && let Some(copy) = self.replication.backfills.copies.get_mut(&(chunk, server))
         {
             copy.ending = true;
         }
@@ -376,65 +381,65 @@ impl Core {
     pub(crate) fn learners_dropped(&mut self, learners: &[LearnerChange]) {
         for LearnerChange { chunk, server } in learners {
             self.learner_lost(*chunk, *server);
-            self.soft.scan.wake();
+            self.cluster.request_scan();
         }
     }
 
     /// Ends all backfills of a chunk whose recovery has begun.
-    pub(crate) fn learners_lost(&mut self, chunk: ChunkId) {
-        for target in self.soft.repair.targets(chunk).collect::<Vec<_>>() {
+    pub(super) fn learners_lost(&mut self, chunk: ChunkId) {
+        for target in self.replication.backfills.targets(chunk).collect::<Vec<_>>() {
             self.learner_lost(chunk, target);
         }
     }
 
     /// Ends a backfill that produced no member.
     fn learner_lost(&mut self, chunk: ChunkId, target: ServerNum) {
-        let Some(copy) = self.soft.repair.end(chunk, target, self.now.mono) else { return };
+        let Some(copy) = self.replication.backfills.end(chunk, target, self.now.mono) else { return };
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         let (version, config, index) = (meta.version, meta.config, self.state.applied);
-        self.soft.servers.tell(copy.target, index, ServerEvent::NotMember { chunk, version, config });
-        self.soft.gc.stale(copy.target, chunk, index, self.now.mono);
+        self.cluster.tell(copy.target, index, ServerEvent::NotMember { chunk, version, config });
+        self.replication.gc.stale(copy.target, chunk, index, self.now.mono);
         if meta.members.len() >= self.state.goal_of(&meta) {
-            self.soft.gc.surplus(copy.target, chunk);
+            self.replication.gc.surplus(copy.target, chunk);
         } else if copy.ending {
-            self.soft.repair.came_to_nothing(chunk, copy.target);
+            self.replication.backfills.came_to_nothing(chunk, copy.target);
         }
-        self.not_raised(chunk, copy.target);
+        self.replica_event(chunk, ReplicaEvent::BackfillFailed { server: copy.target });
     }
 
     /// A learner is a member now.
     pub(crate) fn learner_committed(&mut self, index: LogIndex, chunk: ChunkId, target: ServerNum) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
-        let Some(copy) = self.soft.repair.copies.get(&(chunk, target)).copied() else { return };
+        let Some(copy) = self.replication.backfills.copies.get(&(chunk, target)).copied() else { return };
         if meta.members.as_slice().last() != Some(&copy.target) {
             return;
         }
-        self.soft.repair.end(chunk, target, self.now.mono);
-        self.soft.repair.failed.remove(&chunk);
+        self.replication.backfills.end(chunk, target, self.now.mono);
+        self.replication.backfills.failed.remove(&chunk);
         // One that it had before may have been on a disk that takes no writes.
-        self.soft.read_only.made_anew(chunk, copy.target);
-        self.soft.closing.may_be_opened(chunk, index);
-        self.soft.seen.insert(chunk.0, ());
+        self.replication.read_only.made_anew(chunk, copy.target);
+        self.replication.finalizer.may_be_opened(chunk, index);
+        self.replication.seen.insert(chunk.0, ());
         // Another process may have registered since this was proposed: what it has is for a recovery to find.
-        match self.soft.servers.get(copy.target).map(|live| live.incarnation) {
+        match self.cluster.servers().get(copy.target).map(|live| live.incarnation) {
             Some(now) if copy.filled == Some(now) => {
-                self.soft.confirmed.set(chunk, meta.members.len() - 1, now);
+                self.replication.confirmed.set(chunk, meta.members.len() - 1, now);
             }
-            Some(_) | None => self.soft.scan.wake(),
+            Some(_) | None => self.cluster.request_scan(),
         }
         let config = self.active_config(chunk, &meta, Vec::new(), Seq(0));
         self.tell_confirmed(index, &config, &meta.members, None);
-        self.soft.gc.not_stale(copy.target, chunk);
-        self.raised(chunk, &meta, copy.target);
+        self.replication.gc.not_stale(copy.target, chunk);
+        self.replica_event(chunk, ReplicaEvent::Added { meta: &meta, server: copy.target });
         let goal = self.state.goal_of(&meta);
         if meta.members.len() > goal {
-            self.soft.scan.wake();
+            self.cluster.request_scan();
         } else {
             self.observe_repaired_replica();
         }
         if meta.members.len() < goal {
             let (members, urgent) = (meta.members.len(), meta.members.len() < self.state.min_write(&meta));
-            self.soft.repair.want(chunk, members, urgent);
+            self.replication.backfills.want(chunk, members, urgent);
         }
     }
 
@@ -443,17 +448,22 @@ impl Core {
         let Some(source) = meta.members.primary() else { return };
         let now = self.now.mono;
         let serving = matches!(self.member_standing(chunk, meta, 0, source), MemberStanding::Serving(_));
-        if serving && self.soft.servers.is_up(target, now) {
-            self.soft.repair.begin(chunk, source, target, now);
+        if serving && self.cluster.servers().is_up(target, now) {
+            self.replication.backfills.begin(chunk, source, target, now);
             self.begin_copy(self.state.applied, chunk, meta, target);
-        } else if self.soft.servers.get(target).is_some_and(|live| live.lease.is_over(now)) {
+        } else if self.cluster.servers().get(target).is_some_and(|live| live.lease.is_over(now)) {
             self.drop_learner(chunk, target);
         }
     }
 
     /// A server has a new boot: what was being copied to the one before is lost.
     pub(crate) fn end_copies_to(&mut self, server: ServerNum) {
-        let to = self.soft.repair.copies.iter().filter(|(_, copy)| copy.target == server && !copy.ending);
+        let to = self
+            .replication
+            .backfills
+            .copies
+            .iter()
+            .filter(|(_, copy)| copy.target == server && !copy.ending);
         let chunks: Vec<ChunkId> = to.map(|((chunk, _), _)| *chunk).collect();
         chunks.into_iter().for_each(|chunk| self.drop_learner(chunk, server));
     }
@@ -461,7 +471,7 @@ impl Core {
     fn ask_again(&mut self) {
         let now = self.now.mono;
         let due = |copy: &Copy| !copy.ending && now >= copy.ask_at;
-        let copies = self.soft.repair.copies.iter_mut().filter(|(_, copy)| due(copy));
+        let copies = self.replication.backfills.copies.iter_mut().filter(|(_, copy)| due(copy));
         let due: Vec<(ChunkId, ServerNum)> = copies
             .map(|(key, copy)| {
                 copy.ask_at = now.plus_ms(ASK_AGAIN_MS);
@@ -472,20 +482,26 @@ impl Core {
             let meta = self.state.chunks.get(chunk).filter(|meta| meta.learners.contains(&target));
             match meta {
                 Some(meta) => self.begin_copy(self.state.applied, chunk, &meta, target),
-                None => drop(self.soft.repair.copies.remove(&(chunk, target))),
+                None => drop(self.replication.backfills.copies.remove(&(chunk, target))),
             }
         }
     }
 
     fn end_dead_copies(&mut self) {
         let now = self.now.mono;
-        let servers = &self.soft.servers;
+        let servers = self.cluster.servers();
         let dead = |copy: &Copy| {
             let gone = |server| servers.get(server).is_none_or(|live| live.lease.is_over(now));
             !copy.ending && (gone(copy.target) || gone(copy.source) || now.ms_since(copy.since) > COPY_MAX_MS)
         };
-        let ended: Vec<(ChunkId, ServerNum)> =
-            self.soft.repair.copies.iter().filter(|(_, copy)| dead(copy)).map(|(key, _)| *key).collect();
+        let ended: Vec<(ChunkId, ServerNum)> = self
+            .replication
+            .backfills
+            .copies
+            .iter()
+            .filter(|(_, copy)| dead(copy))
+            .map(|(key, _)| *key)
+            .collect();
         ended.iter().for_each(|(chunk, target)| self.drop_learner(*chunk, *target));
     }
 }

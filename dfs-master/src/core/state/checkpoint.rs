@@ -1,7 +1,8 @@
-//! A frozen copy of the state, written as a checkpoint's blocks while the core goes on, and read back.
+//! A frozen copy of the state, which is encoded as a checkpoint's blocks while the core continues, and
+//! decoded at startup.
 //!
-//! One section a table, each with a version of its own. Equal states give equal blocks, on which
-//! [`State::hash`] rests.
+//! Each table has a section with its own version. Equal states give equal blocks, which [`State::hash`]
+//! relies on.
 
 #[cfg(test)]
 mod tests;

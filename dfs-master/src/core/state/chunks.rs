@@ -14,11 +14,10 @@ use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::packed::{Packed, Rest};
 use super::table::CowTable;
-use packed::{Packed, Rest};
 
-/// Most members of a configuration: the goal's and the surplus replicas' bound.
-pub const MEMBERS_MAX: usize = dfs_proto::admin::GOAL_MAX as usize;
+pub use crate::core::placement::MEMBERS_MAX;
 
 /// A configuration's members; the first is the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]

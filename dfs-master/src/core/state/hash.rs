@@ -1,10 +1,11 @@
-//! What the log has come to, as one running number: of every record what was answered to it, and the chunk map
-//! that it left. Every [`EVERY`] records the leader logs the number, and whoever applies that record, then or when
-//! it starts again, compares it with its own. So a build that takes an old record differently, or a state that
-//! memory has bent, is found before anything is decided by it (I25).
+//! A running hash of the applied log: the result of each record and the chunk map that it left.
 //!
-//! It is not a hash of the whole state: a change that no answer shows is not seen by it, but for the chunk map's.
-//! What a checkpoint holds is compared by its checksums.
+//! The leader logs the hash every [`EVERY`] records. A node that applies that record, also during a restart,
+//! compares it with its own. This detects a build that replays an old record differently, or corrupt memory,
+//! before any decision depends on it (I25).
+//!
+//! It does not cover the whole state. Outside the chunk map, it misses changes that no result shows.
+//! Checkpoints are verified by their checksums.
 
 use dfs_proto::ids::LogIndex;
 use serde::{Deserialize, Serialize};

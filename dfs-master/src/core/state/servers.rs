@@ -1,7 +1,7 @@
-//! Chunk servers as logged: numbers, names, addresses, and the boot that was registered last. Whether
-//! they live is soft and lives in [`live`].
+//! The registry of chunk servers: numbers, names, addresses and the last registered boot. Liveness is tracked
+//! in `cluster`.
 //!
-//! Invariant: a number belongs to one server identity for ever.
+//! Invariant: a number belongs to one server identity forever.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,13 +1,12 @@
-//! Sessions as logged: who they are, and the answers kept for repeated requests. Their leases, opens and
-//! connections are soft and live in [`live`].
+//! The logged sessions and their reply caches. Leases, opens and connections are tracked in `coherence`.
 //!
-//! Invariant: an answer is kept from the record that produced it until the session says that it arrived,
-//! so a mutation takes effect once however often it is sent.
+//! Invariant: a result is kept from the record that produced it until the session acknowledges it, so a
+//! retried mutation takes effect once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dfs_proto::ids::{OsBootId, RequestId, SessionId};
+use dfs_proto::ids::{Generation, OsBootId, RequestId, SessionId};
 use serde::{Deserialize, Serialize};
 
 use super::command::{Answer, Origin};
@@ -138,6 +137,11 @@ impl Sessions {
     pub(crate) fn restore_last(&mut self, last: SessionId) {
         self.last = last;
     }
+}
+
+/// Returns the id after which a new generation numbers its sessions, above those of all earlier generations.
+pub(crate) fn session_base(generation: Generation) -> SessionId {
+    SessionId(u64::from(generation.0) << u32::BITS)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! What sparse files count as their blocks. Only chunk servers know where a chunk has holes; they say how many at its close,
-//! and the log has that where it is not what the file's size suggests. Nothing is decided by it.
+//! Maintains the block counts of sparse files. Only chunk servers know a chunk's holes, and report the count
+//! at finalization. The log records it if it differs from what the file size implies. No decision depends on
+//! it.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::units::ChunkIndex;
@@ -8,7 +9,6 @@ use super::State;
 use super::chunks::Pointer;
 use super::command::{Answer, BlockCount, Command, CommitFile};
 use super::ops::NsCommand;
-use crate::core::Core;
 
 impl State {
     pub(crate) fn count_blocks(&mut self, chunks: &[BlockCount]) -> Answer {
@@ -21,7 +21,7 @@ impl State {
     }
 
     /// The chunk's places that have another entry than they should, each with the right one.
-    fn miscounted(&self, count: &BlockCount) -> Vec<(Pointer, Option<u32>)> {
+    pub(crate) fn miscounted(&self, count: &BlockCount) -> Vec<(Pointer, Option<u32>)> {
         let meta = self.chunks.get(count.chunk).filter(|meta| meta.open_num == count.open_num);
         // tar takes a file without blocks for zeros, unread; and a chunk that a recovery opened is written without a record.
         let blocks = count.blocks.max(1);
@@ -54,16 +54,5 @@ fn size_set_by(command: &Command) -> Option<(Ino, u64)> {
         }
         Command::Ns(NsCommand::Truncate(truncate)) => Some((truncate.ino, truncate.size)),
         _ => None,
-    }
-}
-
-impl Core {
-    /// Logs those that change something. Where the log takes none, files go on counting holes as blocks.
-    pub(crate) fn log_counts(&mut self, counts: impl IntoIterator<Item = BlockCount>) {
-        let news = counts.into_iter().filter(|count| !self.state.miscounted(count).is_empty());
-        let chunks: Vec<BlockCount> = news.collect();
-        if !chunks.is_empty() {
-            self.propose_own(Command::CountBlocks { chunks });
-        }
     }
 }

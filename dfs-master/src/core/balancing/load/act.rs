@@ -6,24 +6,23 @@ use dfs_proto::ids::{ChunkId, ServerNum, SessionId};
 use dfs_proto::meta::LocationsChanged;
 
 use crate::core::Core;
-use crate::core::placement;
 use crate::core::state::chunks::ChunkMeta;
 
 impl Core {
     /// A member has left, or is left out.
     pub(crate) fn lowered(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
-        let load = &mut self.soft.load;
-        let decided = load.lowers.get(&chunk).is_some_and(|going| going.server == server);
+        let load = &mut self.balancing.load;
+        let decided = self.replication.intents().lowering(chunk) == Some(server);
         if decided {
-            load.lowers.remove(&chunk);
+            self.replication.end_lower(chunk);
             // What else of it is not needed goes without waiting for the next second.
             load.next = self.now.mono;
         }
-        if decided || load.shed.contains(&chunk) {
+        if decided || self.replication.intents().is_shed(chunk) {
             let what =
                 format!("removed the replica on {}, now {}", self.server_name(server), meta.members.len());
-            self.soft.load.past.add(chunk, self.now.wall, what);
-            self.soft.gc.surplus(server, chunk);
+            self.balancing.load.past.add(chunk, self.now.wall, what);
+            self.replication.mark_surplus(server, chunk);
         }
         self.push_location(chunk, meta);
         self.shed_on(chunk, meta);
@@ -34,8 +33,8 @@ impl Core {
     /// Planned removals take a round trip each, and meanwhile the primary sends every write to all replicas. Several
     /// are therefore removed by one recovery.
     pub(crate) fn shed(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let load = &mut self.soft.load;
-        let is_first = meta.members.len() > self.state.goal_of(meta) && load.shed.insert(chunk);
+        let load = &mut self.balancing.load;
+        let is_first = meta.members.len() > self.state.goal_of(meta) && self.replication.begin_shed(chunk);
         let is_new = is_first || load.is_raising(chunk);
         if is_new {
             let writes = &mut load.chunks.entry(chunk).or_default().writes;
@@ -48,7 +47,8 @@ impl Core {
         }
         self.cancel_raise(chunk, "the chunk was written");
         let has_several = meta.members.len() + meta.learners.len() > self.state.goal_of(meta) + 1;
-        let recovers = is_new && has_several && meta.is_active() && !self.soft.recovery.is_running(chunk);
+        let recovers =
+            is_new && has_several && meta.is_active() && !self.replication.recovery().is_running(chunk);
         if recovers {
             self.recover_anyway(chunk, meta);
         } else {
@@ -57,33 +57,20 @@ impl Core {
         recovers
     }
 
-    /// Returns the least useful of a recovery's identical `members`, if the chunk is being shed and they exceed its goal.
-    pub(crate) fn next_to_shed(
-        &self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        members: impl ExactSizeIterator<Item = ServerNum>,
-    ) -> Option<ServerNum> {
-        if !self.soft.load.shed.contains(&chunk) || members.len() <= self.state.goal_of(meta) {
-            return None;
-        }
-        placement::least_useful(&self.soft.candidates, &members.collect::<Vec<_>>())
-    }
-
     /// Ends a shed whose recovery has excluded the servers `left`.
     pub(crate) fn shed_by_recovery(&mut self, chunk: ChunkId, meta: &ChunkMeta, left: &[ServerNum]) {
-        if meta.members.len() != self.state.goal_of(meta) || !self.soft.load.shed.remove(&chunk) {
+        if meta.members.len() != self.state.goal_of(meta) || !self.replication.end_shed(chunk) {
             return;
         }
-        left.iter().for_each(|server| self.soft.gc.surplus(*server, chunk));
+        left.iter().for_each(|server| self.replication.mark_surplus(*server, chunk));
         let what = format!("removed the surplus replicas, now {}", meta.members.len());
-        self.soft.load.past.add(chunk, self.now.wall, what);
+        self.balancing.load.past.add(chunk, self.now.wall, what);
         self.push_location(chunk, meta);
     }
 
     /// Sheds the chunks that servers report as written. A writer with a cached capability does not contact the master.
     pub(super) fn shed_written(&mut self) {
-        let load = &self.soft.load;
+        let load = &self.balancing.load;
         let raised =
             load.above.iter().filter(|chunk| self.state.for_load.contains(chunk)).chain(load.raises.keys());
         for chunk in raised.copied().filter(|chunk| self.is_written(*chunk)).collect::<Vec<_>>() {
@@ -100,7 +87,7 @@ impl Core {
                 || meta.members.iter().any(|member| self.should_leave(chunk, member))
         };
         let for_load = self.state.for_load.contains(&chunk);
-        !for_load && !self.soft.load.shed.contains(&chunk) && !goes_on()
+        !for_load && !self.replication.intents().is_shed(chunk) && !goes_on()
     }
 
     /// A pass found chunks whose replicas above their goal have no reason any more. Those of which the load needs more stay
@@ -111,9 +98,9 @@ impl Core {
         }
         let limits = self.limits();
         for chunk in chunks {
-            if !self.soft.leaving.has_room() {
+            if !self.replication.removals().has_room() {
                 // There are many: the next pass begins at once, and finds the rest.
-                self.soft.scan.wake();
+                self.cluster.request_scan();
                 return;
             }
             let Some(meta) = self.state.chunks.get(*chunk) else { continue };
@@ -122,25 +109,25 @@ impl Core {
                 continue;
             }
             let goal = self.state.goal_of(&meta);
-            let read = self.soft.load.chunks.get(chunk).map(|watched| watched.read).unwrap_or_default();
+            let read = self.balancing.load.chunks.get(chunk).map(|watched| watched.read).unwrap_or_default();
             if !read.is_under(limits.for_chunk(self.profile(*chunk)).min, goal) {
-                self.soft.load.above.insert(*chunk);
+                self.balancing.load.above.insert(*chunk);
                 continue;
             }
             // One that can't leave now is found again.
-            if !self.all_serve(*chunk, &meta, None) || !self.soft.load.shed.insert(*chunk) {
+            if !self.all_serve(*chunk, &meta, None) || !self.replication.begin_shed(*chunk) {
                 continue;
             }
-            self.soft.load.above.insert(*chunk);
+            self.balancing.load.above.insert(*chunk);
             let members = meta.members.len();
-            let what = if self.soft.goals.is_lower(meta.ino) {
+            let what = if self.balancing.goals.is_lower(meta.ino) {
                 format!("its goal is {goal} now and it has {members} replicas; removing the surplus")
             } else {
                 format!(
                     "it has {members} replicas and a goal of {goal}, and is not hot; removing the surplus"
                 )
             };
-            self.soft.load.past.add(*chunk, self.now.wall, what);
+            self.balancing.load.past.add(*chunk, self.now.wall, what);
             self.cancel_raise(*chunk, "its goal was lowered");
             if let Some(server) = self.surplus(*chunk, &meta) {
                 self.let_go(*chunk, &meta, server);
@@ -149,13 +136,13 @@ impl Core {
     }
 
     fn shed_on(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        if !self.soft.load.shed.contains(&chunk) {
+        if !self.replication.intents().is_shed(chunk) {
             return;
         }
         if meta.members.len() <= self.state.goal_of(meta) {
-            self.soft.load.shed.remove(&chunk);
+            self.replication.end_shed(chunk);
         } else if let Some(server) = self.leaves_for_load(chunk, meta) {
-            self.soft.leaving.want(chunk, server);
+            self.replication.request_removal(chunk, server);
         }
     }
 
@@ -163,12 +150,23 @@ impl Core {
     /// into use at once.
     pub(super) fn push_location(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         let sessions: BTreeSet<SessionId> =
-            meta.pointers().flat_map(|place| self.soft.grants.sessions_of(place.ino)).collect();
+            meta.pointers().flat_map(|place| self.coherence.grants().sessions_of(place.ino)).collect();
         for session in sessions {
-            let conn = self.soft.sessions.get(session).and_then(|live| live.conn);
+            let conn = self.coherence.sessions().get(session).and_then(|live| live.conn);
             if let Some(conn) = conn {
                 self.notify(conn, &LocationsChanged { chunks: vec![chunk] });
             }
         }
+    }
+
+    /// Who should leave a chunk that has more members than its goal: whoever is drained, then whose place
+    /// another has taken, then whom the load does not need.
+    pub(crate) fn surplus(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
+        if meta.members.len() <= self.state.goal_of(meta) {
+            return None;
+        }
+        let drained = meta.members.iter().filter(|server| self.should_leave(chunk, *server)).last();
+        let moved = || self.moved_off(chunk, meta);
+        drained.or_else(moved).or_else(|| self.leaves_for_load(chunk, meta))
     }
 }

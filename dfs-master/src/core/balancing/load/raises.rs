@@ -47,7 +47,7 @@ impl Core {
     /// Starts the backfills that are due.
     pub(super) fn raise_on(&mut self) {
         let mut learners = Vec::new();
-        for chunk in self.soft.load.raises.keys().copied().collect::<Vec<_>>() {
+        for chunk in self.balancing.load.raises.keys().copied().collect::<Vec<_>>() {
             if let Err(why) = self.advance_raise(chunk, &mut learners) {
                 self.cancel_raise(chunk, why);
             }
@@ -68,7 +68,7 @@ impl Core {
             return Err("the replica limit was reached");
         }
         let source = self.backfill_source(chunk, &meta);
-        let Some(raise) = self.soft.load.raises.get_mut(&chunk) else { return Ok(()) };
+        let Some(raise) = self.balancing.load.raises.get_mut(&chunk) else { return Ok(()) };
         let Some(source) = source else {
             if now.ms_since(raise.unblocked) > BLOCKED_MAX_MS {
                 return Err("the primary is unavailable");
@@ -80,14 +80,14 @@ impl Core {
         let copies = raise.copies.clone();
 
         for PlannedCopy { step: CopyStep { target, .. }, not_before, .. } in copies {
-            if self.soft.repair.is_copying_to(chunk, target) {
+            if self.replication.backfills().is_copying_to(chunk, target) {
                 continue;
             }
-            if now < not_before || self.soft.repair.targets(chunk).count() >= allowed {
+            if now < not_before || self.replication.backfills().targets(chunk).count() >= allowed {
                 break;
             }
             if self.can_get(target, chunk, &meta) {
-                self.soft.repair.begin(chunk, source, target, now);
+                self.replication.track_backfill(chunk, source, target, now);
                 learners.push(LearnerChange { chunk, server: target });
             } else {
                 self.end_copy(
@@ -102,7 +102,8 @@ impl Core {
 
     /// Returns the primary, if the chunk can take learners now.
     fn backfill_source(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
-        let is_stable = meta.is_active() && meta.leaving.is_none() && !self.soft.recovery.is_running(chunk);
+        let is_stable =
+            meta.is_active() && meta.leaving.is_none() && !self.replication.recovery().is_running(chunk);
         let serves = |primary: &ServerNum| {
             matches!(self.member_standing(chunk, meta, 0, *primary), MemberStanding::Serving(_))
         };
@@ -121,14 +122,14 @@ impl Core {
 
     /// Ends a raise and its running backfills, except those that a chunk below its goal needs.
     pub(super) fn cancel_raise(&mut self, chunk: ChunkId, why: &str) {
-        let Some(raise) = self.soft.load.raises.remove(&chunk) else { return };
+        let Some(raise) = self.balancing.load.raises.remove(&chunk) else { return };
         let what = format!("raise cancelled: {why}");
         log::info!("chunk {chunk}: {what}");
-        self.soft.load.past.add(chunk, self.now.wall, what);
+        self.balancing.load.past.add(chunk, self.now.wall, what);
         let has_goal =
             self.state.chunks.get(chunk).is_some_and(|meta| meta.members.len() >= self.state.goal_of(&meta));
         for step in raise.steps() {
-            if has_goal && self.soft.repair.is_copying_to(chunk, step.target) {
+            if has_goal && self.replication.backfills().is_copying_to(chunk, step.target) {
                 self.drop_learner(chunk, step.target);
             }
         }
@@ -137,7 +138,7 @@ impl Core {
     /// Records that a learner has become a member.
     pub(crate) fn raised(&mut self, chunk: ChunkId, meta: &ChunkMeta, target: ServerNum) {
         if meta.members.len() > self.state.goal_of(meta) {
-            self.soft.load.above.insert(chunk);
+            self.balancing.load.above.insert(chunk);
         }
         self.end_copy(
             chunk,
@@ -150,7 +151,7 @@ impl Core {
     /// Records a failed backfill, and schedules its retry if it belongs to a raise.
     pub(crate) fn not_raised(&mut self, chunk: ChunkId, target: ServerNum) {
         let name = self.server_name(target);
-        let Some(raise) = self.soft.load.raises.get_mut(&chunk) else { return };
+        let Some(raise) = self.balancing.load.raises.get_mut(&chunk) else { return };
         let Some(copy) = raise.copies.iter_mut().find(|copy| copy.step.target == target) else { return };
         copy.failures += 1;
         copy.not_before = self.now.mono.plus_ms(RETRY_MS);
@@ -161,12 +162,12 @@ impl Core {
                 format!("abandoned the copy to {name} after {TRIES_IN_A_ROW} attempts"),
             );
         } else {
-            self.soft.load.past.add(chunk, self.now.wall, format!("the copy to {name} was interrupted"));
+            self.balancing.load.past.add(chunk, self.now.wall, format!("the copy to {name} was interrupted"));
         }
     }
 
     fn end_copy(&mut self, chunk: ChunkId, target: ServerNum, what: String) {
-        let load = &mut self.soft.load;
+        let load = &mut self.balancing.load;
         let Some(raise) = load.raises.get_mut(&chunk) else { return };
         raise.copies.retain(|copy| copy.step.target != target);
         if raise.copies.is_empty() {

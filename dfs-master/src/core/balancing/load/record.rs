@@ -1,56 +1,16 @@
-//! A second of the policy, for whoever looks at loads later: what it saw, by what it was set, what it decided. The core only
-//! hands it out; what becomes of it is its driver's affair.
+//! Emits the policy's inputs and decisions of each second, which the driver writes to the load log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::ids::{ChunkId, Ino};
-use dfs_proto::units::{ChunkIndex, Micros, Timespec};
+use dfs_proto::ids::ChunkId;
 
 use crate::core::Core;
 use crate::core::io::Effect;
-use crate::core::policy::{ChunkView, CostRate, Decision, Held, Limits, Pace, ServerView, Thresholds, View};
+use crate::core::policy::{ChunkSeen, ChunkView, Decision, Held, Limits, LoadSecond, Rest, View};
 
 /// Chunks that are told of because they are read or written, the busiest first: as many as one server reports. Those that the
 /// policy has to look at come besides.
 pub(super) const BUSIEST: usize = 512;
-
-/// A second of the policy.
-#[derive(Clone, PartialEq, Debug)]
-pub struct LoadSecond {
-    pub at: Micros,
-    pub wall: Timespec,
-    /// Nothing is remembered of before: it is this leader's first.
-    pub first: bool,
-    pub thresholds: Thresholds,
-    pub limits: Limits,
-    pub pace: Pace,
-    /// What copies might move before it decided.
-    pub budget_bytes: u64,
-    pub chunks: Vec<ChunkSeen>,
-    pub rest: Rest,
-    /// Chunks that are no more, of those with more replicas than their goal or changing ones.
-    pub gone: Vec<ChunkId>,
-    pub servers: Vec<ServerView>,
-    pub decisions: Vec<Decision>,
-}
-
-/// A chunk as the policy saw it; its memory is left out, which follows from the seconds before.
-#[derive(Clone, PartialEq, Debug)]
-pub struct ChunkSeen {
-    pub view: ChunkView,
-    pub ino: Ino,
-    pub index: ChunkIndex,
-    /// [`Held::name`], if it was looked at and left alone.
-    pub held: Option<String>,
-}
-
-/// Chunks that are read or written, and too many to be told of.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Rest {
-    pub chunks: u64,
-    pub read: CostRate,
-    pub write: CostRate,
-}
 
 /// What is known before the decisions are carried out.
 pub(super) struct Seen {
@@ -65,9 +25,9 @@ impl Core {
         let named: BTreeSet<ChunkId> = view.chunks.iter().map(|chunk| chunk.chunk).collect();
         let special = |chunk: &&ChunkView| chunk.under_way.is_some() || chunk.replicas.len() > chunk.goal;
         let special = view.chunks.iter().filter(special).map(|chunk| chunk.chunk).collect();
-        let told = std::mem::replace(&mut self.soft.load.told, special);
+        let told = std::mem::replace(&mut self.balancing.load.told, special);
         let mut rest = Rest::default();
-        for (_, watched) in self.soft.load.chunks.iter().filter(|(chunk, _)| !named.contains(chunk)) {
+        for (_, watched) in self.balancing.load.chunks.iter().filter(|(chunk, _)| !named.contains(chunk)) {
             let (read, write) = (watched.read, watched.write);
             rest.chunks += u64::from(read.0 > 0 || write.0 > 0);
             rest.read.0 = rest.read.0.saturating_add(read.0);
@@ -86,7 +46,7 @@ impl Core {
             first: seen.first,
             thresholds: self.state.policy,
             limits: seen.limits,
-            pace: self.soft.load.pace,
+            pace: self.balancing.load.pace,
             budget_bytes: view.budget_bytes,
             chunks: view.chunks.into_iter().filter_map(chunk).collect(),
             rest,
@@ -94,6 +54,6 @@ impl Core {
             servers: view.servers,
             decisions: seen.decisions,
         };
-        self.effects.push(Effect::LogLoad { second: Box::new(second) });
+        self.engine.emit(Effect::LogLoad { second: Box::new(second) });
     }
 }

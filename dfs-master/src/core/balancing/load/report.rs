@@ -11,8 +11,8 @@ use serde_bytes::ByteBuf;
 
 use super::Watched;
 use crate::core::Core;
-use crate::core::dispatch::Then;
-use crate::core::engine::reply::Caller;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::Caller;
 use crate::core::policy::{Held, Limits, RequestSize, UnderWay, Wording};
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::Command;
@@ -42,9 +42,9 @@ impl Core {
             max_milli: limits.max.0,
             min_milli: limits.min.0,
             budget_bytes_per_s: limits.budget_bytes_per_s,
-            pace_permille: self.soft.load.pace.permille(),
-            raising: self.soft.load.raises.values().map(|raise| raise.steps().len() as u64).sum(),
-            lowering: self.soft.load.lowers.len() as u64,
+            pace_permille: self.balancing.load.pace.permille(),
+            raising: self.balancing.load.raises.values().map(|raise| raise.steps().len() as u64).sum(),
+            lowering: self.replication.intents().lowering_count() as u64,
             effective: Some((scale.format(limits.max), scale.format(limits.min))),
         };
         let after = self.after_durable(self.state.applied);
@@ -64,7 +64,7 @@ impl Core {
             }
             None => {
                 let mut busy: Vec<(u64, ChunkId)> = self
-                    .soft
+                    .balancing
                     .load
                     .chunks
                     .iter()
@@ -89,9 +89,9 @@ impl Core {
     fn chunk_heat(&mut self, chunk: ChunkId, limits: &Limits) -> Option<ChunkHeatReport> {
         let meta = self.state.chunks.get(chunk)?;
         let path = self.path_in_short(meta.ino);
-        let watched = self.soft.load.chunks.get(&chunk);
+        let watched = self.balancing.load.chunks.get(&chunk);
         let read = watched.map(|watched| watched.read).unwrap_or_default();
-        let to_come = self.soft.load.raises.get(&chunk).map_or(0, |raise| raise.steps().len());
+        let to_come = self.balancing.load.raises.get(&chunk).map_or(0, |raise| raise.steps().len());
         let (load, profile) = (watched.map(Watched::load).unwrap_or_default(), self.profile(chunk));
         Some(ChunkHeatReport {
             chunk,
@@ -120,10 +120,10 @@ impl Core {
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
         // Only a person asks for this: large directories are searched.
         heat.path = ByteBuf::from(self.state.ns.path_of(meta.ino).unwrap_or_default());
-        let load = |server| self.soft.servers.get(server).map(|live| live.load).unwrap_or_default();
+        let load = |server| self.cluster.servers().get(server).map(|live| live.load).unwrap_or_default();
         let is_unknown =
-            |server| load(server).utilisation_unknown || !self.soft.servers.is_up(server, self.now.mono);
-        let watched = self.soft.load.chunks.get(&chunk);
+            |server| load(server).utilisation_unknown || !self.cluster.servers().is_up(server, self.now.mono);
+        let watched = self.balancing.load.chunks.get(&chunk);
         let (read, scale) =
             (watched.map(Watched::load).unwrap_or_default(), self.wording(chunk, &limits).scale);
         let [total, per_replica, max, min] =
@@ -139,7 +139,7 @@ impl Core {
             min_milli: limits.min.0,
             now: self.current_reason(chunk, &meta, &limits),
             wall: self.now.wall,
-            past: self.soft.load.past.of(chunk),
+            past: self.balancing.load.past.of(chunk),
             max_replicas: u8::try_from(self.most_replicas(meta.ino)).unwrap_or(u8::MAX),
         })
     }
@@ -158,10 +158,10 @@ impl Core {
     /// Explains the chunk's number of replicas. `limits` are the chunk's own.
     fn current_reason(&self, chunk: ChunkId, meta: &ChunkMeta, limits: &Limits) -> String {
         let unwatched = Watched::default();
-        let watched = self.soft.load.chunks.get(&chunk).unwrap_or(&unwatched);
+        let watched = self.balancing.load.chunks.get(&chunk).unwrap_or(&unwatched);
         let (wording, replicas, goal) =
             (self.wording(chunk, limits), meta.members.len(), self.state.goal_of(meta));
-        let down = meta.members.iter().find(|server| !self.soft.servers.is_up(*server, self.now.mono));
+        let down = meta.members.iter().find(|server| !self.cluster.servers().is_up(*server, self.now.mono));
         match (
             self.under_way(chunk, meta),
             watched.held.as_ref().filter(|held| **held != Held::UnderWay),
@@ -188,7 +188,7 @@ impl Core {
 
     pub(crate) fn chunk_changes(&mut self, asked: &ChunkChanges) -> ChangeReport {
         let most = usize::try_from(asked.most).unwrap_or(CHUNKS_MAX).min(CHUNKS_MAX);
-        let newest: Vec<_> = self.soft.load.past.newest().take(most).cloned().collect();
+        let newest: Vec<_> = self.balancing.load.past.newest().take(most).cloned().collect();
         let changes = newest.into_iter().map(|(chunk, wall, what)| {
             let ino = self.state.chunks.get(chunk).map(|meta| meta.ino);
             let path = ino.map(|ino| self.path_in_short(ino)).filter(|path| !path.is_empty());
@@ -196,10 +196,5 @@ impl Core {
             ChunkChange { chunk, path, unix_s: wall.sec, what }
         });
         ChangeReport { changes: changes.collect() }
-    }
-
-    /// What people call the server.
-    pub(crate) fn server_name(&self, server: ServerNum) -> String {
-        self.state.servers.get(server).map_or_else(|| server.to_string(), |server| server.info.name.clone())
     }
 }

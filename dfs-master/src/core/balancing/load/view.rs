@@ -9,14 +9,15 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use super::raises::Raise;
 use super::record::BUSIEST;
 use crate::core::Core;
-use crate::core::policy::{ChunkView, Condition, Limits, Profile, ServerView, UnderWay, Usual, View, median};
+use crate::core::placement::median;
+use crate::core::policy::{ChunkView, Condition, Limits, Profile, ServerView, UnderWay, View};
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::servers::Server;
 
 impl Core {
     /// The chunks that the policy could do something about; those that are busy besides, if they are to be told of.
     pub(super) fn load_view(&self, servers: Vec<ServerView>, limits: &Limits) -> View {
-        let load = &self.soft.load;
+        let load = &self.balancing.load;
         let mut seen: BTreeSet<ChunkId> =
             load.above.iter().chain(load.raises.keys()).chain(&load.told).copied().collect();
         let mut busy = Vec::new();
@@ -42,7 +43,7 @@ impl Core {
 
     fn chunk_view(&self, chunk: ChunkId) -> Option<ChunkView> {
         let meta = self.state.chunks.get(chunk)?;
-        let watched = self.soft.load.chunks.get(&chunk);
+        let watched = self.balancing.load.chunks.get(&chunk);
         let bytes = self.chunk_bytes(&meta);
         Some(ChunkView {
             chunk,
@@ -62,57 +63,52 @@ impl Core {
     }
 
     pub(super) fn profile(&self, chunk: ChunkId) -> Profile {
-        self.soft.load.chunks.get(&chunk).map(|watched| watched.profile).unwrap_or_default()
+        self.balancing.load.chunks.get(&chunk).map(|watched| watched.profile).unwrap_or_default()
     }
 
     /// Returns whether the chunk was written in the last few seconds.
     pub(super) fn is_written(&self, chunk: ChunkId) -> bool {
-        self.soft.load.chunks.get(&chunk).is_some_and(|watched| watched.writes.quiet_in_ms(self.now.mono) > 0)
-    }
-
-    /// Whether somebody has it open for writing, and need not ask before the first write.
-    pub(crate) fn has_writer(&self, meta: &ChunkMeta) -> bool {
-        meta.open && !meta.is_shared() && self.soft.grants.is_written(meta.ino)
-    }
-
-    /// What a copy moves: what of the file lies in the chunk.
-    pub(crate) fn chunk_bytes(&self, meta: &ChunkMeta) -> u64 {
-        let size = u64::from(self.state.ns.chunk_size().bytes());
-        let file = self.state.ns.getattr(meta.ino).map_or(0, |attr| attr.size);
-        file.saturating_sub(meta.index.0.saturating_mul(size)).min(size)
+        self.balancing
+            .load
+            .chunks
+            .get(&chunk)
+            .is_some_and(|watched| watched.writes.quiet_in_ms(self.now.mono) > 0)
     }
 
     pub(super) fn under_way(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<UnderWay> {
-        let load = &self.soft.load;
+        let load = &self.balancing.load;
         if let Some(raise) = load.raises.get(&chunk) {
             return Some(UnderWay::Raise { to_come: raise.steps().len() });
         }
-        if meta.leaving.is_some() || load.lowers.contains_key(&chunk) || load.shed.contains(&chunk) {
+        if meta.leaving.is_some()
+            || self.replication.intents().lowering(chunk).is_some()
+            || self.replication.intents().is_shed(chunk)
+        {
             return Some(UnderWay::Lower);
         }
         let other = !meta.is_active()
             || !meta.learners.is_empty()
             || self.moved_off(chunk, meta).is_some()
-            || self.soft.recovery.is_running(chunk)
-            || self.soft.repair.is_running(chunk);
+            || self.replication.recovery().is_running(chunk)
+            || self.replication.backfills().is_running(chunk);
         other.then_some(UnderWay::Other)
     }
 
     pub(super) fn server_views(&self) -> Vec<ServerView> {
         let (mut copies_in, mut copies_out) = (BTreeMap::new(), BTreeMap::new());
-        for step in self.soft.load.raises.values().flat_map(Raise::steps) {
+        for step in self.balancing.load.raises.values().flat_map(Raise::steps) {
             *copies_in.entry(step.target).or_insert(0) += 1;
             *copies_out.entry(step.source).or_insert(0) += 1;
         }
         let chunk_size = u64::from(self.state.ns.chunk_size().bytes());
-        let coming = self.soft.repair.copies_to();
-        let leaving = self.soft.gc.stale_counts();
+        let coming = self.replication.backfills().copies_to();
+        let leaving = self.replication.gc().stale_counts();
         let bytes = |of: &BTreeMap<ServerNum, usize>, server: ServerNum| {
             (of.get(&server).copied().unwrap_or(0) as u64).saturating_mul(chunk_size)
         };
         // Of whom nobody knows what it can, it is taken that it can what the others can.
         let median = median(self.state.servers.iter().filter_map(|server| {
-            let load = self.soft.servers.get(server.num)?.load;
+            let load = self.cluster.servers().get(server.num)?.load;
             (!load.capacity_assumed && load.capacity_bytes_per_s > 0).then_some(load.capacity_bytes_per_s)
         }));
         let utilisation = |load: &ServerLoad| {
@@ -124,9 +120,9 @@ impl Core {
             if load.congested { 1000 } else { load.utilisation_permille.max(assumed) }
         };
         let view = |server: &Server| {
-            let live = self.soft.servers.get(server.num)?;
+            let live = self.cluster.servers().get(server.num)?;
             let (total_bytes, free_bytes) = live.space();
-            let usual = self.soft.load.usual.get(&server.num);
+
             let utilisation_permille = utilisation(&live.load);
             Some(ServerView {
                 server: server.num,
@@ -143,7 +139,7 @@ impl Core {
                 copies_in: copies_in.get(&server.num).copied().unwrap_or(0),
                 copies_out: copies_out.get(&server.num).copied().unwrap_or(0),
                 p99_us: live.load.service_p99_us,
-                usual_p99_us: usual.map_or(0, Usual::median),
+                usual_p99_us: self.cluster.usual_p99_us(server.num),
                 lately_permille: utilisation_permille,
             })
         };
@@ -151,8 +147,8 @@ impl Core {
     }
 
     fn condition(&self, server: &Server) -> Condition {
-        let takes = || self.soft.candidates.iter().any(|candidate| candidate.server == server.num);
-        if !self.soft.servers.is_up(server.num, self.now.mono) {
+        let takes = || self.cluster.candidates().iter().any(|candidate| candidate.server == server.num);
+        if !self.cluster.servers().is_up(server.num, self.now.mono) {
             Condition::Down
         } else if server.draining {
             Condition::Draining

@@ -14,7 +14,7 @@ use dfs_proto::units::Micros;
 
 use super::Owner;
 use crate::core::Core;
-use crate::core::engine::reply::Caller;
+use crate::core::engine::request::Caller;
 
 /// Deferred requests. Further ones are answered immediately.
 const DEFERRED_MAX: usize = 1024;
@@ -43,7 +43,7 @@ struct Deferred {
 
 impl Core {
     pub(super) fn note_closing(&mut self, ino: Ino, owner: Owner) {
-        let locks = &mut self.soft.locks;
+        let locks = &mut self.coherence.locks;
         if locks.inodes.get(&ino).is_some_and(|inode| inode.held.has_any(owner, Range::ALL)) {
             locks.closing.announced.insert((ino, owner), self.now.mono.plus_ms(CancelLock::CLOSING_MS));
         }
@@ -57,7 +57,7 @@ impl Core {
         wanted: Locked<Owner>,
         query: Query,
     ) -> bool {
-        let locks = &mut self.soft.locks;
+        let locks = &mut self.coherence.locks;
         let mut deadline = self.now.mono;
         for held in locks.blockers(ino, wanted) {
             match locks.closing.announced.get(&(ino, held.owner)) {
@@ -76,16 +76,18 @@ impl Core {
     }
 
     pub(super) fn answer_deferred_locks(&mut self) {
-        for request in std::mem::take(&mut self.soft.locks.closing.deferred) {
+        for request in std::mem::take(&mut self.coherence.locks.closing.deferred) {
             let Deferred { caller, ino, wanted, query, deadline } = request;
-            let blocked = self.soft.locks.blockers(ino, wanted).next().is_some();
+            let blocked = self.coherence.locks.blockers(ino, wanted).next().is_some();
             match query {
-                _ if blocked && self.now.mono < deadline => self.soft.locks.closing.deferred.push(request),
+                _ if blocked && self.now.mono < deadline => {
+                    self.coherence.locks.closing.deferred.push(request)
+                }
                 Query::Set if blocked => self.fail(caller, Status::Locked),
                 // The client retries. Granting the lock here could overtake its later requests.
                 Query::Set => self.fail(caller, Status::Recalling),
                 Query::Test(ask) => {
-                    let tested = self.soft.locks.test(wanted.owner.session, &ask);
+                    let tested = self.coherence.locks.test(wanted.owner.session, &ask);
                     self.reply(caller, &tested);
                 }
             }
@@ -93,7 +95,7 @@ impl Core {
     }
 
     pub(crate) fn closing_locks_tick(&mut self) {
-        self.soft.locks.closing.announced.retain(|_, expiry| self.now.mono < *expiry);
+        self.coherence.locks.closing.announced.retain(|_, expiry| self.now.mono < *expiry);
         self.answer_deferred_locks();
     }
 }

@@ -17,9 +17,8 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::core::dispatch::{Client, decode};
-use crate::core::engine::reply::Caller;
-use crate::core::{Core, Deferred};
+use crate::core::Core;
+use crate::core::engine::request::{Caller, Client, Deferred, decode};
 
 /// Then a request is refused and its client asks again, long before it would take the master for silent. It also bounds how many wait.
 const WAIT_MAX_MS: u64 = 1_000;
@@ -92,13 +91,13 @@ impl Queues {
 impl Core {
     /// Keeps the request for later if a cut or a turn is in its way. Whether it does.
     pub(crate) fn waits_for_cut(&mut self, client: &Client, body: &[u8]) -> bool {
-        if self.soft.truncate.queues.0.is_empty() {
+        if self.fs.truncations.queues.0.is_empty() {
             return false;
         }
         let (Client { caller, session, origin }, now) = (*client, self.now.mono);
         let Some((ino, truncates)) = self.file_to_write(caller.op, body) else { return false };
         let is_being_cut = self.is_being_cut(ino);
-        let Some(queue) = self.soft.truncate.queues.0.get_mut(&ino) else { return false };
+        let Some(queue) = self.fs.truncations.queues.0.get_mut(&ino) else { return false };
         if is_being_cut || queue.holds_back(session, truncates) {
             let done = origin.map(|origin| origin.done).unwrap_or_default();
             let request = Deferred { caller, rid: caller.rid, done, body: Bytes::copy_from_slice(body) };
@@ -116,13 +115,13 @@ impl Core {
     }
 
     /// A truncation has made a write of the session void, which is going to be written again.
-    pub(crate) fn write_is_lost(&mut self, ino: Ino, session: SessionId) {
-        self.soft.truncate.queues.0.entry(ino).or_default().give_turn(session, self.now.mono);
+    pub(in crate::core::fs) fn write_is_lost(&mut self, ino: Ino, session: SessionId) {
+        self.fs.truncations.queues.0.entry(ino).or_default().give_turn(session, self.now.mono);
     }
 
     /// The session commits under the file's epoch.
-    pub(crate) fn write_counts(&mut self, ino: Ino, session: SessionId) {
-        if let Some(queue) = self.soft.truncate.queues.0.get_mut(&ino) {
+    pub(in crate::core::fs) fn write_counts(&mut self, ino: Ino, session: SessionId) {
+        if let Some(queue) = self.fs.truncations.queues.0.get_mut(&ino) {
             queue.writers.remove(&session);
         }
     }
@@ -148,16 +147,16 @@ impl Core {
 
     /// From the proposal of a cut's first record until its last is applied.
     fn is_being_cut(&self, ino: Ino) -> bool {
-        let queue = self.soft.truncate.queues.0.get(&ino);
+        let queue = self.fs.truncations.queues.0.get(&ino);
         queue.is_some_and(|queue| self.state.applied < queue.intent || self.state.ns.intent(ino).is_some())
     }
 
     /// Serves who waited for a cut or a turn that is over, up to the one that begins the next cut.
     pub(crate) fn serve_behind_cuts(&mut self) {
-        let inos: Vec<Ino> = self.soft.truncate.queues.0.keys().copied().collect();
+        let inos: Vec<Ino> = self.fs.truncations.queues.0.keys().copied().collect();
         for ino in inos {
             while !self.is_being_cut(ino) {
-                let Entry::Occupied(mut queue) = self.soft.truncate.queues.0.entry(ino) else { break };
+                let Entry::Occupied(mut queue) = self.fs.truncations.queues.0.entry(ino) else { break };
                 let Some(next) = queue.get_mut().next() else {
                     if queue.get().writers.is_empty() {
                         queue.remove();
@@ -173,7 +172,7 @@ impl Core {
     pub(super) fn queues_tick(&mut self) {
         let now = self.now.mono;
         let mut overdue = Vec::new();
-        for queue in self.soft.truncate.queues.0.values_mut() {
+        for queue in self.fs.truncations.queues.0.values_mut() {
             if now.ms_since(queue.turn_began) >= TURN_MAX_MS {
                 queue.writers.clear();
             }

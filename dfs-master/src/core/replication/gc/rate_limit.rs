@@ -1,23 +1,18 @@
-//! How many old replicas may go in an hour (D6).
+//! Limits how many stale replicas are deleted per hour (D6).
 //!
-//! Of a chunk that lives, a replica that a recovery left behind is deleted when the others are whole; each is looked at by
-//! itself. This is for the day when very many pass that look for one wrong reason: then the rest waits, and people are told.
-//! What users removed does not count, nor what the log has leave one at a time, as many as the goal staying.
+//! A replica that a recovery left behind is deleted once the chunk's other replicas are intact. If a single
+//! fault makes very many replicas pass that test, the limit holds back the rest and alerts the operator. It
+//! does not count files that users removed, or graceful removals that leave the chunk at its goal.
 
 use dfs_proto::units::Micros;
+
+use crate::core::cluster::census::Amount;
 
 /// Of the chunks, and of their bytes.
 const PERCENT: u64 = 5;
 /// So many may always go: a share of a small cluster is next to nothing.
 const CHUNKS_MIN: u64 = 256;
 const HOUR_MS: u64 = 3_600_000;
-
-/// Chunks, and what of files lies in them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Amount {
-    pub(crate) chunks: u64,
-    pub(crate) bytes: u64,
-}
 
 /// What went in the hour under way. Lost with the process, as the hour is.
 #[derive(Clone, Copy, Debug, Default)]

@@ -168,7 +168,7 @@ impl Core {
     /// Adds the replicas of a chunk that has just received its tombstone to their servers' backlogs.
     pub(super) fn add_to_backlogs(&mut self, chunk: ChunkId, bytes: u32) {
         let Some(tombstone) = self.state.tombstones.get(chunk) else { return };
-        let gc = &mut self.soft.gc;
+        let gc = &mut self.replication.gc;
         let may_have_stale = !gc.stale.is_empty() && !self.state.given_up.contains_key(&chunk);
         let stale = self.state.servers.iter().take_while(|_| may_have_stale).map(|server| server.num);
         let stale = stale.filter(|server| gc.stale.contains_key(&(*server, chunk)));
@@ -180,8 +180,8 @@ impl Core {
     /// Returns, per server, the bytes of unlinked files that are about to receive tombstones.
     fn orphan_bytes(&self) -> BTreeMap<ServerNum, u64> {
         let is_closing = |ino: &Ino| {
-            let seen = self.soft.gc.reclaim.open_orphans.get(ino);
-            !self.soft.grants.is_in_use(*ino)
+            let seen = self.replication.gc.reclaim.open_orphans.get(ino);
+            !self.coherence.grants().is_in_use(*ino)
                 || seen.is_none_or(|seen| self.now.mono.ms_since(*seen) < RELEASE_MS)
         };
         let orphans = self.state.ns.orphans().take(ORPHAN_SCAN_MAX).filter(is_closing);
@@ -197,13 +197,14 @@ impl Core {
 
     /// Returns the amounts of data that are stored and that await deletion.
     pub(crate) fn data_usage(&self) -> DataUsage {
-        let listed = self.soft.gc.reclaim.servers.iter().filter(|(server, _)| !self.is_unlisted(**server));
+        let listed =
+            self.replication.gc.reclaim.servers.iter().filter(|(server, _)| !self.is_unlisted(**server));
         let pending = listed.fold(Size::default(), |size, (_, state)| size.plus(state.backlog.pending()));
-        let counts = self.soft.scan.counts();
+        let counts = self.cluster.census().counts();
         DataUsage {
             stored_bytes: counts.stored_bytes,
             replica_bytes: counts.replica_bytes,
-            deleting_chunks: self.soft.gc.unfinished.len() as u64,
+            deleting_chunks: self.replication.gc.unfinished.len() as u64,
             deleting_bytes: pending.bytes,
             deleting_unsized: pending.unknown,
         }
@@ -215,9 +216,10 @@ impl Core {
         let chunk_size = u64::from(self.state.ns.chunk_size().bytes());
         let (mut sum, mut reported_sum) = (0_u64, 0_u64);
         for (server, live) in
-            self.soft.servers.iter().filter(|(server, _)| self.soft.servers.is_up(*server, now))
+            self.cluster.servers().iter().filter(|(server, _)| self.cluster.servers().is_up(*server, now))
         {
-            let backlog = self.soft.gc.reclaim.servers.get(&server).map_or(&none, |state| &state.backlog);
+            let backlog =
+                self.replication.gc.reclaim.servers.get(&server).map_or(&none, |state| &state.backlog);
             let (total, reported) = live.space();
             reported_sum += reported;
             let capacity = (total - total / RESERVE_PARTS).max(reported);
@@ -225,7 +227,8 @@ impl Core {
                 backlog.free(reported, now) + backlog.pending().bytes + orphans.get(&server).unwrap_or(&0);
             // Replicas of unknown size occupy at most the used space that live files do not explain.
             let overhead = self.state.chunks.replicas_on(server) * u64::from(OVERHEAD_BLOCKS * BLOCK_SIZE);
-            let in_files = self.soft.scan.stake(server).map_or(capacity, |stake| stake.bytes + overhead);
+            let in_files =
+                self.cluster.census().stake(server).map_or(capacity, |stake| stake.bytes + overhead);
             let unknown = backlog.pending().plus(backlog.unreported(now)).unknown.saturating_mul(chunk_size);
             sum += (known + unknown.min(capacity.saturating_sub(known + in_files))).min(capacity);
         }
@@ -236,7 +239,7 @@ impl Core {
 
     /// Returns the smallest deficit among the server's working disks that lack space, or `None` if none does.
     fn disk_deficit(&self, server: ServerNum) -> Option<u64> {
-        let disks = self.soft.servers.get(server)?.disks.iter().filter(|disk| disk.failed.is_none());
+        let disks = self.cluster.servers().get(server)?.disks.iter().filter(|disk| disk.failed.is_none());
         disks
             .map(|disk| Need::Write.deficit((disk.total_bytes, disk.free_bytes)))
             .filter(|deficit| *deficit > 0)
@@ -244,7 +247,7 @@ impl Core {
     }
 
     fn expedite(&mut self, server: ServerNum) {
-        self.soft.gc.reclaim.server(server).expedited_until = self.now.mono.plus_ms(EXPEDITE_MS);
+        self.replication.gc.reclaim.server(server).expedited_until = self.now.mono.plus_ms(EXPEDITE_MS);
     }
 
     /// Expedites the server's deletions. Returns whether they may free `deficit` bytes and are making progress.
@@ -252,7 +255,7 @@ impl Core {
         self.expedite(server);
         let (now, chunk_size) = (self.now.mono, u64::from(self.state.ns.chunk_size().bytes()));
         let stall_ms = STALL_MS + self.checkpoint_pause_ms();
-        let state = self.soft.gc.reclaim.server(server);
+        let state = self.replication.gc.reclaim.server(server);
         let size = state.backlog.pending().plus(state.backlog.unreported(now));
         // Preallocation can double the disk usage of a recently written chunk.
         let at_most = 2 * (size.bytes + orphans.get(&server).unwrap_or(&0)) + size.unknown * chunk_size;
@@ -264,8 +267,12 @@ impl Core {
     }
 
     /// Expedites deletions on the selected servers that lack space. Returns whether a writer should wait for any of them.
-    pub(crate) fn awaits_space(&mut self, need: Need, selected: impl Fn(ServerNum) -> bool) -> bool {
-        let servers = &self.soft.servers;
+    pub(in crate::core::replication) fn awaits_space(
+        &mut self,
+        need: Need,
+        selected: impl Fn(ServerNum) -> bool,
+    ) -> bool {
+        let servers = self.cluster.servers();
         let up =
             servers.iter().filter(|(server, _)| selected(*server) && servers.is_up(*server, self.now.mono));
         let writable = up.filter(|(_, live)| !live.is_read_only());
@@ -291,13 +298,13 @@ impl Core {
     }
 
     /// Expedites deletions on servers that could take over from a full primary. Returns whether the writer should wait.
-    pub(crate) fn awaits_space_for_takeover(&mut self, primary: ServerNum) -> bool {
+    pub(in crate::core::replication) fn awaits_space_for_takeover(&mut self, primary: ServerNum) -> bool {
         self.awaits_space(Need::Takeover, |other| other != primary) && self.may_wait_uncertain(primary)
     }
 
     /// Bounds a wait that a steady stream of unrelated deletions would otherwise prolong forever.
     fn may_wait_uncertain(&mut self, server: ServerNum) -> bool {
-        extend(&mut self.soft.gc.reclaim.server(server).uncertain, self.now.mono, EXPEDITE_MS)
+        extend(&mut self.replication.gc.reclaim.server(server).uncertain, self.now.mono, EXPEDITE_MS)
             < UNCERTAIN_WAIT_MS
     }
 
@@ -307,10 +314,10 @@ impl Core {
     /// `Recovering` if the chunk would lack replicas now, and deletions are about to change that.
     pub(crate) fn reclaim_for_new_chunk(&mut self, goal: usize) -> Result<(), Status> {
         let headroom = HEADROOM_CHUNKS * u64::from(self.state.ns.chunk_size().bytes());
-        let low = self.soft.candidates.iter().filter(|candidate| candidate.room() < headroom);
+        let low = self.cluster.candidates().iter().filter(|candidate| candidate.room() < headroom);
         let low: Vec<ServerNum> = low.map(|candidate| candidate.server).collect();
         low.iter().for_each(|server| self.expedite(*server));
-        let too_few = !low.is_empty() && placement::takers(&self.soft.candidates).0 < goal;
+        let too_few = !low.is_empty() && placement::takers(self.cluster.candidates()).0 < goal;
         if too_few && self.awaits_space(Need::Write, |server| low.contains(&server)) {
             return Err(Status::Recovering);
         }
@@ -321,14 +328,17 @@ impl Core {
     ///
     /// # Errors
     /// `Recovering` while the writer should wait.
-    pub(crate) fn reclaim_for_write(&mut self, server: ServerNum) -> Result<bool, Status> {
+    pub(in crate::core::replication) fn reclaim_for_write(
+        &mut self,
+        server: ServerNum,
+    ) -> Result<bool, Status> {
         let (now, deficit) = (self.now.mono, self.disk_deficit(server));
         let is_freeing = self.try_to_free(server, deficit.unwrap_or(1), &self.orphan_bytes());
-        let heard = self.soft.servers.get(server).map(|live| live.heard).unwrap_or_default();
+        let heard = self.cluster.servers().get(server).map(|live| live.heard).unwrap_or_default();
         let is_full = self.is_full(server);
         let is_partly_full = !is_full && deficit.is_some();
         let is_freeing = is_freeing && (!is_partly_full || self.may_wait_uncertain(server));
-        let state = self.soft.gc.reclaim.server(server);
+        let state = self.replication.gc.reclaim.server(server);
         // The master does not know which disk holds the replica, so only a retry can tell whether it has space.
         if !is_full && state.backlog.deleted_before(heard, now) && is_freeing {
             return Ok(true);

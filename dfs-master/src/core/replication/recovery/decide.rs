@@ -13,7 +13,9 @@ use dfs_proto::status::Status;
 
 use super::{Asking, Base, Phase, Plan, Process, choose, most_alike};
 use crate::core::Core;
-use crate::core::engine::reply::{Asked, COMMAND_DEADLINE_MS};
+use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
+use crate::core::dispatch::continuations::Asked;
+use crate::core::replication::ReplicaEvent;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::Activation;
 
@@ -78,11 +80,11 @@ fn left_behind(meta: &ChunkMeta, members: &[Process], tally: &Tally<'_>) -> Vec<
 impl Core {
     /// Goes on with a recovery if its members have said enough.
     pub(super) fn decide(&mut self, chunk: ChunkId) {
-        let Some(meta) = self.state.chunks.get(chunk) else { return self.soft.recovery.forget(chunk) };
-        let Some(Phase::Asking(asking)) = self.soft.recovery.jobs.get(&chunk) else { return };
+        let Some(meta) = self.state.chunks.get(chunk) else { return self.replication.recovery.forget(chunk) };
+        let Some(Phase::Asking(asking)) = self.replication.recovery.jobs.get(&chunk) else { return };
         match self.verdict(chunk, &meta, asking) {
             Verdict::Wait => {}
-            Verdict::Again => self.soft.recovery.restart(chunk),
+            Verdict::Again => self.replication.recovery.restart(chunk),
             Verdict::Reconcile { base, settle } => self.reconcile(chunk, base, settle),
             Verdict::Dismiss(server) => self.dismiss(chunk, &meta, server),
             Verdict::Go(plan) => {
@@ -95,8 +97,8 @@ impl Core {
                     members,
                     lossy: plan.lossy,
                 };
-                self.soft.recovery.jobs.insert(chunk, Phase::Activating(plan));
-                self.soft.recovery.decided.insert(chunk, activation);
+                self.replication.recovery.jobs.insert(chunk, Phase::Activating(plan));
+                self.replication.recovery.decided.insert(chunk, activation);
             }
         }
     }
@@ -120,9 +122,13 @@ impl Core {
                 }
                 Some((_, FenceAnswer::Refused(status))) => tally.refused.push(*status),
                 None => {
-                    let reachable = self.soft.servers.get(server).is_some_and(|live| live.is_reachable());
-                    let silent =
-                        self.soft.servers.get(server).is_none_or(|live| live.lease.is_over(self.now.mono));
+                    let reachable =
+                        self.cluster.servers().get(server).is_some_and(|live| live.is_reachable());
+                    let silent = self
+                        .cluster
+                        .servers()
+                        .get(server)
+                        .is_none_or(|live| live.lease.is_over(self.now.mono));
                     let wait_ms = if silent { SILENT_WAIT_MS } else { ANSWER_WAIT_MS };
                     let asked_ms = self.now.mono.ms_since(asking.since);
                     tally.pending |= reachable && asked_ms < wait_ms;
@@ -131,7 +137,7 @@ impl Core {
                         && asked_ms < COMPARE_WAIT_MS
                         && !self.held_all_along(chunk, at, server);
                     tally.absent += 1;
-                    let heard = self.soft.servers.get(server).map(|live| live.heard);
+                    let heard = self.cluster.servers().get(server).map(|live| live.heard);
                     tally.missed |=
                         heard.is_some_and(|heard| self.now.mono.ms_since(heard) < self.config.lossy_wait_ms);
                     tally.blocked |=
@@ -161,7 +167,7 @@ impl Core {
         // One that found its replica when it started may be comparing its blocks, for minutes.
         let is_late =
             || self.held_all_along(chunk, at, server) && self.now.mono.ms_since(asking.since) >= MUTE_WAIT_MS;
-        is_mute && (self.soft.recovery.left_out(chunk).contains(&server) || is_late())
+        is_mute && (self.replication.recovery.left_out(chunk).contains(&server) || is_late())
     }
 
     /// Whom the chunk may go on with.
@@ -175,11 +181,11 @@ impl Core {
             let stays = |(process, _): &&(Process, &ReplicaState)| !left_out.contains(&process.server);
             tally.holders.iter().filter(stays).copied().collect()
         };
-        let mut holders = among(&self.soft.recovery.left_out(chunk));
+        let mut holders = among(&self.replication.recovery.left_out(chunk));
         let states: Vec<&ReplicaState> = holders.iter().map(|(_, state)| *state).collect();
         if most_alike(&states) < self.state.min_write(meta) {
             // Who has no room for a write lacks only what was never acknowledged.
-            holders = among(&self.soft.recovery.unfit(chunk));
+            holders = among(&self.replication.recovery.unfit(chunk));
         }
         // A doubtful replica is better than none.
         if holders.is_empty() { tally.holders.clone() } else { holders }
@@ -191,7 +197,7 @@ impl Core {
         if tally.blocked || tally.pending || (tally.comparing && !tally.holders.iter().any(is_intact)) {
             return Verdict::Wait;
         }
-        let left_out = self.soft.recovery.left_out(chunk);
+        let left_out = self.replication.recovery.left_out(chunk);
         if tally.holders.is_empty() {
             return self.verdict_without_file(chunk, meta, asking, &tally, &left_out);
         }
@@ -206,7 +212,7 @@ impl Core {
             // It lacks what was acknowledged and not synced; one whose kernel ran on has it.
             return Verdict::Wait;
         }
-        let zeroing = self.soft.recovery.zeroing.contains(&chunk);
+        let zeroing = self.replication.recovery.zeroing.contains(&chunk);
         if zeroing && asking.synced != Some(process) {
             return Verdict::Reconcile { base: process, settle: Settle::Zeros };
         }
@@ -298,13 +304,13 @@ impl Core {
     }
 
     fn reconcile(&mut self, chunk: ChunkId, process: Process, settle: Settle) {
-        let Some(Phase::Asking(asking)) = self.soft.recovery.jobs.get(&chunk) else { return };
+        let Some(Phase::Asking(asking)) = self.replication.recovery.jobs.get(&chunk) else { return };
         let asking = asking.clone();
         let (version, index) = (asking.version, asking.index);
         let request = Reconcile { term: self.term(), chunk, version, settle };
         let asked = Asked::Reconcile { process, chunk, version, settle };
         if self.call(process.server, &request, asked, COMMAND_DEADLINE_MS, index) {
-            self.soft.recovery.jobs.insert(chunk, Phase::Reconciling { asking, base: process });
+            self.replication.recovery.jobs.insert(chunk, Phase::Reconciling { asking, base: process });
         }
     }
 
@@ -316,7 +322,9 @@ impl Core {
         settle: Settle,
         result: Result<Reconciled, Status>,
     ) {
-        let Some(Phase::Reconciling { asking, base }) = self.soft.recovery.jobs.get(&chunk) else { return };
+        let Some(Phase::Reconciling { asking, base }) = self.replication.recovery.jobs.get(&chunk) else {
+            return;
+        };
         if asking.version != version || *base != process {
             return;
         }
@@ -340,7 +348,7 @@ impl Core {
                 asking.answers.remove(&server);
             }
         }
-        self.soft.recovery.jobs.insert(chunk, Phase::Asking(asking));
+        self.replication.recovery.jobs.insert(chunk, Phase::Asking(asking));
         self.decide(chunk);
     }
 
@@ -352,28 +360,30 @@ impl Core {
             if !meta.is_active() || meta.version != activation.version {
                 continue;
             }
-            let Some(Phase::Activating(plan)) = self.soft.recovery.jobs.remove(&chunk) else { continue };
-            self.soft.recovery.excluded.remove(&chunk);
-            self.soft.recovery.zeroing.remove(&chunk);
-            self.soft.damage.forget(chunk);
-            self.soft.doubts.forget(chunk);
-            self.soft.unsettled.settled(chunk);
+            let Some(Phase::Activating(plan)) = self.replication.recovery.jobs.remove(&chunk) else {
+                continue;
+            };
+            self.replication.recovery.excluded.remove(&chunk);
+            self.replication.recovery.zeroing.remove(&chunk);
+            self.replication.damage.forget(chunk);
+            self.replication.suspicions.forget(chunk);
+            self.coherence.settle_chunk(chunk);
             if plan.filled {
-                self.soft.seen.insert(chunk.0, ());
+                self.replication.seen.insert(chunk.0, ());
             }
             self.tell_activated(index, chunk, &meta, &plan);
-            self.shed_by_recovery(chunk, &meta, &plan.left);
+            self.replica_event(chunk, ReplicaEvent::Recovered { meta: &meta, excluded: &plan.left });
             if meta.members.len() < self.state.goal_of(&meta) {
                 let (members, urgent) =
                     (meta.members.len(), meta.members.len() < self.state.min_write(&meta));
-                self.soft.repair.want(chunk, members, urgent);
+                self.replication.backfills.want(chunk, members, urgent);
             }
         }
     }
 
     fn tell_activated(&mut self, index: LogIndex, chunk: ChunkId, meta: &ChunkMeta, plan: &Plan) {
         let of = |server| plan.members.iter().find(|process| process.server == server).copied();
-        self.soft
+        self.replication
             .confirmed
             .set_all(chunk, &meta.members, |server| of(server).map(|process| process.incarnation));
         let mut config = self.active_config(chunk, meta, plan.ops.clone(), plan.seq);
@@ -384,30 +394,31 @@ impl Core {
             .map(|process| Member { server: process.server, boot: process.boot })
             .collect();
         for process in &plan.members {
-            let same = self.soft.servers.get(process.server).and_then(|live| live.boot) == Some(process.boot);
+            let same =
+                self.cluster.servers().get(process.server).and_then(|live| live.boot) == Some(process.boot);
             if same {
-                self.soft.servers.tell(process.server, index, ServerEvent::Active(config.clone()));
+                self.cluster.tell(process.server, index, ServerEvent::Active(config.clone()));
             }
         }
         let (version, config) = (meta.version, meta.config);
         let now = self.now.mono;
         for server in &plan.left {
-            if self.soft.servers.get(*server).is_none_or(|live| live.conn.is_none()) {
+            if self.cluster.servers().get(*server).is_none_or(|live| live.conn.is_none()) {
                 // It hears that when its inventory comes. One that stood still may never send another.
                 continue;
             }
-            self.soft.servers.tell(*server, index, ServerEvent::NotMember { chunk, version, config });
-            self.soft.gc.stale(*server, chunk, index, now);
+            self.cluster.tell(*server, index, ServerEvent::NotMember { chunk, version, config });
+            self.replication.gc.stale(*server, chunk, index, now);
         }
     }
 
     /// A new chunk's members are confirmed by its first capability.
     pub(crate) fn allocated(&mut self, chunk: ChunkId) {
-        self.soft.closing.all_is_synced(chunk);
+        self.replication.finalizer.all_is_synced(chunk);
         // Without an entry, the place was taken by another chunk first, and this one is nowhere.
         let Some(members) = self.state.chunks.get(chunk).map(|meta| meta.members) else { return };
-        let servers = &self.soft.servers;
+        let servers = self.cluster.servers();
         let incarnation = |server| servers.get(server).map(|live| live.incarnation);
-        self.soft.confirmed.set_all(chunk, &members, incarnation);
+        self.replication.confirmed.set_all(chunk, &members, incarnation);
     }
 }

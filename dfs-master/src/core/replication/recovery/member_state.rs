@@ -1,4 +1,4 @@
-//! What a member of a chunk can do now, and whether its chunk must and can be recovered.
+//! Classifies the members of a chunk, and decides whether the chunk needs a recovery and can complete one.
 
 use dfs_proto::ids::{BootId, ChunkId, ServerNum};
 use dfs_proto::planted;
@@ -30,8 +30,8 @@ impl Core {
         at: usize,
         server: ServerNum,
     ) -> MemberStanding {
-        let Some(live) = self.soft.servers.get(server) else { return MemberStanding::Gone };
-        let then = self.soft.confirmed.get(chunk, at);
+        let Some(live) = self.cluster.servers().get(server) else { return MemberStanding::Gone };
+        let then = self.replication.confirmed.get(chunk, at);
         let confirmed = then == Some(live.incarnation);
         let ever = then.is_some_and(|then| live.is_of_boot(then));
         match (live.standing(self.now.mono), live.boot) {
@@ -67,18 +67,28 @@ impl Core {
     }
 
     /// Whether the member surely serves the chunk under no older version, without its word for it.
-    pub(crate) fn is_fenced(&self, chunk: ChunkId, at: usize, server: ServerNum) -> bool {
-        let Some(live) = self.soft.servers.get(server) else { return false };
-        let confirmed = self.soft.confirmed.get(chunk, at).is_some_and(|then| live.is_of_boot(then));
+    pub(in crate::core::replication) fn is_fenced(
+        &self,
+        chunk: ChunkId,
+        at: usize,
+        server: ServerNum,
+    ) -> bool {
+        let Some(live) = self.cluster.servers().get(server) else { return false };
+        let confirmed = self.replication.confirmed.get(chunk, at).is_some_and(|then| live.is_of_boot(then));
         live.lease.is_over(self.now.mono) || (live.boot_is_new && !confirmed) || planted!(ExcludeUnfenced)
     }
 
     /// Whether the process that runs now was confirmed for the member at place `at`, by this leader or by
     /// one before.
-    pub(crate) fn held_all_along(&self, chunk: ChunkId, at: usize, server: ServerNum) -> bool {
-        let Some(live) = self.soft.servers.get(server) else { return false };
+    pub(in crate::core::replication) fn held_all_along(
+        &self,
+        chunk: ChunkId,
+        at: usize,
+        server: ServerNum,
+    ) -> bool {
+        let Some(live) = self.cluster.servers().get(server) else { return false };
         let settled = self.state.servers.get(server).is_some_and(|server| server.settled);
-        let confirmed = self.soft.confirmed.get(chunk, at).is_some_and(|then| live.is_of_boot(then));
+        let confirmed = self.replication.confirmed.get(chunk, at).is_some_and(|then| live.is_of_boot(then));
         confirmed || (settled && !live.boot_is_new)
     }
 
@@ -88,14 +98,14 @@ impl Core {
             MemberStanding::Serving(_) | MemberStanding::Waiting => false,
         };
         !meta.is_active()
-            || self.soft.recovery.excluded.contains_key(&chunk)
+            || self.replication.recovery.excluded.contains_key(&chunk)
             || meta.members.iter().enumerate().any(lost)
     }
 
     /// Whether a recovery could get through: somebody is there, and whoever is not is fenced.
     pub(super) fn can_recover(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let reachable =
-            |server: ServerNum| self.soft.servers.get(server).is_some_and(|live| live.is_reachable());
+            |server: ServerNum| self.cluster.servers().get(server).is_some_and(|live| live.is_reachable());
         let mut members = meta.members.iter().enumerate();
         meta.members.iter().any(reachable)
             && members.all(|(at, server)| reachable(server) || self.is_fenced(chunk, at, server))

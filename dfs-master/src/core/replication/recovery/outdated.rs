@@ -21,7 +21,7 @@ impl Core {
         state: &ReplicaState,
     ) -> bool {
         let at = meta.members.iter().position(|member| member == server);
-        let Some((at, live)) = at.zip(self.soft.servers.get(server)) else { return false };
+        let Some((at, live)) = at.zip(self.cluster.servers().get(server)) else { return false };
         let is_known = state.class == ReplicaClass::Intact || self.held_all_along(chunk, at, server);
         // A disk that takes no writes has its fences in memory alone.
         let keeps_versions = live.disks.iter().all(|disk| disk.failed.is_none());
@@ -33,23 +33,23 @@ impl Core {
         let Some(at) = meta.members.iter().position(|member| member == server) else { return };
         let departure = Departure { chunk, version: meta.fence(), config: meta.config, server };
         if self.propose_own(Command::Dismiss(departure)) {
-            self.soft.recovery.jobs.insert(chunk, Phase::Dismissing(at));
+            self.replication.recovery.jobs.insert(chunk, Phase::Dismissing(at));
         }
     }
 
     pub(crate) fn dismissed(&mut self, index: LogIndex, departure: &Departure, answer: &Answer) {
         let Departure { chunk, server, .. } = *departure;
-        let Some(&Phase::Dismissing(at)) = self.soft.recovery.jobs.get(&chunk) else { return };
-        self.soft.recovery.jobs.remove(&chunk);
+        let Some(&Phase::Dismissing(at)) = self.replication.recovery.jobs.get(&chunk) else { return };
+        self.replication.recovery.jobs.remove(&chunk);
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == Answer::Done) else { return };
         log::warn!(
             chunk:%, server:%;
             "a replica comes from an older disk image; waiting for the chunk's other replicas; see `dfs damaged`"
         );
-        self.soft.confirmed.leave(chunk, &meta.members, at);
+        self.replication.confirmed.leave(chunk, &meta.members, at);
         let (version, config) = (meta.version, meta.config);
-        self.soft.servers.tell(server, index, ServerEvent::NotMember { chunk, version, config });
-        self.soft.gc.stale(server, chunk, index, self.now.mono);
+        self.cluster.tell(server, index, ServerEvent::NotMember { chunk, version, config });
+        self.replication.gc.stale(server, chunk, index, self.now.mono);
         self.recover_anyway(chunk, &meta);
     }
 }

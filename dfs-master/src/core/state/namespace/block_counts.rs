@@ -1,7 +1,7 @@
-//! How many blocks are no holes in chunks that have some: what `st_blocks` is made of. A chunk without an entry counts as
-//! full up to its file's end, so only sparse files cost memory.
+//! The number of allocated blocks in chunks that have holes, for `st_blocks`. A chunk without an entry counts
+//! as full up to the end of its file, so only sparse files use memory.
 //!
-//! Invariant: an entry is of an index that has a chunk, and a file's `sum` is that of its entries.
+//! Invariants: each entry belongs to an index that has a chunk, and a file's `sum` is the sum of its entries.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::units::ChunkIndex;

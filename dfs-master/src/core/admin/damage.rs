@@ -1,0 +1,187 @@
+//! Lists and examines chunks without a good replica, and discards their data at an operator's request.
+
+use dfs_proto::admin::{
+    Damaged, DamagedChunk, DamagedPart, DamagedReplica, ExamineChunk, RepairChunk, RepairWay, ReplicaFault,
+};
+use dfs_proto::control::{Examine, Examined, ServerEvent};
+use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
+use dfs_proto::meta::Done;
+use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
+
+use crate::core::Core;
+use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
+use crate::core::dispatch::continuations::{Asked, Then};
+use crate::core::engine::request::Caller;
+use crate::core::state::chunks::{ChunkMeta, Pointer};
+use crate::core::state::command::{Answer, Command, GiveUp};
+
+/// Chunks looked at in one question.
+const SLICE: usize = 4096;
+/// Chunks named in one answer.
+const NAMED_MAX: usize = 512;
+
+impl Core {
+    /// Which chunks have no good replica, a slice of all or of one file's.
+    pub(crate) fn damaged(&self, request: Damaged) -> Result<DamagedPart, Status> {
+        let chunk_size = self.state.ns.chunk_size();
+        let mut part = DamagedPart { chunk_size, chunks: Vec::new(), next: None };
+        match request.ino {
+            Some(ino) => {
+                let all = self.state.ns.chunks(ino, ChunkIndex(request.from), u64::MAX)?;
+                let looked = all.into_iter().enumerate().filter_map(|(at, (index, chunk))| {
+                    Some((at, index.0, chunk, self.state.chunks.get(chunk)?))
+                });
+                self.name_damaged(&mut part, Some(ino), looked);
+            }
+            None => {
+                let all = self.state.chunks.iter_from(ChunkId(request.from)).enumerate();
+                let looked = all.map(|(at, (chunk, meta))| (at, chunk.0, chunk, meta));
+                self.name_damaged(&mut part, None, looked);
+            }
+        }
+        Ok(part)
+    }
+
+    fn name_damaged(
+        &self,
+        part: &mut DamagedPart,
+        of: Option<Ino>,
+        chunks: impl Iterator<Item = (usize, u64, ChunkId, ChunkMeta)>,
+    ) {
+        for (at, key, chunk, meta) in chunks {
+            if at >= SLICE || part.chunks.len() >= NAMED_MAX {
+                part.next = Some(key);
+                return;
+            }
+            let Some(replicas) = self.faults(chunk, &meta) else { continue };
+            // Every file that has it is told of.
+            let places = meta.pointers().filter(|place| of.is_none_or(|ino| ino == place.ino));
+            part.chunks.extend(places.map(|Pointer { ino, index }| DamagedChunk {
+                ino,
+                index,
+                chunk,
+                version: meta.fence(),
+                config: meta.config,
+                size: self.state.ns.getattr(ino).map_or(0, |attr| attr.size),
+                written: meta.written,
+                replicas: replicas.clone(),
+            }));
+        }
+    }
+
+    /// Has a server read and compare the blocks of a replica.
+    pub(crate) fn examine_chunk(&mut self, caller: Caller, request: ExamineChunk) -> Result<(), Status> {
+        let ExamineChunk { chunk, server } = request;
+        let request = Examine { term: self.term(), chunk };
+        let asked = Asked::Examine { caller };
+        if self.call(server, &request, asked, COMMAND_DEADLINE_MS, self.state.applied) {
+            Ok(())
+        } else {
+            Err(Status::Disconnected)
+        }
+    }
+
+    pub(crate) fn examined(&mut self, caller: Caller, result: Result<Examined, Status>) {
+        match result {
+            Ok(examined) => self.reply(caller, &examined),
+            Err(status) => self.fail(caller, status),
+        }
+    }
+
+    /// An operator gives up what a chunk held.
+    pub(crate) fn repair_chunk(&mut self, caller: Caller, request: RepairChunk) -> Result<(), Status> {
+        let RepairChunk { chunk, version, config, way } = request;
+        let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
+        if (meta.fence(), meta.config) != (version, config) {
+            return Err(Status::WrongChunkVersion);
+        }
+        // Not what somebody can still serve.
+        let faults = self.faults(chunk, &meta).ok_or(Status::Busy)?;
+        if self.engine.hold().stands() {
+            return Err(Status::Hold);
+        }
+        let corrupt = |fault: &DamagedReplica| matches!(fault.why, ReplicaFault::Corrupt { .. });
+        // One that has corrupt blocks serves the others: it is not given up while it may.
+        if faults.iter().any(corrupt) != (way == RepairWay::BadBlocks) {
+            return Err(Status::Invalid);
+        }
+        let members = match way {
+            RepairWay::BadBlocks => {
+                log::warn!(chunk:%; "replacing unrecoverable blocks with zeros at an operator's request");
+                self.replication.zero_bad_blocks(chunk);
+                self.recover_anyway(chunk, &meta);
+                self.reply(caller, &Done {});
+                return Ok(());
+            }
+            RepairWay::Zeros => self.empty_members(chunk, &meta, &faults)?,
+            RepairWay::Stale(server) => {
+                let gc = self.replication.gc();
+                if !gc.has_stale(server, chunk) || !self.cluster.servers().is_up(server, self.now.mono) {
+                    return Err(Status::NotFound);
+                }
+                if gc.is_deleting(server, chunk) {
+                    return Err(Status::Busy);
+                }
+                vec![server]
+            }
+        };
+        let filled = matches!(way, RepairWay::Stale(_));
+        let give_up = GiveUp { chunk, version, config, members, filled };
+        self.propose(None, Command::GiveUp(give_up), Then::ReplyDurable(caller))?;
+        Ok(())
+    }
+
+    /// Servers that a chunk can begin anew on: none with a replica that would be taken for it.
+    fn empty_members(
+        &mut self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        faults: &[DamagedReplica],
+    ) -> Result<Vec<ServerNum>, Status> {
+        let kept = self.keeps_given_up(chunk);
+        let now = self.now.mono;
+        let bare = |fault: &&DamagedReplica| {
+            fault.why == ReplicaFault::Missing
+                && self.cluster.servers().is_up(fault.server, now)
+                && !kept.contains(&fault.server)
+        };
+        let mut members: Vec<ServerNum> = faults.iter().filter(bare).map(|fault| fault.server).collect();
+        let mut holders = kept;
+        holders.extend(meta.members.iter().chain(meta.learners.iter().copied()));
+        holders.extend(self.replication.gc().stale_holders(chunk));
+        let want = self.state.goal_of(meta).saturating_sub(members.len());
+        match self.cluster.choose(&holders, want, 1) {
+            Ok(more) => members.extend(more),
+            Err(status) if members.is_empty() => return Err(status),
+            Err(_) => {}
+        }
+        Ok(members)
+    }
+
+    /// The chunk has its new members: they are asked, and the others told.
+    pub(crate) fn chunk_given_up(&mut self, index: LogIndex, give_up: &GiveUp, answer: &Answer) {
+        let chunk = give_up.chunk;
+        let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == Answer::Done) else { return };
+        log::warn!(
+            chunk:%, members:? = meta.members;
+            "discarded the chunk's unavailable replicas at an operator's request"
+        );
+        self.forget_chunk(chunk);
+        for server in &give_up.members {
+            self.replication.unmark_stale(*server, chunk);
+        }
+        let (version, config) = (meta.version, meta.config);
+        for server in self.state.given_up.get(&chunk).cloned().unwrap_or_default() {
+            self.cluster.tell(server, index, ServerEvent::NotMember { chunk, version, config });
+        }
+        self.recover_anew(chunk);
+        // What mounts have cached of it is no longer what the file holds. Nobody waits for them: who has to write
+        // first can do so only after this.
+        for Pointer { ino, .. } in meta.pointers() {
+            if self.clear_grants(ino, SessionId(0), true).is_err() {
+                log::info!("inode {ino}: recalling grants");
+            }
+        }
+    }
+}

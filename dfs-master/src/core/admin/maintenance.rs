@@ -1,0 +1,93 @@
+//! Validates and logs an order to begin or end a server's maintenance.
+
+use dfs_proto::admin::{MaintainServer, OrderReport, ServerStake};
+use dfs_proto::ids::ServerNum;
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::labels::chunks;
+use crate::core::engine::request::Caller;
+use crate::core::state::command::Command;
+use crate::core::state::min_write_for;
+
+/// The longest: a server that is away for more is better drained.
+const LONGEST_MS: u64 = 7 * 24 * 3_600_000;
+
+impl Core {
+    /// An operator wants a server to be left alone for a while, or no longer.
+    pub(crate) fn maintain_server(&mut self, caller: Caller, order: MaintainServer) -> Result<(), Status> {
+        let MaintainServer { server, for_ms, force } = order;
+        self.state.servers.get(server).ok_or(Status::NotFound)?;
+        match self.means_of_maintenance(server, for_ms, force) {
+            Ok(notes) => {
+                let command = Command::MaintainServer { server, for_ms };
+                self.propose(None, command, Then::Ordered(caller, notes))?;
+            }
+            Err(why) => self.reply(caller, &OrderReport { refused: Some(why), notes: Vec::new() }),
+        }
+        Ok(())
+    }
+
+    /// What the order means for chunks, or why it is refused.
+    fn means_of_maintenance(
+        &self,
+        server: ServerNum,
+        for_ms: Option<u64>,
+        force: bool,
+    ) -> Result<Vec<String>, String> {
+        let Some(for_ms) = for_ms else {
+            // Replacing all disks ends the maintenance before the operator does.
+            return if self.is_maintained(server) || self.is_replacement(server) {
+                Ok(Vec::new())
+            } else {
+                Err("it is not in maintenance".to_owned())
+            };
+        };
+        if for_ms == 0 || for_ms > LONGEST_MS {
+            return Err("maintenance must last between a second and a week; for a longer outage, use `dfs server drain`"
+                .to_owned());
+        }
+        if self.state.servers.is_draining(server) {
+            return Err("it is being drained; run `dfs server undrain` first".to_owned());
+        }
+        if force {
+            return Ok(self.notes_on(self.cluster.census().stake(server).unwrap_or_default()));
+        }
+        let (others, need) = (self.takers_beside(server), min_write_for(self.state.highest_goal()));
+        if others < need {
+            return Err(format!(
+                "only {others} other servers accept new chunks, and writes need {need}; start or add a \
+                 server, or use --force"
+            ));
+        }
+        let Some(stake) = self.cluster.census().stake(server) else {
+            return Err(
+                "the master has just started and is still scanning chunks; retry in a few seconds".to_owned()
+            );
+        };
+        if stake.sole > 0 {
+            return Err(format!(
+                "it holds the only available replica of {}; wait for repair, run `dfs server drain` \
+                 first, or use --force",
+                chunks(stake.sole)
+            ));
+        }
+        Ok(self.notes_on(stake))
+    }
+
+    fn notes_on(&self, stake: ServerStake) -> Vec<String> {
+        let mut notes = Vec::new();
+        if stake.sole > 0 {
+            notes.push(format!("{} will be unreadable while the server is down", chunks(stake.sole)));
+        }
+        if stake.thin > 0 {
+            let need = min_write_for(self.state.highest_goal());
+            notes.push(format!(
+                "{} would have fewer than the {need} replicas that a write needs, and will be re-replicated",
+                chunks(stake.thin)
+            ));
+        }
+        notes
+    }
+}

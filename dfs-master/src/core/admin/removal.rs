@@ -1,0 +1,38 @@
+//! Validates and logs an order to remove a server.
+
+use dfs_proto::admin::{OrderReport, RemoveServer};
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::labels::chunks;
+use crate::core::engine::request::Caller;
+use crate::core::state::command::Command;
+
+impl Core {
+    pub(crate) fn remove_server(&mut self, caller: Caller, request: RemoveServer) -> Result<(), Status> {
+        let server = request.server;
+        let live = self.cluster.servers().get(server).ok_or(Status::NotFound)?;
+        if self.engine.hold().stands() {
+            return Err(Status::Hold);
+        }
+        let may_be_connecting = !live.spoke && !live.lease.is_over(self.now.mono);
+        let sole = self.cluster.census().stake(server).filter(|_| !may_be_connecting).map(|stake| stake.sole);
+        let why = match sole {
+            _ if self.cluster.servers().is_up(server, self.now.mono) => {
+                format!("it is running; run `dfs server drain {server} --wait`, stop it, then remove it")
+            }
+            None if !request.force => "the master has just started; retry in a few seconds".to_owned(),
+            Some(sole @ 1..) if !request.force && self.state.chunks.replicas_on(server) > 0 => format!(
+                "no other server has an available replica of {}; start it again, or see `dfs damaged` and use --force",
+                chunks(sole)
+            ),
+            _ => {
+                let command = Command::RemoveServer { server, removed: true };
+                return self.propose(None, command, Then::Ordered(caller, Vec::new())).map(drop);
+            }
+        };
+        self.reply(caller, &OrderReport { refused: Some(why), notes: Vec::new() });
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! Sends calls and queued events to chunk servers.
+
+use dfs_proto::control::{Applied, Apply};
+use dfs_proto::ids::{LogIndex, ServerNum};
+use dfs_proto::request::Request;
+use dfs_proto::status::Status;
+
+use super::liveness::Incarnation;
+use crate::core::Core;
+use crate::core::dispatch::continuations::Asked;
+
+/// How long servers have for commands that read or write a lot, in milliseconds.
+pub(crate) const COMMAND_DEADLINE_MS: u32 = 10_000;
+/// And for all others.
+pub(crate) const CALL_DEADLINE_MS: u32 = 5_000;
+
+impl Core {
+    /// Calls a server, once the log is durable up to `index`. False when it is out of reach.
+    pub(crate) fn call<R: Request>(
+        &mut self,
+        server: ServerNum,
+        request: &R,
+        asked: Asked,
+        deadline_ms: u32,
+        index: LogIndex,
+    ) -> bool {
+        let conn =
+            self.cluster.servers.get(server).filter(|live| live.is_reachable()).and_then(|live| live.conn);
+        let Some(conn) = conn else { return false };
+        self.call_on(conn, request, asked, deadline_ms, index);
+        true
+    }
+
+    /// Pushes events that servers have not been sent yet.
+    pub(crate) fn push_events(&mut self) {
+        let term = self.term();
+        let mut batches = Vec::new();
+        for server in self.cluster.servers.take_untold() {
+            let live =
+                self.cluster.servers.get_mut(server).filter(|live| !live.pushing && live.is_reachable());
+            let Some(live) = live else { continue };
+            if let Some(batch) = live.events.to_push() {
+                live.pushing = true;
+                batches.push((server, live.incarnation, batch));
+            }
+        }
+        for (server, incarnation, batch) in batches {
+            let apply = Apply { term, events: batch.events };
+            self.call(server, &apply, Asked::Apply { server, incarnation }, CALL_DEADLINE_MS, batch.index);
+        }
+    }
+
+    pub(crate) fn events_applied(
+        &mut self,
+        server: ServerNum,
+        incarnation: Incarnation,
+        result: Result<Applied, Status>,
+    ) {
+        let Some(live) = self.cluster.servers.get_mut(server) else { return };
+        if live.incarnation != incarnation {
+            // It has registered since, and counts from 1 again.
+            return;
+        }
+        live.pushing = false;
+        // What was not applied comes again with the next heartbeat's reply.
+        if let Ok(answer) = result {
+            live.events.applied(answer.applied);
+            self.cluster.servers.push_soon(server);
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The results of the chunk scan: cluster-wide counts and the data that depends on each server. Any folder
+//! may request a new pass here.
+
+use dfs_proto::admin::ServerStake;
+use dfs_proto::ids::ServerNum;
+
+use super::Cluster;
+
+/// Chunks, and what of files lies in them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Amount {
+    pub(crate) chunks: u64,
+    pub(crate) bytes: u64,
+}
+
+/// What a pass counted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Counts {
+    pub(crate) below_goal: u64,
+    pub(crate) recovering: u64,
+    /// May hold bytes that are not on every member's disk.
+    pub(crate) open: u64,
+    /// No member is alive.
+    pub(crate) unavailable: u64,
+    pub(crate) all: Amount,
+    /// File data without known holes: once per chunk, and once per replica.
+    pub(crate) stored_bytes: u64,
+    pub(crate) replica_bytes: u64,
+}
+
+/// The published results of the chunk scan.
+#[derive(Debug, Default)]
+pub(crate) struct Census {
+    counted: Counts,
+    /// Indexed by server number.
+    staked: Vec<ServerStake>,
+    passes: u64,
+    below_goal_so_far: u64,
+    /// Something has changed since the current or latest pass began.
+    is_stale: bool,
+}
+
+impl Census {
+    #[must_use]
+    pub(crate) fn counts(&self) -> Counts {
+        self.counted
+    }
+
+    /// Returns the chunks below their goal that the current or latest pass has found.
+    pub(crate) fn below_goal_so_far(&self) -> u64 {
+        self.below_goal_so_far
+    }
+
+    /// All chunks, by the last pass.
+    #[must_use]
+    pub(crate) fn amount(&self) -> Amount {
+        self.counted.all
+    }
+
+    /// What hangs on a server, by the last pass; `None` before the first.
+    #[must_use]
+    pub(crate) fn stake(&self, server: ServerNum) -> Option<ServerStake> {
+        let known = self.staked.get(usize::from(server.0)).copied();
+        (self.passes > 0).then(|| known.unwrap_or_default())
+    }
+
+    #[must_use]
+    pub(crate) fn passes(&self) -> u64 {
+        self.passes
+    }
+
+    /// Returns whether a pass was requested since the current or latest one began.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+}
+
+impl Cluster {
+    /// Asks for a pass of the chunk scan to begin soon.
+    pub(crate) fn request_scan(&mut self) {
+        self.census.is_stale = true;
+    }
+
+    pub(crate) fn scan_started(&mut self) {
+        self.census.is_stale = false;
+    }
+
+    pub(crate) fn scan_progressed(&mut self, below_goal: u64) {
+        self.census.below_goal_so_far = below_goal;
+    }
+
+    pub(crate) fn scan_finished(&mut self, counted: Counts, staked: Vec<ServerStake>) {
+        (self.census.counted, self.census.staked) = (counted, staked);
+        self.census.passes += 1;
+    }
+}

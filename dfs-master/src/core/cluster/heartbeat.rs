@@ -1,0 +1,166 @@
+//! Updates a chunk server's record when it registers, sends a heartbeat, disconnects or exits. Issues its
+//! capability keys.
+
+use std::mem::take;
+
+use dfs_proto::control::{DiskReport, Heartbeat, HeartbeatReply};
+use dfs_proto::ids::{BootId, KeyId, LogIndex, ServerNum};
+use dfs_proto::key::{IssuedKey, KEY_TURN_BITS};
+use dfs_proto::status::Status;
+
+use super::{Cluster, liveness};
+use crate::core::Core;
+use crate::core::engine::reply::low_half;
+use crate::core::engine::request::Caller;
+use crate::core::io::{ConnId, Effect};
+
+/// The result of a heartbeat.
+pub(crate) struct Renewal {
+    pub(crate) reply: HeartbeatReply,
+    /// The record that must be durable before the reply is sent.
+    pub(crate) index: LogIndex,
+    /// The server was not up before this heartbeat.
+    pub(crate) came_up: bool,
+}
+
+/// A chunk server process that registers.
+#[derive(Clone, Debug)]
+pub(crate) struct ServerProcess {
+    pub(crate) boot: BootId,
+    /// The log named another boot before this registration.
+    pub(crate) boot_is_new: bool,
+    /// Its disks were restored from an older image.
+    pub(crate) is_restored: bool,
+    pub(crate) disks: Vec<DiskReport>,
+}
+
+impl Cluster {
+    /// Starts tracking a server that has just entered the registry. Returns false if it is tracked already.
+    pub(crate) fn add_server(&mut self, server: ServerNum) -> bool {
+        let is_new = self.servers.get(server).is_none();
+        self.servers.expect(server);
+        is_new
+    }
+
+    pub(crate) fn inventory_completed(&mut self, server: ServerNum) {
+        if let Some(live) = self.servers.get_mut(server) {
+            live.inventory = liveness::Inventory::Complete;
+        }
+        self.request_scan();
+    }
+
+    /// Records a graceful stop. Returns whether `boot` was the running process.
+    pub(crate) fn server_stopped(&mut self, server: ServerNum, boot: BootId) -> bool {
+        let Some(live) = self.servers.get_mut(server) else { return false };
+        let was_running = live.boot == Some(boot) && !live.dead_boots.contains(&boot);
+        live.bury(boot);
+        self.request_scan();
+        was_running
+    }
+}
+
+impl Core {
+    /// The newest key of a server. The term is in its number, so that no two masters' keys share one. When a turn comes
+    /// again after half a year, servers have forgotten the key of then, and what it sealed has expired.
+    pub(crate) fn key_of(&self, server: ServerNum) -> IssuedKey {
+        let turns = self.now.mono.ms_since(self.started) / self.config.key_life_ms.max(1);
+        let number = (self.term().0 << KEY_TURN_BITS) + turns % (1 << KEY_TURN_BITS);
+        IssuedKey::derive(&self.config.secret, server, KeyId(low_half(number)))
+    }
+
+    /// Renews a server's lease, and takes its load, disk, scrub and log mirror reports out of the heartbeat.
+    pub(crate) fn renew_server_lease(
+        &mut self,
+        caller: Caller,
+        server: ServerNum,
+        request: &mut Heartbeat,
+    ) -> Result<Renewal, Status> {
+        let (now, clock, term) = (self.now.mono, self.clock(), self.term());
+        let (lease_ms, durable) = (self.config.server_lease_ms, self.engine.log().durable);
+        let key = self.key_of(server);
+        let live = self.cluster.servers.get_mut(server).ok_or(Status::NotServing)?;
+        let granted = live.boot == Some(request.boot) && !live.dead_boots.contains(&request.boot);
+        let mut reply = HeartbeatReply {
+            t_send: request.t_send,
+            granted,
+            term,
+            now: clock,
+            durable,
+            events: Vec::new(),
+            key: None,
+        };
+        let (mut index, mut came_up) = (LogIndex(0), false);
+        if granted {
+            came_up = !live.spoke || live.standing(now) != liveness::Standing::Up;
+            live.conn = Some(caller.conn);
+            live.lease = live.lease.renewed(now, lease_ms);
+            (live.heard, live.spoke) = (now, true);
+            (live.load, live.disks, live.scrub) =
+                (request.load, take(&mut request.disks), take(&mut request.scrub));
+            live.copy = take(&mut request.copy);
+            // Placement must see freed space as soon as writers stop waiting for it, not only at the next tick.
+            if let Some(candidate) = self.cluster.candidates.iter_mut().find(|known| known.server == server) {
+                (candidate.total_bytes, candidate.free_bytes) = live.space();
+            }
+            if request.key == key.id {
+                live.key = Some(key);
+            } else {
+                reply.key = Some(key);
+            }
+            live.events.applied(request.applied);
+            if let Some(batch) = live.events.after(request.applied) {
+                (reply.events, index) = (batch.events, batch.index);
+            }
+        }
+        Ok(Renewal { reply, index, came_up })
+    }
+
+    /// Records a logged registration. Returns whether the same process has registered with this leader before.
+    pub(crate) fn server_registered(
+        &mut self,
+        conn: ConnId,
+        server: ServerNum,
+        process: ServerProcess,
+    ) -> bool {
+        let ServerProcess { boot, boot_is_new, is_restored, disks } = process;
+        let key = self.key_of(server);
+        let live = self.cluster.servers.expect(server);
+        live.key = Some(key);
+        let same = live.boot == Some(boot);
+        live.registered(conn, boot, boot_is_new);
+        if !same {
+            live.is_restored = is_restored;
+            live.boot_registered = self.now.mono;
+        }
+        live.heard = self.now.mono;
+        live.disks = disks;
+        self.cluster.servers.push_soon(server);
+        self.cluster.request_scan();
+        same
+    }
+
+    pub(crate) fn server_disconnected(&mut self, conn: ConnId, server: ServerNum) {
+        if let Some(live) = self.cluster.servers.get_mut(server)
+            && live.conn == Some(conn)
+        {
+            live.conn = None;
+            self.cluster.request_scan();
+            self.refresh_candidates();
+        }
+    }
+
+    /// Ends the lease and the connection of a process that is proven dead (L6). Returns false if the report is outdated.
+    pub(crate) fn server_exited(&mut self, server: ServerNum, boot: BootId) -> bool {
+        let Some(live) = self.cluster.servers.get_mut(server) else { return false };
+        if live.boot != Some(boot) || live.dead_boots.contains(&boot) {
+            return false;
+        }
+        log::info!("server {server}: process {boot} has exited");
+        live.bury(boot);
+        if let Some(conn) = live.conn.take() {
+            self.engine.emit(Effect::CloseConn { conn });
+        }
+        self.cluster.request_scan();
+        true
+    }
+}

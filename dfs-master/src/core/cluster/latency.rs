@@ -1,0 +1,35 @@
+//! Tracks each server's usual service time, so that background copies can yield to applications.
+
+use dfs_proto::ids::ServerNum;
+
+use super::Cluster;
+use crate::core::Core;
+use crate::core::policy::{Usual, is_disturbed};
+
+/// Nobody feels waits that are shorter.
+const FELT_US: u32 = 10_000;
+
+impl Cluster {
+    /// Returns the median of the server's recent p99 service times, or 0 if none is known.
+    pub(crate) fn usual_p99_us(&self, server: ServerNum) -> u32 {
+        self.latency.get(&server).map_or(0, Usual::median)
+    }
+}
+
+impl Core {
+    /// What each server's service time is as a rule.
+    pub(crate) fn note_usual_times(&mut self) {
+        let now = self.now.mono;
+        for (server, live) in self.cluster.servers.iter() {
+            let usual = self.cluster.latency.entry(server).or_default();
+            *usual = std::mem::take(usual).observe(live.load.service_p99_us, now);
+        }
+    }
+
+    /// Whether programs wait for the server markedly longer than as a rule.
+    pub(crate) fn is_slower_than_usual(&self, server: ServerNum) -> bool {
+        let now_us = self.cluster.servers.get(server).map_or(0, |live| live.load.service_p99_us);
+        let usual_us = self.cluster.usual_p99_us(server);
+        usual_us > 0 && now_us > FELT_US && is_disturbed(now_us, usual_us)
+    }
+}

@@ -1,0 +1,75 @@
+//! Queries about the availability and free space of chunk servers.
+
+use std::collections::BTreeSet;
+
+use dfs_proto::ids::ServerNum;
+
+use super::liveness::{LiveServer, Standing};
+use crate::core::Core;
+
+/// A refused server counts as waiting for this long. It retries about once a second.
+const WAITING_MS: u64 = 5_000;
+
+impl Core {
+    /// Returns whether only the hold keeps the server from being up. Servers get time for a first attempt.
+    pub(crate) fn is_waiting(&self, server: ServerNum) -> bool {
+        let first = self.engine.hold().stands().then_some(self.engine.elected());
+        let attempt = self.engine.hold().last_attempt(server).or(first);
+        attempt.is_some_and(|at| self.now.mono.ms_since(at) < WAITING_MS)
+            && !self.cluster.servers.is_up(server, self.now.mono)
+    }
+
+    /// Whether what the server has is to go elsewhere: an operator drains it, or no disk of it takes writes.
+    pub(crate) fn is_emptied(&self, server: ServerNum) -> bool {
+        let read_only = self.cluster.servers.get(server).is_some_and(LiveServer::is_read_only);
+        read_only || self.state.servers.is_draining(server)
+    }
+
+    pub(crate) fn is_maintained(&self, server: ServerNum) -> bool {
+        self.state.servers.maintenance(server).is_some()
+    }
+
+    pub(crate) fn nobody_is_maintained(&self) -> bool {
+        self.state.servers.maintained().next().is_none()
+    }
+
+    /// Other servers that take replicas.
+    pub(crate) fn takers_beside(&self, server: ServerNum) -> usize {
+        let takes = |other: &crate::core::state::servers::Server| {
+            other.num != server
+                && !self.is_emptied(other.num)
+                && !self.is_maintained(other.num)
+                && self.cluster.servers.is_up(other.num, self.now.mono)
+        };
+        self.state.servers.iter().filter(|other| takes(other)).count()
+    }
+
+    /// Returns the total and free bytes of the servers that are up. A shared filesystem counts once.
+    pub(crate) fn space(&self) -> (u64, u64) {
+        let (mut total, mut free, mut seen) = (0, 0, BTreeSet::new());
+        for server in self.state.servers.iter() {
+            let live = self
+                .cluster
+                .servers
+                .get(server.num)
+                .filter(|live| live.standing(self.now.mono) == Standing::Up);
+            for disk in live.iter().flat_map(|live| &live.disks).filter(|disk| disk.failed.is_none()) {
+                // Directories with project quotas have one device but report their own sizes.
+                if disk
+                    .device
+                    .is_none_or(|device| seen.insert((server.info.os_boot, device, disk.total_bytes)))
+                {
+                    total += disk.total_bytes;
+                    free += disk.free_bytes;
+                }
+            }
+        }
+        (total, free)
+    }
+
+    /// Whether the server has disks that take writes, and none of them has room.
+    pub(crate) fn is_full(&self, server: ServerNum) -> bool {
+        let candidate = self.cluster.candidates.iter().find(|candidate| candidate.server == server);
+        candidate.is_some_and(|candidate| candidate.total_bytes > 0 && candidate.room() == 0)
+    }
+}

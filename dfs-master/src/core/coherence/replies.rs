@@ -1,0 +1,61 @@
+//! Replies that carry attributes, and with them a metadata lease.
+
+use dfs_proto::ids::{Ino, LogIndex};
+use dfs_proto::meta::{self, Done};
+use dfs_proto::request::Op;
+use serde::Serialize;
+
+use crate::core::Core;
+use crate::core::engine::request::Caller;
+use crate::core::io::After;
+use crate::core::state::command::Answer;
+
+impl Core {
+    /// [`Core::reply`], with the promise to call back when one of these inodes changes.
+    pub(crate) fn reply_told<T: Serialize>(
+        &mut self,
+        to: Caller,
+        message: &T,
+        inos: impl IntoIterator<Item = Ino>,
+    ) {
+        self.reply_told_at(to, message, inos, self.state.applied, After::Now);
+    }
+
+    /// The reply that is the answer itself.
+    pub(crate) fn answer(&mut self, caller: Caller, answer: &Answer, index: LogIndex, durable: bool) {
+        let after = if durable { self.after_durable(index) } else { After::Now };
+        match answer {
+            Answer::Failed(status) => self.fail(caller, *status),
+            Answer::Attr(attr) if caller.op == Op::Mkdir => {
+                let watched = self.watch(caller.conn, attr.ino);
+                let made = meta::MadeDir { attr: *attr, watched };
+                self.reply_told_at(caller, &made, [attr.ino], index, after);
+            }
+            Answer::Attr(attr) | Answer::Created(attr) => {
+                self.reply_told_at(caller, attr, [attr.ino], index, after);
+            }
+            Answer::Removed(removed) => {
+                self.coherence.complete_dirs.forget(removed.ino);
+                self.reply_told_at(caller, removed, [], index, after);
+            }
+            Answer::Renamed(renamed) => self.reply_told_at(caller, renamed, [], index, after),
+            Answer::Done | Answer::Placed(_) | Answer::Session(_) | Answer::Server(_) | Answer::Intended => {
+                self.reply_told_at(caller, &Done {}, [], index, after);
+            }
+        }
+    }
+
+    /// Like [`Core::reply_at`], and grants a lease on these inodes and on the directories that the request changed.
+    fn reply_told_at<T: Serialize>(
+        &mut self,
+        to: Caller,
+        message: &T,
+        inos: impl IntoIterator<Item = Ino>,
+        index: LogIndex,
+        after: After,
+    ) {
+        let mut told = inos.into_iter().chain(to.dirs).filter(|ino| ino.0 != 0).peekable();
+        let promised = told.peek().is_some() && self.promise(to, told);
+        self.reply_ok(to, message, index, after, promised);
+    }
+}

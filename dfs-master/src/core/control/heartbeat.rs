@@ -1,0 +1,35 @@
+//! Serves heartbeats, and passes their reports to the folders that use them.
+
+use dfs_proto::control::Heartbeat;
+use dfs_proto::ids::ServerNum;
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+use crate::core::cluster::heartbeat::Renewal;
+use crate::core::engine::request::Caller;
+
+impl Core {
+    pub(crate) fn heartbeat(
+        &mut self,
+        caller: Caller,
+        server: ServerNum,
+        mut request: Heartbeat,
+    ) -> Result<(), Status> {
+        let Renewal { reply, index, came_up } = self.renew_server_lease(caller, server, &mut request)?;
+        if reply.granted {
+            self.engine.end_registration_attempts(server);
+            self.observe_heartbeat(server);
+        }
+        if came_up {
+            self.cluster.request_scan();
+            // Do not wait for the tick: the server's name must be unambiguous once it reports that it is ready.
+            self.update_removals();
+        }
+        self.reply_at(caller, &reply, index, self.after_durable(index));
+        if reply.granted {
+            self.balancing.note_chunk_loads(server, &request.hot, &request.hot_detail, self.now.mono);
+            request.lost.iter().for_each(|chunk| self.lost_at(*chunk, server));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,179 @@
+//! The commit loop: applies committed records to the replicated state, notifies the folders, and resumes the
+//! continuations.
+
+use std::ops::Deref;
+
+use dfs_proto::ids::{ChunkId, LogIndex};
+
+use crate::core::Core;
+use crate::core::replication::gc::ChunkSizes;
+use crate::core::state::chunks::Pointer;
+use crate::core::state::command::{Command, Record};
+use crate::core::state::{Outcome, State};
+use crate::wal::entry::{EntryKind, LogEntry};
+
+/// The replicated state. Every folder reads it, and only this module can change it.
+#[derive(Debug)]
+pub(crate) struct AppliedState(State);
+
+impl AppliedState {
+    pub(super) fn new(state: State) -> AppliedState {
+        AppliedState(state)
+    }
+}
+
+impl Deref for AppliedState {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.0
+    }
+}
+
+impl Core {
+    /// Brings everything forward that can go forward now.
+    pub(crate) fn pump(&mut self) {
+        loop {
+            let committed = self.engine.take_committed();
+            let quiet = committed.is_empty();
+            for entry in committed {
+                self.take_entry(&entry);
+            }
+            if !self.dispatcher.leading && self.engine.raft().leads_safely() {
+                self.lead();
+            }
+            if self.dispatcher.leading {
+                self.serve_behind_cuts();
+                self.recovery_pump();
+                self.push_events();
+                self.answer_drops();
+            }
+            self.persist_ready();
+            if quiet {
+                break;
+            }
+        }
+    }
+
+    fn take_entry(&mut self, entry: &LogEntry) {
+        self.engine.note_applied(entry);
+        if entry.kind != EntryKind::Command {
+            return;
+        }
+        // Every record was encoded by this build or an older one, or was checked when it was recovered.
+        let record = Record::decode(&entry.data)
+            .unwrap_or_else(|why| panic!("record {} of the log does not decode: {why}", entry.index));
+        if let Command::SetGoal(set) = &record.command
+            && self.dispatcher.leading
+        {
+            self.goals_change(set);
+        }
+        let outgrown = if self.dispatcher.leading { self.state.outgrown_by(&record.command) } else { None };
+        let sizes =
+            if self.dispatcher.leading { self.sizes_before(&record.command) } else { ChunkSizes::new() };
+        let outcome = self.state.0.apply(entry.index, &record);
+        if matches!(record.command, Command::StateHash(_)) {
+            self.hold_if_it_differs();
+        }
+        if let Some(origin) = &record.origin {
+            self.engine.end_mutation(*origin);
+        }
+        if self.dispatcher.leading {
+            for chunk in &outcome.dropped {
+                self.schedule_deletion(*chunk, &sizes);
+                self.forget_chunk(*chunk);
+            }
+            self.applied(entry.index, &record, &outcome);
+            self.log_counts(outgrown);
+        }
+        let mut pending = self.engine.take_pending(entry.index);
+        if self.dispatcher.leading {
+            let caller = pending.as_mut().and_then(|pending| pending.then.caller_mut().copied());
+            let by_record = record.origin.map(|origin| (origin.session, origin.rid));
+            let asked = by_record.or_else(|| caller.and_then(|caller| self.asked_by(&caller)));
+            self.call_back(&record.command, &outcome.answer, asked);
+        }
+        if let Some(pending) = pending {
+            if pending.term == entry.term {
+                self.then(entry.index, pending.origin, pending.then, &outcome);
+            } else {
+                self.not_taken(pending.then);
+            }
+        }
+    }
+
+    /// What a record means to the soft state, whoever proposed it.
+    fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
+        self.learn_name(&record.command, &outcome.answer);
+        match &record.command {
+            Command::EndSession { session } => {
+                let allocations = self.session_ended(index, *session);
+                self.drop_unused_allocations(*session, allocations);
+            }
+            Command::ReserveIds { below } => self.engine.ids_reserved(index, *below),
+            Command::Recovering { chunks } => self.recovering_applied(index, chunks),
+            Command::Activate { chunks } => self.activate_applied(index, chunks),
+            Command::AddLearners { learners }
+            | Command::Raise { learners }
+            | Command::RaiseParallel { learners } => {
+                self.learners_applied(index, learners);
+            }
+            Command::DropLearners { learners } => self.learners_dropped(learners),
+            Command::CommitLearner { chunk, server, .. } => self.learner_committed(index, *chunk, *server),
+            Command::Leave { leaving } => self.leave_applied(leaving),
+            Command::Left { left } => self.left_applied(index, left),
+            Command::DrainServer { .. } => {
+                self.refresh_candidates();
+                self.cluster.request_scan();
+            }
+            Command::MaintainServer { .. } => {
+                self.maintenance_applied();
+                self.stop_awaiting_returns();
+            }
+            Command::RemoveServer { server, .. } => {
+                self.removal_applied(*server);
+                self.stop_awaiting_returns();
+            }
+            Command::LogEvents { .. } => self.engine.events_logged(),
+            Command::DeleteUnknown { .. } => self.unknown_deleted(index, &outcome.dropped),
+            Command::CloseChunks { chunks } => self.close_applied(chunks),
+            Command::DropHoles { chunks } => self.holes_applied(chunks),
+            Command::Reopen { chunk, .. } => self.replication.note_reopened(*chunk, index),
+            Command::NewGeneration { .. } => self.register_anew(),
+            Command::FreeInodes(_) => self.replication.orphans_freed(),
+            Command::Tombstones { .. } => self.replication.tombstones_updated(),
+            Command::Create { first: Some(chunk), .. } => self.allocated(chunk.id),
+            Command::Allocate { ino, index: at, chunk } => {
+                self.allocated(chunk.id);
+                self.spare_allocated(index, Pointer { ino: *ino, index: at.awaited() }, chunk.id);
+            }
+            Command::Dismiss(departure) => self.dismissed(index, departure, &outcome.answer),
+            Command::Unshare(unshare) => self.unshared(unshare, &outcome.answer),
+            Command::GiveUp(give_up) => self.chunk_given_up(index, give_up, &outcome.answer),
+            Command::Commit(commit) => self.committed_sizes(record.origin, commit),
+            Command::DropUnused { chunks } => self.unused_dropped(chunks),
+            Command::Genesis { .. }
+            | Command::SetPolicy(_)
+            | Command::SetGoal(_)
+            | Command::Create { first: None, .. }
+            | Command::Ns(_)
+            | Command::OpenSession { .. }
+            | Command::RegisterServer(_)
+            | Command::SettleServer { .. }
+            | Command::CountBlocks { .. }
+            | Command::PassInodes { .. }
+            | Command::PassSessions { .. }
+            | Command::StateHash(_) => {}
+        }
+        if let Some(mark) = self.state.trail.made_at(index) {
+            self.propose_own(Command::StateHash(mark));
+        }
+    }
+
+    /// Drops the leader's state of a chunk that was deleted or discarded.
+    pub(crate) fn forget_chunk(&mut self, chunk: ChunkId) {
+        self.replication.forget_chunk(chunk);
+        self.balancing.forget_chunk(chunk);
+        self.coherence.settle_chunk(chunk);
+    }
+}

@@ -1,0 +1,183 @@
+//! Continuations: what happens once a proposal is applied ([`Then`]) or a call to a chunk server returns
+//! ([`Asked`]).
+//!
+//! The engine stores these values without interpreting them.
+
+use bytes::Bytes;
+use dfs_proto::admin::{self, OrderReport};
+use dfs_proto::chunk::Member;
+use dfs_proto::control::{Settle, WithdrawChunk};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, ServerNum, SessionId, SizeEpoch};
+use dfs_proto::meta::Done;
+use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
+
+use crate::core::Core;
+use crate::core::admin::fsck::Looking;
+use crate::core::cluster::liveness::Incarnation;
+use crate::core::control::registration::Registration;
+use crate::core::engine::request::Caller;
+use crate::core::fs::open::OpenFlow;
+use crate::core::fs::truncate::Cut;
+use crate::core::io::{After, CallNum};
+use crate::core::replication::finalize::Opening;
+use crate::core::replication::promotion::Promotion;
+use crate::core::replication::recovery::Process;
+use crate::core::state::Outcome;
+use crate::core::state::chunks::Pointer;
+use crate::core::state::command::{Answer, Origin};
+
+/// What follows when a proposal was applied.
+#[derive(Debug)]
+pub(crate) enum Then {
+    /// Nobody waits.
+    Nothing,
+    /// The answer is the reply.
+    Reply(Caller),
+    /// The same, when it is on the disk.
+    ReplyDurable(Caller),
+    /// Opens what was made, or goes on opening.
+    Open(Box<OpenFlow>),
+    /// Tells the place of the chunk that is there now.
+    Place {
+        caller: Caller,
+        session: SessionId,
+        ino: Ino,
+        index: ChunkIndex,
+        only: Option<ChunkId>,
+    },
+    OpenSession {
+        caller: Caller,
+        tail_kept: bool,
+    },
+    CloseSession(Caller),
+    Recovered(Caller),
+    Policy(Caller),
+    /// An order about a server, which means this for chunks.
+    Ordered(Caller, Vec<String>),
+    /// Goals are set: what that came to.
+    Goal(Caller, Box<admin::GoalSet>),
+    Register(Box<Registration>),
+    Promote(Promotion),
+    /// The next step of a truncation.
+    Cut(Box<Cut>),
+}
+
+impl Then {
+    /// Who waits.
+    pub(super) fn caller_mut(&mut self) -> Option<&mut Caller> {
+        match self {
+            Then::Nothing => None,
+            Then::Reply(caller)
+            | Then::ReplyDurable(caller)
+            | Then::Place { caller, .. }
+            | Then::OpenSession { caller, .. }
+            | Then::CloseSession(caller)
+            | Then::Recovered(caller)
+            | Then::Policy(caller)
+            | Then::Ordered(caller, _)
+            | Then::Goal(caller, _) => Some(caller),
+            Then::Open(flow) => Some(&mut flow.caller),
+            Then::Register(registration) => Some(&mut registration.caller),
+            Then::Promote(promotion) => Some(&mut promotion.caller),
+            Then::Cut(cut) => cut.caller.as_mut(),
+        }
+    }
+}
+
+/// What a call that the core made was about.
+#[derive(Clone, Debug)]
+pub(crate) enum Asked {
+    Apply { server: ServerNum, incarnation: Incarnation },
+    Fence { process: Process, chunks: Vec<(ChunkId, ChunkVersion)> },
+    Reconcile { process: Process, chunk: ChunkId, version: ChunkVersion, settle: Settle },
+    AddLearner { chunk: ChunkId, learner: Member },
+    Delete { server: ServerNum, chunks: Vec<ChunkId> },
+    Zero { ino: Ino, size_epoch: SizeEpoch, version: ChunkVersion },
+    Close { server: ServerNum, chunks: Vec<(ChunkId, Opening)> },
+    Withdraw { process: Process, chunks: Vec<WithdrawChunk> },
+    StartScrub { server: ServerNum },
+    Clone { place: Pointer, own: ChunkId, server: ServerNum },
+    Look(Box<Looking>),
+    Examine { caller: Caller },
+}
+
+/// The message of an answer.
+fn decode<T: serde::de::DeserializeOwned>(result: Result<Bytes, Status>) -> Result<T, Status> {
+    result.and_then(|bytes| rmp_serde::from_slice(&bytes).map_err(|_bad| Status::Malformed))
+}
+
+impl Core {
+    /// Goes on after a record was applied.
+    pub(super) fn then(&mut self, index: LogIndex, origin: Option<Origin>, then: Then, outcome: &Outcome) {
+        let answer = &outcome.answer;
+        match then {
+            Then::Nothing => {}
+            Then::Reply(caller) => self.answer(caller, answer, index, false),
+            Then::ReplyDurable(caller) => self.answer(caller, answer, index, true),
+            Then::Open(flow) => self.open_goes_on(*flow, answer),
+            Then::Place { caller, session, ino, index: at, only } => {
+                let result = match answer {
+                    // Its chunk went while the record was under way: the next question finds what is there now.
+                    Answer::Failed(Status::NoChunk) => Err(Status::Recovering),
+                    Answer::Failed(status) => Err(*status),
+                    _ => self.write_place(caller, session, ino, (at, only), index),
+                };
+                if let Err(status) = result {
+                    self.fail(caller, status);
+                }
+            }
+            Then::OpenSession { caller, tail_kept } => self.session_opened(caller, tail_kept, answer, index),
+            Then::CloseSession(caller) => self.reply_at(caller, &Done {}, index, After::Now),
+            Then::Recovered(caller) => {
+                let (report, after) = (self.recover_report(), self.after_durable(index));
+                self.reply_at(caller, &report, index, after);
+            }
+            Then::Policy(caller) => self.reply_policy(caller, None),
+            Then::Ordered(caller, notes) => {
+                let after = self.after_durable(index);
+                self.reply_at(caller, &OrderReport { refused: None, notes }, index, after);
+            }
+            Then::Goal(caller, set) => self.reply_goal(caller, &set),
+            Then::Register(registration) => self.server_logged(*registration, answer, index),
+            Then::Promote(promotion) => self.promoted(&promotion, answer, index),
+            Then::Cut(cut) => self.cut_goes_on(*cut, origin, answer, index),
+        }
+    }
+
+    /// A proposal was overtaken by another leader's record.
+    pub(super) fn not_taken(&mut self, mut then: Then) {
+        if let Some(caller) = then.caller_mut() {
+            let caller = *caller;
+            self.fail(caller, Status::NotLeader);
+        }
+    }
+
+    /// Hands an answer to whoever asked.
+    pub(crate) fn answered(&mut self, call: CallNum, result: Result<Bytes, Status>) {
+        let Some(asked) = self.engine.end_call(call) else { return };
+        if !self.dispatcher.leading {
+            return;
+        }
+        match asked {
+            Asked::Apply { server, incarnation } => {
+                self.events_applied(server, incarnation, decode(result));
+            }
+            Asked::Fence { process, chunks } => self.fenced(process, &chunks, decode(result)),
+            Asked::Reconcile { process, chunk, version, settle } => {
+                self.reconciled(process, (chunk, version), settle, decode(result));
+            }
+            Asked::AddLearner { chunk, learner } => self.learner_taken(chunk, learner, decode(result)),
+            Asked::Delete { server, chunks } => self.deleted(server, &chunks, decode(result)),
+            Asked::Close { server, chunks } => self.closed(server, &chunks, decode(result)),
+            Asked::Zero { ino, size_epoch, version } => {
+                self.zeroed(ino, (size_epoch, version), decode(result))
+            }
+            Asked::Withdraw { process, chunks } => self.withdrew(process, &chunks, decode(result)),
+            Asked::Clone { place, own, server } => self.cloned(place, own, server, decode(result)),
+            Asked::StartScrub { server } => self.scrub_ordered(server, decode(result)),
+            Asked::Examine { caller } => self.examined(caller, decode(result)),
+            Asked::Look(looking) => self.looked(&looking, decode(result)),
+        }
+    }
+}

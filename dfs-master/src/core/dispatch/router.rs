@@ -1,0 +1,314 @@
+//! Routes requests: checks the caller's role, detects retries, and selects the handler.
+//!
+//! A mutation is first looked up in the reply cache and among the proposals in flight, so a retry takes
+//! effect once. A request that fails its check is refused at once and never logged.
+
+use dfs_proto::conn::Role;
+use dfs_proto::control::{GracefulStop, ReportTrouble};
+use dfs_proto::ids::{RequestId, SessionId};
+use dfs_proto::meta::{self, Done};
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+
+use super::continuations::Then;
+use crate::core::Core;
+use crate::core::engine::reply::SUPERSEDED;
+use crate::core::engine::request::{Caller, Client, decode};
+use crate::core::fs::open::OpenFlow;
+use crate::core::state::Outcome;
+use crate::core::state::command::{Answer, Origin};
+use crate::core::state::sessions::{KEPT_MAX, Known};
+
+/// Who may call an operation.
+#[expect(clippy::too_many_lines, reason = "a table; a new operation has to take its place in it")]
+fn role_of(op: Op) -> Option<Role> {
+    match op {
+        Op::Hello | Op::Ping | Op::InFlight => None,
+        Op::OpenSession
+        | Op::ResumeSession
+        | Op::CloseSession
+        | Op::KeepAlive
+        | Op::Servers
+        | Op::Lookup
+        | Op::Getattr
+        | Op::Setattr
+        | Op::Create
+        | Op::Mkdir
+        | Op::Mknod
+        | Op::Symlink
+        | Op::Readlink
+        | Op::Link
+        | Op::Unlink
+        | Op::Rmdir
+        | Op::Rename
+        | Op::CreateUnnamed
+        | Op::LinkUnnamed
+        | Op::RenameWhiteout
+        | Op::Readdir
+        | Op::Getxattr
+        | Op::Setxattr
+        | Op::Listxattr
+        | Op::Removexattr
+        | Op::Statfs
+        | Op::Open
+        | Op::Release
+        | Op::MapRead
+        | Op::MapWrite
+        | Op::Commit
+        | Op::Suspect
+        | Op::GrantBack
+        | Op::OpenChunks
+        | Op::DropHoles
+        | Op::ShareChunk
+        | Op::SetLock
+        | Op::TestLock
+        | Op::CancelLock
+        | Op::CalledBack
+        | Op::TellSize => Some(Role::Client),
+        Op::Register
+        | Op::Inventory
+        | Op::Heartbeat
+        | Op::ReportTrouble
+        | Op::LearnerReady
+        | Op::GracefulStop => Some(Role::ChunkServer),
+        Op::ClusterStatus
+        | Op::ServerList
+        | Op::FileInfo
+        | Op::Recover
+        | Op::ScrubStatus
+        | Op::ScrubNow
+        | Op::Fsck
+        | Op::FsckServer
+        | Op::Damaged
+        | Op::RepairChunk
+        | Op::ExamineChunk
+        | Op::DrainServer
+        | Op::Policy
+        | Op::Heat
+        | Op::ExplainChunk
+        | Op::MaintainServer
+        | Op::SetGoal
+        | Op::ShowGoal
+        | Op::SessionList
+        | Op::EvictSession
+        | Op::Events
+        | Op::RemoveServer
+        | Op::ListUnknown
+        | Op::DeleteUnknown
+        | Op::ChunkChanges => Some(Role::Tool),
+        // The driver answers these three: two are of files, and one asks other processes.
+        Op::ListLog
+        | Op::ReadLog
+        | Op::Ops
+        | Op::Recall
+        | Op::LocationsChanged
+        | Op::LockGiven
+        | Op::Callback
+        | Op::AskSize
+        | Op::Read
+        | Op::Write
+        | Op::Sync
+        | Op::DataMap
+        | Op::CopyRange
+        | Op::Forward
+        | Op::Committed
+        | Op::ForwardSync
+        | Op::AskMend
+        | Op::Apply
+        | Op::Fence
+        | Op::Reconcile
+        | Op::AddLearner
+        | Op::Delete
+        | Op::Zero
+        | Op::Close
+        | Op::Withdraw
+        | Op::CloneChunk
+        | Op::StartScrub
+        | Op::Look
+        | Op::Examine
+        | Op::ListHeaders
+        | Op::ListCopies
+        | Op::ReadCopy => None,
+    }
+}
+
+impl Core {
+    /// Serves a request, now or when its record is applied.
+    pub(crate) fn request(&mut self, caller: Caller, rid: RequestId, done: RequestId, body: &[u8]) {
+        let Some(link) = self.engine.link(caller.conn) else { return };
+        let (peer, session) = (link.peer.role, link.session);
+        let result = match role_of(caller.op) {
+            None => Err(Status::UnknownOp),
+            _ if !self.dispatcher.leading => Err(Status::NotLeader),
+            // Who is where is for everybody.
+            _ if caller.op == Op::Servers => {
+                let directory = self.state.servers.directory();
+                self.reply(caller, &directory);
+                Ok(())
+            }
+            // Tools look at everything, and so may anybody.
+            Some(Role::Tool) => self.tool_request(caller, body),
+            Some(Role::ChunkServer) if peer == Role::ChunkServer => self.server_request(caller, body),
+            // The directory and a look at names are for the operator's tools too.
+            Some(Role::Client) if peer == Role::Client || peer == Role::Tool => {
+                self.client_request(caller, session, rid, done, body)
+            }
+            Some(Role::Client | Role::ChunkServer | Role::Master) => Err(Status::WrongRole),
+        };
+        if let Err(status) = result {
+            self.fail(caller, status);
+        }
+    }
+
+    fn client_request(
+        &mut self,
+        caller: Caller,
+        session: Option<SessionId>,
+        rid: RequestId,
+        done: RequestId,
+        body: &[u8],
+    ) -> Result<(), Status> {
+        match caller.op {
+            Op::OpenSession => return self.open_session(caller, &decode(body)?),
+            Op::ResumeSession => return self.resume_session(caller, decode(body)?),
+            _ => {}
+        }
+        let session = session.ok_or(Status::NoSession)?;
+        self.check_hold(caller)?;
+        self.check_newest(session, caller)?;
+        self.renew_session(session)?;
+        let origin = (rid.0 != 0).then_some(Origin { session, rid, done });
+        let client = Client { caller, session, origin };
+        if origin.is_some() && self.old_promises_stand() {
+            return Err(Status::Recalling);
+        }
+        if let Some(origin) = origin
+            && self.asked_before(&client, origin, body)?
+        {
+            return Ok(());
+        }
+        if self.waits_for_cut(&client, body) {
+            return Ok(());
+        }
+        self.serve(&client, body)
+    }
+
+    /// Whether a mutation was seen before; then it is answered, or will be.
+    fn asked_before(&mut self, client: &Client, origin: Origin, body: &[u8]) -> Result<bool, Status> {
+        let session = self.state.sessions.get(client.session).ok_or(Status::NoSession)?;
+        let answer = match session.known(origin.rid) {
+            // An unnamed file lost its handle with the connection and may be freed already. The client starts over.
+            Known::Answered(Answer::Attr(attr))
+                if client.caller.op == Op::CreateUnnamed && self.may_be_freed(attr) =>
+            {
+                return Err(Status::Stale);
+            }
+            // Attributes as of the record that the reply will name: by them clients tell newer from older.
+            Known::Answered(Answer::Attr(attr)) => {
+                Answer::Attr(self.state.ns.getattr(attr.ino).unwrap_or(*attr))
+            }
+            Known::Answered(answer) => answer.clone(),
+            // The client has had its answer; this copy was late, and nobody waits for it.
+            Known::Over => return Err(Status::Invalid),
+            Known::New => {
+                let under_way = match self.engine.continuation_of(origin) {
+                    Some(then) => {
+                        Some(then.caller_mut().map(|caller| std::mem::replace(caller, client.caller)))
+                    }
+                    None => self.fs.truncation_caller(origin).map(|caller| caller.replace(client.caller)),
+                };
+                if let Some(before) = under_way {
+                    before.into_iter().for_each(|before| self.fail(before, SUPERSEDED));
+                    return Ok(true);
+                }
+                return if origin.rid.0 >= origin.done.0.saturating_add(KEPT_MAX) {
+                    Err(Status::Overloaded)
+                } else {
+                    Ok(false)
+                };
+            }
+        };
+        let then = self.then_of(client, body)?;
+        let outcome = Outcome { answer, dropped: Vec::new() };
+        self.then(self.state.applied, client.origin, then, &outcome);
+        Ok(true)
+    }
+
+    /// What follows a mutation's record, for an answer that was kept.
+    fn then_of(&mut self, client: &Client, body: &[u8]) -> Result<Then, Status> {
+        Ok(match client.caller.op {
+            Op::Open => Then::Open(Box::new(OpenFlow::of_open(client, &decode(body)?))),
+            Op::Create => Then::Open(Box::new(OpenFlow::of_create(client, &decode(body)?))),
+            Op::CreateUnnamed => Then::Open(Box::new(OpenFlow::of_unnamed(client, &decode(body)?))),
+            Op::MapWrite => {
+                let meta::MapWrite { ino, index, only, .. } = decode(body)?;
+                Then::Place { caller: client.caller, session: client.session, ino, index, only }
+            }
+            Op::Commit if decode::<meta::Commit>(body)?.durable => Then::ReplyDurable(client.caller),
+            _ => Then::Reply(client.caller),
+        })
+    }
+
+    fn serve(&mut self, client: &Client, body: &[u8]) -> Result<(), Status> {
+        match client.caller.op {
+            Op::CloseSession => self.close_session(client, decode(body)?),
+            Op::KeepAlive => self.keep_alive(client, &decode(body)?),
+            Op::Open => self.open(client, &decode(body)?),
+            Op::Create => self.create(client, &decode(body)?),
+            Op::CreateUnnamed => self.create_unnamed(client, &decode(body)?),
+            Op::Release => self.release(client, &decode(body)?),
+            Op::GrantBack => self.grant_back(client, &decode(body)?),
+            Op::MapRead => self.map_read(client, &decode(body)?),
+            Op::MapWrite => self.map_write(client, &decode(body)?),
+            Op::Commit => self.commit(client, decode(body)?),
+            Op::OpenChunks => self.open_chunks(client, &decode(body)?),
+            Op::DropHoles => self.drop_holes(client, &decode(body)?),
+            Op::ShareChunk => self.share_chunk(client, &decode(body)?),
+            Op::SetLock => self.set_lock(client, &decode(body)?),
+            Op::TestLock => self.test_lock(client, &decode(body)?),
+            Op::CancelLock => self.cancel_lock(client, &decode(body)?),
+            Op::CalledBack => self.called_back(client, &decode(body)?),
+            Op::TellSize => self.size_told(client, decode(body)?),
+            Op::Setattr => self.setattr(client, &decode(body)?),
+            Op::Suspect => {
+                let meta::Suspect { reports } = decode(body)?;
+                self.suspected(None, &reports);
+                self.reply(client.caller, &Done {});
+                Ok(())
+            }
+            _ => self.name_request(client, body),
+        }
+    }
+
+    fn server_request(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
+        if caller.op == Op::Register {
+            return self.register_request(caller, decode(body)?);
+        }
+        let server = self.engine.link(caller.conn).and_then(|link| link.server).ok_or(Status::NotServing)?;
+        if self.cluster.servers().get(server).is_some_and(|live| live.last_conn > caller.conn) {
+            // It has registered since, over another connection. What it had applied of events then is not what it has now.
+            return Err(Status::NotServing);
+        }
+        match caller.op {
+            Op::Heartbeat => self.heartbeat(caller, server, decode(body)?),
+            Op::Inventory => self.inventory(caller, server, &decode(body)?),
+            Op::ReportTrouble => {
+                let ReportTrouble { reports, failed } = decode(body)?;
+                self.suspected(Some(server), &reports);
+                failed.iter().for_each(|chunk| self.lost_at(*chunk, server));
+                self.reply(caller, &Done {});
+                Ok(())
+            }
+            Op::LearnerReady => self.learner_ready(caller, server, decode(body)?),
+            Op::GracefulStop => {
+                let GracefulStop { boot } = decode(body)?;
+                if self.cluster.server_stopped(server, boot) {
+                    self.observe_stop(server);
+                }
+                self.reply(caller, &Done {});
+                Ok(())
+            }
+            _ => Err(Status::UnknownOp),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Decides when to take a checkpoint, and holds it until the log is durable up to its record.
+
+use dfs_proto::ids::{LogIndex, Term};
+
+use super::Engine;
+use crate::core::Core;
+use crate::core::config::CoreConfig;
+use crate::core::io::Effect;
+use crate::core::state::checkpoint::StateImage;
+use crate::wal::entry::EntryId;
+
+/// A checkpoint that is wanted early, to free space, waits for a millisecond for so many inodes since the last: each server
+/// copies every one.
+const INODES_A_MS: u64 = 100;
+/// That pause is this many times shorter while a writer needs the space.
+const URGENT_SPEEDUP: u64 = 10;
+
+impl Engine {
+    /// Asks for a checkpoint before the log size requires one.
+    pub(crate) fn request_checkpoint(&mut self) {
+        self.log.checkpoint_wanted = true;
+    }
+}
+
+impl Core {
+    /// Returns the minimum time between a checkpoint and an early one that deletions need.
+    pub(crate) fn checkpoint_pause_ms(&self) -> u64 {
+        self.state.ns.counts().inodes / INODES_A_MS
+    }
+
+    /// Takes a checkpoint if enough was logged since the last one, or on request. `is_urgent`: a writer waits for deletions
+    /// that need it.
+    pub(crate) fn checkpoint_tick(&mut self, is_urgent: bool) {
+        let CoreConfig { checkpoint_bytes, checkpoint_records, .. } = self.config;
+        let (bytes, records) = self.state.log_between_checkpoints(checkpoint_bytes, checkpoint_records);
+        let speedup = if is_urgent { URGENT_SPEEDUP } else { 1 };
+        let pause_ms = self.checkpoint_pause_ms() / speedup;
+        let rested = self.now.mono.ms_since(self.engine.log.checkpoint_at) >= pause_ms;
+        let due = self.engine.log.bytes >= bytes
+            || self.engine.log.records >= records
+            || (self.engine.log.checkpoint_wanted && rested);
+        if !due || self.engine.log.checkpointing || self.state.applied <= self.engine.log.checkpoint {
+            return;
+        }
+        self.engine.log.checkpointing = true;
+        self.engine.log.checkpoint_at = self.now.mono;
+        self.engine.log.checkpoint_wanted = false;
+        self.engine.log.bytes = 0;
+        self.engine.log.records = 0;
+        let terms = self.engine.log.terms_up_to(self.state.applied);
+        let image = StateImage::new(self.state.clone(), self.engine.raft.conf()).with_terms(terms);
+        self.engine.log.held = Some((self.state.applied, self.engine.log.applied_term, image));
+        self.release_checkpoint();
+    }
+
+    pub(super) fn release_checkpoint(&mut self) {
+        let durable = self.engine.log.durable;
+        if let Some((index, term, image)) = self.engine.log.held.take_if(|(index, ..)| *index <= durable) {
+            self.engine.effects.push(Effect::Checkpoint { index, term, image });
+        }
+    }
+
+    pub(crate) fn checkpoint_done(&mut self, index: LogIndex, term: Term) {
+        self.engine.log.checkpointing = false;
+        self.engine.log.checkpoint = self.engine.log.checkpoint.max(index);
+        self.engine.raft.checkpoint_done(EntryId { index, term }, self.engine.raft.conf());
+    }
+
+    pub(crate) fn checkpoint_failed(&mut self, index: LogIndex) {
+        log::warn!("the snapshot at record {index} failed; retrying");
+        self.engine.log.checkpointing = false;
+        self.engine.log.checkpoint_wanted = true;
+    }
+}

@@ -1,0 +1,113 @@
+//! Holds the reply to a mutation until other clients have acknowledged its cache invalidations, or their
+//! leases have expired.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use dfs_proto::ids::SessionId;
+use dfs_proto::units::Micros;
+
+use super::Engine;
+use super::reply::SUPERSEDED;
+use super::request::RequestKey;
+use crate::core::io::Effect;
+
+/// An answer that waits for callbacks.
+#[derive(Debug)]
+struct Held {
+    calls: BTreeSet<(SessionId, u64)>,
+    until: Micros,
+    reply: Option<Effect>,
+}
+
+/// A reply made into a refusal with [`SUPERSEDED`].
+pub(crate) fn superseded(mut reply: Effect) -> Effect {
+    if let Effect::Reply { status, detail, body, dirs, promised, .. } = &mut reply {
+        (*status, *detail) = (SUPERSEDED, SUPERSEDED.text().to_owned());
+        (*body, *dirs, *promised) = (Bytes::new(), Bytes::new(), false);
+    }
+    reply
+}
+
+/// Held replies and the callbacks that they wait for.
+#[derive(Debug, Default)]
+pub(crate) struct HeldReplies {
+    /// Unacknowledged callbacks, with the waiting request and the time of sending.
+    calls: BTreeMap<(SessionId, u64), (RequestKey, Micros)>,
+    held: BTreeMap<RequestKey, Held>,
+}
+
+impl HeldReplies {
+    fn all_answered(&mut self, session: SessionId) -> Vec<Effect> {
+        let range = (session, 0)..=(session, u64::MAX);
+        let calls: Vec<u64> = self.calls.range(range).map(|((_, number), _)| *number).collect();
+        calls.into_iter().filter_map(|number| self.answered(session, number)).collect()
+    }
+
+    /// The answer that waited for this callback alone.
+    fn answered(&mut self, session: SessionId, number: u64) -> Option<Effect> {
+        let (asked, _) = self.calls.remove(&(session, number))?;
+        let held = self.held.get_mut(&asked)?;
+        held.calls.remove(&(session, number));
+        if held.calls.is_empty() { self.held.remove(&asked)?.reply } else { None }
+    }
+
+    /// Keeps a reply if it has to wait; gives it back if not. A retry's takes the place of the one before, which is given back
+    /// as superseded.
+    pub(crate) fn hold(&mut self, asked: RequestKey, reply: Effect) -> Option<Effect> {
+        match self.held.get_mut(&asked) {
+            Some(held) => held.reply.replace(reply).map(superseded),
+            None => Some(reply),
+        }
+    }
+
+    /// Whether an answer waits for this callback.
+    pub(crate) fn awaits(&self, session: SessionId, number: u64) -> bool {
+        self.calls.contains_key(&(session, number))
+    }
+
+    pub(super) fn holds_any(&self) -> bool {
+        !self.held.is_empty()
+    }
+}
+
+impl Engine {
+    /// Holds the reply to `request` until the session acknowledges callback `number`, at most until `until`.
+    pub(crate) fn hold_reply(
+        &mut self,
+        request: RequestKey,
+        (session, number): (SessionId, u64),
+        now: Micros,
+        until: Micros,
+    ) {
+        let held =
+            self.replies.held.entry(request).or_insert(Held { calls: BTreeSet::new(), until, reply: None });
+        held.until = until;
+        held.calls.insert((session, number));
+        self.replies.calls.insert((session, number), (request, now));
+    }
+
+    /// Sends the reply that waited only for this callback.
+    pub(crate) fn callback_acknowledged(&mut self, session: SessionId, number: u64) {
+        self.effects.extend(self.replies.answered(session, number));
+    }
+
+    /// Stops waiting for all callbacks of a session that has dropped its cache.
+    pub(crate) fn cancel_callbacks(&mut self, session: SessionId) {
+        self.effects.extend(self.replies.all_answered(session));
+    }
+
+    /// Sends the replies whose time limit has passed. Returns the session and time of sending of each unacknowledged callback.
+    pub(crate) fn release_overdue_replies(&mut self, now: Micros) -> Vec<(SessionId, Micros)> {
+        let HeldReplies { calls, held } = &mut self.replies;
+        let mut timed_out = Vec::new();
+        for (_, held) in held.extract_if(.., |_, held| now >= held.until) {
+            for call in &held.calls {
+                log::info!("session {}: cache invalidation {} timed out", call.0, call.1);
+                timed_out.push((call.0, calls.remove(call).map_or(now, |(_, sent)| sent)));
+            }
+            self.effects.extend(held.reply);
+        }
+        timed_out
+    }
+}

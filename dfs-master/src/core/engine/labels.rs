@@ -1,0 +1,22 @@
+//! Formats server names and chunk counts for messages.
+
+use dfs_proto::ids::ServerNum;
+
+use crate::core::Core;
+
+/// So many, in words.
+pub(crate) fn chunks(count: u64) -> String {
+    if count == 1 { "1 chunk".to_owned() } else { format!("{count} chunks") }
+}
+
+impl Core {
+    /// What people call the server.
+    pub(crate) fn server_name(&self, server: ServerNum) -> String {
+        self.state.servers.get(server).map_or_else(|| server.to_string(), |server| server.info.name.clone())
+    }
+
+    /// Returns the name and the number, because names need not be unique.
+    pub(crate) fn server_label(&self, server: ServerNum) -> String {
+        format!("{} ({server})", self.server_name(server))
+    }
+}

@@ -1,0 +1,72 @@
+//! The table of connections, with the session or chunk server that each belongs to.
+
+use dfs_proto::ids::{ServerNum, SessionId};
+
+use super::Engine;
+use crate::core::io::{ConnId, Peer};
+
+/// A connection, and what its peer turned out to be.
+#[derive(Clone, Debug)]
+pub(crate) struct Link {
+    pub(crate) peer: Peer,
+    pub(crate) session: Option<SessionId>,
+    pub(crate) server: Option<ServerNum>,
+    /// Its client reads on hold, too.
+    pub(crate) recover: bool,
+    /// Its client answers callbacks.
+    pub(crate) promises: bool,
+    /// Its last goal request was part of a recursive change.
+    pub(crate) in_goal_walk: bool,
+}
+
+impl Engine {
+    pub(crate) fn link(&self, conn: ConnId) -> Option<&Link> {
+        self.links.get(&conn)
+    }
+
+    pub(crate) fn add_link(&mut self, conn: ConnId, peer: Peer) {
+        let link =
+            Link { peer, session: None, server: None, recover: false, promises: false, in_goal_walk: false };
+        self.links.insert(conn, link);
+    }
+
+    pub(crate) fn remove_link(&mut self, conn: ConnId) -> Option<Link> {
+        self.links.remove(&conn)
+    }
+
+    /// Records the options of a client that opens a session.
+    pub(crate) fn set_client_options(&mut self, conn: ConnId, recover: bool, promises: bool) {
+        if let Some(link) = self.links.get_mut(&conn) {
+            (link.recover, link.promises) = (recover, promises);
+        }
+    }
+
+    /// Binds a new session to its connection. Returns `None` if the connection has closed.
+    pub(crate) fn bind_session(&mut self, conn: ConnId, session: SessionId) -> Option<&Link> {
+        let link = self.links.get_mut(&conn)?;
+        link.session = Some(session);
+        Some(link)
+    }
+
+    pub(crate) fn bind_resumed_session(&mut self, conn: ConnId, session: SessionId, recover: bool) {
+        if let Some(link) = self.links.get_mut(&conn) {
+            (link.session, link.recover) = (Some(session), recover);
+        }
+    }
+
+    pub(crate) fn unbind_session(&mut self, session: SessionId) {
+        for link in self.links.values_mut().filter(|link| link.session == Some(session)) {
+            link.session = None;
+        }
+    }
+
+    /// Binds a registered server to its connection. Returns false if the connection has closed.
+    pub(crate) fn bind_server(&mut self, conn: ConnId, server: ServerNum) -> bool {
+        self.links.get_mut(&conn).map(|link| link.server = Some(server)).is_some()
+    }
+
+    /// Sets [`Link::in_goal_walk`] and returns its previous value.
+    pub(crate) fn set_goal_walk(&mut self, conn: ConnId, in_walk: bool) -> Option<bool> {
+        self.links.get_mut(&conn).map(|link| std::mem::replace(&mut link.in_goal_walk, in_walk))
+    }
+}

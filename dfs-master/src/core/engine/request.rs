@@ -1,0 +1,63 @@
+//! Identifies an incoming request and its sender, and decodes its body.
+
+use bytes::Bytes;
+use dfs_proto::ids::{Ino, RequestId, SessionId};
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use serde::de::DeserializeOwned;
+
+use crate::core::Core;
+use crate::core::io::{ConnId, ReqId};
+use crate::core::state::command::Origin;
+
+/// Who waits for a reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Caller {
+    pub(crate) conn: ConnId,
+    pub(crate) req: ReqId,
+    pub(crate) op: Op,
+    /// 0 for what is no mutation.
+    pub(crate) rid: RequestId,
+    /// Directories that the request changes, whose attributes go with the answer; 0 for none.
+    pub(crate) dirs: [Ino; 2],
+}
+
+impl Caller {
+    pub(crate) fn new(conn: ConnId, req: ReqId, op: Op, rid: RequestId) -> Caller {
+        Caller { conn, req, op, rid, dirs: [Ino(0); 2] }
+    }
+}
+
+/// A client's request that passed the gate.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Client {
+    pub(crate) caller: Caller,
+    pub(crate) session: SessionId,
+    /// For mutations that carry a request id.
+    pub(crate) origin: Option<Origin>,
+}
+
+/// Reads a message.
+pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
+    rmp_serde::from_slice(body).map_err(|_bad| Status::Malformed)
+}
+
+/// A request as it came, to be served later.
+#[derive(Clone, Debug)]
+pub(crate) struct Deferred {
+    pub(crate) caller: Caller,
+    pub(crate) rid: RequestId,
+    pub(crate) done: RequestId,
+    pub(crate) body: Bytes,
+}
+
+/// Identifies a client's mutation across retries.
+pub(crate) type RequestKey = (SessionId, RequestId);
+
+impl Core {
+    /// Whose request somebody waits for, if it is a mutation.
+    pub(crate) fn asked_by(&self, caller: &Caller) -> Option<RequestKey> {
+        let session = self.engine.link(caller.conn)?.session?;
+        (caller.rid.0 != 0).then_some((session, caller.rid))
+    }
+}

@@ -1,0 +1,48 @@
+//! Chooses ids and servers for new chunks, and drops allocations that were never written.
+
+use dfs_proto::ids::{ChunkId, ServerNum, SessionId};
+use dfs_proto::meta::GrantKind;
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+use crate::core::state::command::{Command, NewChunk, Unused};
+use crate::core::state::min_write_for;
+
+impl Core {
+    /// Whether nobody can have put, or put later, bytes that count into an allocation.
+    pub(super) fn is_unused(&self, unused: &Unused, session: SessionId) -> bool {
+        !self.replication.has_file(unused.chunk)
+            && !self.coherence.grants().is_open_by_other_writer(unused.ino, session)
+            // A write grant outlives the last close, and places are remembered under it.
+            && !self.coherence.grants().kinds(unused.ino).iter().any(|(holder, kind)| {
+                *holder != session && *kind == GrantKind::Write
+            })
+            && self.state.ns.intent(unused.ino).is_none()
+    }
+
+    /// A chunk that can be put on so many servers, or on enough for writing: its id and its place.
+    ///
+    /// # Errors
+    /// `NoServers`, `NoSpace`; `Overloaded` while no id is free; `Recovering` while deletions are freeing space.
+    pub(super) fn new_chunk(&mut self, goal: usize, before: &[ServerNum]) -> Result<NewChunk, Status> {
+        self.reclaim_for_new_chunk(goal)?;
+        let members = self.cluster.choose_after(&[], before, goal, min_write_for(goal))?;
+        Ok(NewChunk { id: self.new_id()?, members })
+    }
+
+    /// Drops those of an ended session's allocations that hold no data.
+    pub(crate) fn drop_unused_allocations(&mut self, session: SessionId, mut chunks: Vec<Unused>) {
+        chunks.retain(|unused| self.is_unused(unused, session));
+        let dropping: Vec<ChunkId> = chunks.iter().map(|unused| unused.chunk).collect();
+        if !chunks.is_empty() && self.propose_own(Command::DropUnused { chunks }) {
+            self.fs.dropping.extend(dropping);
+        }
+    }
+
+    /// Handles an applied `DropUnused` record.
+    pub(crate) fn unused_dropped(&mut self, chunks: &[Unused]) {
+        for unused in chunks {
+            self.fs.dropping.remove(&unused.chunk);
+        }
+    }
+}

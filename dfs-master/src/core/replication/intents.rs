@@ -1,0 +1,109 @@
+//! The removals that the balancing folder has decided on. Recovery and graceful removal consult them to
+//! choose which members leave.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::units::Micros;
+
+use super::Replication;
+use crate::core::state::chunks::ChunkMeta;
+use crate::core::{Core, placement};
+
+/// Replicas that should leave their chunks.
+#[derive(Debug, Default)]
+pub(crate) struct Intents {
+    /// The replica that the load no longer needs, and the time of that decision.
+    lowering: BTreeMap<ChunkId, (ServerNum, Micros)>,
+    /// Chunks that drop all replicas above their goal, because they were written or their goal was lowered.
+    shed: BTreeSet<ChunkId>,
+    /// The old and the new server of each move whose backfill has begun.
+    moves: BTreeMap<ChunkId, (ServerNum, ServerNum)>,
+}
+
+impl Intents {
+    /// Returns the server whose replica the load policy has decided to remove.
+    pub(crate) fn lowering(&self, chunk: ChunkId) -> Option<ServerNum> {
+        self.lowering.get(&chunk).map(|(server, _)| *server)
+    }
+
+    pub(crate) fn lowering_count(&self) -> usize {
+        self.lowering.len()
+    }
+
+    pub(crate) fn is_shed(&self, chunk: ChunkId) -> bool {
+        self.shed.contains(&chunk)
+    }
+
+    /// Returns whether any chunk is being shed.
+    pub(crate) fn is_shedding(&self) -> bool {
+        !self.shed.is_empty()
+    }
+
+    pub(super) fn forget(&mut self, chunk: ChunkId) {
+        self.lowering.remove(&chunk);
+        self.shed.remove(&chunk);
+        self.moves.remove(&chunk);
+    }
+}
+
+impl Replication {
+    /// Records the decision to remove a replica, and requests the removal.
+    pub(crate) fn begin_lower(&mut self, chunk: ChunkId, server: ServerNum, now: Micros) {
+        self.intents.lowering.insert(chunk, (server, now));
+        self.removals.want(chunk, server);
+    }
+
+    pub(crate) fn end_lower(&mut self, chunk: ChunkId) {
+        self.intents.lowering.remove(&chunk);
+    }
+
+    /// Drops the decisions to remove a replica that are at least `age_ms` old.
+    pub(crate) fn expire_lowers(&mut self, now: Micros, age_ms: u64) {
+        self.intents.lowering.retain(|_, (_, since)| now.ms_since(*since) < age_ms);
+    }
+
+    /// Returns false if the chunk is being shed already.
+    pub(crate) fn begin_shed(&mut self, chunk: ChunkId) -> bool {
+        self.intents.shed.insert(chunk)
+    }
+
+    /// Returns false if the chunk was not being shed.
+    pub(crate) fn end_shed(&mut self, chunk: ChunkId) -> bool {
+        self.intents.shed.remove(&chunk)
+    }
+
+    /// Ends the shedding of all chunks but `chunks`.
+    pub(crate) fn limit_shed_to(&mut self, chunks: &BTreeSet<ChunkId>) {
+        self.intents.shed.retain(|chunk| chunks.contains(chunk));
+    }
+
+    pub(crate) fn begin_move(&mut self, chunk: ChunkId, from: ServerNum, to: ServerNum) {
+        self.intents.moves.insert(chunk, (from, to));
+    }
+
+    pub(crate) fn end_move(&mut self, chunk: ChunkId) {
+        self.intents.moves.remove(&chunk);
+    }
+}
+
+impl Core {
+    /// Returns the least useful of a recovery's identical `members`, if the chunk is being shed and they exceed its goal.
+    pub(super) fn next_to_shed(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        members: impl ExactSizeIterator<Item = ServerNum>,
+    ) -> Option<ServerNum> {
+        if !self.replication.intents.is_shed(chunk) || members.len() <= self.state.goal_of(meta) {
+            return None;
+        }
+        placement::least_useful(self.cluster.candidates(), &members.collect::<Vec<_>>())
+    }
+
+    /// Returns the old server of a move whose new server has become a member.
+    pub(crate) fn moved_off(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
+        let (from, to) = *self.replication.intents.moves.get(&chunk)?;
+        (meta.members.contains(to) && meta.members.contains(from)).then_some(from)
+    }
+}

@@ -1,0 +1,29 @@
+//! Queries about one chunk that several folders share.
+
+use dfs_proto::ids::{ChunkId, ServerNum};
+
+use crate::core::Core;
+use crate::core::state::chunks::ChunkMeta;
+
+impl Core {
+    /// Whether somebody has it open for writing, and need not ask before the first write.
+    pub(crate) fn has_writer(&self, meta: &ChunkMeta) -> bool {
+        meta.open && !meta.is_shared() && self.coherence.grants().is_written(meta.ino)
+    }
+
+    /// What a copy moves: what of the file lies in the chunk.
+    pub(crate) fn chunk_bytes(&self, meta: &ChunkMeta) -> u64 {
+        let size = u64::from(self.state.ns.chunk_size().bytes());
+        let file = self.state.ns.getattr(meta.ino).map_or(0, |attr| attr.size);
+        file.saturating_sub(meta.index.0.saturating_mul(size)).min(size)
+    }
+
+    pub(super) fn is_member(&self, chunk: ChunkId, server: ServerNum) -> bool {
+        self.state.chunks.get(chunk).is_some_and(|meta| meta.members.contains(server))
+    }
+
+    /// Whether no file of the chunk is known anywhere.
+    pub(crate) fn is_new(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        !meta.synced && !meta.written && !self.replication.seen.contains(chunk.0)
+    }
+}
