@@ -6,42 +6,64 @@
 mod cluster;
 mod fake;
 
-mod acl;
-mod balance;
 mod chaos;
-mod close;
-mod cost;
-mod damage;
-mod files;
-mod format;
-mod fsck;
-mod garbage;
-mod goals;
-mod grants;
-mod leave;
-mod left_over;
-mod load;
-mod load_log;
-mod maintenance;
-mod read_only;
-mod hold;
-mod holes;
-mod locks;
-mod old_images;
-mod promises;
-mod readers;
-mod reclaim;
-mod recovery;
-mod repair;
-mod restart;
-mod routine;
-mod scrub;
-mod servers;
-mod sessions;
-mod space;
-mod suspects;
-mod trail;
-mod truncate;
-mod unshare;
-mod writers;
-mod watched;
+
+// One group per folder of the core.
+mod admin {
+    mod damage;
+    pub(crate) mod fsck;
+    mod goals;
+    mod scrub;
+}
+
+mod control {
+    mod maintenance;
+    mod routine;
+    mod servers;
+}
+
+mod fs {
+    mod acl;
+    mod files;
+    mod holes;
+    mod truncate;
+    mod unshare;
+    mod writers;
+}
+
+mod balancing {
+    mod balance;
+    mod cost;
+    mod left_over;
+    pub(crate) mod load;
+    mod load_log;
+}
+
+mod replication {
+    mod close;
+    mod garbage;
+    mod leave;
+    mod old_images;
+    mod read_only;
+    mod reclaim;
+    mod recovery;
+    mod repair;
+    pub(crate) mod space;
+    mod suspects;
+}
+
+mod coherence {
+    mod grants;
+    mod locks;
+    pub(crate) mod promises;
+    mod readers;
+    mod sessions;
+    mod watched;
+}
+
+mod engine {
+    mod format;
+    mod hold;
+    pub(crate) mod restart;
+    mod trail;
+}

@@ -8,7 +8,7 @@ use dfs_master::load_log::replay::{Replay, Report};
 use dfs_master::load_log::{Begins, Decoder, Encoder};
 use dfs_proto::admin::Policy;
 
-use crate::load::hot_logged;
+use crate::balancing::load::hot_logged;
 
 fn lines(seconds: &[LoadSecond]) -> Vec<Vec<u8>> {
     let mut encoder = Encoder::default();

@@ -12,8 +12,8 @@ use dfs_proto::meta::{Attr, ChunkPlace, MapRead};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use crate::admin::fsck::{check, look};
 use crate::cluster::{Client, Cluster};
-use crate::fsck::{check, look};
 
 const HANDLE: Handle = Handle(7);
 

@@ -6,7 +6,7 @@ use dfs_proto::meta::{CloseSession, Creds, Statfs, SuspectReport, Suspicion, Unl
 use dfs_proto::status::Status;
 
 use crate::cluster::{Client, Cluster};
-use crate::space::{is_refused, leave};
+use crate::replication::space::{is_refused, leave};
 
 const ALL: [ServerNum; 3] = [ServerNum(1), ServerNum(2), ServerNum(3)];
 const FILE_BYTES: u64 = 16 * 4096;

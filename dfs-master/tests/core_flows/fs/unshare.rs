@@ -7,8 +7,8 @@ use dfs_proto::meta::{Attr, ChunkPlace, Commit, MapRead, Release, ShareChunk, Un
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use crate::admin::fsck::check;
 use crate::cluster::{Client, Cluster, RO, commit, set_size};
-use crate::fsck::check;
 
 /// Idle so long, a chunk is closed.
 const CLOSED_MS: u64 = 40_000;

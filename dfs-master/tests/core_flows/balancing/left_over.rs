@@ -7,8 +7,8 @@ use dfs_proto::control::ChunkHeat;
 use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum};
 use dfs_proto::meta::Release;
 
+use crate::balancing::load::{hot, numbers, set};
 use crate::cluster::{Client, Cluster, RW};
-use crate::load::{hot, numbers, set};
 
 const CHUNK: u64 = 64 << 10;
 
@@ -126,7 +126,7 @@ fn a_writer_is_rid_of_what_it_had_begun_to_shed() {
     let place = hot.cluster.map_write(hot.client, ino, 0).unwrap();
     takes_over(&mut hot.cluster);
     assert!(hot.replicas() > 2, "in the middle");
-    hot.client = hot.cluster.resume(hot.client, vec![crate::restart::claim(&place)]);
+    hot.client = hot.cluster.resume(hot.client, vec![crate::engine::restart::claim(&place)]);
     hot.written = true;
     hot.read(1_600, 10_000);
     assert_eq!(hot.replicas(), 2);

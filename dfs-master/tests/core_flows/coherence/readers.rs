@@ -26,7 +26,7 @@ fn write(cluster: &Cluster, ino: Ino, end: u64) -> Commit {
 
 /// The sizes that the client was called back with since it was looked at last, each with its callback's number.
 fn calls(cluster: &mut Cluster, client: Client) -> Vec<(u64, u64)> {
-    let calls = crate::promises::calls(cluster, client).into_iter();
+    let calls = crate::coherence::promises::calls(cluster, client).into_iter();
     calls.flat_map(|call| call.files.into_iter().map(move |(_, size)| (size, call.number))).collect()
 }
 

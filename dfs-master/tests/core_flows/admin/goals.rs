@@ -9,8 +9,8 @@ use dfs_proto::meta::{Attr, ChunkPlace, Create, Creds, Mkdir, Mknod, Release};
 use dfs_proto::note::NotedGoals;
 use dfs_proto::status::Status;
 
+use crate::balancing::load::{hot, numbers, set};
 use crate::cluster::{Client, Cluster, RW};
-use crate::load::{hot, numbers, set};
 
 /// Surplus of a load leaves when it was not needed for ten minutes; what is asked for here comes at once.
 const SOON_MS: u64 = 15_000;
