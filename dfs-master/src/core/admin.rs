@@ -2,16 +2,16 @@
 //!
 //! Owns the consistency checks and scrub orders in progress. May use every other folder.
 
-pub(crate) mod goals;
-pub(crate) mod reports;
-pub(crate) mod audit;
-pub(crate) mod drain;
+mod goals;
+mod reports;
+mod audit;
+mod drain;
 pub(crate) mod fsck;
-pub(crate) mod scrub;
-pub(crate) mod recover;
-pub(crate) mod maintenance;
-pub(crate) mod removal;
-pub(crate) mod damage;
+mod scrub;
+mod recover;
+mod maintenance;
+mod removal;
+mod damage;
 
 use self::fsck::Checks;
 use self::scrub::Orders;

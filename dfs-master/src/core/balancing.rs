@@ -3,9 +3,9 @@
 //! Owns the load measurements, the raises and moves in progress, and recent goal changes. It runs the pure
 //! planners, and changes replica sets only through `replication`. May also use the folders below that.
 
-pub(crate) mod load;
+mod load;
 pub(crate) mod rebalance;
-pub(crate) mod goals;
+mod goals;
 
 use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::{ChunkId, ServerNum};

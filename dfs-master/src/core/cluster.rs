@@ -5,14 +5,14 @@
 //! of clients or of changes to replica sets.
 
 pub(crate) mod liveness;
-pub(crate) mod event_queue;
-pub(crate) mod candidates;
-pub(crate) mod maintenance;
-pub(crate) mod removal;
+mod event_queue;
+mod candidates;
+mod maintenance;
+mod removal;
 pub(crate) mod calls;
-pub(crate) mod status;
+mod status;
 pub(crate) mod census;
-pub(crate) mod latency;
+mod latency;
 pub(crate) mod heartbeat;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,16 +3,16 @@
 //!
 //! May use `cluster` and `engine`. Knows nothing of replicas.
 
-pub(crate) mod session_table;
-pub(crate) mod grants;
-pub(crate) mod metadata_leases;
-pub(crate) mod complete_dirs;
-pub(crate) mod reader_callbacks;
+mod session_table;
+mod grants;
+mod metadata_leases;
+mod complete_dirs;
+mod reader_callbacks;
 pub(crate) mod abandoned_writes;
-pub(crate) mod locks;
-pub(crate) mod sessions;
-pub(crate) mod replies;
-pub(crate) mod recall;
+mod locks;
+mod sessions;
+mod replies;
+mod recall;
 
 use dfs_proto::ids::{ChunkId, Handle, Ino, SessionId, Term};
 use dfs_proto::meta::{Access, Grant};

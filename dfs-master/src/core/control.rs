@@ -4,10 +4,10 @@
 //! `balancing`, `replication` and `cluster`, and may use any folder below it.
 
 pub(crate) mod registration;
-pub(crate) mod unknown;
-pub(crate) mod server_events;
-pub(crate) mod heartbeat;
-pub(crate) mod inventory;
+mod unknown;
+mod server_events;
+mod heartbeat;
+mod inventory;
 
 use std::collections::BTreeMap;
 

@@ -4,9 +4,9 @@
 //! a continuation ([`continuations`]), a [`ReplicaEvent`], or a deferred request that it submits again.
 
 mod tools;
-pub(crate) mod start;
+mod start;
 pub(crate) mod continuations;
-pub(crate) mod router;
+mod router;
 pub(crate) mod apply;
 
 use dfs_proto::ids::ChunkId;
@@ -17,9 +17,10 @@ use crate::core::engine::request::{Caller, Deferred};
 use crate::core::io::{ConnId, Effect, Input, Now};
 use crate::core::replication::ReplicaEvent;
 
-/// Early requests kept: more than all servers and mounts of a cluster that come back together.
+/// Most requests deferred during a takeover. It exceeds the servers and clients of a cluster that reconnect
+/// together.
 const EARLY_MAX: usize = 4096;
-/// Ticks come many times a second. Without one for so long, nothing was heard or done here either.
+/// Ticks arrive many times a second. A gap this long means that the whole master was stalled.
 const STOOD_STILL_MS: u64 = 1_000;
 
 /// The dispatcher's own state.
@@ -33,7 +34,7 @@ pub(super) struct Dispatcher {
 }
 
 impl Core {
-    /// Takes one input and appends what has to be done to `out`.
+    /// Processes one input and appends the resulting effects to `out`.
     pub fn step(&mut self, now: Now, input: Input, out: &mut Vec<Effect>) {
         // Inputs are stamped by several threads; time still never goes back in here.
         self.now = Now { mono: now.mono.max(self.now.mono), wall: now.wall };
@@ -63,6 +64,7 @@ impl Core {
         self.engine.take_effects(out);
     }
 
+    /// Runs the periodic work of all folders.
     fn tick(&mut self) {
         self.engine.tick_raft();
         let still_ms =
@@ -108,8 +110,8 @@ impl Core {
         }
     }
 
-    /// Servers that came in before the new generation would go on counting its records as those of the one before, which
-    /// mean nothing to it: a log that lost some would not be noticed.
+    /// Makes all servers register again in a new generation. They would otherwise attribute its records to the
+    /// previous one, and miss a loss of those records.
     fn register_anew(&mut self) {
         self.end_look_only_sessions();
         let conns: Vec<_> = self.cluster.servers().iter().filter_map(|(_, live)| live.conn).collect();

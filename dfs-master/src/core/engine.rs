@@ -2,19 +2,19 @@
 //! event.
 //!
 //! Owns the Raft node, the log's progress, the connections, the outgoing effects and safe mode. May use only
-//! the replicated state and the modules without state of their own (`raft`, `io`, `config`).
+//! `state`, `raft`, `io` and `config`.
 
 pub(crate) mod log;
 pub(crate) mod reply;
 pub(crate) mod safe_mode;
-pub(crate) mod events;
+mod events;
 pub(crate) mod lease;
-pub(crate) mod links;
+mod links;
 pub(crate) mod request;
-pub(crate) mod checkpoints;
-pub(crate) mod chunk_ids;
+mod checkpoints;
+mod chunk_ids;
 pub(crate) mod labels;
-pub(crate) mod held_replies;
+mod held_replies;
 
 use std::collections::BTreeMap;
 
@@ -162,7 +162,8 @@ impl Core {
         MasterMs(self.now.mono.ms_since(self.started))
     }
 
-    /// Raised by each acceptance of a loss; the high bits of every new chunk id.
+    /// Returns the generation. Each accepted metadata loss raises it, and it forms the high bits of new chunk
+    /// ids.
     pub(crate) fn generation(&self) -> Generation {
         self.state.cluster.map_or(self.config.generation, |cluster| cluster.generation)
     }

@@ -3,15 +3,15 @@
 //! Owns the file operations that span several log records or calls. May use `balancing`, `replication` and
 //! the folders below them.
 
-pub(crate) mod namei;
-pub(crate) mod size_query;
+mod namei;
+mod size_query;
 pub(crate) mod open;
-pub(crate) mod locate;
-pub(crate) mod commit;
+mod locate;
+mod commit;
 pub(crate) mod truncate;
-pub(crate) mod reflink;
-pub(crate) mod holes;
-pub(crate) mod allocation;
+mod reflink;
+mod holes;
+mod allocation;
 
 use std::collections::BTreeSet;
 

@@ -4,23 +4,23 @@
 //! `cluster` and `engine`. The balancing folder above requests removals through [`intents`], and learns of
 //! results through [`ReplicaEvent`].
 
-pub(crate) mod confirmations;
+mod confirmations;
 pub(crate) mod recovery;
 pub(crate) mod rereplicate;
-pub(crate) mod repair_events;
-pub(crate) mod remove_member;
+mod repair_events;
+mod remove_member;
 pub(crate) mod finalize;
-pub(crate) mod failure_detector;
-pub(crate) mod read_only;
-pub(crate) mod damage;
+mod failure_detector;
+mod read_only;
+mod damage;
 pub(crate) mod gc;
-pub(crate) mod backrefs;
-pub(crate) mod maintenance;
-pub(crate) mod drain;
-pub(crate) mod configs;
+mod backrefs;
+mod maintenance;
+mod drain;
+mod configs;
 pub(crate) mod promotion;
-pub(crate) mod queries;
-pub(crate) mod intents;
+mod queries;
+mod intents;
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::table::CowTable;
 
-/// Takes all that a table has of a chunk's members out of it.
+/// Removes all entries of a chunk from a table that is keyed by member.
 fn forget_members<T>(table: &mut BTreeMap<(ChunkId, ServerNum), T>, chunk: ChunkId) {
     let range = (chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX));
     let keys: Vec<_> = table.range(range).map(|(key, _)| *key).collect();

@@ -15,7 +15,7 @@ pub mod chunks;
 pub mod tombstones;
 pub mod sessions;
 pub mod servers;
-pub(crate) mod sparse;
+mod sparse;
 pub mod check;
 pub(crate) mod events;
 

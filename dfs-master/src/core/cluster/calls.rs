@@ -15,7 +15,7 @@ pub(crate) const COMMAND_DEADLINE_MS: u32 = 10_000;
 pub(crate) const CALL_DEADLINE_MS: u32 = 5_000;
 
 impl Core {
-    /// Calls a server, once the log is durable up to `index`. False when it is out of reach.
+    /// Calls a server once the log is durable up to `index`. Returns false if the server is unreachable.
     pub(crate) fn call<R: Request>(
         &mut self,
         server: ServerNum,

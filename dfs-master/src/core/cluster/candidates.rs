@@ -10,7 +10,7 @@ use crate::core::Core;
 use crate::core::placement::{self, Candidate, NoPlace};
 
 impl Cluster {
-    /// Servers for `want` more replicas beside `holders`.
+    /// Chooses servers for `want` more replicas, and at least `least`, besides `holders`.
     pub(crate) fn choose(
         &mut self,
         holders: &[ServerNum],

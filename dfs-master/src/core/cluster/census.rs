@@ -13,7 +13,7 @@ pub(crate) struct Amount {
     pub(crate) bytes: u64,
 }
 
-/// What a pass counted.
+/// The totals of one pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) below_goal: u64,
@@ -57,7 +57,7 @@ impl Census {
         self.counted.all
     }
 
-    /// What hangs on a server, by the last pass; `None` before the first.
+    /// Returns how much data depends on a server, as of the last pass. `None` before the first pass ends.
     #[must_use]
     pub(crate) fn stake(&self, server: ServerNum) -> Option<ServerStake> {
         let known = self.staked.get(usize::from(server.0)).copied();

@@ -22,7 +22,7 @@ pub(super) struct Until {
 }
 
 impl Core {
-    /// A maintenance began, or ended.
+    /// Handles the logged start or end of a maintenance period.
     pub(crate) fn maintenance_applied(&mut self) {
         let servers = &self.state.servers;
         self.cluster.maintenance.retain(|server, until| servers.maintenance(*server) == Some(until.of));

@@ -239,7 +239,8 @@ fn inos_of(answer: &Answer) -> Vec<Ino> {
 }
 
 impl Core {
-    /// A session has begun, or is back. `promises`: it answers callbacks.
+    /// Sets whether a new or resumed session answers callbacks (`promises`). Its cache is empty, so no reply
+    /// waits for it.
     pub(super) fn listens(&mut self, session: SessionId, promises: bool) {
         if promises && self.config.promise_ms > 0 {
             self.coherence.leases.listeners.entry(session).or_default().deaf = false;
@@ -373,6 +374,8 @@ impl Core {
         Ok(())
     }
 
+    /// Releases overdue replies, and stops waiting for clients that have been unresponsive since their
+    /// callback.
     pub(crate) fn promises_tick(&mut self) {
         for (session, sent) in self.engine.release_overdue_replies(self.now.mono) {
             let heard = self.coherence.sessions.get(session).map_or(Micros(0), |live| live.heard);

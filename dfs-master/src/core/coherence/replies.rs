@@ -11,7 +11,7 @@ use crate::core::io::After;
 use crate::core::state::command::Answer;
 
 impl Core {
-    /// [`Core::reply`], with the promise to call back when one of these inodes changes.
+    /// Like [`Core::reply`], and grants a lease on these inodes.
     pub(crate) fn reply_told<T: Serialize>(
         &mut self,
         to: Caller,
@@ -21,7 +21,7 @@ impl Core {
         self.reply_told_at(to, message, inos, self.state.applied, After::Now);
     }
 
-    /// The reply that is the answer itself.
+    /// Replies with the result of an applied command.
     pub(crate) fn answer(&mut self, caller: Caller, answer: &Answer, index: LogIndex, durable: bool) {
         let after = if durable { self.after_durable(index) } else { After::Now };
         match answer {

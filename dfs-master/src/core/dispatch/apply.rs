@@ -31,7 +31,7 @@ impl Deref for AppliedState {
 }
 
 impl Core {
-    /// Brings everything forward that can go forward now.
+    /// Applies committed records and runs the work that they unblock, until nothing more is committed.
     pub(crate) fn pump(&mut self) {
         loop {
             let committed = self.engine.take_committed();
@@ -102,7 +102,7 @@ impl Core {
         }
     }
 
-    /// What a record means to the soft state, whoever proposed it.
+    /// Notifies the folders of an applied record, whichever leader proposed it.
     fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
         self.learn_name(&record.command, &outcome.answer);
         match &record.command {

@@ -27,7 +27,7 @@ use crate::core::state::Outcome;
 use crate::core::state::chunks::Pointer;
 use crate::core::state::command::{Answer, Origin};
 
-/// What follows when a proposal was applied.
+/// The continuation of a proposal.
 #[derive(Debug)]
 pub(crate) enum Then {
     /// Nobody waits.
@@ -85,7 +85,7 @@ impl Then {
     }
 }
 
-/// What a call that the core made was about.
+/// The continuation of a call to a chunk server.
 #[derive(Clone, Debug)]
 pub(crate) enum Asked {
     Apply { server: ServerNum, incarnation: Incarnation },
@@ -108,7 +108,7 @@ fn decode<T: serde::de::DeserializeOwned>(result: Result<Bytes, Status>) -> Resu
 }
 
 impl Core {
-    /// Goes on after a record was applied.
+    /// Resumes the continuation of an applied record.
     pub(super) fn then(&mut self, index: LogIndex, origin: Option<Origin>, then: Then, outcome: &Outcome) {
         let answer = &outcome.answer;
         match then {
@@ -153,7 +153,7 @@ impl Core {
         }
     }
 
-    /// Hands an answer to whoever asked.
+    /// Resumes the continuation of a call with its result.
     pub(crate) fn answered(&mut self, call: CallNum, result: Result<Bytes, Status>) {
         let Some(asked) = self.engine.end_call(call) else { return };
         if !self.dispatcher.leading {

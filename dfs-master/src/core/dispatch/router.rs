@@ -193,7 +193,8 @@ impl Core {
         self.serve(&client, body)
     }
 
-    /// Whether a mutation was seen before; then it is answered, or will be.
+    /// Returns whether the mutation is a retry. If so, it is answered from the reply cache or when its record
+    /// is applied.
     fn asked_before(&mut self, client: &Client, origin: Origin, body: &[u8]) -> Result<bool, Status> {
         let session = self.state.sessions.get(client.session).ok_or(Status::NoSession)?;
         let answer = match session.known(origin.rid) {

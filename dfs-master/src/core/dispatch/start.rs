@@ -103,7 +103,7 @@ impl Core {
         })
     }
 
-    /// This node leads now, and has applied all that was committed before: it takes over.
+    /// Takes over as the leader, once all records of earlier leaders are applied.
     pub(super) fn lead(&mut self) {
         self.reset_folders();
         self.dispatcher.leading = true;

@@ -12,7 +12,7 @@ use super::reply::SUPERSEDED;
 use super::request::RequestKey;
 use crate::core::io::Effect;
 
-/// An answer that waits for callbacks.
+/// A reply that waits for callbacks.
 #[derive(Debug)]
 struct Held {
     calls: BTreeSet<(SessionId, u64)>,
@@ -44,7 +44,7 @@ impl HeldReplies {
         calls.into_iter().filter_map(|number| self.answered(session, number)).collect()
     }
 
-    /// The answer that waited for this callback alone.
+    /// Removes a callback, and returns the reply that waited only for it.
     fn answered(&mut self, session: SessionId, number: u64) -> Option<Effect> {
         let (asked, _) = self.calls.remove(&(session, number))?;
         let held = self.held.get_mut(&asked)?;
@@ -52,8 +52,8 @@ impl HeldReplies {
         if held.calls.is_empty() { self.held.remove(&asked)?.reply } else { None }
     }
 
-    /// Keeps a reply if it has to wait; gives it back if not. A retry's takes the place of the one before, which is given back
-    /// as superseded.
+    /// Holds a reply if it has to wait, and otherwise returns it. A retry replaces the earlier reply, which is
+    /// returned as superseded.
     pub(crate) fn hold(&mut self, asked: RequestKey, reply: Effect) -> Option<Effect> {
         match self.held.get_mut(&asked) {
             Some(held) => held.reply.replace(reply).map(superseded),

@@ -4,13 +4,13 @@ use dfs_proto::ids::ServerNum;
 
 use crate::core::Core;
 
-/// So many, in words.
+/// Formats a number of chunks.
 pub(crate) fn chunks(count: u64) -> String {
     if count == 1 { "1 chunk".to_owned() } else { format!("{count} chunks") }
 }
 
 impl Core {
-    /// What people call the server.
+    /// Returns the server's name, or its number if it is not in the registry.
     pub(crate) fn server_name(&self, server: ServerNum) -> String {
         self.state.servers.get(server).map_or_else(|| server.to_string(), |server| server.info.name.clone())
     }

@@ -52,7 +52,7 @@ impl Core {
         self.reply_at(to, message, self.state.applied, After::Now);
     }
 
-    /// Answers what rests on the record at `index`.
+    /// Sends a reply that depends on record `index`.
     pub(crate) fn reply_at<T: Serialize>(&mut self, to: Caller, message: &T, index: LogIndex, after: After) {
         self.reply_ok(to, message, index, after, false);
     }
@@ -75,7 +75,7 @@ impl Core {
         );
     }
 
-    /// A reply to a change waits for those who are called back.
+    /// Sends a reply, or holds it while its callbacks are unacknowledged.
     fn send_reply(&mut self, to: Caller, reply: Effect) {
         let asked = if self.engine.replies.holds_any() { self.asked_by(&to) } else { None };
         let reply = match asked {

@@ -55,7 +55,7 @@ pub(crate) struct Deferred {
 pub(crate) type RequestKey = (SessionId, RequestId);
 
 impl Core {
-    /// Whose request somebody waits for, if it is a mutation.
+    /// Returns the key of the caller's request, if it is a mutation.
     pub(crate) fn asked_by(&self, caller: &Caller) -> Option<RequestKey> {
         let session = self.engine.link(caller.conn)?.session?;
         (caller.rid.0 != 0).then_some((session, caller.rid))

@@ -200,7 +200,7 @@ impl Core {
         excludes
     }
 
-    /// A process of the same host was refused by the server's socket: that incarnation is dead (L6).
+    /// Handles a refused connection to a server's Unix socket, which proves that the process has exited (L6).
     fn proven_dead(&mut self, report: &SuspectReport) {
         if self.server_exited(report.server, report.boot)
             && let Some(chunk) = report.chunk

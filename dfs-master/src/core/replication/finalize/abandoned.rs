@@ -27,7 +27,7 @@ pub(crate) enum Settling {
 }
 
 impl Core {
-    /// Whether `ino` may be cached, and if not yet, has its chunks closed.
+    /// Returns whether `ino` may be cached. If not yet, starts to finalize its chunks.
     pub(crate) fn settle(&mut self, ino: Ino, write: bool) -> Settling {
         let may_wait = match self.writes_in_doubt(ino, write) {
             Doubt::None => return Settling::Settled,
