@@ -39,7 +39,7 @@ impl Core {
             let live =
                 self.cluster.servers.get_mut(server).filter(|live| !live.pushing && live.is_reachable());
             let Some(live) = live else { continue };
-            if let Some(batch) = live.events.to_push() {
+            if let Some(batch) = live.events.next_push() {
                 live.pushing = true;
                 batches.push((server, live.incarnation, batch));
             }

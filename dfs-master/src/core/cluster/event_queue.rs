@@ -43,7 +43,7 @@ impl EventQueue {
     }
 
     /// What has not been pushed yet, at most a batch.
-    pub(super) fn to_push(&mut self) -> Option<EventBatch> {
+    pub(super) fn next_push(&mut self) -> Option<EventBatch> {
         let from = self.pushed;
         let batch = self.batch(from)?;
         self.pushed = batch.events.last().map_or(from, |(number, _)| *number);
@@ -102,15 +102,15 @@ mod tests {
         for n in 1..=3 {
             queue.add(LogIndex(n), ServerEvent::SessionEnded { session: SessionId(n) });
         }
-        assert_eq!(numbers(queue.to_push()), [1, 2, 3]);
-        assert!(numbers(queue.to_push()).is_empty());
+        assert_eq!(numbers(queue.next_push()), [1, 2, 3]);
+        assert!(numbers(queue.next_push()).is_empty());
         queue.applied(1);
         assert_eq!(numbers(queue.after(1)), [2, 3]);
         assert_eq!(queue.after(0).unwrap().index, LogIndex(3));
         queue.renumber();
-        assert_eq!(numbers(queue.to_push()), [1, 2]);
+        assert_eq!(numbers(queue.next_push()), [1, 2]);
         queue.add(LogIndex(4), ServerEvent::SessionEnded { session: SessionId(4) });
-        assert_eq!(numbers(queue.to_push()), [3]);
+        assert_eq!(numbers(queue.next_push()), [3]);
         queue.applied(3);
         assert!(queue.is_empty());
         assert!(numbers(queue.after(0)).is_empty());
