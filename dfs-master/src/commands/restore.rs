@@ -65,8 +65,15 @@ struct Found {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum State {
-    Usable { index: LogIndex, term: dfs_proto::ids::Term, checkpoint: LogIndex },
-    Unusable { why: String },
+    Usable {
+        index: LogIndex,
+        term: dfs_proto::ids::Term,
+        #[serde(rename = "snapshot")]
+        checkpoint: LogIndex,
+    },
+    Unusable {
+        why: String,
+    },
 }
 
 impl Found {

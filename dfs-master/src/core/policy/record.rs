@@ -31,7 +31,7 @@ pub struct ChunkSeen {
     pub view: ChunkView,
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// [`Held::name`], if it was looked at and left alone.
+    /// [`Held::name`](super::Held::name), if it was looked at and left alone.
     pub held: Option<String>,
 }
 
