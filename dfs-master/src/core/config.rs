@@ -3,15 +3,15 @@
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use dfs_proto::units::ChunkSize;
 
-use super::image::StateImage;
-use crate::log::entry::{ConfState, HardState, LogEntry, NodeId};
+use crate::core::state::checkpoint::StateImage;
+use crate::wal::entry::{ConfState, HardState, LogEntry, NodeId};
 
 /// When an answer may leave, seen from the log (`--metadata-sync` with `auto` resolved).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MetadataSync {
     /// After fdatasync.
     Always,
-    /// After write(2); the driver syncs within 10 ms, and [`super::contract::After::Durable`] waits for it.
+    /// After write(2); the driver syncs within 10 ms, and [`crate::core::io::After::Durable`] waits for it.
     Interval,
 }
 
@@ -42,9 +42,9 @@ pub struct CoreConfig {
     /// How long a tombstone waits before its replicas are deleted.
     pub gc_delay_ms: u64,
     pub metadata_sync: MetadataSync,
-    /// A snapshot is taken when so much was logged since the last.
-    pub snapshot_bytes: u64,
-    pub snapshot_records: u64,
+    /// A checkpoint is taken when so much was logged since the last.
+    pub checkpoint_bytes: u64,
+    pub checkpoint_records: u64,
     /// Most mutations proposed and not yet applied; more are answered `Overloaded`.
     pub inflight_max: usize,
     /// Of every choice that is not determined otherwise.
@@ -56,7 +56,7 @@ pub struct CoreConfig {
     pub secret: [u8; 16],
     /// How long a key seals capabilities before the next one does.
     pub key_life_ms: u64,
-    /// Whether each second of the policy comes out, as [`super::contract::Effect::LogLoad`].
+    /// Whether each second of the policy comes out, as [`crate::core::io::Effect::LogLoad`].
     pub load_log: bool,
     /// This build, for people.
     pub version: String,
@@ -82,8 +82,8 @@ impl CoreConfig {
             lossy_wait_ms: 30_000,
             gc_delay_ms: 3_600_000,
             metadata_sync: MetadataSync::Interval,
-            snapshot_bytes: 256 << 20,
-            snapshot_records: 1_000_000,
+            checkpoint_bytes: 256 << 20,
+            checkpoint_records: 1_000_000,
             inflight_max: 4096,
             seed: 1,
             term_skip: 0,
@@ -98,16 +98,16 @@ impl CoreConfig {
 /// What the disk holds when the process starts.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// The newest snapshot, decoded.
-    pub snapshot: Option<RecoveredSnapshot>,
+    /// The newest checkpoint, decoded.
+    pub checkpoint: Option<RecoveredCheckpoint>,
     /// Every entry after it, in order.
     pub entries: Vec<LogEntry>,
     pub hard_state: HardState,
 }
 
-/// A snapshot with the place in the log that it stands for.
+/// A checkpoint with the place in the log that it stands for.
 #[derive(Debug)]
-pub struct RecoveredSnapshot {
+pub struct RecoveredCheckpoint {
     pub index: LogIndex,
     pub term: Term,
     pub conf: ConfState,
@@ -119,10 +119,10 @@ pub struct RecoveredSnapshot {
 pub enum StartError {
     #[error("the log belongs to cluster {found}, but this master is configured for {wanted}")]
     WrongCluster { found: ClusterId, wanted: ClusterId },
-    #[error("records are missing: the log begins at {first}, but the snapshot ends at {snapshot}")]
-    Gap { first: LogIndex, snapshot: LogIndex },
+    #[error("records are missing: the log begins at {first}, but the snapshot ends at {checkpoint}")]
+    Gap { first: LogIndex, checkpoint: LogIndex },
     #[error("cannot read log record {index}: {why}")]
-    BadCommand { index: LogIndex, why: super::command::BadCommand },
+    BadCommand { index: LogIndex, why: crate::core::state::command::BadCommand },
     #[error("raft: {0}")]
     Raft(String),
 }

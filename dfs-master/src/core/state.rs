@@ -1,9 +1,23 @@
-//! The logged state: everything that applying the log makes, and nothing else. Equal logs give equal
-//! states; time, liveness and connections have no place here.
+//! The replicated state: everything that applying the log produces, and nothing else. Equal logs give equal
+//! states, so it contains no clock, liveness or connection.
+//!
+//! May use only `policy` and `placement`, and never `Core`.
 
 mod apply;
 mod membership;
-mod trail;
+mod hash;
+pub mod command;
+pub mod checkpoint;
+pub mod table;
+pub mod namespace;
+pub mod ops;
+pub mod chunks;
+pub mod tombstones;
+pub mod sessions;
+pub mod servers;
+mod sparse;
+pub mod check;
+pub(crate) mod events;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,16 +27,16 @@ use dfs_proto::ids::{ChunkId, ClusterId, Generation, Ino, LogIndex, ServerNum};
 use dfs_proto::units::{ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
 
-use super::chunks::{ChunkMeta, Chunks, MEMBERS_MAX};
-use super::command::Origin;
-use super::namespace::{Namespace, RootSpec};
-use super::policy::Thresholds;
-use super::servers::Registry;
-use super::sessions::Sessions;
-use super::tombstones::Tombstones;
+use self::chunks::{ChunkMeta, Chunks, MEMBERS_MAX};
+use self::command::Origin;
+use self::namespace::{Namespace, RootSpec};
+use self::servers::Registry;
+use self::sessions::Sessions;
+use self::tombstones::Tombstones;
+use crate::core::policy::Thresholds;
 
+pub use self::hash::{EVERY as HASH_EVERY, Mark, Trail};
 pub use apply::Outcome;
-pub use trail::{EVERY as HASH_EVERY, Mark, Trail};
 
 /// What the cluster is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

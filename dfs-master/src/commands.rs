@@ -1,0 +1,9 @@
+//! The one-shot subcommands: all but `init` and `run`. They may use the library and `driver`'s startup code.
+
+pub(crate) mod backup;
+pub(crate) mod restore;
+pub(crate) mod fsck;
+pub(crate) mod rebuild;
+pub(crate) mod header_dump;
+pub(crate) mod policy_replay;
+pub(crate) mod output;

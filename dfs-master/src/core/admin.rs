@@ -1,0 +1,32 @@
+//! Handlers for operator requests, and read-only reports.
+//!
+//! Owns the consistency checks and scrub orders in progress. May use every other folder.
+
+mod goals;
+mod reports;
+mod audit;
+mod drain;
+pub(crate) mod fsck;
+mod scrub;
+mod recover;
+mod maintenance;
+mod removal;
+mod damage;
+
+use self::fsck::Checks;
+use self::scrub::Orders;
+use crate::core::io::ConnId;
+
+/// Operator requests that are in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Admin {
+    checks: Checks,
+    scrubs: Orders,
+}
+
+impl Admin {
+    /// Ends the check that a closed connection has started.
+    pub(crate) fn end_checks(&mut self, conn: ConnId) {
+        self.checks.end_conn(conn);
+    }
+}

@@ -1,0 +1,59 @@
+//! Emits the policy's inputs and decisions of each second, which the driver writes to the load log.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::ChunkId;
+
+use crate::core::Core;
+use crate::core::io::Effect;
+use crate::core::policy::{ChunkSeen, ChunkView, Decision, Held, Limits, LoadSecond, Rest, View};
+
+/// Chunks that are told of because they are read or written, the busiest first: as many as one server reports. Those that the
+/// policy has to look at come besides.
+pub(super) const BUSIEST: usize = 512;
+
+/// What is known before the decisions are carried out.
+pub(super) struct Seen {
+    pub(super) first: bool,
+    pub(super) limits: Limits,
+    pub(super) decisions: Vec<Decision>,
+    pub(super) held: Vec<(ChunkId, Held)>,
+}
+
+impl Core {
+    pub(super) fn log_load(&mut self, view: View, seen: Seen) {
+        let named: BTreeSet<ChunkId> = view.chunks.iter().map(|chunk| chunk.chunk).collect();
+        let special = |chunk: &&ChunkView| chunk.under_way.is_some() || chunk.replicas.len() > chunk.goal;
+        let special = view.chunks.iter().filter(special).map(|chunk| chunk.chunk).collect();
+        let told = std::mem::replace(&mut self.balancing.load.told, special);
+        let mut rest = Rest::default();
+        for (_, watched) in self.balancing.load.chunks.iter().filter(|(chunk, _)| !named.contains(chunk)) {
+            let (read, write) = (watched.read, watched.write);
+            rest.chunks += u64::from(read.0 > 0 || write.0 > 0);
+            rest.read.0 = rest.read.0.saturating_add(read.0);
+            rest.write.0 = rest.write.0.saturating_add(write.0);
+        }
+        let names: BTreeMap<ChunkId, &str> =
+            seen.held.iter().map(|(chunk, held)| (*chunk, held.name())).collect();
+        let chunk = |view: ChunkView| {
+            let meta = self.state.chunks.get(view.chunk)?;
+            let held = names.get(&view.chunk).map(|name| (*name).to_owned());
+            Some(ChunkSeen { ino: meta.ino, index: meta.index, held, view })
+        };
+        let second = LoadSecond {
+            at: self.now.mono,
+            wall: self.now.wall,
+            first: seen.first,
+            thresholds: self.state.policy,
+            limits: seen.limits,
+            pace: self.balancing.load.pace,
+            budget_bytes: view.budget_bytes,
+            chunks: view.chunks.into_iter().filter_map(chunk).collect(),
+            rest,
+            gone: told.difference(&named).copied().collect(),
+            servers: view.servers,
+            decisions: seen.decisions,
+        };
+        self.engine.emit(Effect::LogLoad { second: Box::new(second) });
+    }
+}

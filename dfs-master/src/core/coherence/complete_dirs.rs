@@ -1,0 +1,63 @@
+//! Complete directories ("watched" in the protocol): new directories of which one client knows every entry.
+//!
+//! The client created the directory and has seen every change since, so it answers negative lookups itself.
+//! The kernel looks a name up before it creates a file, which makes up half of the requests in a new tree.
+//!
+//! The status is not logged and belongs to one connection. It ends in two cases:
+//! - The connection closes. The client may rely on the status for one more lease period.
+//! - Another client changes the directory. That change waits for the holder, as for any lease holder.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::{Ino, SessionId};
+
+use crate::core::Core;
+use crate::core::io::ConnId;
+
+/// Directories watched at once: more than any tree has that is being made, and 4 MiB.
+const WATCHED_MAX: usize = 1 << 16;
+
+/// Who watches which directory.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Watched {
+    dirs: BTreeMap<Ino, (ConnId, SessionId)>,
+}
+
+impl Watched {
+    /// What was watched over the connection.
+    pub(crate) fn end_conn(&mut self, conn: ConnId) -> Vec<(Ino, SessionId)> {
+        let ended = self.dirs.extract_if(.., |_, (holder, _)| *holder == conn);
+        ended.map(|(dir, (_, session))| (dir, session)).collect()
+    }
+
+    /// The directory is gone.
+    pub(crate) fn forget(&mut self, dir: Ino) {
+        self.dirs.remove(&dir);
+    }
+}
+
+impl Core {
+    /// A directory was made over this connection. Whether its client may take it for empty until it is told.
+    /// A kept answer may come late: what counts is what is there now.
+    pub(super) fn watch(&mut self, conn: ConnId, dir: Ino) -> bool {
+        let Some(session) = self.engine.link(conn).and_then(|link| link.session) else { return false };
+        let is_empty =
+            self.state.ns.readdir(dir, 0, 1, false).is_ok_and(|listing| listing.entries.is_empty());
+        let room = self.coherence.complete_dirs.dirs.len() < WATCHED_MAX;
+        let watched = is_empty && room && self.coherence.leases.is_listening(session);
+        if watched {
+            self.coherence.complete_dirs.dirs.insert(dir, (conn, session));
+        }
+        watched
+    }
+
+    /// A name was made there, or taken away, by `author`: whoever else watched the directory has to hear of it.
+    pub(super) fn stop_watching(&mut self, dir: Ino, author: Option<SessionId>) -> Option<SessionId> {
+        let (_, holder) = *self.coherence.complete_dirs.dirs.get(&dir)?;
+        if Some(holder) == author {
+            return None;
+        }
+        self.coherence.complete_dirs.forget(dir);
+        Some(holder)
+    }
+}

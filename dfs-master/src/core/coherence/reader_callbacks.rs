@@ -1,0 +1,88 @@
+//! Invalidates the page cache and size of clients that read a file while others write it.
+//!
+//! These clients send every read to the servers, but not every read reaches the client. The kernel serves
+//! sendfile and splice from cached pages, and ends those, copy_file_range and asynchronous reads at its
+//! cached size. Readers are therefore called back before a change of the file's data is answered.
+//!
+//! Invariant: a callback is skipped only for a client that has acknowledged one with the same size, or let it
+//! time out, and has not read since it was sent.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::meta::GrantKind;
+
+use super::grants::Refresh;
+use super::metadata_leases::Touched;
+use crate::core::Core;
+use crate::core::engine::request::RequestKey;
+use crate::core::state::command::{Command, CommitFile};
+use crate::core::state::ops::NsCommand;
+
+/// Most files of one callback.
+const FILES_MAX: usize = 1024;
+
+/// The file whose bytes or size a record says to have changed.
+pub(crate) fn written_by(command: &Command) -> Option<Ino> {
+    match command {
+        Command::Commit(CommitFile { commit, .. }) | Command::Ns(NsCommand::Commit(commit)) => {
+            (commit.mtime.is_some() || commit.size_at_least.is_some()).then_some(commit.ino)
+        }
+        Command::Ns(NsCommand::Truncate(op)) => Some(op.ino),
+        Command::Ns(NsCommand::TruncateFinal(op)) => Some(op.ino),
+        Command::Ns(NsCommand::Share(op)) => Some(op.ino),
+        _ => None,
+    }
+}
+
+impl Core {
+    /// The file was written: calls back who may have pages of it, or another size. The answer waits for them.
+    pub(super) fn call_readers(&mut self, ino: Ino, asked: Option<RequestKey>) {
+        let author = asked.map(|(session, _)| session);
+        let mut readers: BTreeMap<SessionId, Option<Refresh>> = BTreeMap::new();
+        for (session, last) in self.coherence.grants.readers(ino) {
+            // A handle that is newer than the last refresh has none.
+            let of_all = readers.entry(session).or_insert(last);
+            *of_all = last.and(*of_all);
+        }
+        if readers.is_empty() {
+            return;
+        }
+        let Ok(size) = self.state.ns.getattr(ino).map(|attr| attr.size) else { return };
+        let touched = || Touched::files(vec![(ino, size)]);
+        for (session, last) in readers {
+            let stands =
+                |last: &Refresh| last.size == size && !self.engine.replies().awaits(session, last.callback);
+            let next = if Some(session) == author {
+                if last.is_some_and(|last| last.passed) {
+                    // Its kernel keeps what it wrote, which one of those may have overwritten. Not waited for: the write holds it.
+                    self.call_session_back(session, touched(), None);
+                }
+                // And has a size of its own.
+                None
+            } else if let Some(last) = last.filter(stands) {
+                Some(Refresh { passed: true, ..last })
+            } else {
+                let awaited = self.call_session_back(session, touched(), asked);
+                awaited.map(|callback| Refresh { callback, size, passed: false })
+            };
+            self.coherence.grants.note_refresh(ino, session, next);
+        }
+    }
+
+    /// The session is back, and may have missed callbacks.
+    pub(super) fn reader_resumed(&mut self, session: SessionId) {
+        let mut files = Vec::new();
+        for ino in self.coherence.grants.inodes_of(session) {
+            let grants = &mut self.coherence.grants;
+            grants.note_refresh(ino, session, None);
+            let reads = grants.readers(ino).any(|(reader, _)| reader == session);
+            if reads && grants.held(ino, session).kind == GrantKind::None {
+                files.extend(self.state.ns.getattr(ino).map(|attr| (ino, attr.size)));
+            }
+        }
+        for some in files.chunks(FILES_MAX) {
+            self.call_session_back(session, Touched::files(some.to_vec()), None);
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! The session life cycle: open, resume, renew, close, evict and expire. Also releases handles and grants.
+
+use dfs_proto::admin::EvictSession;
+use dfs_proto::control::ServerEvent;
+use dfs_proto::ids::{Ino, LogIndex, SessionId, Term};
+use dfs_proto::meta::{
+    Alive, CloseSession, Done, Grant, GrantBack, GrantKind, KeepAlive, OpenSession, Release, ResumeSession,
+    SessionOpened, SessionResumed,
+};
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::lease;
+use crate::core::engine::reply::low_half;
+use crate::core::engine::request::{Caller, Client};
+use crate::core::io::ConnId;
+use crate::core::state::command::{Answer, Command, Unused};
+
+/// Session ids that no log gives out.
+const LOOK_ONLY: u64 = 1 << 63;
+
+impl Core {
+    pub(crate) fn open_session(&mut self, caller: Caller, request: &OpenSession) -> Result<(), Status> {
+        let OpenSession { name, os_boot, recover, promises, seen_term, seen_index } = request.clone();
+        self.engine.set_client_options(caller.conn, recover, promises);
+        if recover && self.engine.hold().stands() {
+            self.look_only_session(caller);
+            return Ok(());
+        }
+        let then = Then::OpenSession { caller, tail_kept: !self.lost_tail(seen_term, seen_index) };
+        self.propose(None, Command::OpenSession { name, os_boot }, then)?;
+        Ok(())
+    }
+
+    /// Answers once the record is on the disk: a session number that a power cut takes back could be
+    /// given to another client. All records before it are there then, too.
+    pub(crate) fn session_opened(
+        &mut self,
+        caller: Caller,
+        tail_kept: bool,
+        answer: &Answer,
+        index: LogIndex,
+    ) {
+        let Answer::Session(session) = answer else { return self.fail(caller, Status::NoSession) };
+        let Some(link) = self.engine.bind_session(caller.conn, *session) else {
+            // Nobody will ever use it.
+            self.propose_own(Command::EndSession { session: *session });
+            return;
+        };
+
+        let promises = link.promises;
+        self.coherence.sessions.opened(*session, caller.conn, self.now.mono);
+        self.listens(*session, promises);
+        let after = self.after_durable(index);
+        self.reply_at(caller, &SessionOpened { tail_kept, ..self.opened(*session) }, index, after);
+    }
+
+    fn opened(&self, session: SessionId) -> SessionOpened {
+        SessionOpened {
+            session,
+            cluster: self.config.cluster,
+            generation: self.generation(),
+            term: self.term(),
+            chunk_size: self.state.ns.chunk_size(),
+            goal: u8::try_from(self.state.goal()).unwrap_or(u8::MAX),
+            lease_ms: self.config.session_lease_ms,
+            server_lease_ms: self.config.server_lease_ms,
+            promise_ms: self.config.promise_ms,
+            tail_kept: false,
+            servers: self.state.servers.directory(),
+        }
+    }
+
+    pub(crate) fn resume_session(&mut self, caller: Caller, request: ResumeSession) -> Result<(), Status> {
+        let session = request.session;
+        if self.may_be_of_a_later_log(session) && !request.recover {
+            return Err(Status::Hold);
+        }
+        let logged = self.state.sessions.get(session).ok_or(Status::NoSession)?;
+        let is_theirs = request.name.is_empty() || logged.is_of(&request.name, request.os_boot);
+        if !is_theirs {
+            return Err(Status::NoSession);
+        }
+        self.check_newest(session, caller)?;
+        let resumed = self.coherence.sessions.resumed(session, caller.conn, self.now.mono);
+        let first = resumed.ok_or(Status::NoSession)?;
+        self.engine.bind_resumed_session(caller.conn, session, request.recover);
+        self.listens(session, request.promises);
+        let grants = if first { self.claim(session, &request) } else { self.reclaim(session, &request) };
+        self.claim_locks(session, &request.locks)?;
+        let resumed = SessionResumed {
+            term: self.term(),
+            lease_ms: self.config.session_lease_ms,
+            tail_lost: self.lost_tail(request.seen_term, request.seen_index),
+            grants,
+            servers: self.state.servers.directory(),
+        };
+        self.reply(caller, &resumed);
+        self.reader_resumed(session);
+        Ok(())
+    }
+
+    /// Whether a newer log may know of the session what this one does not. Its client would drop all that it has when
+    /// it heard that there is no such session. So it waits as long as the hold stands, and one that no record gave, until
+    /// servers had time to say that this log is an old one.
+    fn may_be_of_a_later_log(&self, session: SessionId) -> bool {
+        let was_never_given = session > self.state.sessions.last();
+        let servers_come = lease::surely_over(self.engine.elected(), self.config.server_lease_ms);
+        self.engine.hold().stands() || (was_never_given && self.now.mono < servers_come)
+    }
+
+    /// What was delayed on a connection that the client has given up is not done: a change that was answered since over a newer
+    /// one would be made again, and what it has opened and locked since would be forgotten.
+    ///
+    /// # Errors
+    /// `Overloaded`, which nobody hears.
+    pub(crate) fn check_newest(&self, session: SessionId, caller: Caller) -> Result<(), Status> {
+        let late = self.coherence.sessions.get(session).is_some_and(|live| live.last_conn > caller.conn);
+        if late { Err(Status::Overloaded) } else { Ok(()) }
+    }
+
+    /// Takes up what a session held under the leader before.
+    pub(super) fn claim(&mut self, session: SessionId, request: &ResumeSession) -> Vec<(Ino, Grant)> {
+        for open in &request.opens {
+            // An inode that the log lost with its tail can't be open.
+            if self.state.ns.getattr(open.ino).is_ok() {
+                self.coherence.grants.claim(session, *open);
+            }
+        }
+        self.held_grants(session, request)
+    }
+
+    /// A session whose connection broke, with this leader all along: what the client names is open, what
+    /// it does not name it has closed, and grants are as this leader knows them.
+    fn reclaim(&mut self, session: SessionId, request: &ResumeSession) -> Vec<(Ino, Grant)> {
+        for ino in self.coherence.grants.keep_opens(session, &request.opens) {
+            // What it said of their writes when it closed them was lost with the connection.
+            self.unsettle(ino);
+        }
+        self.held_grants(session, request)
+    }
+
+    fn held_grants(&self, session: SessionId, request: &ResumeSession) -> Vec<(Ino, Grant)> {
+        let mut inos: Vec<Ino> = request.opens.iter().map(|open| open.ino).collect();
+        inos.sort_unstable();
+        inos.dedup();
+        let held = inos.into_iter().map(|ino| (ino, self.coherence.grants.held(ino, session)));
+        held.filter(|(_, grant)| grant.kind != GrantKind::None).collect()
+    }
+
+    /// Whether the client saw a record that this log does not have.
+    fn lost_tail(&self, term: Term, index: LogIndex) -> bool {
+        // What the leader of that term had there is there still, unless a later one has put something else in its
+        // place, whose term is higher. Of terms that are forgotten, only that they are not higher than the first known.
+        index > self.engine.raft().last()
+            || low_half(self.engine.log().term_at(index).0) > low_half(term.0)
+            || !self.engine.log().may_have_had(term)
+    }
+
+    pub(crate) fn close_session(&mut self, client: &Client, request: CloseSession) -> Result<(), Status> {
+        let session = client.session;
+        self.propose(None, Command::EndSession { session }, Then::CloseSession(client.caller))?;
+        if let Some(live) = self.coherence.sessions.get_mut(session) {
+            (live.ending, live.settled) = (true, request.settled);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn keep_alive(&mut self, client: &Client, request: &KeepAlive) -> Result<(), Status> {
+        let servers_changed = request.servers_epoch != self.state.servers.epoch();
+        self.reply(client.caller, &Alive { servers_changed });
+        Ok(())
+    }
+
+    pub(crate) fn release(&mut self, client: &Client, request: &Release) -> Result<(), Status> {
+        let mut given = Vec::new();
+        request.unsettled.iter().for_each(|ino| self.unsettle(*ino));
+        for (ino, handle) in &request.handles {
+            self.coherence.grants.release(*ino, client.session, *handle);
+            if !self.coherence.grants.is_open(*ino, client.session, false) {
+                self.coherence.locks.closed(*ino, client.session, &mut given);
+            }
+        }
+        self.locks_given(given);
+        self.reply(client.caller, &Done {});
+        Ok(())
+    }
+
+    pub(crate) fn grant_back(&mut self, client: &Client, request: &GrantBack) -> Result<(), Status> {
+        request.unsettled.iter().for_each(|ino| self.unsettle(*ino));
+        for (ino, grant) in &request.grants {
+            self.coherence.grants.give_back(*ino, client.session, *grant);
+        }
+        self.reply(client.caller, &Done {});
+        Ok(())
+    }
+
+    /// A request of several records may outlive its session: what it would still be given, nobody would ever
+    /// give back.
+    ///
+    /// # Errors
+    /// `NoSession` when it has ended.
+    pub(crate) fn session_goes_on(&self, session: SessionId) -> Result<(), Status> {
+        self.coherence.sessions.get(session).map(|_| ()).ok_or(Status::NoSession)
+    }
+
+    /// An operator has a session end: it hears no answer from here on, so that its lease runs out.
+    pub(crate) fn evict_session(&mut self, caller: Caller, request: EvictSession) -> Result<(), Status> {
+        let session = request.session;
+        let live = self.coherence.sessions.get_mut(session).ok_or(Status::NotFound)?;
+        live.evicted = true;
+        log::info!("session {session} was evicted and ends when its lease expires");
+        self.reply(caller, &Done {});
+        Ok(())
+    }
+
+    /// Ends sessions whose lease has run out, a few with each tick: what a mount had open takes milliseconds to end, and
+    /// a switch that dies takes very many mounts with it.
+    pub(crate) fn expire_sessions(&mut self) {
+        const AT_ONCE: usize = 8;
+        let expired = self.coherence.sessions.expired(self.now.mono, self.config.session_lease_ms);
+        for session in expired.into_iter().take(AT_ONCE) {
+            if self.state.sessions.get(session).is_none() {
+                self.coherence.sessions.remove(session);
+                continue;
+            }
+            if !self.propose_own(Command::EndSession { session }) {
+                return;
+            }
+            log::info!("session {session} expired: the client did not renew its lease");
+            if let Some(live) = self.coherence.sessions.get_mut(session) {
+                live.ending = true;
+            }
+        }
+    }
+
+    /// Releases everything that an ended session held. Returns its allocations that are not known to be written.
+    pub(crate) fn session_ended(&mut self, index: LogIndex, session: SessionId) -> Vec<Unused> {
+        let live = self.coherence.sessions.remove(session);
+        if !live.as_ref().is_some_and(|live| live.settled) {
+            self.unsettle_all_of(session);
+        }
+        self.coherence.grants.end_session(session);
+        self.end_callbacks(session);
+        let mut given = Vec::new();
+        self.coherence.locks.end_session(session, &mut given);
+        self.locks_given(given);
+        self.engine.unbind_session(session);
+        let servers: Vec<_> = self.cluster.servers().iter().map(|(server, _)| server).collect();
+        for server in servers {
+            self.cluster.tell(server, index, ServerEvent::SessionEnded { session });
+        }
+        live.map(|live| live.fresh.into_values().collect()).unwrap_or_default()
+    }
+
+    /// A client that is to read on hold has a session that no record makes: the log is to stay as it is.
+    fn look_only_session(&mut self, caller: Caller) {
+        let session = SessionId(LOOK_ONLY | caller.conn.0);
+        self.engine.bind_session(caller.conn, session);
+        self.coherence.sessions.opened(session, caller.conn, self.now.mono);
+        let opened = self.opened(session);
+        self.reply(caller, &opened);
+    }
+
+    /// Sessions that are in no log end with the hold that they were opened on.
+    pub(crate) fn end_look_only_sessions(&mut self) {
+        let all: Vec<SessionId> = self.coherence.sessions.iter().map(|(session, _)| session).collect();
+        for session in all.into_iter().filter(|session| self.state.sessions.get(*session).is_none()) {
+            self.coherence.sessions.remove(session);
+            self.engine.unbind_session(session);
+        }
+    }
+
+    /// Renews the lease of a session that has sent a request.
+    ///
+    /// # Errors
+    /// `NoSession` if the session is unknown, ending or evicted.
+    pub(crate) fn renew_session(&mut self, session: SessionId) -> Result<(), Status> {
+        let live = self
+            .coherence
+            .sessions
+            .get_mut(session)
+            .filter(|live| live.goes_on())
+            .ok_or(Status::NoSession)?;
+        live.heard = self.now.mono;
+        self.coherence.leases.asks(session);
+        Ok(())
+    }
+
+    /// Detaches a closed connection from its session and its complete directories.
+    pub(crate) fn client_disconnected(&mut self, conn: ConnId, session: Option<SessionId>) {
+        for (dir, session) in self.coherence.complete_dirs.end_conn(conn) {
+            self.still_believes(session, dir);
+        }
+        if let Some(session) = session
+            && let Some(live) = self.coherence.sessions.get_mut(session)
+            && live.conn == Some(conn)
+        {
+            live.conn = None;
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Safe mode ("on hold"): the master refuses all changes and serves only reads.
+//!
+//! It begins in two cases:
+//! - A chunk server has seen a newer history than this log (I20). The log was then lost or rolled back, and
+//!   any change could do permanent harm: ids would be reused, and files deleted that a lost record had kept.
+//! - The state does not match the hash that the log records (I25).
+//!
+//! It lasts until the log is restored or an operator accepts the loss.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::admin::{RecoverReport, ServerAhead, Severity};
+use dfs_proto::control::Register;
+use dfs_proto::ids::{Generation, LogIndex, ServerId, ServerNum};
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use super::request::Caller;
+use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::state::command::Command;
+use crate::core::state::sessions::session_base;
+
+/// See the module.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Hold {
+    why: Option<String>,
+    ahead: BTreeMap<ServerId, ServerAhead>,
+    /// When each server of the registry last tried to register during a hold.
+    attempts: BTreeMap<ServerNum, Micros>,
+}
+
+impl Hold {
+    pub(crate) fn stands(&self) -> bool {
+        self.why.is_some()
+    }
+
+    pub(crate) fn why(&self) -> Option<&str> {
+        self.why.as_deref()
+    }
+
+    /// A server was refused for having seen more.
+    pub(super) fn ahead(&mut self, server: &Register, why: String) {
+        let ahead = ServerAhead {
+            name: server.name.clone(),
+            why,
+            generation: server.generation,
+            term: server.max_term,
+            index: server.max_meta_index,
+            max_chunk: server.max_chunk,
+            replicas: server.disks.iter().map(|disk| disk.replicas).sum(),
+        };
+        self.ahead.insert(server.server, ahead);
+    }
+
+    pub(super) fn note_attempt(&mut self, server: ServerNum, now: Micros) {
+        if self.stands() {
+            self.attempts.insert(server, now);
+        }
+    }
+
+    pub(super) fn note_heartbeat(&mut self, server: ServerNum) {
+        self.attempts.remove(&server);
+    }
+
+    fn newest_generation(&self) -> Option<Generation> {
+        self.ahead.values().map(|server| server.generation).max()
+    }
+
+    /// Returns when the server last tried to register during a hold.
+    pub(crate) fn last_attempt(&self, server: ServerNum) -> Option<Micros> {
+        self.attempts.get(&server).copied()
+    }
+}
+
+/// What of the log may be copied by servers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Copyable {
+    pub generation: Generation,
+    /// The last checkpoint that was read back.
+    pub checkpoint: LogIndex,
+}
+
+impl Core {
+    pub(crate) fn enter_hold(&mut self, why: String) {
+        if !self.engine.hold.stands() {
+            self.event(Severity::Error, "hold", &format!("the master is on hold: {why}; run `dfs recover`"));
+            self.engine.hold.why = Some(why);
+        }
+    }
+
+    /// `None` on hold: a server's copy may be the better log, and must not follow this one.
+    #[must_use]
+    pub fn copyable(&self) -> Option<Copyable> {
+        (!self.engine.hold.stands())
+            .then(|| Copyable { generation: self.generation(), checkpoint: self.engine.log.checkpoint })
+    }
+
+    /// On hold what is known may be old, so nobody is told but who asked to be; to all others it is as if no master were
+    /// there.
+    pub(crate) fn check_hold(&self, caller: Caller) -> Result<(), Status> {
+        let looks = self.engine.link(caller.conn).is_some_and(|link| link.recover);
+        match caller.op {
+            _ if !self.engine.hold.stands() => Ok(()),
+            Op::KeepAlive | Op::Release | Op::GrantBack | Op::Suspect => Ok(()),
+            Op::Lookup
+            | Op::Getattr
+            | Op::Readlink
+            | Op::Getxattr
+            | Op::Listxattr
+            | Op::Readdir
+            | Op::Statfs
+            | Op::Open
+            | Op::MapRead
+                if looks =>
+            {
+                Ok(())
+            }
+            _ => Err(Status::Hold),
+        }
+    }
+
+    pub(crate) fn hold_if_it_differs(&mut self) {
+        if let Some(index) = self.state.trail.differs() {
+            self.enter_hold(format!(
+                "state hash mismatch at record {index}: this build replays the log differently, or memory is faulty"
+            ));
+        }
+    }
+
+    pub(crate) fn recover_report(&self) -> RecoverReport {
+        RecoverReport {
+            generation: self.generation(),
+            hold: self.engine.hold.why.clone(),
+            last_index: self.engine.raft.last(),
+            ids_below: self.state.cluster.map_or(0, |cluster| cluster.ids_below),
+            ahead: self.engine.hold.ahead.values().cloned().collect(),
+        }
+    }
+
+    /// Ends the hold by starting a new generation after record `accepted`.
+    pub(crate) fn accept_metadata_loss(&mut self, caller: Caller, accepted: LogIndex) -> Result<(), Status> {
+        // The operator says which log: not one that changed since the screen was read.
+        if !self.engine.hold.stands() || accepted != self.engine.raft.last() {
+            return Err(Status::Invalid);
+        }
+        let newest = self.engine.hold.newest_generation().unwrap_or_default().max(self.generation());
+        let generation = Generation(newest.0.checked_add(1).ok_or(Status::TooBig)?);
+        let attempts = self.engine.hold.attempts.clone();
+        let was = std::mem::replace(&mut self.engine.hold, Hold { attempts, ..Hold::default() });
+        // This record comes first, so that no crash leaves the new generation without it.
+        let passed =
+            self.propose(None, Command::PassSessions { last: session_base(generation) }, Then::Nothing);
+        match passed
+            .and_then(|_| self.propose(None, Command::NewGeneration { generation }, Then::Recovered(caller)))
+        {
+            Ok(index) => {
+                log::warn!(
+                    "metadata loss after record {accepted} was accepted; generation {generation} starts at record {index}"
+                );
+                Ok(())
+            }
+            Err(status) => {
+                self.engine.hold = was;
+                Err(status)
+            }
+        }
+    }
+}

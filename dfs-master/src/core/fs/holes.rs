@@ -1,0 +1,99 @@
+//! Removes chunks from their files when hole punching has left no data in them.
+//!
+//! The zeros are ordinary writes that were acknowledged earlier, so the removal changes no read. The chunk is
+//! first finalized, and is removed only if every member reports nothing but holes. A client with the old
+//! location reads zeros, which is correct until the index is written again; its writes are refused.
+//! Finalizing an idle, empty chunk has the same result.
+//!
+//! Invariant (I23): a write takes effect once. A chunk stores the ids of its applied operations, so it is
+//! removed only when no retry is possible: no other session has a grant or an open on the file, and the
+//! requesting session has all its replies.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::meta::{DROP_MAX, DropHoles, GrantKind, HoleChunk};
+use dfs_proto::planted;
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+use crate::core::engine::request::{Caller, Client};
+use crate::core::replication::finalize::Why;
+use crate::core::state::command::CloseDone;
+
+/// A session that waits for what becomes of chunks.
+#[derive(Clone, Debug)]
+struct Waiting {
+    caller: Caller,
+    ino: Ino,
+    left: BTreeSet<ChunkId>,
+}
+
+/// Who waits: at most as many as have requests under way.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Drops {
+    waiting: Vec<Waiting>,
+}
+
+impl Core {
+    pub(crate) fn drop_holes(&mut self, client: &Client, request: &DropHoles) -> Result<(), Status> {
+        let DropHoles { ino, chunks } = request;
+        if chunks.len() > DROP_MAX {
+            return Err(Status::TooLarge);
+        }
+        self.state.ns.getattr(*ino)?;
+        let alone = self.coherence.grants().held(*ino, client.session).kind == GrantKind::Write
+            || planted!(DropBesideOthers);
+        let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        for hole in chunks.iter().filter(|_| alone) {
+            if let Some(primary) = self.begin_drop(*ino, hole) {
+                asks.entry(primary).or_default().push(hole.chunk);
+            }
+        }
+        self.ask_to_close(asks);
+        let left = chunks.iter().map(|hole| hole.chunk).collect();
+        self.fs.hole_waiters.waiting.push(Waiting { caller: client.caller, ino: *ino, left });
+        Ok(())
+    }
+
+    fn begin_drop(&mut self, ino: Ino, hole: &HoleChunk) -> Option<ServerNum> {
+        let HoleChunk { index, chunk, version } = *hole;
+        let there = self.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
+        let meta = self.state.chunks.get(chunk).filter(|meta| there && meta.version == version)?;
+        let may = meta.closes_at(version, meta.open_num)
+            && !self.replication.finalizer().is_closing(chunk)
+            && !self.replication.recovery().is_running(chunk)
+            && self.coherence.sessions().all_spoke()
+            && !self.engine.hold().stands()
+            && self.state.ns.intent(ino).is_none();
+        if may { self.begin_close(chunk, &meta, Why::Hole) } else { None }
+    }
+
+    /// Answers those of whose chunks none is being closed any more.
+    pub(crate) fn answer_drops(&mut self) {
+        if self.fs.hole_waiters.waiting.is_empty() {
+            return;
+        }
+        let closing = self.replication.finalizer();
+        let over = |waiting: &mut Waiting| {
+            waiting.left.retain(|chunk| closing.is_closing(*chunk));
+            waiting.left.is_empty()
+        };
+        let over: Vec<Waiting> = self.fs.hole_waiters.waiting.extract_if(.., over).collect();
+        for Waiting { caller, ino, .. } in over {
+            match self.state.ns.getattr(ino) {
+                Ok(attr) => self.reply(caller, &attr),
+                Err(status) => self.fail(caller, status),
+            }
+        }
+    }
+
+    /// Those that are still there went on meanwhile.
+    pub(crate) fn holes_applied(&mut self, chunks: &[CloseDone]) {
+        for hole in chunks {
+            if self.state.chunks.contains(hole.chunk) {
+                self.close_failed(hole.chunk);
+            }
+        }
+    }
+}

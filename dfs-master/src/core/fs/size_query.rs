@@ -1,0 +1,118 @@
+//! Asks the holder of a Write grant for a file's size on each stat by another client. Only the holder knows
+//! the size and time of its buffered writes.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::meta::{AskSize, Attr, Done, TellSize};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::engine::lease;
+use crate::core::engine::request::Client;
+
+/// How often the question is repeated.
+const ASK_EVERY_MS: u64 = 1_000;
+
+/// A look at a file that waits for its writer's word.
+#[derive(Debug)]
+struct Question {
+    client: Client,
+    body: Bytes,
+    ino: Ino,
+    writer: SessionId,
+    since: Micros,
+    asked: Micros,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Writers {
+    last: u64,
+    questions: BTreeMap<u64, Question>,
+}
+
+/// What a writer has said of a file's size.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Size {
+    Unasked,
+    Told(Ino, u64),
+    /// It is silent: what is committed has to do.
+    Unsaid(Ino),
+}
+
+impl Core {
+    /// The attributes as another mount than the file's writer has to see them. `None`: the request is served when the writer
+    /// has been heard.
+    pub(super) fn as_written(
+        &mut self,
+        client: &Client,
+        body: &[u8],
+        mut attr: Attr,
+        size: Size,
+    ) -> Option<Attr> {
+        let writer = self.coherence.grants().hidden_writer(attr.ino, client.session);
+        let Some(writer) = writer.filter(|writer| self.coherence.leases().is_listening(*writer)) else {
+            return Some(attr);
+        };
+        match size {
+            Size::Told(ino, size) if ino == attr.ino => {
+                attr.size = attr.size.max(size);
+                Some(attr)
+            }
+            Size::Unsaid(ino) if ino == attr.ino => Some(attr),
+            Size::Unasked | Size::Told(..) | Size::Unsaid(_) => {
+                let (ino, now) = (attr.ino, self.now.mono);
+                let body = Bytes::copy_from_slice(body);
+                self.fs.size_queries.last += 1;
+                let number = self.fs.size_queries.last;
+                let question = Question { client: *client, body, ino, writer, since: now, asked: now };
+                self.fs.size_queries.questions.insert(number, question);
+                self.ask_size(writer, AskSize { ino, number });
+                None
+            }
+        }
+    }
+
+    fn ask_size(&mut self, writer: SessionId, question: AskSize) {
+        if let Some(conn) = self.coherence.sessions().get(writer).and_then(|live| live.conn) {
+            self.notify(conn, &question);
+        }
+    }
+
+    pub(crate) fn size_told(&mut self, client: &Client, told: TellSize) -> Result<(), Status> {
+        let TellSize { ino, number, size } = told;
+        self.reply(client.caller, &Done {});
+        let questions = &mut self.fs.size_queries.questions;
+        if questions.get(&number).is_some_and(|question| question.writer == client.session) {
+            self.look_again(number, Size::Told(ino, size));
+        }
+        Ok(())
+    }
+
+    fn look_again(&mut self, number: u64, size: Size) {
+        let Some(question) = self.fs.size_queries.questions.remove(&number) else { return };
+        if let Err(status) = self.name_read(&question.client, &question.body, size) {
+            self.fail(question.client.caller, status);
+        }
+    }
+
+    /// Calls may be lost, and writers with their answers.
+    pub(crate) fn writers_tick(&mut self) {
+        let now = self.now.mono;
+        let numbers: Vec<u64> = self.fs.size_queries.questions.keys().copied().collect();
+        for number in numbers {
+            let Some(question) = self.fs.size_queries.questions.get_mut(&number) else { continue };
+            let (ino, writer) = (question.ino, question.writer);
+            let over = now >= lease::surely_over(question.since, self.config.promise_ms);
+            if over || self.coherence.grants().hidden_writer(ino, question.client.session) != Some(writer) {
+                self.look_again(number, Size::Unsaid(ino));
+            } else if now.ms_since(question.asked) >= ASK_EVERY_MS {
+                question.asked = now;
+                self.ask_size(writer, AskSize { ino, number });
+            }
+        }
+    }
+}

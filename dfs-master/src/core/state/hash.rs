@@ -1,0 +1,75 @@
+//! A running hash of the applied log: the result of each record and the chunk map that it left.
+//!
+//! The leader logs the hash every [`EVERY`] records. A node that applies that record, also during a restart,
+//! compares it with its own. This detects a build that replays an old record differently, or corrupt memory,
+//! before any decision depends on it (I25).
+//!
+//! It does not cover the whole state. Outside the chunk map, it misses changes that no result shows.
+//! Checkpoints are verified by their checksums.
+
+use dfs_proto::ids::LogIndex;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::apply::Outcome;
+
+/// Records from one logged number to the next.
+pub const EVERY: u64 = 10_000;
+
+/// The number where the log passed a multiple of [`EVERY`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Mark {
+    pub index: LogIndex,
+    pub hash: u64,
+}
+
+/// See the module.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Trail {
+    hash: u64,
+    mark: Option<Mark>,
+    differs: Option<LogIndex>,
+}
+
+impl Trail {
+    /// A record was applied; `before` is the one before it. The chunk map is `chunks` now.
+    pub(super) fn note(&mut self, before: LogIndex, index: LogIndex, outcome: &Outcome, chunks: u64) {
+        // Serialising into memory fails only for types without a length, of which an answer has none.
+        let bytes =
+            postcard::to_extend(&outcome.answer, Vec::with_capacity(128)).expect("an answer serialises");
+        let dropped = postcard::to_extend(&outcome.dropped, bytes).expect("a list of ids serialises");
+        self.hash = xxh3_64_with_seed(&dropped, self.hash.rotate_left(1) ^ index.0 ^ chunks);
+        if before.0 / EVERY != index.0 / EVERY {
+            self.mark = Some(Mark { index, hash: self.hash });
+        }
+    }
+
+    /// The number to be logged after the record at `index`.
+    #[must_use]
+    pub fn made_at(&self, index: LogIndex) -> Option<Mark> {
+        self.mark.filter(|mark| mark.index == index)
+    }
+
+    /// Compares with what a leader logged.
+    pub(super) fn compare(&mut self, logged: Mark) {
+        if self.made_at(logged.index).is_some_and(|mark| mark.hash != logged.hash) {
+            self.differs.get_or_insert(logged.index);
+        }
+    }
+
+    /// Where this state was first found to be another than the leader's.
+    #[must_use]
+    pub fn differs(&self) -> Option<LogIndex> {
+        self.differs
+    }
+
+    #[cfg(test)]
+    pub(crate) fn plant(&mut self, differs: LogIndex) {
+        self.differs = Some(differs);
+    }
+
+    /// An operator goes on with the state as it is.
+    pub(super) fn accept(&mut self) {
+        self.differs = None;
+    }
+}

@@ -1,0 +1,58 @@
+//! Maintains the block counts of sparse files. Only chunk servers know a chunk's holes, and report the count
+//! at finalization. The log records it if it differs from what the file size implies. No decision depends on
+//! it.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::units::ChunkIndex;
+
+use super::State;
+use super::chunks::Pointer;
+use super::command::{Answer, BlockCount, Command, CommitFile};
+use super::ops::NsCommand;
+
+impl State {
+    pub(crate) fn count_blocks(&mut self, chunks: &[BlockCount]) -> Answer {
+        for count in chunks {
+            for (place, filled) in self.miscounted(count) {
+                self.ns.filled.set(place.ino, place.index, filled);
+            }
+        }
+        Answer::Done
+    }
+
+    /// The chunk's places that have another entry than they should, each with the right one.
+    pub(crate) fn miscounted(&self, count: &BlockCount) -> Vec<(Pointer, Option<u32>)> {
+        let meta = self.chunks.get(count.chunk).filter(|meta| meta.open_num == count.open_num);
+        // tar takes a file without blocks for zeros, unread; and a chunk that a recovery opened is written without a record.
+        let blocks = count.blocks.max(1);
+        let wrong = |place: Pointer| {
+            let size = self.ns.file(place.ino).ok()?.size;
+            let filled = (blocks < self.ns.blocks_below(size, place.index)).then_some(blocks);
+            (filled != self.ns.filled.get(place.ino, place.index)).then_some((place, filled))
+        };
+        meta.map_or(Vec::new(), |meta| meta.pointers().filter_map(wrong).collect())
+    }
+
+    /// Before a command is applied: the closed chunk that its file ends in, if the file may grow. What it gains there are holes, and
+    /// no close will say so.
+    pub(crate) fn outgrown_by(&self, command: &Command) -> Option<BlockCount> {
+        let (ino, new_size) = size_set_by(command)?;
+        let size = self.ns.file(ino).ok()?.size;
+        let last = self.ns.chunk_size().chunks_for(size).checked_sub(1).filter(|_| new_size > size)?;
+        let index = ChunkIndex(last);
+        let chunk = self.ns.chunk_at(ino, index).ok()??;
+        let meta = self.chunks.get(chunk).filter(|meta| !meta.open)?;
+        let blocks = self.ns.filled.get(ino, index).unwrap_or(self.ns.blocks_below(size, index));
+        Some(BlockCount { chunk, open_num: meta.open_num, blocks })
+    }
+}
+
+fn size_set_by(command: &Command) -> Option<(Ino, u64)> {
+    match command {
+        Command::Commit(CommitFile { commit, .. }) | Command::Ns(NsCommand::Commit(commit)) => {
+            Some((commit.ino, commit.size_at_least?))
+        }
+        Command::Ns(NsCommand::Truncate(truncate)) => Some((truncate.ino, truncate.size)),
+        _ => None,
+    }
+}

@@ -1,0 +1,271 @@
+//! Prometheus metrics: this process's counters and, while it leads, the state of the cluster.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use dfs_admin::{Figures, Page, number, op_name, state};
+use dfs_proto::admin::{
+    ClusterReport, ClusterStatus, Policy, PolicyReport, ServerList, ServerReport, ServerReports, SessionList,
+    SessionReports,
+};
+use dfs_proto::words::printable;
+
+use crate::driver::Driver;
+
+/// What the core knows.
+struct Known {
+    status: ClusterReport,
+    servers: ServerReports,
+    sessions: SessionReports,
+    policy: PolicyReport,
+}
+
+/// The figures of now. A master that does not lead has those of its process alone: what it would say of the cluster
+/// may be old.
+pub(super) async fn of(driver: Arc<Driver>) -> Figures {
+    let known = known(&driver).await;
+    Box::new(move |page| {
+        process(page, &driver)?;
+        let leads = "1 if this master is the leader and serves requests";
+        page.gauge("dfs_master_leader_state", leads, state(known.is_ok()))?;
+        let Ok(known) = &known else { return Ok(()) };
+        cluster(page, &known.status)?;
+        chunks(page, &known.status)?;
+        load(page, known)?;
+        servers(page, &known.servers.servers)?;
+        server_loads(page, &known.servers.servers)?;
+        log_copies(page, &known.status)
+    })
+}
+
+async fn known(driver: &Arc<Driver>) -> Result<Known, String> {
+    Ok(Known {
+        status: driver.ask(&ClusterStatus {}).await?,
+        servers: driver.ask(&ServerList {}).await?,
+        sessions: driver.ask(&SessionList {}).await?,
+        policy: driver.ask(&Policy::default()).await?,
+    })
+}
+
+fn process(page: &mut Page<'_>, driver: &Driver) -> fmt::Result {
+    let stats = driver.stats();
+    let op = |op| vec![("op", op_name(op))];
+    page.times(
+        "dfs_master_request_seconds",
+        "Request latency, by operation",
+        stats.ops.seen().map(|(of, times, _)| (op(of), times)),
+    )?;
+    page.counters(
+        "dfs_master_failed_requests",
+        "Requests that returned an error, including ENOENT, by operation",
+        stats.ops.seen().map(|(of, _, failed)| (op(of), failed)),
+    )?;
+    page.gauge("dfs_master_queue_requests", "Requests in flight", number(driver.queue() as u64))?;
+    page.times(
+        "dfs_master_log_sync_seconds",
+        "Latency of metadata log syncs",
+        [(Vec::new(), &stats.log_syncs)],
+    )?;
+    page.counter(
+        "dfs_master_log_appended_records",
+        "Records appended to the metadata log",
+        stats.records.get(),
+    )?;
+    page.times(
+        "dfs_master_snapshot_write_seconds",
+        "Time to write and verify a metadata snapshot",
+        [(Vec::new(), &stats.checkpoints)],
+    )?;
+    page.gauge(
+        "dfs_master_snapshot_age_seconds",
+        "Time since the last metadata snapshot, or since startup if none was written",
+        ms(stats.checkpoint_age_ms()),
+    )
+}
+
+fn cluster(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
+    page.gauges(
+        "dfs_master_build_info",
+        "Always 1; the label holds the master's version",
+        [(vec![("version", status.version.clone())], 1.0)],
+    )?;
+    page.gauge("dfs_master_uptime_seconds", "Time since the master started", ms(status.uptime_ms))?;
+    page.gauge(
+        "dfs_master_hold_state",
+        "1 if the master is on hold and refuses changes",
+        state(status.hold.is_some()),
+    )?;
+    page.gauge(
+        "dfs_master_log_last_records",
+        "Index of the last metadata log record",
+        number(status.last_index.0),
+    )?;
+    page.gauge(
+        "dfs_master_log_durable_records",
+        "Index of the last metadata log record synced to disk",
+        number(status.durable_index.0),
+    )?;
+    page.gauge(
+        "dfs_master_snapshot_last_records",
+        "Log index of the last metadata snapshot",
+        number(status.snapshot_index.0),
+    )?;
+    let data = status.data.unwrap_or_default();
+    page.gauge("dfs_master_stored_bytes", "File data, counting each chunk once", number(data.stored_bytes))?;
+    page.gauge("dfs_master_replica_bytes", "File data, counting every replica", number(data.replica_bytes))?;
+    let deleting = "Size of replicas awaiting deletion, except unknown ones and those deleted before startup";
+    page.gauge("dfs_master_deleting_bytes", deleting, number(data.deleting_bytes))?;
+    page.gauge("dfs_master_inodes", "Inodes of all types", number(status.inodes))?;
+    page.gauge(
+        "dfs_master_size_bytes",
+        "Total disk capacity of the servers that are up",
+        number(status.total_bytes),
+    )?;
+    page.gauge("dfs_master_free_bytes", "Free space on the servers that are up", number(status.free_bytes))
+}
+
+fn chunks(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
+    page.gauge("dfs_master_chunks", "Chunks referenced by files", number(status.chunks))?;
+    let below = "Chunks with fewer replicas than their goal";
+    page.gauge("dfs_master_below_goal_chunks", below, number(status.chunks_below_goal))?;
+    let recovering = "Chunks that are unusable until their recovery completes";
+    page.gauge("dfs_master_recovering_chunks", recovering, number(status.chunks_recovering))?;
+    page.gauge("dfs_master_open_chunks", "Chunks written and not yet finalized", number(status.chunks_open))?;
+    let gone = "Chunks with no available replica";
+    page.gauge("dfs_master_unavailable_chunks", gone, number(status.chunks_unavailable))?;
+    let tombs = "Deleted chunks that the master still tracks, with or without remaining replicas";
+    page.gauge("dfs_master_tombstoned_chunks", tombs, number(status.tombstones))?;
+    let damaged = "Blocks that are corrupt on at least one server";
+    page.gauge("dfs_master_damaged_blocks", damaged, number(status.blocks_damaged))?;
+    let hopeless = "Unrecoverable blocks, which have no intact replica";
+    page.gauge("dfs_master_hopeless_blocks", hopeless, number(status.blocks_hopeless))?;
+    let unknown = "Replicas of unknown chunks, kept until an operator clears them";
+    page.gauge("dfs_master_quarantined_replicas", unknown, number(status.replicas_unknown))?;
+    let diverged = "Replicas that passed their checksums but differed from their peers, since startup";
+    page.gauge("dfs_master_diverged_replicas", diverged, number(status.replicas_diverged))
+}
+
+fn load(page: &mut Page<'_>, known: &Known) -> fmt::Result {
+    let Known { status, sessions, policy, .. } = known;
+    page.gauge("dfs_master_sessions", "Client sessions", number(sessions.sessions.len() as u64))?;
+    let connected = sessions.sessions.iter().filter(|session| session.connected).count();
+    let lost = "Client sessions without a connection";
+    let lost_count = number((sessions.sessions.len() - connected) as u64);
+    page.gauge("dfs_master_unconnected_sessions", lost, lost_count)?;
+    let raising = "Replicas being added because of read load";
+    page.gauge("dfs_master_raising_replicas", raising, number(policy.raising))?;
+    let lowering = "Replicas being removed because read load dropped";
+    page.gauge("dfs_master_lowering_replicas", lowering, number(policy.lowering))?;
+    let moving = "Replicas being moved to rebalance disk usage";
+    page.gauge("dfs_master_moving_replicas", moving, number(status.moving))
+}
+
+/// Names need not be different; numbers are.
+fn named(server: &ServerReport) -> Vec<(&'static str, String)> {
+    vec![("server", printable(&server.name).into_owned()), ("num", server.addr.num.to_string())]
+}
+
+/// Returns `None` for a server that has left the cluster.
+fn state_label(server: &ServerReport) -> Option<&'static str> {
+    match server {
+        ServerReport { removed: true, .. } => None,
+        ServerReport { maintenance_ms: Some(_), .. } => Some("maintenance"),
+        ServerReport { waiting: true, .. } => Some("waiting"),
+        ServerReport { draining: true, .. } => (!server.is_gone()).then_some("draining"),
+        ServerReport { up: true, .. } => Some("up"),
+        _ => Some("down"),
+    }
+}
+
+fn servers(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
+    let count = |name: &str| {
+        let matching = servers.iter().filter(|server| state_label(server) == Some(name));
+        (vec![("state", name.to_owned())], number(matching.count() as u64))
+    };
+    page.gauges(
+        "dfs_master_servers",
+        "Chunk servers by state: up, draining, maintenance, waiting (for a hold to end) or down",
+        ["up", "draining", "maintenance", "waiting", "down"].map(count),
+    )?;
+    let each =
+        |value: fn(&ServerReport) -> f64| servers.iter().map(move |server| (named(server), value(server)));
+    let up = "1 if the server is connected and holds a lease";
+    page.gauges("dfs_master_server_up_state", up, each(|s| state(s.up)))?;
+    let silent = "Time since the server's last heartbeat; absent before the first one";
+    let heard = servers.iter().filter_map(|s| s.silent_ms.map(|silent| (named(s), ms(silent))));
+    page.gauges("dfs_master_server_silent_seconds", silent, heard)?;
+    page.gauges(
+        "dfs_master_server_replicas",
+        "Replicas assigned to the server",
+        each(|s| number(s.replicas)),
+    )?;
+    let failed = "Failed disks in the server's last report";
+    page.gauges(
+        "dfs_master_server_failed_disks",
+        failed,
+        each(|s| number(s.disks.iter().filter(|disk| disk.failed.is_some()).count() as u64)),
+    )?;
+    let total = "Total capacity of the server's disks";
+    page.gauges(
+        "dfs_master_server_size_bytes",
+        total,
+        each(|s| number(s.disks.iter().map(|disk| disk.total_bytes).sum())),
+    )?;
+    let free = "Free space on the server's disks";
+    page.gauges(
+        "dfs_master_server_free_bytes",
+        free,
+        each(|s| number(s.disks.iter().map(|disk| disk.free_bytes).sum())),
+    )
+}
+
+fn server_loads(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
+    let each =
+        |value: fn(&ServerReport) -> f64| servers.iter().map(move |server| (named(server), value(server)));
+    let busy = "Utilisation of the server from 0 to 1; a lower bound if its link capacity is unknown";
+    page.gauges(
+        "dfs_master_server_utilisation_ratio",
+        busy,
+        each(|s| f64::from(s.utilisation_permille) / 1000.0),
+    )?;
+    page.gauges(
+        "dfs_master_server_utilisation_unknown_state",
+        "1 if the server's link capacity is unknown, so that its utilisation is only a lower bound",
+        each(|s| state(s.utilisation_unknown)),
+    )?;
+    page.gauges(
+        "dfs_master_server_queue_requests",
+        "Requests in flight on the server",
+        each(|s| f64::from(s.queue)),
+    )?;
+    let sent = "Outbound throughput of the server over the last second";
+    page.gauges(
+        "dfs_master_server_sent_bytes_per_second",
+        sent,
+        each(|s| number(s.traffic.bytes_out_per_s)),
+    )?;
+    let got = "Inbound throughput of the server over the last second";
+    page.gauges(
+        "dfs_master_server_received_bytes_per_second",
+        got,
+        each(|s| number(s.traffic.bytes_in_per_s)),
+    )
+}
+
+fn log_copies(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
+    let mut behind: BTreeMap<String, u64> = BTreeMap::new();
+    for copy in &status.copies {
+        let worst = behind.entry(printable(&copy.server).into_owned()).or_default();
+        *worst = copy.behind.max(*worst);
+    }
+    page.gauges(
+        "dfs_master_log_copy_behind_records",
+        "Durable log records missing from the server's log mirror",
+        behind.into_iter().map(|(server, behind)| (vec![("server", server)], number(behind))),
+    )
+}
+
+fn ms(ms: u64) -> f64 {
+    number(ms) / 1000.0
+}

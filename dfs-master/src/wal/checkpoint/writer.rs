@@ -1,0 +1,116 @@
+//! Writing a checkpoint: block by block into a temporary file, which gets its name when it is whole.
+
+use std::io::{self, IoSlice};
+
+use dfs_disk::{Disk, DiskFile, Open};
+
+use super::format::{self, Head, Totals};
+use super::{BLOCK_MAX, CheckpointError, CheckpointMeta, CheckpointStore, DIR, TEMP, path};
+
+/// Written bytes are handed to the device in steps of this size: one sync of gigabytes at the end would
+/// stall the log's own.
+const WRITEBACK_STEP: u64 = 8 << 20;
+
+/// The name of a file that is no checkpoint yet. The file goes with this: what came to nothing must not take the room that
+/// the log needs.
+#[derive(Debug)]
+struct Temp<D: Disk> {
+    disk: D,
+    path: String,
+    /// Until the file has its own name.
+    is_there: bool,
+}
+
+impl<D: Disk> Drop for Temp<D> {
+    fn drop(&mut self) {
+        if self.is_there {
+            // What can't be removed now is at the next start.
+            self.disk.remove(&self.path).unwrap_or_default();
+        }
+    }
+}
+
+/// A checkpoint being written. Dropped before it is finished, it leaves nothing.
+#[derive(Debug)]
+pub struct CheckpointWriter<D: Disk> {
+    store: CheckpointStore<D>,
+    meta: CheckpointMeta,
+    temp: Temp<D>,
+    file: D::File,
+    at: u64,
+    handed_over: u64,
+    seed: u32,
+    totals: Totals,
+}
+
+impl<D: Disk> CheckpointWriter<D> {
+    pub(super) fn begin(
+        store: CheckpointStore<D>,
+        meta: CheckpointMeta,
+    ) -> Result<CheckpointWriter<D>, CheckpointError> {
+        let path = format!("{DIR}/writing{TEMP}");
+        let io = |source| CheckpointError::Io { path: path.clone(), source };
+        let (header, seed) = format::encode_header(store.cluster, &meta)
+            .map_err(|error| io(io::Error::new(io::ErrorKind::InvalidInput, error)))?;
+        if store.disk.exists(&path).map_err(io)? {
+            store.disk.remove(&path).map_err(io)?;
+        }
+        let file = store.disk.open(&path, Open::New).map_err(io)?;
+        let temp = Temp { disk: store.disk.clone(), path: path.clone(), is_there: true };
+        file.write_at(&[IoSlice::new(&header)], 0).map_err(io)?;
+        let at = header.len() as u64;
+        Ok(CheckpointWriter { store, meta, temp, file, at, handed_over: 0, seed, totals: Totals::default() })
+    }
+
+    /// Appends a block of `section`.
+    ///
+    /// # Errors
+    /// The failing call's. Drop the writer then, and the file goes; the next checkpoint begins anew.
+    ///
+    /// # Panics
+    /// When the block is over [`BLOCK_MAX`] or of a section that was not declared.
+    pub fn block(&mut self, section: u16, payload: &[u8]) -> Result<(), CheckpointError> {
+        assert!(payload.len() <= BLOCK_MAX, "a snapshot block of {} bytes", payload.len());
+        assert!(self.meta.sections.iter().any(|s| s.id == section), "undeclared section {section}");
+        let head = Head::encode(self.seed, self.totals.blocks, section, false, payload);
+        self.put(&head, payload)?;
+        self.totals.add(payload.len(), super::super::record::u32_at(&head, 4));
+        Ok(())
+    }
+
+    fn put(&mut self, head: &[u8], payload: &[u8]) -> Result<(), CheckpointError> {
+        let io = |source| CheckpointError::Io { path: self.temp.path.clone(), source };
+        self.file.write_at(&[IoSlice::new(head), IoSlice::new(payload)], self.at).map_err(io)?;
+        self.at += (head.len() + payload.len()) as u64;
+        if self.at - self.handed_over >= WRITEBACK_STEP {
+            self.file.start_writeback(self.handed_over, self.at - self.handed_over).map_err(io)?;
+            self.handed_over = self.at;
+        }
+        Ok(())
+    }
+
+    /// Makes the checkpoint one: footer, sync, name, directory sync, and all of it read back. Then
+    /// [`CheckpointStore::prune`] may run.
+    ///
+    /// # Errors
+    /// The failing call's, or what the reading back found: the file is removed then.
+    pub fn finish(mut self) -> Result<CheckpointMeta, CheckpointError> {
+        let footer = self.totals.encode();
+        let head = Head::encode(self.seed, self.totals.blocks, 0, true, &footer);
+        self.put(&head, &footer)?;
+        let CheckpointWriter { store, meta, mut temp, file, .. } = self;
+        let path = path(meta.id.index);
+        let io = |source| CheckpointError::Io { path: path.clone(), source };
+        file.sync_data().map_err(io)?;
+        store.disk.rename(&temp.path, &path).map_err(io)?;
+        temp.is_there = false;
+        store.disk.sync_dir(DIR).map_err(io)?;
+        match store.verify(meta.id.index) {
+            Ok(meta) => Ok(meta),
+            Err(error) => {
+                store.disk.remove(&path).map_err(io)?;
+                Err(error)
+            }
+        }
+    }
+}

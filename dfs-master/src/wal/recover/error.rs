@@ -1,0 +1,118 @@
+//! Why a log is not started from. Every text says where, and what to do about it.
+
+use std::fmt;
+use std::io;
+
+use dfs_proto::ids::{ClusterId, LogIndex};
+
+use super::super::checkpoint::CheckpointError;
+use super::super::entry::{EntryId, RecordNum};
+use super::super::identity::IdentityError;
+use super::super::order::Disorder;
+use super::super::record::Fault;
+
+/// What helps when this directory's own files don't: in every text that is about lost ones.
+const FROM_SERVERS: &str = "restore from the chunk servers' log mirrors with `dfs recover --from-servers` \
+     (docs/guide/disaster-recovery.md)";
+
+/// Who says that a damaged record was durable.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Witness {
+    pub segment: String,
+    pub offset: u64,
+    /// Everything up to this record was durable, it says.
+    pub durable: RecordNum,
+}
+
+/// A record that was durable and is not there any more.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Damage {
+    pub segment: String,
+    pub offset: u64,
+    pub record: RecordNum,
+    pub fault: Fault,
+    /// The last entry before the damage.
+    pub last: LogIndex,
+    pub witness: Witness,
+    /// Whole records found behind the damage.
+    pub later_records: u64,
+    pub(super) used_to: u64,
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Damage { segment, offset, record, fault, last, witness, later_records, .. } = self;
+        write!(
+            f,
+            "the metadata log is corrupt: {segment} at offset {offset}, record {} (after entry {last}): \
+             {fault}. {} at offset {} proves that records up to {} were durable, and {later_records} \
+             intact records follow. Restore {segment} from a copy of this directory; or {FROM_SERVERS}; \
+             or discard every change after entry {last} by starting once with `dfs-master run \
+             --accept-metadata-loss {last}`",
+            record.0, witness.segment, witness.offset, witness.durable.0
+        )
+    }
+}
+
+/// Why there is no starting from this log.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    #[error("the directory is in use by another process")]
+    InUse,
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error("{what}: {source}")]
+    Io { what: String, source: io::Error },
+    #[error("{0}")]
+    Damage(Box<Damage>),
+    #[error("{file} belongs to cluster {found}, but this directory to cluster {ours}; move the file away")]
+    Foreign { file: String, found: ClusterId, ours: ClusterId },
+    #[error("{file} starts at record {:016x}, which does not match its name", found.0)]
+    Misnamed { file: String, found: RecordNum },
+    #[error("{file} at offset {offset} was written by a newer version ({what}); upgrade dfs-master")]
+    Newer { file: String, offset: u64, what: String },
+    #[error(
+        "{segment} at offset {offset}, record {}: {disorder}. The checksum is valid, so the cause is a \
+         bug or a misplaced file; keep the directory and report this error",
+        record.0
+    )]
+    OutOfOrder { segment: String, offset: u64, record: RecordNum, disorder: Disorder },
+    #[error("log/{:016x}.seg overlaps the previous segment; check for a misplaced file", .0.0)]
+    Overlap(RecordNum),
+    #[error(
+        "the log starts at entry {have}, but entry {need} is required (skipped snapshots: {skipped}). \
+         Restore the missing segments, or {FROM_SERVERS}"
+    )]
+    Missing { need: LogIndex, have: LogIndex, skipped: String },
+    #[error(
+        "the header of the first log segment, {segment}, is corrupt. Restore the file from a copy of \
+         this directory, or {FROM_SERVERS}"
+    )]
+    Header { segment: String },
+    #[error(
+        "{} exists, but all log segments are missing. Restore the log directory, or {FROM_SERVERS}",
+        super::super::identity::PATH
+    )]
+    Empty,
+    #[error(transparent)]
+    Checkpoint(CheckpointError),
+    #[error(
+        "the snapshot at entry {} has term {}, but the log has term {}. Remove the file that does not \
+         belong here, or {FROM_SERVERS}",
+        checkpoint.index,
+        checkpoint.term,
+        log.term
+    )]
+    CheckpointDisagrees { checkpoint: EntryId, log: EntryId },
+}
+
+impl RecoverError {
+    /// Adds to a gap in the log why no checkpoint covers it.
+    pub(super) fn with_skipped(mut self, passed_over: &[(LogIndex, CheckpointError)]) -> RecoverError {
+        if let RecoverError::Missing { skipped, .. } = &mut self {
+            let texts: Vec<String> = passed_over.iter().map(|(_, why)| why.to_string()).collect();
+            *skipped = if texts.is_empty() { "none".to_owned() } else { texts.join("; ") };
+        }
+        self
+    }
+}
