@@ -154,6 +154,9 @@ def check_links() -> list[str]:
                 linked.add(target)
             if not target.exists() or (anchor and anchor not in anchors(target)):
                 errors.append(f"{page.relative_to(ROOT)}: broken link {link}")
+        for source in re.findall(r"`((?:dfs-[a-z]+|tests|scripts|packaging)/[\w./-]+)[` ]", prose(page)):
+            if not (ROOT / source).exists():
+                errors.append(f"{page.relative_to(ROOT)}: {source} does not exist")
     return errors + [f"{page.relative_to(ROOT)}: no page links here" for page in pages if page not in linked]
 
 

@@ -135,7 +135,7 @@ pub(crate) struct Check {
 
 #[derive(Debug, Args)]
 pub(crate) struct Init {
-    /// New or empty directory for the metadata log and snapshots
+    /// New or empty directory for the metadata log and checkpoints
     #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
     /// Chunk size: a power of two from 64KiB to 64MiB (bare number: bytes). It cannot be changed later
@@ -182,10 +182,10 @@ pub(crate) struct Run {
     /// The delay restarts with the master
     #[arg(long = "gc-delay", value_name = "DURATION", default_value = "3600", value_parser = parse::delay_ms)]
     pub(crate) gc_delay_ms: u64,
-    /// Log records between metadata snapshots. A large namespace raises this to one per 16 files and chunks
+    /// Log records between metadata checkpoints. A large namespace raises this to one per 16 files and chunks
     #[arg(long, value_name = "COUNT", default_value_t = 400_000, value_parser = parse::snapshot_records)]
     pub(crate) snapshot_records: u64,
-    /// Log size between metadata snapshots, such as 64MiB (bare number: bytes). A large namespace raises this to
+    /// Log size between metadata checkpoints, such as 64MiB (bare number: bytes). A large namespace raises this to
     /// 10 bytes per file and chunk
     #[arg(long, value_name = "SIZE", default_value_t = 64 << 20, value_parser = parse::snapshot_bytes)]
     pub(crate) snapshot_bytes: u64,

@@ -93,7 +93,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The metadata log is growing and no snapshot was written for an hour
+          summary: The metadata log is growing and no checkpoint was written for an hour
       - alert: DfsLogCopyBehind
         expr: dfs_master_log_copy_behind_records > 100000
         for: 30m

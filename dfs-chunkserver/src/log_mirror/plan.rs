@@ -93,7 +93,7 @@ impl Held {
             checkpoint.index == *index && checkpoint.len != *len
         };
         (*index > newest || listing.snapshots.iter().any(other))
-            .then(|| format!("snapshot {index} is missing on the master"))
+            .then(|| format!("checkpoint {index} is missing on the master"))
     }
 
     fn needs_checkpoint_first(&self, listing: &LogListing) -> bool {

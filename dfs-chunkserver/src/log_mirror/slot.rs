@@ -66,7 +66,7 @@ pub(super) enum SlotError {
     /// What is here is of another log.
     #[error("{0}")]
     Differs(String),
-    #[error("snapshot {0} failed verification after it was written")]
+    #[error("checkpoint {0} failed verification after it was written")]
     ReadBack(LogIndex),
 }
 

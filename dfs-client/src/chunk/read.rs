@@ -291,7 +291,7 @@ fn check_recoverable(corrupt_rounds: u32, place: &ChunkPlace, piece: Piece) -> R
     if corrupt_rounds < ROTTEN_ROUNDS {
         return Ok(());
     }
-    log::error!(chunk:% = place.chunk(), range:? = piece.range; "read failed: no replica has an intact block; see `dfs damaged`");
+    log::error!(chunk:% = place.chunk(), offset = piece.range.offset, len = piece.range.len; "read failed: no replica has an intact block; see `dfs damaged`");
     Err(Error::Io)
 }
 

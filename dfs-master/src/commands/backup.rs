@@ -111,7 +111,7 @@ async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<(Backup, u64)> {
         }
         clear(disk)?;
     }
-    bail!("in each of {TIMES} attempts, the master deleted a log or snapshot file before it was copied")
+    bail!("in each of {TIMES} attempts, the master deleted a log or checkpoint file before it was copied")
 }
 
 /// The bytes that were written; `None` when a file went meanwhile.

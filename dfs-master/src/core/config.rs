@@ -119,7 +119,7 @@ pub struct RecoveredCheckpoint {
 pub enum StartError {
     #[error("the log belongs to cluster {found}, but this master is configured for {wanted}")]
     WrongCluster { found: ClusterId, wanted: ClusterId },
-    #[error("records are missing: the log begins at {first}, but the snapshot ends at {checkpoint}")]
+    #[error("records are missing: the log begins at {first}, but the checkpoint ends at {checkpoint}")]
     Gap { first: LogIndex, checkpoint: LogIndex },
     #[error("cannot read log record {index}: {why}")]
     BadCommand { index: LogIndex, why: crate::core::state::command::BadCommand },

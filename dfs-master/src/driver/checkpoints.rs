@@ -47,7 +47,7 @@ impl Driver {
                 Err(error) => {
                     let pause = driver.pause_after_failure();
                     log::error!(
-                        "snapshot at {index} failed: {error}; the log keeps growing; retrying in {} s",
+                        "checkpoint at {index} failed: {error}; the log keeps growing; retrying in {} s",
                         pause.as_secs()
                     );
                     std::thread::sleep(pause);
@@ -63,7 +63,7 @@ impl Driver {
             driver.drive(&mut inner);
         });
         if let Err(error) = thread {
-            log::error!("snapshot at {index} failed: cannot start a thread: {error}");
+            log::error!("checkpoint at {index} failed: cannot start a thread: {error}");
             inner.checkpoint_running = false;
             inner.inputs.push_back(Input::CheckpointFailed { index });
         }
@@ -88,7 +88,9 @@ impl Driver {
             let prune = self.lock().log.prune(older);
             match prune.run() {
                 Ok(0) => {}
-                Ok(segments) => log::info!("wrote snapshot at {}; {segments} log segments removed", id.index),
+                Ok(segments) => {
+                    log::info!("wrote checkpoint at {}; {segments} log segments removed", id.index)
+                }
                 Err(error) => log::warn!("cannot remove old log segments: {error}; will retry"),
             }
         }

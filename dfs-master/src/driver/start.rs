@@ -88,7 +88,7 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
         match load(&log, startup) {
             Ok(checkpoint) => break checkpoint,
             Err(Unloaded::Damaged(error)) => {
-                log::error!("{error}; falling back to the previous snapshot");
+                log::error!("{error}; falling back to the previous checkpoint");
                 log = log.fall_back(error)?;
             }
             Err(Unloaded::Other(error)) => return Err(error),
@@ -135,7 +135,7 @@ fn load<D: Disk>(
     let meta = blocks.meta().clone();
     let mut image = ImageReader::new(&meta.sections).map_err(|error| Unloaded::Other(anyhow!(error)))?;
     while let Some(block) = blocks.next_block().map_err(Unloaded::Damaged)? {
-        startup.stage("reading the snapshot");
+        startup.stage("reading the checkpoint");
         image.block(block.section, &block.bytes).map_err(|error| Unloaded::Other(anyhow!(error)))?;
     }
     let image = image.finish().map_err(|error| Unloaded::Other(anyhow!(error)))?;

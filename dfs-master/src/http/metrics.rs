@@ -74,12 +74,12 @@ fn process(page: &mut Page<'_>, driver: &Driver) -> fmt::Result {
     )?;
     page.times(
         "dfs_master_snapshot_write_seconds",
-        "Time to write and verify a metadata snapshot",
+        "Time to write and verify a metadata checkpoint",
         [(Vec::new(), &stats.checkpoints)],
     )?;
     page.gauge(
         "dfs_master_snapshot_age_seconds",
-        "Time since the last metadata snapshot, or since startup if none was written",
+        "Time since the last metadata checkpoint, or since startup if none was written",
         ms(stats.checkpoint_age_ms()),
     )
 }
@@ -108,7 +108,7 @@ fn cluster(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
     )?;
     page.gauge(
         "dfs_master_snapshot_last_records",
-        "Log index of the last metadata snapshot",
+        "Log index of the last metadata checkpoint",
         number(status.snapshot_index.0),
     )?;
     let data = status.data.unwrap_or_default();

@@ -24,7 +24,7 @@ pub enum Disorder {
     HardState { term: Term },
     #[error("election entry {0} is not empty")]
     Election(LogIndex),
-    #[error("the snapshot installed at {found} is older than entry {last}")]
+    #[error("the checkpoint installed at {found} is older than entry {last}")]
     Installed { found: LogIndex, last: LogIndex },
 }
 

@@ -125,7 +125,7 @@ fn newest_usable<D: Disk>(
     skipped: &mut Vec<(LogIndex, CheckpointError)>,
 ) -> Result<Option<CheckpointMeta>, RecoverError> {
     let store = CheckpointStore::new(disk.clone(), identity);
-    let io = |source| RecoverError::Io { what: "cannot access the snapshots".to_owned(), source };
+    let io = |source| RecoverError::Io { what: "cannot access the checkpoints".to_owned(), source };
     for index in store.list().map_err(io)?.into_iter().rev() {
         if skipped.iter().any(|(bad, _)| *bad == index) {
             continue;
@@ -294,7 +294,7 @@ impl<D: Disk> Recovered<D> {
     /// When `after` is before the checkpoint: those entries may be gone.
     #[must_use]
     pub fn replay(&self, after: LogIndex) -> Replay<'_, D> {
-        assert!(after >= self.base().index, "a replay from before the snapshot");
+        assert!(after >= self.base().index, "a replay from before the checkpoint");
         let start = self.scan.start_for(after).unwrap_or(self.scan.start).max(self.scan.start);
         Replay {
             disk: &self.disk,

@@ -49,8 +49,14 @@ fn dead_server_is_logged_removed_and_readmitted() {
     let cluster = with_files(&[]);
     let name = cluster.holders(&cluster.path("f1")).remove(0);
     assert!(refusal(&cluster.try_dfs(&["server", "remove", &name])).contains("it is running"));
+    let mirror_age = |status: &serde_json::Value| {
+        let mut mirrors = status["copies"].as_array().unwrap().iter();
+        mirrors.find(|mirror| mirror["server"] == name.as_str()).unwrap()["whole_ms"].as_u64()
+    };
+    cluster.wait_for("a log mirror", |status| mirror_age(status).is_some());
     cluster.dev("kill", &[&name]);
     wait_for_event(&cluster, "server-down");
+    cluster.wait_for("the mirror to age", |status| mirror_age(status) > Some(4_000));
     assert_eq!(events(&cluster, "SERVER_DOWN"), events(&cluster, "server-down"));
     assert!(refusal(&cluster.try_dfs(&["events", "--kind", "crash"])).contains("server-down, server-joined"));
     sh(&cluster.local("cluster/log"), "grep -q 'is down: connection lost' master*");

@@ -23,8 +23,11 @@ fn line(found: &Found) -> String {
     let about = &found.copy.about;
     let what = match &found.state {
         State::Usable { index, checkpoint, .. } => {
-            let checkpoint =
-                if checkpoint.0 == 0 { "no snapshot".into() } else { format!("snapshot at {checkpoint}") };
+            let checkpoint = if checkpoint.0 == 0 {
+                "no checkpoint".into()
+            } else {
+                format!("checkpoint at {checkpoint}")
+            };
             let early = if about.whole { "" } else { ", initial sync incomplete" };
             format!("up to record {index}, {checkpoint}, last written {}{early}", utc(found.copy.written))
         }

@@ -9,6 +9,7 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
+use crate::core::engine::labels::others_accept;
 use crate::core::engine::request::Caller;
 use crate::core::placement::Candidate;
 use crate::core::state::command::Command;
@@ -32,11 +33,10 @@ impl Core {
     fn why_not_drained(&self, server: ServerNum, force: bool) -> Option<String> {
         let (others, goal) = (self.takers_beside(server), self.state.highest_goal());
         let least = min_write_for(goal);
-        let besides = self.who_takes_nothing(server);
+        let (accept, besides) = (others_accept(others), self.who_takes_nothing(server));
         if others < least {
             return Some(format!(
-                "only {others} other servers accept replicas{besides}, and new chunks need {least}; start \
-                 or add servers"
+                "{accept} replicas{besides}, and new chunks need {least}; start or add servers"
             ));
         }
         if force {
@@ -44,7 +44,7 @@ impl Core {
         }
         if others < goal {
             return Some(format!(
-                "only {others} other servers accept replicas{besides}, and the goal is {goal}; start or \
+                "{accept} replicas{besides}, and the goal is {goal}; start or \
                  add servers, or use --force to move as many replicas as possible"
             ));
         }

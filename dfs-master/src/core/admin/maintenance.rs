@@ -6,7 +6,7 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
-use crate::core::engine::labels::chunks;
+use crate::core::engine::labels::{chunks, others_accept};
 use crate::core::engine::request::Caller;
 use crate::core::state::command::Command;
 use crate::core::state::min_write_for;
@@ -57,8 +57,8 @@ impl Core {
         let (others, need) = (self.takers_beside(server), min_write_for(self.state.highest_goal()));
         if others < need {
             return Err(format!(
-                "only {others} other servers accept new chunks, and writes need {need}; start or add a \
-                 server, or use --force"
+                "{} new chunks, and writes need {need}; start or add a server, or use --force",
+                others_accept(others)
             ));
         }
         let Some(stake) = self.cluster.census().stake(server) else {

@@ -18,8 +18,10 @@ impl Core {
         }
         let may_be_connecting = !live.spoke && !live.lease.is_over(self.now.mono);
         let sole = self.cluster.census().stake(server).filter(|_| !may_be_connecting).map(|stake| stake.sole);
+        let is_up = self.cluster.servers().is_up(server, self.now.mono);
         let why = match sole {
-            _ if self.cluster.servers().is_up(server, self.now.mono) => {
+            _ if is_up && self.is_removable(server) => "it is running; stop it, then remove it".to_owned(),
+            _ if is_up => {
                 format!("it is running; run `dfs server drain {server} --wait`, stop it, then remove it")
             }
             None if !request.force => "the master has just started; retry in a few seconds".to_owned(),

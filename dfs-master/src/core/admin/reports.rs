@@ -66,15 +66,19 @@ impl Core {
     }
 
     fn log_copy(&self, server: &Server) -> LogCopy {
-        let said = self.cluster.servers().get(server.num).map(|live| &live.copy);
+        let live = self.cluster.servers().get(server.num);
+        let said = live.map(|live| &live.copy);
+        let up = self.cluster.servers().is_up(server.num, self.now.mono);
+        // The report of a server that is down keeps ageing.
+        let report_age_ms = live.filter(|_| !up).map_or(0, |live| self.now.mono.ms_since(live.heard));
         let ours = said.filter(|copy| copy.generation == self.generation());
         let index = ours.map_or(LogIndex(0), |copy| copy.index);
         LogCopy {
             server: server.info.name.clone(),
-            up: self.cluster.servers().is_up(server.num, self.now.mono),
+            up,
             index,
             behind: self.engine.log().durable.0.saturating_sub(index.0),
-            whole_ms: ours.and_then(|copy| copy.whole_ms),
+            whole_ms: ours.and_then(|copy| copy.whole_ms).map(|ms| ms.saturating_add(report_age_ms)),
             trouble: said.and_then(|copy| copy.trouble.clone()),
         }
     }

@@ -67,7 +67,7 @@ impl Core {
     }
 
     pub(crate) fn checkpoint_failed(&mut self, index: LogIndex) {
-        log::warn!("the snapshot at record {index} failed; retrying");
+        log::warn!("the checkpoint at record {index} failed; retrying");
         self.engine.log.checkpointing = false;
         self.engine.log.checkpoint_wanted = true;
     }

@@ -54,6 +54,7 @@ impl Core {
         message: &str,
         caller: Option<&str>,
     ) {
+        assert!(dfs_proto::admin::EVENT_KINDS.contains(&kind), "the event kind {kind} is not listed");
         let (message, caller) = (sanitize(message), caller.map(sanitize));
         let level = match severity {
             Severity::Info => log::Level::Info,

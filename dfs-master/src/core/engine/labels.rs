@@ -20,3 +20,12 @@ impl Core {
         format!("{} ({server})", self.server_name(server))
     }
 }
+
+/// Begins a sentence about the servers that remain when one is taken out.
+pub(crate) fn others_accept(count: usize) -> String {
+    match count {
+        0 => "no other server accepts".to_owned(),
+        1 => "only 1 other server accepts".to_owned(),
+        _ => format!("only {count} other servers accept"),
+    }
+}

@@ -76,7 +76,7 @@ pub enum BadThresholds {
         "the replication budget cannot be 0; to disable load-adaptive replication, set max replicas to 1"
     )]
     NoBudget,
-    #[error("surplus replicas can use at most 100% of the free space, not {0} permille")]
+    #[error("surplus replicas can use at most 100% of the free space, not {}.{}%", .0 / 10, .0 % 10)]
     Surplus(u64),
 }
 

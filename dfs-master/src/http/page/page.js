@@ -296,7 +296,7 @@ function showMaster(status, master, onHold) {
     tile("State", onHold ? "on hold" : "active", { tone: onHold ? "bad" : "good", note: `term ${status.term}` }),
     tile("Uptime", duration(status.uptime_ms)),
     tile("Last log record", count(status.last_index), { note: `${since(status.durable_index)} not yet synced` }),
-    tile("Snapshot age", duration(master.snapshot_age_ms), { note: `${since(status.snapshot_index)} records` }),
+    tile("Checkpoint age", duration(master.snapshot_age_ms), { note: `${since(status.snapshot_index)} records` }),
     percentiles("Request latency", master.answer_p50_us, master.answer_p99_us),
     percentiles("Log sync latency", master.sync_p50_us, master.sync_p99_us),
     tile("Requests in flight", count(master.queue)),

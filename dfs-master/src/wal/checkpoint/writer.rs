@@ -70,7 +70,7 @@ impl<D: Disk> CheckpointWriter<D> {
     /// # Panics
     /// When the block is over [`BLOCK_MAX`] or of a section that was not declared.
     pub fn block(&mut self, section: u16, payload: &[u8]) -> Result<(), CheckpointError> {
-        assert!(payload.len() <= BLOCK_MAX, "a snapshot block of {} bytes", payload.len());
+        assert!(payload.len() <= BLOCK_MAX, "a checkpoint block of {} bytes", payload.len());
         assert!(self.meta.sections.iter().any(|s| s.id == section), "undeclared section {section}");
         let head = Head::encode(self.seed, self.totals.blocks, section, false, payload);
         self.put(&head, payload)?;
