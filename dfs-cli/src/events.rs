@@ -36,9 +36,9 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let all = fetch(target)?;
     let kind = args.kind.as_deref().unwrap_or_default().to_ascii_lowercase().replace('_', "-");
     // A newer master can log kinds that this build does not list.
-    let mut known = EVENT_KINDS.into_iter().chain(all.iter().map(|event| event.kind.as_str()));
+    let logged = all.iter().map(|event| event.kind.as_str());
     anyhow::ensure!(
-        known.any(|known| known.starts_with(&kind)),
+        EVENT_KINDS.into_iter().chain(logged).any(|known| known.starts_with(&kind)),
         "no event kind starts with {kind:?}; the kinds are {}",
         EVENT_KINDS.join(", ")
     );

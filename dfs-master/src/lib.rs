@@ -4,7 +4,7 @@
 //! - [`wal`] stores the log and its checkpoints.
 //! - [`load_log`] records the inputs of the load policy, and replays them.
 //!
-//! The binary adds `driver` (sockets, threads, clock), `http` (the admin port) and `commands` (one-shot
+//! The binary adds `driver` (sockets, threads, clock), `admin` (the HTTP port) and `commands` (one-shot
 //! subcommands).
 
 pub mod core;

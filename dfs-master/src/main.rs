@@ -1,7 +1,7 @@
 //! `dfs-master`: makes a cluster's directory, serves it, checks it, or makes it anew from what servers have. Parses,
 //! recovers, starts the driver, waits for the end; every failure is one line that says what to do, and exit code 1.
 
-mod http;
+mod admin;
 mod commands;
 mod config;
 mod driver;
@@ -119,7 +119,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
-    let admin_port = run.admin.bind(Some(http::USUAL))?;
+    let admin_port = run.admin.bind(Some(admin::USUAL))?;
     let started = start::recover(run, &startup)?;
     let identity = started.identity;
     let load_log = load_log(run)?;
@@ -128,7 +128,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     let sync = driver.start_sync()?;
     driver.input(Input::Tick);
     if let Some(port) = admin_port {
-        http::serve(port, &driver)?;
+        admin::serve(port, &driver)?;
     }
     drop(startup);
 
