@@ -1,4 +1,4 @@
-//! The master's command line, checked.
+//! Parses and validates the master's command line.
 
 // The path is explicit because examples/memory also includes this file.
 #[path = "config/parse.rs"]

@@ -1,10 +1,10 @@
-//! The driver: hands what happens to the core and does what the core asks for. It decides nothing.
+//! The driver: feeds inputs to the core and performs its effects. It makes no decisions.
 //!
-//! One lock holds the core, the log's writer and what waits. Requests are stepped on the connection's own
-//! reading task, so that an answer costs no hop between threads; everything in one step, the write to the
-//! log included, takes microseconds. Only fdatasync and checkpoints run elsewhere ([`sync`], [`checkpoints`]).
+//! One lock protects the core, the log writer and the pending effects. Each request is stepped on its connection's
+//! reader task, so a reply needs no thread handoff. A step takes microseconds, including the log write. Only
+//! `fdatasync` and checkpoints run on other threads ([`sync`], [`checkpoints`]).
 //!
-//! Lock order: the driver's lock is taken before nothing and holds nothing else while it waits.
+//! Lock order: no other lock is held while waiting for the driver's lock.
 
 mod log_mirror;
 mod held;

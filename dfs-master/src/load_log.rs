@@ -1,10 +1,10 @@
-//! The log of loads: what the policy saw, second by second, as lines of JSON. `docs/reference/load-log.md` describes the lines for other
-//! tools; [`Encoder`] writes them, [`Decoder`] reads them back into what the core gave out.
+//! The load log: the policy's inputs for each second, as JSON lines. `docs/reference/load-log.md` specifies the format
+//! for other tools. [`Encoder`] writes the lines, and [`Decoder`] reads them back into the records that the core
+//! emitted.
 //!
-//! Owns the format alone: which files there are is the affair of the master's driver, what other thresholds would have done
-//! that of [`self::replay`].
+//! Owns only the format. The master's driver manages the files, and [`self::replay`] evaluates other thresholds.
 //!
-//! Keeps: a second that was written is read as it was, but for the policy's memory, which follows from the seconds before.
+//! Invariant: each record round-trips unchanged, except for the policy's memory, which is derived from earlier records.
 
 mod decode;
 mod encode;

@@ -1,5 +1,7 @@
-//! `dfs-master`: makes a cluster's directory, serves it, checks it, or makes it anew from what servers have. Parses,
-//! recovers, starts the driver, waits for the end; every failure is one line that says what to do, and exit code 1.
+//! `dfs-master`: initializes, serves or checks a cluster's directory, or rebuilds it from the chunk servers' data.
+//!
+//! Parses the arguments, recovers the state, starts the driver and waits for shutdown. Every failure prints one line
+//! that says what to do, and exits with code 1.
 
 mod admin;
 mod commands;

@@ -1,4 +1,4 @@
-//! What needs a person, in words: from the same reports as everything else on the port.
+//! Builds alert messages for conditions that need an operator, from the same reports as the rest of the admin port.
 
 use dfs_proto::admin::{ClusterReport, ServerReport, ServerReports, SessionReports};
 use dfs_proto::words::printable;

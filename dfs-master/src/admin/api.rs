@@ -1,7 +1,7 @@
-//! `/api/v1`: what the master knows, as JSON. The structs are those that `dfs --json` prints; see
+//! `/api/v1`: the master's reports as JSON. The structs are those that `dfs --json` prints; see
 //! docs/reference/http-api.md.
 //!
-//! Invariant: nothing here changes anything. Each route asks one report, whose fields a caller can't set.
+//! Invariant: all routes are read-only. Each requests one report, whose fields the caller cannot set.
 
 use std::sync::Arc;
 

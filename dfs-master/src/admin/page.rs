@@ -1,4 +1,4 @@
-//! The status page: files that are part of the program.
+//! Serves the status page from files embedded in the binary.
 
 use axum::Router;
 use axum::http::header::CONTENT_TYPE;

@@ -1,7 +1,7 @@
-//! What the page lives on: the state each second for those who watch, by server-sent events, and a sample each two
-//! seconds, kept for half an hour.
+//! The status page's data feed. Streams the state to subscribers every second as server-sent events, and keeps half an
+//! hour of samples, taken every two seconds.
 //!
-//! One task asks the core, for however many watch; while nobody does, it asks for the samples alone.
+//! One task polls the core for all subscribers. Without subscribers, it collects only the samples.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

@@ -1,5 +1,6 @@
-//! `dfs-master backup`: the checkpoints and the log of a master that runs, copied into a directory as chunk servers copy them, read
-//! back as a start would read them, and only then called a backup. Only what is durable at the master is in it.
+//! `dfs-master backup`: copies a running master's checkpoints and log into a directory, as a log mirror does. The copy
+//! counts as a backup only after it has been read back as at startup. It contains only data that is durable on the
+//! master.
 
 use std::io::IoSlice;
 use std::path::Path;

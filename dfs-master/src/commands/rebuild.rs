@@ -1,6 +1,7 @@
-//! `dfs-master rebuild`: a new master's directory out of what the headers of chunk servers' disks say, which comes in at
-//! standard input as `dfs-chunkserver headers` prints it. The directory has no cluster.json before all of it is there and
-//! was checked, so one that was left unfinished is no master's.
+//! `dfs-master rebuild`: creates a new master directory from the replica headers on the chunk servers' disks. Reads the
+//! output of `dfs-chunkserver headers` from standard input.
+//!
+//! `cluster.json` is written only once the directory is complete and verified, so no master can use an unfinished one.
 
 use std::path::Path;
 

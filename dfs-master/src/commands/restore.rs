@@ -1,7 +1,9 @@
-//! `dfs-master restore`: a new master's directory out of the best copy of the lost one that chunk servers' disks have,
-//! which standard input lists as `dfs-chunkserver headers --copies` prints them. A copy is read as a master's start would
-//! read it, and nothing is written to it; the new directory gets its cluster.json when all of it is there and was checked.
-//! With `--backup` the copy is the one that `dfs-master backup` made.
+//! `dfs-master restore`: creates a new master directory from the best log mirror on the chunk servers' disks. Reads the
+//! output of `dfs-chunkserver headers --copies` from standard input. With `--backup`, the source is a backup made by
+//! `dfs-master backup`.
+//!
+//! The source is read as at startup and is never modified. `cluster.json` is written only once the new directory is
+//! complete and verified.
 
 mod show;
 

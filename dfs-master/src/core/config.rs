@@ -1,4 +1,4 @@
-//! What the core is told at its start and never again.
+//! The core's configuration, fixed at startup.
 
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use dfs_proto::units::ChunkSize;

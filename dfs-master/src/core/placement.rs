@@ -1,7 +1,8 @@
-//! Which servers get a replica: a pure function of the cluster as it was last seen.
+//! Replica placement: a pure function that chooses servers from the latest view of the cluster.
 //!
-//! Distinct servers always; distinct racks if there are enough, else distinct hosts. Among equals two are
-//! drawn and the one with more room and less to do wins, which spreads well without herding.
+//! Replicas always go to distinct servers: in distinct racks if there are enough, otherwise on distinct hosts. Among
+//! equivalent candidates, two are drawn at random and the one with more free space and less load wins. This spreads
+//! replicas well without herding.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,15 +1,16 @@
-//! Replicas follow the load: which chunks get more replicas, and which lose some. A pure function, [`decide`], of
-//! the cluster as it was last seen; `docs/design/load-policy.md` has its table, and a test walks every row of it.
+//! The load policy: decides which chunks gain or lose replicas. [`decide`] is a pure function of the latest view of the
+//! cluster. `docs/design/load-policy.md` has its decision table, and a test covers every row.
 //!
-//! Owns the rules and what they have to remember of a chunk ([`Memory`]), of the copies that were paid for
-//! ([`Purse`]) and of how much they disturb ([`Pace`]). Does not look at the cluster, copy or remove: whoever calls
-//! it fills in the [`View`], carries out the decisions and keeps what is to be remembered.
+//! Owns the rules and their state: per-chunk history ([`Memory`]), the token bucket for copies ([`Purse`]), and the
+//! throttle on their interference ([`Pace`]). It does not inspect the cluster, or copy or remove replicas. The caller
+//! fills in the [`View`], carries out the decisions and stores the state.
 //!
-//! Keeps: no decision leaves a chunk with fewer members than its goal, or gives it more than its bound; no chunk is
-//! turned round twice within a cooldown.
+//! Invariants:
+//! - No decision leaves a chunk with fewer members than its goal, or gives it more than its upper bound.
+//! - No chunk reverses direction twice within a cooldown.
 //!
-//! Once a second: [`observe`] for every chunk of the view, then [`decide`], then [`Memory::changed`] for every chunk that
-//! something is done about, and the bytes of the copies from the purse.
+//! Usage, once a second: call [`observe`] for every chunk in the view, then [`decide`], then [`Memory::changed`] for
+//! every chunk that is acted on. Deduct the bytes of the copies from the token bucket.
 
 mod budget;
 mod lower;

@@ -1,14 +1,18 @@
-//! Consensus as the core sees it: proposals in, entries to persist and committed entries out. A wrapper
-//! around raft-rs that hides its types, its traps and its panics; it does no I/O and reads no clock.
+//! The core's consensus interface: takes proposals, and yields entries to persist and committed entries. It wraps
+//! raft-rs and hides its types, pitfalls and panics. It does no I/O and reads no clock.
 //!
-//! One master is a group of one voter, on this same code. The driver's loop: [`RaftNode::ready`] says
-//! what to write; once it is written (interval mode, one voter) or synced, [`RaftNode::on_persisted`]
-//! with its number; [`RaftNode::committed`] is what may be applied, [`RaftNode::take_messages`] what may
-//! be sent. Numbers are persisted in order; the next may be begun before the last has ended.
+//! A single master runs the same code as a group of one voter. The driver's loop:
+//! 1. [`RaftNode::ready`] returns a numbered batch to write.
+//! 2. Once the batch is written (interval mode, one voter) or synced, pass its number to [`RaftNode::on_persisted`].
+//! 3. [`RaftNode::committed`] returns the entries to apply, and [`RaftNode::take_messages`] the messages to send.
 //!
-//! Invariants (I25): no message that promises a vote or an entry leaves before it is persisted; an entry
-//! is handed out once, in order, and never changes after. What a peer sends is checked before raft-rs
-//! sees it, because raft-rs panics on nonsense.
+//! Batches are persisted in order, but one may start before the previous one has finished.
+//!
+//! Invariants (I25):
+//! - No message that grants a vote or acknowledges an entry is sent before that vote or entry is persisted.
+//! - Each entry is delivered once, in order, and never changes afterwards.
+//!
+//! Peer messages are validated before they reach raft-rs, which panics on invalid input.
 
 mod convert;
 mod member;

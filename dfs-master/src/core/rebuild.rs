@@ -1,9 +1,11 @@
-//! A namespace out of the headers of replicas, for the day when no master is left: which replicas are members, which
-//! chunks are a file's, what the file is called and how long it is; and a state that a new master can start from.
+//! Reconstructs the namespace from replica headers when no master survives. Determines each chunk's members and each
+//! file's chunks, name and size, and builds a state that a new master can start from.
 //!
-//! Pure: headers in, a state and a report out. What headers can't say is not made up: modes and owners are the narrowest,
-//! empty files and links are gone. No replica is given up here: one that has no place in the new state stays where it is,
-//! since the new generation is above its id, and nothing deletes what no tombstone names.
+//! It is a pure function from headers to a state and a report. It does not guess what headers do not record: modes and
+//! owners are the most restrictive, and empty files and links are lost.
+//!
+//! No replica is discarded. One that the new state does not use stays on disk, because the new generation is above its
+//! id and deletion requires a tombstone.
 
 mod choose;
 mod files;

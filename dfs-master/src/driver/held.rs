@@ -1,7 +1,7 @@
-//! Effects that wait until the log is durable up to what they rest on.
+//! Holds effects until the log is durable up to the record that they depend on.
 //!
-//! Invariant: on a connection whose order matters (one that calls or notifications are held for), nothing
-//! overtakes what is held; replies to clients may pass each other, since each is to a request of its own.
+//! Invariant: on an ordered connection (one with held calls or notifications), nothing overtakes a held effect. Replies
+//! to clients may be reordered, because each belongs to a separate request.
 
 use std::collections::HashMap;
 

@@ -1,8 +1,8 @@
-//! The files of the log of loads, on a thread of their own: `load.jsonl`, and older ones with numbers, `load.jsonl.1` the
-//! newest of them.
+//! Writes and rotates the load log on a separate thread. The current file is `load.jsonl`. Older files are numbered,
+//! and `load.jsonl.1` is the newest of them.
 //!
-//! Keeps: whatever the disk does, the master does not wait for it. Seconds that find the queue full, or that can't be
-//! written, are lost; it is said once, and the log itself says how many.
+//! Invariant: the master never blocks on this disk I/O. Records are dropped if the queue is full or a write fails. The
+//! loss is reported once, and the load log records how many seconds are missing.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};

@@ -1,5 +1,5 @@
-//! What the whole cluster is at: every process that this one has a connection with is asked at once, and who does not answer
-//! is named. Nothing of the core is asked, so that one which hangs is no reason to learn nothing.
+//! Collects the operations in flight across the cluster. Queries all connected processes concurrently, and lists those
+//! that do not respond. It bypasses the core, so it still works if the core hangs.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The connections' side of the driver: frames become inputs.
+//! The driver's connection handler: converts incoming frames to core inputs.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What the driver counts: how long answers, syncs of the log and checkpoints take.
+//! The driver's latency statistics for replies, log syncs and checkpoints.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,5 +1,5 @@
-//! The sync thread: one fdatasync at a time, while the next batch gathers (group commit), and the spare
-//! segment made ahead.
+//! The sync thread. Runs one `fdatasync` at a time while the next batch accumulates (group commit), and preallocates
+//! the spare segment.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! This process as a tool of its own: it asks the core what `dfs` asks over the network, and is answered under the same
-//! rules, that a report which rests on the log waits for the disk among them.
+//! An in-process admin client. It sends the core the same requests that `dfs` sends over the network, under the same
+//! rules. For example, a report that depends on the log waits until the log is durable.
 
 use std::sync::Arc;
 

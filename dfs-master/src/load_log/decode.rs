@@ -1,4 +1,4 @@
-//! Lines to seconds. A file comes from a disk or from somebody else: nothing in it is believed.
+//! Decodes load log lines into per-second records. The input comes from a disk or a third party and is untrusted.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Seconds to lines.
+//! Encodes per-second records as load log lines.
 
 use std::collections::BTreeMap;
 

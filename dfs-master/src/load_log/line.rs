@@ -1,5 +1,5 @@
-//! A line, field by field. What is left out of one is as it was in the lines before it, but for reads and writes, which are
-//! then none.
+//! The fields of a load log line. An omitted field keeps its value from earlier lines, except that omitted reads and
+//! writes are zero.
 
 use dfs_proto::admin::Policy;
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};

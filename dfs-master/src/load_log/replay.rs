@@ -1,10 +1,10 @@
-//! What other thresholds would have done with a log of loads: the policy itself, second by second, on what was recorded.
+//! Evaluates other thresholds by running the real policy on a load log, second by second.
 //!
-//! What a chunk was read is taken as it was recorded, and divides over the replicas that it has here. A chunk goes with the
-//! record for as long as what is decided here is what was decided there; from the first difference on it has replicas of its
-//! own (`apart`), until it has as many as the record again. So that with the thresholds of the record nothing differs.
+//! A chunk's recorded read load is divided among its simulated replicas. A chunk follows the recording while the
+//! simulated decisions match the recorded ones. From the first difference it has its own replica set (`apart`), until
+//! its replica count matches the recording again. A replay with the recorded thresholds therefore shows no difference.
 //!
-//! Does not read files, and does not know what the record can't tell: `docs/reference/load-log.md` says what that is.
+//! It reads no files. `docs/reference/load-log.md` lists what the recording, and therefore a replay, cannot show.
 
 mod apart;
 mod report;

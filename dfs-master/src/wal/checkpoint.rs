@@ -1,12 +1,10 @@
-//! Checkpoints: the whole state at one entry, as a file of checked blocks. What is in the blocks is the
-//! state machine's business; which checkpoint to load is [`mod@super::recover`]'s.
+//! Checkpoints: the complete state at one log entry, as a file of checksummed blocks. The state machine defines the
+//! blocks' contents, and [`mod@super::recover`] chooses the checkpoint to load.
 //!
-//! Invariant: a file with a checkpoint's name was complete, synced and read back before its maker said so,
-//! and nothing older goes before that. Two are kept: the older one and the log behind it stand in when
-//! the newest turns out to be damaged.
+//! Invariant: a checkpoint file is complete, synced and read back before its writer reports success, and nothing older
+//! is deleted until then. Two are kept: if the newest is corrupt, the older one and the log after it are used instead.
 //!
-//! A checkpoint is written on a thread of its own while the log goes on: nothing here is shared with the
-//! log's writer.
+//! A checkpoint is written on a separate thread while appends continue. It shares no state with the log writer.
 
 mod format;
 mod reader;

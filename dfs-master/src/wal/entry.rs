@@ -1,5 +1,5 @@
-//! The plain values that the log carries: entries, the hard state, the member set, positions. Nothing
-//! here does I/O, so the decisions may name these types too.
+//! The log's value types: entries, the hard state, the member set and positions. They do no I/O, so the core may use
+//! them too.
 
 use bytes::Bytes;
 use dfs_proto::ids::{LogIndex, Term};

@@ -1,6 +1,7 @@
-//! The log and the checkpoints as files to be copied elsewhere: which there are, and bytes of them; and a copy put back. Of
-//! the segments of a master that runs it reads only what the writer calls durable, so that no copy has a record that the
-//! master could still lose.
+//! Lists and reads log and checkpoint files for copying, and restores such a copy.
+//!
+//! On a running master, segments are read only as far as the writer reports them durable. A copy therefore never
+//! contains a record that the master could still lose.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};

@@ -1,7 +1,7 @@
-//! `cluster.json`: which cluster a master's directory belongs to. Written once, last of all files at
-//! init, so that a directory that has one was made completely.
+//! `cluster.json`: identifies the cluster that a master's directory belongs to. It is written once, as the last file of
+//! initialization, so its presence proves that the directory is complete.
 //!
-//! It reads no log. Its id is what every segment and checkpoint is checked against.
+//! This module does not read the log. Every segment and checkpoint is checked against the cluster id.
 
 use std::io;
 

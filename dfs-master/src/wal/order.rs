@@ -1,8 +1,10 @@
-//! Which record may follow which. The writer asserts it before it writes, recovery reports it as an
-//! error: the same rules, once.
+//! The rules for valid record sequences. The writer asserts them before it writes, and recovery reports violations of
+//! the same rules as errors.
 //!
-//! Invariant: entry indices have no gap and no repetition but where a later term's leader replaces a
-//! tail that was never committed; a term never goes back; a node votes once in a term.
+//! Invariants:
+//! - Entry indices have no gaps or repeats, except where a later term's leader replaces an uncommitted tail.
+//! - The term never decreases.
+//! - A node votes once per term.
 
 use dfs_proto::ids::{LogIndex, Term};
 

@@ -1,8 +1,8 @@
-//! Reading segments: record by record, searching behind damage, and the replay that feeds a restart.
-//! It changes nothing on disk and judges nothing; [`mod@super::recover`] does.
+//! Reads segments record by record, searches for records beyond corruption, and replays the log at startup. It is
+//! read-only; [`mod@super::recover`] makes the decisions and repairs.
 //!
-//! Memory: one read of 1 MiB (or one record, if longer) at a time, however long the log is. The entries
-//! of a replay share that read's memory, so keep a copy of what is kept for long.
+//! Memory use is one read of 1 MiB (or one record, if larger), regardless of the log's length. Replayed entries share
+//! that buffer, so copy any that are kept for long.
 
 use std::io;
 

@@ -1,5 +1,4 @@
-//! One record as bytes: the only encoder and the only decoder. It reads and writes no file and knows no
-//! order; which record may follow which is the reader's business.
+//! The only encoder and decoder of log records. It does no file I/O; the reader checks the order of records.
 //!
 //! Layout, little-endian, at a multiple of 8 bytes:
 //!
@@ -16,8 +15,8 @@
 //! | 42..48 | zero |
 //! | 48.. | payload, then zeros to a multiple of 8 |
 //!
-//! Invariant: a record that decodes is, but for a collision of 32-bit checksums, the record that was
-//! written, into this very segment of this very cluster.
+//! Invariant: barring a 32-bit checksum collision, a record that decodes is the record that was written to this
+//! segment of this cluster.
 
 use bytes::Bytes;
 use dfs_proto::checksum::crc32c_of_two;

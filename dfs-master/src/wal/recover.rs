@@ -1,8 +1,8 @@
-//! From the files of a log to a state to start from: which checkpoint, which entries, which hard state;
-//! or the reason why not. It decides between damage and a torn tail, and repairs the tail only.
+//! Log recovery: determines the checkpoint, entries and hard state to start from, or why startup is impossible. It
+//! distinguishes corruption from a torn tail, and repairs only a torn tail.
 //!
-//! Invariant: a record that some later record vouches for as durable is never dropped, unless the
-//! operator says so; and running again, also after a power cut in the middle, gives the same result.
+//! Invariant: a record that a later record proves durable is never dropped, unless the operator orders it. Recovery is
+//! idempotent, even if a power loss interrupts it.
 
 mod error;
 mod scan;

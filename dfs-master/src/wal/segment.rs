@@ -1,8 +1,7 @@
-//! A segment: the header in front of its records, its file's name, and the zero-filled file that it is
-//! made from. It does not know records.
+//! Log segments: the header, the file name and the preallocated, zero-filled file. It does not interpret records.
 //!
-//! Invariant: a segment file has its full length, written as zeros and synced, before it has its name.
-//! So an fdatasync of the log moves data only, and what was never written reads as zeros.
+//! Invariant: a segment file is zero-filled to its full length and synced before it gets its name. An `fdatasync` of
+//! the log therefore writes no metadata, and unwritten ranges read as zeros.
 
 use std::io::{self, IoSlice};
 

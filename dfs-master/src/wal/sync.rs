@@ -1,9 +1,9 @@
-//! The fdatasync of the log, apart from its writer so that it can run on another thread while the next
-//! batch gathers, and the latch that makes a log that failed once stay failed.
+//! Runs the log's `fdatasync`, and owns the latch that makes a log failure permanent. It is separate from the writer,
+//! so it can run on another thread while the next batch accumulates.
 //!
-//! Invariant (I22): after one failed write or sync nothing of this log is ever called durable again.
-//! The kernel reports a lost page once, to whoever syncs first; so syncs go one at a time, and each
-//! looks at the latch after the one before has set it.
+//! Invariant (I22): after one failed write or sync, nothing in this log is reported as durable again. The kernel
+//! reports a lost page only once, to the first caller that syncs. Syncs are therefore serialized, and each checks the
+//! latch after the previous one has updated it.
 
 use std::io;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};

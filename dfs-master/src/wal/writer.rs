@@ -1,8 +1,8 @@
-//! The log's one writer: appends batches, begins segments, says what must be synced and what may go.
-//! It never syncs by itself and never reads; [`super::sync`] and [`mod@super::recover`] do.
+//! The log's only writer: appends batches, starts segments, and reports what must be synced and what can be pruned. It
+//! never syncs or reads; [`super::sync`] and [`mod@super::recover`] do.
 //!
-//! Invariant: an append is one write of whole records, numbered without a gap, each carrying a durable
-//! number that some finished sync vouches for. After the first failed write the writer refuses all.
+//! Invariant: an append is a single write of complete, consecutively numbered records. Each carries a record number
+//! that a completed sync has made durable. After the first failed write, the writer rejects all further writes.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};

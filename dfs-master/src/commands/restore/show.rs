@@ -1,4 +1,4 @@
-//! What was found, for people or as JSON.
+//! Prints the findings of a restore, as text or JSON.
 
 use dfs_proto::ids::Generation;
 

@@ -1,4 +1,4 @@
-//! What copies may move: a purse that fills at a rate, and a pace that slows when others are disturbed.
+//! The bandwidth budget for copies: a token bucket, and a throttle that slows copies when they disturb other traffic.
 
 use dfs_proto::units::{CHUNK_SIZE_MAX, Micros};
 

@@ -1,4 +1,4 @@
-//! Replicas above the goal that go: from full disks, above a bound, and those that nobody needs any more.
+//! Chooses surplus replicas to remove: those on full disks, those above an upper bound, and those no longer needed.
 
 use std::collections::BTreeSet;
 

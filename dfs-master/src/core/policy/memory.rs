@@ -1,6 +1,6 @@
-//! What has to be remembered of a chunk: since when it is hot, how much it was read at most, which way it was changed.
+//! The policy's per-chunk history: when the chunk became hot, its peak read load, and the direction of its last change.
 //!
-//! Bounded: the past is kept as the highest load of each tenth of the time after which replicas are taken away.
+//! Its size is bounded: it stores one peak for each tenth of the delay after which replicas are removed.
 
 use dfs_proto::units::Micros;
 

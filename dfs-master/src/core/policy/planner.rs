@@ -1,5 +1,5 @@
-//! What is left to give out while decisions are made, in one call: each decision counts for the next, so that not every
-//! hot chunk goes to the one server that is idle.
+//! Tracks the remaining capacity during one policy step. Each decision is accounted for before the next, so that hot
+//! chunks do not all go to the same idle server.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! The options as an operator writes them, and back.
+//! Converts between the policy's thresholds and their operator-facing option syntax.
 
 use dfs_proto::admin::Policy;
 

@@ -1,6 +1,6 @@
-//! Between our types and raft-rs's generated ones, field by field. Everything that goes in was validated;
-//! everything that comes out was made by raft-rs here, so its protobuf decoder reads only what this
-//! process encoded.
+//! Converts between this crate's types and the generated types of raft-rs, field by field. All input is already
+//! validated and all output comes from the local raft-rs, so its protobuf decoder reads only bytes that this process
+//! encoded.
 
 use bytes::Bytes;
 use dfs_proto::ids::{LogIndex, Term};

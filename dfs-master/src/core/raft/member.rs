@@ -1,4 +1,4 @@
-//! The group's members: checks of a member set, and changes to it in an encoding of our own.
+//! Raft group membership: validates member sets, and defines this crate's encoding of membership changes.
 
 use postcard::Error;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,7 @@
-//! What masters say to each other, as a type of our own, and the one validator between a peer and
-//! raft-rs. raft-rs's own messages have 16 fields; three of them (a checkpoint's request and two
-//! priorities) belong to features that are not used, stay zero and do not travel.
+//! The type of the Raft messages between masters, and the only validator between a peer and raft-rs.
+//!
+//! A raft-rs message has 16 fields. Three of them (a checkpoint request and two priorities) belong to unused features;
+//! they stay zero and are not transmitted.
 
 use bytes::Bytes;
 use dfs_proto::ids::{LogIndex, Term};

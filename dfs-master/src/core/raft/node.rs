@@ -1,4 +1,4 @@
-//! The node: raft-rs's asynchronous ready, turned into calls that cannot be made in the wrong order.
+//! The Raft node: wraps the asynchronous `Ready` interface of raft-rs in calls that cannot be made out of order.
 
 use std::collections::VecDeque;
 use std::fmt;

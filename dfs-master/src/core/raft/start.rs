@@ -1,4 +1,4 @@
-//! What a node starts from, checked.
+//! The options and recovered state that a Raft node starts from, and their validation.
 
 use raft::{Config, ReadOnlyOption};
 

@@ -1,7 +1,7 @@
-//! The recent entries in memory, as raft-rs wants to read them. It persists nothing: an entry is here as
-//! soon as it is handed out for persisting, which is what raft-rs asks for.
+//! In-memory storage of recent entries for raft-rs. It persists nothing: as raft-rs requires, an entry is readable here
+//! as soon as it is handed out to be persisted.
 //!
-//! Invariant: entries are contiguous behind `base`, and `base` is applied.
+//! Invariant: the entries after `base` are contiguous, and `base` is applied.
 
 use std::collections::VecDeque;
 

@@ -1,8 +1,11 @@
-//! Which replicas of a chunk are its members, by their headers.
+//! Selects a chunk's members from the headers of its replicas.
 //!
-//! A configuration's number rises with every change of members, and every member of the newest has every acknowledged
-//! write: the replicas of the highest number count, and of a closed chunk whoever hashes to the same. Versions differ
-//! within a configuration while a recovery is under way, so they choose nobody; the new state's is the highest of all.
+//! The configuration number increases with every membership change, and every member of the newest configuration has
+//! every acknowledged write. The members are therefore the replicas with the highest number and, for a finalized chunk,
+//! any replica with the same digest.
+//!
+//! Versions can differ within a configuration during a recovery, so they do not determine membership. The new state
+//! uses the highest version of all.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

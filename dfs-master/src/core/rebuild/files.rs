@@ -1,8 +1,10 @@
-//! Which chunks are a file's, and how long it is.
+//! Determines each file's chunks and size.
 //!
-//! Replicas of chunks that a file had before stay on the disks for a while: of two at one index the one with the higher
-//! id is the file's, since ids rise; and one of before a truncation that lies behind a size that the file had after it was
-//! cut off. What was cut or deleted lately and shows by neither comes back.
+//! Replicas of a file's former chunks remain on disk for a while. Two rules exclude them:
+//! - Of two chunks at one index, the one with the higher id wins, because ids increase.
+//! - A chunk that predates a truncation is dropped if it lies beyond a size that the file had afterwards.
+//!
+//! Recently truncated or deleted data that neither rule detects reappears.
 
 use std::collections::BTreeMap;
 

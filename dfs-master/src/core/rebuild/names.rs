@@ -1,9 +1,9 @@
-//! Where files go: to their last known path, or beside it.
+//! Assigns each file its last known path, and resolves name conflicts.
 //!
-//! - Two files of one path: the one with the higher inode has it, which was made later. The other is `NAME.dfs-INODE`.
-//! - A name that is a file's and a directory's is the directory's, or its files had nowhere to go; the file is
-//!   `NAME.dfs-INODE`.
-//! - A file whose path is not known from the root on is in `/lost+found/ino-INODE`, with what is known of the path.
+//! - If two files have the same path, the newer one (higher inode number) keeps it. The other becomes `NAME.dfs-INODE`.
+//! - If a file and a directory have the same name, the directory keeps it, because its files need a parent. The file
+//!   becomes `NAME.dfs-INODE`.
+//! - A file whose full path is unknown goes to `/lost+found/ino-INODE`, with the known part of its path.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What a rebuild tells of itself.
+//! The report that a rebuild produces.
 
 use dfs_proto::ids::{ClusterId, Generation};
 use dfs_proto::units::ChunkSize;

@@ -1,4 +1,4 @@
-//! The state of a master that has the files and nothing else: no sessions, no tombstones, nobody registered.
+//! Builds the rebuilt master's state. It contains only the files: no sessions, tombstones or server registrations.
 
 use std::collections::BTreeMap;
 

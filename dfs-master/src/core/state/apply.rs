@@ -1,7 +1,7 @@
-//! How a record changes the state. Changes of chunks' members are in [`super::membership`].
+//! Applies log records to the state. Chunk membership changes are in [`super::membership`].
 //!
-//! Nothing here fails: what is refused answers so and changes nothing. A record that could only come
-//! from a broken leader stops the process (I1, I2, I14, I15).
+//! Applying never fails: a rejected command returns its rejection as the result and changes nothing. A record that only
+//! a faulty leader could produce stops the process (I1, I2, I14, I15).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,12 +1,12 @@
-//! Whether a state is whole: everything that one table says of another is looked up there. It changes
-//! nothing, and decides nothing but what is wrong.
+//! The consistency check of the state: verifies every cross-reference between tables. It is read-only and only reports
+//! findings.
 //!
-//! Works on a clone of the state, whose tables are copy-on-write, in steps of a bounded number of entries:
-//! a master does some between its requests, for as long as its operator waits, and the state may change
-//! meanwhile. For tests and tools that have no one waiting, [`State::check`] does it in one go.
+//! It runs on a copy-on-write clone of the state, in steps of a bounded number of entries. The master runs steps
+//! between requests for as long as the operator waits, and the live state may change meanwhile. Tests and offline tools
+//! use [`State::check`], which runs to completion.
 //!
-//! Invariant: a state that only `apply` made has no finding but chunks below their goal; whatever else is
-//! found is a defect, or damage that got past the log's checksums.
+//! Invariant: a state produced only by `apply` has no findings except chunks below their goal. Any other finding is a
+//! bug, or corruption that the log's checksums missed.
 
 mod book;
 mod names;

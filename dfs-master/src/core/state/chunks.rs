@@ -1,8 +1,10 @@
-//! The chunk map as logged: every chunk's version, configuration and members. It changes only by
-//! `apply`; who is alive and who is confirmed is not known here.
+//! The logged chunk map: each chunk's version, configuration and members. Only `apply` changes it. It does not track
+//! liveness or confirmations.
 //!
-//! Keeps I2 (v and c never decrease), I3 (the members of a configuration are fixed: every change of them
-//! raises c) and the floor of I15 and I16 by refusing, in release builds too, what would break them.
+//! Enforces these invariants by rejecting changes that would violate them, in release builds too:
+//! - I2: `v` and `c` never decrease.
+//! - I3: a configuration's members are fixed; every membership change increments `c`.
+//! - The floor of I15 and I16.
 
 mod packed;
 

@@ -1,7 +1,7 @@
-//! What the log records: one command a record, in a versioned envelope.
+//! The log's commands: one per record, in a versioned envelope.
 //!
-//! A command carries everything that its effect depends on, so applying the same log gives the same
-//! state. Variants and fields are only ever appended; `tests/fixtures/record.v1` pins the bytes.
+//! A command carries every input that its effect depends on, so applying the same log gives the same state. Variants
+//! and fields are append-only; `tests/fixtures/record.v1` pins the bytes.
 
 use dfs_proto::admin::ClusterEvent;
 use dfs_proto::ids::{

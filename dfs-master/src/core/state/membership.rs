@@ -1,8 +1,11 @@
-//! Changes of who holds a chunk: recovery's three records, the learner's three, the leaver's two, and an operator's one.
+//! Applies chunk membership changes: three records for recovery, three for learners, two for replica removal, and one
+//! for an operator's override.
 //!
-//! A record may be overtaken by the chunk's deletion or by another recovery; such a part is passed over.
-//! What no race explains stops the process: a base from outside the last active configuration (I14), a
-//! planned change that leaves fewer members (I15), two changes at once (I16).
+//! A record can race with the chunk's deletion or with another recovery; the affected part is then skipped. A violation
+//! that no race explains stops the process:
+//! - A base from outside the last active configuration (I14).
+//! - A planned change that leaves fewer members (I15).
+//! - Two concurrent changes (I16).
 
 use std::sync::Arc;
 

@@ -1,9 +1,10 @@
-//! The namespace: inodes, names, extended attributes and which chunks a file has.
+//! The namespace: inodes, names, extended attributes and each file's chunk list.
 //!
-//! A deterministic state machine without I/O: reads are here and in `read`, every change is a command in
-//! [`super::ops`]. All tables are copy-on-write, so a clone costs microseconds and stays as it was: that is
-//! how a checkpoint is taken while changes go on. Which handles are open is not its business: an inode that
-//! lost its last name stays as an orphan until `FreeInodes` names it.
+//! It is a deterministic state machine without I/O. Reads are here and in `read`; every change is a command in
+//! [`super::ops`]. All tables are copy-on-write, so a clone takes microseconds and is unaffected by later changes. This
+//! lets a checkpoint run concurrently with mutations.
+//!
+//! It does not track open handles: an inode that loses its last name remains an orphan until `FreeInodes` lists it.
 
 mod access;
 mod acl;

@@ -1,10 +1,11 @@
-//! Every change of the namespace: the commands that the log records, and what comes of them.
+//! Namespace mutations: the logged commands and their results.
 //!
-//! One file per command owns its fields, its check and its effect. A command carries all that its effect
-//! depends on (the time, who asks), so applying it to equal namespaces gives equal namespaces. Invariant:
-//! no command panics, and one that is refused changes nothing.
+//! Each command has one file with its fields, validation and effect. A command carries every input that its effect
+//! depends on (the time, the caller), so applying it to equal namespaces gives equal namespaces.
 //!
-//! The log stores commands with postcard: variants and fields are only ever appended, never moved, and
+//! Invariant: no command panics, and a rejected command changes nothing.
+//!
+//! The log encodes commands with postcard, so variants and fields are append-only and never reordered.
 //! `tests/fixtures/ns-command.v1` pins the bytes.
 
 mod chunk;

@@ -1,10 +1,10 @@
-//! A copy-on-write table keyed by 64-bit ids that are mostly dense: the shape of every large map of the
-//! master's state.
+//! A copy-on-write table keyed by mostly dense 64-bit ids, with opaque values. Every large map in the master's state
+//! has this structure.
 //!
-//! Cloning a table costs one reference count per 32,768 ids, and a clone never changes: a checkpoint is a
-//! clone that another thread reads while mutations go on, each copying the page it touches once. The
-//! table knows nothing of what it stores. Invariant: iteration is in the order of the ids, and no page or
-//! node without an entry is kept, so equal contents always look equal.
+//! Cloning costs one reference count per 32,768 ids, and later mutations do not affect the clone. A checkpoint is a
+//! clone that another thread reads while mutations continue; a mutation copies the page it touches once.
+//!
+//! Invariant: iteration is in id order and no empty page or node is kept, so equal contents have equal representations.
 
 pub(crate) mod packed;
 pub(crate) mod tree;

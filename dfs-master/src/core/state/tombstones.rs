@@ -1,7 +1,7 @@
-//! Chunks that a logged decision took away, kept until their replicas are deleted and long enough after
-//! that a server that comes back late is recognised.
+//! Tombstones of chunks that a logged decision removed. Each is kept until the replicas are deleted, and then long
+//! enough to recognize the replicas of a server that returns late.
 //!
-//! Keeps its part of I17: a chunk without a tombstone here is never deleted anywhere.
+//! Invariant (part of I17): a chunk without a tombstone is never deleted on any server.
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, LogIndex, ServerNum};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! A chunk's replicas where they are not those of the record any more.
+//! Simulates a chunk's replica set after it has diverged from the recording.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a replay came to, beside what was recorded.
+//! The results of a replay, compared with the recording.
 
 use std::collections::BTreeMap;
 

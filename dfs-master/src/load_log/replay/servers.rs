@@ -1,4 +1,4 @@
-//! Servers as they would have been: as recorded, with the load and the space of replicas that are here and not there.
+//! Simulates the servers: their recorded load and space, adjusted for replicas that differ from the recording.
 
 use std::collections::BTreeMap;
 

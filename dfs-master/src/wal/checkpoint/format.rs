@@ -1,4 +1,4 @@
-//! A checkpoint's bytes: the header, a block's head, the footer. No files.
+//! The checkpoint format: encodes and decodes the header, block headers and footer. It does no file I/O.
 //!
 //! Little-endian. Header: `dfs-snp\n`, format u32 = 1, CRC32C u32 of all other header bytes, body length
 //! u32, zero u32, body (postcard). Then blocks, then one footer, and the file ends there. Block or

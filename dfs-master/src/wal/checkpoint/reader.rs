@@ -1,4 +1,4 @@
-//! Reading a checkpoint: every block verified before it is handed out, in order and complete.
+//! Reads a checkpoint. Verifies each block before returning it, and checks that the blocks are in order and complete.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Writing a checkpoint: block by block into a temporary file, which gets its name when it is whole.
+//! Writes a checkpoint block by block to a temporary file, and renames the file once it is complete.
 
 use std::io::{self, IoSlice};
 

@@ -1,4 +1,4 @@
-//! Why a log is not started from. Every text says where, and what to do about it.
+//! Errors that prevent startup from a log. Each message gives the location and the remedy.
 
 use std::fmt;
 use std::io;

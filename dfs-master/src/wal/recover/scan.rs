@@ -1,5 +1,5 @@
-//! The pass over a log's segments that checks every record, and the verdict on where it stops. It
-//! reads only; the repair is its parent's.
+//! Scans a log's segments, verifies every record, and classifies the point where the scan stops. It is read-only; the
+//! parent module does the repair.
 
 use std::collections::VecDeque;
 use std::io;

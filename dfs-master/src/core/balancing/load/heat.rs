@@ -1,5 +1,5 @@
-//! What servers say of their chunks, added up once a second: of a cluster of 200 they name a hundred thousand, so that a
-//! heartbeat is only kept, and nothing is looked up for each chunk that it names.
+//! Sums the servers' per-chunk load reports once a second. A cluster of 200 servers reports 100,000 chunks, so a
+//! heartbeat's report is only stored, without a lookup per chunk.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What was decided and done about chunks, for whoever asks why.
+//! The history of load decisions and actions per chunk, used to explain them to operators.
 
 use std::collections::VecDeque;
 

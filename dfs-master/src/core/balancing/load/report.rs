@@ -1,4 +1,4 @@
-//! What tools are told of load, and tell the policy.
+//! Serves operator requests for load reports and for changes to the policy's settings.
 
 use dfs_proto::admin::{
     ChangeReport, ChunkChange, ChunkChanges, ChunkExplained, ChunkHeatReport, ExplainChunk, ExplainedRates,

@@ -1,4 +1,4 @@
-//! What the policy sees.
+//! Builds the policy's input: a view of the servers and chunks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

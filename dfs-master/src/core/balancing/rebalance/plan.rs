@@ -1,11 +1,12 @@
-//! Which replicas move so that all servers are about as full: a pure function, [`plan`], of the servers' shares and of
-//! chunks that could move.
+//! Plans replica moves that even out disk usage. [`plan`] is a pure function of the servers' usage ratios and the
+//! movable chunks.
 //!
-//! Begins where the fullest server and the emptiest differ by more than [`BEGIN_PERMILLE`], and ends at [`END_PERMILLE`]:
-//! what files come and go makes no replica move.
+//! Rebalancing starts when the fullest and the emptiest server differ by more than [`BEGIN_PERMILLE`], and stops at
+//! [`END_PERMILLE`]. This hysteresis keeps ordinary file churn from causing moves.
 //!
-//! Keeps: a move makes the two servers' shares more equal and never turns them round, so that no sequence of moves comes
-//! back to where it was; a chunk's replicas are as far apart after it as before.
+//! Invariants:
+//! - A move narrows the usage gap between its two servers and never reverses it, so moves cannot form a cycle.
+//! - A move preserves the spread of a chunk's replicas across failure domains.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,11 +1,12 @@
-//! Requests that a cut is in the way of wait for its end here, and are served in the order in which they came. Refused and asked
-//! again, they would find the next cut of a program that truncates in a loop, every time.
+//! Queues requests that are blocked by a truncation, and serves them in arrival order when it ends. If they were
+//! refused and retried, an application that truncates in a loop would starve them.
 //!
-//! A write counts only if no truncation comes between its place and its commit. So a mount that was given a place here, or has lost a
-//! write, has a turn, and the truncations of other mounts wait for that. Everything else overtakes them.
+//! A write is valid only if no truncation occurs between its chunk location request and its commit. A client that
+//! received a location here, or lost a write, therefore gets a turn: other clients' truncations wait for it. All other
+//! requests overtake those truncations.
 //!
-//! To wait here is to be slow on the wire: a request is looked at anew when it is served, its session and its id too. But a
-//! truncation is never served behind a later commit of its own mount.
+//! Queueing is equivalent to network delay: a request is validated again when it is served, including its session and
+//! id. However, a truncation is never served after a later commit from the same client.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,5 +1,5 @@
-//! Which records are so old that what they took away may go. A record's age is how long this process has known it
-//! applied, by the clock that never jumps: by the time of day an hour can pass at once, or never.
+//! Determines which log records are old enough for the data they removed to be deleted. A record's age is the time
+//! since this process saw it applied. It uses the monotonic clock, because the wall clock can skip an hour or stall.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,12 @@
-//! Which replica a recovery goes on from, and which others equal it. Pure.
+//! Chooses a recovery's base replica, and finds the replicas that equal it. Pure functions.
 //!
-//! First the class: a process that held the replica all along has every acknowledged write; one that was
-//! restarted under the same kernel too, but for what was on its way; one whose kernel went down has what
-//! was synced. Then how much of it there is. What one that was held all along has beyond others was never
-//! acknowledged, so of those the bytes count that most have: more replicas stay.
+//! Replicas are ranked first by class:
+//! 1. Intact: the server process held it throughout, so it has every acknowledged write.
+//! 2. Restarted under the same kernel: the same, except for writes that were in flight.
+//! 3. Rebooted: it has only synced data.
+//!
+//! They are then ranked by how much data they have. Data that one intact replica has beyond the others was never
+//! acknowledged. Among intact replicas the most common contents therefore win, which keeps more replicas.
 
 use std::cmp::Reverse;
 

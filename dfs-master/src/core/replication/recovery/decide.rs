@@ -1,4 +1,4 @@
-//! From the members' answers to the next configuration.
+//! Computes a chunk's next configuration from its members' replies.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,8 @@
-//! Members whose disks came back from an older image. Where only such a one holds a chunk and others are away, the log dismisses
-//! it: what tells it from a good one does not outlive its process or this leader. The chunk then waits for the others, and an
-//! operator may go on from that replica as from any stale one.
+//! Handles members whose disks were restored from an older image.
+//!
+//! If such a member is a chunk's only available holder and others are offline, a log record dismisses it. This must be
+//! logged, because the evidence that it is outdated survives neither its process nor this leader. The chunk then waits
+//! for the other members. An operator may recover from the dismissed replica, as from any stale one.
 
 use dfs_proto::control::{ReplicaClass, ReplicaState, ServerEvent};
 use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};

@@ -1,4 +1,4 @@
-//! What a check has counted and found so far, and how things are named in findings.
+//! Accumulates a check's counts and findings, and formats the object names in findings.
 
 use std::collections::BTreeMap;
 

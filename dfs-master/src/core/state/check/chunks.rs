@@ -1,5 +1,5 @@
-//! Every chunk: as many pointers as it counts, a configuration that can be, versions that fit each other. And
-//! every tombstone.
+//! Checks each chunk's reference count, the validity of its configuration and the consistency of its versions. Also
+//! checks each tombstone.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Every inode against what names it, and against the tables that hold the rest of it.
+//! Checks each inode against the directory entries that refer to it, and against its side tables.
 
 use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::{ChunkId, Ino};

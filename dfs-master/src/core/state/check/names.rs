@@ -1,4 +1,4 @@
-//! Directories' entries: each names an inode that is there and of its kind, and is found by its name.
+//! Checks directory entries: each must refer to an existing inode of the same kind, and be found by a name lookup.
 
 use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::Ino;

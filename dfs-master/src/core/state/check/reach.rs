@@ -1,5 +1,5 @@
-//! Every directory that has a name is reached from the root, and none from itself: from each one the way up
-//! is followed to what is known already.
+//! Checks that every linked directory is reachable from the root and is not its own ancestor. Follows parent pointers
+//! from each directory up to one that is already classified.
 
 use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::Ino;

@@ -1,5 +1,4 @@
-//! What a server says it has, against the map. Nothing here has a consequence: a replica that is missing or too
-//! much is named, and stays as it is.
+//! Compares a server's inventory with the chunk map. Missing and extra replicas are only reported, never acted on.
 
 use std::collections::BTreeMap;
 

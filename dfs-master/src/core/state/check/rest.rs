@@ -1,4 +1,4 @@
-//! What is small, and what needs all the rest: the cluster's own record, sessions, servers, and the counters.
+//! The final checks, which are small or depend on all the others: the cluster record, sessions, servers and counters.
 
 use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::{Ino, ServerNum};

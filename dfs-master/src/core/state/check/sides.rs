@@ -1,5 +1,5 @@
-//! The tables beside the inodes: chunk lists, link targets, attributes, goals, orphans, truncations under way. What
-//! is in them has an inode that says so.
+//! Checks the inodes' side tables: chunk lists, symlink targets, extended attributes, goals, orphans and truncations in
+//! progress. Each entry must have a matching inode.
 
 use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::Ino;

@@ -1,5 +1,5 @@
-//! A chunk's entry as it lies in memory: 52 bytes for nearly every chunk, and a side entry for the few
-//! that do not fit.
+//! The in-memory layout of a chunk's entry: 52 bytes for nearly every chunk, plus an overflow entry for the few that do
+//! not fit.
 
 use dfs_proto::ids::{ChunkVersion, ConfigNum, Ino, OpenNum, ServerNum};
 use dfs_proto::units::ChunkIndex;

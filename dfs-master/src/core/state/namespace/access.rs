@@ -1,8 +1,7 @@
-//! Who asks, and whether they may: the permission rules of Linux, decided from an inode's owner, group
-//! and mode.
+//! Caller credentials and Linux permission checks, based on an inode's owner, group and mode. The checks are read-only.
 //!
-//! A caller whose supplementary groups are not known gets `NeedGroups` wherever the answer depends on
-//! them, and a definite answer everywhere else. It changes nothing.
+//! If the caller's supplementary groups are unknown, a check returns `NeedGroups` when the result depends on them, and
+//! a definite result otherwise.
 
 use dfs_proto::meta::{Creds, FileKind};
 use dfs_proto::status::Status;

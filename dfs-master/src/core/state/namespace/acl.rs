@@ -1,8 +1,10 @@
-//! Access control lists: who may use an inode that has one, what setting one comes to, and what a new inode inherits. Their
-//! own rules are in [`dfs_proto::acl`].
+//! Access control lists: permission checks, the effects of setting an ACL, and inheritance by new inodes. The rules of
+//! ACLs themselves are in [`dfs_proto::acl`].
 //!
-//! They are kept as the extended attributes that they are. Invariant: the permission bits of an inode with an access ACL are
-//! [`Acl::mode`], and an ACL that says no more than these is not kept.
+//! ACLs are stored as extended attributes.
+//!
+//! Invariant: the permission bits of an inode with an access ACL equal [`Acl::mode`]. An ACL that is equivalent to
+//! those bits is not stored.
 
 use std::collections::BTreeMap;
 use std::iter;

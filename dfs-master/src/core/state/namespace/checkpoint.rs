@@ -1,9 +1,10 @@
-//! The namespace as bytes: blocks that a checkpoint file holds, and the hash that replicas compare.
+//! Serializes the namespace into checkpoint blocks, and computes the hash that replicas compare.
 //!
-//! A block is one byte that says what it holds, then items to its end; numbers are varints, inode numbers
-//! differences to the item before. The encoding depends on the contents alone, never on how they came to
-//! be, so equal namespaces give equal blocks: the state hash rests on that. Framing, checksums and files
-//! are the checkpoint writer's business. `tests/fixtures/namespace.v1` pins the bytes.
+//! A block is a type byte followed by items. Numbers are varints, and inode numbers are deltas from the previous item.
+//! The encoding depends only on the contents, not on their history, so equal namespaces give equal blocks. The state
+//! hash relies on this.
+//!
+//! The checkpoint writer handles framing, checksums and files. `tests/fixtures/namespace.v1` pins the bytes.
 
 mod load;
 

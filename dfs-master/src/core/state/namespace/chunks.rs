@@ -1,7 +1,8 @@
-//! Which chunks a file has: one at index 0 lies in the inode, anything else in the table of lists.
+//! Maps files to their chunks. A sole chunk at index 0 is stored in the inode; all other cases use the chunk list
+//! table. Chunk metadata and replica locations are stored elsewhere.
 //!
-//! Invariant: a list is kept exactly for files that have a chunk at another index than 0, so equal files
-//! are stored equally. What a chunk is, and where its replicas are, is not its business.
+//! Invariant: a file has a list if and only if it has a chunk at an index other than 0, so equal files have equal
+//! representations.
 
 use std::cmp::Ordering;
 

@@ -1,9 +1,8 @@
-//! One directory's entries, sorted by cookie in packed leaves of at most 128.
+//! One directory's entries, sorted by cookie in packed leaves of at most 128. Inode numbers are opaque here.
 //!
-//! A cookie is 56 bits of a fixed hash of the name with 7 bits that tell names of one hash apart, so an
-//! entry keeps its cookie however the directory changes around it: a listing that goes on from a cookie
-//! neither repeats nor misses what was there all the time. Cookies are from 128 up and below 2^63; 0 to 2
-//! stay free for the start, `.` and `..`. What the inode numbers stand for is not its business.
+//! A cookie is 56 bits of a fixed hash of the name, plus 7 bits that resolve collisions. An entry therefore keeps its
+//! cookie however the directory changes, and a listing that resumes from a cookie neither repeats nor skips an entry
+//! that existed throughout. Cookies are at least 128 and below 2^63; 0 to 2 are reserved for the start, `.` and `..`.
 
 use std::sync::Arc;
 

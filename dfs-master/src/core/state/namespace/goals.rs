@@ -1,7 +1,7 @@
-//! Which files and directories have a goal of their own. Only those cost memory: 4 bytes, and a page for each 64
-//! neighbours that has one.
+//! The explicit goals of files and directories. Only inodes with one use memory: 4 bytes each, plus a page for each
+//! group of 64 adjacent inodes that contains one.
 //!
-//! Invariant: no entry asks for nothing, and `asked` counts the entries of each goal.
+//! Invariant: no entry is empty, and `asked` counts the entries for each goal.
 
 use dfs_proto::admin::{GOAL_MAX, Goal};
 use dfs_proto::ids::Ino;

@@ -1,7 +1,7 @@
-//! An inode as the operations see it, and as it is stored: about 40 bytes instead of 120.
+//! The inode type that operations use, and its packed record: about 40 bytes instead of 120.
 //!
-//! The record is a canonical encoding: equal inodes have equal bytes, on which the state hash rests. It
-//! says nothing of names, chunk lists, symlink targets and attributes, which live in their own tables.
+//! The record is canonical: equal inodes have equal bytes, which the state hash relies on. Names, chunk lists, symlink
+//! targets and extended attributes are in separate tables.
 
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::meta::FileKind;

@@ -1,6 +1,6 @@
-//! The table of inodes: pages of 64 packed records under a copy-on-write tree.
+//! The inode table: pages of 64 packed records under a copy-on-write tree.
 //!
-//! It stores and finds inodes whole; what their fields mean to each other is the operations' business.
+//! It stores and looks up complete inodes. The operations are responsible for consistency between their fields.
 
 use dfs_proto::ids::Ino;
 

@@ -1,4 +1,4 @@
-//! Arithmetic on times of day that may lie before 1970 and further away than 64-bit nanoseconds reach.
+//! Arithmetic on wall-clock timestamps, which may precede 1970 or exceed the range of 64-bit nanoseconds.
 
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;

@@ -1,6 +1,6 @@
-//! Numbers in as few bytes as they need, low seven bits first: the encoding of all stored records.
+//! Variable-length integers, low seven bits first. All stored records use this encoding.
 //!
-//! Reading never trusts the bytes: what is too long, too large or cut short is `None`.
+//! Decoding validates its input: an overlong, overflowing or truncated value gives `None`.
 
 /// Appends an unsigned number.
 pub(crate) fn put(out: &mut Vec<u8>, mut value: u64) {

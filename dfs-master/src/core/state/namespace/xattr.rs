@@ -1,4 +1,4 @@
-//! Extended attributes as they are stored, and what their names say about who may touch them.
+//! The storage of extended attributes, and the access rules that their names imply.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Puts chunks into files and takes them out. Neither changes a size or a time: that is the writer's
-//! commit.
+//! Adds chunks to files and removes them. Neither changes the size or timestamps; the writer's commit does that.
 
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::status::Status;

@@ -1,7 +1,7 @@
-//! Takes over what a writer did: a size reached, a time of change, a time of access.
+//! Applies a writer's commit: the size reached, `mtime` and `atime`.
 //!
-//! Invariant: a size or time from before the latest truncation is refused, and the time of change never
-//! stays or goes back, so that a cached copy is always found out.
+//! Invariant: a size or time from before the latest truncation is rejected. `mtime` strictly increases, so a stale
+//! cached copy is always detected.
 
 use dfs_proto::ids::{Ino, SizeEpoch};
 use dfs_proto::meta::{Attr, SetTime};

@@ -1,4 +1,4 @@
-//! Makes a regular file. Opening it, and finding that it is there already, is the sessions' business.
+//! Creates a regular file. The session layer opens it, and handles the case that it already exists.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, Name, NewMode};

@@ -1,5 +1,4 @@
-//! Frees inodes that have lost their last name. When nobody has them open any more is the proposer's to
-//! know.
+//! Frees inodes that have lost their last name. The proposer must ensure that they are no longer open.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;

@@ -1,4 +1,4 @@
-//! Gives files and directories a goal of their own, or takes it from them.
+//! Sets or clears the explicit goal of files and directories.
 
 use dfs_proto::admin::Goal;
 use dfs_proto::ids::Ino;

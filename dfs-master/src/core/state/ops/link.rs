@@ -1,4 +1,4 @@
-//! Gives an inode another name.
+//! Creates a hard link to an inode.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, Name};

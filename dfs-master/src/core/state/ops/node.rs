@@ -1,4 +1,4 @@
-//! Making an inode with its first name: what create, mkdir, mknod and symlink have in common.
+//! Creates an inode with its first name. Shared by `create`, `mkdir`, `mknod` and `symlink`.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, NewMode};

@@ -1,4 +1,4 @@
-//! Taking a name away: what unlink, rmdir and rename have in common.
+//! Removes a directory entry. Shared by `unlink`, `rmdir` and `rename`.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Removed};

@@ -1,4 +1,4 @@
-//! Moves a name, over another or in exchange for it.
+//! Renames a directory entry, optionally replacing the target or exchanging with it.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Name, RenameMode, Renamed};

@@ -1,5 +1,5 @@
-//! A copy without a byte moved: a place of one file gets the chunk that another file has. Whoever writes to one of the two
-//! first gets a chunk of its own (`core/unshare.rs`).
+//! Clones a chunk without moving data: a chunk slot of one file references another file's chunk. The first write
+//! through either file gives that file a private copy (`core/fs/reflink.rs`).
 
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::status::Status;

@@ -1,4 +1,4 @@
-//! Makes a symlink. Its target is bytes that nothing here looks into.
+//! Creates a symlink. Its target is opaque bytes.
 
 use std::sync::Arc;
 

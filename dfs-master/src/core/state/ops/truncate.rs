@@ -1,8 +1,8 @@
-//! Changes of a file's size: in one record where no written byte is cut, else as an intent and a final
-//! record with the zeroing of the boundary chunk between them.
+//! Changes a file's size. This takes one record if no written byte is truncated. Otherwise it takes an intent record
+//! and a final record, and the boundary chunk is zeroed between them.
 //!
-//! Invariant: a cut raises the inode's size epoch, so a size or a write issued before it is refused.
-//! While an intent stands, no size is committed and no chunk is added.
+//! Invariant: a truncation increments the inode's size epoch, so a size or write issued before it is rejected. While an
+//! intent is pending, no size is committed and no chunk is added.
 
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::status::Status;

@@ -1,8 +1,7 @@
-//! Byte records of varying length, one behind the other in one allocation: what inode pages and directory
-//! leaves are made of.
+//! Variable-length byte records, stored contiguously in one allocation. Inode pages and directory leaves use it.
 //!
-//! It keeps bytes in order and tight, and knows nothing of what they mean. The holder bounds the number
-//! of records and their length so that all ends fit 16 bits.
+//! Records are opaque, ordered and unpadded. The owner must limit their number and length so that all end offsets fit
+//! in 16 bits.
 
 /// Most spare bytes that a growing list reserves: a reallocation each few records, and at most three bytes
 /// of waste for each record of a full list. Short lists reserve less: most directories are small.

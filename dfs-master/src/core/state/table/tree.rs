@@ -1,8 +1,7 @@
-//! The two levels above the pages of a copy-on-write table: a sorted list of nodes, each with up to 512
-//! pages of 64 ids.
+//! The two index levels of a copy-on-write table: a sorted list of nodes, each with up to 512 pages of 64 ids.
 //!
-//! It finds, copies and frees pages and knows nothing of what is in them. Both levels are stored without
-//! gaps, so ids that are far apart cost memory by their number, never by their distance.
+//! It finds, copies and frees pages without interpreting them. Both levels are stored without gaps, so memory use
+//! depends on the number of ids, not on the distance between them.
 
 use std::sync::Arc;
 

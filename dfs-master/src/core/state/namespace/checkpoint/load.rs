@@ -1,7 +1,7 @@
-//! Building a namespace back from its blocks.
+//! Loads a namespace from its checkpoint blocks.
 //!
-//! Bytes that are no namespace are an error that says which block, never a panic: every number, record
-//! and name is checked, and every entry must lead to an inode that is there.
+//! Invalid input gives an error that identifies the block, never a panic. Every number, record and name is validated,
+//! and every entry must refer to an existing inode.
 
 use std::sync::Arc;
 
