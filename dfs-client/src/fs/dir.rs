@@ -14,7 +14,7 @@ use super::error::Result;
 use super::filesystem::Filesystem;
 use super::metadata::{FileType, Metadata};
 use super::resolve::{Entry, Last};
-use super::view::View;
+use super::view::{Kind, View};
 use crate::{DirHandle, DirPage, Error};
 
 /// A position in a directory, with the entries that were fetched and not yet returned.
@@ -190,7 +190,7 @@ impl DirBuilder {
                 view.create_dir(&path, mode).await
             }
         };
-        fs.view.run(path, create).await.map_err(|cause| cause.at("create directory", path))
+        fs.view.run(Kind::Change, path, create).await.map_err(|cause| cause.at("create directory", path))
     }
 }
 

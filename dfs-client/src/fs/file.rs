@@ -236,6 +236,15 @@ impl File {
     }
 }
 
+impl Drop for File {
+    fn drop(&mut self) {
+        // A cancelled or background write must not land in the file after a later `create` has emptied it.
+        if self.cursor.try_lock().is_err() {
+            self.open.view.session.abandon(Arc::clone(&self.cursor).lock_owned());
+        }
+    }
+}
+
 /// Limits a write to one request.
 fn first_piece(buf: &[u8]) -> &[u8] {
     &buf[..buf.len().min(IO_MAX as usize)]

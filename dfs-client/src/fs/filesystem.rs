@@ -16,7 +16,7 @@ use super::error::{Cause, Result};
 use super::file::File;
 use super::metadata::Metadata;
 use super::open::OpenOptions;
-use super::view::{View, permission_bits};
+use super::view::{Kind, View, permission_bits};
 use crate::SetAttrs;
 
 /// A connection to a cluster, with the user, root directory and umask that its operations use.
@@ -35,7 +35,8 @@ use crate::SetAttrs;
 ///
 /// # Cancellation
 /// Dropping a future leaks nothing, but an operation that has started still runs to its end. Only [`Filesystem::read`],
-/// [`Filesystem::write`] and [`Filesystem::truncate`], which take several steps, can stop partway.
+/// [`Filesystem::write`] and [`Filesystem::truncate`], which take several steps, can stop partway. Later changes
+/// wait for a cancelled one, so a retry is never overtaken.
 #[derive(Clone, Debug)]
 pub struct Filesystem {
     pub(super) view: View,
@@ -74,8 +75,9 @@ impl Filesystem {
     /// Returns a handle on the same session whose root is the directory `path`, as after chroot(2). Absolute symlinks
     /// resolve from the new root. The handle follows the directory if it is renamed.
     pub async fn with_root(&self, path: impl AsRef<Path>) -> Result<Filesystem> {
-        let root =
-            self.run("open directory", path.as_ref(), |view, path| async move { view.stat_dir(&path).await });
+        let root = self.run(Kind::Query, "open directory", path.as_ref(), |view, path| async move {
+            view.stat_dir(&path).await
+        });
         Ok(Filesystem { view: View { root: root.await?.ino, ..self.view.clone() } })
     }
 
@@ -136,14 +138,18 @@ impl Filesystem {
 
     /// Returns the attributes of a file or directory. Follows symlinks.
     pub async fn metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
-        self.run("stat", path.as_ref(), |view, path| async move { view.stat(&path).await.map(Metadata) })
-            .await
+        self.run(Kind::Query, "stat", path.as_ref(), |view, path| async move {
+            view.stat(&path).await.map(Metadata)
+        })
+        .await
     }
 
     /// Returns the attributes without following a final symlink.
     pub async fn symlink_metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
-        self.run("stat", path.as_ref(), |view, path| async move { view.lstat(&path).await.map(Metadata) })
-            .await
+        self.run(Kind::Query, "stat", path.as_ref(), |view, path| async move {
+            view.lstat(&path).await.map(Metadata)
+        })
+        .await
     }
 
     /// Returns whether the path exists. Follows symlinks. Errors other than `ENOENT` are returned.
@@ -156,7 +162,7 @@ impl Filesystem {
 
     /// Lists a directory.
     pub async fn read_dir(&self, path: impl AsRef<Path>) -> Result<ReadDir> {
-        self.run("list", path.as_ref(), ReadDir::open).await
+        self.run(Kind::Query, "list", path.as_ref(), ReadDir::open).await
     }
 
     /// Creates a directory. [`DirBuilder`] can set its mode.
@@ -175,27 +181,33 @@ impl Filesystem {
             let dir = view.client().opendir(view.stat_dir(&path).await?.ino);
             view.client().fsyncdir(&dir).await
         };
-        self.run("sync", path.as_ref(), sync).await
+        self.run(Kind::Query, "sync", path.as_ref(), sync).await
     }
 
     /// Removes a name of anything but a directory. Open files stay usable.
     pub async fn remove_file(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.run("remove", path.as_ref(), |view, path| async move { view.remove_file(&path).await }).await
+        self.run(
+            Kind::Change,
+            "remove",
+            path.as_ref(),
+            |view, path| async move { view.remove_file(&path).await },
+        )
+        .await
     }
 
     /// Removes an empty directory.
     pub async fn remove_dir(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.run("remove directory", path.as_ref(), |view, path| async move { view.remove_dir(&path).await })
-            .await
+        self.run(Kind::Change, "remove directory", path.as_ref(), |view, path| async move {
+            view.remove_dir(&path).await
+        })
+        .await
     }
 
     /// Removes a directory with its contents. Removes symlinks without following them.
     pub async fn remove_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.run(
-            "remove directory",
-            path.as_ref(),
-            |view, path| async move { view.remove_dir_all(&path).await },
-        )
+        self.run(Kind::Change, "remove directory", path.as_ref(), |view, path| async move {
+            view.remove_dir_all(&path).await
+        })
         .await
     }
 
@@ -229,7 +241,7 @@ impl Filesystem {
         let read = |view: View, path: PathBuf| async move {
             view.client().readlink(view.lstat(&path).await?.ino).await
         };
-        Ok(OsString::from_vec(self.run("read symlink", path.as_ref(), read).await?).into())
+        Ok(OsString::from_vec(self.run(Kind::Query, "read symlink", path.as_ref(), read).await?).into())
     }
 
     /// Sets the permission bits. Follows symlinks.
@@ -248,11 +260,12 @@ impl Filesystem {
         let change = move |view: View, path: PathBuf| async move {
             view.client().setattr(view.stat(&path).await?.ino, None, set, view.caller()).await.map(drop)
         };
-        self.run(verb, path, change).await
+        self.run(Kind::Change, verb, path, change).await
     }
 
     async fn run<T, F>(
         &self,
+        kind: Kind,
         verb: &str,
         path: &Path,
         operation: impl Fn(View, PathBuf) -> F + Send + 'static,
@@ -261,7 +274,7 @@ impl Filesystem {
         T: Send + 'static,
         F: Future<Output = crate::Result<T>> + Send + 'static,
     {
-        self.view.run(path, operation).await.map_err(|cause| cause.at(verb, path))
+        self.view.run(kind, path, operation).await.map_err(|cause| cause.at(verb, path))
     }
 
     async fn run_on_two<F: Future<Output = crate::Result<()>> + Send + 'static>(
@@ -272,7 +285,10 @@ impl Filesystem {
         operation: impl Fn(View, PathBuf, PathBuf) -> F + Send + 'static,
     ) -> Result<()> {
         let owned = second.to_owned();
-        let result = self.view.run(first, move |view, first| operation(view, first, owned.clone())).await;
+        let result = self
+            .view
+            .run(Kind::Change, first, move |view, first| operation(view, first, owned.clone()))
+            .await;
         result.map_err(|cause| cause.between(verb, first, second))
     }
 }

@@ -9,7 +9,7 @@ use super::error::{Cause, Result};
 use super::file::File;
 use super::filesystem::Filesystem;
 use super::resolve::{Last, Walk};
-use super::view::View;
+use super::view::{Kind, View};
 use crate::{Error, FileHandle};
 
 /// Options for opening a file, with the meanings of [`std::fs::OpenOptions`].
@@ -103,7 +103,8 @@ impl OpenOptions {
     pub async fn open(&self, fs: &Filesystem, path: impl AsRef<Path>) -> Result<File> {
         let (path, options) = (path.as_ref(), self.clone());
         self.validate().map_err(|reason| Cause::Other(libc::EINVAL, reason).at("open", path))?;
-        let opened = fs.view.run(path, move |view, path| options.clone().open_in(view, path));
+        let kind = if self.access().write { Kind::Change } else { Kind::Query };
+        let opened = fs.view.run(kind, path, move |view, path| options.clone().open_in(view, path));
         opened.await.map_err(|cause| cause.at("open", path))
     }
 

@@ -2,9 +2,12 @@
 //!
 //! A future of [`Client`] must not be dropped midway: it may own a batch of buffered writes, or a handle that the master
 //! has already opened. Every operation that can wait therefore runs as a task, and callers cancel only their wait for it.
+//!
+//! A change whose caller has left is *abandoned*. Later changes wait for it: otherwise, the truncation of a cancelled
+//! `create` could empty the file that the retry has just written.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -15,6 +18,7 @@ use super::common::FlagCache;
 use super::credentials::GroupTable;
 use super::error::{Cause, Error, Result};
 use crate::Client;
+use crate::mutex::lock;
 use crate::net::tcp::TcpNet;
 
 /// A client with its running operations. Dropping it ends the session in the background.
@@ -27,6 +31,8 @@ pub(super) struct Session {
     shutdown_limit: Duration,
     /// Each running task holds a receiver.
     tasks: watch::Sender<()>,
+    /// Closes when every change abandoned so far has ended.
+    abandoned: Mutex<watch::Receiver<()>>,
     closing: AtomicBool,
     closed: OnceCell<Result<()>>,
     /// The first write error of a file that was dropped without `close`.
@@ -42,6 +48,7 @@ impl Session {
             runtime: Handle::current(),
             shutdown_limit,
             tasks: watch::Sender::new(()),
+            abandoned: Mutex::new(watch::channel(()).1),
             closing: AtomicBool::new(false),
             closed: OnceCell::new(),
             unreported: OnceLock::new(),
@@ -86,6 +93,30 @@ impl Session {
         Ok(joined(self.start(operation)?.await)??)
     }
 
+    /// Like [`Session::run`], but starts only after the changes that were abandoned before this call.
+    pub(super) async fn run_change<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = crate::Result<T>> + Send + 'static,
+    ) -> Result<T, Cause> {
+        let mut earlier = lock(&self.abandoned).clone();
+        _ = earlier.changed().await;
+        let mut change = Change { session: self, task: Some(self.start(operation)?) };
+        let result = change.task.as_mut().expect("the task was just set").await;
+        change.task = None;
+        Ok(joined(result)??)
+    }
+
+    /// Makes later changes wait for `end`.
+    pub(super) fn abandon(&self, end: impl Future + Send + 'static) {
+        let (pending, ended) = watch::channel(());
+        let mut earlier = std::mem::replace(&mut *lock(&self.abandoned), ended);
+        self.spawn(async move {
+            drop(end.await);
+            _ = earlier.changed().await;
+            drop(pending);
+        });
+    }
+
     /// Logs an error that has no caller, and keeps the first for [`Session::close`].
     pub(super) fn report_at_close(&self, error: Error) {
         log::error!("{error}; the file was dropped without close, and its last writes may be lost");
@@ -110,6 +141,20 @@ impl Session {
             self.closed.get_or_init(shut_down).await.clone()
         });
         joined(task.await).map_err(failed)?
+    }
+}
+
+/// A running change. Dropping it before its end abandons it.
+struct Change<'a, T: Send + 'static> {
+    session: &'a Session,
+    task: Option<JoinHandle<T>>,
+}
+
+impl<T: Send + 'static> Drop for Change<'_, T> {
+    fn drop(&mut self) {
+        if let Some(task) = self.task.take() {
+            self.session.abandon(task);
+        }
     }
 }
 

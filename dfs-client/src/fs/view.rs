@@ -15,6 +15,13 @@ use crate::{Caller, Client, Error, Result};
 /// The most attempts of an operation whose path other clients keep changing.
 const ATTEMPTS_MAX: usize = 100;
 
+/// Whether an operation can modify the filesystem, and so is ordered after abandoned changes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Kind {
+    Query,
+    Change,
+}
+
 /// One user's view of a directory tree.
 #[derive(Clone, Debug)]
 pub(super) struct View {
@@ -43,6 +50,7 @@ impl View {
     /// operation then fails with `Stale`, without effect, and is repeated from the start of the path.
     pub(super) async fn run<T, F>(
         &self,
+        kind: Kind,
         path: &Path,
         operation: impl Fn(View, PathBuf) -> F + Send + 'static,
     ) -> Result<T, Cause>
@@ -63,7 +71,10 @@ impl View {
             }
             Err(Error::Stale)
         };
-        self.session.run(attempts).await
+        match kind {
+            Kind::Query => self.session.run(attempts).await,
+            Kind::Change => self.session.run_change(attempts).await,
+        }
     }
 }
 

@@ -75,14 +75,45 @@ async fn cancelled_calls_lose_no_data_and_leak_no_handle() {
     file.write_all(b"!").await.unwrap();
     assert!(poll_once(file.close()).await.is_none());
 
+    // Each awaited change waits for the cancelled call before it, so that the next cancelled call starts.
+    fs.create_dir("first").await.unwrap();
     for n in 0..20 {
         assert!(poll_once(fs.create(format!("new{n}"))).await.is_none());
+        fs.remove_file(format!("new{n}")).await.unwrap();
         assert!(poll_once(OpenOptions::new().write(true).open(&fs, "f")).await.is_none());
-    }
-    for n in 0..20 {
-        while !fs.try_exists(format!("new{n}")).await.unwrap() {}
+        fs.create_dir(format!("new{n}")).await.unwrap();
     }
     eventually("no file is open", || open_files(&cluster) == [0]).await;
     fs.close().await.unwrap();
     assert_eq!(std::io::read_to_string(reader).unwrap(), "01xxnew789!");
+}
+
+#[tokio::test]
+async fn a_retry_is_not_overtaken_by_the_cancelled_call() {
+    let cluster = Cluster::up(&[]);
+    let fs = connect(&cluster).await;
+    for round in 0..150 {
+        let name = format!("f{round}");
+        // An open on the mount makes the writes of every other round wait for the cluster.
+        let path = cluster.path(&name);
+        let open = move || (round % 2 == 0).then(|| std::fs::File::create_new(path).unwrap());
+        let _reader = tokio::task::spawn_blocking(open).await.unwrap();
+        let mut first = Box::pin(fs.write(&name, "the cancelled contents"));
+        for _ in 0..=round {
+            if poll_once(&mut first).await.is_some() {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        drop(first);
+        fs.write(&name, "retried").await.unwrap();
+    }
+    fs.close().await.unwrap();
+    for round in 0..150 {
+        assert_eq!(
+            std::fs::read_to_string(cluster.path(&format!("f{round}"))).unwrap(),
+            "retried",
+            "round {round}"
+        );
+    }
 }
