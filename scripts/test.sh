@@ -29,19 +29,19 @@ beside() {
   say "beginning $1"
   # A process group of its own, so that it can be ended with all that it began.
   set -m
-  (renice -n 10 $BASHPID >/dev/null; "${@:2}") >"$said/$1" 2>&1 &
+  # The exit code goes to a file: `wait` can lose that of a job that ended long ago, when process IDs wrap around.
+  (trap "echo \$? >'$said/$1.code'" EXIT; renice -n 10 $BASHPID >/dev/null; "${@:2}") >"$said/$1" 2>&1 &
   set +m
   beside[$1]=$!
 }
 # What has no time limit, and nothing waits for, takes the processor only when nobody else wants it.
 idly() { chrt --idle --pid 0 $BASHPID; "$@"; }
 hear_of() {
-  local code=0
-  wait "${beside[$1]}" || code=$?
+  [ -s "$said/$1.code" ] || wait "${beside[$1]}" || true
   unset "beside[$1]"
   say "$1"
   cat "$said/$1"
-  [ $code = 0 ] || die "$1 failed"
+  [ "$(cat "$said/$1.code")" = 0 ] || die "$1 failed"
   took "$1 done"
 }
 # As many at a time as there are processors: one is a single thread.
