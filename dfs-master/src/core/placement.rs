@@ -176,7 +176,8 @@ pub fn choose_after(
         let mut equals: Vec<usize> =
             left.iter().enumerate().filter(|(_, c)| c.shares(&taken) == best).map(|(at, _)| at).collect();
         if !before.is_empty() {
-            keep_least_recent(&mut equals, &left, before);
+            let avoided = chosen.first().map(|primary| recent_partners(*primary, before, want));
+            keep_least_recent(&mut equals, &left, before, &avoided.unwrap_or_default());
         }
         let (a, b) = (equals[rng.below(equals.len())], equals[rng.below(equals.len())]);
         let at = if left[b].score() > left[a].score() + NOISE { b } else { a };
@@ -187,16 +188,33 @@ pub fn choose_after(
     if chosen.len() >= least && !chosen.is_empty() { Ok(chosen) } else { Err(why_none(up, least)) }
 }
 
-/// Narrows `choices`, which index `servers`, to the least recently used. A server that is much fuller or busier than the
-/// median loses its turn.
-fn keep_least_recent(choices: &mut Vec<usize>, servers: &[&Candidate], before: &[ServerNum]) {
+/// Returns the servers of the previous chunk, and those of the last chunk that `primary` holds. `before` is taken to have
+/// `goal` servers per chunk.
+///
+/// A strict rotation would repeat the same groups. After the loss of a server, its one partner would then serve all of
+/// their chunks alone.
+fn recent_partners(primary: ServerNum, before: &[ServerNum], goal: usize) -> Vec<ServerNum> {
+    let mut chunks = before.chunks(goal);
+    let previous = chunks.next().unwrap_or_default();
+    [previous, chunks.find(|servers| servers.contains(&primary)).unwrap_or_default()].concat()
+}
+
+/// Narrows `choices`, which index `servers`, to the least recently used of those that are not `avoided`, if there are any.
+/// A server that is much fuller or busier than the median loses its turn.
+fn keep_least_recent(
+    choices: &mut Vec<usize>,
+    servers: &[&Candidate],
+    before: &[ServerNum],
+    avoided: &[ServerNum],
+) {
     let free = median(choices.iter().map(|at| servers[*at].free_permille())).unwrap_or(0);
     let busy = median(choices.iter().map(|at| servers[*at].utilisation_permille.into())).unwrap_or(0);
     let rank = |at: &usize| {
         let server = servers[*at];
         let is_fit = server.free_permille() + FULLER_PERMILLE >= free
             && u64::from(server.utilisation_permille) <= busy + BUSIER_PERMILLE;
-        (is_fit, before.iter().position(|used| *used == server.server).unwrap_or(usize::MAX))
+        let age = before.iter().position(|used| *used == server.server).unwrap_or(usize::MAX);
+        (is_fit, !avoided.contains(&server.server), age)
     };
     let best = choices.iter().map(rank).max();
     choices.retain(|at| Some(rank(at)) == best);
@@ -377,9 +395,14 @@ mod tests {
                 before =
                     [choose_after(&cluster, &[], &before, 2, 2, &mut Rng(seed)).unwrap(), before].concat();
             }
-            for four_chunks in before.windows(8).step_by(2) {
-                let used: BTreeSet<u16> = four_chunks.iter().map(|server| server.0).collect();
-                assert_eq!(used, (1..=8).collect(), "seed {seed}");
+            let used =
+                |servers: &[ServerNum]| servers.iter().map(|server| server.0).collect::<BTreeSet<u16>>();
+            assert_eq!(used(&before[before.len() - 8..]), (1..=8).collect(), "seed {seed}: the first round");
+            for five_chunks in before.windows(10).step_by(2) {
+                assert_eq!(used(five_chunks), (1..=8).collect(), "seed {seed}");
+                assert_eq!(used(&five_chunks[..6]).len(), 6, "seed {seed}");
+                let pairs: BTreeSet<_> = five_chunks.chunks(2).map(used).collect();
+                assert_eq!(pairs.len(), 5, "seed {seed}: a pair repeats in {five_chunks:?}");
             }
         }
     }

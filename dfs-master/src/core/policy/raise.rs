@@ -79,7 +79,11 @@ fn stays(planner: &Planner<'_>, chunk: &ChunkView) -> Option<Held> {
         return Some(Held::Written);
     }
     if hot_ms < after_ms {
-        return Some(Held::NotHotLongEnough { read, replicas, max, hot_ms, after_ms });
+        // Do not announce a raise that has no server to go to.
+        return Some(match gains(planner, chunk, &chunk.replicas) {
+            Err(lack @ Lack::Servers { .. }) => Held::Lack(lack),
+            _ => Held::NotHotLongEnough { read, replicas, max, hot_ms, after_ms },
+        });
     }
     if let Some(busiest) = planner.busiest(chunk).map(|desk| desk.view)
         && planner.limits.is_auto()

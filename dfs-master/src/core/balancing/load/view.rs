@@ -14,6 +14,33 @@ use crate::core::policy::{ChunkView, Condition, Limits, Profile, ServerView, Und
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::servers::Server;
 
+/// A utilisation up to this far above that of the inbound link is attributed to that link.
+const INBOUND_NOISE_PERMILLE: u16 = 100;
+
+/// Returns how much of a server's ability to serve reads is in use. `median` stands in for an unknown link capacity.
+///
+/// Links are full duplex, so a server that only receives writes can still serve readers.
+fn read_utilisation(load: &ServerLoad, median: Option<u64>) -> u16 {
+    // Queueing that may be at either end counts as saturation: a needless copy is the cheaper mistake.
+    if load.congested {
+        return 1000;
+    }
+    let capacity = if load.capacity_assumed { median } else { Some(load.capacity_bytes_per_s) };
+    let share = |bytes_per_s: u64| {
+        let permille = capacity.and_then(|capacity| bytes_per_s.saturating_mul(1000).checked_div(capacity));
+        u16::try_from(permille.unwrap_or(0)).unwrap_or(u16::MAX).min(1000)
+    };
+    let (inbound, outbound) = (share(load.bytes_in_per_s), share(load.bytes_out_per_s));
+    let is_receiving = inbound > outbound.saturating_add(INBOUND_NOISE_PERMILLE);
+    if is_receiving && load.utilisation_permille <= inbound + INBOUND_NOISE_PERMILLE {
+        outbound
+    } else if load.capacity_assumed {
+        load.utilisation_permille.max(outbound)
+    } else {
+        load.utilisation_permille
+    }
+}
+
 impl Core {
     /// The chunks that the policy could do something about; those that are busy besides, if they are to be told of.
     pub(super) fn load_view(&self, servers: Vec<ServerView>, limits: &Limits) -> View {
@@ -111,19 +138,11 @@ impl Core {
             let load = self.cluster.servers().get(server.num)?.load;
             (!load.capacity_assumed && load.capacity_bytes_per_s > 0).then_some(load.capacity_bytes_per_s)
         }));
-        let utilisation = |load: &ServerLoad| {
-            let moves = load.bytes_in_per_s.max(load.bytes_out_per_s);
-            let assumed =
-                median.filter(|_| load.capacity_assumed).map(|median| moves.saturating_mul(1000) / median);
-            let assumed = u16::try_from(assumed.unwrap_or(0)).unwrap_or(u16::MAX).min(1000);
-            // Queueing that may be at either end counts as saturation: a needless copy is the cheaper mistake.
-            if load.congested { 1000 } else { load.utilisation_permille.max(assumed) }
-        };
         let view = |server: &Server| {
             let live = self.cluster.servers().get(server.num)?;
             let (total_bytes, free_bytes) = live.space();
 
-            let utilisation_permille = utilisation(&live.load);
+            let utilisation_permille = read_utilisation(&live.load, median);
             Some(ServerView {
                 server: server.num,
                 rack: server.label("rack").map(str::to_owned),
@@ -159,5 +178,41 @@ impl Core {
         } else {
             Condition::Down
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_saturated_inbound_link_leaves_room_for_reads() {
+        // Reported utilisation, inbound and outbound traffic, and the result; all in permille of the link.
+        let table = [
+            (1000, 980, 10, 10),
+            (1000, 980, 980, 1000),
+            (1000, 400, 10, 1000),
+            (950, 20, 950, 950),
+            (300, 0, 0, 300),
+        ];
+        for (utilisation_permille, bytes_in_per_s, bytes_out_per_s, expected) in table {
+            let load = ServerLoad {
+                utilisation_permille,
+                bytes_in_per_s,
+                bytes_out_per_s,
+                capacity_bytes_per_s: 1000,
+                ..ServerLoad::default()
+            };
+            assert_eq!(read_utilisation(&load, None), expected, "{load:?}");
+            assert_eq!(read_utilisation(&ServerLoad { congested: true, ..load }, None), 1000);
+        }
+        let unmeasured = |bytes_in_per_s, bytes_out_per_s| ServerLoad {
+            bytes_in_per_s,
+            bytes_out_per_s,
+            capacity_assumed: true,
+            ..ServerLoad::default()
+        };
+        assert_eq!(read_utilisation(&unmeasured(900, 50), Some(1000)), 50);
+        assert_eq!(read_utilisation(&unmeasured(900, 900), Some(1000)), 900);
     }
 }
