@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The units under packaging/systemd: systemd finds nothing wrong with them, what they may do is rated 2.0 or less for
-# the master and the chunk server, and the mount's makes no mount namespace.
+# the master and the chunk server, and the mount's makes no mount namespace. Then tests the alert rules.
 . "$(dirname "$0")/lib.sh"
 need_packages systemd
 most=20 # in tenths
@@ -39,3 +39,4 @@ makes+='|PrivateIPC|PrivateUsers|ReadWritePaths|ReadOnlyPaths|InaccessiblePaths|
 makes+='|TemporaryFileSystem|MountFlags|MountAPIVFS|Root[A-Z]|StateDirectory|RuntimeDirectory|DynamicUser|ProtectHostname|ProtectClock|User='
 if grep -nE "^($makes)" "$root/packaging/systemd/dfs-fuse@.service"; then die "dfs-fuse@.service: nobody would see its mount"; fi
 say "the units are as they have to be"
+"$root/scripts/check-alerts.sh"

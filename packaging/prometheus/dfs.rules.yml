@@ -1,5 +1,8 @@
 # Alert rules for Prometheus. See docs/reference/alerts.md for causes and remedies.
-# Scrape the admin ports of the master, of every chunk server and of the clients that have one.
+# Scrape the admin ports of every master, of every chunk server and of the clients that have one.
+#
+# Cluster metrics come from the leader, so a failover moves them to another instance. Rules therefore drop that label.
+# Rules that wait 5 minutes or longer also use last_over_time, so that a scrape without a leader does not restart the wait.
 groups:
   - name: dfs
     rules:
@@ -9,25 +12,76 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No dfs master is available
+      - alert: DfsNoLeader
+        expr: max without (instance) (dfs_master_leader_known_state) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: The dfs masters that are running cannot elect a leader
+      - alert: DfsMasterMemberDown
+        expr: max without (instance) (dfs_master_member_up_state) == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Master {{ $labels.master }} does not respond to the leader"
+      - alert: DfsMasterFault
+        expr: max without (instance) (dfs_master_member_trouble_state) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Master {{ $labels.master }} reports a fault"
+      - alert: DfsMasterBehind
+        expr: >-
+          max without (instance) (last_over_time(dfs_master_member_catching_up_state[3m])) == 1
+          unless max without (instance) (dfs_master_member_up_state) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Master {{ $labels.master }} has been catching up for 10 minutes"
+      - alert: DfsNoFailureTolerated
+        expr: >-
+          min without (instance) (last_over_time(dfs_master_tolerated_failures[3m])) == 0
+          and max without (instance) (last_over_time(dfs_master_members[3m])) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The dfs cluster stops if one more voting master fails
+      - alert: DfsVotersEven
+        expr: max without (instance) (last_over_time(dfs_master_voting_members[3m])) % 2 == 0
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: An even number of dfs masters vote
+      - alert: DfsPromotionWaiting
+        expr: max without (instance) (last_over_time(dfs_master_promotion_waiting_state[3m])) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: New dfs masters cannot vote until older clients and chunk servers are upgraded
+      - alert: DfsFrequentElections
+        expr: max without (instance) (increase(dfs_master_leader_changes_total[30m])) >= 8
+        labels: {severity: warning}
+        annotations:
+          summary: The dfs leader changed at least 8 times in 30 minutes
       - alert: DfsMasterOnHold
-        expr: dfs_master_hold_state == 1
+        expr: max without (instance) (dfs_master_hold_state) == 1
         labels: {severity: critical}
         annotations:
           summary: The dfs master is on hold and refuses changes
       - alert: DfsDataUnavailable
-        expr: dfs_master_unavailable_chunks > 0 unless dfs_master_hold_state == 1
+        expr: max without (instance) (dfs_master_unavailable_chunks > 0 unless dfs_master_hold_state == 1)
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} chunks have no available replica"
       - alert: DfsDataLost
-        expr: dfs_master_hopeless_blocks > 0
+        expr: max without (instance) (last_over_time(dfs_master_hopeless_blocks[3m])) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} blocks have no intact replica"
       - alert: DfsServerDown
-        expr: dfs_master_servers{state="down"} > 0
+        expr: max without (instance) (dfs_master_servers{state="down"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -39,7 +93,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no lease from the master and refuses requests"
       - alert: DfsDiskFailed
-        expr: dfs_chunkserver_disk_failed_state == 1 or dfs_master_server_failed_disks > 0
+        expr: dfs_chunkserver_disk_failed_state == 1 or max without (instance) (dfs_master_server_failed_disks) > 0
         labels: {severity: warning}
         annotations:
           summary: "A disk on {{ or $labels.server $labels.instance }} has failed"
@@ -54,13 +108,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} found {{ $value }} corrupt blocks in the last 24 hours"
       - alert: DfsBelowGoal
-        expr: dfs_master_below_goal_chunks > 0 unless dfs_master_hold_state == 1
+        expr: >-
+          max without (instance) (last_over_time(dfs_master_below_goal_chunks[3m])) > 0
+          unless max without (instance) (dfs_master_hold_state) == 1
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} chunks have had fewer replicas than their goal for 30 minutes"
       - alert: DfsQuarantine
-        expr: dfs_master_quarantined_replicas > 0
+        expr: max without (instance) (last_over_time(dfs_master_quarantined_replicas[3m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -71,7 +127,7 @@ groups:
         annotations:
           summary: "{{ $value }} replicas passed their checksums but differed from their peers"
       - alert: DfsSpaceLow
-        expr: dfs_master_free_bytes / dfs_master_size_bytes < 0.1
+        expr: min without (instance) (last_over_time(dfs_master_free_bytes[3m]) / last_over_time(dfs_master_size_bytes[3m])) < 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -87,21 +143,25 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The p99 sync latency of the metadata log is above 250 ms
+          summary: "The p99 sync latency of the metadata log on {{ $labels.instance }} is above 250 ms"
       - alert: DfsSnapshotsFail
-        expr: dfs_master_log_last_records - dfs_master_snapshot_last_records > 4e6 and dfs_master_snapshot_age_seconds > 3600
+        # Only the leader exports the index of its checkpoint. Followers are judged by the records that they append.
+        expr: >-
+          (dfs_master_log_last_records - dfs_master_snapshot_last_records > 4e6
+            or increase(dfs_master_log_appended_records_total[1h]) > 4e6)
+          and dfs_master_snapshot_age_seconds > 3600
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The metadata log is growing and no checkpoint was written for an hour
+          summary: "The metadata log on {{ $labels.instance }} is growing and no checkpoint was written for an hour"
       - alert: DfsLogCopyBehind
-        expr: dfs_master_log_copy_behind_records > 100000
+        expr: max without (instance) (last_over_time(dfs_master_log_copy_behind_records[3m])) > 100000
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "The log mirror on {{ $labels.server }} is {{ $value }} records behind"
       - alert: DfsServerBusy
-        expr: dfs_master_server_utilisation_ratio > 0.95
+        expr: max without (instance) (last_over_time(dfs_master_server_utilisation_ratio[3m])) > 0.95
         for: 30m
         labels: {severity: info}
         annotations:

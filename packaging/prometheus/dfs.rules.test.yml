@@ -1,0 +1,113 @@
+# Scenarios for `promtool test rules`, run by scripts/check-alerts.sh.
+# Every check lists all firing alerts, so it also fails on an alert that should be silent.
+rule_files: [dfs.rules.yml]
+evaluation_interval: 1m
+tests:
+  - name: a healthy single master
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x70}
+      - {series: 'dfs_master_leader_known_state{instance="a"}', values: 1x70}
+      - {series: 'dfs_master_members{instance="a"}', values: 1x70}
+      - {series: 'dfs_master_voting_members{instance="a"}', values: 1x70}
+      - {series: 'dfs_master_tolerated_failures{instance="a"}', values: 0x70}
+    promql_expr_test:
+      - {expr: &firing 'count by (alertname, master, instance) (ALERTS{alertstate="firing"})', eval_time: 65m, exp_samples: []}
+
+  - name: a rolling restart of three masters
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x4 stale 0x14}
+      - {series: 'dfs_master_leader_state{instance="b"}', values: 0x4 1 stale 0x13}
+      - {series: 'dfs_master_leader_state{instance="c"}', values: 0x5 1x14}
+      - {series: 'dfs_master_leader_known_state{instance="c"}', values: 1x20}
+      - {series: 'dfs_master_leader_changes_total{instance="c"}', values: 1x4 2 3x14}
+      - {series: 'dfs_master_members{instance="a"}', values: 3x4 stale}
+      - {series: 'dfs_master_members{instance="b"}', values: _x5 3 stale}
+      - {series: 'dfs_master_members{instance="c"}', values: _x6 3x14}
+      - {series: 'dfs_master_tolerated_failures{instance="a"}', values: 1x4 stale}
+      - {series: 'dfs_master_tolerated_failures{instance="b"}', values: _x5 0 stale}
+      - {series: 'dfs_master_tolerated_failures{instance="c"}', values: _x6 0 1x13}
+      - {series: 'dfs_master_member_up_state{instance="b", master="a"}', values: _x5 0 stale}
+      - {series: 'dfs_master_member_up_state{instance="c", master="a"}', values: _x6 1x14}
+      - {series: 'dfs_master_member_up_state{instance="c", master="b"}', values: _x6 0 1x13}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[20m])', eval_time: 20m, exp_samples: []}
+
+  - name: long waits continue through a failover with a leaderless scrape, and end with their cause
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x19 0x30}
+      - {series: 'dfs_master_leader_state{instance="b"}', values: 0x20 1x29}
+      - {series: 'dfs_master_below_goal_chunks{instance="a"}', values: 7x19 stale}
+      - {series: 'dfs_master_below_goal_chunks{instance="b"}', values: _x21 7x14 0x14}
+      - {series: 'dfs_master_free_bytes{instance="a"}', values: 50x14 5x4 stale}
+      - {series: 'dfs_master_free_bytes{instance="b"}', values: _x21 5x14 50x14}
+      - {series: 'dfs_master_size_bytes{instance="a"}', values: 100x19 stale}
+      - {series: 'dfs_master_size_bytes{instance="b"}', values: _x21 100x29}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="DfsBelowGoal"}', value: 1}
+          - {labels: '{alertname="DfsSpaceLow"}', value: 1}
+      - {expr: *firing, eval_time: 36m, exp_samples: []}
+
+  - name: a hold suppresses its symptoms
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x40}
+      - {series: 'dfs_master_leader_state{instance="b"}', values: 0x40}
+      - {series: 'dfs_master_hold_state{instance="a"}', values: 1x40}
+      - {series: 'dfs_master_below_goal_chunks{instance="a"}', values: 7x40}
+      - {series: 'dfs_master_unavailable_chunks{instance="a"}', values: 7x40}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 35m, exp_samples: [{labels: '{alertname="DfsMasterOnHold"}', value: 1}]}
+
+  - name: one master of three is cut off, then the majority is lost
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x14 0x5}
+      - {series: 'dfs_master_leader_known_state{instance="a"}', values: 1x14 0x5}
+      - {series: 'dfs_master_leader_known_state{instance="c"}', values: 0x20}
+      - {series: 'dfs_master_members{instance="a"}', values: 3x14 stale}
+      - {series: 'dfs_master_tolerated_failures{instance="a"}', values: 0x14 stale}
+      - {series: 'dfs_master_member_up_state{instance="a", master="c"}', values: 0x14 stale}
+      - {series: 'dfs_master_member_catching_up_state{instance="a", master="c"}', values: 1x14 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{alertname="DfsMasterMemberDown", master="c"}', value: 1}
+          - {labels: '{alertname="DfsNoFailureTolerated"}', value: 1}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="DfsMasterDown"}', value: 1}
+          - {labels: '{alertname="DfsNoLeader"}', value: 1}
+
+  - name: faults of members and of the group
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x90}
+      - {series: 'dfs_master_voting_members{instance="a"}', values: 4x90}
+      - {series: 'dfs_master_promotion_waiting_state{instance="a"}', values: 1x90}
+      - {series: 'dfs_master_member_up_state{instance="a", master="b"}', values: 1x90}
+      - {series: 'dfs_master_member_catching_up_state{instance="a", master="b"}', values: 1x90}
+      - {series: 'dfs_master_member_trouble_state{instance="a", master="c"}', values: 1x90}
+      - {series: 'dfs_master_leader_changes_total{instance="a"}', values: 0+1x90}
+      - {series: 'dfs_master_leader_changes_total{instance="b"}', values: 0+1x90}
+      - {series: 'dfs_master_log_appended_records_total{instance="b"}', values: 0+100000x90}
+      - {series: 'dfs_master_snapshot_age_seconds{instance="b"}', values: 0+60x90}
+      - {series: 'dfs_master_log_appended_records_total{instance="c"}', values: 0+100000x90}
+      - {series: 'dfs_master_snapshot_age_seconds{instance="c"}', values: 300x90}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 80m
+        exp_samples:
+          - {labels: '{alertname="DfsVotersEven"}', value: 1}
+          - {labels: '{alertname="DfsPromotionWaiting"}', value: 1}
+          - {labels: '{alertname="DfsMasterBehind", master="b"}', value: 1}
+          - {labels: '{alertname="DfsMasterFault", master="c"}', value: 1}
+          - {labels: '{alertname="DfsFrequentElections"}', value: 1}
+          - {labels: '{alertname="DfsSnapshotsFail", instance="b"}', value: 1}
