@@ -60,6 +60,7 @@ impl YesMaster {
             heartbeat_ms: 100,
             key: key(),
             given_since: MasterMs(0),
+            continued: false,
         }
     }
 

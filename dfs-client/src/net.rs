@@ -84,8 +84,7 @@ pub trait Net: Clone + Send + Sync + 'static {
     /// Returns the time on a monotonic clock that keeps running while the machine sleeps.
     fn now(&self) -> Micros;
 
-    /// Makes a new connection to a master. Each call may try another one, so that repeated dialling walks
-    /// all that are known. What comes in on the link goes to `notices`.
+    /// Connects to the leader. The link should close when another master takes over. Incoming messages go to `notices`.
     fn dial_master(&self, notices: Notices) -> impl Future<Output = Result<LinkId, NetError>> + Send;
 
     /// Ends a master link; calls on it fail with [`NetError::Closed`].

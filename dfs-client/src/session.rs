@@ -48,6 +48,8 @@ struct State {
     id: SessionId,
     clock: MasterClock,
     lease_until: Micros,
+    /// The end of the cache lease, if the master grants one.
+    cache_until: Micros,
     last_sent: Micros,
     last_received: Micros,
     facts: Facts,
@@ -67,6 +69,17 @@ pub(crate) struct Facts {
     pub(crate) chunk_size: ChunkSize,
     pub(crate) lease_ms: u64,
     pub(crate) server_lease_ms: u64,
+    /// The cache lease, or 0 if caches last as long as the session.
+    pub(crate) cache_ms: u64,
+    /// The metadata lease, before the cache lease limits it.
+    promise_ms: u64,
+}
+
+impl Facts {
+    /// Returns how long a metadata lease lasts.
+    pub(crate) fn metadata_lease_ms(&self) -> u64 {
+        if self.cache_ms == 0 { self.promise_ms } else { self.promise_ms.min(self.cache_ms) }
+    }
 }
 
 impl State {
@@ -84,11 +97,18 @@ impl Session {
     }
 
     pub(crate) fn new() -> Session {
-        let facts = Facts { chunk_size: ChunkSize::DEFAULT, lease_ms: 0, server_lease_ms: 0 };
+        let facts = Facts {
+            chunk_size: ChunkSize::DEFAULT,
+            lease_ms: 0,
+            server_lease_ms: 0,
+            cache_ms: 0,
+            promise_ms: 0,
+        };
         let state = State {
             id: NO_SESSION,
             clock: MasterClock::default(),
             lease_until: Micros(0),
+            cache_until: Micros(0),
             last_sent: Micros(0),
             last_received: Micros(0),
             facts,
@@ -121,6 +141,25 @@ impl Session {
     /// What is left of the session's lease; zero when it may be over.
     pub(crate) fn lease_left(&self, now: Micros) -> Duration {
         Duration::from_micros(lock(&self.state).lease_until.0.saturating_sub(now.0))
+    }
+
+    /// Returns how much longer grants are valid. In a group this is shorter than the session's lease, so that a new leader
+    /// need not wait long for a dead client.
+    pub(crate) fn cache_left(&self, now: Micros) -> Duration {
+        let state = lock(&self.state);
+        let until = if state.facts.cache_ms == 0 {
+            state.lease_until
+        } else {
+            state.lease_until.min(state.cache_until)
+        };
+        Duration::from_micros(until.0.saturating_sub(now.0))
+    }
+
+    /// Starts the cache lease of a resumed session. The grants that the master did not confirm must have been dropped.
+    pub(crate) fn confirm_caches(&self, cache_ms: u64, sent: Micros) {
+        let mut state = lock(&self.state);
+        state.facts.cache_ms = cache_ms;
+        state.cache_until = lease_until(sent, cache_ms);
     }
 
     /// Returns the time by which every capability received so far has expired: one lease after it was issued, plus a margin
@@ -184,6 +223,7 @@ impl Session {
             // Its log may be another than the one that was seen: until that is taken in, nothing more counts as durable.
             return;
         }
+        state.cache_until = state.cache_until.max(lease_until(sent, state.facts.cache_ms));
         let high = state.term.0 >> 32 << 32;
         state.term = state.term.max(Term(high | u64::from(words.word2)));
         state.seen = state.seen.max(LogIndex(words.word0));
@@ -249,9 +289,12 @@ impl Session {
             chunk_size: opened.chunk_size,
             lease_ms: opened.lease_ms,
             server_lease_ms: opened.server_lease_ms,
+            cache_ms: opened.cache_ms,
+            promise_ms: opened.promise_ms,
         };
         state.follow(opened.term);
         state.lease_until = lease_until(sent, opened.lease_ms);
+        state.cache_until = lease_until(sent, opened.cache_ms);
         // Another master may count from another zero, and a new session has seen nothing.
         state.seen = LogIndex(0);
         state.durable = LogIndex(0);
@@ -262,7 +305,11 @@ impl Session {
         let mut state = lock(&self.state);
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;
-        state.lease_until = state.lease_until.max(lease_until(sent, resumed.lease_ms));
+        // Another leader may grant a shorter lease than the previous one.
+        state.lease_until = lease_until(sent, resumed.lease_ms);
+        if resumed.server_lease_ms > 0 {
+            state.facts.server_lease_ms = resumed.server_lease_ms;
+        }
         if resumed.tail_lost {
             state.seen = LogIndex(0);
             state.durable = LogIndex(0);
@@ -328,8 +375,8 @@ impl Drop for Ticket<'_> {
 }
 
 impl<N: Net> Shared<N> {
-    /// Whether the session's lease is certainly not over. A grant counts only then.
+    /// Returns whether the session's lease and its cache lease are certain to hold. Grants are valid only then.
     pub(crate) fn lease_stands(&self) -> bool {
-        !self.session.lease_left(self.now()).is_zero()
+        !self.session.cache_left(self.now()).is_zero()
     }
 }

@@ -88,8 +88,6 @@ pub(crate) struct Shared {
     pub(crate) mount_flags: Arc<LiveFlags>,
     /// The value of [`OPTIONS_XATTR`].
     published_options: Vec<u8>,
-    /// The master addresses, comma-separated.
-    masters: String,
     pub(crate) stats: Arc<Stats>,
 }
 
@@ -129,7 +127,6 @@ impl Shared {
             locks: options.locks,
             mount_flags: LiveFlags::new(options.flags),
             published_options: crate::remount::published_options(config),
-            masters: config.spec.masters.join(","),
             stats,
         })
     }

@@ -1,7 +1,9 @@
 //! The one-shot subcommands: all but `init` and `run`. They may use the library and `driver`'s startup code.
 
+pub(crate) mod join;
 pub(crate) mod backup;
 pub(crate) mod restore;
+pub(crate) mod force_new;
 pub(crate) mod fsck;
 pub(crate) mod rebuild;
 pub(crate) mod header_dump;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use dfs_admin::AdminArgs;
 use dfs_daemon::settings::FileArgs;
-use dfs_proto::conn::{Endpoint, port};
+use dfs_proto::conn::{Endpoint, MasterList, port};
 use dfs_proto::units::ChunkSize;
 
 /// The dfs master: stores the namespace and tracks chunk locations.
@@ -24,6 +24,11 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Create a cluster in an empty data directory
     Init(Init),
+    /// Add a master to a running cluster, and create its data directory
+    ///
+    /// Start it with `dfs-master run` afterwards. It receives the metadata from the leader, and becomes a voter once the
+    /// group can reach an odd number of voters.
+    Join(Join),
     /// Run the master
     Run(Box<Run>),
     /// Check the metadata of a stopped master without changing it
@@ -36,6 +41,10 @@ pub(crate) enum Command {
     Restore(Restore),
     /// Back up the metadata of a running master and verify the backup (used by `dfs backup`)
     Backup(Backup),
+    /// Turn a stopped member of a group into a single master, after a majority of the masters was lost for good
+    ///
+    /// Changes that this member had not received are lost. Without --yes it only reports what the directory contains.
+    ForceNewCluster(ForceNew),
     /// Replay a load log with other policy settings (used by `dfs policy replay`)
     ///
     /// Omitted settings keep their recorded values.
@@ -77,15 +86,42 @@ pub(crate) struct ReplayArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
-    /// The master's HOST or HOST:PORT (default port 9400), or unix:/PATH
-    #[arg(long, value_name = "ADDRESS", value_parser = |text: &str| Endpoint::parse(text, port::MASTER))]
-    pub(crate) from: Endpoint,
+    /// The master's HOST or HOST:PORT (default port 9400), or unix:/PATH. Separate several masters with commas
+    #[arg(long, value_name = "ADDRESS", value_parser = MasterList::parse)]
+    pub(crate) from: MasterList,
     /// New or empty directory for the backup
     #[arg(long, value_name = "DIR")]
     pub(crate) to: PathBuf,
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Join {
+    /// New or empty directory for the metadata log and checkpoints
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data: PathBuf,
+    /// One or more running masters, as HOST or HOST:PORT (default port 9400), separated by commas
+    #[arg(long, value_name = "ADDRESSES", value_parser = MasterList::parse)]
+    pub(crate) master: MasterList,
+    /// Address at which the other masters, chunk servers and clients will reach this master. Defaults to this
+    /// machine's IP address towards the leader, with port 9400
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::advertise)]
+    pub(crate) advertise: Option<Endpoint>,
+    /// Name in reports. Defaults to the host name
+    #[arg(long, value_name = "NAME", value_parser = parse::name)]
+    pub(crate) name: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ForceNew {
+    /// Data directory of the stopped member
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data: PathBuf,
+    /// Change the directory
+    #[arg(long)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Debug, Args)]
@@ -149,12 +185,19 @@ pub(crate) struct Init {
 // The defaults are bare numbers, so that `--print-config` keeps its released TOML types.
 #[derive(Debug, Args)]
 pub(crate) struct Run {
-    /// Data directory, created by `dfs-master init`
+    /// Data directory, created by `dfs-master init` or `dfs-master join`
     #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
     /// Address to listen on. A host name binds all its local addresses; port 0 picks a free port
     #[arg(long, value_name = "HOST[:PORT]", default_value = "0.0.0.0:9400")]
     pub(crate) listen: String,
+    /// In a group, the address at which others reach this master. Defaults to --listen, or with a wildcard there, to
+    /// the host recorded at the join
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub(crate) advertise: Option<String>,
+    /// Name in reports on the group. Defaults to the name given at the join, or the host name
+    #[arg(long, value_name = "NAME", value_parser = parse::name)]
+    pub(crate) name: Option<String>,
     /// Also listen on this Unix socket, for local processes
     #[arg(long, value_name = "PATH")]
     pub(crate) unix: Option<PathBuf>,
@@ -162,7 +205,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "FILE")]
     pub(crate) port_file: Option<PathBuf>,
     /// When to acknowledge a metadata change: `always` waits for fdatasync; `interval` replies after the write
-    /// and syncs within 10 ms; `auto` means `interval` with a single master
+    /// and syncs within 10 ms; `auto` means `interval`. A group of masters always syncs
     #[arg(long, value_name = "MODE", value_enum, ignore_case = true, default_value = "auto")]
     pub(crate) metadata_sync: Sync,
     /// How long a chunk server may serve after its last heartbeat: 500ms to 60s (bare number: milliseconds)
@@ -202,6 +245,17 @@ pub(crate) struct Run {
     pub(crate) admin: AdminArgs,
     #[command(flatten)]
     pub(crate) file: FileArgs,
+}
+
+impl Run {
+    /// Returns the address to announce, or `None` to keep the recorded host. `bound` is the listening port.
+    pub(crate) fn announced(&self, bound: u16) -> Result<Option<Endpoint>, String> {
+        let endpoint = match &self.advertise {
+            Some(text) => parse::reachable(text, bound).map_err(|why| format!("--advertise: {why}"))?,
+            None => Endpoint::parse(&self.listen, port::MASTER).map_err(|why| format!("--listen: {why}"))?,
+        };
+        Ok(Some(endpoint.or_port(bound)).filter(|endpoint| !endpoint.is_wildcard()))
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]

@@ -20,7 +20,9 @@
 //! | `replication` | Replica sets: recovery, backfill, removal, finalization, deletion |
 //! | `coherence` | Client sessions with their grants, locks and metadata leases |
 //! | `cluster` | Liveness of chunk servers, and calls to them |
+//! | `group` | Elections, the leader lease, catch-up and membership of masters |
 //! | `engine` | Proposals, checkpoints, replies, safe mode, events |
+//! | [`offline`] | The state of a stopped master, and its separation from a group |
 //! | [`rebuild`] | Offline reconstruction of the state from replica headers |
 //! | [`raft`], [`io`], [`config`] | Consensus, and the interface to the driver |
 //! | [`state`] | The replicated state and its log commands |
@@ -35,8 +37,10 @@ mod balancing;
 mod replication;
 mod coherence;
 mod cluster;
+mod group;
 mod engine;
 
+pub mod offline;
 pub mod rebuild;
 pub mod raft;
 pub mod io;
@@ -45,7 +49,7 @@ pub mod state;
 pub mod policy;
 pub mod placement;
 
-use dfs_proto::ids::ServerNum;
+use dfs_proto::ids::{LogIndex, ServerNum, Term};
 use dfs_proto::units::Micros;
 
 use self::admin::Admin;
@@ -57,12 +61,14 @@ use self::dispatch::Dispatcher;
 use self::dispatch::apply::AppliedState;
 use self::engine::Engine;
 use self::fs::Fs;
+use self::group::Group;
 use self::replication::Replication;
 use self::scan::Scan;
 use self::state::State;
+use crate::wal::entry::ConfState;
 
 pub use self::config::{CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint, StartError};
-pub use self::engine::safe_mode::Copyable;
+pub use self::group::Copyable;
 pub use self::io::{After, CallNum, ConnId, Effect, Input, Now, Peer, ReqId};
 pub use self::policy::{ChunkSeen, LoadSecond, Rest};
 
@@ -84,6 +90,7 @@ pub struct Core {
     replication: Replication,
     coherence: Coherence,
     cluster: Cluster,
+    group: Group,
     engine: Engine,
 }
 
@@ -100,10 +107,22 @@ impl Core {
         self.engine.hold().why()
     }
 
+    /// Returns Raft's members as of the last applied entry, and that entry's index. For oracles.
+    #[must_use]
+    pub fn members(&self) -> (LogIndex, &ConfState) {
+        (self.engine.raft().applied(), self.engine.raft().members())
+    }
+
+    /// Returns the term in which this master would serve a request at `now`. For oracles.
+    #[must_use]
+    pub fn serves_at(&self, now: Micros) -> Option<Term> {
+        (self.is_leading() && self.leader_lease_end().is_some_and(|end| now < end)).then(|| self.term())
+    }
+
     /// Whether this leader takes it that the server's last process serves nothing any more, for oracles.
     #[must_use]
     pub fn is_lease_over(&self, server: ServerNum) -> bool {
-        self.is_leading()
+        self.is_serving()
             && self.cluster.servers().get(server).is_some_and(|live| live.lease.is_over(self.now.mono))
     }
 }

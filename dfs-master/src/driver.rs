@@ -6,10 +6,13 @@
 //!
 //! Lock order: no other lock is held while waiting for the driver's lock.
 
+mod membership;
+mod fetch;
 mod log_mirror;
 mod held;
 mod load_log;
 mod ops;
+mod peers;
 mod service;
 mod checkpoints;
 mod stats;
@@ -25,7 +28,7 @@ use std::time::Duration;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::{After, CallNum, ConnId, Core, Effect, Input, Now, ReqId};
 use dfs_master::wal::{Identity, LogWriter, Record, RecordNum};
-use dfs_proto::conn::{Conn, Responder};
+use dfs_proto::conn::{Conn, Hello, Responder, Role};
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Flags;
 use dfs_proto::ids::LogIndex;
@@ -36,6 +39,7 @@ use dfs_proto::trace;
 use dfs_proto::units::Micros;
 
 use crate::driver::held::Held;
+use crate::driver::peers::Peers;
 use crate::driver::tool::Tool;
 
 pub(crate) use load_log::LoadLog;
@@ -51,6 +55,7 @@ pub(crate) struct Driver {
     disk: RealDisk,
     identity: Identity,
     runtime: tokio::runtime::Handle,
+    peers: Peers,
     copies: log_mirror::Copies,
     load_log: Option<LoadLog>,
     stats: Stats,
@@ -76,6 +81,8 @@ struct Inner {
     checkpoints_failed: u32,
     /// Why the master can't go on.
     failed: Option<String>,
+    /// Set when this member has left its group.
+    retired: Option<Result<(), start::Unusable>>,
     stopping: bool,
 }
 
@@ -113,11 +120,13 @@ impl Driver {
             checkpoint_running: false,
             checkpoints_failed: 0,
             failed: None,
+            retired: None,
             stopping: false,
         };
         let (inner, dirty, copies) = (Mutex::new(inner), Condvar::new(), log_mirror::Copies::default());
         let stats = Stats::default();
-        Arc::new(Driver { inner, dirty, disk, identity, runtime, copies, load_log, stats })
+        let peers = Peers::new(Hello::new(Role::Master, "master", Some(identity.cluster)));
+        Arc::new(Driver { inner, dirty, disk, identity, runtime, peers, copies, load_log, stats })
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -161,18 +170,17 @@ impl Driver {
             }
             inner.core.step(now.take().unwrap_or_else(clock::now), input, &mut effects);
             for effect in effects.drain(..) {
-                self.perform(inner, effect);
+                if inner.failed.is_none() {
+                    self.perform(inner, effect);
+                }
             }
         }
     }
 
     fn perform(self: &Arc<Driver>, inner: &mut Inner, effect: Effect) {
         match effect {
-            Effect::Persist { number, entries, hard_state, must_sync } => {
-                // The hard state first: an entry of a new term follows the record of that term.
-                let hard_state = hard_state.map(Record::HardState).into_iter();
-                let batch: Vec<Record> = hard_state.chain(entries.into_iter().map(Record::Entry)).collect();
-                self.persist(inner, number, &batch, must_sync);
+            Effect::Persist { number, records, must_sync } => {
+                self.persist(inner, number, &records, must_sync)
             }
             Effect::Reply { conn, req, op, status, detail, body, dirs, words, promised, after } => {
                 let flags = if promised { PROMISED } else { Flags::NONE };
@@ -195,11 +203,17 @@ impl Driver {
                     log.push(second);
                 }
             }
+            Effect::CloseConn { conn: tool::CONN } => inner.reopen_tool(),
             Effect::CloseConn { conn } => {
                 if let Some(conn) = inner.conns.get(&conn) {
                     conn.close();
                 }
             }
+            Effect::SendPeer { address, envelope } => {
+                self.peers.send(&self.runtime, address, envelope.encode())
+            }
+            Effect::FetchCheckpoint { address, id } => self.start_fetch(inner, address, id),
+            Effect::Retire { rolled_back } => self.retire(inner, rolled_back),
         }
     }
 
@@ -305,9 +319,13 @@ impl Driver {
         }
     }
 
-    /// The end: nothing that was not answered will be.
     fn fail(&self, inner: &mut Inner, why: &str) {
         log::error!("{why}");
+        self.halt(inner, why);
+    }
+
+    /// Stops the core. Open requests are never answered.
+    fn halt(&self, inner: &mut Inner, why: &str) {
         inner.failed.get_or_insert_with(|| why.to_owned());
         self.dirty.notify_all();
         for conn in inner.conns.values() {

@@ -1,7 +1,7 @@
 //! `dfs-master`: initializes, serves or checks a cluster's directory, or rebuilds it from the chunk servers' data.
 //!
 //! Parses the arguments, recovers the state, starts the driver and waits for shutdown. Every failure prints one line
-//! that says what to do, and exits with code 1.
+//! that says what to do, and exits with code 1, or with 2 if a restart cannot help.
 
 mod admin;
 mod commands;
@@ -20,12 +20,12 @@ use dfs_daemon::settings::Settings;
 use dfs_daemon::{logging, pages, reload};
 use dfs_disk::real::replace_file_at;
 use dfs_master::core::Input;
-use dfs_proto::conn::{Acceptor, BindError, Endpoint, Listener, PeerAddr, RoleSet, Welcome, port};
+use dfs_proto::conn::{Acceptor, BindError, Endpoint, GROUPS, Listener, PeerAddr, RoleSet, Welcome, port};
 use dfs_proto::ids::BootId;
 use dfs_proto::words::in_words;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::commands::{backup, fsck, policy_replay, rebuild, restore};
+use crate::commands::{backup, force_new, fsck, join, policy_replay, rebuild, restore};
 use crate::config::{Cli, Command, Run};
 use crate::driver::{Driver, LoadLog, Service, start};
 
@@ -34,6 +34,10 @@ const TICK: Duration = Duration::from_millis(50);
 
 /// How often an idle log may say so.
 const IDLE: Duration = Duration::from_secs(1);
+
+/// How long a stop waits for the hand-over of leadership, and how often it checks.
+const HAND_OVER: Duration = Duration::from_secs(2);
+const HAND_OVER_POLL: Duration = Duration::from_millis(10);
 
 fn main() -> ExitCode {
     match pages::if_asked(|| vec![Cli::command()]) {
@@ -57,6 +61,7 @@ fn main() -> ExitCode {
     let cli = read.args;
     let level = match &cli.command {
         Command::Init(_) => "info",
+        Command::Join(_) | Command::ForceNewCluster(_) => "warn",
         Command::Check(_) | Command::Rebuild(_) | Command::Replay(_) => "warn",
         // What stands in the way is in the report.
         Command::Restore(_) | Command::Backup(_) => "off",
@@ -68,6 +73,8 @@ fn main() -> ExitCode {
     abort_on_panic();
     let result = match &cli.command {
         Command::Init(init) => start::init(init),
+        Command::Join(args) => join::run(args),
+        Command::ForceNewCluster(args) => force_new::run(args),
         Command::Run(run) => serve(run, read.settings),
         Command::Check(check) => return fsck::run(check),
         Command::Rebuild(args) => rebuild::run(args),
@@ -83,7 +90,7 @@ fn main() -> ExitCode {
 
 fn complain(error: &(dyn std::error::Error + 'static)) -> ExitCode {
     eprintln!("dfs-master: {}", in_words(error));
-    ExitCode::FAILURE
+    if error.is::<start::Unusable>() { ExitCode::from(2) } else { ExitCode::FAILURE }
 }
 
 /// A panic is a broken invariant: going on could make it a wrong record. The log is whole; a restart replays it.
@@ -107,6 +114,10 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     reload::on_hangup(&tokio::runtime::Handle::current(), settings, str::to_owned);
     // Addresses first: a second master on a busy port must not touch the log.
     let mut listeners = listen(&run.listen)?;
+    let port = match listeners[0].local_addr() {
+        PeerAddr::Tcp(addr) => addr.port(),
+        PeerAddr::Unix(_) => port::MASTER,
+    };
     let mut unix = None;
     if let Some(path) = &run.unix {
         match Listener::bind(&PeerAddr::Unix(path.clone())).await {
@@ -122,7 +133,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
         }
     }
     let admin_port = run.admin.bind(Some(admin::USUAL))?;
-    let started = start::recover(run, &startup)?;
+    let started = start::recover(run, port, &startup)?;
     let identity = started.identity;
     let load_log = load_log(run)?;
     let runtime = tokio::runtime::Handle::current();
@@ -137,6 +148,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     let addr = listeners[0].local_addr().to_string();
     let mut welcome = Welcome::new("master", identity.cluster, BootId(start::random()?));
     welcome.unix = unix;
+    welcome.features |= GROUPS;
     for listener in listeners {
         let handler = Arc::new(Service { driver: Arc::clone(&driver) });
         let acceptor = Acceptor { welcome: welcome.clone(), roles: RoleSet::ALL, handler };
@@ -149,13 +161,25 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     notify::ready(&format!("serving cluster {} at {addr}", identity.cluster));
     let result = run_until_end(&driver).await;
     notify::stopping();
+    hand_over(&driver).await;
     driver.stop();
     let synced = tokio::task::spawn_blocking(move || sync.join()).await?;
     synced.map_err(|_| anyhow!("the sync thread panicked"))?;
     result?;
-    match driver.failure() {
-        Some(why) => bail!(why),
-        None => Ok(()),
+    match (driver.retirement(), driver.failure()) {
+        (Some(retirement), _) => Ok(retirement?),
+        (None, Some(why)) => bail!(why),
+        (None, None) => Ok(()),
+    }
+}
+
+/// Lets another master take over, if this one leads a group.
+async fn hand_over(driver: &Arc<Driver>) {
+    driver.input(Input::Resign);
+    let deadline = tokio::time::Instant::now() + HAND_OVER;
+    while driver.is_handing_over() && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(HAND_OVER_POLL).await;
+        driver.input(Input::Tick);
     }
 }
 
@@ -199,6 +223,7 @@ fn listen(text: &str) -> anyhow::Result<Vec<Listener>> {
 
 /// Reports malformed addresses without binding them.
 fn check_addresses(run: &Run) -> anyhow::Result<()> {
+    run.announced(port::MASTER).map_err(|why| anyhow!(why))?;
     Endpoint::parse(&run.listen, port::MASTER).context("--listen")?;
     run.admin.check()?;
     Ok(())

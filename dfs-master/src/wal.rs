@@ -10,7 +10,7 @@
 //! - Records that a checkpoint covers are deleted only once two good checkpoints exist.
 //!
 //! Reading order: [`entry`] (types), [`record`] and [`segment`] (encoding), [`order`] (valid sequences),
-//! [`writer`] and [`sync`], [`checkpoint`], [`mod@recover`] and [`reader`], [`identity`], [`files`].
+//! [`writer`] and [`sync`], [`checkpoint`], [`mod@recover`] and [`reader`], [`identity`], [`member`], [`files`].
 //!
 //! Usage: call [`init`] once. At each start, call [`recover()`], load the checkpoint's blocks, apply the
 //! replay, and call [`Recovered::into_writer`]. Then append and sync, and occasionally write a checkpoint and
@@ -19,6 +19,7 @@
 pub mod entry;
 pub mod files;
 pub mod identity;
+pub mod member;
 pub mod order;
 pub mod reader;
 pub mod record;

@@ -90,6 +90,10 @@ pub struct Registered {
     pub key: IssuedKey,
     /// A capability that ends after this, on the master's clock, was given since: sessions' leases are this long.
     pub given_since: MasterMs,
+    /// The registration continues one with an earlier leader. The server sends heartbeats at once, and its inventory in
+    /// parts of [`PACED_INVENTORY_PART`] between them. The master uses [`ReportReplicas`] for chunks that clients wait for.
+    #[serde(default)]
+    pub continued: bool,
 }
 
 /// What the server has, in parts, after every registration. The master answers each replica later by an
@@ -105,6 +109,24 @@ request!(Inventory => Done);
 
 /// Most replicas of one inventory part.
 pub const INVENTORY_PART: usize = 4096;
+/// Replicas in one part after a continued registration. The resulting events must stay below [`COMMAND_BATCH`], or no
+/// heartbeat would renew the lease.
+pub const PACED_INVENTORY_PART: usize = 128;
+
+/// Master to chunk server: report these replicas ahead of the rest of the inventory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReportReplicas {
+    pub term: Term,
+    /// At most [`COMMAND_BATCH`].
+    pub chunks: Vec<ChunkId>,
+}
+request!(ReportReplicas => ReportedReplicas);
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReportedReplicas {
+    /// Those that an inventory would list.
+    pub replicas: Vec<ReplicaInfo>,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicaInfo {

@@ -56,6 +56,8 @@ macro_rules! id {
 
 id!(hex /// Minted once by the master's `init`; in every handshake, disk label and chunk header.
     ClusterId(u128), "{:032x}");
+id!(/// A master in its group, counted from 1. A number is never used again; 0 is invalid.
+    NodeId(u64), "{}");
 id!(/// Bumped only when an operator forces a new history; the high 16 bits of every chunk id.
     Generation(u16), "{}");
 id!(hex /// A chunk server's lasting identity, minted with its first disk.

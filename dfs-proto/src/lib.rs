@@ -8,6 +8,7 @@
 //! | [`admin`] | Messages from an operator to the master |
 //! | [`chunk`], [`key`], [`note`] | The data path, its capabilities and a chunk's back-reference |
 //! | [`control`] | Messages between the master and a chunk server |
+//! | [`group`] | Finding the leader of a group of masters, and changing its members |
 //! | [`locks`], [`acl`] | POSIX rules that the master and the client share |
 //! | [`listing`] | Chunk headers dumped from an offline server |
 //! | [`values`], [`words`] | Parsing of sizes and durations; formatting of names and errors |
@@ -29,6 +30,7 @@ pub mod key;
 pub mod locks;
 pub mod acl;
 pub mod control;
+pub mod group;
 pub mod conn;
 pub mod values;
 pub mod words;

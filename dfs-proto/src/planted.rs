@@ -128,6 +128,28 @@ mod active {
         PlaceFromBeforeCut,
         /// A write-through call records completed pieces by chunk index and skips the other pieces of that chunk.
         PiecesByChunk,
+        /// A leader serves after its leader lease has ended (G1).
+        ReadWithoutLeaderLease,
+        /// A restarted master votes while the lease that it supported may still be valid (G1).
+        VoteAfterRestart,
+        /// A leader keeps serving while it hands over (G1).
+        LeaseSurvivesHandOver,
+        /// A leader that steps down refuses proposals that may still be committed (G2).
+        NotLeaderForUndecided,
+        /// A restarted master applies its whole log because its checkpoint shows one voter (I25).
+        SoleVoterFromOldConf,
+        /// A master with learners commits records that it has not synced (I25).
+        UnsyncedWithLearner,
+        /// Chunk servers are told of records that are synced but not committed (G3).
+        MarkAboveCommit,
+        /// A master that leads again keeps the grants and locks of its earlier term (G2).
+        SoftSurvivesStepDown,
+        /// After a continued registration, a server keeps serving replicas whose changes it may have missed (L5).
+        ContinueSkipsEvent,
+        /// A file is opened for writing, or locked, without a logged claim (G4).
+        WriteClaimNotLogged,
+        /// A checkpoint is offered with members that were added after it (G5).
+        SnapshotWithLaterConf,
     }
 
     /// # Panics

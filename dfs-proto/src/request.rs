@@ -56,6 +56,10 @@ ops! {
     /// What the process at the other end is at.
     InFlight = 3;
 
+    // Any process to any master, and back.
+    FindLeader = 4;
+    GroupChanged = 5;
+
     // Client to master: sessions.
     OpenSession = 16;
     ResumeSession = 17;
@@ -141,6 +145,10 @@ ops! {
     Examine = 154;
     Withdraw = 155;
     CloneChunk = 156;
+    ReportReplicas = 157;
+
+    /// Master to master, one-way: log replication and elections.
+    Replicate = 160;
 
     // Tools to master.
     ClusterStatus = 192;
@@ -169,6 +177,11 @@ ops! {
     RemoveServer = 218;
     ListUnknown = 219;
     DeleteUnknown = 220;
+    ListMasters = 221;
+    JoinMaster = 222;
+    RemoveMaster = 223;
+    HandOver = 224;
+    PromoteMasters = 225;
 
     // Tools to chunk servers.
     ListHeaders = 208;

@@ -41,6 +41,7 @@ impl Core {
             Input::CloneChunk { call, body } => self.clone_chunk(now, call, body, out),
             Input::Withdraw { call, body } => self.withdraw(now, call, &body, out),
             Input::StartScrub { call, body } => self.hurry_scrubs(now, call, &body, out),
+            Input::ReportReplicas { call, body } => self.report_replicas(call, &body, out),
             Input::Look { call, body } => self.look(call, &body, out),
             Input::Examine { call, body } => self.examine(call, &body, out),
             Input::LearnerJudged { report, status } => {

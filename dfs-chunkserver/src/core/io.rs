@@ -8,8 +8,8 @@ use bytes::Bytes;
 use dfs_proto::chunk::{AskMend, ForwardMeta, ForwardSyncChunk, Member, Range, SyncChunk, WriteMeta};
 use dfs_proto::control::{
     AddLearner, Apply, CloneChunk, Close, Closed, Delete, Examine, Examined, Fence, Fenced, HeartbeatReply,
-    Holdings, LearnerReady, Look, Reconcile, Reconciled, Registered, ReportTrouble, Settle, StartScrub,
-    Withdraw, Withdrawn, Zero,
+    Holdings, LearnerReady, Look, Reconcile, Reconciled, Registered, ReportReplicas, ReportTrouble,
+    ReportedReplicas, Settle, StartScrub, Withdraw, Withdrawn, Zero,
 };
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ConfigNum, DiskId, Generation, Ino, LogIndex, OpenNum, Seq, SizeEpoch,
@@ -159,6 +159,10 @@ pub enum Input {
     StartScrub {
         call: CallToken,
         body: StartScrub,
+    },
+    ReportReplicas {
+        call: CallToken,
+        body: ReportReplicas,
     },
     Look {
         call: CallToken,
@@ -521,6 +525,7 @@ pub enum Reply {
     Withdrawn(Withdrawn),
     Deleted(Vec<Status>),
     Held(Holdings),
+    Reported(ReportedReplicas),
     Examined(Examined),
 }
 

@@ -132,6 +132,10 @@ impl Node {
         self.num = Some(body.num);
         self.chunk_size = body.chunk_size.bytes();
         self.lease.register(body);
+        if body.continued {
+            // Capabilities of an earlier leader expire by a clock that this leader's replies say nothing about.
+            self.keys.retain(|key| key.id.same_term(body.key.id));
+        }
         self.add_key(body.key);
         self.events = 0;
         true

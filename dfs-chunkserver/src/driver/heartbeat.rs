@@ -1,19 +1,19 @@
 //! The connection to the master: connects, registers, sends the inventory, then sends reports and one heartbeat per
 //! second.
 //!
-//! Any failure restarts the sequence.
+//! After a failover, heartbeats begin at once and the inventory follows in small parts. Any failure restarts the sequence.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use dfs_daemon::notify;
-use dfs_proto::conn::{CallError, Conn, DialError, Hello, PeerAddr, Role};
+use dfs_proto::conn::{CallError, Conn, DialError, Hello, LeaderDial, Masters, PeerAddr, Role};
 use dfs_proto::control::{
     DiskReport, GracefulStop, Heartbeat, INVENTORY_PART, Inventory, LearnerReady, Register, Registered,
     ReplicaInfo, ServerLoad,
 };
-use dfs_proto::ids::ClusterId;
+use dfs_proto::ids::{ChunkId, ClusterId};
 use dfs_proto::meta::GetServers;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -38,6 +38,8 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Heartbeats between two looks at the table of servers when nothing asks for it.
 const SERVERS_EVERY: u32 = 10;
+/// The pause between the parts of a continued registration's inventory, which leaves the new leader time for clients.
+const INVENTORY_PAUSE: Duration = Duration::from_millis(1);
 /// Busiest chunks named in a heartbeat.
 const HOT_MAX: usize = 64;
 
@@ -47,6 +49,7 @@ pub(crate) struct Link {
     pub(crate) config: Config,
     pub(crate) ids: Ids,
     pub(crate) cluster: ClusterId,
+    pub(crate) masters: Masters,
     /// Where this server listens.
     pub(crate) addr: PeerAddr,
     /// Turns true once it is registered and leased.
@@ -89,12 +92,10 @@ impl Link {
     }
 
     async fn connect(&self) -> Result<Conn, DialError> {
-        let connect = |addr| async move {
-            let handler = Arc::new(FromMaster(Arc::clone(&self.server)));
-            Conn::connect_near(&addr, self.hello(), handler, CONNECT_LIMIT).await
-        };
-        let (conn, _welcome) = self.config.master.dial(connect).await?;
-        Ok(conn)
+        let handler = Arc::new(FromMaster(Arc::clone(&self.server)));
+        let dial =
+            LeaderDial { hello: self.hello(), handler, limit: CONNECT_LIMIT, near: true, follow: true };
+        Ok(self.masters.connect(&dial).await?.0)
     }
 
     fn hello(&self) -> Hello {
@@ -130,7 +131,6 @@ impl Link {
         self.server.input(Input::MasterLost);
         self.server.reregister.store(false, Ordering::Relaxed);
         let (generation, term, index) = self.server.with_core(|core| core.high_water());
-        let inventory = self.server.with_core(|core| core.inventory());
         let register = Register {
             cluster: Some(self.cluster),
             generation,
@@ -146,7 +146,7 @@ impl Link {
             disks: self.disk_reports(),
             max_term: term,
             max_meta_index: index,
-            max_chunk: inventory.iter().map(|info| info.chunk).max(),
+            max_chunk: self.server.with_core(|core| core.newest_chunk()),
         };
         let registered = conn.call(&register, CALL_LIMIT).await?.body;
         log::info!("registered as {} in term {}", registered.num, registered.term);
@@ -156,8 +156,10 @@ impl Link {
             peers.set_hello(self.hello());
         }
         self.fetch_servers(conn).await?;
-        // What is named must be what is unconfirmed now, so it is taken after the registration.
-        self.send_inventory(conn, self.server.with_core(|core| core.inventory())).await?;
+        if !registered.continued {
+            // The list must cover all unconfirmed replicas, so it is taken after the registration.
+            self.send_inventory(conn, self.server.with_core(|core| core.inventory())).await?;
+        }
         Ok(registered)
     }
 
@@ -172,6 +174,13 @@ impl Link {
         Ok(())
     }
 
+    /// Sends one part of a continued registration's inventory. Returns where the next one begins.
+    async fn send_inventory_part(&self, conn: &Conn, upto: ChunkId) -> Result<Option<ChunkId>, CallError> {
+        let (replicas, next) = self.server.with_core(|core| core.inventory_part(upto));
+        conn.call(&Inventory { boot: self.ids.boot, replicas, last: next.is_none() }, CALL_LIMIT).await?;
+        Ok(next)
+    }
+
     /// `Ok` when the master wants a new registration.
     async fn beat_until_refused(
         &self,
@@ -182,6 +191,7 @@ impl Link {
         let mut ticks = tokio::time::interval(Duration::from_millis(registered.heartbeat_ms.max(10)));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut beats = 0u32;
+        let mut unlisted = registered.continued.then_some(ChunkId(u64::MAX));
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
@@ -192,6 +202,11 @@ impl Link {
                     beats = beats.wrapping_add(1);
                     if beats.is_multiple_of(SERVERS_EVERY) {
                         self.fetch_servers(conn).await?;
+                    }
+                }
+                () = tokio::time::sleep(INVENTORY_PAUSE), if unlisted.is_some() => {
+                    if let Some(upto) = unlisted {
+                        unlisted = self.send_inventory_part(conn, upto).await?;
                     }
                 }
                 report = reports.recv() => match report {

@@ -14,7 +14,7 @@ use dfs_proto::chunk::{
 use dfs_proto::conn::{Conn, Handler, PeerSaid, Responder, Role};
 use dfs_proto::control::{
     AddLearner, Applied, Apply, CloneChunk, Close, Delete, Deleted, Examine, Fence, Look, PROBES_MAX,
-    PeerProbes, ProbePeers, Reconcile, StartScrub, Withdraw, Zero,
+    PeerProbes, ProbePeers, Reconcile, ReportReplicas, StartScrub, Withdraw, Zero,
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{Load, Words};
@@ -208,6 +208,9 @@ impl Handler for FromMaster {
             Op::StartScrub => take_message::<StartScrub>(server, &frame, reply, |call, body| {
                 Input::StartScrub { call, body }
             }),
+            Op::ReportReplicas => take_message::<ReportReplicas>(server, &frame, reply, |call, body| {
+                Input::ReportReplicas { call, body }
+            }),
             Op::Look => take_message::<Look>(server, &frame, reply, |call, body| Input::Look { call, body }),
             Op::Examine => {
                 take_message::<Examine>(server, &frame, reply, |call, body| Input::Examine { call, body })
@@ -260,6 +263,7 @@ pub(crate) fn send_reply(call: OwedCall, reply: &Reply, load: Load) {
         Reply::Closed(body) => Outgoing::reply(header, body),
         Reply::Withdrawn(body) => Outgoing::reply(header, body),
         Reply::Deleted(results) => Outgoing::reply(header, &Deleted { results: results.clone() }),
+        Reply::Reported(body) => Outgoing::reply(header, body),
         Reply::Held(body) => Outgoing::reply(header, body),
         Reply::Examined(body) => Outgoing::reply(header, body),
     };

@@ -52,12 +52,14 @@ impl<N: Net> Shared<N> {
                 continue;
             };
             let suspected = self.session.take_suspected();
-            let keepalive = self.keepalive();
+            // Open files keep their cache lease, so that long operations on them need not pause to renew it.
+            let renewal = self.cache_renewal().min(self.keepalive());
+            let keepalive = if self.inodes.is_empty() { self.keepalive() } else { renewal };
             if suspected || self.session.silent_for(self.now()) >= keepalive {
                 self.probe(link).await;
                 continue;
             }
-            let idle = keepalive.saturating_sub(self.session.silent_for(self.now()));
+            let idle = keepalive.saturating_sub(self.session.silent_for(self.now())).min(renewal);
             tokio::select! {
                 biased;
                 () = self.session.woken() => {}
@@ -70,6 +72,13 @@ impl<N: Net> Shared<N> {
     fn keepalive(&self) -> Duration {
         let lease = Duration::from_millis(self.session.facts().lease_ms);
         self.config.keepalive.min(lease / 3)
+    }
+
+    fn cache_renewal(&self) -> Duration {
+        match self.session.facts().cache_ms {
+            0 => Duration::MAX,
+            cache_ms => Duration::from_millis(cache_ms) / 3,
+        }
     }
 
     async fn probe(&self, link: LinkId) {
@@ -108,7 +117,7 @@ impl<N: Net> Shared<N> {
                         self.net.hang_up(link);
                     }
                 },
-                // What stays so until somebody does something about it.
+                // The refusal lasts until an operator acts.
                 Err(error @ NetError::Status(..)) if !std::mem::replace(&mut told, true) => {
                     log::error!("cannot reconnect to the master: {error}");
                 }
@@ -143,6 +152,7 @@ impl<N: Net> Shared<N> {
             os_boot: *os_boot,
             recover: *recover,
             promises: true,
+            cache_lease: true,
             seen_term,
             seen_index,
         };
@@ -150,7 +160,7 @@ impl<N: Net> Shared<N> {
         // The session before may have gone with the master's last records.
         self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
-        lock(&self.leases).hold_for(opened.promise_ms);
+        lock(&self.leases).hold_for(self.session.facts().metadata_lease_ms());
         self.rpc.replace_servers(opened.servers);
         self.session.publish_new(link);
         Ok(())
@@ -170,6 +180,7 @@ impl<N: Net> Shared<N> {
             locks,
             recover: *recover,
             promises: true,
+            cache_lease: true,
             name: name.clone(),
             os_boot: *os_boot,
         };
@@ -181,6 +192,8 @@ impl<N: Net> Shared<N> {
                 }
                 self.session.resumed(&resumed, sent);
                 self.take_up(&resumed, durable, resumed.term != seen_term);
+                self.session.confirm_caches(resumed.cache_ms, sent);
+                lock(&self.leases).hold_for(self.session.facts().metadata_lease_ms());
                 self.rpc.replace_servers(resumed.servers);
                 self.session.publish(link);
                 Ok(())

@@ -48,6 +48,7 @@ impl<N: Net> Client<N> {
             locks: Vec::new(),
             recover: false,
             promises: false,
+            cache_lease: false,
             name: self.shared.config.name.clone(),
             os_boot: self.shared.config.os_boot,
         };

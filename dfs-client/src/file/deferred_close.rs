@@ -75,7 +75,7 @@ impl<N: Net> Shared<N> {
             .attrs
             .cached()
             .filter(|attr| attr.nlink > 0 && state.may_cache() && state.grant.gate() == Gate::Open)?;
-        let left = self.trust(known.ino, known.told).min(self.session.lease_left(self.now()));
+        let left = self.trust(known.ino, known.told).min(self.session.cache_left(self.now()));
         (!left.is_zero()).then_some(known.attr)
     }
 

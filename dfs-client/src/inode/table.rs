@@ -25,6 +25,10 @@ impl InodeTable {
         lock(&self.0).values().cloned().collect()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        lock(&self.0).is_empty()
+    }
+
     /// Empties the table.
     pub(crate) fn take_all(&self) -> BTreeMap<Ino, Arc<Inode>> {
         std::mem::take(&mut lock(&self.0))

@@ -54,8 +54,10 @@ impl<N: Net> Client<N> {
                 // The master will say another time of change.
                 return CacheState::Granted(Duration::ZERO);
             }
-            let left = self.shared.session.lease_left(self.shared.now());
-            CacheState::Granted(left.saturating_sub(LEASE_MARGIN))
+            let (session, now) = (&self.shared.session, self.shared.now());
+            CacheState::Granted(
+                session.lease_left(now).saturating_sub(LEASE_MARGIN).min(session.cache_left(now)),
+            )
         } else if state.handles.is_empty() {
             no_handle
         } else {

@@ -5,13 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use dfs_proto::conn::{
-    CallError, CallsOnly, Conn, ConnError, DialError, Endpoint, Handler, Hello, PeerAddr, Pool, Resolver,
-    Responder, Role, port,
+    BadEndpoint, CallError, CallsOnly, Conn, ConnError, DialError, Endpoint, Handler, Hello, LeaderDial,
+    MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, port,
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ClusterId, OsBootId};
@@ -19,12 +18,14 @@ use dfs_proto::meta::ServerAddr;
 use dfs_proto::units::Micros;
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::client::Client;
 use crate::net::{LinkId, Net, NetError, Notice, Notices, Peer};
 
 /// How the network is set up.
 #[derive(Clone, Debug)]
 pub struct TcpConfig {
-    /// `HOST[:PORT]` or `unix:PATH` of every master. The default port is 9400.
+    /// `HOST[:PORT]` or `unix:PATH` of one or more masters. The default port is 9400. The other members of a group are
+    /// learned from these.
     pub masters: Vec<String>,
     /// Host name and mount point, for people.
     pub name: String,
@@ -49,7 +50,7 @@ struct Inner {
     config: TcpConfig,
     /// Master links by number, until hung up or closed. Held for look-ups only.
     links: Mutex<BTreeMap<LinkId, Conn>>,
-    next_master: AtomicUsize,
+    masters: Result<Masters, BadEndpoint>,
     /// The cluster of the first master that answered.
     found: OnceLock<ClusterId>,
     servers: Pool,
@@ -62,16 +63,36 @@ impl TcpNet {
     pub fn new(config: TcpConfig) -> TcpNet {
         let hello = Hello::new(Role::Client, config.name.clone(), config.cluster);
         let servers = Pool::new(hello, Arc::new(CallsOnly), config.dial_timeout);
+        // One malformed address does not disable the others.
+        let (valid, invalid): (Vec<_>, Vec<_>) =
+            config.masters.iter().partition(|text| Endpoint::parse(text, port::MASTER).is_ok());
+        let texts = if valid.is_empty() { invalid } else { valid };
+        let masters = MasterList::of(texts.into_iter().map(String::as_str)).map(Masters::new);
         TcpNet {
             inner: Arc::new(Inner {
                 config,
                 links: Mutex::default(),
-                next_master: AtomicUsize::new(0),
+                masters,
                 found: OnceLock::new(),
                 servers,
                 resolver: Resolver::default(),
             }),
         }
+    }
+}
+
+impl Client<TcpNet> {
+    /// Returns the configured addresses of the masters, followed by those learned from the leader.
+    #[must_use]
+    pub fn masters(&self) -> Vec<String> {
+        let inner = &self.shared.net.inner;
+        let mut addresses = inner.config.masters.clone();
+        for master in inner.masters.iter().flat_map(|masters| masters.learned().borrow().clone()) {
+            if !addresses.contains(&master.address) {
+                addresses.push(master.address);
+            }
+        }
+        addresses
     }
 }
 
@@ -86,30 +107,19 @@ impl Net for TcpNet {
 
     async fn dial_master(&self, notices: Notices) -> Result<LinkId, NetError> {
         let inner = &self.inner;
-        let masters = &inner.config.masters;
-        let unreachable = NetError::Unreachable { dead: false };
-        if masters.is_empty() {
-            return Err(unreachable);
-        }
-        let turn = inner.next_master.fetch_add(1, Ordering::Relaxed) % masters.len();
-        let master = Endpoint::parse(&masters[turn], port::MASTER).map_err(|error| {
+        let masters = inner.masters.as_ref().map_err(|error| {
             log::warn!("cannot connect to the master: {error}");
-            unreachable
+            NetError::Unreachable { dead: false }
         })?;
         let cluster = inner.config.cluster.or_else(|| inner.found.get().copied());
-        let connect = |addr| {
-            let hello = Hello::new(Role::Client, inner.config.name.clone(), cluster);
-            let handler = Arc::new(MasterHandler { notices: notices.clone() });
-            let limit = inner.config.dial_timeout;
-            async move {
-                if inner.config.unix {
-                    Conn::connect_near(&addr, hello, handler, limit).await
-                } else {
-                    Conn::connect(&addr, hello, handler, limit).await
-                }
-            }
+        let dial = LeaderDial {
+            hello: Hello::new(Role::Client, inner.config.name.clone(), cluster),
+            handler: Arc::new(MasterHandler { notices }),
+            limit: inner.config.dial_timeout,
+            near: inner.config.unix,
+            follow: true,
         };
-        let (conn, welcome) = master.dial(connect).await.map_err(|error| {
+        let (conn, welcome) = masters.connect(&dial).await.map_err(|error| {
             let level =
                 if matches!(error, DialError::Lookup(_)) { log::Level::Warn } else { log::Level::Debug };
             log::log!(level, "cannot connect to the master: {error}");
@@ -211,6 +221,7 @@ fn endpoint_error(error: &DialError) -> NetError {
     match error {
         DialError::Lookup(_) => NetError::Unreachable { dead: false },
         DialError::Connect(error) => dial_error(error),
+        DialError::NoLeader(why) => NetError::Status(dfs_proto::status::Status::NotLeader, why.clone()),
     }
 }
 

@@ -42,7 +42,7 @@ pub(crate) fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, name: &OsStr, size: 
         return answer(Ok(shared.published_options.clone()), size, reply);
     }
     if name == MASTER {
-        return answer(Ok(shared.masters.clone().into_bytes()), size, reply);
+        return answer(Ok(shared.client.masters().join(",").into_bytes()), size, reply);
     }
     if name == BIRTH {
         let client = shared.client.clone();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::{ConnId, Core, Effect, Input, Now, Peer, ReqId};
-use dfs_master::wal::{CheckpointError, CheckpointStore, EntryId, Identity, LogWriter, Record};
+use dfs_master::wal::{CheckpointError, CheckpointStore, EntryId, Identity, LogWriter};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, LogIndex, OsBootId, RequestId, SessionId};
 use dfs_proto::meta::{KeepAlive, OpenSession};
@@ -222,11 +222,9 @@ impl Live {
 
     fn perform(&mut self, effect: Effect) {
         match effect {
-            Effect::Persist { number, entries, hard_state, must_sync } => {
+            Effect::Persist { number, records, must_sync } => {
                 let start = Instant::now();
-                let hard_state = hard_state.map(Record::HardState).into_iter();
-                let batch: Vec<Record> = hard_state.chain(entries.into_iter().map(Record::Entry)).collect();
-                self.log.append(&batch).expect("the log is written");
+                self.log.append(&records).expect("the log is written");
                 self.log_time += start.elapsed();
                 self.inputs.push_back(Input::Persisted { number });
                 if must_sync {
@@ -242,6 +240,9 @@ impl Live {
                 self.inputs.push_back(Input::Answer { call, result });
             }
             Effect::Notify { .. } | Effect::CloseConn { .. } | Effect::LogLoad { .. } => {}
+            Effect::SendPeer { .. } | Effect::FetchCheckpoint { .. } | Effect::Retire { .. } => {
+                unreachable!("a single master has no peers")
+            }
             Effect::Checkpoint { index, term, image } => {
                 self.due += 1;
                 if self.checkpoints == Checkpoints::Lose {

@@ -64,6 +64,8 @@ fn init(dir: &Path) -> anyhow::Result<Run> {
     match Cli::parse_from(["dfs-master", "run", "--data", &data]).command {
         Command::Run(run) => Ok(*run),
         Command::Init(_)
+        | Command::Join(_)
+        | Command::ForceNewCluster(_)
         | Command::Replay(_)
         | Command::Check(_)
         | Command::Rebuild(_)
@@ -226,7 +228,7 @@ fn restart(run: &Run, hash: u64) -> anyhow::Result<bool> {
     meter::reset_peak();
     let before = allocated();
     let start = Instant::now();
-    let started = start::recover(run, &Startup::silent())?;
+    let started = start::recover(run, 0, &Startup::silent())?;
     let recovered = start.elapsed().as_secs_f64();
     let (peak, held) = ((meter::peak() - before) >> 20, (allocated() - before) >> 20);
     assert_eq!(started.core.state().hash(), hash, "a restart changes nothing");
@@ -259,7 +261,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let run = init(dir.path())?;
     let mut work = Work::new(files, per_dir);
     let before = allocated();
-    let mut live = Live::new(start::recover(&run, &Startup::silent())?);
+    let mut live = Live::new(start::recover(&run, 0, &Startup::silent())?);
     live.populate();
     println!("| what | figure |\n|---|---|");
     let costs = fill(&mut live, &mut work, files, (before, resident()));

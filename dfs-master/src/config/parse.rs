@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use dfs_proto::conn::{Endpoint, port};
 use dfs_proto::units::ChunkSize;
 use dfs_proto::values;
 
@@ -55,4 +56,25 @@ pub(super) fn snapshot_records(text: &str) -> Result<u64> {
 
 pub(super) fn replicas(text: &str) -> Result<u8> {
     text.parse().ok().filter(|count| (1..=16).contains(count)).context("use 1 to 16 replicas, such as 3")
+}
+
+/// Parses an address that other machines can dial.
+pub(super) fn reachable(text: &str, default_port: u16) -> Result<Endpoint, String> {
+    match Endpoint::parse(text, default_port).map_err(|error| error.to_string())? {
+        endpoint if endpoint.is_wildcard() || endpoint.port().is_none() => {
+            Err(format!("other machines cannot dial {endpoint}; give this machine's host name or IP address"))
+        }
+        endpoint => Ok(endpoint),
+    }
+}
+
+pub(super) fn advertise(text: &str) -> Result<Endpoint, String> {
+    reachable(text, port::MASTER)
+}
+
+pub(super) fn name(text: &str) -> Result<String, String> {
+    match text.len() {
+        1..=255 if !text.contains(char::is_control) => Ok(text.to_owned()),
+        _ => Err("expected 1 to 255 bytes without control characters".to_owned()),
+    }
 }

@@ -45,7 +45,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Returns a new leader's view: no server has registered, and each may still hold a lease.
     pub(super) fn new(state: &State, config: &CoreConfig, term: Term, elected: Micros) -> Cluster {
-        let mut servers = LiveServers::new(elected, config.server_lease_ms);
+        let mut servers = LiveServers::new(elected, config.server_lease_ms.max(state.group.leases.server_ms));
         for server in state.servers.iter() {
             servers.expect(server.num);
         }

@@ -13,17 +13,22 @@ mod locks;
 mod sessions;
 mod replies;
 mod recall;
+mod grace;
+mod claims;
 
 use dfs_proto::ids::{ChunkId, Handle, Ino, SessionId, Term};
 use dfs_proto::meta::{Access, Grant};
 use dfs_proto::units::Micros;
 
 use self::abandoned_writes::Unsettled;
+use self::claims::ClaimReleases;
 use self::complete_dirs::Watched;
+use self::grace::Grace;
 use self::grants::{Grants, Refresh};
 use self::locks::FileLocks;
 use self::metadata_leases::Promises;
 use self::session_table::LiveSessions;
+use crate::core::config::CoreConfig;
 use crate::core::state::State;
 use crate::core::state::chunks::Pointer;
 
@@ -39,16 +44,19 @@ pub(crate) struct Coherence {
     leases: Promises,
     complete_dirs: Watched,
     abandoned: Unsettled,
-    /// Inodes below this one existed before the election.
-    grace_floor: Ino,
+    grace: Grace,
+    releases: ClaimReleases,
 }
 
 impl Coherence {
     /// Returns a new leader's view: every logged session has a fresh lease and has yet to resume.
-    pub(super) fn new(state: &State, term: Term, elected: Micros) -> Coherence {
+    pub(super) fn new(state: &State, config: &CoreConfig, term: Term, elected: Micros) -> Coherence {
+        // An earlier leader may have granted longer leases than this one does.
+        let leases = state.group.leases.max(config.leases());
+        let heard = elected.plus_ms(leases.session_ms - config.session_lease_ms);
         let mut sessions = LiveSessions::default();
         for (session, _) in state.sessions.iter() {
-            sessions.expect(session, elected);
+            sessions.expect(session, heard, state.group.evicted.contains(&session));
         }
         Coherence {
             sessions,
@@ -57,13 +65,9 @@ impl Coherence {
             leases: Promises::default(),
             complete_dirs: Watched::default(),
             abandoned: Unsettled::default(),
-            grace_floor: state.ns.next_ino(),
+            grace: Grace::new(state.ns.next_ino(), leases, elected),
+            releases: ClaimReleases::default(),
         }
-    }
-
-    /// Returns whether a session that has not resumed yet may hold an open, a grant or a lock on the inode.
-    pub(crate) fn is_in_grace(&self, ino: Ino) -> bool {
-        ino < self.grace_floor && !self.sessions.all_spoke()
     }
 
     /// Remembers a new chunk, so that it can be dropped if the session ends without writing it.

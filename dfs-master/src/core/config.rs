@@ -1,9 +1,12 @@
 //! The core's configuration, fixed at startup.
 
+use dfs_proto::group::MasterAddr;
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use dfs_proto::units::ChunkSize;
 
 use crate::core::state::checkpoint::StateImage;
+use crate::core::state::command;
+use crate::core::state::group::Leases;
 use crate::wal::entry::{ConfState, HardState, LogEntry, NodeId};
 
 /// When an answer may leave, seen from the log (`--metadata-sync` with `auto` resolved).
@@ -18,14 +21,32 @@ pub enum MetadataSync {
 /// The core's options. Times in milliseconds.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
-    /// This node and, of an empty log, the group's only voter.
+    /// This master's id in its group.
     pub node: NodeId,
+    /// The group that it joined and the members at that time. 0 and empty for the master that created the cluster.
+    pub group: u64,
+    pub peers: Vec<MasterAddr>,
+    pub name: String,
+    /// Where others reach it. `None` keeps the logged address.
+    pub address: Option<String>,
+    /// Without `address`, the port that replaces the logged one.
+    pub port: Option<u16>,
     /// Used to begin an empty log, and checked against one that is not.
     pub cluster: ClusterId,
     pub generation: Generation,
     pub chunk_size: ChunkSize,
     /// Replicas of new files when the log is empty; afterwards the log says it.
     pub goal: u8,
+    /// When the cluster was created, in seconds since 1970.
+    pub created: i64,
+    /// How long a leader serves after a majority last confirmed it. Elections begin after 1.25 to 2.1 times as long.
+    pub leader_lease_ms: u64,
+    /// In a group, how long a client may use its caches after its last reply.
+    pub cache_lease_ms: u64,
+    /// Applied entries kept in memory for lagging members. One that lags further is sent a checkpoint.
+    pub entries_kept: u64,
+    /// The newest log record version that this master supports.
+    pub record_version: u8,
     /// D of the lease rules.
     pub server_lease_ms: u64,
     pub heartbeat_ms: u64,
@@ -68,10 +89,20 @@ impl CoreConfig {
     pub fn new(cluster: ClusterId) -> CoreConfig {
         CoreConfig {
             node: NodeId(1),
+            group: 0,
+            peers: Vec::new(),
+            name: "master".to_owned(),
+            address: None,
+            port: None,
             cluster,
             generation: Generation(1),
             chunk_size: ChunkSize::DEFAULT,
             goal: 3,
+            created: 0,
+            leader_lease_ms: 600,
+            cache_lease_ms: 1_500,
+            entries_kept: 65_536,
+            record_version: command::VERSION,
             server_lease_ms: 6_000,
             heartbeat_ms: 1_000,
             session_lease_ms: 30_000,
@@ -91,6 +122,16 @@ impl CoreConfig {
             key_life_ms: 3_600_000,
             load_log: false,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+        }
+    }
+
+    /// Returns the durations of the leases that this master grants.
+    pub(crate) fn leases(&self) -> Leases {
+        Leases {
+            server_ms: self.server_lease_ms,
+            session_ms: self.session_lease_ms,
+            metadata_ms: self.promise_ms,
+            cache_ms: self.cache_lease_ms,
         }
     }
 }

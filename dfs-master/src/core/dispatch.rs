@@ -5,11 +5,14 @@
 
 mod tools;
 mod start;
+mod role;
 pub(crate) mod continuations;
 mod router;
 pub(crate) mod apply;
 
-use dfs_proto::ids::ChunkId;
+use dfs_proto::ids::{ChunkId, Term};
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
@@ -17,7 +20,7 @@ use crate::core::engine::request::{Caller, Deferred};
 use crate::core::io::{ConnId, Effect, Input, Now};
 use crate::core::replication::ReplicaEvent;
 
-/// Most requests deferred during a takeover. It exceeds the servers and clients of a cluster that reconnect
+/// Most requests deferred while the leader cannot serve. It exceeds the servers and clients of a cluster that reconnect
 /// together.
 const EARLY_MAX: usize = 4096;
 /// Ticks arrive many times a second. A gap this long means that the whole master was stalled.
@@ -26,9 +29,11 @@ const STOOD_STILL_MS: u64 = 1_000;
 /// The dispatcher's own state.
 #[derive(Debug)]
 pub(super) struct Dispatcher {
+    /// The term in which Raft made this node the leader, while it is.
+    elected_in: Option<Term>,
     /// Whether this node leads and has applied all records of earlier leaders.
     leading: bool,
-    /// Requests that arrived after the election and before `leading` was set.
+    /// Requests that arrived after the election, while the leader could not serve.
     deferred: Vec<Deferred>,
     last_tick: Micros,
 }
@@ -43,34 +48,64 @@ impl Core {
             Input::Connected { conn, peer } => self.engine.add_link(conn, peer),
             Input::Disconnected { conn } => self.disconnected(conn),
             Input::Request { conn, req, op, rid, done, body } => {
-                let caller = Caller::new(conn, req, op, rid);
-                if !self.dispatcher.leading
-                    && self.engine.raft().leads()
-                    && self.dispatcher.deferred.len() < EARLY_MAX
-                {
-                    self.dispatcher.deferred.push(Deferred { caller, rid, done, body });
-                } else {
-                    self.request(caller, rid, done, &body);
-                }
+                self.admit(Deferred { caller: Caller::new(conn, req, op, rid), rid, done, body });
             }
             Input::Answer { call, result } => self.answered(call, result),
             Input::Persisted { number } => self.persisted(number),
             Input::Durable { index } => self.durable(index),
             Input::CheckpointDone { index, term } => self.checkpoint_done(index, term),
             Input::CheckpointFailed { index } => self.checkpoint_failed(index),
+            Input::Peer { envelope } => self.peer_message(*envelope),
+            Input::CheckpointFetched { result } => {
+                if let Some((id, image)) = self.checkpoint_fetched(result) {
+                    self.install(id, image);
+                }
+            }
+            Input::Resign => self.resign(),
             Input::Tick => self.tick(),
         }
         self.pump();
+        self.release_checkpoint();
+        self.observe_leader();
+        self.publish_group_view();
         self.engine.take_effects(out);
+    }
+
+    /// Serves a request, defers it until this leader can serve, or refuses it on a follower.
+    fn admit(&mut self, request: Deferred) {
+        let caller = request.caller;
+        match caller.op {
+            Op::FindLeader => return self.find_leader(caller),
+            Op::ListMasters => return self.reply(caller, &self.group_report()),
+            _ if !self.engine.raft().leads() => {
+                return self.fail_with(caller, Status::NotLeader, self.leader_hint());
+            }
+            _ => self.engine.mark_served(caller.conn),
+        }
+        if self.is_serving() {
+            self.request(caller, request.rid, request.done, &request.body);
+        } else if self.dispatcher.deferred.len() < EARLY_MAX {
+            self.dispatcher.deferred.push(request);
+        } else {
+            self.fail(caller, Status::Overloaded);
+        }
+    }
+
+    fn serve_deferred(&mut self) {
+        if !self.dispatcher.deferred.is_empty() && self.is_serving() {
+            std::mem::take(&mut self.dispatcher.deferred).into_iter().for_each(|request| self.admit(request));
+        }
     }
 
     /// Runs the periodic work of all folders.
     fn tick(&mut self) {
-        self.engine.tick_raft();
+        self.group_tick();
+        self.follow_role();
         let still_ms =
             self.now.mono.ms_since(std::mem::replace(&mut self.dispatcher.last_tick, self.now.mono));
-        if !self.dispatcher.leading {
-            return;
+        if !self.is_serving() {
+            self.replication.age_records(self.now.mono, self.state.applied, self.config.gc_delay_ms);
+            return self.checkpoint_tick(false);
         }
         if still_ms > STOOD_STILL_MS {
             // The machine slept, or the process was stopped: what clients sent meanwhile is still to be read.
@@ -80,6 +115,7 @@ impl Core {
         self.expire_sessions();
         self.coherence.expire_grant_waits(self.now.mono);
         self.promises_tick();
+        self.claims_tick();
         self.writers_tick();
         self.closing_locks_tick();
         self.refresh_candidates();
@@ -97,6 +133,7 @@ impl Core {
         self.truncate_tick();
         self.scrub_tick();
         self.gc_tick(&self.balancing.load().raising());
+        self.reconcile_group();
         self.flush_events();
         self.checkpoint_tick(self.replication.gc().is_urgent(self.now.mono));
     }
@@ -121,10 +158,25 @@ impl Core {
         }
     }
 
-    /// Whether this node leads and serves.
+    /// Makes the clients that obey a cache lease resume, so that they learn it.
+    fn reconnect_clients(&mut self) {
+        let conns: Vec<_> =
+            self.engine.links().filter(|(_, link)| link.cache_lease).map(|(conn, _)| conn).collect();
+        for conn in conns {
+            self.disconnected(conn);
+            self.engine.emit(Effect::CloseConn { conn });
+        }
+    }
+
+    /// Returns whether this node leads and has applied all records of earlier leaders.
     #[must_use]
     pub fn is_leading(&self) -> bool {
         self.dispatcher.leading
+    }
+
+    /// Returns whether this node may answer requests and grant leases now.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.dispatcher.leading && self.has_leader_lease() && self.are_leases_logged()
     }
 
     /// Routes a replica change to the balancing folder, before replication continues.

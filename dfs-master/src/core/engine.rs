@@ -5,6 +5,7 @@
 //! `state`, `raft`, `io` and `config`.
 
 pub(crate) mod log;
+mod persist;
 pub(crate) mod reply;
 pub(crate) mod safe_mode;
 mod events;
@@ -84,6 +85,14 @@ impl Engine {
         self.replies = HeldReplies::default();
     }
 
+    /// Drops the proposals, calls and hold of a leader that has stepped down.
+    pub(super) fn end_term(&mut self) {
+        self.pending.clear();
+        self.inflight.clear();
+        self.calls.clear();
+        self.hold = Hold::default();
+    }
+
     /// Queues an effect that is not a reply, a call or a log write.
     pub(crate) fn emit(&mut self, effect: Effect) {
         self.effects.push(effect);
@@ -104,6 +113,10 @@ impl Engine {
 
     pub(crate) fn raft(&self) -> &RaftNode {
         &self.raft
+    }
+
+    pub(crate) fn raft_mut(&mut self) -> &mut RaftNode {
+        &mut self.raft
     }
 
     pub(crate) fn log(&self) -> &LogProgress {

@@ -14,8 +14,10 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{Micros, Timespec};
 
 use crate::core::policy::LoadSecond;
+use crate::core::raft::Envelope;
 use crate::core::state::checkpoint::StateImage;
-use crate::wal::entry::{HardState, LogEntry};
+use crate::wal::entry::EntryId;
+use crate::wal::record::Record;
 
 /// The time of a step: the process's monotonic clock for all decisions, the time of day for stamps in
 /// inodes and records only.
@@ -47,7 +49,7 @@ pub struct Peer {
 }
 
 /// What the driver tells the core.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub enum Input {
     Connected {
         conn: ConnId,
@@ -88,6 +90,16 @@ pub enum Input {
     CheckpointFailed {
         index: LogIndex,
     },
+    /// A message from another master.
+    Peer {
+        envelope: Box<Envelope>,
+    },
+    /// How [`Effect::FetchCheckpoint`] ended: the loaded state, whose file is on the disk, or the reason for the failure.
+    CheckpointFetched {
+        result: Result<StateImage, String>,
+    },
+    /// The process is about to stop. A leader hands over.
+    Resign,
     /// Time passed; every 50 to 100 ms.
     Tick,
 }
@@ -107,8 +119,7 @@ pub enum Effect {
     /// Append to the log, in the order of the numbers, then [`Input::Persisted`].
     Persist {
         number: u64,
-        entries: Vec<LogEntry>,
-        hard_state: Option<HardState>,
+        records: Vec<Record>,
         /// Sync before saying so.
         must_sync: bool,
     },
@@ -139,4 +150,10 @@ pub enum Effect {
     LogLoad { second: Box<LoadSecond> },
     /// Close the connection after what was sent before.
     CloseConn { conn: ConnId },
+    /// Send to another master, or drop it if that is not possible now.
+    SendPeer { address: String, envelope: Box<Envelope> },
+    /// Copy a checkpoint from another master and load it, on another thread, then [`Input::CheckpointFetched`].
+    FetchCheckpoint { address: String, id: EntryId },
+    /// Stop at once, and never start from this directory again. The member was removed, or its log was rolled back.
+    Retire { rolled_back: bool },
 }

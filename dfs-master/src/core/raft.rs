@@ -1,5 +1,6 @@
 //! The core's consensus interface: takes proposals, and yields entries to persist and committed entries. It wraps
-//! raft-rs and hides its types, pitfalls and panics. It does no I/O and reads no clock.
+//! raft-rs and hides its types, pitfalls and panics. It does no I/O and has no timers: the caller decides when to
+//! campaign, send heartbeats and step down.
 //!
 //! A single master runs the same code as a group of one voter. The driver's loop:
 //! 1. [`RaftNode::ready`] returns a numbered batch to write.
@@ -15,6 +16,7 @@
 //! Peer messages are validated before they reach raft-rs, which panics on invalid input.
 
 mod convert;
+mod envelope;
 mod member;
 mod message;
 mod node;
@@ -23,10 +25,11 @@ mod store;
 #[cfg(test)]
 mod tests;
 
+pub use envelope::{Envelope, MemberStatus};
 pub use member::{BadConf, MemberChange};
 pub use message::{BadMessage, CheckpointOffer, MessageKind, RaftMessage};
 pub use node::RaftNode;
-pub use start::{RaftConfig, RaftStart};
+pub use start::RaftStart;
 
 use dfs_proto::ids::LogIndex;
 
@@ -74,8 +77,6 @@ pub enum RaftStartError {
     Term { index: LogIndex, term: u64 },
     #[error("entry {0} is not a membership change")]
     Change(LogIndex),
-    #[error("election ticks {election} must exceed heartbeat ticks {heartbeat}")]
-    Ticks { election: u16, heartbeat: u16 },
     #[error("raft error: {0}")]
     Raft(String),
 }

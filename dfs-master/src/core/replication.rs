@@ -18,6 +18,7 @@ mod backrefs;
 mod maintenance;
 mod drain;
 mod configs;
+mod reports;
 pub(crate) mod promotion;
 mod queries;
 mod intents;
@@ -40,6 +41,7 @@ use self::read_only::ReadOnly;
 use self::recovery::Recovery;
 use self::remove_member::Leaving;
 use self::repair_events::Run;
+use self::reports::Reports;
 use self::rereplicate::Repair;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
@@ -71,6 +73,7 @@ pub(crate) enum ReplicaEvent<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Replication {
     confirmed: Confirmed,
+    reports: Reports,
     /// Chunks of which some server is known to have a file.
     seen: CowTable<()>,
     suspicions: Doubts,
@@ -90,6 +93,22 @@ pub(crate) struct Replication {
 impl Replication {
     pub(super) fn new(state: &State) -> Replication {
         Replication { gc: Gc::new(&state.tombstones), ..Replication::default() }
+    }
+
+    /// Starts over for a new term. The ages of records stay, or frequent elections would postpone deletions forever.
+    pub(super) fn reset(&mut self, state: &State) {
+        let before = std::mem::replace(self, Replication::new(state));
+        self.gc.inherit_ages(before.gc);
+    }
+
+    /// Tracks the ages of records while this master does not serve.
+    pub(super) fn age_records(&mut self, now: Micros, applied: LogIndex, delay_ms: u64) {
+        self.gc.age(now, applied, delay_ms);
+    }
+
+    /// Drops the requests for reports from a server that has registered again or completed its inventory.
+    pub(crate) fn forget_reports(&mut self, server: ServerNum) {
+        self.reports.forget_server(server);
     }
 
     /// Drops everything that is known of a chunk, except its pending deletions.

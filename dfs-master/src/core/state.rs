@@ -15,6 +15,8 @@ pub mod chunks;
 pub mod tombstones;
 pub mod sessions;
 pub mod servers;
+pub mod group;
+pub mod claims;
 mod sparse;
 pub mod check;
 pub(crate) mod events;
@@ -28,7 +30,9 @@ use dfs_proto::units::{ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
 
 use self::chunks::{ChunkMeta, Chunks, MEMBERS_MAX};
+use self::claims::Claims;
 use self::command::Origin;
+use self::group::Group;
 use self::namespace::{Namespace, RootSpec};
 use self::servers::Registry;
 use self::sessions::Sessions;
@@ -60,6 +64,8 @@ pub struct State {
     pub tombstones: Tombstones,
     pub sessions: Sessions,
     pub servers: Registry,
+    pub group: Group,
+    pub claims: Claims,
     /// Whose request a truncation is that is between its records.
     pub cuts: Arc<BTreeMap<Ino, Origin>>,
     /// Chunks whose members an operator gave up, and those members. No replica that is left of such a chunk is
@@ -89,6 +95,8 @@ impl State {
             tombstones: Tombstones::default(),
             sessions: Sessions::default(),
             servers: Registry::default(),
+            group: Group::default(),
+            claims: Claims::default(),
             cuts: Arc::default(),
             policy: Thresholds::default(),
             for_load: Arc::default(),

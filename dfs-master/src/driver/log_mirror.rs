@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use dfs_master::core::Copyable;
+use dfs_master::wal::Place;
 use dfs_master::wal::files::{self, Part, ReadError};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::conn::{Conn, PeerSaid, Responder, Role};
-use dfs_proto::control::{ClusterFacts, LOG_READ_MAX, ListLog, LogBytes, LogListing, ReadLog};
+use dfs_proto::control::{ClusterFacts, LOG_READ_MAX, ListLog, LogBytes, LogFile, LogListing, ReadLog};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Header;
 use dfs_proto::request::Op;
@@ -69,8 +70,8 @@ impl Driver {
     /// Answers [`ListLog`] and [`ReadLog`].
     pub(super) fn copy_request(self: &Arc<Driver>, conn: &Conn, frame: &Frame, reply: Responder) {
         let PeerSaid::Hello(hello) = &conn.peer().said else { return };
-        if !matches!(hello.role, Role::ChunkServer | Role::Tool) {
-            reply.fail(Status::WrongRole, "only chunk servers and tools may read the log");
+        if !matches!(hello.role, Role::ChunkServer | Role::Tool | Role::Master) {
+            reply.fail(Status::WrongRole, "only masters, chunk servers and tools may read the log");
             return;
         }
         let header = frame.header;
@@ -83,6 +84,11 @@ impl Driver {
         }
         match frame.decode::<ReadLog>() {
             Ok(read) if read.len > LOG_READ_MAX => reply.fail(Status::TooLarge, "log read exceeds 1 MiB"),
+            // A lagging member may be needed for a quorum, so neither the budget nor a hold applies. It verifies the file.
+            Ok(read @ ReadLog { file: LogFile::Snapshot(_), .. }) if hello.role == Role::Master => {
+                let end = self.lock().log.durable_files().1;
+                self.on_thread(reply, move |driver, reply| driver.send_part(&header, &read, end, reply));
+            }
             Ok(read) => {
                 let mut budget = self.copies.budget.lock().unwrap_or_else(PoisonError::into_inner);
                 let given = budget.take(clock::now().mono, u64::from(read.len));
@@ -112,13 +118,12 @@ impl Driver {
     }
 
     fn list_log(&self, header: &Header, reply: Responder) {
-        let (copyable, (segments, end), durable) = {
-            let inner = self.lock();
-            let Some(copyable) = copyable(&inner) else {
-                drop(inner);
-                return on_hold(reply);
-            };
-            (copyable, inner.log.durable_files(), inner.log.durable().entry.index)
+        let inner = self.lock();
+        let (copyable, (segments, end)) = (copyable(&inner), inner.log.durable_files());
+        drop(inner);
+        let Copyable { generation, checkpoint, durable, source } = match copyable {
+            Ok(copyable) => copyable,
+            Err(status) => return refuse(reply, status),
         };
         let about = ClusterFacts {
             made_in: self.identity.generation,
@@ -126,10 +131,10 @@ impl Driver {
             goal: self.identity.goal,
             created: self.identity.created,
         };
-        match files::list(&self.disk, &segments, end, copyable.checkpoint) {
+        match files::list(&self.disk, &segments, end, checkpoint) {
             Ok(files::Files { checkpoints, segments }) => {
-                let generation = copyable.generation;
-                let listing = LogListing { generation, about, snapshots: checkpoints, segments, durable };
+                let listing =
+                    LogListing { generation, about, snapshots: checkpoints, segments, durable, source };
                 reply.send(Outgoing::reply(header, &listing));
             }
             Err(error) => reply.fail(Status::Io, &error.to_string()),
@@ -137,20 +142,17 @@ impl Driver {
     }
 
     fn read_log(&self, header: &Header, read: &ReadLog, reply: Responder) {
-        let end = {
-            let inner = self.lock();
-            match copyable(&inner) {
-                Some(now) if now.generation == read.generation => inner.log.durable_files().1,
-                Some(_) => {
-                    drop(inner);
-                    return reply.fail(Status::Invalid, "cluster generation mismatch");
-                }
-                None => {
-                    drop(inner);
-                    return on_hold(reply);
-                }
-            }
-        };
+        let inner = self.lock();
+        let (copyable, end) = (copyable(&inner), inner.log.durable_files().1);
+        drop(inner);
+        match copyable {
+            Ok(now) if now.generation == read.generation => self.send_part(header, read, end, reply),
+            Ok(_) => reply.fail(Status::Invalid, "cluster generation mismatch"),
+            Err(status) => refuse(reply, status),
+        }
+    }
+
+    fn send_part(&self, header: &Header, read: &ReadLog, end: Place, reply: Responder) {
         match files::read(&self.disk, read.file, end, (read.offset, read.len), read.before) {
             Ok(Part::Bytes(bytes)) => {
                 let body = LogBytes { same: true, crc: crc32c(&bytes) };
@@ -165,13 +167,17 @@ impl Driver {
     }
 }
 
-/// A log that failed is not copied on: what it calls durable was so, but a restart has the word.
-fn copyable(inner: &Inner) -> Option<Copyable> {
-    inner.core.copyable().filter(|_| inner.failed.is_none())
+/// After a write failure, only the next recovery can tell where the log ends.
+fn copyable(inner: &Inner) -> Result<Copyable, Status> {
+    if inner.failed.is_some() { Err(Status::Hold) } else { inner.core.copyable() }
 }
 
-fn on_hold(reply: Responder) {
-    reply.fail(Status::Hold, "log transfers are suspended; run `dfs recover`");
+fn refuse(reply: Responder, status: Status) {
+    let detail = match status {
+        Status::Hold => "log transfers are suspended; run `dfs recover`",
+        _ => "this master's log is not current",
+    };
+    reply.fail(status, detail);
 }
 
 #[cfg(test)]

@@ -24,9 +24,20 @@ impl Handler for Service {
             self.driver.ops_request(&frame, reply);
             return;
         }
+        if frame.header.op == Op::Replicate {
+            return self.driver.peer_request(conn, &frame, reply);
+        }
         if self.driver.failure().is_some() {
-            reply.fail(Status::Io, "the master cannot write its metadata log");
-            return;
+            // A member of a group is replaced by another, so its peers should look for the leader again.
+            if self.driver.lock().core.state().group.is_replicated() {
+                return conn.close();
+            }
+            return reply.fail(Status::Io, "the master cannot write its metadata log");
+        }
+        if frame.header.op == Op::JoinMaster
+            && let Err(error) = self.driver.become_member()
+        {
+            return reply.fail(Status::Io, &error.to_string());
         }
         if matches!(frame.header.op, Op::ListLog | Op::ReadLog) {
             self.driver.copy_request(conn, &frame, reply);

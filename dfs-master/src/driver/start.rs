@@ -6,9 +6,12 @@ use anyhow::{Context, anyhow, bail};
 use dfs_daemon::notify::Startup;
 use dfs_disk::Disk;
 use dfs_disk::real::RealDisk;
-use dfs_master::core::state::checkpoint::ImageReader;
+use dfs_master::core::state::checkpoint::{ReadError, StateImage};
 use dfs_master::core::{Core, CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint};
-use dfs_master::wal::{self, CheckpointError, Identity, IdentityError, LogConfig, LogWriter, Options};
+use dfs_master::wal::member::{self, Member};
+use dfs_master::wal::{
+    self, EntryId, EntryKind, Identity, IdentityError, LogConfig, LogWriter, NodeId, Options,
+};
 use dfs_proto::ids::{ClusterId, Generation, LogIndex};
 use dfs_proto::words::printable;
 
@@ -27,14 +30,44 @@ pub(crate) struct Started {
     pub(crate) identity: Identity,
 }
 
-/// Makes a new cluster.
-pub(crate) fn init(init: &Init) -> anyhow::Result<()> {
-    let at = printable(&init.data.to_string_lossy()).into_owned();
-    std::fs::create_dir_all(&init.data).with_context(|| at.clone())?;
-    if let Some(name) = stranger(&init.data).with_context(|| at.clone())? {
+/// A directory that can never start as it is. The exit code tells systemd not to retry.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Unusable(String);
+
+impl Unusable {
+    pub(crate) fn retired(why: &str) -> Unusable {
+        Unusable(format!(
+            "this master cannot run, because {why}; to use it again, remove it with `dfs master remove` if it is still \
+             listed, empty its data directory, and run `dfs-master join`"
+        ))
+    }
+}
+
+/// Locks an empty directory for a new master, and creates it if necessary.
+pub(crate) fn prepare(data: &Path) -> anyhow::Result<RealDisk> {
+    let at = printable(&data.to_string_lossy()).into_owned();
+    std::fs::create_dir_all(data).with_context(|| at.clone())?;
+    if let Some(name) = stranger(data).with_context(|| at.clone())? {
         bail!("{at} is not empty (it contains {name}); choose an empty directory");
     }
-    let disk = RealDisk::new(&init.data).with_context(|| at.clone())?;
+    let disk = RealDisk::new(data).with_context(|| at.clone())?;
+    match wal::prepare(&disk) {
+        Ok(()) => {}
+        Err(IdentityError::Exists) => bail!("{at} is already initialised; choose an empty directory"),
+        Err(error) => return Err(error).context(at),
+    }
+    // An interrupted join leaves this file.
+    if disk.exists(member::PATH).with_context(|| at.clone())? {
+        disk.remove(member::PATH).context(at)?;
+    }
+    Ok(disk)
+}
+
+/// Creates a cluster.
+pub(crate) fn init(init: &Init) -> anyhow::Result<()> {
+    let at = printable(&init.data.to_string_lossy()).into_owned();
+    let disk = prepare(&init.data)?;
     let identity = Identity {
         cluster: ClusterId(random_wide()?),
         generation: Generation(1),
@@ -42,11 +75,7 @@ pub(crate) fn init(init: &Init) -> anyhow::Result<()> {
         created: clock::now().wall.sec,
         goal: init.replicas,
     };
-    match wal::init(&disk, &identity, LogConfig::default()) {
-        Ok(()) => {}
-        Err(IdentityError::Exists) => bail!("{at} is already initialised; choose an empty directory"),
-        Err(error) => return Err(error).with_context(|| at.clone()),
-    }
+    wal::complete(&disk, &identity, LogConfig::default(), EntryId::default()).with_context(|| at.clone())?;
     println!(
         "cluster {} created in {at}; start the master with `dfs-master run --data {at}`",
         identity.cluster
@@ -56,7 +85,7 @@ pub(crate) fn init(init: &Init) -> anyhow::Result<()> {
 
 /// Something in the directory that an init, also one that was cut short, would not have left there.
 fn stranger(dir: &std::path::Path) -> std::io::Result<Option<String>> {
-    const OURS: [&str; 5] = [".lock", "cluster.json", "log", "snapshot", "lost+found"];
+    const OURS: [&str; 6] = [".lock", "cluster.json", member::PATH, "log", "snapshot", "lost+found"];
     for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if !OURS.contains(&name.as_str()) && !name.ends_with(".tmp") {
@@ -87,11 +116,11 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
     let checkpoint = loop {
         match load(&log, startup) {
             Ok(checkpoint) => break checkpoint,
-            Err(Unloaded::Damaged(error)) => {
+            Err(ReadError::File(error)) => {
                 log::error!("{error}; falling back to the previous checkpoint");
                 log = log.fall_back(error)?;
             }
-            Err(Unloaded::Other(error)) => return Err(error),
+            Err(ReadError::Image(error)) => return Err(error.into()),
         }
     };
     if let Some(torn) = log.torn() {
@@ -103,47 +132,81 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
     Ok(Read { log, state: Recovered { checkpoint, entries, hard_state } })
 }
 
-/// Recovers the log and builds the core from it.
-pub(crate) fn recover(run: &Run, startup: &Startup) -> anyhow::Result<Started> {
+/// Recovers the log and builds the core from it. `port` is the listening port.
+pub(crate) fn recover(run: &Run, port: u16, startup: &Startup) -> anyhow::Result<Started> {
     let at = run.data.display();
     if !run.data.is_dir() {
         bail!("{at} is not a directory; create a cluster with `dfs-master init --data {at}`");
     }
     let disk = RealDisk::new(&run.data).with_context(|| format!("{at}"))?;
+    let member = Member::load(&disk).with_context(|| format!("{at}"))?;
+    if let Some(why) = member.as_ref().and_then(|member| member.retired.as_ref()) {
+        return Err(Unusable::retired(why).into());
+    }
+    if member.is_some() && run.accept_metadata_loss.is_some() {
+        bail!(Unusable(format!(
+            "a member of a group must not discard records; remove this master and join it again. If no other master \
+             is left, delete {at}/{} and see `dfs-master force-new-cluster`",
+            member::PATH
+        )));
+    }
     let options = Options { accept_loss: run.accept_metadata_loss.map(LogIndex) };
     let Read { log, state } = read_with(&run.data, &disk, options, startup)?;
     if run.accept_metadata_loss.is_some() {
         log::warn!("started with --accept-metadata-loss; remove the option before the next start");
     }
+    let is_grouped = has_members(&state);
+    if is_grouped && member.is_none() {
+        bail!(Unusable(format!(
+            "{at} contains a group's log but no {}, so it is a copy; add a master with `dfs-master join`, or make the \
+             copy a single master with `dfs-master force-new-cluster`",
+            member::PATH
+        )));
+    }
+    if is_grouped && run.metadata_sync == Sync::Interval {
+        log::warn!("--metadata-sync interval has no effect: a group of masters always syncs its log");
+    }
     let identity = *log.identity();
     let log = log.into_writer(LogConfig::default())?;
     startup.stage(&format!("replaying {} log records", state.entries.len()));
-    let core = Core::new(config(run, &identity)?, state, clock::now())?;
+    let core =
+        Core::new(config(run, &identity, member.unwrap_or_else(Member::first), port)?, state, clock::now())?;
     Ok(Started { core, log, disk, identity })
 }
 
-enum Unloaded {
-    Damaged(CheckpointError),
-    Other(anyhow::Error),
-}
-
 fn load<D: Disk>(
-    recovered: &wal::Recovered<D>,
+    log: &wal::Recovered<D>,
     startup: &Startup,
-) -> Result<Option<RecoveredCheckpoint>, Unloaded> {
-    let Some(mut blocks) = recovered.open_checkpoint().map_err(Unloaded::Damaged)? else { return Ok(None) };
-    let meta = blocks.meta().clone();
-    let mut image = ImageReader::new(&meta.sections).map_err(|error| Unloaded::Other(anyhow!(error)))?;
-    while let Some(block) = blocks.next_block().map_err(Unloaded::Damaged)? {
-        startup.stage("reading the checkpoint");
-        image.block(block.section, &block.bytes).map_err(|error| Unloaded::Other(anyhow!(error)))?;
-    }
-    let image = image.finish().map_err(|error| Unloaded::Other(anyhow!(error)))?;
+) -> Result<Option<RecoveredCheckpoint>, ReadError> {
+    let Some(file) = log.open_checkpoint()? else { return Ok(None) };
+    let meta = file.meta().clone();
+    let image = StateImage::read(file, || startup.stage("reading the checkpoint"))?;
     Ok(Some(RecoveredCheckpoint { index: meta.id.index, term: meta.id.term, conf: meta.conf, image }))
 }
 
-fn config(run: &Run, identity: &Identity) -> anyhow::Result<CoreConfig> {
+/// Returns whether the log has had members other than the master that created it.
+fn has_members(state: &Recovered) -> bool {
+    let is_shared = |checkpoint: &RecoveredCheckpoint| {
+        !checkpoint.conf.is_sole_voter(NodeId(1)) || !checkpoint.conf.learners.is_empty()
+    };
+    state.checkpoint.as_ref().is_some_and(is_shared)
+        || state.entries.iter().any(|entry| entry.kind == EntryKind::ConfChange)
+}
+
+pub(crate) fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+fn config(run: &Run, identity: &Identity, member: Member, port: u16) -> anyhow::Result<CoreConfig> {
+    let address = run.announced(port).map_err(|why| anyhow!(why))?.map(|endpoint| endpoint.to_string());
     Ok(CoreConfig {
+        node: member.id,
+        group: member.group,
+        peers: member.peers,
+        name: run.name.clone().or(member.name).unwrap_or_else(host_name),
+        port: address.is_none().then_some(port),
+        address,
+        created: identity.created,
         generation: identity.generation,
         chunk_size: identity.chunk_size,
         goal: identity.goal,

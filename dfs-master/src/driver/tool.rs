@@ -12,10 +12,10 @@ use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 use tokio::sync::oneshot;
 
-use crate::driver::{Driver, Stats, Waiting};
+use crate::driver::{Driver, Inner, Stats, Waiting};
 
 /// No connection of the network has this number.
-const CONN: ConnId = ConnId(0);
+pub(super) const CONN: ConnId = ConnId(0);
 
 /// What a question came to.
 type Answer = Result<Bytes, (Status, String)>;
@@ -32,11 +32,23 @@ impl Tool {
     }
 }
 
+fn connected() -> Input {
+    let peer = Peer { role: Role::Tool, name: "admin port".to_owned(), server: None, boot: None };
+    Input::Connected { conn: CONN, peer }
+}
+
+impl Inner {
+    /// Fails the open requests, which a leader that steps down never answers.
+    pub(super) fn reopen_tool(&mut self) {
+        self.waiting.retain(|(conn, _), _| *conn != CONN);
+        self.inputs.push_front(connected());
+    }
+}
+
 impl Driver {
     /// Lets [`Driver::ask`] be used.
     pub(crate) fn open_tool(self: &Arc<Driver>) {
-        let peer = Peer { role: Role::Tool, name: "admin port".to_owned(), server: None, boot: None };
-        self.input(Input::Connected { conn: CONN, peer });
+        self.input(connected());
     }
 
     /// Asks what a tool may ask.
@@ -59,11 +71,9 @@ impl Driver {
         }
         match told.await {
             Ok(Ok(body)) => rmp_serde::from_slice(&body).map_err(|error| error.to_string()),
-            Ok(Err((Status::NotLeader, _))) => {
-                Err("the master is starting and is not the leader yet".to_owned())
-            }
+            Ok(Err((Status::NotLeader, detail))) => Err(detail),
             Ok(Err((status, detail))) => Err(status.describe(&detail)),
-            Err(_dropped) => Err("the master is shutting down".to_owned()),
+            Err(_dropped) => Err("the master is no longer the leader, or is shutting down".to_owned()),
         }
     }
 

@@ -6,10 +6,12 @@
 //!
 //! A checkpoint is written on a separate thread while appends continue. It shares no state with the log writer.
 
+mod download;
 mod format;
 mod reader;
 mod writer;
 
+pub use download::Download;
 pub use format::Section;
 pub use reader::{Block, CheckpointReader};
 pub use writer::CheckpointWriter;

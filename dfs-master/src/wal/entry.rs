@@ -2,13 +2,9 @@
 //! them too.
 
 use bytes::Bytes;
+pub use dfs_proto::ids::NodeId;
 use dfs_proto::ids::{LogIndex, Term};
 use serde::{Deserialize, Serialize};
-
-/// A master in its Raft group. 0 is nobody.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct NodeId(pub u64);
 
 /// Names one entry for ever: no two entries share both.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default, Serialize, Deserialize)]
@@ -71,6 +67,18 @@ impl ConfState {
     #[must_use]
     pub fn of(voters: &[NodeId]) -> ConfState {
         ConfState { voters: voters.to_vec(), ..ConfState::default() }
+    }
+
+    /// Returns whether `id` votes, in either half of a joint configuration.
+    #[must_use]
+    pub fn is_voter(&self, id: NodeId) -> bool {
+        self.voters.contains(&id) || self.voters_outgoing.contains(&id)
+    }
+
+    /// Returns whether `id` is a voter or a learner.
+    #[must_use]
+    pub fn contains(&self, id: NodeId) -> bool {
+        self.is_voter(id) || self.learners.contains(&id)
     }
 
     /// Is `id` the group's only voter?

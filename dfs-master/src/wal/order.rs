@@ -40,6 +40,8 @@ pub(super) struct Shape {
     pub(super) hard: HardState,
     /// Entries after this index are all there.
     pub(super) floor: LogIndex,
+    /// The last installed checkpoint. Unlike the entries before a segment, it is known to be committed.
+    installed: LogIndex,
     /// The node's term when it appended its last entry.
     appended_in: Term,
 }
@@ -69,8 +71,8 @@ impl Shape {
         if index > due {
             return Err(Disorder::Gap { found: index, due });
         }
-        if replaces && index <= self.hard.commit.max(self.floor) {
-            return Err(Disorder::Committed { found: index, commit: self.hard.commit.max(self.floor) });
+        if replaces && index <= self.hard.commit.max(self.installed) {
+            return Err(Disorder::Committed { found: index, commit: self.hard.commit.max(self.installed) });
         }
         if replaces && self.appended_in >= self.hard.term {
             return Err(Disorder::Repeated(index));
@@ -83,6 +85,7 @@ impl Shape {
             return Err(Disorder::Election(index));
         }
         self.last = entry.id();
+        self.floor = self.floor.min(LogIndex(index.0 - 1));
         self.appended_in = self.hard.term;
         Ok(replaces.then_some(index))
     }
@@ -98,11 +101,11 @@ impl Shape {
     }
 
     fn installed(&mut self, id: EntryId) -> Result<Option<LogIndex>, Disorder> {
-        if id.index < self.hard.commit.min(self.last.index).max(self.floor) {
+        if id.index < self.hard.commit.min(self.last.index).max(self.installed) {
             return Err(Disorder::Installed { found: id.index, last: self.last.index });
         }
         self.last = id;
-        self.floor = id.index;
+        (self.floor, self.installed) = (id.index, id.index);
         Ok(Some(LogIndex(0)))
     }
 }

@@ -113,6 +113,9 @@ fn recover_without<D: Disk>(
         }
         Verdict::Damaged(damage) => return Err(RecoverError::Damage(damage)),
     };
+    if checkpoint.as_ref().is_some_and(|meta| meta.conf.voters.len() + meta.conf.learners.len() > 1) {
+        scan.yield_to(&base);
+    }
     scan.check_against(&base).map_err(|error| error.with_skipped(&skipped))?;
     let (at, len) = settle(disk, &scan)?;
     Ok(Recovered { disk: disk.clone(), identity, options, skipped, checkpoint, scan, torn, at, len })
@@ -270,7 +273,7 @@ impl<D: Disk> Recovered<D> {
     #[must_use]
     pub fn last(&self) -> Position {
         let (base, last) = (self.base(), self.scan.shape.last);
-        let entry = if base.index > last.index { base } else { last };
+        let entry = if base.index > last.index || self.scan.is_void { base } else { last };
         Position { record: self.scan.shape.record, entry }
     }
 
@@ -279,8 +282,8 @@ impl<D: Disk> Recovered<D> {
     pub fn hard_state(&self) -> HardState {
         let (hard, base, last) = (self.scan.shape.hard, self.base(), self.last().entry);
         let commit = hard.commit.min(last.index).max(base.index);
-        // Only a sole voter that syncs at intervals can have a checkpoint ahead of its hard state, and it
-        // has nobody else to vote for.
+        // A checkpoint can be ahead of the hard state if it came from the leader, or if a sole voter lost the end of
+        // its log. Neither has voted for another master in that term.
         if base.term > hard.term {
             HardState { term: base.term, vote: None, commit }
         } else {
@@ -319,11 +322,12 @@ impl<D: Disk> Recovered<D> {
         let Recovered { disk, identity, scan, at, len, .. } = self;
         let file = disk.open(&scan.path(scan.known.len() - 1), Open::Existing).map_err(io)?;
         let mut opening = vec![Record::Marker(Marker::Opened)];
-        if hard != scan.shape.hard {
-            opening.push(Record::HardState(hard));
-        }
+        // Before the commit index, which must not cover the replaced entries if this write is torn.
         if last == base && scan.shape.last != base {
             opening.push(Record::Marker(Marker::Installed(base)));
+        }
+        if hard != scan.shape.hard {
+            opening.push(Record::HardState(hard));
         }
         let tail = Tail { segments: scan.known, file, at, len, shape: scan.shape };
         let mut writer = LogWriter::resume(disk, identity.cluster, config, tail);

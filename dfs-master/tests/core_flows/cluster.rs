@@ -9,6 +9,7 @@ use dfs_master::core::{
     After, ConnId, Core, CoreConfig, Effect, Input, LoadSecond, Now, Peer, Recovered, RecoveredCheckpoint,
     ReqId,
 };
+use dfs_master::wal;
 use dfs_master::wal::checkpoint::{BLOCK_MAX, Section};
 use dfs_master::wal::entry::{ConfState, HardState, LogEntry, NodeId};
 use dfs_proto::chunk::Member;
@@ -122,6 +123,7 @@ pub(crate) fn resume_of(session: SessionId) -> ResumeSession {
         locks: Vec::new(),
         recover: false,
         promises: true,
+        cache_lease: false,
         name: String::new(),
         os_boot: OsBootId(0),
     }
@@ -201,11 +203,17 @@ impl Cluster {
 
     fn perform(&mut self, effect: Effect) {
         match effect {
-            Effect::Persist { number, entries, hard_state, .. } => {
-                let last = entries.last().map(|entry| entry.index);
-                self.entries.extend(entries);
-                if let Some(hard_state) = hard_state {
-                    self.hard_state = hard_state;
+            Effect::Persist { number, records, .. } => {
+                let mut last = None;
+                for record in records {
+                    match record {
+                        wal::Record::Entry(entry) => {
+                            last = Some(entry.index);
+                            self.entries.push(entry);
+                        }
+                        wal::Record::HardState(hard_state) => self.hard_state = hard_state,
+                        wal::Record::Marker(marker) => panic!("a single master wrote {marker:?}"),
+                    }
                 }
                 if self.log_held {
                     return self.unwritten.push_back(Input::Persisted { number });
@@ -251,6 +259,9 @@ impl Cluster {
                 self.inputs.push_back(Input::CheckpointDone { index, term });
             }
             Effect::CloseConn { conn } => self.closed.push(conn),
+            Effect::SendPeer { .. } | Effect::FetchCheckpoint { .. } | Effect::Retire { .. } => {
+                panic!("a single master has no peers: {effect:?}")
+            }
             Effect::LogLoad { second } => self.loads.push(*second),
         }
     }

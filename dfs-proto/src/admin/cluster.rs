@@ -83,6 +83,9 @@ pub struct ClusterReport {
     /// Release 0.2.0 sends none.
     #[serde(default)]
     pub data: Option<DataUsage>,
+    /// The masters, if there is more than one.
+    #[serde(default)]
+    pub group: Option<crate::group::GroupReport>,
 }
 
 /// Estimates of the data in the cluster. The stored figures come from the last chunk scan.

@@ -9,12 +9,18 @@ use crate::request::{Op, Request};
 pub const EVENTS_MAX: u32 = 1_000;
 
 /// Every value of [`ClusterEvent::kind`] that this build logs.
-pub const EVENT_KINDS: [&str; 15] = [
+pub const EVENT_KINDS: [&str; 21] = [
     "command",
     "disk-failed",
     "hold",
+    "leader-elected",
     "maintenance-expired",
+    "master-down",
+    "master-joined",
+    "master-promoted",
+    "master-removed",
     "master-started",
+    "master-up",
     "repair-finished",
     "repair-stalled",
     "repair-started",

@@ -57,6 +57,9 @@ pub enum DialError {
     /// Every address failed. This is the most informative failure.
     #[error(transparent)]
     Connect(#[from] ConnError),
+    /// Masters responded, but none of them leads.
+    #[error("{0}")]
+    NoLeader(String),
 }
 
 impl Endpoint {
@@ -223,7 +226,7 @@ where
 }
 
 /// Returns whether a dfs process replied, which tells the operator more than an unreachable address does.
-fn is_rejection(error: &DialError) -> bool {
+pub(super) fn is_rejection(error: &DialError) -> bool {
     matches!(error, DialError::Connect(ConnError::Handshake { .. } | ConnError::WrongCluster { .. }))
 }
 

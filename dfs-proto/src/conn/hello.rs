@@ -6,8 +6,10 @@ use crate::header::PROTOCOL_VERSION;
 use crate::ids::{BootId, ClusterId, ServerNum};
 use crate::request::{Op, Request};
 
-/// Optional parts of the protocol that this build speaks, one bit each. None yet.
+/// The optional parts of the protocol, one bit each, that every connection of this build offers.
 pub const FEATURES: u64 = 0;
+/// The feature bit of the operations in [`crate::group`]. Masters offer it, and so do callers that look for the leader.
+pub const GROUPS: u64 = 1;
 
 /// What a process is in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]

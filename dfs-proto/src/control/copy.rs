@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::checksum::Crc;
-use crate::ids::{Generation, LogIndex};
+use crate::ids::{Generation, LogIndex, NodeId, Term};
 use crate::meta::request;
 use crate::request::{Op, Request};
 use crate::units::ChunkSize;
@@ -27,6 +27,17 @@ pub struct LogListing {
     pub segments: Vec<ListedSegment>,
     /// The last record in the durable part of the segments.
     pub durable: LogIndex,
+    /// Whose files these are, if the master belongs to a group. Each member lays out its segments differently.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<LogSource>,
+}
+
+/// The member of a group that lists its log. Its segments may end with records after `durable` that are not committed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LogSource {
+    pub id: NodeId,
+    /// The member's current term. No listed record has a higher one.
+    pub term: Term,
 }
 
 /// Most files of one kind in a listing: 1 TiB of log.

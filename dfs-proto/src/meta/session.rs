@@ -26,6 +26,9 @@ pub struct OpenSession {
     pub seen_term: Term,
     #[serde(default)]
     pub seen_index: LogIndex,
+    /// The client obeys [`SessionOpened::cache_ms`].
+    #[serde(default)]
+    pub cache_lease: bool,
 }
 request!(OpenSession => SessionOpened);
 
@@ -49,6 +52,10 @@ pub struct SessionOpened {
     /// The log has all that the session before saw, on its disk. Else what that changed last may be lost.
     #[serde(default)]
     pub tail_kept: bool,
+    /// The cache lease: metadata leases and grants are valid only for this long after the last request that got a reply
+    /// was sent. 0 means no such limit. A new leader waits this long for a client that does not resume.
+    #[serde(default)]
+    pub cache_ms: u64,
     pub servers: Servers,
 }
 
@@ -75,6 +82,9 @@ pub struct ResumeSession {
     pub name: String,
     #[serde(default)]
     pub os_boot: OsBootId,
+    /// See [`OpenSession::cache_lease`].
+    #[serde(default)]
+    pub cache_lease: bool,
 }
 request!(ResumeSession => SessionResumed);
 
@@ -101,6 +111,12 @@ pub struct SessionResumed {
     /// Grants given again. What is not named here is no longer held.
     pub grants: Vec<(Ino, Grant)>,
     pub servers: Servers,
+    /// See [`SessionOpened::cache_ms`].
+    #[serde(default)]
+    pub cache_ms: u64,
+    /// See [`SessionOpened::server_lease_ms`]. 0 from older masters.
+    #[serde(default)]
+    pub server_lease_ms: u64,
 }
 
 /// Ends a session: its opens, locks and grants end with it.

@@ -120,6 +120,7 @@ fn what_a_copy_of_the_log_is_asked_for_with() {
             ListedSegment { first: 300_000, len: 4711 },
         ],
         durable: LogIndex(400_123),
+        source: None,
     };
     let wire = WireFrame::new(Outgoing::reply(&asked.header, &listing), CallId(1), 0).unwrap();
     let frame = check("log_listing", &wire, include_str!("../fixtures/log_listing.hex"));

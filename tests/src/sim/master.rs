@@ -293,13 +293,10 @@ impl Running {
 
     fn perform(&mut self, fabric: &mut Fabric, tick: Tick, effect: Effect) {
         match effect {
-            Effect::Persist { number, entries, hard_state, must_sync } => {
-                if let Some(last) = entries.last() {
+            Effect::Persist { number, records: batch, must_sync } => {
+                if let Some(Record::Entry(last)) = batch.last() {
                     self.written.push_back((last.index, tick));
                 }
-                // The hard state first: an entry of a new term follows the record of that term.
-                let state = hard_state.map(Record::HardState).into_iter();
-                let batch: Vec<Record> = state.chain(entries.into_iter().map(Record::Entry)).collect();
                 self.persist(fabric, number, &batch, must_sync);
             }
             Effect::Reply { conn, req, op, status, detail, body, dirs, words, promised, after } => {
@@ -327,7 +324,7 @@ impl Running {
             }
             Effect::CloseConn { conn } => fabric.close(ME, ConnRef(conn.0)),
             // Nothing rests on it.
-            Effect::LogLoad { .. } => {}
+            _ => {}
         }
     }
 

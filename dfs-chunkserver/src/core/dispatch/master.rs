@@ -4,6 +4,7 @@
 
 use dfs_proto::control::{Apply, COMMAND_BATCH, HeartbeatReply, Registered, ServerEvent};
 use dfs_proto::ids::SessionId;
+use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -24,7 +25,9 @@ impl Core {
         if !self.node.register(body) {
             return;
         }
-        self.replicas.require_confirmation();
+        if !(body.continued && planted!(ContinueSkipsEvent)) {
+            self.replicas.require_confirmation();
+        }
         self.keep_high_water(out);
         self.forget_what_is_over(now);
         self.start_scrubs(now);

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::control::{
-    Examine, Examined, HOLDINGS_MAX, HeldReplica, HeldState, Holdings, Look, ReplicaClass, ReplicaInfo,
-    runs_of,
+    Examine, Examined, HOLDINGS_MAX, HeldReplica, HeldState, Holdings, Look, PACED_INVENTORY_PART,
+    ReplicaClass, ReplicaInfo, ReportReplicas, ReportedReplicas, runs_of,
 };
 use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::status::Status;
@@ -30,9 +30,41 @@ impl Core {
     /// Lists the usable replicas, for registration.
     #[must_use]
     pub fn inventory(&self) -> Vec<ReplicaInfo> {
-        let there =
-            self.replicas.values().filter(|replica| replica.made && replica.standing != Standing::Failed);
-        let info = there.map(|replica| ReplicaInfo {
+        self.replicas.values().filter_map(|replica| self.listed(replica)).collect()
+    }
+
+    /// Returns the highest chunk that the inventory would list.
+    #[must_use]
+    pub fn newest_chunk(&self) -> Option<ChunkId> {
+        self.replicas.range(..).rev().find_map(|(_, replica)| self.listed(replica)).map(|info| info.chunk)
+    }
+
+    /// Lists the next part of a continued registration's inventory, newest chunks first. Returns it and the `upto` of the
+    /// following part. Replicas that the master has confirmed meanwhile are omitted.
+    #[must_use]
+    pub fn inventory_part(&self, upto: ChunkId) -> (Vec<ReplicaInfo>, Option<ChunkId>) {
+        let mut rest = self.replicas.range(..=upto).rev().map(|(_, replica)| replica);
+        let unconfirmed =
+            rest.by_ref().take(PACED_INVENTORY_PART).filter(|replica| replica.standing != Standing::Active);
+        let part = unconfirmed.filter_map(|replica| self.listed(replica)).collect();
+        (part, rest.next().map(|replica| replica.chunk))
+    }
+
+    pub(crate) fn report_replicas(&mut self, call: CallToken, body: &ReportReplicas, out: &mut Vec<Effect>) {
+        if let Err(status) = self.node.obey(body.term) {
+            return refuse(call, status, out);
+        }
+        // A registration that has yet to be processed would void the confirmations.
+        if !self.node.lease().is_registered_at(body.term) {
+            return refuse(call, Status::NotServing, out);
+        }
+        let replicas =
+            body.chunks.iter().filter_map(|chunk| self.listed(self.replicas.get(chunk)?)).collect();
+        answer(call, Reply::Reported(ReportedReplicas { replicas }), out);
+    }
+
+    fn listed(&self, replica: &Replica) -> Option<ReplicaInfo> {
+        (replica.made && replica.standing != Standing::Failed).then(|| ReplicaInfo {
             chunk: replica.chunk,
             version: replica.version,
             config: replica.config,
@@ -43,8 +75,7 @@ impl Core {
             closed: replica.digest,
             ino: replica.ino,
             index: replica.index,
-        });
-        info.collect()
+        })
     }
 
     pub(crate) fn look(&mut self, call: CallToken, body: &Look, out: &mut Vec<Effect>) {

@@ -128,6 +128,7 @@ mod tests {
             heartbeat_ms: 1000,
             key: IssuedKey::derive(&[1; 16], ServerNum(1), KeyId((1 << KEY_TURN_BITS) + 5)),
             given_since: MasterMs(40_000),
+            continued: false,
         }
     }
 

@@ -201,6 +201,7 @@ impl Bench {
             heartbeat_ms: 1000,
             key: key(),
             given_since: self.given_since,
+            continued: false,
         };
         self.nodes.get_mut(&server).unwrap().events = 0;
         self.step(server, Input::Registered(body));

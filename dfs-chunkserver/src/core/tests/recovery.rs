@@ -222,6 +222,7 @@ fn a_new_generation_begins_its_marks_anew_and_an_older_one_is_not_obeyed() {
         heartbeat_ms: 1_000,
         key: key(),
         given_since: MasterMs(0),
+        continued: false,
     };
     assert!(term > Term(0));
     bench.step(num(1), Input::Registered(registered(generation, Term(0))));

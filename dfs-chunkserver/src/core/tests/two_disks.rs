@@ -98,6 +98,7 @@ fn an_old_replica_on_a_full_disk_is_made_anew_on_another() {
             heartbeat_ms: 1_000,
             key: key(),
             given_since: MasterMs(0),
+            continued: false,
         }));
         step(Input::DiskSpace { disk: DiskIx(0), total_bytes: TOTAL, free_bytes: TOTAL / 1000 * free });
         step(Input::DiskSpace { disk: DiskIx(1), total_bytes: TOTAL, free_bytes: TOTAL / 2 });

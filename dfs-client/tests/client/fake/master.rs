@@ -37,6 +37,7 @@ pub(crate) struct Master {
     /// What other mounts wrote and have not synced.
     pub(crate) owed: Vec<(ChunkIndex, ChunkId)>,
     pub(crate) tail_lost: bool,
+    pub(crate) cache_ms: u64,
     /// So many of the log's last records are not on the disk.
     pub(crate) not_durable: u32,
     /// Nobody serves the chunk at this index, until it is asked for by itself.
@@ -98,6 +99,7 @@ impl Master {
             shared: false,
             owed: Vec::new(),
             tail_lost: false,
+            cache_ms: 0,
             not_durable: 0,
             recovering: None,
             term: 1,
@@ -311,6 +313,7 @@ impl Master {
             lease_ms: 30_000,
             server_lease_ms: 6_000,
             promise_ms: 8_000,
+            cache_ms: self.cache_ms,
             tail_kept: !std::mem::take(&mut self.tail_lost),
             servers: self.servers(),
         }
@@ -327,6 +330,8 @@ impl Master {
             lease_ms: 30_000,
             tail_lost: std::mem::take(&mut self.tail_lost),
             grants: grants.collect(),
+            cache_ms: self.cache_ms,
+            server_lease_ms: 6_000,
             servers: self.servers(),
         })
     }

@@ -4,6 +4,7 @@ use dfs_proto::admin::{
     DeleteUnknown, DrainServer, EvictSession, MaintainServer, OrderReport, Policy, Recover, RemoveServer,
     RepairChunk, RepairWay, ScrubNow, SetGoal, Severity,
 };
+use dfs_proto::group::{HandOver, JoinMaster, RemoveMaster};
 use dfs_proto::ids::Ino;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -75,6 +76,18 @@ impl Core {
                     chunks(request.chunks.len() as u64)
                 )
             }
+            Op::JoinMaster => {
+                let JoinMaster { name, address, .. } = decode(body).ok()?;
+                format!("master join {name} ({address})")
+            }
+            Op::RemoveMaster => {
+                format!("master remove {}", self.master_label(decode::<RemoveMaster>(body).ok()?.id))
+            }
+            Op::HandOver => match decode::<HandOver>(body).ok()?.to {
+                Some(to) => format!("master hand-over {}", self.master_label(to)),
+                None => "master hand-over".to_owned(),
+            },
+            Op::PromoteMasters => "master promote".to_owned(),
             Op::RepairChunk => self.describe_discard(decode(body).ok()?),
             Op::SetGoal => self.describe_goal(caller, decode(body).ok()?)?,
             Op::Policy => describe_policy(decode(body).ok()?)?,

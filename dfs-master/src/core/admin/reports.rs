@@ -62,6 +62,7 @@ impl Core {
             deletions_held: self.replication.gc().held(),
             servers_waiting: u32::try_from(waiting).unwrap_or(u32::MAX),
             data: Some(self.data_usage()),
+            group: self.state.group.is_replicated().then(|| self.group_report()),
         }
     }
 

@@ -44,8 +44,8 @@ impl Core {
         let now = self.now.mono;
         let candidate = |server: &crate::core::state::servers::Server| {
             let live = self.cluster.servers.get(server.num)?;
-            // What it has may show that this log is not the newest, and then no id must be given out.
-            let told = live.inventory == Inventory::Complete && !server.draining;
+            // A single master's log may have been rolled back. An inventory can show that, and then no id may be issued.
+            let told = (live.inventory == Inventory::Complete || live.continued) && !server.draining;
             let told = told && !self.is_maintained(server.num);
             if live.standing(now) != Standing::Up || !live.is_reachable() || !told {
                 return None;

@@ -125,6 +125,7 @@ impl Core {
         let ServerProcess { boot, boot_is_new, is_restored, disks } = process;
         let key = self.key_of(server);
         let live = self.cluster.servers.expect(server);
+        live.continued = self.state.group.is_replicated() && !boot_is_new;
         live.key = Some(key);
         let same = live.boot == Some(boot);
         live.registered(conn, boot, boot_is_new);

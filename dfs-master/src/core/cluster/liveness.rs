@@ -50,6 +50,8 @@ pub(crate) struct LiveServer {
     pub(crate) scrub: ScrubReport,
     pub(crate) copy: CopyReport,
     pub(crate) inventory: Inventory,
+    /// It serves before its inventory is complete; see [`dfs_proto::control::Registered::continued`].
+    pub(crate) continued: bool,
     pub(crate) events: EventQueue,
     /// What capabilities are sealed with for it: the newest key that it is known to have.
     pub(crate) key: Option<IssuedKey>,
@@ -92,6 +94,7 @@ impl LiveServer {
             scrub: ScrubReport::default(),
             copy: CopyReport::default(),
             inventory: Inventory::Awaited,
+            continued: false,
             events: EventQueue::default(),
             key: None,
             dead_boots: BTreeSet::new(),

@@ -110,6 +110,8 @@ pub(crate) struct Grants {
     handles: BTreeMap<SessionId, u64>,
     /// When each was last refused.
     waiters: BTreeMap<Waiter, Micros>,
+    /// Entries removed from `by_session` since they were last taken.
+    dropped: Vec<(SessionId, Ino)>,
     next: u64,
 }
 
@@ -122,6 +124,7 @@ impl Grants {
             by_session: BTreeMap::new(),
             handles: BTreeMap::new(),
             waiters: BTreeMap::new(),
+            dropped: Vec::new(),
             next: first.max(1),
         }
     }
@@ -223,6 +226,21 @@ impl Grants {
     #[must_use]
     pub(crate) fn is_open_by_other_writer(&self, ino: Ino, session: SessionId) -> bool {
         self.inodes.get(&ino).is_some_and(|inode| inode.opened_by_others(session, true))
+    }
+
+    /// Returns whether the session has the inode open or holds a grant on it.
+    pub(super) fn uses(&self, ino: Ino, session: SessionId) -> bool {
+        self.by_session.contains_key(&(session, ino))
+    }
+
+    /// Returns the inodes that sessions have stopped using since the last call.
+    pub(super) fn take_dropped(&mut self) -> Vec<(SessionId, Ino)> {
+        std::mem::take(&mut self.dropped)
+    }
+
+    pub(super) fn has_other_write_grant(&self, ino: Ino, session: SessionId) -> bool {
+        let held = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.held);
+        held.iter().any(|held| held.session != session && held.grant.kind == GrantKind::Write)
     }
 
     /// The other session that writes the inode and tells the master later.
@@ -327,16 +345,16 @@ impl Grants {
         grant
     }
 
-    /// Takes up what a resuming session says it holds. The grant it keeps, if any: another session may
-    /// have come first.
-    pub(super) fn claim(&mut self, session: SessionId, claim: OpenClaim) -> Grant {
+    /// Restores an open of a resuming session, and returns the grant that it keeps. Another session may have come first.
+    /// If the claim `is_logged`, a Write grant stays despite other readers, which recall it before they read.
+    pub(super) fn claim(&mut self, session: SessionId, claim: OpenClaim, is_logged: bool) -> Grant {
         let OpenClaim { ino, handle, write, write_only, grant: kind } = claim;
         self.note_open(ino, OpenFile { session, handle, read: !write_only, write, refresh: None });
         let wanted = kind.max(self.held(ino, session).kind);
         let foreign = |recall: &RecallOf| recall.session != session;
         let clash = self.conflicts(ino, session, wanted == GrantKind::Write).iter().any(foreign);
         let inode = self.inodes.entry(ino).or_default();
-        let open = inode.opened_by_others(session, wanted != GrantKind::Write);
+        let open = inode.opened_by_others(session, wanted != GrantKind::Write || is_logged);
         if wanted == GrantKind::None || clash || open {
             return self.give(ino, session, GrantKind::None);
         }
@@ -363,7 +381,7 @@ impl Grants {
                 inode.opens.iter().any(|open| (open.session, open.handle) == (session, claim.handle))
             });
             if !known {
-                self.claim(session, OpenClaim { grant: GrantKind::None, ..*claim });
+                self.claim(session, OpenClaim { grant: GrantKind::None, ..*claim }, false);
             }
         }
         let writes = self.written_by(session);
@@ -420,6 +438,7 @@ impl Grants {
         let any = inode.opens.iter().any(|open| open.session == session) || inode.held_by(session).is_some();
         if !any {
             self.by_session.remove(&(session, ino));
+            self.dropped.push((session, ino));
         }
         if inode.opens.is_empty() && inode.held.is_empty() {
             self.inodes.remove(&ino);
@@ -526,9 +545,9 @@ mod tests {
             assert_eq!((grants.open_files(A), grants.open_files(B)), (of(A), of(B)));
             (of(A), of(B))
         };
-        grants.claim(A, claim(INO, 1, false, GrantKind::None));
-        grants.claim(A, claim(INO, 2, true, GrantKind::None));
-        grants.claim(B, claim(INO, 1, false, GrantKind::None));
+        grants.claim(A, claim(INO, 1, false, GrantKind::None), false);
+        grants.claim(A, claim(INO, 2, true, GrantKind::None), false);
+        grants.claim(B, claim(INO, 1, false, GrantKind::None), false);
         grants.open(Ino(10), A, Handle(3), WRITE, true);
         assert_eq!(count(&grants), (3, 1));
         // The same handle once more, and one that is not open.
@@ -547,12 +566,12 @@ mod tests {
     #[test]
     fn claims_after_a_restart() {
         let mut grants = Grants::new(100);
-        let write = grants.claim(A, claim(INO, 1, true, GrantKind::Write));
+        let write = grants.claim(A, claim(INO, 1, true, GrantKind::Write), false);
         assert_eq!(write.kind, GrantKind::Write);
         // A second handle of the same session keeps it.
-        assert_eq!(grants.claim(A, claim(INO, 2, false, GrantKind::None)), write);
-        assert_eq!(grants.claim(B, claim(INO, 1, false, GrantKind::Read)).kind, GrantKind::None);
-        grants.claim(A, claim(Ino(10), 3, false, GrantKind::Read));
-        assert_eq!(grants.claim(B, claim(Ino(10), 3, false, GrantKind::Read)).kind, GrantKind::Read);
+        assert_eq!(grants.claim(A, claim(INO, 2, false, GrantKind::None), false), write);
+        assert_eq!(grants.claim(B, claim(INO, 1, false, GrantKind::Read), false).kind, GrantKind::None);
+        grants.claim(A, claim(Ino(10), 3, false, GrantKind::Read), false);
+        assert_eq!(grants.claim(B, claim(Ino(10), 3, false, GrantKind::Read), false).kind, GrantKind::Read);
     }
 }

@@ -16,6 +16,7 @@ use dfs_proto::status::Status;
 
 use self::closing::{Closing, Query};
 use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
 
 /// Locks and requests that wait, of one session: beyond it ENOLCK. Some hundred bytes each.
@@ -191,6 +192,10 @@ impl FileLocks {
         self.counts.get(&session).copied().unwrap_or(0)
     }
 
+    pub(super) fn has_any(&self, ino: Ino, session: SessionId) -> bool {
+        self.by_session.contains(&(session, ino))
+    }
+
     fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
         self.by_session.range((session, Ino(0))..=(session, Ino(u64::MAX))).map(|(_, ino)| *ino).collect()
     }
@@ -292,6 +297,13 @@ impl Inode {
 impl Core {
     pub(crate) fn set_lock(&mut self, client: &Client, request: &SetLock) -> Result<(), Status> {
         self.may_lock(client, request.ino, request.range, request.kind.is_some())?;
+        if let Some(claim) =
+            self.missing_claim(client.session, request.ino).filter(|_| request.kind.is_some())
+        {
+            // The client retries. A deferred request could be overtaken by its own cancellation.
+            self.propose(None, claim, Then::Nothing)?;
+            return Err(Status::Recalling);
+        }
         if let SetLock { ino, owner, pid, range, kind: Some(kind), wait: None } = *request {
             let wanted = Locked { owner: Owner { session: client.session, owner }, pid, range, kind };
             if self.defer_for_close(client.caller, ino, wanted, Query::Set) {
@@ -343,7 +355,7 @@ impl Core {
             return Err(Status::Stale);
         }
         // A session that has not come back yet may have locked any file of the time before.
-        if self.coherence.is_in_grace(ino) && !planted!(LockTooSoon) {
+        if self.is_in_grace(ino) && !planted!(LockTooSoon) {
             return Err(Status::Recalling);
         }
         Ok(())

@@ -265,15 +265,16 @@ impl Core {
     /// Promises whoever asked to call it back when one of these changes. False: it has to ask each time.
     pub(super) fn promise(&mut self, to: Caller, inos: impl IntoIterator<Item = Ino>) -> bool {
         let Some(session) = self.engine.link(to.conn).and_then(|link| link.session) else { return false };
-        // One that has not come back yet may write any file, and tell nobody.
-        let known = !self.engine.hold().stands() && self.coherence.sessions.all_spoke();
+        // A session that has not resumed may buffer writes to any file, unless its claims are known.
+        let known = !self.engine.hold().stands() && self.have_silent_caches_ended();
         if !known || !self.coherence.leases.listeners.contains_key(&session) {
             return false;
         }
         self.coherence.leases.turn(self.now.mono, self.config.promise_ms);
         inos.into_iter().all(|ino| {
             // What others write is asked for each time: they would call back with each write, or tell later.
-            let written = self.coherence.grants.is_open_by_other_writer(ino, session);
+            let written =
+                self.coherence.grants.is_open_by_other_writer(ino, session) || self.is_claimed_by_silent(ino);
             !written && self.coherence.leases.give(session, ino)
         })
     }
@@ -383,12 +384,5 @@ impl Core {
                 listener.deaf |= heard <= sent;
             }
         }
-    }
-
-    /// Whether a session that has not come back yet may believe what the leader before this one told it. Nothing is changed
-    /// until then.
-    pub(crate) fn old_promises_stand(&self) -> bool {
-        let over = lease::surely_over(self.engine.elected(), self.config.promise_ms);
-        self.config.promise_ms > 0 && !self.coherence.sessions.all_spoke() && self.now.mono < over
     }
 }

@@ -13,7 +13,7 @@ impl Core {
     /// `Recalling`: the client repeats, and counts as waiting until the caller says that it passes.
     pub(crate) fn clear_grants(&mut self, ino: Ino, session: SessionId, writes: bool) -> Result<(), Status> {
         // A session that has not come back yet may hold a grant on any inode of the time before.
-        if self.coherence.is_in_grace(ino) {
+        if self.is_in_grace(ino) {
             return Err(Status::Recalling);
         }
         let conflicts = self.coherence.grants.conflicts(ino, session, writes);

@@ -1,7 +1,7 @@
 //! The leader's record of each session: its connection, its last message, and its allocations that are not
 //! known to be written.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{ChunkId, Ino, SessionId};
 use dfs_proto::planted;
@@ -22,8 +22,9 @@ pub(crate) struct LiveSession {
     pub(crate) last_conn: ConnId,
     /// The last message from it, or this leader's beginning.
     pub(crate) heard: Micros,
-    /// It has opened, or taken itself up again, with this leader: its opens and grants are known.
-    spoken: bool,
+    /// When the log may begin to track its claims, and whether that record is in flight.
+    pub(super) tracking_due: Option<Micros>,
+    pub(super) tracking_proposed: bool,
     /// Its end is proposed.
     pub(crate) ending: bool,
     /// Its client said, when it closed it, that nothing of it is under way.
@@ -40,7 +41,8 @@ impl LiveSession {
             conn,
             last_conn: conn.unwrap_or(ConnId(0)),
             heard: now,
-            spoken: conn.is_some(),
+            tracking_due: None,
+            tracking_proposed: false,
             ending: false,
             settled: false,
             evicted: false,
@@ -66,8 +68,8 @@ impl LiveSession {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LiveSessions {
     table: BTreeMap<SessionId, LiveSession>,
-    /// How many have not spoken.
-    silent: usize,
+    /// Those that have not resumed with this leader: their opens and grants are unknown.
+    silent: BTreeSet<SessionId>,
 }
 
 impl LiveSessions {
@@ -81,9 +83,9 @@ impl LiveSessions {
     }
 
     /// A session of the log that this leader has not heard of yet gets a fresh lease.
-    pub(crate) fn expect(&mut self, id: SessionId, now: Micros) {
-        self.table.insert(id, LiveSession::new(now, None));
-        self.silent += 1;
+    pub(crate) fn expect(&mut self, id: SessionId, now: Micros, evicted: bool) {
+        self.table.insert(id, LiveSession { evicted, ..LiveSession::new(now, None) });
+        self.silent.insert(id);
     }
 
     pub(crate) fn opened(&mut self, id: SessionId, conn: ConnId, now: Micros) {
@@ -91,18 +93,15 @@ impl LiveSessions {
     }
 
     pub(crate) fn remove(&mut self, id: SessionId) -> Option<LiveSession> {
-        let live = self.table.remove(&id)?;
-        self.silent -= usize::from(!live.spoken);
-        Some(live)
+        self.silent.remove(&id);
+        self.table.remove(&id)
     }
 
     /// A session is there again on a connection. Whether for the first time since this leader began.
     pub(super) fn resumed(&mut self, id: SessionId, conn: ConnId, now: Micros) -> Option<bool> {
         let live = self.table.get_mut(&id).filter(|live| live.goes_on())?;
-        let first = !live.spoken;
-        self.silent -= usize::from(first);
-        (live.conn, live.last_conn, live.heard, live.spoken) = (Some(conn), conn, now, true);
-        Some(first)
+        (live.conn, live.last_conn, live.heard) = (Some(conn), conn, now);
+        Some(self.silent.remove(&id))
     }
 
     /// This leader has heard nobody for so long, because it stood still.
@@ -122,7 +121,12 @@ impl LiveSessions {
     /// Whether every session has spoken to this leader: until then one that has not may hold anything.
     #[must_use]
     pub(crate) fn all_spoke(&self) -> bool {
-        self.silent == 0
+        self.silent.is_empty()
+    }
+
+    /// Returns the sessions that have not resumed with this leader.
+    pub(super) fn silent(&self) -> impl Iterator<Item = SessionId> + '_ {
+        self.silent.iter().copied()
     }
 
     /// Sessions whose lease has surely ended and whose end is not under way.

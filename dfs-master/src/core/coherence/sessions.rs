@@ -16,13 +16,16 @@ use crate::core::engine::reply::low_half;
 use crate::core::engine::request::{Caller, Client};
 use crate::core::io::ConnId;
 use crate::core::state::command::{Answer, Command, Unused};
+use crate::core::state::group::GroupCommand;
 
 /// Session ids that no log gives out.
 const LOOK_ONLY: u64 = 1 << 63;
 
 impl Core {
     pub(crate) fn open_session(&mut self, caller: Caller, request: &OpenSession) -> Result<(), Status> {
-        let OpenSession { name, os_boot, recover, promises, seen_term, seen_index } = request.clone();
+        let OpenSession { name, os_boot, recover, promises, seen_term, seen_index, cache_lease } =
+            request.clone();
+        self.engine.set_cache_lease(caller.conn, cache_lease);
         self.engine.set_client_options(caller.conn, recover, promises);
         if recover && self.engine.hold().stands() {
             self.look_only_session(caller);
@@ -53,7 +56,10 @@ impl Core {
         self.coherence.sessions.opened(*session, caller.conn, self.now.mono);
         self.listens(*session, promises);
         let after = self.after_durable(index);
-        self.reply_at(caller, &SessionOpened { tail_kept, ..self.opened(*session) }, index, after);
+        let opened =
+            SessionOpened { tail_kept, cache_ms: self.cache_lease_ms(caller.conn), ..self.opened(*session) };
+        self.reply_at(caller, &opened, index, after);
+        self.schedule_tracking(*session, caller.conn, false);
     }
 
     fn opened(&self, session: SessionId) -> SessionOpened {
@@ -68,6 +74,7 @@ impl Core {
             server_lease_ms: self.config.server_lease_ms,
             promise_ms: self.config.promise_ms,
             tail_kept: false,
+            cache_ms: 0,
             servers: self.state.servers.directory(),
         }
     }
@@ -87,13 +94,21 @@ impl Core {
         let first = resumed.ok_or(Status::NoSession)?;
         self.engine.bind_resumed_session(caller.conn, session, request.recover);
         self.listens(session, request.promises);
-        let grants = if first { self.claim(session, &request) } else { self.reclaim(session, &request) };
+        self.engine.set_cache_lease(caller.conn, request.cache_lease);
+        if first {
+            self.restore_opens(session, &request);
+        } else {
+            self.reclaim(session, &request);
+        }
+        self.schedule_tracking(session, caller.conn, true);
         self.claim_locks(session, &request.locks)?;
         let resumed = SessionResumed {
             term: self.term(),
             lease_ms: self.config.session_lease_ms,
             tail_lost: self.lost_tail(request.seen_term, request.seen_index),
-            grants,
+            grants: self.held_grants(session, &request),
+            cache_ms: self.cache_lease_ms(caller.conn),
+            server_lease_ms: self.config.server_lease_ms,
             servers: self.state.servers.directory(),
         };
         self.reply(caller, &resumed);
@@ -120,25 +135,13 @@ impl Core {
         if late { Err(Status::Overloaded) } else { Ok(()) }
     }
 
-    /// Takes up what a session held under the leader before.
-    pub(super) fn claim(&mut self, session: SessionId, request: &ResumeSession) -> Vec<(Ino, Grant)> {
-        for open in &request.opens {
-            // An inode that the log lost with its tail can't be open.
-            if self.state.ns.getattr(open.ino).is_ok() {
-                self.coherence.grants.claim(session, *open);
-            }
-        }
-        self.held_grants(session, request)
-    }
-
     /// A session whose connection broke, with this leader all along: what the client names is open, what
     /// it does not name it has closed, and grants are as this leader knows them.
-    fn reclaim(&mut self, session: SessionId, request: &ResumeSession) -> Vec<(Ino, Grant)> {
+    fn reclaim(&mut self, session: SessionId, request: &ResumeSession) {
         for ino in self.coherence.grants.keep_opens(session, &request.opens) {
             // What it said of their writes when it closed them was lost with the connection.
             self.unsettle(ino);
         }
-        self.held_grants(session, request)
     }
 
     fn held_grants(&self, session: SessionId, request: &ResumeSession) -> Vec<(Ino, Grant)> {
@@ -208,10 +211,15 @@ impl Core {
     /// An operator has a session end: it hears no answer from here on, so that its lease runs out.
     pub(crate) fn evict_session(&mut self, caller: Caller, request: EvictSession) -> Result<(), Status> {
         let session = request.session;
-        let live = self.coherence.sessions.get_mut(session).ok_or(Status::NotFound)?;
-        live.evicted = true;
+        self.coherence.sessions.get(session).ok_or(Status::NotFound)?;
+        if self.state.group.is_replicated() && !self.engine.hold().stands() {
+            // A failover must not undo it.
+            self.propose(None, Command::Group(GroupCommand::Evict { session }), Then::Reply(caller))?;
+        } else {
+            self.reply(caller, &Done {});
+        }
+        self.coherence.sessions.get_mut(session).ok_or(Status::NotFound)?.evicted = true;
         log::info!("session {session} was evicted and ends when its lease expires");
-        self.reply(caller, &Done {});
         Ok(())
     }
 

@@ -26,6 +26,7 @@ impl Core {
         }
         if request.last {
             self.report_unknown(server);
+            self.replication.forget_reports(server);
             self.cluster.inventory_completed(server);
         }
         self.reply(caller, &Done {});

@@ -149,6 +149,7 @@ impl Core {
             return;
         }
         self.control.unknown.clear_server(num);
+        self.replication.forget_reports(num);
         if !self.server_registered(caller.conn, num, process) {
             self.end_copies_to(num);
         }
@@ -162,6 +163,7 @@ impl Core {
             heartbeat_ms: self.config.heartbeat_ms,
             key: self.key_of(num),
             given_since: MasterMs(self.now.mono.ms_since(self.started) + self.config.session_lease_ms),
+            continued: self.cluster.servers().get(num).is_some_and(|live| live.continued),
         };
         let after = self.after_durable(index);
         self.reply_at(caller, &registered, index, after);

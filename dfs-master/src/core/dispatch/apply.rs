@@ -3,12 +3,13 @@
 
 use std::ops::Deref;
 
-use dfs_proto::ids::{ChunkId, LogIndex};
+use dfs_proto::ids::{ChunkId, LogIndex, NodeId};
 
 use crate::core::Core;
 use crate::core::replication::gc::ChunkSizes;
 use crate::core::state::chunks::Pointer;
 use crate::core::state::command::{Command, Record};
+use crate::core::state::group::GroupCommand;
 use crate::core::state::{Outcome, State};
 use crate::wal::entry::{EntryKind, LogEntry};
 
@@ -34,20 +35,26 @@ impl Core {
     /// Applies committed records and runs the work that they unblock, until nothing more is committed.
     pub(crate) fn pump(&mut self) {
         loop {
+            self.continue_transfer();
+            self.follow_role();
             let committed = self.engine.take_committed();
             let quiet = committed.is_empty();
+            // A committed membership change can end this node's leadership.
+            self.follow_role();
             for entry in committed {
                 self.take_entry(&entry);
             }
-            if !self.dispatcher.leading && self.engine.raft().leads_safely() {
-                self.lead();
-            }
+            self.lead_if_ready();
+            self.serve_deferred();
             if self.dispatcher.leading {
                 self.serve_behind_cuts();
                 self.recovery_pump();
+                self.send_report_requests();
                 self.push_events();
                 self.answer_drops();
             }
+            // Followers sync a record while this master does.
+            self.send_peer_messages();
             self.persist_ready();
             if quiet {
                 break;
@@ -68,12 +75,20 @@ impl Core {
         {
             self.goals_change(set);
         }
+        let last_master = self.state.group.last;
+        if let Command::Group(GroupCommand::Remove { node }) = &record.command
+            && self.dispatcher.leading
+        {
+            self.master_removed(*node);
+        }
         let outgrown = if self.dispatcher.leading { self.state.outgrown_by(&record.command) } else { None };
         let sizes =
             if self.dispatcher.leading { self.sizes_before(&record.command) } else { ChunkSizes::new() };
         let outcome = self.state.0.apply(entry.index, &record);
-        if matches!(record.command, Command::StateHash(_)) {
-            self.hold_if_it_differs();
+        match &record.command {
+            Command::StateHash(_) if self.dispatcher.leading => self.hold_if_it_differs(),
+            Command::Group(command) => self.group_applied(command, last_master),
+            _ => {}
         }
         if let Some(origin) = &record.origin {
             self.engine.end_mutation(*origin);
@@ -94,17 +109,38 @@ impl Core {
             self.call_back(&record.command, &outcome.answer, asked);
         }
         if let Some(pending) = pending {
-            if pending.term == entry.term {
-                self.then(entry.index, pending.origin, pending.then, &outcome);
-            } else {
-                self.not_taken(pending.then);
+            assert_eq!(pending.term, entry.term, "G2: a proposal outlived its leader's term");
+            self.then(entry.index, pending.origin, pending.then, &outcome);
+        }
+    }
+
+    /// Notifies the folders of an applied group record. `last_master` is the highest member id before it.
+    fn group_applied(&mut self, command: &GroupCommand, last_master: NodeId) {
+        if matches!(command, GroupCommand::Add(_) | GroupCommand::Update { .. } | GroupCommand::Remove { .. })
+        {
+            self.note_members_changed();
+        }
+        match command {
+            _ if !self.dispatcher.leading => {}
+            GroupCommand::Add(_) => {
+                self.observe_join_of_master(last_master);
+                if self.state.group.masters.len() == 2 && self.state.group.last > last_master {
+                    self.reconnect_clients();
+                }
             }
+            GroupCommand::TrackClaims { session, inos } => self.tracking_logged(*session, inos),
+            GroupCommand::Claim { session, ino } => self.claim_logged(*session, *ino),
+            GroupCommand::ReleaseClaims { .. } => self.claims_released(),
+            _ => {}
         }
     }
 
     /// Notifies the folders of an applied record, whichever leader proposed it.
     fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
         self.learn_name(&record.command, &outcome.answer);
+        if let Some((origin, ino)) = record.origin.zip(outcome.created_by(&record.command)) {
+            self.claim_logged(origin.session, ino);
+        }
         match &record.command {
             Command::EndSession { session } => {
                 let allocations = self.session_ended(index, *session);
@@ -163,6 +199,7 @@ impl Core {
             | Command::CountBlocks { .. }
             | Command::PassInodes { .. }
             | Command::PassSessions { .. }
+            | Command::Group(_)
             | Command::StateHash(_) => {}
         }
         if let Some(mark) = self.state.trail.made_at(index) {

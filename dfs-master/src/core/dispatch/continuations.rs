@@ -58,6 +58,11 @@ pub(crate) enum Then {
     /// Goals are set: what that came to.
     Goal(Caller, Box<admin::GoalSet>),
     Register(Box<Registration>),
+    /// A master has asked to join.
+    Joined {
+        caller: Caller,
+        token: u64,
+    },
     Promote(Promotion),
     /// The next step of a truncation.
     Cut(Box<Cut>),
@@ -75,6 +80,7 @@ impl Then {
             | Then::CloseSession(caller)
             | Then::Recovered(caller)
             | Then::Policy(caller)
+            | Then::Joined { caller, .. }
             | Then::Ordered(caller, _)
             | Then::Goal(caller, _) => Some(caller),
             Then::Open(flow) => Some(&mut flow.caller),
@@ -100,6 +106,7 @@ pub(crate) enum Asked {
     Clone { place: Pointer, own: ChunkId, server: ServerNum },
     Look(Box<Looking>),
     Examine { caller: Caller },
+    Report { server: ServerNum, incarnation: Incarnation, chunks: Vec<ChunkId> },
 }
 
 /// The message of an answer.
@@ -140,16 +147,9 @@ impl Core {
             }
             Then::Goal(caller, set) => self.reply_goal(caller, &set),
             Then::Register(registration) => self.server_logged(*registration, answer, index),
+            Then::Joined { caller, token } => self.master_joined(caller, token, index),
             Then::Promote(promotion) => self.promoted(&promotion, answer, index),
             Then::Cut(cut) => self.cut_goes_on(*cut, origin, answer, index),
-        }
-    }
-
-    /// A proposal was overtaken by another leader's record.
-    pub(super) fn not_taken(&mut self, mut then: Then) {
-        if let Some(caller) = then.caller_mut() {
-            let caller = *caller;
-            self.fail(caller, Status::NotLeader);
         }
     }
 
@@ -177,6 +177,9 @@ impl Core {
             Asked::Clone { place, own, server } => self.cloned(place, own, server, decode(result)),
             Asked::StartScrub { server } => self.scrub_ordered(server, decode(result)),
             Asked::Examine { caller } => self.examined(caller, decode(result)),
+            Asked::Report { server, incarnation, chunks } => {
+                self.replicas_reported((server, incarnation), &chunks, decode(result));
+            }
             Asked::Look(looking) => self.looked(&looking, decode(result)),
         }
     }

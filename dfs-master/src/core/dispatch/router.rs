@@ -24,6 +24,8 @@ use crate::core::state::sessions::{KEPT_MAX, Known};
 fn role_of(op: Op) -> Option<Role> {
     match op {
         Op::Hello | Op::Ping | Op::InFlight => None,
+        // Any master answers these, before they get here.
+        Op::FindLeader | Op::ListMasters => None,
         Op::OpenSession
         | Op::ResumeSession
         | Op::CloseSession
@@ -95,6 +97,10 @@ fn role_of(op: Op) -> Option<Role> {
         | Op::RemoveServer
         | Op::ListUnknown
         | Op::DeleteUnknown
+        | Op::JoinMaster
+        | Op::RemoveMaster
+        | Op::HandOver
+        | Op::PromoteMasters
         | Op::ChunkChanges => Some(Role::Tool),
         // The driver answers these three: two are of files, and one asks other processes.
         Op::ListLog
@@ -123,6 +129,9 @@ fn role_of(op: Op) -> Option<Role> {
         | Op::Close
         | Op::Withdraw
         | Op::CloneChunk
+        | Op::ReportReplicas
+        | Op::Replicate
+        | Op::GroupChanged
         | Op::StartScrub
         | Op::Look
         | Op::Examine
@@ -139,7 +148,6 @@ impl Core {
         let (peer, session) = (link.peer.role, link.session);
         let result = match role_of(caller.op) {
             None => Err(Status::UnknownOp),
-            _ if !self.dispatcher.leading => Err(Status::NotLeader),
             // Who is where is for everybody.
             _ if caller.op == Op::Servers => {
                 let directory = self.state.servers.directory();

@@ -1,6 +1,7 @@
 //! Decides when to take a checkpoint, and holds it until the log is durable up to its record.
 
 use dfs_proto::ids::{LogIndex, Term};
+use dfs_proto::planted;
 
 use super::Engine;
 use crate::core::Core;
@@ -20,6 +21,15 @@ impl Engine {
     pub(crate) fn request_checkpoint(&mut self) {
         self.log.checkpoint_wanted = true;
     }
+
+    /// Asks for a checkpoint that another master waits for.
+    pub(crate) fn request_urgent_checkpoint(&mut self) {
+        (self.log.checkpoint_wanted, self.log.checkpoint_urgent) = (true, true);
+    }
+
+    pub(crate) fn is_checkpointing(&self) -> bool {
+        self.log.checkpointing
+    }
 }
 
 impl Core {
@@ -33,7 +43,7 @@ impl Core {
     pub(crate) fn checkpoint_tick(&mut self, is_urgent: bool) {
         let CoreConfig { checkpoint_bytes, checkpoint_records, .. } = self.config;
         let (bytes, records) = self.state.log_between_checkpoints(checkpoint_bytes, checkpoint_records);
-        let speedup = if is_urgent { URGENT_SPEEDUP } else { 1 };
+        let speedup = if is_urgent || self.engine.log.checkpoint_urgent { URGENT_SPEEDUP } else { 1 };
         let pause_ms = self.checkpoint_pause_ms() / speedup;
         let rested = self.now.mono.ms_since(self.engine.log.checkpoint_at) >= pause_ms;
         let due = self.engine.log.bytes >= bytes
@@ -42,18 +52,24 @@ impl Core {
         if !due || self.engine.log.checkpointing || self.state.applied <= self.engine.log.checkpoint {
             return;
         }
+        // G5: the members must be those at the checkpoint's index, which is a command's.
+        if self.engine.log.members_changed > self.state.applied && !planted!(SnapshotWithLaterConf) {
+            return;
+        }
         self.engine.log.checkpointing = true;
+        self.engine.log.checkpoint_urgent = false;
+        self.engine.log.checkpoint_members = self.engine.raft.members().clone();
         self.engine.log.checkpoint_at = self.now.mono;
         self.engine.log.checkpoint_wanted = false;
         self.engine.log.bytes = 0;
         self.engine.log.records = 0;
         let terms = self.engine.log.terms_up_to(self.state.applied);
-        let image = StateImage::new(self.state.clone(), self.engine.raft.conf()).with_terms(terms);
+        let image = StateImage::new(self.state.clone(), self.engine.raft.members().clone()).with_terms(terms);
         self.engine.log.held = Some((self.state.applied, self.engine.log.applied_term, image));
         self.release_checkpoint();
     }
 
-    pub(super) fn release_checkpoint(&mut self) {
+    pub(crate) fn release_checkpoint(&mut self) {
         let durable = self.engine.log.durable;
         if let Some((index, term, image)) = self.engine.log.held.take_if(|(index, ..)| *index <= durable) {
             self.engine.effects.push(Effect::Checkpoint { index, term, image });
@@ -63,7 +79,11 @@ impl Core {
     pub(crate) fn checkpoint_done(&mut self, index: LogIndex, term: Term) {
         self.engine.log.checkpointing = false;
         self.engine.log.checkpoint = self.engine.log.checkpoint.max(index);
-        self.engine.raft.checkpoint_done(EntryId { index, term }, self.engine.raft.conf());
+        let members = match planted!(SnapshotWithLaterConf) {
+            true => self.engine.raft.members().clone(),
+            false => std::mem::take(&mut self.engine.log.checkpoint_members),
+        };
+        self.engine.raft.checkpoint_done(EntryId { index, term }, members);
     }
 
     pub(crate) fn checkpoint_failed(&mut self, index: LogIndex) {

@@ -17,6 +17,12 @@ pub(crate) struct Link {
     pub(crate) promises: bool,
     /// Its last goal request was part of a recursive change.
     pub(crate) in_goal_walk: bool,
+    /// Its client obeys the cache lease.
+    pub(crate) cache_lease: bool,
+    /// Its peer is told of changes of the group, and so can follow a failover.
+    pub(crate) subscribed: bool,
+    /// It has sent a request to this master as the leader.
+    pub(crate) served: bool,
 }
 
 impl Engine {
@@ -25,9 +31,34 @@ impl Engine {
     }
 
     pub(crate) fn add_link(&mut self, conn: ConnId, peer: Peer) {
-        let link =
-            Link { peer, session: None, server: None, recover: false, promises: false, in_goal_walk: false };
+        let link = Link {
+            peer,
+            session: None,
+            server: None,
+            recover: false,
+            promises: false,
+            in_goal_walk: false,
+            cache_lease: false,
+            subscribed: false,
+            served: false,
+        };
         self.links.insert(conn, link);
+    }
+
+    pub(crate) fn links(&self) -> impl Iterator<Item = (ConnId, &Link)> {
+        self.links.iter().map(|(conn, link)| (*conn, link))
+    }
+
+    pub(crate) fn subscribe(&mut self, conn: ConnId) {
+        self.links.entry(conn).and_modify(|link| link.subscribed = true);
+    }
+
+    pub(crate) fn mark_served(&mut self, conn: ConnId) {
+        self.links.entry(conn).and_modify(|link| link.served = true);
+    }
+
+    pub(crate) fn set_cache_lease(&mut self, conn: ConnId, obeys: bool) {
+        self.links.entry(conn).and_modify(|link| link.cache_lease = obeys);
     }
 
     pub(crate) fn remove_link(&mut self, conn: ConnId) -> Option<Link> {

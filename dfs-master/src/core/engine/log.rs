@@ -7,17 +7,16 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::Engine;
+use super::persist::Syncing;
 use crate::core::Core;
-use crate::core::config::MetadataSync;
 use crate::core::dispatch::continuations::Then;
-use crate::core::io::Effect;
-use crate::core::raft::ReadyOut;
+use crate::core::offline::TERMS_KEPT;
 use crate::core::state::checkpoint::StateImage;
 use crate::core::state::command::{Command, Origin, Record};
-use crate::wal::entry::{EntryId, EntryKind, HardState, LogEntry};
+use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry};
 
-/// A checkpoint keeps where so many terms began. Who was away for more starts of the master is taken to have seen lost records.
-const TERMS_KEPT: usize = 4096;
+/// A record must fit one message to a follower.
+const REPLICATED_RECORD_MAX: usize = dfs_proto::header::META_MAX as usize - (64 << 10);
 
 /// A proposal that is not applied.
 #[derive(Debug)]
@@ -30,15 +29,19 @@ pub(crate) struct Pending {
 /// Where the log is.
 #[derive(Debug, Default)]
 pub(crate) struct LogProgress {
-    /// On the disk up to here.
+    /// Committed and on this master's disk up to here. Only such records are reported to peers (G3).
     pub(crate) durable: LogIndex,
+    /// On this master's disk up to here.
+    pub(super) synced: LogIndex,
+    /// The last applied membership change.
+    pub(crate) members_changed: LogIndex,
     pub(super) applied_term: Term,
     /// Where each term that is known begins; before the first is what checkpoints forgot, of that term or lower ones.
     terms: BTreeMap<LogIndex, Term>,
-    /// The term and vote written last.
-    voted: HardState,
-    /// Persist effects under way that are synced: when they are done the log is durable up to there.
-    syncing: VecDeque<(u64, LogIndex)>,
+    /// The last hard state in the log.
+    pub(super) written: HardState,
+    /// Writes that wait for their sync.
+    pub(super) syncing: VecDeque<Syncing>,
     /// Logged since the last checkpoint was taken.
     pub(super) bytes: u64,
     pub(crate) records: u64,
@@ -50,19 +53,48 @@ pub(crate) struct LogProgress {
     pub(super) held: Option<(LogIndex, Term, StateImage)>,
     /// One is wanted though little was logged.
     pub(super) checkpoint_wanted: bool,
+    /// Another master waits for it.
+    pub(super) checkpoint_urgent: bool,
+    /// The members as of the checkpoint that is being written.
+    pub(super) checkpoint_members: ConfState,
     /// When the last one was begun.
     pub(super) checkpoint_at: Micros,
 }
 
 impl LogProgress {
-    /// What a process begins with: all that was recovered is durable.
+    /// Returns the progress at startup: the log is synced up to `last`, and applied up to `applied`.
     pub(crate) fn recovered(
-        last: EntryId,
+        last: LogIndex,
+        applied: LogIndex,
         applied_term: Term,
         checkpoint: LogIndex,
-        voted: HardState,
+        written: HardState,
     ) -> LogProgress {
-        LogProgress { durable: last.index, applied_term, voted, checkpoint, ..LogProgress::default() }
+        let records = last.0 - checkpoint.0;
+        LogProgress {
+            durable: applied,
+            synced: last,
+            applied_term,
+            written,
+            checkpoint,
+            records,
+            ..LogProgress::default()
+        }
+    }
+
+    /// Returns the term of the last applied entry.
+    pub(crate) fn newest_term(&self) -> Term {
+        self.terms.last_key_value().map(|(_, term)| *term).unwrap_or_default()
+    }
+
+    /// Returns the last term before `term` that has an entry.
+    pub(crate) fn term_before(&self, term: Term) -> Term {
+        self.terms.values().rev().copied().find(|known| *known < term).unwrap_or_default()
+    }
+
+    /// Returns when the oldest unfinished sync was requested, and the entry that it covers.
+    pub(crate) fn oldest_sync(&self) -> Option<(Micros, LogIndex)> {
+        self.syncing.front().map(|sync| (sync.since, sync.last))
     }
 
     /// Takes note of an entry's term.
@@ -99,13 +131,11 @@ impl LogProgress {
 }
 
 impl Engine {
-    pub(crate) fn tick_raft(&mut self) {
-        self.raft.tick();
-    }
-
     /// Returns the entries that were committed since the last call.
     pub(crate) fn take_committed(&mut self) -> Vec<LogEntry> {
-        self.raft.committed()
+        let committed = self.raft.committed();
+        self.update_durable();
+        committed
     }
 
     /// Records the term of an entry that is being applied.
@@ -114,6 +144,8 @@ impl Engine {
         // A checkpoint names the term of the last command. A later election does not change the state.
         if entry.kind == EntryKind::Command {
             self.log.applied_term = entry.term;
+        } else if entry.kind == EntryKind::ConfChange {
+            self.log.members_changed = entry.index;
         }
     }
 
@@ -125,6 +157,19 @@ impl Engine {
     /// Returns the continuations of all proposals that are not applied yet.
     pub(crate) fn continuations(&self) -> impl Iterator<Item = &Then> {
         self.pending.values().map(|pending| &pending.then)
+    }
+
+    /// Removes all proposals that are not applied yet.
+    pub(crate) fn take_continuations(&mut self) -> Vec<Then> {
+        std::mem::take(&mut self.pending).into_values().map(|pending| pending.then).collect()
+    }
+
+    /// Continues from the leader's checkpoint at `id`.
+    pub(crate) fn checkpoint_installed(&mut self, id: EntryId, terms: &[EntryId]) {
+        let log = &mut self.log;
+        log.terms.clear();
+        terms.iter().chain([&id]).for_each(|first| log.note_term(*first));
+        (log.applied_term, log.checkpoint, log.bytes, log.records) = (id.term, id.index, 0, 0);
     }
 
     /// Returns the continuation of a mutation that is in flight, so that a retry can take it over.
@@ -156,8 +201,15 @@ impl Core {
         if self.engine.pending.len() >= self.config.inflight_max {
             return Err(Status::Overloaded);
         }
-        let record = Record { origin, wall: self.now.wall, command };
-        let id = self.engine.raft.propose(record.encode()).map_err(|refused| match refused {
+        let group = &self.state.group;
+        if group.is_formed() && command.version() > group.record_version {
+            return Err(Status::NotSupported);
+        }
+        let record = Record { origin, wall: self.now.wall, command }.encode();
+        if group.is_formed() && record.len() > REPLICATED_RECORD_MAX {
+            return Err(Status::TooBig);
+        }
+        let id = self.engine.raft.propose(record).map_err(|refused| match refused {
             crate::core::raft::Refused::NotLeader(_) => Status::NotLeader,
             crate::core::raft::Refused::Busy => Status::Overloaded,
         })?;
@@ -173,51 +225,10 @@ impl Core {
         self.propose(None, command, Then::Nothing).is_ok()
     }
 
-    fn persist(&mut self, ready: ReadyOut) {
-        let voted = ready.hard_state.is_some_and(|hard_state| {
-            (hard_state.term, hard_state.vote) != (self.engine.log.voted.term, self.engine.log.voted.vote)
-        });
-        if let Some(hard_state) = ready.hard_state {
-            self.engine.log.voted = hard_state;
-        }
-        let alone = self.engine.raft.conf().is_sole_voter(self.config.node);
-        let must_sync = voted || !alone || self.config.metadata_sync == MetadataSync::Always;
-        self.engine.log.records += u64::try_from(ready.entries.len()).unwrap_or(0);
-        let bytes: usize = ready.entries.iter().map(|entry| entry.data.len()).sum();
-        self.engine.log.bytes += u64::try_from(bytes).unwrap_or(0);
-        if must_sync && let Some(last) = ready.entries.last() {
-            self.engine.log.syncing.push_back((ready.number, last.index));
-        }
-        let ReadyOut { number, entries, hard_state, install: _, must_sync: _ } = ready;
-        // What a sole voter has written is committed, whatever its hard state says: only a new term or vote is worth
-        // a record.
-        let hard_state = hard_state.filter(|_| voted || !alone);
-        self.engine.effects.push(Effect::Persist { number, entries, hard_state, must_sync });
-    }
-
-    pub(crate) fn persisted(&mut self, number: u64) {
-        while let Some((_, index)) = self.engine.log.syncing.pop_front_if(|(synced, _)| *synced <= number) {
-            self.durable(index);
-        }
-        self.engine.raft.on_persisted(number);
-    }
-
-    pub(crate) fn durable(&mut self, index: LogIndex) {
-        self.engine.log.durable = self.engine.log.durable.max(index);
-        self.release_checkpoint();
-    }
-
     /// Starts an election at once if no other voter exists.
     pub(crate) fn campaign_if_sole_voter(&mut self) {
-        if !self.engine.raft.leads() && self.engine.raft.conf().is_sole_voter(self.config.node) {
+        if !self.engine.raft.leads() && self.engine.raft.members().is_sole_voter(self.config.node) {
             self.engine.raft.campaign();
-        }
-    }
-
-    /// Hands the driver everything that Raft needs persisted.
-    pub(crate) fn persist_ready(&mut self) {
-        while let Some(ready) = self.engine.raft.ready() {
-            self.persist(ready);
         }
     }
 }

@@ -98,8 +98,8 @@ impl Core {
         self.fail_with(to, status, status.text().to_owned());
     }
 
-    /// Refuses, and tells people more.
-    fn fail_with(&mut self, to: Caller, status: Status, detail: String) {
+    /// Refuses, with a detail for people.
+    pub(crate) fn fail_with(&mut self, to: Caller, status: Status, detail: String) {
         let after = After::Now;
         let words = self.words(self.state.applied, after);
         let Caller { conn, req, op, .. } = to;

@@ -1,9 +1,10 @@
 //! Safe mode ("on hold"): the master refuses all changes and serves only reads.
 //!
-//! It begins in two cases:
+//! It begins in three cases:
 //! - A chunk server has seen a newer history than this log (I20). The log was then lost or rolled back, and
 //!   any change could do permanent harm: ids would be reused, and files deleted that a lost record had kept.
 //! - The state does not match the hash that the log records (I25).
+//! - The log was taken out of a group by a restore or by `force-new-cluster`.
 //!
 //! It lasts until the log is restored or an operator accepts the loss.
 
@@ -74,27 +75,12 @@ impl Hold {
     }
 }
 
-/// What of the log may be copied by servers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Copyable {
-    pub generation: Generation,
-    /// The last checkpoint that was read back.
-    pub checkpoint: LogIndex,
-}
-
 impl Core {
     pub(crate) fn enter_hold(&mut self, why: String) {
         if !self.engine.hold.stands() {
             self.event(Severity::Error, "hold", &format!("the master is on hold: {why}; run `dfs recover`"));
             self.engine.hold.why = Some(why);
         }
-    }
-
-    /// `None` on hold: a server's copy may be the better log, and must not follow this one.
-    #[must_use]
-    pub fn copyable(&self) -> Option<Copyable> {
-        (!self.engine.hold.stands())
-            .then(|| Copyable { generation: self.generation(), checkpoint: self.engine.log.checkpoint })
     }
 
     /// On hold what is known may be old, so nobody is told but who asked to be; to all others it is as if no master were

@@ -26,6 +26,7 @@ impl Core {
     pub(crate) fn map_read(&mut self, client: &Client, request: &MapRead) -> Result<(), Status> {
         let MapRead { ino, first, count } = *request;
         let attr = self.state.ns.getattr(ino)?;
+        self.await_buffered_writes(ino, client.session)?;
         let mut chunks = self.state.ns.chunks(ino, first, u64::from(count.min(MAP_MAX)))?;
         if let Some(intent) = self.state.ns.intent(ino) {
             // Like the size, the map is that of the new epoch: whoever cuts the file keeps its grant, and remembers what
@@ -160,7 +161,7 @@ impl Core {
         };
         let gone = !meta.members.iter().any(can_take);
         // A mount that has not come back since this master began may have written there.
-        let heard = !self.coherence.is_in_grace(ino);
+        let heard = !self.is_in_grace(ino);
         let is_new = self.is_unwritten(ino, index, chunk)? && heard && self.is_unused(&unused, session);
         let droppable = gone && is_new && !self.fs.dropping.contains(&chunk);
         if !droppable || !self.has_servers_for(ino) {

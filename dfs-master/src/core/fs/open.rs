@@ -1,7 +1,7 @@
 //! Opens, creates and truncates files. One reply carries the attributes, the grant and the first chunk's
 //! location.
 //!
-//! An open can take several records: create, truncate and allocate. After each, it continues from the current
+//! An open can take several records: create, truncate, allocate and claim. After each, it continues from the current
 //! state. The create and the truncation are logged under the request id; the other steps are idempotent.
 
 use dfs_proto::ids::{GrantId, Handle, Ino, SessionId};
@@ -16,7 +16,7 @@ use crate::core::state::chunks::Pointer;
 use crate::core::state::command::{Answer, Command, Origin};
 use crate::core::state::namespace::{self, Caller as By};
 use crate::core::state::ops::{self, NsCommand, TruncateBy};
-use crate::core::{After, Core};
+use crate::core::{After, Core, Effect};
 
 /// An open under way.
 #[derive(Clone, Debug)]
@@ -240,6 +240,14 @@ impl Core {
             flow.allocated = true;
             let command = Command::Allocate { ino, index: ChunkIndex(0), chunk };
             self.propose(None, command, Then::Open(Box::new(flow)))?;
+            return Ok(());
+        }
+        if let Some(claim) = self.missing_claim(flow.session, ino).filter(|_| flow.access.write) {
+            let conn = flow.caller.conn;
+            if self.propose(None, claim, Then::Open(Box::new(flow))).is_err() {
+                // A refusal would make the client repeat a create or truncation that has taken effect under a new id.
+                self.engine.emit(Effect::CloseConn { conn });
+            }
             return Ok(());
         }
         self.finish_open(&flow, ino, attr, cache)

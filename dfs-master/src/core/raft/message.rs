@@ -44,20 +44,20 @@ pub struct RaftMessage {
     pub log_term: Term,
     #[serde(default)]
     pub index: LogIndex,
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub entries: Vec<LogEntry>,
     #[serde(default)]
     pub commit: LogIndex,
     #[serde(default)]
     pub commit_term: Term,
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<CheckpointOffer>,
     #[serde(default)]
     pub reject: bool,
     #[serde(default)]
     pub reject_hint: LogIndex,
     /// Says of a vote's request that the leader itself handed over; else empty.
-    #[serde(default, with = "serde_bytes")]
+    #[serde(default, with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
     pub context: Vec<u8>,
 }
 
@@ -102,9 +102,16 @@ pub(super) struct Ours {
     pub(super) term: Term,
     pub(super) last: LogIndex,
     pub(super) leads: bool,
+    pub(super) is_joining: bool,
 }
 
 impl RaftMessage {
+    /// Returns whether this vote request follows the leader's own order to take over.
+    #[must_use]
+    pub fn is_hand_over(&self) -> bool {
+        self.context == HANDED_OVER
+    }
+
     /// Checks everything whose absence makes raft-rs panic or overflow.
     pub(super) fn check(&self, ours: Ours) -> Result<(), BadMessage> {
         if self.to != ours.id {
@@ -143,6 +150,8 @@ impl RaftMessage {
     fn check_kind(&self, ours: Ours) -> Result<(), BadMessage> {
         let current = self.term >= ours.term;
         match self.kind {
+            // The first entries do not say who the first voter is, so a new member must begin with a checkpoint.
+            MessageKind::Append if ours.is_joining && self.index.0 == 0 => Err(BadMessage::Refused),
             MessageKind::Append => self.check_entries(),
             MessageKind::Heartbeat if current && self.commit > ours.last => {
                 Err(BadMessage::BehindItself { said: self.commit, ours: ours.last })

@@ -11,7 +11,7 @@ use raft::{RawNode, StateRole, Storage as _};
 use super::convert;
 use super::member::{MemberChange, decode_changes};
 use super::message::{BadMessage, CheckpointOffer, MessageKind, Ours, RaftMessage};
-use super::start::{self, RaftConfig, RaftStart};
+use super::start::{self, RaftStart};
 use super::store::Store;
 use super::{Install, RaftStartError, ReadyOut, Refused};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
@@ -20,6 +20,8 @@ use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, Node
 pub struct RaftNode {
     raw: RawNode<Store>,
     id: NodeId,
+    /// The members after the last applied change.
+    members: ConfState,
     /// To be persisted and not yet handed to the driver.
     out: VecDeque<ReadyOut>,
     /// Numbers of what is to be persisted, handed out or not, in order.
@@ -54,20 +56,17 @@ impl RaftNode {
     ///
     /// # Errors
     /// When the recovered parts do not fit each other.
-    pub fn new(config: &RaftConfig, start: RaftStart) -> Result<RaftNode, RaftStartError> {
-        let (election, heartbeat) = (config.election_ticks, config.heartbeat_ticks);
-        if heartbeat == 0 || election <= heartbeat {
-            return Err(RaftStartError::Ticks { election, heartbeat });
-        }
-        let options = start::options(config, &start.conf, start.base.index.0);
-        let store = start.into_store(config.id)?;
+    pub fn new(id: NodeId, start: RaftStart) -> Result<RaftNode, RaftStartError> {
+        let (options, members) = (start::options(id, start.base.index.0), start.conf.clone());
+        let store = start.into_store(id)?;
         // Its log lines would be the only ones of the process with a time and a target of their own.
         let silent = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&options, store, &silent)
             .map_err(|error| RaftStartError::Raft(error.to_string()))?;
         Ok(RaftNode {
             raw,
-            id: config.id,
+            id,
+            members,
             out: VecDeque::new(),
             waiting: VecDeque::new(),
             newest: 0,
@@ -79,26 +78,33 @@ impl RaftNode {
         })
     }
 
-    /// Asks for leadership now: a sole voter at its start, which would else wait for a timeout. The
-    /// recovered entries must have been taken by [`RaftNode::committed`] first.
+    /// Starts an election if this node is a voter. The recovered entries must have been taken by
+    /// [`RaftNode::committed`] first.
     pub fn campaign(&mut self) {
-        if !self.is_settled() {
-            return;
+        if self.is_settled() && self.members.is_voter(self.id) {
+            // Refused only while a change of members is committed and not applied; the timeout asks again.
+            self.raw.campaign().unwrap_or_default();
+        } else if self.raw.raft.state == StateRole::Follower {
+            self.step_down();
         }
-        // Refused only while a change of members is committed and not applied; the timeout asks again.
-        self.raw.campaign().unwrap_or_default();
     }
 
-    /// One tick of the group's clock.
-    pub fn tick(&mut self) {
-        if self.leads() || self.is_settled() {
-            self.raw.tick();
+    /// Sends heartbeats if this node leads.
+    pub fn heartbeat(&mut self) {
+        if self.leads() {
+            self.raw.ping();
         }
+    }
+
+    /// Becomes a follower without a leader, in the same term.
+    pub fn step_down(&mut self) {
+        let term = self.raw.raft.term;
+        self.raw.raft.become_follower(term, raft::INVALID_ID);
     }
 
     /// Is nothing being persisted or installed? Raft-rs panics over an election in the middle of either:
     /// a sole voter must have persisted its log, and a checkpoint has replaced entries that it looks for.
-    /// So none is begun, and the clock of an election stands still meanwhile.
+    /// So none is begun.
     fn is_settled(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         self.waiting.is_empty() && log.unstable_entries().is_empty() && log.unstable_snapshot().is_none()
@@ -148,17 +154,14 @@ impl RaftNode {
     /// # Errors
     /// When the message is nonsense. Nothing has changed then.
     pub fn step(&mut self, message: RaftMessage) -> Result<(), BadMessage> {
-        let ours = Ours { id: self.id, term: self.term(), last: self.last(), leads: self.leads() };
+        let is_joining = self.members.voters.is_empty();
+        let ours =
+            Ours { id: self.id, term: self.term(), last: self.last(), leads: self.leads(), is_joining };
         message.check(ours)?;
         if message.kind == MessageKind::TimeoutNow && !self.is_settled() {
             return Err(BadMessage::Refused);
         }
         self.raw.step(convert::message_in(message)).map_err(|_error| BadMessage::Refused)
-    }
-
-    /// A message to `peer` could not be delivered.
-    pub fn unreachable(&mut self, peer: NodeId) {
-        self.raw.report_unreachable(peer.0);
     }
 
     /// How the transfer of a checkpoint's file to `peer` ended.
@@ -211,7 +214,7 @@ impl RaftNode {
         }
         if let Some(last) = entries.last() {
             self.raw.advance_apply_to(last.index.0);
-            if self.raw.mut_store().is_alone(self.id.0) {
+            if self.is_alone() {
                 self.raw.mut_store().compact(last.index.0);
             }
         }
@@ -222,7 +225,12 @@ impl RaftNode {
         let changes = decode_changes(data).unwrap_or_default();
         // Raft-rs refuses a change that fits no member set, and every node refuses the same ones.
         if let Ok(conf) = self.raw.apply_conf_change(&convert::change_v2(&changes)) {
+            self.members = convert::conf_out(&conf);
             self.raw.mut_store().conf = conf;
+        }
+        // A member can win an election while its removal is being committed.
+        if self.leads() && !self.members.is_voter(self.id) {
+            self.step_down();
         }
     }
 
@@ -263,7 +271,8 @@ impl RaftNode {
         let held = ready.take_persisted_messages();
         self.committed.extend(ready.take_committed_entries().iter().map(convert::entry_out));
         let install = (!ready.snapshot().is_empty()).then(|| convert::checkpoint_out(ready.snapshot()));
-        if install.is_some() {
+        if let Some(offer) = &install {
+            self.members = offer.conf.clone();
             self.raw.mut_store().install(ready.snapshot());
             self.committed.clear();
         }
@@ -348,8 +357,49 @@ impl RaftNode {
 
     /// The members after the last applied change.
     #[must_use]
-    pub fn conf(&self) -> ConfState {
-        convert::conf_out(&self.raw.store().conf)
+    pub fn members(&self) -> &ConfState {
+        &self.members
+    }
+
+    /// Returns whether there is no other voter or learner.
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.members.is_sole_voter(self.id) && self.members.learners.is_empty()
+    }
+
+    /// Returns whether this leader may have a membership change that is not applied.
+    #[must_use]
+    pub fn is_changing_members(&self) -> bool {
+        self.raw.raft.has_pending_conf() || !self.members.voters_outgoing.is_empty()
+    }
+
+    /// Returns this node's vote in the current term.
+    #[must_use]
+    pub fn vote(&self) -> Option<NodeId> {
+        convert::node_out(self.raw.raft.vote)
+    }
+
+    /// Returns the last entry that this leader knows `peer` to have persisted.
+    #[must_use]
+    pub fn matched(&self, peer: NodeId) -> LogIndex {
+        LogIndex(self.raw.raft.prs().get(peer.0).map_or(0, |progress| progress.matched))
+    }
+
+    /// Returns whether the log has this entry, or is committed beyond it.
+    #[must_use]
+    pub fn contains(&self, id: EntryId) -> bool {
+        id.index <= self.commit() || self.raw.raft.raft_log.match_term(id.index.0, id.term.0)
+    }
+
+    /// Returns whether the message that was just stepped replaces the log with this checkpoint.
+    #[must_use]
+    pub fn is_installing(&self, id: EntryId) -> bool {
+        self.raw.snap().is_some_and(|checkpoint| convert::checkpoint_out(checkpoint).id == id)
+    }
+
+    /// Returns whether a follower has needed a newer checkpoint since the last call.
+    pub fn take_checkpoint_wanted(&mut self) -> bool {
+        self.raw.store().checkpoint_wanted.take()
     }
 
     /// How many entries are held in memory.

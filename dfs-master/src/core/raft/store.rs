@@ -3,6 +3,7 @@
 //!
 //! Invariant: the entries after `base` are contiguous, and `base` is applied.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 
 use raft::eraftpb as pb;
@@ -21,11 +22,20 @@ pub(super) struct Store {
     entries: VecDeque<pb::Entry>,
     /// The newest checkpoint that can be given to a follower.
     checkpoint: Option<pb::Snapshot>,
+    /// A follower needs a newer one.
+    pub(super) checkpoint_wanted: Cell<bool>,
 }
 
 impl Store {
     pub(super) fn new(hard_state: pb::HardState, conf: pb::ConfState, base: (u64, u64)) -> Store {
-        Store { hard_state, conf, base, entries: VecDeque::new(), checkpoint: None }
+        Store {
+            hard_state,
+            conf,
+            base,
+            entries: VecDeque::new(),
+            checkpoint: None,
+            checkpoint_wanted: Cell::new(false),
+        }
     }
 
     fn last(&self) -> u64 {
@@ -69,15 +79,16 @@ impl Store {
         self.checkpoint = Some(checkpoint.clone());
     }
 
-    /// Is there nobody but `id` who could ever want an entry?
-    pub(super) fn is_alone(&self, id: u64) -> bool {
-        let pb::ConfState { voters, learners, voters_outgoing, .. } = &self.conf;
-        *voters == [id] && learners.is_empty() && voters_outgoing.is_empty()
-    }
-
-    /// A newer checkpoint is on disk.
+    /// Records a checkpoint that is on disk, unless a newer one was installed meanwhile.
     pub(super) fn offer(&mut self, checkpoint: pb::Snapshot) {
-        self.checkpoint = Some(checkpoint);
+        if self
+            .checkpoint
+            .as_ref()
+            .is_none_or(|known| known.get_metadata().index <= checkpoint.get_metadata().index)
+        {
+            self.checkpoint = Some(checkpoint);
+            self.checkpoint_wanted.set(false);
+        }
     }
 }
 
@@ -131,12 +142,16 @@ impl Storage for Store {
         Ok(self.last())
     }
 
-    fn snapshot(&self, request_index: u64, _to: u64) -> Result<pb::Snapshot> {
-        match &self.checkpoint {
-            Some(checkpoint) if checkpoint.get_metadata().index >= request_index.max(self.base.0) => {
-                Ok(checkpoint.clone())
-            }
-            Some(_) | None => Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable)),
-        }
+    fn snapshot(&self, request_index: u64, to: u64) -> Result<pb::Snapshot> {
+        // The entries in memory must continue it, and a member refuses a checkpoint from before it joined.
+        let fits = |checkpoint: &&pb::Snapshot| {
+            let (meta, conf) = (checkpoint.get_metadata(), checkpoint.get_metadata().get_conf_state());
+            let sets = [&conf.voters, &conf.learners, &conf.voters_outgoing];
+            meta.index >= request_index.max(self.base.0) && sets.iter().any(|set| set.contains(&to))
+        };
+        self.checkpoint.as_ref().filter(fits).cloned().ok_or_else(|| {
+            self.checkpoint_wanted.set(true);
+            Error::Store(StorageError::SnapshotTemporarilyUnavailable)
+        })
     }
 }

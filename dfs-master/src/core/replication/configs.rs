@@ -72,7 +72,10 @@ impl Core {
                 && replica.closed == Some(meta.digest);
             // Whoever was chosen to leave is to serve nothing more, whatever it said.
             let stays = meta.leaving != Some(server);
-            if current && stays && (unchanged || self.held_all_along(chunk, at, server)) {
+            // A report on demand or a recovery may have confirmed it since the registration.
+            let incarnation = self.cluster.servers().get(server).map(|live| live.incarnation);
+            let is_news = self.replication.confirmed.get(chunk, at) != incarnation;
+            if is_news && current && stays && (unchanged || self.held_all_along(chunk, at, server)) {
                 let new = !self.held_all_along(chunk, at, server);
                 self.confirm(chunk, meta, at, server);
                 if new {

@@ -1,8 +1,8 @@
 //! Garbage collection of inodes without names and handles, replicas of chunks with a tombstone, and stale
 //! replicas.
 //!
-//! Invariant (the master's part of I17): a replica is deleted only for a logged decision that a durable
-//! checkpoint contains. The deletion also waits for its delay, unless a writer needs the space ([`reclaim`]).
+//! Invariant (the master's part of I17): a replica is deleted only for a logged decision that the durable
+//! checkpoints of a majority of the masters contain. The deletion also waits for its delay, unless a writer needs the space ([`reclaim`]).
 //! A missing or extra replica in an inventory never causes a deletion by itself.
 
 mod aged;
@@ -101,7 +101,7 @@ pub(crate) struct Gc {
 }
 
 impl Gc {
-    /// What a new leader begins with. Every delay begins anew.
+    /// Returns the state of a new leader.
     pub(crate) fn new(tombstones: &Tombstones) -> Gc {
         let mut gc = Gc::default();
         for (chunk, tombstone) in tombstones.iter_from(ChunkId(0)).filter(|(_, tombstone)| !tombstone.done) {
@@ -109,6 +109,15 @@ impl Gc {
             tombstone.servers.iter().for_each(|server| gc.reclaim.add(*server, chunk, None));
         }
         gc
+    }
+
+    pub(super) fn inherit_ages(&mut self, before: Gc) {
+        (self.old, self.soon) = (before.old, before.soon);
+    }
+
+    /// Returns the last records that are older than the delay, and than the delay of servers that are short of space.
+    pub(super) fn age(&mut self, now: Micros, applied: LogIndex, delay_ms: u64) -> (LogIndex, LogIndex) {
+        (self.old.look(now, applied, delay_ms), self.soon.look(now, applied, delay_ms.min(SHORT_DELAY_MS)))
     }
 
     /// Adds a replica of unknown size to a server's pending deletions.
@@ -261,9 +270,8 @@ impl Core {
         let mut orders: BTreeMap<ServerNum, Vec<DeleteChunk>> = BTreeMap::new();
         let (mut done, mut wants_checkpoint) = (Vec::new(), false);
         let (now, applied, delay_ms) = (self.now.mono, self.state.applied, self.config.gc_delay_ms);
-        let old = self.replication.gc.old.look(now, applied, delay_ms);
-        let soon = self.replication.gc.soon.look(now, applied, delay_ms.min(SHORT_DELAY_MS));
-        let (short, checkpoint) = (self.short_of_space(), self.engine.log().checkpoint);
+        let (old, soon) = self.replication.gc.age(now, applied, delay_ms);
+        let (short, checkpoint) = (self.short_of_space(), self.majority_checkpoint());
         let expedited = self.replication.gc.reclaim.expedited(now);
         let limit = if short.is_empty() { old } else { soon };
         let limit = if expedited.is_empty() { limit } else { applied };
@@ -301,7 +309,7 @@ impl Core {
         }
         wants_checkpoint |= self.order_stale(&short, &expedited, raising, &mut orders);
         if wants_checkpoint {
-            self.engine.request_checkpoint();
+            self.request_majority_checkpoint();
         }
         self.send_orders(orders);
         let forget = self.past_horizon();
@@ -347,7 +355,7 @@ impl Core {
             (self.cluster.census().amount(), u64::from(self.state.ns.chunk_size().bytes()));
         let under_way = self.replication.gc.braked_under_way();
         let mut room = self.replication.gc.brake.room(now, all, chunk_size, under_way);
-        let (mut last, mut looked) = (from, 0);
+        let (mut last, mut looked, checkpoint) = (from, 0, self.majority_checkpoint());
         for ((server, chunk), stale) in self.replication.gc.stale.range(from..).take(OLD) {
             (last, looked) = ((*server, ChunkId(chunk.0.saturating_add(1))), looked + 1);
             let kept = self.state.given_up.contains_key(chunk);
@@ -364,7 +372,7 @@ impl Core {
             }
             let tombstone = self.state.tombstones.get(*chunk);
             let index = tombstone.map_or(stale.index, |tombstone| tombstone.index);
-            if index > self.engine.log().checkpoint {
+            if index > checkpoint {
                 wants_checkpoint = true;
                 continue;
             }
@@ -412,7 +420,7 @@ impl Core {
     }
 
     fn send_orders(&mut self, orders: BTreeMap<ServerNum, Vec<DeleteChunk>>) {
-        let (term, checkpoint) = (self.term(), self.engine.log().checkpoint);
+        let (term, checkpoint) = (self.term(), self.majority_checkpoint());
         for (server, mut chunks) in orders {
             let up = self.cluster.servers().is_up(server, self.now.mono);
             if !up || self.replication.gc.busy.contains_key(&server) {

@@ -176,6 +176,7 @@ impl Recovery {
 impl Core {
     /// Somebody waits for the chunk: recovers it if that is needed and can begin now.
     pub(crate) fn recover_on_demand(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+        self.request_reports(chunk, meta);
         if !self.replication.recovery.is_running(chunk)
             && self.needs_recovery(chunk, meta)
             && self.can_recover(chunk, meta)

@@ -30,6 +30,17 @@ impl Outcome {
     fn of(answer: Answer) -> Outcome {
         Outcome { answer, dropped: Vec::new() }
     }
+
+    /// Returns the file that the command created. Its session claims it without a further record.
+    #[must_use]
+    pub fn created_by(&self, command: &Command) -> Option<Ino> {
+        match (&self.answer, command) {
+            (Answer::Created(attr), _) | (Answer::Attr(attr), Command::Ns(NsCommand::CreateUnnamed(_))) => {
+                Some(attr.ino)
+            }
+            _ => None,
+        }
+    }
 }
 
 /// When and where a record is applied: what a tombstone says of its origin.
@@ -63,6 +74,9 @@ impl State {
         }
         let outcome = self.take(at, &record.command);
         if let Some(origin) = &record.origin {
+            if let Some(ino) = outcome.created_by(&record.command) {
+                self.claims.add(origin.session, ino);
+            }
             match (&outcome.answer, &record.command) {
                 // The answer is the second half's.
                 (Answer::Intended, Command::Ns(NsCommand::TruncateIntent(intent))) => {
@@ -100,6 +114,8 @@ impl State {
                 Outcome::of(Answer::Session(self.sessions.open(name.clone(), *os_boot)))
             }
             Command::EndSession { session } => {
+                self.claims.end_session(*session);
+                self.group.evicted.remove(session);
                 let was = self.sessions.end(*session);
                 Outcome::of(if was { Answer::Done } else { Answer::Failed(Status::NoSession) })
             }
@@ -117,6 +133,7 @@ impl State {
                     cluster.generation = *generation;
                 }
                 self.trail.accept();
+                self.group.detached = false;
                 Outcome::of(Answer::Done)
             }
             Command::ReserveIds { below } => {
@@ -162,6 +179,7 @@ impl State {
                 events.iter().for_each(|event| self.add_event(event.clone()));
                 Outcome::of(Answer::Done)
             }
+            Command::Group(command) => Outcome::of(self.apply_group(command)),
             Command::DeleteUnknown { chunks } => self.delete_unknown(at, chunks),
             Command::SetPolicy(policy) => {
                 self.policy = *policy;

@@ -9,6 +9,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use dfs_disk::Disk;
 use dfs_proto::checksum::crc32c;
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
 use serde::de::DeserializeOwned;
@@ -16,13 +17,14 @@ use serde::{Deserialize, Serialize};
 
 use super::chunks::{ChunkMeta, Chunks, Pointer};
 use super::command::Origin;
+use super::group::Group;
 use super::namespace::{LoadError, NamespaceReader};
 use super::servers::{Maintenance, Server};
 use super::sessions::Session;
 use super::tombstones::Tombstone;
 use super::{Cluster, State, Trail};
 use crate::core::policy::Thresholds;
-use crate::wal::checkpoint::Section;
+use crate::wal::checkpoint::{CheckpointError, CheckpointReader, Section};
 use crate::wal::entry::{ConfState, EntryId};
 
 const HEAD: u16 = 1;
@@ -47,6 +49,13 @@ const TERMS: u16 = 13;
 const EVENTS: u16 = 14;
 /// Removed servers. Absent from release 0.2.0.
 const REMOVED: u16 = 15;
+/// The masters, and the sessions' claims. These sections are declared only if the cluster has had a group, because an older
+/// build refuses any section that it does not know. Later sections must follow the same rule.
+const GROUP: u16 = 16;
+const CLAIMS: u16 = 17;
+const OF_GROUPS: [u16; 2] = [GROUP, CLAIMS];
+/// Claims in one entry.
+const CLAIMS_AT_ONCE: usize = 4096;
 /// Of every section as this build writes it.
 const VERSION: u16 = 1;
 const ALL: [u16; 14] = [
@@ -115,7 +124,33 @@ pub enum ImageError {
     Namespace(#[from] LoadError),
 }
 
+/// Why a checkpoint file gives no image.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The file is unreadable or corrupt; another copy may be good.
+    #[error(transparent)]
+    File(#[from] CheckpointError),
+    #[error(transparent)]
+    Image(#[from] ImageError),
+}
+
 impl StateImage {
+    /// Reads and verifies all blocks of a checkpoint file, and calls `progress` after each.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn read<D: Disk>(
+        mut file: CheckpointReader<D>,
+        mut progress: impl FnMut(),
+    ) -> Result<StateImage, ReadError> {
+        let mut image = ImageReader::new(&file.meta().sections)?;
+        while let Some(block) = file.next_block()? {
+            image.block(block.section, &block.bytes)?;
+            progress();
+        }
+        Ok(image.finish()?)
+    }
+
     pub(crate) fn new(state: State, conf: ConfState) -> StateImage {
         StateImage { state: Box::new(state), conf, terms: Vec::new() }
     }
@@ -137,7 +172,8 @@ impl StateImage {
     /// The sections that [`StateImage::write`] gives blocks of.
     #[must_use]
     pub fn sections(&self) -> Vec<Section> {
-        ALL.map(|id| Section { id, version: VERSION }).to_vec()
+        let of_groups = OF_GROUPS.into_iter().filter(|_| self.state.group != Group::default());
+        ALL.into_iter().chain(of_groups).map(|id| Section { id, version: VERSION }).collect()
     }
 
     /// Gives every block to `sink`, section by section.
@@ -244,7 +280,25 @@ impl State {
         events.end()?;
         let mut removed = Blocks::new(REMOVED, sink);
         self.servers.removed().try_for_each(|entry| removed.put(&entry))?;
-        removed.end()
+        removed.end()?;
+        self.write_group(sink)
+    }
+
+    fn write_group<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
+        let mut group = Blocks::new(GROUP, sink);
+        if self.group != Group::default() {
+            group.put(&self.group)?;
+        }
+        group.end()?;
+        let mut claims = Blocks::new(CLAIMS, sink);
+        for session in self.claims.sessions() {
+            let inos: Vec<Ino> = self.claims.of(session).collect();
+            // A tracked session without claims needs an entry too.
+            for part in inos.chunks(CLAIMS_AT_ONCE).chain(inos.is_empty().then_some(&[][..])) {
+                claims.put(&(session, part))?;
+            }
+        }
+        claims.end()
     }
 
     fn write_heads<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -379,7 +433,7 @@ impl ImageReader {
     /// When a section is of a newer build.
     pub fn new(sections: &[Section]) -> Result<ImageReader, ImageError> {
         for Section { id, version } in sections {
-            if *version != VERSION || !ALL.contains(id) {
+            if *version != VERSION || !(ALL.contains(id) || OF_GROUPS.contains(id)) {
                 return Err(ImageError::Newer { id: *id, version: *version });
             }
         }
@@ -437,6 +491,10 @@ impl ImageReader {
                 }
             }),
             EVENTS => each(section, bytes, |event| state.add_event(event)),
+            GROUP => each(section, bytes, |group: Group| state.group = group),
+            CLAIMS => each(section, bytes, |(session, inos): (SessionId, Vec<Ino>)| {
+                state.claims.track(session, &inos)
+            }),
             REMOVED => each(section, bytes, |(server, was_draining)| {
                 state.servers.restore_removed(server, was_draining);
             }),

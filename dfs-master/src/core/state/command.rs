@@ -14,13 +14,20 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
 
 use super::Mark;
+use super::group::GroupCommand;
 use super::ops::{self, NsCommand};
 use super::servers::ServerInfo;
 use crate::core::policy::Thresholds;
 
-/// The first byte of every new record. All versions share one layout. Each adds commands or meanings that an older master
-/// would replay wrongly; `docs/design/on-disk-master.md` lists them.
-const VERSION: u8 = 4;
+/// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
+/// replay wrongly; `docs/design/on-disk-master.md` lists them.
+pub const VERSION: u8 = 5;
+
+/// Returns the version of an encoded record: its first byte.
+#[must_use]
+pub fn version_of(record: &[u8]) -> u8 {
+    record.first().copied().unwrap_or(0)
+}
 
 /// One record of the log.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -195,6 +202,20 @@ pub enum Command {
     PassSessions {
         last: SessionId,
     },
+    /// A change that only groups of masters log.
+    Group(GroupCommand),
+}
+
+impl Command {
+    /// Returns the version of this command's records. A group proposes it only once all members support that version, so
+    /// a new command, or a new meaning of an old one, needs a new variant with a new version here.
+    #[must_use]
+    pub fn version(&self) -> u8 {
+        match self {
+            Command::Group(_) => 5,
+            _ => 4,
+        }
+    }
 }
 
 /// How many blocks of a chunk were no holes at the end of an opening.
@@ -328,7 +349,7 @@ impl Record {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // Serialising into memory fails only for types without a length, of which a record has none.
-        postcard::to_extend(self, vec![VERSION]).expect("a record serialises")
+        postcard::to_extend(self, vec![self.command.version()]).expect("a record serialises")
     }
 
     /// Reads [`Record::encode`].

@@ -9,16 +9,16 @@ use super::{BLOCK_MAX, CheckpointError, CheckpointMeta, CheckpointStore, DIR, TE
 
 /// Written bytes are handed to the device in steps of this size: one sync of gigabytes at the end would
 /// stall the log's own.
-const WRITEBACK_STEP: u64 = 8 << 20;
+pub(super) const WRITEBACK_STEP: u64 = 8 << 20;
 
 /// The name of a file that is no checkpoint yet. The file goes with this: what came to nothing must not take the room that
 /// the log needs.
 #[derive(Debug)]
-struct Temp<D: Disk> {
-    disk: D,
-    path: String,
+pub(super) struct Temp<D: Disk> {
+    pub(super) disk: D,
+    pub(super) path: String,
     /// Until the file has its own name.
-    is_there: bool,
+    pub(super) is_there: bool,
 }
 
 impl<D: Disk> Drop for Temp<D> {

@@ -31,6 +31,8 @@ pub(super) struct Scan {
     pub(super) cuts: Vec<Cut>,
     /// The log's own entry at the checkpoint's index.
     at_base: Option<EntryId>,
+    /// The checkpoint has replaced all entries.
+    pub(super) is_void: bool,
     /// Records that no other says were durable, in their order: the last ones.
     unvouched: VecDeque<Unvouched>,
 }
@@ -90,6 +92,7 @@ impl Scan {
             shape: Shape::default(),
             cuts: Vec::new(),
             at_base: None,
+            is_void: false,
             unvouched: VecDeque::new(),
         })
     }
@@ -135,6 +138,7 @@ impl Scan {
             if segment == start {
                 let before = self.headers[start].map_or(EntryId::default(), |h| h.before);
                 self.shape = Shape::at_start(RecordNum(first.0.saturating_sub(1)), before);
+                self.at_base = Some(before).filter(|before| before.index == base.index);
             }
             let due = self.shape.record.next();
             if first < due {
@@ -258,6 +262,15 @@ impl Scan {
         self.known.truncate(keep);
         self.ends.truncate(keep.saturating_sub(self.start));
         self.firsts.split_off(keep)
+    }
+
+    /// Voids all entries if they continue an uncommitted entry that the checkpoint contradicts. That happens when a
+    /// follower stops between storing its leader's checkpoint and logging the installation.
+    pub(super) fn yield_to(&mut self, base: &EntryId) {
+        if self.at_base.is_some_and(|log| log != *base) && self.shape.hard.commit < base.index {
+            self.cuts.push(Cut { by: self.shape.record.next(), from: LogIndex(0) });
+            (self.at_base, self.is_void) = (None, true);
+        }
     }
 
     /// The log must continue the checkpoint, and agree with it on the entry that it ends with.

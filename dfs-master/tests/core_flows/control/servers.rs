@@ -448,7 +448,7 @@ fn how_far_copies_of_the_log_are_is_told_and_none_follows_a_log_on_hold() {
     let mut register = cluster.servers[0].register();
     register.max_meta_index = LogIndex(1 << 40);
     assert_eq!(cluster.ask(conn, &register).unwrap_err(), Status::Behind);
-    assert_eq!(cluster.core.copyable(), None);
+    assert_eq!(cluster.core.copyable(), Err(Status::Hold));
 }
 
 #[test]

@@ -146,6 +146,7 @@ impl Running {
             Reply::Withdrawn(body) => Outgoing::reply(&header, &body),
             Reply::Reconciled(body) => Outgoing::reply(&header, &body),
             Reply::Deleted(results) => Outgoing::reply(&header, &Deleted { results }),
+            Reply::Reported(body) => Outgoing::reply(&header, &body),
             Reply::Held(body) => Outgoing::reply(&header, &body),
             Reply::Examined(body) => Outgoing::reply(&header, &body),
         };

@@ -3,18 +3,14 @@
 use bytes::Bytes;
 use dfs_proto::ids::{LogIndex, Term};
 
-use crate::core::raft::{RaftConfig, RaftNode, RaftStart, RaftStartError, Refused};
+use crate::core::raft::{RaftNode, RaftStart, RaftStartError, Refused};
 use crate::wal::entry::{EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 const ME: NodeId = NodeId(1);
 
-fn config() -> RaftConfig {
-    RaftConfig::new(ME, 7)
-}
-
 /// A sole voter that leads, with its election persisted and committed.
 fn leader() -> RaftNode {
-    let mut node = RaftNode::new(&config(), RaftStart::empty(ME)).unwrap();
+    let mut node = RaftNode::new(ME, RaftStart::empty(ME)).unwrap();
     node.campaign();
     let out = node.ready().unwrap();
     node.on_persisted(out.number);
@@ -28,7 +24,7 @@ fn data(entries: &[LogEntry]) -> Vec<&[u8]> {
 
 #[test]
 fn an_election_then_a_command() {
-    let mut node = RaftNode::new(&config(), RaftStart::empty(ME)).unwrap();
+    let mut node = RaftNode::new(ME, RaftStart::empty(ME)).unwrap();
     assert_eq!(node.propose(&b"early"[..]), Err(Refused::NotLeader(None)));
     assert!(node.ready().is_none());
     node.campaign();
@@ -90,7 +86,7 @@ fn a_restart_hands_out_what_was_recovered() {
         hard_state: HardState { term: Term(3), vote: Some(ME), commit: LogIndex(10) },
         ..RaftStart::empty(ME)
     };
-    let mut node = RaftNode::new(&config(), start.clone()).unwrap();
+    let mut node = RaftNode::new(ME, start.clone()).unwrap();
     assert_eq!(data(&node.committed()), [b"11", b"12", b"13"]);
     node.campaign();
     let out = node.ready().unwrap();
@@ -101,29 +97,16 @@ fn a_restart_hands_out_what_was_recovered() {
 
     // All of it applied already: the node starts from the last entry.
     let applied = RaftStart { base: entry(13, 3).id(), entries: Vec::new(), ..start.clone() };
-    let mut node = RaftNode::new(&config(), applied).unwrap();
+    let mut node = RaftNode::new(ME, applied).unwrap();
     assert!(node.committed().is_empty());
     node.campaign();
     assert_eq!(node.last(), LogIndex(14));
 
     let gap = RaftStart { entries: vec![entry(12, 3)], ..start.clone() };
-    let error = RaftNode::new(&config(), gap).unwrap_err();
+    let error = RaftNode::new(ME, gap).unwrap_err();
     assert_eq!(error, RaftStartError::Gap { found: LogIndex(12), last: LogIndex(10) });
     let back = RaftStart { entries: vec![entry(11, 3), entry(12, 2)], ..start };
-    assert!(matches!(RaftNode::new(&config(), back), Err(RaftStartError::Term { .. })));
-}
-
-#[test]
-fn ticks_alone_elect_a_sole_voter_too() {
-    let mut node = RaftNode::new(&config(), RaftStart::empty(ME)).unwrap();
-    for _ in 0..20 {
-        node.tick();
-    }
-    assert!(node.leads());
-    for _ in 0..100 {
-        node.tick();
-    }
-    assert!(node.leads());
+    assert!(matches!(RaftNode::new(ME, back), Err(RaftStartError::Term { .. })));
 }
 
 #[test]

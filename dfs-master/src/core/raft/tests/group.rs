@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use dfs_disk::sim::Rng;
 use dfs_proto::ids::LogIndex;
 
-use crate::core::raft::{MemberChange, RaftConfig, RaftMessage, RaftNode, RaftStart, ReadyOut, Refused};
+use crate::core::raft::{MemberChange, RaftMessage, RaftNode, RaftStart, ReadyOut, Refused};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 /// What a node has on disk.
@@ -51,8 +51,8 @@ struct Member {
 }
 
 impl Member {
-    fn new(id: NodeId, disk: Disk, seed: u64) -> Member {
-        let mut node = RaftNode::new(&RaftConfig::new(id, seed), disk.start()).unwrap();
+    fn new(id: NodeId, disk: Disk) -> Member {
+        let mut node = RaftNode::new(id, disk.start()).unwrap();
         if disk.base.index > LogIndex(0) {
             node.checkpoint_done(disk.base, disk.conf.clone());
         }
@@ -75,7 +75,7 @@ impl Group {
     fn new(seed: u64, ids: &[u64]) -> Group {
         let voters: Vec<NodeId> = ids.iter().map(|id| NodeId(*id)).collect();
         let disk = Disk { conf: ConfState::of(&voters), ..Disk::default() };
-        let members = voters.iter().map(|id| Member::new(*id, disk.clone(), seed)).collect();
+        let members = voters.iter().map(|id| Member::new(*id, disk.clone())).collect();
         let (rng, applied) = (Rng::new(seed), BTreeMap::new());
         Group { seed, rng, members, network: Vec::new(), applied, proposed: 0, lossy: true }
     }
@@ -84,7 +84,9 @@ impl Group {
     fn step(&mut self) {
         let at = usize::try_from(self.rng.below(self.members.len() as u64)).unwrap();
         match self.rng.below(40) {
-            0..=7 => self.members[at].node.tick(),
+            0..=7 if self.members[at].node.leads() => self.members[at].node.heartbeat(),
+            0 if self.rng.below(4) == 0 => self.members[at].node.campaign(),
+            0..=7 => {}
             8..=19 => self.deliver(),
             20..=25 => self.propose(at),
             26..=33 => self.persist(at),
@@ -160,7 +162,7 @@ impl Group {
 
     fn crash(&mut self, at: usize) {
         let Member { id, disk, .. } = &self.members[at];
-        self.members[at] = Member::new(*id, disk.clone(), self.seed);
+        self.members[at] = Member::new(*id, disk.clone());
     }
 
     /// The node takes a checkpoint of what it has applied, and forgets what came before.
@@ -170,18 +172,23 @@ impl Group {
         let Some(entry) = member.disk.entries.iter().find(|entry| entry.index == index).cloned() else {
             return;
         };
-        member.node.checkpoint_done(entry.id(), member.node.conf());
+        member.node.checkpoint_done(entry.id(), member.node.members().clone());
         member.node.compact(index);
         member.disk.entries.retain(|entry| entry.index > index);
-        (member.disk.base, member.disk.conf) = (entry.id(), member.node.conf());
+        (member.disk.base, member.disk.conf) = (entry.id(), member.node.members().clone());
     }
 
     /// No more faults: everybody must come to the same end.
     fn heal(&mut self, expected: usize) {
         self.lossy = false;
-        for _ in 0..400 {
+        for round in 0..400 {
+            let is_leaderless = !self.members.iter().any(|member| member.node.leads());
             for at in 0..self.members.len() {
-                self.members[at].node.tick();
+                if self.members[at].node.leads() {
+                    self.members[at].node.heartbeat();
+                } else if is_leaderless && round % 8 == 0 && round / 8 % self.members.len() == at {
+                    self.members[at].node.campaign();
+                }
                 for peer in 0..self.members.len() {
                     let peer = self.members[peer].id;
                     self.members[at].node.checkpoint_sent(peer, true);
@@ -254,14 +261,13 @@ fn one_grows_into_three() {
         // A new master starts from nothing and is sent the checkpoint; until then it has no members.
         let conf = ConfState { learners: vec![node], ..ConfState::of(&[NodeId(1)]) };
         let disk = Disk { conf, ..Disk::default() };
-        let seed = group.seed;
-        group.members.push(Member::new(node, disk, seed));
+        group.members.push(Member::new(node, disk));
         group.heal(7);
         group.leader().node.propose_members(&[MemberChange::AddVoter(node)]).unwrap();
         group.heal(8);
     }
     let conf = ConfState::of(&[NodeId(1), NodeId(2), NodeId(3)]);
-    assert!(group.members.iter().all(|member| member.node.conf() == conf));
+    assert!(group.members.iter().all(|member| *member.node.members() == conf));
     assert!(group.members.iter().skip(1).all(|member| member.disk.base.index > LogIndex(0)));
     let changes = group.applied.values().filter(|entry| entry.kind == EntryKind::ConfChange).count();
     assert_eq!(changes, 4);
@@ -273,7 +279,7 @@ fn one_grows_into_three() {
     group.members.retain(|member| member.id != NodeId(3));
     group.heal(10);
     let conf = ConfState { learners: vec![NodeId(4)], ..ConfState::of(&[NodeId(1), NodeId(2)]) };
-    assert!(group.members.iter().all(|member| member.node.conf() == conf));
+    assert!(group.members.iter().all(|member| *member.node.members() == conf));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use dfs_proto::ids::{LogIndex, Term};
 
 use crate::core::raft::message::blank;
 use crate::core::raft::{
-    BadConf, BadMessage, CheckpointOffer, MessageKind, RaftConfig, RaftMessage, RaftNode, RaftStart,
+    BadConf, BadMessage, CheckpointOffer, MessageKind, RaftMessage, RaftNode, RaftStart,
 };
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
@@ -30,7 +30,7 @@ fn follower() -> RaftNode {
         entries: vec![entry(1, 1), entry(2, 1), entry(3, 2), entry(4, 2), entry(5, 2)],
         hard_state: HardState { term: Term(2), vote: None, commit: LogIndex(3) },
     };
-    RaftNode::new(&RaftConfig::new(ME, 1), start).unwrap()
+    RaftNode::new(ME, start).unwrap()
 }
 
 fn message(kind: MessageKind) -> RaftMessage {
@@ -100,7 +100,7 @@ fn each_kind_of_nonsense_has_a_name() {
         assert!(node.ready().is_none());
     }
     // A leader that would count on an answer to what it never wrote.
-    let mut leader = RaftNode::new(&RaftConfig::new(ME, 1), RaftStart::empty(ME)).unwrap();
+    let mut leader = RaftNode::new(ME, RaftStart::empty(ME)).unwrap();
     leader.campaign();
     let answer =
         RaftMessage { index: LogIndex(9), ..blank(MessageKind::AppendResponse, ME, PEER, leader.term()) };
@@ -158,7 +158,7 @@ fn no_message_panics() {
         let mut accepted = 0u32;
         for _ in 0..400 {
             if rng.below(10) == 0 {
-                node.tick();
+                if node.leads() { node.heartbeat() } else { node.campaign() }
             }
             accepted += u32::from(node.step(random(&mut rng)).is_ok());
             if node.leads() {

@@ -39,7 +39,10 @@ impl Core {
             (Standing::Up, _) => {
                 let settled = self.state.servers.get(server).is_some_and(|server| server.settled);
                 let trusted = ever || !meta.open || (settled && !live.boot_is_new);
-                if trusted && live.inventory == Inventory::Awaited {
+                if trusted
+                    && live.inventory == Inventory::Awaited
+                    && !self.replication.reports.is_reported(server, chunk)
+                {
                     MemberStanding::Waiting
                 } else {
                     MemberStanding::Unconfirmed

@@ -1,0 +1,96 @@
+//! The grace period: what a new leader withholds while sessions have not resumed.
+//!
+//! An untracked session may hold anything, so it blocks all older inodes until it resumes or expires. A tracked session
+//! (see `state::claims`) blocks them only until its cache lease has ended, and afterwards only the inodes it has claimed.
+
+use dfs_proto::ids::{Ino, SessionId, Term};
+use dfs_proto::meta::{GrantKind, OpenClaim, ResumeSession};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::engine::lease::surely_over;
+use crate::core::state::group::Leases;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Grace {
+    /// Inodes below this one existed before the election.
+    floor: Ino,
+    /// When the cache leases and the metadata leases of earlier leaders have ended.
+    caches_end: Micros,
+    promises_end: Micros,
+}
+
+impl Grace {
+    /// `leases` bounds the durations that earlier leaders granted.
+    pub(super) fn new(floor: Ino, leases: Leases, elected: Micros) -> Grace {
+        let promises_end =
+            if leases.metadata_ms == 0 { elected } else { surely_over(elected, leases.metadata_ms) };
+        Grace { floor, caches_end: surely_over(elected, leases.cache_ms), promises_end }
+    }
+}
+
+impl Core {
+    /// Returns whether no session that has yet to resume can still serve anything from its cache.
+    pub(super) fn have_silent_caches_ended(&self) -> bool {
+        let sessions = &self.coherence.sessions;
+        sessions.all_spoke()
+            || (self.now.mono >= self.coherence.grace.caches_end
+                && sessions.silent().all(|session| self.state.claims.tracks(session)))
+    }
+
+    pub(super) fn is_claimed_by_silent(&self, ino: Ino) -> bool {
+        self.coherence.sessions.silent().any(|session| self.state.claims.has(session, ino))
+    }
+
+    /// Returns whether a session that has not resumed yet may hold a write open, a valid grant or a lock on the inode.
+    pub(crate) fn is_in_grace(&self, ino: Ino) -> bool {
+        ino < self.coherence.grace.floor
+            && (!self.have_silent_caches_ended() || self.is_claimed_by_silent(ino))
+    }
+
+    /// Returns whether a session that has not resumed yet may hold a metadata lease. Changes wait until none does.
+    pub(crate) fn old_promises_stand(&self) -> bool {
+        self.now.mono < self.coherence.grace.promises_end && !self.have_silent_caches_ended()
+    }
+
+    /// Restores a session's opens and grants from earlier leaders.
+    pub(super) fn restore_opens(&mut self, session: SessionId, request: &ResumeSession) {
+        let is_late = self.is_late(session, request.seen_term);
+        for open in &request.opens {
+            // An inode that the log lost with its tail can't be open.
+            if self.state.ns.getattr(open.ino).is_ok() {
+                let is_claimed = self.state.claims.has(session, open.ino);
+                let grant = if is_late && !is_claimed { GrantKind::None } else { open.grant };
+                self.coherence.grants.claim(session, OpenClaim { grant, ..*open }, is_claimed);
+            }
+        }
+    }
+
+    /// Returns whether this leader or an earlier one may have let other clients change files that the session caches.
+    fn is_late(&self, session: SessionId, seen_term: Term) -> bool {
+        let missed_a_term = seen_term != self.engine.log().term_before(self.term());
+        self.state.claims.tracks(session)
+            && (missed_a_term || self.now.mono >= self.coherence.grace.caches_end)
+    }
+
+    /// Makes an uncached read wait for another session's buffered writes. Only a session that resumed late can have a
+    /// file open while another one holds its Write grant.
+    ///
+    /// # Errors
+    /// `Recalling` until the writer has resumed and returned its grant.
+    pub(crate) fn await_buffered_writes(&mut self, ino: Ino, session: SessionId) -> Result<(), Status> {
+        let grants = &self.coherence.grants;
+        if !self.state.claims.tracks(session) || !grants.is_open(ino, session, false) {
+            return Ok(());
+        }
+        if grants.held(ino, session).kind == GrantKind::None && self.is_claimed_by_silent(ino) {
+            return Err(Status::Recalling);
+        }
+        if grants.has_other_write_grant(ino, session) {
+            self.clear_grants(ino, session, false)
+        } else {
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! This master as a member of its group: elections, the leader lease, messages to peers, catch-up, hand-over and
+//! membership changes.
+//!
+//! It is the only folder with work on followers, and its state survives a change of leader. A single master uses none
+//! of it but the subscriptions. May use `engine`.
+
+mod election;
+mod peers;
+mod leadership;
+mod messages;
+mod catch_up;
+mod hand_over;
+mod orders;
+mod reconcile;
+mod discovery;
+mod report;
+
+use dfs_proto::ids::{LogIndex, NodeId, Term};
+use dfs_proto::units::Micros;
+
+pub use self::report::Copyable;
+
+use self::discovery::Published;
+use self::election::Election;
+use self::hand_over::Transfer;
+use self::peers::Peers;
+use crate::core::config::CoreConfig;
+use crate::core::engine::request::Caller;
+use crate::core::raft::RaftMessage;
+
+/// This member's knowledge of the group.
+#[derive(Debug)]
+pub(crate) struct Group {
+    election: Election,
+    peers: Peers,
+    /// The last leader that was known, and when one was last known.
+    leader: Option<(Term, NodeId)>,
+    leader_known: Micros,
+    leader_changes: u64,
+    /// The leader's last heartbeat has no reply yet.
+    echo_due: Option<NodeId>,
+    /// The leader's offer whose checkpoint is being fetched.
+    fetching: Option<RaftMessage>,
+    /// Why the last fetch failed, or why the leader's records are refused.
+    trouble: Option<String>,
+    /// The process is stopping, and must not become the leader.
+    resigned: bool,
+    published: Published,
+    term: TermState,
+}
+
+/// The part that belongs to one term as the leader.
+#[derive(Debug, Default)]
+struct TermState {
+    /// When the election was won.
+    since: Micros,
+    transfer: Option<Transfer>,
+    /// The last proposal about the group. The next waits until it is applied.
+    proposed: LogIndex,
+    /// Operators who wait for a removal.
+    removals: Vec<(NodeId, Caller)>,
+    /// An operator has allowed promotion despite peers that cannot follow a failover.
+    promotion_forced: bool,
+    checkpoint_needed: LogIndex,
+}
+
+impl Group {
+    pub(super) fn new(config: &CoreConfig, now: Micros) -> Group {
+        Group {
+            election: Election::new(config.seed, config.leader_lease_ms, now),
+            peers: Peers::default(),
+            leader: None,
+            leader_known: now,
+            leader_changes: 0,
+            echo_due: None,
+            fetching: None,
+            trouble: None,
+            resigned: false,
+            published: Published::default(),
+            term: TermState::default(),
+        }
+    }
+
+    /// Resets the leader's part, when an election is won or leadership is lost.
+    pub(super) fn change_role(&mut self, now: Micros) {
+        self.term = TermState { since: now, ..TermState::default() };
+        self.election.postpone(now);
+    }
+}

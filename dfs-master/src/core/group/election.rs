@@ -1,0 +1,141 @@
+//! A follower's two timers: until when it supports the leader's lease, and when it starts an election.
+//!
+//! Both use the clock, because ticks stop in a paused process.
+//!
+//! Invariant (G1): after a message from the leader, and after its own start, a member neither votes nor campaigns until
+//! a lease that began then has surely ended.
+
+use dfs_proto::ids::{NodeId, Term};
+use dfs_proto::planted;
+use dfs_proto::units::Micros;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::core::engine::lease::surely_over;
+
+/// The other members heard the same last heartbeat slightly later, and must be free to vote.
+const HEAD_START_MS: u64 = 38;
+/// Timeouts grow by one lease with each failed election, up to this many, so that slow disks can record their votes.
+const BACKOFF_MAX: u64 = 2;
+
+#[derive(Debug)]
+pub(super) struct Election {
+    seed: u64,
+    lease_ms: u64,
+    /// The random part of the timeout. It is redrawn after each campaign and change of leader.
+    jitter_ms: u64,
+    draws: u64,
+    failures: u64,
+    supports_until: Micros,
+    due: Micros,
+    /// The leader's term, id and latest send time.
+    heard: Option<(Term, NodeId, Micros)>,
+}
+
+impl Election {
+    pub(super) fn new(seed: u64, lease_ms: u64, now: Micros) -> Election {
+        // The previous process may have supported a lease until just now.
+        let supports_until = if planted!(VoteAfterRestart) { now } else { surely_over(now, lease_ms) };
+        let mut election = Election {
+            seed,
+            lease_ms,
+            jitter_ms: 0,
+            draws: 0,
+            failures: 0,
+            supports_until,
+            due: now,
+            heard: None,
+        };
+        election.redraw();
+        election.postpone(now);
+        election
+    }
+
+    fn redraw(&mut self) {
+        self.draws += 1;
+        self.jitter_ms =
+            xxh3_64_with_seed(&self.draws.to_le_bytes(), self.seed) % (self.lease_ms * 5 / 6).max(1);
+    }
+
+    /// Restarts the election timeout.
+    pub(super) fn postpone(&mut self, now: Micros) {
+        let backoff_ms = self.failures.saturating_sub(1).min(BACKOFF_MAX) * self.lease_ms;
+        self.due = surely_over(now, self.lease_ms).plus_ms(HEAD_START_MS + self.jitter_ms + backoff_ms);
+    }
+
+    /// Records a message from the current leader.
+    pub(super) fn heard_leader(&mut self, term: Term, leader: NodeId, sent: Micros, now: Micros) {
+        if self.heard.is_none_or(|(before, ..)| before != term) {
+            self.redraw();
+        }
+        self.heard = self.heard.max(Some((term, leader, sent)));
+        self.failures = 0;
+        self.supports_until = surely_over(now, self.lease_ms);
+        self.postpone(now);
+    }
+
+    /// Returns the send time to echo to `to`, if it leads in `term`.
+    pub(super) fn echo(&self, term: Term, to: NodeId) -> Option<Micros> {
+        self.heard.filter(|heard| (heard.0, heard.1) == (term, to)).map(|(.., sent)| sent)
+    }
+
+    /// Returns whether a leader's lease may depend on this member.
+    pub(super) fn supports_leader(&self, now: Micros) -> bool {
+        now < self.supports_until
+    }
+
+    /// Returns whether the timeout has passed, and then restarts it.
+    pub(super) fn take_timeout(&mut self, now: Micros) -> bool {
+        if now < self.due {
+            return false;
+        }
+        self.failures += 1;
+        self.redraw();
+        self.postpone(now);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn ms(ms: u64) -> Micros {
+        Micros(ms * 1000)
+    }
+
+    #[test]
+    fn elections_begin_after_the_support_has_ended() {
+        let mut timeouts = BTreeSet::new();
+        let mut election = Election::new(7, 600, ms(0));
+        for term in 1..200 {
+            let heard = term * 10_000;
+            election.heard_leader(Term(term), NodeId(1), ms(5), ms(heard));
+            assert!(election.supports_leader(ms(heard + 711)) && !election.supports_leader(ms(heard + 712)));
+            timeouts.insert((0..2_000).find(|after| election.take_timeout(ms(heard + after))).unwrap());
+        }
+        assert!(
+            timeouts.len() > 100 && timeouts.iter().all(|after| (750..1_250).contains(after)),
+            "{timeouts:?}"
+        );
+    }
+
+    #[test]
+    fn a_restarted_member_supports_the_leader_it_may_have_had() {
+        assert!(Election::new(1, 600, ms(50)).supports_leader(ms(700)));
+    }
+
+    #[test]
+    fn the_echo_is_the_latest_time_of_the_current_leader() {
+        let mut election = Election::new(1, 600, ms(0));
+        election.heard_leader(Term(2), NodeId(1), ms(90), ms(1));
+        election.heard_leader(Term(2), NodeId(1), ms(80), ms(2));
+        assert_eq!(election.echo(Term(2), NodeId(1)), Some(ms(90)));
+        election.heard_leader(Term(3), NodeId(2), ms(10), ms(3));
+        assert_eq!(
+            (election.echo(Term(2), NodeId(1)), election.echo(Term(3), NodeId(2))),
+            (None, Some(ms(10)))
+        );
+    }
+}

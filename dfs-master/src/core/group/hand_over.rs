@@ -1,0 +1,132 @@
+//! Transfers leadership: on an operator's order, before a stop, and when the leader's disk is slow.
+//!
+//! Invariant (G1): the successor is elected without waiting for the leader lease, so the leader gives the lease up for
+//! the rest of its term first. If the transfer fails, it steps down.
+
+use dfs_proto::group::HandOver;
+use dfs_proto::ids::NodeId;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::engine::request::Caller;
+
+/// How long proposals in flight may delay the transfer. Their clients would otherwise have to retry.
+const DRAIN_MS: u64 = 100;
+/// The leader steps down if there is no successor after this long.
+const TRANSFER_MS: u64 = 1_000;
+/// A successor must have sent a message within this time.
+const RESPONSIVE_MS: u64 = 500;
+/// A log sync that takes this long blocks all changes, although a majority may have stored them.
+const SLOW_SYNC_MS: u64 = 1_000;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Transfer {
+    to: NodeId,
+    since: Micros,
+    is_ordered: bool,
+}
+
+impl Core {
+    /// Returns why a member cannot take over now.
+    fn unfit_to_lead(&self, id: NodeId) -> Option<String> {
+        let Some(master) = self.state.group.masters.get(&id) else {
+            return Some("is not a member".to_owned());
+        };
+        if !self.engine.raft().members().voters.contains(&id) {
+            Some("is a learner".to_owned())
+        } else if master.leaving {
+            Some("is being removed".to_owned())
+        } else if self.group.peers.silent_ms(id, self.now.mono).is_none_or(|ms| ms >= RESPONSIVE_MS) {
+            Some("does not respond".to_owned())
+        } else if self.is_catching_up(id) {
+            Some("is still catching up".to_owned())
+        } else {
+            self.group.peers.status(id)?.trouble.as_ref().map(|trouble| format!("cannot lead: {trouble}"))
+        }
+    }
+
+    /// Returns the fit follower with the longest log.
+    fn successor(&self) -> Option<NodeId> {
+        let raft = self.engine.raft();
+        let others = raft.members().voters.iter().copied().filter(|id| *id != self.config.node);
+        others.filter(|id| self.unfit_to_lead(*id).is_none()).max_by_key(|id| raft.matched(*id))
+    }
+
+    fn begin_transfer(&mut self, to: NodeId, why: &str) {
+        if self.group.term.transfer.is_none() {
+            log::info!("handing over to master {}: {why}", self.master_label(to));
+            self.group.term.transfer = Some(Transfer { to, since: self.now.mono, is_ordered: false });
+        }
+    }
+
+    pub(crate) fn hand_over(&mut self, caller: Caller, request: HandOver) -> Result<(), Status> {
+        let to = match request.to {
+            Some(to) if to == self.config.node => {
+                return self
+                    .order_done(caller, format!("master {} is already the leader", self.master_label(to)));
+            }
+            Some(to) => match self.unfit_to_lead(to) {
+                Some(why) => {
+                    return self.refuse_order(caller, format!("master {} {why}", self.master_label(to)));
+                }
+                None => to,
+            },
+            None => match self.successor() {
+                Some(to) => to,
+                None => {
+                    return self.refuse_order(caller, "no other voter is up and has caught up".to_owned());
+                }
+            },
+        };
+        self.begin_transfer(to, "ordered by an operator");
+        self.order_done(caller, format!("handing over to master {}", self.master_label(to)))
+    }
+
+    /// Prepares for the end of the process.
+    pub(crate) fn resign(&mut self) {
+        self.group.resigned = true;
+        self.hand_over_to_any("stopping");
+    }
+
+    pub(super) fn hand_over_to_any(&mut self, why: &str) {
+        if let Some(to) = self.successor().filter(|_| self.engine.raft().leads()) {
+            self.begin_transfer(to, why);
+        }
+    }
+
+    /// Returns whether this master is transferring leadership, or has just done so and knows no successor yet. Its vote
+    /// may still be needed.
+    #[must_use]
+    pub fn is_handing_over(&self) -> bool {
+        let was_leader = self.group.leader.is_some_and(|(_, leader)| leader == self.config.node);
+        let is_recent = self.now.mono.ms_since(self.group.leader_known) < TRANSFER_MS;
+        self.group.term.transfer.is_some()
+            || (was_leader && is_recent && self.engine.raft().leader().is_none())
+    }
+
+    pub(super) fn hand_over_if_disk_is_slow(&mut self) {
+        let Some((since, index)) = self.engine.log().oldest_sync() else { return };
+        if self.now.mono.ms_since(since) >= SLOW_SYNC_MS
+            && let Some(to) = self.successor().filter(|id| self.engine.raft().matched(*id) >= index)
+        {
+            log::warn!("a sync of the log has taken over {SLOW_SYNC_MS} ms; check this master's disk");
+            self.begin_transfer(to, "the local disk is slow");
+        }
+    }
+
+    /// Advances a transfer in progress.
+    pub(crate) fn continue_transfer(&mut self) {
+        let Some(transfer) = &mut self.group.term.transfer else { return };
+        let elapsed_ms = self.now.mono.ms_since(transfer.since);
+        if elapsed_ms >= TRANSFER_MS {
+            log::warn!("stepping down: master {} did not take over within {TRANSFER_MS} ms", transfer.to);
+            self.engine.raft_mut().step_down();
+        } else if !transfer.is_ordered
+            && (self.engine.continuations().next().is_none() || elapsed_ms >= DRAIN_MS)
+        {
+            transfer.is_ordered = true;
+            self.engine.raft_mut().hand_over(transfer.to);
+        }
+    }
+}

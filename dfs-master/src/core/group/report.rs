@@ -1,0 +1,109 @@
+//! The report on the group, from the leader's or a follower's point of view.
+
+use dfs_proto::control::LogSource;
+use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
+use dfs_proto::ids::{Generation, LogIndex, NodeId};
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+
+/// The part of the log that chunk servers and backups may copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Copyable {
+    pub generation: Generation,
+    /// The last checkpoint that was read back.
+    pub checkpoint: LogIndex,
+    /// The last record that is both committed and on this master's disk.
+    pub durable: LogIndex,
+    pub source: Option<LogSource>,
+}
+
+impl Core {
+    #[must_use]
+    pub fn group_report(&self) -> GroupReport {
+        let (raft, mut ids) = (self.engine.raft(), self.master_ids());
+        if !ids.contains(&self.config.node) {
+            ids.push(self.config.node);
+        }
+        let is_formed = self.state.group.is_formed();
+        GroupReport {
+            me: self.config.node,
+            term: raft.term(),
+            leader: raft.leader(),
+            serving: self.is_serving(),
+            leaderless_ms: if raft.leader().is_some() {
+                0
+            } else {
+                self.now.mono.ms_since(self.group.leader_known)
+            },
+            leader_changes: self.group.leader_changes,
+            applied: self.state.applied,
+            record_version: if is_formed {
+                self.state.group.record_version
+            } else {
+                self.config.record_version
+            },
+            promotion_waits: if raft.leads() { self.promotion_waits() } else { None },
+            masters: ids.into_iter().map(|id| self.master_report(id)).collect(),
+        }
+    }
+
+    fn master_report(&self, id: NodeId) -> MasterReport {
+        let (raft, is_me, own) = (self.engine.raft(), id == self.config.node, self.own_status());
+        let status = if is_me { Some(&own) } else { self.group.peers.status(id) };
+        let logged_name = self.state.group.masters.get(&id).map(|master| &master.name);
+        let role = match raft.leader() {
+            Some(leader) if leader == id => MasterRole::Leader,
+            _ if raft.members().is_voter(id) => MasterRole::Follower,
+            _ => MasterRole::Learner,
+        };
+        let up = (raft.leads() || is_me || role == MasterRole::Leader).then(|| self.is_master_up(id));
+        let matched = raft.matched(id);
+        MasterReport {
+            id,
+            name: logged_name.or(status.map(|status| &status.name)).cloned().unwrap_or_default(),
+            address: self.master_address(id).unwrap_or_default().to_owned(),
+            role,
+            up,
+            silent_ms: if is_me { Some(0) } else { self.group.peers.silent_ms(id, self.now.mono) },
+            behind: (raft.leads() && (is_me || matched.0 > 0))
+                .then(|| raft.commit().0.saturating_sub(matched.0)),
+            catching_up: match raft.leads() {
+                true => up == Some(true) && self.is_catching_up(id),
+                false => is_me && !self.has_caught_up(),
+            },
+            version: status.map(|status| status.version.clone()).unwrap_or_default(),
+            trouble: status.and_then(|status| status.trouble.clone()),
+        }
+    }
+
+    /// Returns whether a follower has the log up to its leader's term, as far as it knows one.
+    fn has_caught_up(&self) -> bool {
+        let is_current =
+            self.engine.raft().leader().is_none() || self.engine.log().newest_term() == self.term();
+        self.group.fetching.is_none() && self.state.cluster.is_some() && is_current
+    }
+
+    /// Returns what may be copied of this master's files.
+    ///
+    /// # Errors
+    /// `Hold`: a mirror may be the better log, and must not follow this one. `NotLeader`: this follower's log may be old.
+    pub fn copyable(&self) -> Result<Copyable, Status> {
+        let (raft, log) = (self.engine.raft(), self.engine.log());
+        if self.engine.hold().stands() {
+            return Err(Status::Hold);
+        }
+        let is_formed = self.state.group.is_formed();
+        let is_current = raft.leader().is_some() && self.has_caught_up() && self.own_trouble().is_none();
+        if !is_current && !raft.members().is_sole_voter(self.config.node) {
+            return Err(Status::NotLeader);
+        }
+        let source = is_formed.then_some(LogSource { id: self.config.node, term: raft.term() });
+        Ok(Copyable {
+            generation: self.generation(),
+            checkpoint: log.checkpoint,
+            durable: log.durable,
+            source,
+        })
+    }
+}

@@ -1,0 +1,67 @@
+//! The message between masters: a Raft message, the times for the leader lease, and the sender's status.
+//!
+//! It is MessagePack with field names, so that members of different versions understand each other. New fields need
+//! defaults.
+
+use bytes::Bytes;
+use dfs_proto::ids::{LogIndex, NodeId, Term};
+use dfs_proto::units::Micros;
+use serde::{Deserialize, Serialize};
+
+use super::RaftMessage;
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Envelope {
+    /// The id of the receiver's group, as far as the sender knows.
+    pub group: u64,
+    pub from: NodeId,
+    pub to: NodeId,
+    pub term: Term,
+    /// The sender's clock.
+    pub sent: Micros,
+    /// To the leader of `term`: the latest `sent` of its messages. The sender votes for no other master until a leader
+    /// lease that began then has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub echo: Option<Micros>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raft: Option<RaftMessage>,
+    /// Omitted with appends and their replies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<Box<MemberStatus>>,
+    /// The receiver's removal is committed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
+}
+
+/// What a master reports about itself.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MemberStatus {
+    pub name: String,
+    pub address: String,
+    pub version: String,
+    /// The newest log record version that it supports.
+    pub record_version: u8,
+    /// Its newest checkpoint.
+    pub checkpoint: LogIndex,
+    /// From a leader: deletions wait until a majority has checkpoints that include this record.
+    pub checkpoint_needed: LogIndex,
+    /// It is fetching a checkpoint.
+    pub fetching: bool,
+    /// Why it must not lead.
+    pub trouble: Option<String>,
+}
+
+impl Envelope {
+    /// # Panics
+    /// Never: serializing into memory fails only for types without a length.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        Bytes::from(rmp_serde::to_vec_named(self).expect("an envelope serialises"))
+    }
+
+    /// # Errors
+    /// If the bytes are not an envelope.
+    pub fn decode(bytes: &[u8]) -> Result<Envelope, rmp_serde::decode::Error> {
+        rmp_serde::from_slice(bytes)
+    }
+}

@@ -1,0 +1,199 @@
+//! Connects to the leader of a group of masters.
+//!
+//! All known addresses are dialled at once, and followers name further members. A long-lived connection also keeps an
+//! idle connection to each follower, and closes when one of them reports a newer leader. A frozen or partitioned leader
+//! is thus abandoned as soon as it is replaced, without waiting for a timeout.
+
+mod probe;
+mod search;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::watch;
+
+use self::probe::Probe;
+use crate::conn::{BadEndpoint, CallsOnly, Conn, DialError, Endpoint, Handler, Hello, Welcome, port};
+use crate::group::{GroupView, MasterAddr};
+use crate::ids::Term;
+
+/// The pause before a follower is dialled again.
+const REDIAL: Duration = Duration::from_millis(500);
+
+/// The addresses of one or more masters, as an operator writes them: separated by commas.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MasterList(Vec<Endpoint>);
+
+impl MasterList {
+    /// Parses the list without resolving it. A Unix socket path may contain commas only if it is the whole text.
+    pub fn parse(text: &str) -> Result<MasterList, BadEndpoint> {
+        match Endpoint::parse(text, port::MASTER) {
+            Ok(only) if !text.contains(",unix:") => Ok(MasterList(vec![only])),
+            _ => MasterList::of(text.split(',')),
+        }
+    }
+
+    /// Parses each address.
+    pub fn of<'a>(addresses: impl IntoIterator<Item = &'a str>) -> Result<MasterList, BadEndpoint> {
+        let parsed = addresses.into_iter().map(|text| Endpoint::parse(text, port::MASTER));
+        parsed.collect::<Result<_, _>>().map(MasterList)
+    }
+
+    #[must_use]
+    pub fn endpoints(&self) -> &[Endpoint] {
+        &self.0
+    }
+}
+
+impl From<Endpoint> for MasterList {
+    fn from(only: Endpoint) -> MasterList {
+        MasterList(vec![only])
+    }
+}
+
+impl fmt::Display for MasterList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(","))
+    }
+}
+
+/// How to connect to the leader.
+#[derive(Clone)]
+pub struct LeaderDial {
+    pub hello: Hello,
+    /// Serves the leader's requests.
+    pub handler: Arc<dyn Handler>,
+    /// The limit for each connection attempt, and for the wait for an election.
+    pub limit: Duration,
+    /// Prefer the leader's Unix socket if it runs on this machine.
+    pub near: bool,
+    /// Close the connection once another master has become the leader.
+    pub follow: bool,
+}
+
+impl LeaderDial {
+    /// Returns the options of a short-lived caller that serves no requests.
+    #[must_use]
+    pub fn calls_only(hello: Hello, limit: Duration) -> LeaderDial {
+        LeaderDial { hello, handler: Arc::new(CallsOnly), limit, near: false, follow: false }
+    }
+}
+
+impl fmt::Debug for LeaderDial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeaderDial").field("hello", &self.hello).finish_non_exhaustive()
+    }
+}
+
+/// The configured addresses of the masters, and those learned from a leader. Clones share what they learn.
+#[derive(Clone, Debug)]
+pub struct Masters {
+    configured: MasterList,
+    learned: Arc<watch::Sender<Vec<MasterAddr>>>,
+}
+
+impl Masters {
+    #[must_use]
+    pub fn new(configured: MasterList) -> Masters {
+        Masters { configured, learned: Arc::new(watch::Sender::new(Vec::new())) }
+    }
+
+    #[must_use]
+    pub fn configured(&self) -> &MasterList {
+        &self.configured
+    }
+
+    /// Replaces the learned members, for example with a saved list.
+    pub fn learn(&self, masters: &[MasterAddr]) {
+        self.learned.send_if_modified(|known| {
+            let is_new = known != masters;
+            if is_new {
+                *known = masters.to_vec();
+            }
+            is_new
+        });
+    }
+
+    /// Returns the members that the last leader listed, and their future changes. Empty for a single master.
+    #[must_use]
+    pub fn learned(&self) -> watch::Receiver<Vec<MasterAddr>> {
+        self.learned.subscribe()
+    }
+
+    /// Connects to the leader. If masters respond but none leads, waits up to `dial.limit` for an election.
+    pub async fn connect(&self, dial: &LeaderDial) -> Result<(Conn, Welcome), DialError> {
+        let mut endpoints = self.configured.0.clone();
+        endpoints.extend(self.learned.borrow().iter().filter_map(|master| endpoint_of(&master.address)));
+        let mut leader = search::find_leader(endpoints, dial).await?;
+        let connected = leader.keep();
+        if let Some(view) = leader.view() {
+            self.learn(&view.masters);
+            if dial.follow {
+                let hello = Hello { cluster: Some(connected.1.cluster), ..dial.hello.clone() };
+                tokio::spawn(self.clone().follow(leader, view, LeaderDial::calls_only(hello, dial.limit)));
+            }
+        }
+        Ok(connected)
+    }
+
+    /// Tracks the group's members until the leader's connection closes, and closes it if the leader is replaced.
+    async fn follow(self, mut leader: Probe, mut view: GroupView, dial: LeaderDial) {
+        loop {
+            let others = view.masters.iter().filter(|master| master.id != view.me);
+            let mut watchers: FuturesUnordered<_> = others
+                .filter_map(|master| endpoint_of(&master.address))
+                .map(|follower| newer_leader(follower, view.term, &dial))
+                .collect();
+            tokio::select! {
+                changed = leader.changed() => match changed {
+                    Some(changed) if changed.leader == Some(changed.me) => view = changed,
+                    Some(_) | None => break,
+                },
+                Some(term) = watchers.next() => {
+                    log::info!("another master leads in term {term}; leaving the previous leader");
+                    break;
+                }
+            }
+            self.learn(&view.masters);
+        }
+        leader.conn().close();
+    }
+}
+
+fn endpoint_of(address: &str) -> Option<Endpoint> {
+    Endpoint::parse(address, port::MASTER).ok()
+}
+
+/// Returns once `follower` reports a leader of a term after `term`.
+async fn newer_leader(follower: Endpoint, term: Term, dial: &LeaderDial) -> Term {
+    loop {
+        if let Ok(mut probe) = follower.dial(|addr| Probe::connect(addr, dial.clone())).await {
+            let mut next = probe.view();
+            while let Some(view) = next {
+                if view.term > term && view.leader.is_some() {
+                    return view.term;
+                }
+                next = probe.changed().await;
+            }
+        }
+        tokio::time::sleep(REDIAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_are_parsed() {
+        let shown = |text| MasterList::parse(text).map(|list| list.to_string());
+        assert_eq!(shown("a, b:1,[::1]").unwrap(), "a:9400,b:1,[::1]:9400");
+        assert_eq!(MasterList::parse("unix:/a,b").unwrap().endpoints().len(), 1);
+        assert_eq!(MasterList::parse("unix:/a,unix:/b").unwrap().endpoints().len(), 2);
+        for bad in ["", "a,", "a,,b", "a,b:x"] {
+            assert!(shown(bad).is_err(), "{bad}");
+        }
+    }
+}

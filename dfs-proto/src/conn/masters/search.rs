@@ -1,0 +1,135 @@
+//! One search for the leader: resolves and dials all addresses concurrently, and follows the members that masters name.
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, timeout_at};
+
+use super::probe::Probe;
+use super::{LeaderDial, endpoint_of};
+use crate::conn::endpoint::is_rejection;
+use crate::conn::{ConnError, DialError, Endpoint, PeerAddr};
+use crate::group::GroupView;
+
+/// The completion of one concurrent step.
+enum Step {
+    Resolved(Result<Vec<PeerAddr>, DialError>),
+    /// The master was reached, or its view has changed.
+    Viewed(PeerAddr, Box<Probe>),
+    Failed(PeerAddr, ConnError),
+}
+
+struct Search {
+    dial: LeaderDial,
+    steps: FuturesUnordered<BoxFuture<'static, Step>>,
+    resolved: Vec<Endpoint>,
+    /// Addresses that are being dialled or are connected.
+    active: Vec<PeerAddr>,
+    failure: DialError,
+    /// The last master that responded without leading, and when the wait for an election ends.
+    follower: Option<(PeerAddr, GroupView, Instant)>,
+}
+
+/// Returns the connection of the first master that serves.
+pub(super) async fn find_leader(endpoints: Vec<Endpoint>, dial: &LeaderDial) -> Result<Probe, DialError> {
+    let mut search = Search {
+        dial: dial.clone(),
+        steps: FuturesUnordered::new(),
+        resolved: Vec::new(),
+        active: Vec::new(),
+        failure: DialError::Lookup("no master address was given".to_owned()),
+        follower: None,
+    };
+    endpoints.into_iter().for_each(|endpoint| search.resolve(endpoint, false));
+    loop {
+        let step = match &search.follower {
+            Some((.., until)) => timeout_at(*until, search.steps.next()).await.ok().flatten(),
+            None => search.steps.next().await,
+        };
+        match step {
+            Some(Step::Resolved(Ok(addrs))) => addrs.into_iter().for_each(|addr| search.connect(addr)),
+            Some(Step::Resolved(Err(error))) => search.note_failure(error),
+            Some(Step::Failed(addr, error)) => {
+                search.active.retain(|active| *active != addr);
+                search.note_failure(error.into());
+            }
+            Some(Step::Viewed(addr, mut probe)) => match probe.view() {
+                Some(view) if !view.serving => search.watch(addr, probe, view),
+                Some(_) | None => return Ok(*probe),
+            },
+            None => return Err(search.into_error()),
+        }
+    }
+}
+
+impl Search {
+    fn resolve(&mut self, endpoint: Endpoint, again: bool) {
+        let is_new = !self.resolved.contains(&endpoint);
+        if is_new {
+            self.resolved.push(endpoint.clone());
+        }
+        if is_new || again {
+            self.steps.push(Box::pin(async move { Step::Resolved(endpoint.resolve().await) }));
+        }
+    }
+
+    fn connect(&mut self, addr: PeerAddr) {
+        if self.active.contains(&addr) {
+            return;
+        }
+        self.active.push(addr.clone());
+        let dial = self.dial.clone();
+        self.steps.push(Box::pin(async move {
+            match Probe::connect(addr.clone(), dial).await {
+                Ok(probe) => Step::Viewed(addr, Box::new(probe)),
+                Err(error) => Step::Failed(addr, error),
+            }
+        }));
+    }
+
+    /// Dials the members that a master names, and waits for its next view.
+    fn watch(&mut self, addr: PeerAddr, mut probe: Box<Probe>, view: GroupView) {
+        // A listed address may belong to another cluster by now.
+        self.dial.hello.cluster.get_or_insert(probe.welcome().cluster);
+        for master in view.masters.iter().filter(|master| master.id != view.me) {
+            if let Some(endpoint) = endpoint_of(&master.address) {
+                // The leader may have been down at the first attempt.
+                self.resolve(endpoint, view.leader == Some(master.id));
+            }
+        }
+        let until =
+            self.follower.take().map_or_else(|| Instant::now() + self.dial.limit, |(.., until)| until);
+        self.follower = Some((addr.clone(), view, until));
+        self.steps.push(Box::pin(async move {
+            match probe.changed().await {
+                Some(_) => Step::Viewed(addr, probe),
+                None => Step::Failed(addr.clone(), ConnError::Closed { addr }),
+            }
+        }));
+    }
+
+    fn note_failure(&mut self, error: DialError) {
+        if !is_rejection(&self.failure) {
+            self.failure = error;
+        }
+    }
+
+    fn into_error(self) -> DialError {
+        let Some((addr, view, _)) = self.follower.filter(|_| !self.steps.is_empty()) else {
+            return self.failure;
+        };
+        let leader =
+            view.masters.iter().find(|master| view.leader == Some(master.id) && master.id != view.me);
+        DialError::NoLeader(match leader {
+            Some(leader) => {
+                format!(
+                    "the master at {addr} names {} as the leader, but that address does not respond",
+                    leader.address
+                )
+            }
+            None => format!(
+                "the master at {addr} knows no leader: a majority of the masters must be running and able to reach each \
+                 other; see `dfs master list`"
+            ),
+        })
+    }
+}
