@@ -3,11 +3,14 @@
 
 mod cluster;
 mod demo;
+mod member;
 mod process;
+mod status;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::Context;
 use clap::{Args, Subcommand};
 use dfs_proto::admin::{ServerList, ServerReport, ShowGoal};
 use dfs_proto::control::DiskReport;
@@ -16,13 +19,15 @@ use dfs_proto::units::ChunkSize;
 
 use crate::clock::Deadline;
 use crate::connect::Target;
-use crate::dev::cluster::{Cluster, Member, Spec, one};
+use crate::dev::cluster::{Cluster, Spec, one};
+use crate::dev::member::{Member, Selector};
 pub(crate) use crate::dev::process::{find, print_config};
-use crate::output::shown;
+use crate::output::{say, shown};
 
 /// Of a new cluster.
 const SERVERS: u16 = 3;
 const REPLICAS: u8 = 2;
+const SERVERS_MAX: u16 = 64;
 /// How long the master may take until it gives replicas to servers that serve.
 const TAKEN: Duration = Duration::from_secs(5);
 
@@ -53,13 +58,20 @@ pub(crate) enum Command {
     Resume(Who),
     /// Start a stopped process and wait until it is ready
     Start(Who),
-    /// Print the master's address
+    /// Print the master's address, or the comma-separated addresses of a group
     Addr {
         #[command(flatten)]
         dir: Dir,
     },
     /// Print the address of a process's admin port
     Admin(Who),
+    /// List the processes and their state
+    Status {
+        #[command(flatten)]
+        dir: Dir,
+    },
+    /// Print a process's log
+    Logs(Who),
 }
 
 #[derive(Debug, Args)]
@@ -73,16 +85,20 @@ pub(crate) struct Dir {
 pub(crate) struct Who {
     #[command(flatten)]
     dir: Dir,
-    /// Process name: master, mount, cs1, cs2, ...
-    member: Member,
+    /// Process name: master (in a group: master1, master2, ...), mount, cs1, cs2, ... With `leader`, the commands
+    /// kill, stop and pause select the leading master and print its name
+    member: Selector,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct UpArgs {
     #[command(flatten)]
     dir: Dir,
+    /// Number of masters: 1, 3 or 5 (default: 1). Can be increased later
+    #[arg(long, value_parser = master_count)]
+    masters: Option<u16>,
     /// Number of chunk servers (default: 3). Can be increased later
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(SERVERS_MAX)))]
     servers: Option<u16>,
     /// Number of disks per chunk server (default: 1). Can be increased later
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -93,7 +109,7 @@ pub(crate) struct UpArgs {
     /// Mount point
     #[arg(long)]
     mount: Option<PathBuf>,
-    /// Master port. Chunk servers use the following ports (default: any free ports)
+    /// Master port. Chunk servers use the following ports, and further masters those from 65 above it (default: any free ports)
     #[arg(long)]
     base_port: Option<u16>,
     /// Chunk size: a power of two from 64KiB to 64MiB (default: 64MiB). Fixed at creation. A bare number is bytes
@@ -110,24 +126,67 @@ pub(crate) struct UpArgs {
     daemon_options: Vec<String>,
 }
 
-pub(crate) fn run(command: &Command) -> anyhow::Result<()> {
+fn master_count(text: &str) -> anyhow::Result<u16> {
+    text.parse().ok().filter(|count| [1, 3, 5].contains(count)).context("a cluster has 1, 3 or 5 masters")
+}
+
+pub(crate) fn run(command: &Command, json: bool) -> anyhow::Result<()> {
     match command {
         Command::Up(args) => up(args),
         Command::Down { dir, wipe } => Cluster::load(&dir.dir)?.down(*wipe),
         Command::Demo { dir } => demo::run(&Cluster::load(&dir.dir)?, &dir.dir),
-        Command::Kill(who) => Cluster::load(&who.dir.dir)?.kill(who.member),
-        Command::Stop(who) => Cluster::load(&who.dir.dir)?.stop(who.member),
-        Command::Pause(who) => Cluster::load(&who.dir.dir)?.pause(who.member),
-        Command::Resume(who) => Cluster::load(&who.dir.dir)?.resume(who.member),
-        Command::Start(who) => Cluster::load(&who.dir.dir)?.start(who.member),
+        Command::Kill(who) => who.interrupt(Cluster::kill),
+        Command::Stop(who) => who.interrupt(Cluster::stop),
+        Command::Pause(who) => who.interrupt(Cluster::pause),
+        Command::Resume(who) => who.revive(Cluster::resume),
+        Command::Start(who) => who.revive(Cluster::start),
         Command::Addr { dir } => {
             println!("{}", Cluster::load(&dir.dir)?.master_addr()?);
             Ok(())
         }
         Command::Admin(who) => {
-            println!("{}", Cluster::load(&who.dir.dir)?.admin_addr(who.member)?);
+            let (cluster, member) = who.select()?;
+            println!("{}", cluster.admin_addr(member)?);
             Ok(())
         }
+        Command::Status { dir } => status::run(&Cluster::load(&dir.dir)?, json),
+        Command::Logs(who) => {
+            let (cluster, member) = who.select()?;
+            let file = cluster.daemon(member).log_file;
+            let log = std::fs::read(&file).with_context(|| shown(&file))?;
+            String::from_utf8_lossy(&log).lines().for_each(|line| say!("{line}"));
+            Ok(())
+        }
+    }
+}
+
+type Action = fn(&Cluster, Member) -> anyhow::Result<()>;
+
+impl Who {
+    fn select(&self) -> anyhow::Result<(Cluster, Member)> {
+        let cluster = Cluster::load(&self.dir.dir)?;
+        let member = cluster.select(self.member)?;
+        Ok((cluster, member))
+    }
+
+    /// Kills, stops or pauses the process. Prints the leader's name, which is needed to revive it.
+    fn interrupt(&self, action: Action) -> anyhow::Result<()> {
+        let (cluster, member) = self.select()?;
+        action(&cluster, member)?;
+        if self.member == Selector::Leader {
+            println!("{member}");
+        }
+        Ok(())
+    }
+
+    /// Starts or resumes the process.
+    fn revive(&self, action: Action) -> anyhow::Result<()> {
+        let cluster = Cluster::load(&self.dir.dir)?;
+        anyhow::ensure!(
+            self.member != Selector::Leader || cluster.members().contains(&Member::Master),
+            "a stopped or paused master does not lead; use its name, which `dfs dev status` shows"
+        );
+        action(&cluster, cluster.select(self.member)?)
     }
 }
 
@@ -141,7 +200,7 @@ fn up(args: &UpArgs) -> anyhow::Result<()> {
     if let Some(at) = cluster.mount() {
         println!("mount   {}", shown(at));
     }
-    println!("status  http://{}/", cluster.admin_addr(Member::Master)?);
+    println!("status  http://{}/", cluster.admin_addr(cluster.leader()?)?);
     println!("logs    {}", shown(args.dir.dir.join("log")));
     Ok(())
 }
@@ -169,6 +228,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
     // Later commands may be given elsewhere.
     let mount = args.mount.as_deref().map(std::path::absolute).transpose()?;
     let old = before.unwrap_or_else(|| Spec {
+        masters: args.masters.unwrap_or_else(one),
         servers: args.servers.unwrap_or(SERVERS),
         disks: args.disks.unwrap_or_else(one),
         replicas: args.replicas.unwrap_or(REPLICAS),
@@ -188,6 +248,9 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
     if let Some(other) = args.chunk_size.filter(|size| *size != chunk_size) {
         anyhow::bail!("--chunk-size {other}: {made} {chunk_size}");
     }
+    if let Some(fewer) = args.masters.filter(|masters| *masters < old.masters) {
+        anyhow::bail!("--masters {fewer}: cannot be reduced from {}; use `dfs master remove`", old.masters);
+    }
     if let Some(fewer) = args.servers.filter(|servers| *servers < old.servers) {
         anyhow::bail!(
             "--servers {fewer}: cannot be reduced; this cluster stores data on {} servers",
@@ -202,6 +265,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
     }
     let or_old = |new: Vec<String>, old| if new.is_empty() { old } else { new };
     Ok(Spec {
+        masters: args.masters.unwrap_or(old.masters),
         servers: args.servers.unwrap_or(old.servers),
         disks: args.disks.unwrap_or(old.disks),
         mount: mount.or(old.mount),
@@ -259,13 +323,14 @@ mod tests {
     #[test]
     fn a_made_cluster_stays_what_it_was() {
         let made =
-            spec(&asked("--servers 5 --replicas 3 --mount /m --tcp -- cs --io-threads 2"), None).unwrap();
+            spec(&asked("--masters 3 --servers 5 --replicas 3 --mount /m --tcp -- cs --io-threads 2"), None)
+                .unwrap();
         assert_eq!((made.servers, made.replicas), (5, 3));
         let again = spec(&asked(""), Some(made.clone())).unwrap();
         assert_eq!(format!("{made:?}"), format!("{again:?}"));
         let grown = spec(&asked("--servers 6 --replicas 3 --mount /n"), Some(made.clone())).unwrap();
         assert_eq!((grown.servers, grown.mount), (6, Some(PathBuf::from("/n"))));
-        for refused in ["--replicas 2", "--chunk-size 65536", "--servers 4"] {
+        for refused in ["--replicas 2", "--chunk-size 65536", "--servers 4", "--masters 1"] {
             let error = spec(&asked(refused), Some(made.clone())).unwrap_err().to_string();
             assert!(error.starts_with(refused), "{error}");
         }

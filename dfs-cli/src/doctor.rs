@@ -1,11 +1,13 @@
 //! `dfs doctor`: what on this machine and in its cluster is not as dfs needs it, and what to do. It changes nothing.
 //!
 //! Reading order: [`machine`] (kernel, clock, mounts), [`processes`] (ports and limits of daemons), [`disks`] (what chunk servers'
-//! files name), [`cluster`] (what the master says), [`network`] (connections to and between chunk servers).
+//! files name), [`cluster`] (what the master says), [`masters`] (the group), [`network`] (connections to and between chunk
+//! servers).
 
 mod cluster;
 mod disks;
 mod machine;
+mod masters;
 mod network;
 pub(crate) mod processes;
 

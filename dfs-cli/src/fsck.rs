@@ -4,8 +4,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use dfs_proto::admin::{Finding, FindingKind, Fsck, FsckServer, Looked, ServerList, ServerReport};
+use anyhow::ensure;
+use dfs_proto::admin::{Finding, FindingKind, Fsck, FsckHeld, FsckServer, Looked, ServerList, ServerReport};
+use dfs_proto::conn::CallError;
 use dfs_proto::ids::{ChunkId, LogIndex};
+use dfs_proto::status::Status;
 use dfs_proto::words::printable;
 
 use crate::connect::{Line, Target};
@@ -23,6 +26,10 @@ const UNCHECKED: u8 = 2;
 /// not one that comes and goes with the work under way.
 const LOOKS: u32 = 3;
 const BETWEEN_LOOKS: Duration = Duration::from_millis(1200);
+
+/// How often the check of the master's state starts again after a failover.
+const RESTARTS_MAX: u32 = 5;
+const REGISTRATION_POLL: Duration = Duration::from_millis(100);
 
 /// A server that is gone leaves all its chunks below their goal, which must not hide other findings.
 const BELOW_GOAL_SHOWN: usize = 5;
@@ -106,9 +113,20 @@ fn online(target: &Target, verbose: bool) -> anyhow::Result<ExitCode> {
 /// The master's state.
 fn state(line: &Line, verbose: bool, report: &mut Report) -> anyhow::Result<()> {
     let _waiting = Progress::show("checking the master's state");
-    let mut begin = true;
+    let (mut begin, mut restarts) = (true, 0);
     loop {
-        let part = line.ask(&Fsck { begin })?;
+        let reconnects = line.reconnects();
+        let part = line.ask(&Fsck { begin });
+        // The previous leader held the position of the check.
+        if !begin && line.reconnects() != reconnects {
+            ensure!(
+                restarts < RESTARTS_MAX,
+                "the leader changed {restarts} times during the check; see `dfs events`"
+            );
+            (*report, begin, restarts) = (Report::default(), true, restarts + 1);
+            continue;
+        }
+        let part = part?;
         begin = false;
         (report.index, report.looked) = (part.index, part.looked);
         report.more += part.more;
@@ -161,14 +179,15 @@ fn one_server(
     let num = server.addr.num;
     let (mut from, mut replicas) = (Some(ChunkId(0)), 0);
     while let Some(at) = from {
-        let part = line.ask(&FsckServer { server: num, from: at })?;
+        let request = FsckServer { server: num, from: at };
+        let part = compare(line, &request)?;
         let mut found = part.found;
         for _ in 1..LOOKS {
             if found.is_empty() {
                 break;
             }
             std::thread::sleep(BETWEEN_LOOKS);
-            let again = line.ask(&FsckServer { server: num, from: at })?.found;
+            let again = compare(line, &request)?.found;
             found.retain(|finding| again.contains(finding));
         }
         report.found.extend(found.into_iter().map(Found::from));
@@ -178,6 +197,21 @@ fn one_server(
     }
     report.looked.replicas += replicas;
     Ok(replicas)
+}
+
+/// Compares one range of a server's replicas. After a failover, waits for the server to register.
+fn compare(line: &Line, request: &FsckServer) -> anyhow::Result<FsckHeld> {
+    let is_disconnected = |error: &anyhow::Error| {
+        matches!(error.downcast_ref(), Some(CallError::Status(Status::Disconnected, _)))
+    };
+    loop {
+        match line.ask(request) {
+            Err(error) if is_disconnected(&error) && line.servers_may_be_registering() => {
+                std::thread::sleep(REGISTRATION_POLL);
+            }
+            result => return result,
+        }
+    }
 }
 
 fn show(report: &Report) {

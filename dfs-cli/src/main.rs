@@ -15,6 +15,7 @@ mod from_servers;
 mod fsck;
 mod goal;
 mod heat;
+mod master;
 mod mounts;
 mod offline;
 mod online;
@@ -44,8 +45,8 @@ use dfs_proto::words::{printable, wrong_usage};
 #[derive(Debug, Parser)]
 #[command(name = "dfs", version, max_term_width = 100)]
 struct Args {
-    /// Master address: HOST, HOST:PORT (default port 9400) or unix:/PATH. By default, it is found from this machine's
-    /// mounts or running daemons
+    /// Master address: HOST, HOST:PORT (default port 9400) or unix:/PATH. For a group, any member or a
+    /// comma-separated list. By default, it is found from this machine's mounts or running daemons
     #[arg(long, global = true, env = "DFS_MASTER")]
     master: Option<String>,
     /// Print JSON instead of tables.
@@ -80,6 +81,9 @@ enum Command {
     /// Discard the unrecoverable parts of a damaged file so that it can be read again
     #[command(visible_alias = "repair-file")]
     DiscardDamaged(repair::Args),
+    /// List and manage the masters
+    #[command(subcommand)]
+    Master(master::Command),
     /// List and manage chunk servers
     #[command(subcommand)]
     Server(server::Command),
@@ -156,6 +160,7 @@ fn main() -> ExitCode {
         Command::Fsck(args) => return fsck::run(&target, &args),
         Command::Damaged(args) => return damaged::run(&target, &args),
         Command::DiscardDamaged(args) => repair::run(&target, &args),
+        Command::Master(command) => master::run(&target, &command),
         Command::Server(command) => server::run(&target, &command),
         Command::Session(command) => session::run(&target, &command),
         Command::Scrub(command) => scrub::run(&target, &command),
@@ -164,7 +169,7 @@ fn main() -> ExitCode {
         Command::Policy(command) => policy::run(&target, &command),
         Command::Goal(command) => goal::run(&target, &command),
         Command::Chunk(command) => chunk::run(&target, &command),
-        Command::Dev(command) => dev::run(&command),
+        Command::Dev(command) => dev::run(&command, target.json),
     };
     output::ended(result.map(|()| ExitCode::SUCCESS), ExitCode::FAILURE)
 }

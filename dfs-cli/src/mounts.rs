@@ -12,6 +12,8 @@ use crate::output::shown;
 /// A client answers this extended attribute with its master addresses.
 const MASTER_XATTR: &str = "system.dfs.master";
 const XATTR_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same if the mount table already has an address.
+const XATTR_TIMEOUT_SHORT: Duration = Duration::from_millis(250);
 
 /// One entry of the mount table.
 #[derive(Debug)]
@@ -27,17 +29,22 @@ impl Mount {
     /// Returns the comma-separated master addresses of a dfs mount.
     pub(crate) fn master(&self) -> String {
         let source = without_subdirectory(&self.source);
-        if source.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) {
-            return source.to_owned();
-        }
-        // The `fsname` option may have replaced the source. A hung client must not block the command.
+        let has_port = source.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        // The `fsname` option may have replaced the source, and the client may know further masters of a group.
+        // A hung client must not block the command.
+        let timeout = if has_port { XATTR_TIMEOUT_SHORT } else { XATTR_TIMEOUT };
         let (at, (sender, receiver)) = (self.at.clone(), std::sync::mpsc::channel());
         std::thread::spawn(move || {
             let mut value = [0; 4096];
             let len = rustix::fs::getxattr(at, MASTER_XATTR, &mut value[..]).ok()?;
             sender.send(String::from_utf8_lossy(&value[..len]).into_owned()).ok()
         });
-        receiver.recv_timeout(XATTR_TIMEOUT).unwrap_or_else(|_| source.to_owned())
+        receiver.recv_timeout(timeout).unwrap_or_else(|_| source.to_owned())
+    }
+
+    /// Returns whether both mounts use the same masters.
+    pub(crate) fn has_masters_of(&self, other: &Mount) -> bool {
+        self.device == other.device || self.master() == other.master()
     }
 }
 

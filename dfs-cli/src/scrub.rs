@@ -136,10 +136,22 @@ fn follow(target: &Target, servers: &[ServerNum], before: &ScrubReports) -> anyh
     };
     let (before, watch) = (passes(before), Stopwatch::start());
     let progress = Progress::show("verifying checksums");
+    let line = target.line(None)?;
+    let mut failover: Option<Stopwatch> = None;
     loop {
-        let reports = target.ask(&ScrubStatus {}, None)?;
+        let reconnects = line.reconnects();
+        let reports = line.ask(&ScrubStatus {})?;
+        if line.reconnects() != reconnects {
+            failover = Some(Stopwatch::start());
+        }
         let (mut done, mut all, mut under_way) = (0, 0, false);
         for server in reports.servers.iter().filter(|server| servers.contains(&server.server)) {
+            // A new leader knows a server's disks only after its first heartbeats.
+            let is_unreported = !server.up || server.scrub.disks.is_empty();
+            if is_unreported && failover.is_some_and(|since| since.elapsed() < TOLD_WITHIN) {
+                under_way = true;
+                continue;
+            }
             if !server.up {
                 bail!(
                     "{} is not reporting; check `dfs server list`, then run `dfs scrub now` again",

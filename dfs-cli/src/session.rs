@@ -62,7 +62,7 @@ fn evict(target: &Target, text: &str, yes: bool) -> anyhow::Result<()> {
             None => Ok(Some(())),
             Some(report) if report.evicted => Ok(None),
             Some(_) => {
-                bail!("the master restarted before session {session} ended; run the command again")
+                bail!("the master restarted or failed over before session {session} ended; run the command again")
             }
         }
     })?;

@@ -2,8 +2,10 @@
 
 use anyhow::ensure;
 use dfs_proto::admin::{ClusterReport, ClusterStatus, LogCopy};
+use dfs_proto::group::GroupReport;
 
 use crate::connect::Target;
+use crate::master::health;
 use crate::output::{Tone, bytes, pairs, print_json, span};
 
 /// Asks and prints. A degraded cluster is shown, not an error.
@@ -80,6 +82,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         ("  unavailable", gone, gone_tone),
         ("  unknown replicas", unknown, unknown_tone),
     ];
+    lines.splice(2..2, report.group.iter().flat_map(group));
     lines.extend(data_usage(&report));
     if report.deletions_held > 0 {
         let text = format!("{} stale replicas; the hourly deletion limit was reached", report.deletions_held);
@@ -121,6 +124,24 @@ pub(crate) fn require_upgraded_master(target: &Target, command: &str) -> anyhow:
     let report = target.ask(&ClusterStatus {}, None)?;
     ensure!(report.data.is_some(), "master {} does not support `{command}`; upgrade it", report.version);
     Ok(())
+}
+
+/// Returns the lines that follow the leader's own.
+fn group(report: &GroupReport) -> Vec<(&'static str, String, Tone)> {
+    let faults = report.masters.iter().filter_map(|member| Some((member, health::fault(member)?)));
+    let faults: Vec<_> = faults.map(|(member, fault)| format!("{} {fault}", health::label(member))).collect();
+    let mut lines = Vec::new();
+    if let Some(leader) = health::leader(report) {
+        lines.push(("  leader", format!("{} at {}", health::label(leader), leader.address), Tone::Plain));
+    }
+    lines.push(("  group", health::summary(report), if faults.is_empty() { Tone::Good } else { Tone::Bad }));
+    lines.extend(faults.into_iter().map(|fault| ("  member", fault, Tone::Bad)));
+    let learners = report.masters.len() - report.voters().count();
+    if learners > 0 {
+        let waits = report.promotion_waits.as_ref().map(|why| format!("; promotion is waiting: {why}"));
+        lines.push(("  learners", format!("{learners}{}", waits.unwrap_or_default()), Tone::Plain));
+    }
+    lines
 }
 
 fn servers(report: &ClusterReport) -> (&'static str, String, Tone) {

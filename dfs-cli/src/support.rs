@@ -19,7 +19,7 @@ use dfs_proto::words::printable;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::Deadline;
-use crate::connect::{Line, Target};
+use crate::connect::{Line, Survey, Target, Until};
 use crate::dev::print_config;
 use crate::doctor;
 use crate::output::{bytes, say, shown};
@@ -46,10 +46,12 @@ pub(crate) struct Args {
     since: String,
 }
 
-/// What a daemon's options say of its admin port.
+/// The options that lead to further diagnostics of a daemon.
 #[derive(Deserialize)]
 struct Options {
     admin: Option<String>,
+    /// Only a master has this.
+    data: Option<PathBuf>,
 }
 
 /// The directory that becomes the file.
@@ -90,6 +92,7 @@ fn gather(target: &Target, args: &Args, name: &str, out: File) -> anyhow::Result
     {
         let _waiting = Progress::show("collecting diagnostics");
         cluster(target, &mut bundle);
+        masters(target, &mut bundle);
         bundle.json("doctor.json", Ok(doctor::findings(target, &args.etc)));
         daemons(&args.etc, &mut bundle);
         machine(&args.since, &mut bundle);
@@ -123,6 +126,22 @@ fn cluster(target: &Target, bundle: &mut Bundle) {
     bundle.ask(&line, "events", &Events { most: EVENTS });
 }
 
+/// Collects each master's own view of the group. This needs no leader.
+fn masters(target: &Target, bundle: &mut Bundle) {
+    // `cluster` has already recorded why no master can be asked.
+    let Ok(survey) = target.addr(None).and_then(|list| Survey::run(&list, Until::All)) else { return };
+    let Some(report) = survey.report() else { return };
+    bundle.json("cluster/masters.json", Ok(&report));
+    for member in report.masters.iter().filter(|_| report.masters.len() > 1) {
+        let view = match survey.at(member) {
+            Some(Ok(reply)) => Ok(&reply.report),
+            Some(Err(why)) => Err(anyhow!("{why}")),
+            None => Err(anyhow!("its address is unknown")),
+        };
+        bundle.json(&format!("cluster/master-{}.json", member.id), view);
+    }
+}
+
 /// The options of this machine's daemons as they hold, and what their admin ports say.
 fn daemons(etc: &Path, bundle: &mut Bundle) {
     let entries = fs::read_dir(etc.join("dfs")).into_iter().flatten().flatten();
@@ -145,7 +164,11 @@ fn daemons(etc: &Path, bundle: &mut Bundle) {
             .and_then(|command| bundle.output(&format!("daemons/{name}/options.toml"), command));
         let options = said.and_then(|text| Ok(toml::from_str::<Options>(&String::from_utf8_lossy(&text))?));
         match options {
-            Ok(Options { admin }) => {
+            Ok(Options { admin, data }) => {
+                if let Some(member) = data.map(|data| data.join("member.json")).filter(|file| file.exists()) {
+                    bundle
+                        .bytes(&format!("daemons/{name}/member.json"), fs::read(member).map_err(Into::into));
+                }
                 let Some(admin) = admin.as_deref().or(usual).filter(|admin| *admin != "off") else {
                     continue;
                 };

@@ -6,6 +6,7 @@ use dfs_proto::admin::{ClusterReport, ClusterStatus, Heat, HeatReport, ServerLis
 
 use crate::connect::{Line, Target};
 use crate::heat;
+use crate::master::health::is_up;
 use crate::output::{Table, Tone, bytes, escape_json, micros, on_terminal, say, utilisation};
 
 /// A server that is busier than this is worth a look.
@@ -108,6 +109,10 @@ fn headline(look: &Look) -> String {
         format!("{} of {} servers up", up().count(), look.servers.len()),
         format!("{} clients", look.status.sessions),
     ];
+    if let Some(group) = &look.status.group {
+        let up = group.masters.iter().filter(|master| is_up(master)).count();
+        words.push(format!("{up} of {} masters up", group.masters.len()));
+    }
     let counts = [
         (look.status.chunks_below_goal, "chunks below goal"),
         (look.status.chunks_recovering, "recovering"),

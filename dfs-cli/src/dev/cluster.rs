@@ -5,6 +5,10 @@
 //! DIR/master     the master's log and snapshots        DIR/csN/disk, disk2, ...  a chunk server's disks
 //! DIR/run        pid files, port files, Unix sockets   DIR/log       what the processes say
 //! ```
+//!
+//! A group has `DIR/master1` to `DIR/masterN` in place of `DIR/master`.
+
+mod masters;
 
 use std::collections::hash_map::RandomState;
 use std::ffi::{OsStr, OsString};
@@ -12,13 +16,14 @@ use std::hash::{BuildHasher, Hasher};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
+use self::masters::is_made;
+use crate::dev::member::{Member, Selector};
 use crate::dev::process::{Daemon, dfs_write};
 use dfs_proto::words::in_words;
 
@@ -30,6 +35,8 @@ const STOPPED: Duration = Duration::from_secs(15);
 /// What the cluster was asked to be.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Spec {
+    #[serde(default = "one")]
+    pub(crate) masters: u16,
     pub(crate) servers: u16,
     #[serde(default = "one")]
     pub(crate) disks: u16,
@@ -64,44 +71,9 @@ fn load_path<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<PathBuf
     }))
 }
 
-/// Disks of a server, where nobody said.
+/// Returns the default number of masters, and of disks per server.
 pub(crate) fn one() -> u16 {
     1
-}
-
-/// One of its processes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Member {
-    Master,
-    Server(u16),
-    Mount,
-}
-
-impl FromStr for Member {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Member, String> {
-        match text {
-            "master" => Ok(Member::Master),
-            "mount" => Ok(Member::Mount),
-            _ => text
-                .strip_prefix("cs")
-                .and_then(|n| n.parse().ok())
-                .filter(|n| *n > 0)
-                .map(Member::Server)
-                .ok_or_else(|| format!("{text:?}: expected master, mount, cs1, cs2, ...")),
-        }
-    }
-}
-
-impl std::fmt::Display for Member {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Member::Master => f.write_str("master"),
-            Member::Server(n) => write!(f, "cs{n}"),
-            Member::Mount => f.write_str("mount"),
-        }
-    }
 }
 
 /// A cluster under a directory.
@@ -109,10 +81,6 @@ impl std::fmt::Display for Member {
 pub(crate) struct Cluster {
     dir: PathBuf,
     spec: Spec,
-}
-
-fn is_made(dir: &Path) -> bool {
-    dir.join("master/cluster.json").exists()
 }
 
 impl Cluster {
@@ -144,25 +112,27 @@ impl Cluster {
     pub(crate) fn prepare(dir: &Path, spec: Spec) -> anyhow::Result<Cluster> {
         let dir = std::path::absolute(dir)?;
         let cluster = Cluster { dir, spec };
-        for sub in ["run", "log", "master"] {
+        for sub in ["run", "log"] {
             let path = cluster.dir.join(sub);
             std::fs::create_dir_all(&path).with_context(|| path.display().to_string())?;
         }
-        if let Some(member) =
-            cluster.members().into_iter().find(|m| matches!(cluster.daemon(*m).pid(), Ok(Some(_))))
-        {
+        // A cluster that is to become a group may still run its single master.
+        let mut members = std::iter::once(Member::Master).chain(cluster.members());
+        if let Some(member) = members.find(|m| matches!(cluster.daemon(*m).pid(), Ok(Some(_)))) {
             bail!(
                 "{member} is already running in {}; run `dfs dev down --dir ...` first",
                 cluster.dir.display()
             );
         }
         dfs_write(&cluster.dir.join("dev.json"), &serde_json::to_vec_pretty(&cluster.spec)?)?;
+        cluster.number_first_master()?;
         Ok(cluster)
     }
 
     /// Starts everything; on a failure what was started is stopped again.
     pub(crate) fn up(&self) -> anyhow::Result<()> {
-        let started = self.members().into_iter().try_for_each(|member| self.start(member));
+        let mut others = self.members().into_iter().filter(|member| !member.is_master());
+        let started = self.start_masters().and_then(|()| others.try_for_each(|member| self.start(member)));
         if started.is_err() {
             for member in self.members().into_iter().rev() {
                 if matches!(self.daemon(member).pid(), Ok(Some(_))) {
@@ -225,17 +195,25 @@ impl Cluster {
             bail!("{member} is already running");
         }
         match member {
-            Member::Master => self.start_master(&daemon),
+            Member::Master | Member::GroupMaster(_) => self.start_master(&daemon, member),
             Member::Server(n) => self.start_server(&daemon, n),
             Member::Mount => self.start_mount(&daemon),
         }
     }
 
-    pub(crate) fn master_addr(&self) -> anyhow::Result<String> {
-        let file = self.port_file("master");
-        let text = std::fs::read_to_string(&file)
-            .with_context(|| format!("the master has never been started in {}", self.dir.display()))?;
-        Ok(text.trim().to_owned())
+    /// Returns the process that `selector` names. A single master is also `master1` and `leader`.
+    pub(crate) fn select(&self, selector: Selector) -> anyhow::Result<Member> {
+        match selector {
+            Selector::Leader => self.leader(),
+            Selector::Named(Member::GroupMaster(1)) if self.spec.masters == 1 => Ok(Member::Master),
+            Selector::Named(member) => self.known(member).map(|_| member),
+        }
+    }
+
+    /// Returns the address at which a process listens or last listened.
+    pub(crate) fn addr(&self, member: Member) -> Option<String> {
+        let text = std::fs::read_to_string(self.port_file(&member.to_string())).ok()?;
+        Some(text.trim().to_owned())
     }
 
     /// Where a process has its admin port.
@@ -251,8 +229,8 @@ impl Cluster {
     }
 
     /// In the order of starting.
-    fn members(&self) -> Vec<Member> {
-        let mut all = vec![Member::Master];
+    pub(crate) fn members(&self) -> Vec<Member> {
+        let mut all = self.masters();
         all.extend((1..=self.spec.servers).map(Member::Server));
         all.extend(self.spec.mount.is_some().then_some(Member::Mount));
         all
@@ -266,11 +244,11 @@ impl Cluster {
         Ok(self.daemon(member))
     }
 
-    fn daemon(&self, member: Member) -> Daemon {
+    pub(crate) fn daemon(&self, member: Member) -> Daemon {
         let name = member.to_string();
         Daemon {
             binary: match member {
-                Member::Master => "dfs-master",
+                Member::Master | Member::GroupMaster(_) => "dfs-master",
                 Member::Server(_) => "dfs-chunkserver",
                 Member::Mount => "dfs-fuse",
             },
@@ -304,9 +282,9 @@ impl Cluster {
             return Ok(text.trim().to_owned());
         }
         let port = match self.spec.base_port {
-            Some(base) => base
-                .checked_add(n)
-                .ok_or_else(|| anyhow!("--base-port {base} is too high for {n} servers"))?,
+            Some(base) => base.checked_add(n).ok_or_else(|| {
+                anyhow!("--base-port {base} is too high: {name} needs the port {n} above it")
+            })?,
             None => free_port(),
         };
         Ok(format!("127.0.0.1:{port}"))
@@ -318,29 +296,6 @@ impl Cluster {
         let is_usable = path.to_str().is_some_and(|text| !text.contains(char::is_control))
             && std::os::unix::net::SocketAddr::from_pathname(&path).is_ok();
         if is_usable && !self.spec.tcp { words(&[&"--unix", &path]) } else { Vec::new() }
-    }
-
-    fn start_master(&self, daemon: &Daemon) -> anyhow::Result<()> {
-        if !is_made(&self.dir) {
-            let mut args = words(&[
-                &"init",
-                &"--data",
-                &self.dir.join("master"),
-                &"--replicas",
-                &self.spec.replicas.to_string(),
-            ]);
-            if let Some(size) = self.spec.chunk_size {
-                args.extend(words(&[&"--chunk-size", &size.to_string()]));
-            }
-            let status = daemon.spawn(&args)?.wait()?;
-            if !status.success() {
-                return Err(daemon.failure(&format!("could not create the cluster ({status})")));
-            }
-        }
-        let listen = self.listen("master", 0)?;
-        let mut args = words(&[&"run", &"--data", &self.dir.join("master"), &"--listen", &listen]);
-        args.extend(self.sockets("master"));
-        self.serve(daemon, args, &self.spec.master_options)
     }
 
     fn start_server(&self, daemon: &Daemon, n: u16) -> anyhow::Result<()> {
@@ -431,19 +386,4 @@ fn clear_mount_point(at: &Path) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn members_have_names() {
-        for text in ["master", "cs1", "cs12", "mount"] {
-            assert_eq!(text.parse::<Member>().unwrap().to_string(), text);
-        }
-        for text in ["", "cs", "cs0", "csx", "Master"] {
-            assert!(text.parse::<Member>().is_err(), "{text}");
-        }
-    }
 }

@@ -3,8 +3,9 @@
 use dfs_proto::admin::{ClusterReport, ClusterStatus, ServerList, ServerReports};
 use dfs_proto::ids::ClusterId;
 
-use super::{Findings, network};
-use crate::connect::Target;
+use super::{Findings, masters, network};
+use crate::connect::{NoLeader, Target};
+use crate::master::health::is_up;
 
 /// The cluster that was asked, if one was.
 pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterId> {
@@ -19,12 +20,20 @@ pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterId
     match asked {
         Ok((status, servers)) => {
             judge(&status, &servers, env!("CARGO_PKG_VERSION"), findings);
+            if let Some(group) = &status.group {
+                masters::check(target, Some(group), findings);
+            }
             network::check(
                 status.cluster,
                 servers.servers.iter().filter(|server| server.up).collect(),
                 findings,
             );
             Some(status.cluster)
+        }
+        Err(error) if error.is::<NoLeader>() => {
+            findings.wrong("master", format!("{error:#}"), "the checks of the chunk servers were skipped");
+            masters::check(target, None, findings);
+            None
         }
         Err(error) => {
             let todo = "check the master's address and the firewall";
@@ -43,7 +52,14 @@ fn judge(status: &ClusterReport, servers: &ServerReports, ours: &str, findings: 
         ),
         None => findings.good("master", format!("serves cluster {}", status.cluster)),
     }
-    let mut versions = vec![("dfs command", ours), ("master", status.version.as_str())];
+    let mut versions = vec![("dfs command", ours)];
+    match &status.group {
+        Some(group) => {
+            let known = group.masters.iter().filter(|master| is_up(master) && !master.version.is_empty());
+            versions.extend(known.map(|master| (master.name.as_str(), master.version.as_str())));
+        }
+        None => versions.push(("master", status.version.as_str())),
+    }
     versions.extend(servers.servers.iter().filter(|s| s.up).map(|s| (s.name.as_str(), s.version.as_str())));
     if versions.iter().all(|(_, version)| *version == ours) {
         findings.good("versions", format!("all {ours} (master and chunk servers; clients are not checked)"));

@@ -64,8 +64,12 @@ fn order(
 fn hand_over(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
     let _shown = Progress::show("moving primaries to other servers");
     let (limit, mut first) = (Deadline::after(HAND_OVER), None);
+    let line = target.line(None)?;
     loop {
-        let reports = target.ask(&ServerList {}, None)?;
+        let reconnects = line.reconnects();
+        let reports = line.ask(&ServerList {})?;
+        // Each leader counts its own passes.
+        first = first.filter(|_| line.reconnects() == reconnects);
         let passed = reports.passes.saturating_sub(*first.get_or_insert(reports.passes));
         let leads = find(&reports, &server.addr.num.to_string())?.stake.map_or(0, |stake| stake.leads);
         if passed >= PASSES && leads == 0 {

@@ -1,0 +1,181 @@
+//! A connection for many requests. A connection to a group's leader follows the leadership to another master.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use dfs_proto::conn::{CallError, Conn, GROUPS, PeerAddr, Welcome};
+use dfs_proto::ids::BootId;
+use dfs_proto::request::{Op, Request};
+use dfs_proto::status::Status;
+
+use super::leader::Leader;
+use super::runtime::Runtime;
+use crate::clock::Deadline;
+
+/// How long a request is repeated after its first failure, while the leadership keeps moving.
+const FAILOVER_MAX: Duration = Duration::from_secs(15);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long chunk servers may take to register with a new leader.
+const REGISTRATION: Duration = Duration::from_secs(3);
+
+/// The leader was lost while it had a request that is not safe to repeat.
+#[derive(Debug)]
+pub(crate) struct OutcomeUnknown;
+
+impl fmt::Display for OutcomeUnknown {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the leader was lost before it replied; check whether the command took effect before repeating it")
+    }
+}
+
+/// An open connection to the leader or to a chunk server.
+#[derive(Debug)]
+pub(crate) struct Line {
+    runtime: Runtime,
+    conn: RefCell<Conn>,
+    /// The handshake of the first connection.
+    welcome: Welcome,
+    /// `None` for a chunk server.
+    leader: Option<Leader>,
+    timeout: Duration,
+    reconnects: Cell<u32>,
+    registered_by: Cell<Deadline>,
+}
+
+impl Line {
+    pub(super) fn new(
+        runtime: Runtime,
+        (conn, welcome): (Conn, Welcome),
+        leader: Option<Leader>,
+        timeout: Duration,
+    ) -> Line {
+        let registered_by = Cell::new(Deadline::after(REGISTRATION));
+        Line {
+            runtime,
+            conn: RefCell::new(conn),
+            welcome,
+            leader,
+            timeout,
+            reconnects: Cell::new(0),
+            registered_by,
+        }
+    }
+
+    /// Returns the address that accepted the current connection.
+    pub(crate) fn addr(&self) -> PeerAddr {
+        self.conn.borrow().peer().addr.clone()
+    }
+
+    /// Returns the name that the peer gave in the handshake.
+    pub(crate) fn name(&self) -> &str {
+        &self.welcome.name
+    }
+
+    /// Returns the incarnation of the peer process.
+    pub(crate) fn boot(&self) -> Option<BootId> {
+        self.conn.borrow().peer().boot()
+    }
+
+    /// Returns whether the master knows the operations of [`dfs_proto::group`].
+    pub(crate) fn supports_groups(&self) -> bool {
+        self.welcome.features & GROUPS != 0
+    }
+
+    /// Returns how often the connection was replaced. Each time, the master loses its state for this caller.
+    pub(crate) fn reconnects(&self) -> u32 {
+        self.reconnects.get()
+    }
+
+    /// Returns whether the leader may be so new that running chunk servers have yet to register.
+    pub(crate) fn servers_may_be_registering(&self) -> bool {
+        self.in_group() && !self.registered_by.get().passed()
+    }
+
+    /// Sends a request. After a failover it is sent again, unless it could then take effect twice.
+    pub(crate) fn ask<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
+        Ok(self.ask_for_bytes(request)?.0)
+    }
+
+    /// Like [`Line::ask`], and also returns the reply's unverified payload.
+    pub(crate) fn ask_for_bytes<R: Request>(&self, request: &R) -> anyhow::Result<(R::Reply, bytes::Bytes)> {
+        let mut give_up = None;
+        loop {
+            let conn = self.connection()?;
+            let error = match self.runtime.block_on(conn.call(request, self.timeout)) {
+                Ok(reply) => return Ok((reply.body, reply.payload)),
+                Err(error) => error,
+            };
+            let was_refused = matches!(error, CallError::Status(Status::NotLeader, _));
+            let was_lost = matches!(error, CallError::Closed | CallError::Deadline);
+            // A single master that does not reply has no successor, but one that closed may have restarted.
+            let may_be_back = matches!(error, CallError::Closed) && is_idempotent(R::OP);
+            let is_failover = was_refused || (was_lost && self.in_group());
+            if self.leader().is_none() || !(is_failover || may_be_back) {
+                return Err(error).context("request failed");
+            }
+            conn.close();
+            if was_lost && !is_idempotent(R::OP) {
+                return Err(anyhow!(OutcomeUnknown));
+            }
+            if give_up.get_or_insert_with(|| Deadline::after(FAILOVER_MAX)).passed() {
+                return Err(error).context("request failed repeatedly; see `dfs master list`");
+            }
+            std::thread::sleep(RETRY_PAUSE);
+        }
+    }
+
+    /// Makes the next request search for the leader again.
+    pub(crate) fn reconnect(&self) {
+        if self.leader().is_some() {
+            self.conn.borrow().close();
+        }
+    }
+
+    fn in_group(&self) -> bool {
+        self.leader.as_ref().is_some_and(Leader::has_group)
+    }
+
+    /// Returns the way to reconnect. A 0.2.0 master has none: it closes the connection on each unknown request.
+    fn leader(&self) -> Option<&Leader> {
+        self.leader.as_ref().filter(|_| self.supports_groups())
+    }
+
+    /// Returns the connection, after replacing it if it led to a former leader.
+    fn connection(&self) -> anyhow::Result<Conn> {
+        let is_closed = self.conn.borrow().is_closed();
+        if let Some(leader) = self.leader().filter(|_| is_closed) {
+            self.conn.replace(self.runtime.block_on(leader.connect())?.0);
+            self.reconnects.set(self.reconnects.get() + 1);
+            self.registered_by.set(Deadline::after(REGISTRATION));
+        }
+        Ok(self.conn.borrow().clone())
+    }
+}
+
+/// Returns whether sending the request twice has the same effect as sending it once.
+fn is_idempotent(op: Op) -> bool {
+    let only_reads = matches!(
+        op,
+        Op::ChunkChanges
+            | Op::ClusterStatus
+            | Op::Damaged
+            | Op::Events
+            | Op::ExamineChunk
+            | Op::ExplainChunk
+            | Op::FileInfo
+            | Op::Fsck
+            | Op::FsckServer
+            | Op::Heat
+            | Op::ListLog
+            | Op::ListMasters
+            | Op::ListUnknown
+            | Op::Ops
+            | Op::ScrubStatus
+            | Op::ServerList
+            | Op::SessionList
+            | Op::ShowGoal
+    );
+    only_reads || matches!(op, Op::DrainServer | Op::Policy | Op::ScrubNow | Op::SetGoal)
+}

@@ -1,0 +1,67 @@
+//! Selects the cluster when the command line names none.
+
+use std::sync::OnceLock;
+
+use anyhow::{bail, ensure};
+use dfs_proto::conn::{Endpoint, MasterList};
+
+use super::parse_masters;
+use super::survey::{Reply, Survey, Until, endpoint_of};
+use crate::discover;
+
+/// Returns the masters of the only cluster that this machine uses.
+pub(super) fn masters() -> anyhow::Result<MasterList> {
+    // A command must not switch clusters between two requests because a mount came or went.
+    static CHOSEN: OnceLock<MasterList> = OnceLock::new();
+    if let Some(list) = CHOSEN.get() {
+        return Ok(list.clone());
+    }
+    let found = Vec::from_iter(discover::masters()?);
+    let lists = found.iter().map(|text| parse_masters(text)).collect::<anyhow::Result<Vec<_>>>()?;
+    let chosen = match &lists[..] {
+        [] => bail!(
+            "no cluster found: this machine has no dfs mount and no running master; use --master HOST[:PORT] or set DFS_MASTER"
+        ),
+        [only] => only.clone(),
+        several => {
+            ensure!(
+                is_one_cluster(several)?,
+                "found several masters ({}); select one with --master or DFS_MASTER",
+                found.join(", ")
+            );
+            let all: Vec<String> =
+                several.iter().flat_map(MasterList::endpoints).map(Endpoint::to_string).collect();
+            MasterList::of(all.iter().map(String::as_str))?
+        }
+    };
+    Ok(CHOSEN.get_or_init(|| chosen).clone())
+}
+
+/// Returns whether all lists lead to the same master or group. Two mounts may name one master differently.
+fn is_one_cluster(lists: &[MasterList]) -> anyhow::Result<bool> {
+    let surveys: Vec<Survey> = std::thread::scope(|scope| {
+        let threads: Vec<_> =
+            lists.iter().map(|list| scope.spawn(|| Survey::run(list, Until::Leader))).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("a survey does not panic"))
+            .collect::<Result<_, _>>()
+    })?;
+    let Some(first) = surveys.iter().find_map(|survey| survey.replies().next()) else { return Ok(false) };
+    let members = group_members(first);
+    // A restored copy shares the cluster ID, so compare processes and members.
+    let is_related = |other: &Reply| {
+        (other.boot.is_some() && other.boot == first.boot)
+            || (other.cluster == first.cluster
+                && group_members(other).iter().any(|member| members.contains(member)))
+    };
+    Ok(lists.iter().zip(&surveys).all(|(list, survey)| {
+        survey.replies().any(is_related) || list.endpoints().iter().any(|endpoint| members.contains(endpoint))
+    }))
+}
+
+/// Returns the members' addresses, or none for a single master.
+fn group_members(reply: &Reply) -> Vec<Endpoint> {
+    let group = reply.report.iter().filter(|report| report.masters.len() > 1);
+    group.flat_map(|report| &report.masters).filter_map(endpoint_of).collect()
+}

@@ -1,0 +1,157 @@
+//! Asks each master of a group for its own view. Unlike other requests, this works without a leader.
+
+use std::time::Duration;
+
+use dfs_proto::conn::{Conn, Endpoint, GROUPS, Hello, MasterList, PeerAddr, Role, port};
+use dfs_proto::group::{GroupReport, ListMasters, MasterReport, MasterRole};
+use dfs_proto::ids::{BootId, ClusterId};
+use tokio::task::JoinSet;
+
+use super::leader::{caller, unreachable};
+use super::runtime::Runtime;
+
+/// The limit for connecting to one master, and for its reply. The leader declares a member down after the same time.
+const LIMIT: Duration = Duration::from_secs(2);
+
+/// When a survey ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Until {
+    /// The leader has replied, or else all addresses were tried.
+    Leader,
+    /// All addresses were tried.
+    All,
+}
+
+/// A master's reply.
+#[derive(Clone, Debug)]
+pub(crate) struct Reply {
+    pub(crate) addr: PeerAddr,
+    pub(crate) cluster: ClusterId,
+    pub(crate) boot: Option<BootId>,
+    /// `None` if its build predates groups.
+    pub(crate) report: Option<GroupReport>,
+}
+
+/// The outcome for each address that was given, or named by a master.
+#[derive(Debug)]
+pub(crate) struct Survey {
+    list: MasterList,
+    outcomes: Vec<(Endpoint, Result<Reply, String>)>,
+}
+
+enum Step {
+    Resolved(Vec<PeerAddr>),
+    Asked(Endpoint, Box<Result<Reply, String>>),
+}
+
+impl Survey {
+    /// Asks all addresses of `list` concurrently, and the members that the replies name.
+    pub(crate) fn run(list: &MasterList, until: Until) -> anyhow::Result<Survey> {
+        Ok(Survey { list: list.clone(), outcomes: Runtime::new()?.block_on(ask_all(list, until)) })
+    }
+
+    pub(crate) fn replies(&self) -> impl Iterator<Item = &Reply> {
+        self.outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().ok())
+    }
+
+    /// Fails if no master replied.
+    pub(crate) fn require_reply(&self) -> anyhow::Result<()> {
+        if self.replies().next().is_some() {
+            return Ok(());
+        }
+        let errors = self.outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().err().cloned());
+        Err(unreachable(&self.list, &errors.collect::<Vec<_>>().join("; ")))
+    }
+
+    /// Returns the outcome at a member's advertised address.
+    pub(crate) fn at(&self, member: &MasterReport) -> Option<&Result<Reply, String>> {
+        let endpoint = endpoint_of(member)?;
+        self.outcomes.iter().find(|(asked, _)| *asked == endpoint).map(|(_, outcome)| outcome)
+    }
+
+    /// Returns the leader's report. Without one, combines the masters' own: a member is up if it replied.
+    pub(crate) fn report(&self) -> Option<GroupReport> {
+        let reports = || self.replies().filter_map(|reply| Some((reply.cluster, reply.report.as_ref()?)));
+        let (cluster, newest) =
+            reports().max_by_key(|(_, report)| (report.serving, report.applied, report.term))?;
+        let same_cluster: Vec<_> =
+            reports().filter(|(of, _)| *of == cluster).map(|(_, report)| report).collect();
+        Some(if newest.serving { newest.clone() } else { combine(newest, &same_cluster) })
+    }
+}
+
+fn combine(newest: &GroupReport, reports: &[&GroupReport]) -> GroupReport {
+    let mut combined = newest.clone();
+    if let Some(latest) = reports.iter().max_by_key(|report| (report.term, report.leader.is_some())) {
+        (combined.term, combined.leader) = (latest.term, latest.leader);
+    }
+    for member in &mut combined.masters {
+        let own = reports.iter().find(|report| report.me == member.id);
+        member.up = Some(own.is_some());
+        member.behind = own.map(|own| newest.applied.0.saturating_sub(own.applied.0));
+        if let Some(entry) = own.and_then(|own| own.masters.iter().find(|entry| entry.id == own.me)) {
+            (member.version, member.trouble) = (entry.version.clone(), entry.trouble.clone());
+            (member.silent_ms, member.catching_up) = (None, entry.catching_up);
+        }
+        if member.role != MasterRole::Learner {
+            let leads = combined.leader == Some(member.id);
+            member.role = if leads { MasterRole::Leader } else { MasterRole::Follower };
+        }
+    }
+    combined
+}
+
+/// Returns a member's advertised address, if it has one.
+pub(crate) fn endpoint_of(member: &MasterReport) -> Option<Endpoint> {
+    Endpoint::parse(&member.address, port::MASTER).ok()
+}
+
+async fn ask_all(list: &MasterList, until: Until) -> Vec<(Endpoint, Result<Reply, String>)> {
+    let mut steps = JoinSet::new();
+    // Each address of a configured name may be another master.
+    for endpoint in list.endpoints().iter().cloned() {
+        steps.spawn(async move {
+            match endpoint.resolve().await {
+                Ok(addrs) => Step::Resolved(addrs),
+                Err(error) => Step::Asked(endpoint, Box::new(Err(error.to_string()))),
+            }
+        });
+    }
+    let (mut asked, mut outcomes) = (Vec::new(), Vec::new());
+    while let Some(step) = steps.join_next().await {
+        let (named, cluster): (Vec<Endpoint>, _) = match step.expect("a step does not panic") {
+            Step::Resolved(addrs) => (addrs.into_iter().map(Endpoint::Literal).collect(), None),
+            Step::Asked(endpoint, outcome) => {
+                let reply = outcome.as_ref().as_ref().ok().cloned();
+                outcomes.push((endpoint, *outcome));
+                let Some(Reply { report: Some(report), cluster, .. }) = reply else { continue };
+                if report.serving && (until == Until::Leader || report.masters.len() == 1) {
+                    break;
+                }
+                (report.masters.iter().filter_map(endpoint_of).collect(), Some(cluster))
+            }
+        };
+        for endpoint in named {
+            if !asked.contains(&endpoint) {
+                asked.push(endpoint.clone());
+                steps.spawn(async move {
+                    let outcome = ask(&endpoint, cluster).await;
+                    Step::Asked(endpoint, Box::new(outcome))
+                });
+            }
+        }
+    }
+    outcomes
+}
+
+async fn ask(endpoint: &Endpoint, cluster: Option<ClusterId>) -> Result<Reply, String> {
+    let mut hello = Hello::new(Role::Tool, caller(), cluster);
+    hello.features |= GROUPS;
+    let (conn, welcome) = Conn::dial(endpoint, &hello, LIMIT).await.map_err(|error| error.to_string())?;
+    let mut report = None;
+    if welcome.features & GROUPS != 0 {
+        let reply = conn.call(&ListMasters {}, LIMIT).await;
+        report = Some(reply.map_err(|error| format!("{endpoint}: {error}"))?.body);
+    }
+    Ok(Reply { addr: conn.peer().addr.clone(), cluster: welcome.cluster, boot: conn.peer().boot(), report })
+}

@@ -1,0 +1,60 @@
+//! `dfs dev status`: the processes of a dev cluster.
+
+use serde::Serialize;
+
+use super::cluster::Cluster;
+use crate::connect::{Survey, Until};
+use crate::output::{Table, Tone, print_json};
+
+#[derive(Serialize)]
+struct Process {
+    name: String,
+    /// `running`, `paused` or `stopped`
+    state: &'static str,
+    pid: Option<i32>,
+    address: Option<String>,
+    leader: bool,
+}
+
+pub(super) fn run(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+    let leader = leader_addr(cluster);
+    let mut processes = Vec::new();
+    for member in cluster.members() {
+        let (daemon, address) = (cluster.daemon(member), cluster.addr(member));
+        let pid = daemon.pid()?.map(|pid| pid.as_raw_nonzero().get());
+        let state = match pid {
+            Some(pid) if is_paused(pid) => "paused",
+            Some(_) => "running",
+            None => "stopped",
+        };
+        let leader = member.is_master() && address.is_some() && address == leader;
+        processes.push(Process { name: daemon.name, state, pid, address, leader });
+    }
+    if json {
+        return print_json(&processes);
+    }
+    let mut table = Table::new(&["NAME", "STATE", "PID", "ADDRESS"]);
+    for Process { name, state, pid, address, leader } in processes {
+        let tone = if state == "running" { Tone::Good } else { Tone::Bad };
+        table.row(vec![
+            (name, Tone::Plain),
+            (if leader { format!("{state}, leader") } else { state.to_owned() }, tone),
+            (pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string()), Tone::Plain),
+            (address.unwrap_or_default(), Tone::Plain),
+        ]);
+    }
+    table.print();
+    Ok(())
+}
+
+/// Returns the address of the master that serves now, without waiting for an election.
+fn leader_addr(cluster: &Cluster) -> Option<String> {
+    let survey = Survey::run(&cluster.target().ok()?.addr(None).ok()?, Until::Leader).ok()?;
+    let leader = survey.replies().find(|reply| reply.report.as_ref().is_none_or(|report| report.serving));
+    leader.map(|reply| reply.addr.to_string())
+}
+
+fn is_paused(pid: i32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    status.lines().any(|line| line.starts_with("State:\tT"))
+}

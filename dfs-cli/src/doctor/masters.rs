@@ -1,0 +1,163 @@
+//! Checks a group of masters: quorum, each member's state, their placement, and the connections from this machine.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::conn::{Endpoint, PeerAddr};
+use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
+
+use super::Findings;
+use crate::connect::{Survey, Target, Until, endpoint_of};
+use crate::master::health::{fault, has_quorum, is_up, label, summary};
+
+const GUIDE: &str = "see docs/guide/masters.md";
+
+/// Checks the group. Without the leader's `report`, uses the replies of the other masters.
+pub(super) fn check(target: &Target, report: Option<&GroupReport>, findings: &mut Findings) {
+    let survey = match target.addr(None).and_then(|list| Survey::run(&list, Until::All)) {
+        Ok(survey) => survey,
+        Err(error) => {
+            return findings.wrong("masters", format!("not checked: {error:#}"), "run the command again");
+        }
+    };
+    let Some(report) = report.cloned().or_else(|| survey.report()) else { return };
+    quorum(&report, findings);
+    for member in &report.masters {
+        // Without a leader, the state of a member is only its reachability.
+        if report.serving {
+            state(member, findings);
+        }
+        if is_up(member) || !report.serving {
+            reachability(member, &survey, findings);
+        }
+    }
+    shared_hosts(&report, |member| host_of(member, &survey), findings);
+}
+
+fn quorum(report: &GroupReport, findings: &mut Findings) {
+    let (found, voters) = (summary(report), report.voters().count());
+    if report.serving && report.failures_tolerated() > 0 {
+        findings.good("quorum", found);
+    } else if report.serving {
+        findings.advice("quorum", found, &format!("failover needs three voters that are up; {GUIDE}"));
+    } else if has_quorum(report) {
+        findings.wrong(
+            "quorum",
+            found,
+            "check the firewall and the masters' `advertise` addresses, and read their logs",
+        );
+    } else {
+        let todo = "start the unreachable masters; if they are permanently lost, see docs/guide/disaster-recovery.md";
+        findings.wrong("quorum", found, todo);
+    }
+    if voters.is_multiple_of(2) {
+        let found = format!("{voters} voters tolerate no more failures than {}", voters.saturating_sub(1));
+        findings.advice("voters", found, &format!("join or remove one master; {GUIDE}"));
+    }
+    if let Some(why) = &report.promotion_waits {
+        findings.advice("promotion", format!("is waiting: {why}"), GUIDE);
+    }
+}
+
+fn state(member: &MasterReport, findings: &mut Findings) {
+    let what = format!("master {}", label(member));
+    match (fault(member), member.role) {
+        (Some(fault), _) if !is_up(member) => {
+            findings.wrong(&what, fault, &format!("start it, or replace it if it is lost; {GUIDE}"));
+        }
+        (Some(fault), _) if member.trouble.is_some() => findings.wrong(&what, fault, "read its log"),
+        (Some(fault), _) => {
+            let behind =
+                member.behind.map(|records| format!(", {records} records behind")).unwrap_or_default();
+            findings.advice(&what, fault + &behind, "if this persists, check its disk and its network link");
+        }
+        (None, MasterRole::Learner) => {
+            let todo = "learners are promoted only when that makes the number of voters 3 or 5";
+            findings.advice(&what, "is a learner and does not vote", todo);
+        }
+        (None, MasterRole::Leader) => findings.good(&what, "is the leader"),
+        (None, MasterRole::Follower) => findings.good(&what, "is a follower and up to date"),
+    }
+}
+
+fn reachability(member: &MasterReport, survey: &Survey, findings: &mut Findings) {
+    let (what, at) = (format!("port of master {}", label(member)), &member.address);
+    let todo = "check that it runs, the firewall, and that its `advertise` leads to it from every machine";
+    match survey.at(member) {
+        Some(Ok(reply)) if reply.report.as_ref().is_some_and(|report| report.me == member.id) => {
+            findings.good(&what, format!("{at} is reachable from this machine"));
+        }
+        Some(Ok(_)) => findings.wrong(&what, format!("{at} leads to another process"), todo),
+        Some(Err(why)) => findings.wrong(&what, why, todo),
+        None => findings.advice(&what, "not checked: the members changed meanwhile", "run the command again"),
+    }
+}
+
+/// Returns the IP address at which the member replied, or else the host of its advertised address.
+fn host_of(member: &MasterReport, survey: &Survey) -> Option<String> {
+    let reached = survey.at(member).and_then(|outcome| outcome.as_ref().ok());
+    match reached.map(|reply| Endpoint::Literal(reply.addr.clone())).or_else(|| endpoint_of(member))? {
+        Endpoint::Literal(PeerAddr::Tcp(addr)) => Some(addr.ip().to_string()),
+        Endpoint::Literal(PeerAddr::Unix(_)) => None,
+        Endpoint::Name(host, _) => Some(host),
+    }
+}
+
+fn shared_hosts(
+    report: &GroupReport,
+    host_of: impl Fn(&MasterReport) -> Option<String>,
+    findings: &mut Findings,
+) {
+    let mut hosts: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for member in &report.masters {
+        if let Some(host) = host_of(member) {
+            hosts.entry(host).or_default().push(label(member));
+        }
+    }
+    for (host, members) in hosts.iter().filter(|(_, members)| members.len() > 1) {
+        let found = format!("{} share the host {host}", members.join(", "));
+        findings.advice(
+            "masters",
+            found,
+            "run each master on its own machine, so that they fail independently",
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Level;
+    use super::*;
+    use crate::master::health::tests::group;
+
+    fn levels(check: impl FnOnce(&mut Findings)) -> Vec<(Level, String)> {
+        let mut findings = Findings::default();
+        check(&mut findings);
+        findings.0.into_iter().map(|finding| (finding.level, finding.found)).collect()
+    }
+
+    #[test]
+    fn only_a_group_without_a_leader_is_a_quorum_error() {
+        for (members, expected) in [
+            ("LFF", &[Level::Good][..]),
+            ("LFf", &[Level::Advice]),
+            ("LFFF", &[Level::Good, Level::Advice]),
+            ("LF", &[Level::Advice, Level::Advice]),
+            ("Fff", &[Level::Wrong]),
+            ("FFF", &[Level::Wrong]),
+        ] {
+            let found = levels(|findings| quorum(&group(members), findings));
+            assert_eq!(found.iter().map(|(level, _)| *level).collect::<Vec<_>>(), expected, "{members}");
+        }
+    }
+
+    #[test]
+    fn a_lagging_member_is_a_warning_and_a_faulty_one_an_error() {
+        let mut member =
+            MasterReport { catching_up: true, behind: Some(700), ..group("F").masters.remove(0) };
+        let expected = (Level::Advice, "is catching up, 700 records behind".to_owned());
+        assert_eq!(levels(|findings| state(&member, findings)), [expected]);
+        member.trouble = Some("its state differs".to_owned());
+        let expected = (Level::Wrong, "needs attention: its state differs".to_owned());
+        assert_eq!(levels(|findings| state(&member, findings)), [expected]);
+    }
+}

@@ -1,0 +1,241 @@
+//! `dfs master`: lists the masters of a group, changes its members and moves its leadership.
+
+pub(crate) mod health;
+mod list;
+
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use clap::Subcommand;
+use dfs_proto::admin::OrderReport;
+use dfs_proto::conn::{Endpoint, port};
+use dfs_proto::group::{GroupReport, HandOver, ListMasters, MasterReport, PromoteMasters, RemoveMaster};
+use dfs_proto::ids::NodeId;
+use dfs_proto::request::Request;
+use dfs_proto::words::printable;
+
+use self::health::{is_up, label, quorum};
+use crate::clock::Deadline;
+use crate::connect::{Line, OutcomeUnknown, Target, endpoint_of};
+use crate::output::{print_json, say};
+use crate::progress::Progress;
+
+/// How long a change may take to show in the leader's report.
+const CHANGE_MAX: Duration = Duration::from_secs(15);
+const TOO_OLD: &str = "this master's version does not support `dfs master`; upgrade it";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List the masters with their roles and state
+    ///
+    /// This also works without a leader: it then asks every master that it can reach.
+    List,
+    /// Remove a master from the group permanently
+    ///
+    /// A running master then exits, and the leader hands over first. The command is refused if the remaining masters
+    /// would have no quorum. To return, the master must join again with an empty data directory.
+    Remove {
+        /// Master ID, name or address, as shown by `dfs master list`
+        #[arg(value_name = "MASTER")]
+        member: String,
+    },
+    /// Move the leadership to another master, and wait until it serves
+    HandOver {
+        /// ID, name or address of the new leader (default: the follower that is furthest ahead)
+        #[arg(value_name = "MASTER")]
+        member: Option<String>,
+    },
+    /// Make voters of the learners, even if connected clients or chunk servers cannot follow a failover
+    ///
+    /// Learners are normally promoted automatically. `dfs master list` shows why a promotion is waiting.
+    Promote,
+}
+
+pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
+    let change = |change: &dyn Fn(&Group) -> anyhow::Result<GroupReport>| {
+        let after = change(&Group::connect(target)?)?;
+        if target.json { print_json(&after) } else { Ok(()) }
+    };
+    match command {
+        Command::List => list::run(target),
+        Command::Remove { member } => change(&|group| group.remove(member)),
+        Command::HandOver { member } => change(&|group| group.hand_over(member.as_deref())),
+        Command::Promote => change(&Group::promote),
+    }
+}
+
+/// Changes a group through its leader. Each change returns the resulting report.
+struct Group {
+    line: Line,
+    json: bool,
+}
+
+impl Group {
+    fn connect(target: &Target) -> anyhow::Result<Group> {
+        let line = target.line(None)?;
+        ensure!(line.supports_groups(), TOO_OLD);
+        Ok(Group { line, json: target.json })
+    }
+
+    fn remove(&self, text: &str) -> anyhow::Result<GroupReport> {
+        let before = self.wait("finding the leader", |_| true)?;
+        let member = find(&before, text)?;
+        let failed = || format!("cannot remove {}", label(member));
+        if before.leader == Some(member.id) {
+            // The next leader would refuse, but only after a pointless hand-over.
+            check_leader_removal(&before).with_context(failed)?;
+            self.transfer(&before, None).with_context(failed)?;
+        }
+        self.order(&RemoveMaster { id: member.id }).with_context(failed)?;
+        let is_gone = |report: &GroupReport| report.masters.iter().all(|other| other.id != member.id);
+        let after = self.wait("removing the master", is_gone)?;
+        self.say(&format!("{} was removed", label(member)));
+        self.say(&health::summary(&after));
+        Ok(after)
+    }
+
+    fn hand_over(&self, text: Option<&str>) -> anyhow::Result<GroupReport> {
+        let before = self.wait("finding the leader", |_| true)?;
+        let to = text.map(|text| find(&before, text)).transpose()?;
+        if let Some(leader) = to.filter(|to| before.leader == Some(to.id)) {
+            self.say(&format!("{} is already the leader", label(leader)));
+            return Ok(before);
+        }
+        self.transfer(&before, to.map(|to| to.id)).context("cannot hand over")
+    }
+
+    fn transfer(&self, before: &GroupReport, to: Option<NodeId>) -> anyhow::Result<GroupReport> {
+        self.order(&HandOver { to })?;
+        let after = self.wait("handing over", |report| report.term > before.term)?;
+        let leader =
+            health::leader(&after).map(label).context("the leader is missing from its own report")?;
+        ensure!(
+            after.leader != before.leader && to.is_none_or(|to| after.leader == Some(to)),
+            "the transfer failed, and {leader} was elected; see `dfs master list`"
+        );
+        self.say(&format!("{leader} is now the leader"));
+        Ok(after)
+    }
+
+    fn promote(&self) -> anyhow::Result<GroupReport> {
+        let before = self.wait("finding the leader", |_| true)?;
+        self.order(&PromoteMasters {}).context("cannot promote")?;
+        let is_new = |voter: &&MasterReport| before.voters().all(|old| old.id != voter.id);
+        let after = self.wait("promoting", |report| report.voters().any(|voter| is_new(&voter)))?;
+        after.voters().filter(is_new).for_each(|voter| self.say(&format!("{} is now a voter", label(voter))));
+        self.say(&health::summary(&after));
+        Ok(after)
+    }
+
+    /// Sends an order and fails if it is refused. The caller must wait for its effect, since the reply can be lost.
+    fn order(&self, request: &impl Request<Reply = OrderReport>) -> anyhow::Result<()> {
+        match self.line.ask(request) {
+            Ok(OrderReport { refused: Some(why), .. }) => bail!(why),
+            Ok(OrderReport { notes, .. }) => notes.iter().for_each(|note| self.say(note)),
+            Err(error) if error.is::<OutcomeUnknown>() => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Returns the first report of a serving leader that is `done`.
+    fn wait(
+        &self,
+        activity: &'static str,
+        done: impl Fn(&GroupReport) -> bool,
+    ) -> anyhow::Result<GroupReport> {
+        let _waiting = Progress::show(activity);
+        let report = Deadline::after(CHANGE_MAX)
+            .poll(|| Ok(Some(leader_report(&self.line)?).filter(|report| report.serving && done(report))))?;
+        report.with_context(|| {
+            format!("{activity} did not finish within {} s; see `dfs master list`", CHANGE_MAX.as_secs())
+        })
+    }
+
+    fn say(&self, line: &str) {
+        if !self.json {
+            say!("{line}");
+        }
+    }
+}
+
+/// Asks the leader for its report. A former leader replies too, so the caller must check `serving` and ask again.
+pub(crate) fn leader_report(line: &Line) -> anyhow::Result<GroupReport> {
+    let report = line.ask(&ListMasters {})?;
+    if !report.serving {
+        line.reconnect();
+    }
+    Ok(report)
+}
+
+/// Fails if the voters other than the leader would have no quorum.
+fn check_leader_removal(report: &GroupReport) -> anyhow::Result<()> {
+    let others: Vec<_> = report.voters().filter(|voter| report.leader != Some(voter.id)).collect();
+    ensure!(!others.is_empty(), "it is the only voter");
+    let up = others.iter().filter(|voter| is_up(voter)).count();
+    ensure!(
+        up >= quorum(others.len()),
+        "only {up} of the {} remaining voters would be up, which is no quorum; start or remove the masters that are down first",
+        others.len()
+    );
+    Ok(())
+}
+
+/// Finds a member by ID, or else by name or address.
+fn find<'a>(report: &'a GroupReport, text: &str) -> anyhow::Result<&'a MasterReport> {
+    if let Some(member) = report.masters.iter().find(|member| text.parse() == Ok(member.id.0)) {
+        return Ok(member);
+    }
+    let address = Endpoint::parse(text, port::MASTER).ok();
+    let matches = |member: &&MasterReport| {
+        printable(&member.name) == printable(text) || (address.is_some() && endpoint_of(member) == address)
+    };
+    match report.masters.iter().filter(matches).collect::<Vec<_>>()[..] {
+        [member] => Ok(member),
+        [] => bail!("no master {text:?}: `dfs master list` shows IDs, names and addresses"),
+        ref several => {
+            let choices: Vec<_> =
+                several.iter().map(|member| format!("{} ({})", member.id, member.address)).collect();
+            bail!("{text:?} matches several masters; use an ID: {}", choices.join(", "))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::health::tests::group;
+    use super::*;
+
+    #[test]
+    fn members_are_found_by_id_name_or_address() {
+        let mut report = group("LFF");
+        let id = |report: &GroupReport, text| {
+            find(report, text).map(|member| member.id.0).map_err(|e| e.to_string())
+        };
+        for text in ["2", "m2", "10.0.0.2", "10.0.0.2:9400"] {
+            assert_eq!(id(&report, text), Ok(2), "{text}");
+        }
+        for text in ["", "4", "m", "10.0.0.2:9401"] {
+            assert!(id(&report, text).unwrap_err().starts_with("no master"), "{text}");
+        }
+        report.masters[0].name = "3".to_owned();
+        report.masters[2].name = "m2".to_owned();
+        assert_eq!(id(&report, "3"), Ok(3));
+        assert!(id(&report, "m2").unwrap_err().ends_with("use an ID: 2 (10.0.0.2:9400), 3 (10.0.0.3:9400)"));
+    }
+
+    #[test]
+    fn the_leader_is_removable_only_if_the_others_have_a_quorum() {
+        for (members, is_removable) in [
+            ("L", false),
+            ("LN", false),
+            ("LF", true),
+            ("LFF", true),
+            ("LFf", false),
+            ("LFFFf", true),
+            ("LFFff", false),
+        ] {
+            assert_eq!(check_leader_removal(&group(members)).is_ok(), is_removable, "{members}");
+        }
+    }
+}

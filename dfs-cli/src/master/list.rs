@@ -1,0 +1,87 @@
+//! `dfs master list`: the leader's report, or without a leader the replies of all reachable masters.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
+
+use super::TOO_OLD;
+use super::health::{has_quorum, is_up, label, summary};
+use crate::clock::Deadline;
+use crate::connect::{Survey, Target, Until};
+use crate::output::{Table, Tone, print_json, say, span};
+
+/// How long the command waits for an election that can succeed.
+const ELECTION: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) fn run(target: &Target) -> anyhow::Result<()> {
+    let (list, deadline) = (target.addr(None)?, Deadline::after(ELECTION));
+    let (survey, report) = loop {
+        let survey = Survey::run(&list, Until::Leader)?;
+        survey.require_reply()?;
+        let report = survey.report().context(TOO_OLD)?;
+        // Followers still name a failed leader until their election timeout.
+        let may_change = report.leader.is_some() || has_quorum(&report);
+        if report.serving || !may_change || deadline.passed() {
+            break (survey, report);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    };
+    if target.json {
+        return print_json(&report);
+    }
+    show(&report, &survey);
+    Ok(())
+}
+
+fn show(report: &GroupReport, survey: &Survey) {
+    let mut table = Table::new(&["ID", "NAME", "ADDRESS", "ROLE", "STATE", "BEHIND", "VERSION"]);
+    for member in &report.masters {
+        table.row(row(member, report.serving));
+    }
+    table.print();
+    println!();
+    say!("{}", summary(report));
+    for member in &report.masters {
+        if let Some(trouble) = &member.trouble {
+            say!("{}: {trouble}", label(member));
+        }
+        if let Some(Err(why)) = survey.at(member).filter(|_| !report.serving) {
+            say!("{}: {why}", label(member));
+        }
+    }
+    if let Some(why) = &report.promotion_waits {
+        say!("promotion is waiting: {why}");
+    }
+    if report.leader.is_none() && !has_quorum(report) {
+        say!(
+            "Start the unreachable masters. If they are permanently lost, see docs/guide/disaster-recovery.md."
+        );
+    }
+}
+
+fn row(member: &MasterReport, is_from_leader: bool) -> Vec<(String, Tone)> {
+    let plain = |text: &str| (if text.is_empty() { "-" } else { text }.to_owned(), Tone::Plain);
+    let role = match member.role {
+        MasterRole::Leader => "leader",
+        MasterRole::Follower => "follower",
+        MasterRole::Learner => "learner",
+    };
+    let state = match (is_up(member), member.silent_ms) {
+        (true, _) if member.catching_up => plain("catching up"),
+        (true, _) => ("up".to_owned(), Tone::Good),
+        (false, _) if !is_from_leader => ("unreachable".to_owned(), Tone::Bad),
+        (false, Some(ms)) => (format!("down for {}", span(ms)), Tone::Bad),
+        (false, None) => ("down".to_owned(), Tone::Bad),
+    };
+    vec![
+        plain(&member.id.to_string()),
+        plain(&member.name),
+        plain(&member.address),
+        plain(role),
+        state,
+        plain(&member.behind.map(|records| records.to_string()).unwrap_or_default()),
+        plain(&member.version),
+    ]
+}
