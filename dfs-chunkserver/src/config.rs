@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Parser;
 use dfs_admin::{AdminArgs, BadAdmin};
 use dfs_daemon::settings::FileArgs;
-use dfs_proto::conn::{BadEndpoint, Endpoint, port};
+use dfs_proto::conn::{BadEndpoint, Endpoint, MasterList, port};
 use dfs_proto::values;
 
 /// Disk threads beyond this only wait for one another.
@@ -22,7 +22,8 @@ const DAY: Duration = Duration::from_hours(24);
          --disk DIR` prints the replica headers on a stopped server's disk."
 )]
 pub struct Args {
-    /// The master's HOST or HOST:PORT (default port 9400), or unix:/PATH
+    /// The master's HOST or HOST:PORT (default port 9400), or unix:/PATH. For a group of masters, list any of them,
+    /// separated by commas
     #[arg(long, value_name = "ADDR")]
     pub master: String,
     /// Address to listen on. A name stands for all its local addresses; port 0 takes a free port
@@ -67,7 +68,7 @@ pub struct Args {
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Resolved again at each dial.
-    pub master: Endpoint,
+    pub master: MasterList,
     pub listen: Endpoint,
     /// Port 0 stands for the bound port. A wildcard is replaced at startup by the detected address.
     pub advertise: Endpoint,
@@ -109,7 +110,7 @@ impl Args {
     /// The first thing that is wrong.
     pub fn check(self) -> Result<Config, BadConfig> {
         self.admin.check()?;
-        let master = Endpoint::parse(&self.master, port::MASTER).map_err(BadConfig::Master)?;
+        let master = MasterList::parse(&self.master).map_err(BadConfig::Master)?;
         let listen = match Endpoint::parse(&self.listen, port::CHUNK_SERVER) {
             Ok(listen) if listen.port().is_some() => listen,
             Ok(_) | Err(_) => return Err(BadConfig::Listen(self.listen)),
@@ -196,6 +197,15 @@ mod tests {
             );
         }
         assert_eq!(check(&["--capacity", "AUTO"]).unwrap().capacity_bytes_per_s, None);
+    }
+
+    #[test]
+    fn master_takes_a_list() {
+        let check = |list| {
+            Args::try_parse_from(["dfs-chunkserver", "--master", list, "--disk", "/d"]).unwrap().check()
+        };
+        assert_eq!(check("a,b:1").unwrap().master.to_string(), "a:9400,b:1");
+        assert!(matches!(check("a,,b"), Err(BadConfig::Master(_))));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! can test them. May use every module except `run` and `admin`.
 
 pub(crate) mod startup;
+pub(crate) mod saved_masters;
 pub(crate) mod server;
 pub(crate) mod requests;
 pub(crate) mod reads;

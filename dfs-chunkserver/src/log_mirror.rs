@@ -6,10 +6,12 @@
 //!
 //! Invariants:
 //! - Data from different logs is never mixed, so a master that returns with the wrong log destroys no mirror.
+//! - In a group of masters, a mirror holds the files of one member.
 //! - A file is deleted only after the log and a later checkpoint were stored and read back.
 //! - Reported progress is on disk.
 
 mod task;
+mod source;
 mod plan;
 mod mirror_set;
 mod slot;
@@ -19,11 +21,12 @@ mod tests;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use dfs_proto::control::CopyReport;
-use dfs_proto::ids::{Generation, LogIndex};
+use dfs_proto::control::{CopyReport, LogListing};
+use dfs_proto::ids::{Generation, LogIndex, NodeId, Term};
 use dfs_proto::units::Micros;
 
 pub(crate) use mirror_set::{MirrorSet, files, is_file, name, survey};
+pub(crate) use source::Sources;
 pub(crate) use task::keep;
 
 /// What the task that keeps the copy needs of the server around it. Disks are numbered as in the [`MirrorSet`].
@@ -35,12 +38,21 @@ pub(crate) trait Around: Send + Sync + 'static {
     fn is_idle(&self, on: usize) -> bool;
 
     /// The copy on this disk has all of a log that is durable up to `index`: a master that comes back with less has lost
-    /// records. Called on a thread that may wait for the disk.
-    fn heard(&self, on: usize, generation: Generation, index: LogIndex);
+    /// records. No record has a term above `term`, which is 0 for a single master. Called on a thread that may wait for the
+    /// disk.
+    fn heard(&self, on: usize, generation: Generation, term: Term, index: LogIndex);
 }
 
 /// The directory on a disk.
 const DIR: &str = "master-copy";
+
+/// The id of a single master. It keeps the id and its files when it grows into a group, so its mirrors continue.
+const FIRST_MASTER: NodeId = NodeId(1);
+
+/// Returns the master whose files are listed.
+fn source_of(listing: &LogListing) -> NodeId {
+    listing.source.map_or(FIRST_MASTER, |source| source.id)
+}
 
 /// What heartbeats say of the copy.
 #[derive(Clone, Debug, Default)]

@@ -9,7 +9,7 @@ use dfs_daemon::notify::{self, Startup, Watchdog};
 use dfs_disk::real::{RealDisk, replace_file_at};
 use dfs_proto::conn::{Acceptor, Hello, Listener, PeerAddr, Role, RoleSet, Welcome};
 use dfs_proto::control::DiskReport;
-use dfs_proto::ids::{ClusterId, Generation, LogIndex};
+use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
@@ -24,10 +24,11 @@ use crate::driver::heartbeat::{Link, say_goodbye, since};
 use crate::driver::load::{At, LoadMeter, probe};
 use crate::driver::peers::Peers;
 use crate::driver::requests::Public;
+use crate::driver::saved_masters;
 use crate::driver::server::{REPORTS_MAX, Server};
 use crate::driver::startup::{Ids, Ready, Taken, disk_ix, open_disks, public_addr};
 use crate::exec;
-use crate::log_mirror::{Around, MirrorSet, Said, keep};
+use crate::log_mirror::{Around, MirrorSet, Said, Sources, keep};
 use crate::store::Mhwm;
 
 /// How long a graceful stop may take in all (an init system kills after 10 s at the earliest).
@@ -62,13 +63,17 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         None => None,
     };
     let (reports, reports_out) = mpsc::channel(REPORTS_MAX);
-    let Ready { ids, cluster, advertise, stores, missing } = ready;
+    let Ready { ids, cluster, masters, advertise, stores, missing } = ready;
     let config = Config { advertise, ..config };
     let server = make_server(&config, ids, stores, reports)?;
     let public = Arc::new(Public(Arc::clone(&server)));
     let hello = Hello::new(Role::ChunkServer, config.name.clone(), Some(cluster));
     if let Some(port) = admin_port {
         admin::serve(port, &server)?;
+    }
+    let sources = Sources::new(masters.learned(), hello.clone(), usize::from(ids.server.0.to_le_bytes()[0]));
+    for disk in &server.disks {
+        tokio::spawn(saved_masters::keep_current(disk.path.clone(), cluster, masters.learned()));
     }
     server.set_peers(Peers::new(hello, public.clone(), ids.os_boot));
     (0..server.disks.len()).for_each(|at| measure(&server, at));
@@ -84,6 +89,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         config: config.clone(),
         ids,
         cluster,
+        masters,
         addr: addr.clone(),
         ready: is_ready,
         conn,
@@ -93,7 +99,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     };
     let around =
         Arc::new(AroundCopy { server: Arc::clone(&server), scrub_period_ms: config.scrub_period_ms });
-    tokio::spawn(keep(mirrors(&server, cluster)?, master.clone(), link.copy.clone(), around));
+    tokio::spawn(keep(mirrors(&server, cluster)?, master.clone(), sources, link.copy.clone(), around));
     // Accepting before the first registration is safe: without a lease everything is refused.
     let acceptor = Acceptor {
         welcome: Welcome::new(config.name.clone(), cluster, ids.boot),
@@ -137,11 +143,12 @@ impl Around for AroundCopy {
         self.server.disks.get(on).is_some_and(|disk| disk.is_idle())
     }
 
-    fn heard(&self, on: usize, generation: Generation, index: LogIndex) {
+    fn heard(&self, on: usize, generation: Generation, term: Term, index: LogIndex) {
         let Some(disk) = self.server.disks.get(on).filter(|disk| !disk.store.suspect()) else { return };
-        // The term in which this process registered is not below any record's that the master has.
         let (joined, max_term, _) = self.server.with_core(|core| core.high_water());
-        if joined != generation {
+        // A follower can be in a later term than the one this server registered in. Recording its index with the earlier
+        // term would look like a rolled-back log to the next leader.
+        if joined != generation || term > max_term {
             return;
         }
         if let Err(error) = disk.store.set_mhwm(Mhwm { generation, max_term, max_meta_index: index }) {

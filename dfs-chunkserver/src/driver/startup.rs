@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use dfs_daemon::notify::Startup;
 use dfs_disk::real::RealDisk;
-use dfs_proto::conn::{Conn, ConnError, DialError, Endpoint, Hello, PeerAddr, Role};
+use dfs_proto::conn::{
+    CallError, Conn, ConnError, DialError, Endpoint, Hello, LeaderDial, Masters, PeerAddr, Role,
+};
 use dfs_proto::control::{DiskReport, Register, Registered};
 use dfs_proto::ids::{BootId, ClusterId, DiskId, Generation, LogIndex, OsBootId, ServerId, Term};
 use dfs_proto::status::Status;
@@ -104,6 +106,8 @@ pub(crate) type Taken = (PathBuf, Arc<Store<RealDisk>>, Opened);
 pub(crate) struct Ready {
     pub(crate) ids: Ids,
     pub(crate) cluster: ClusterId,
+    /// The configured masters, and the members that the leader listed.
+    pub(crate) masters: Masters,
     /// The configured or detected address.
     pub(crate) advertise: Endpoint,
     pub(crate) stores: Vec<Taken>,
@@ -137,7 +141,13 @@ pub(crate) async fn open_disks(
     startup: &Startup,
 ) -> Result<Ready, StartError> {
     let mut disks = look_at_all(config, startup).await?;
-    let (conn, cluster) = reach_master(config, startup).await?;
+    let masters = Masters::new(config.master.clone());
+    let saved = disks.saved_masters();
+    if let Some(saved) = &saved {
+        masters.learn(&saved.masters);
+    }
+    let (mut conn, cluster) =
+        reach_master(config, &masters, saved.map(|saved| saved.cluster), startup).await?;
     let advertise = advertise::resolve(&config.advertise, &conn).map_err(StartError::NoAddress)?;
     let config = &Config { advertise: advertise.clone(), ..config.clone() };
     let os_boot = os_boot()?;
@@ -151,7 +161,18 @@ pub(crate) async fn open_disks(
     let ids = Ids { server, boot, os_boot };
     let generation = match known {
         Some(label) => label.generation,
-        None => join(config, &conn, ids, addr).await?.generation,
+        None => loop {
+            match join(config, &conn, ids, addr).await {
+                Ok(registered) => break registered.generation,
+                // The leader changed. The server's id makes the registration safe to repeat.
+                Err(CallError::Closed | CallError::Deadline | CallError::Status(Status::NotLeader, _)) => {
+                    conn.close();
+                    tokio::time::sleep(RETRY).await;
+                    conn = reach_master(config, &masters, Some(cluster), startup).await?.0;
+                }
+                Err(error) => return Err(refused(config, &error)),
+            }
+        },
     };
     conn.close();
     let label = Label { cluster, generation, disk: DiskId(0), server };
@@ -160,16 +181,29 @@ pub(crate) async fn open_disks(
         log::info!("joined cluster {cluster} as server {server}");
     }
     let missing = missing.iter().map(|(path, why)| missing_report(path, why)).collect();
-    Ok(Ready { ids, cluster, advertise, stores, missing })
+    Ok(Ready { ids, cluster, masters, advertise, stores, missing })
 }
 
-/// The master's cluster, from whoever answers first.
-async fn reach_master(config: &Config, startup: &Startup) -> Result<(Conn, ClusterId), StartError> {
+fn refused(config: &Config, error: &dyn std::error::Error) -> StartError {
+    StartError::Refused { master: config.master.to_string(), reason: error.to_string() }
+}
+
+/// Connects to the leader, and returns its cluster.
+///
+/// If the cluster is `known`, addresses have been learned from it. One of them may belong to another cluster or program by
+/// now, so a rejection is not final.
+async fn reach_master(
+    config: &Config,
+    masters: &Masters,
+    known: Option<ClusterId>,
+    startup: &Startup,
+) -> Result<(Conn, ClusterId), StartError> {
+    let dial =
+        LeaderDial::calls_only(Hello::new(Role::ChunkServer, config.name.clone(), known), CONNECT_LIMIT);
     let mut told = false;
     startup.stage(&format!("waiting for the master at {}", config.master));
     loop {
-        let hello = Hello::new(Role::ChunkServer, config.name.clone(), None);
-        match Conn::dial(&config.master, &hello, CONNECT_LIMIT).await {
+        match masters.connect(&dial).await {
             Ok((conn, welcome)) => return Ok((conn, welcome.cluster)),
             // An upgrade of the cluster has got to one of the two only.
             Err(DialError::Connect(error @ ConnError::Handshake { status: Status::WrongVersion, .. }))
@@ -181,11 +215,10 @@ async fn reach_master(config: &Config, startup: &Startup) -> Result<(Conn, Clust
                 told = true;
             }
             Err(DialError::Connect(ConnError::Handshake { status: Status::WrongVersion, .. })) => {}
-            Err(error @ DialError::Connect(ConnError::Handshake { .. } | ConnError::Frame { .. })) => {
-                return Err(StartError::Refused {
-                    master: config.master.to_string(),
-                    reason: error.to_string(),
-                });
+            Err(error @ DialError::Connect(ConnError::Handshake { .. } | ConnError::Frame { .. }))
+                if known.is_none() =>
+            {
+                return Err(refused(config, &error));
             }
             Err(error) if told => log::debug!("{error}"),
             Err(error) => {
@@ -200,7 +233,7 @@ async fn reach_master(config: &Config, startup: &Startup) -> Result<(Conn, Clust
 }
 
 /// The first registration of a server without a labelled disk: it learns where it belongs.
-async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result<Registered, StartError> {
+async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result<Registered, CallError> {
     let register = Register {
         cluster: None,
         generation: Generation(0),
@@ -218,12 +251,7 @@ async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result
         max_meta_index: LogIndex(0),
         max_chunk: None,
     };
-    match conn.call(&register, REGISTER_LIMIT).await {
-        Ok(reply) => Ok(reply.body),
-        Err(error) => {
-            Err(StartError::Refused { master: config.master.to_string(), reason: error.to_string() })
-        }
-    }
+    Ok(conn.call(&register, REGISTER_LIMIT).await?.body)
 }
 
 /// Returns the address that clients and peers dial.

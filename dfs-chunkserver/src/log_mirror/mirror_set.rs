@@ -1,22 +1,24 @@
-//! The mirrors on a server's disks: the current one, and one that was set aside because the master's log diverged.
+//! The mirrors on a server's disks: the current one, and one that was set aside because the master's log diverged or
+//! another member of the group became the source.
 //!
 //! There are at most two mirrors. Each disk has two slots, so one is always free for a new mirror.
 //!
 //! The set-aside mirror is deleted when the current one is up to date and both of its checkpoints are newer than its
 //! start. By then the master has run on its log for a while. A mirror that is set aside before that point is deleted
-//! first, so a master that repeatedly returns with the wrong log never displaces the right one.
+//! first, so a master that repeatedly returns with the wrong log never displaces the right one. A complete mirror of
+//! another member does displace an earlier one, since it has more of the same history.
 
 use std::io;
 
 use dfs_disk::{Disk, Space};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::control::{CopyFile, CopyName, LogBytes, LogListing, ReadLog};
-use dfs_proto::ids::ClusterId;
+use dfs_proto::ids::{ClusterId, NodeId};
 use dfs_proto::listing::CopyAbout;
 
-use super::DIR;
 use super::plan::{Fetch, Step};
 use super::slot::{Slot, SlotError, clear, read_about};
+use super::{DIR, source_of};
 use crate::store::reserve_of;
 
 /// The places on a disk.
@@ -141,7 +143,13 @@ impl<D: Disk> MirrorSet<D> {
     pub(crate) fn next(&mut self, listing: &LogListing) -> Result<(bool, Next), CopyError> {
         let at = match self.following(listing) {
             Some(at) => at,
-            None => self.begin(listing, None)?,
+            None => {
+                if let Some(previous) = self.source(listing) {
+                    let next = source_of(listing);
+                    log::info!("master {previous} is unavailable; starting a log mirror of master {next}");
+                }
+                self.begin(listing, None)?
+            }
         };
         let plan = self.slots[at].held().plan(listing);
         let (log_is_here, step) = match plan.step {
@@ -153,6 +161,9 @@ impl<D: Disk> MirrorSet<D> {
             step @ (Step::Fetch(_) | Step::Whole) => (plan.log_is_here, step),
         };
         let at = self.current.unwrap_or(at);
+        if log_is_here {
+            self.slots[at].cover(listing.durable);
+        }
         match step {
             Step::Fetch(fetch) => {
                 if log_is_here && self.slots[at].held().has_more_than_needed(listing) {
@@ -210,12 +221,20 @@ impl<D: Disk> MirrorSet<D> {
         self.reopen();
     }
 
+    /// Returns the newest mirror, if it is of the listed generation.
+    fn newest(&self, listing: &LogListing) -> Option<usize> {
+        let (at, slot) = self.slots.iter().enumerate().max_by_key(|(_, slot)| slot.about.serial)?;
+        (slot.about.generation == listing.generation && slot.about.facts == listing.about).then_some(at)
+    }
+
+    /// Returns the master that the mirror of the listed generation is pinned to.
+    pub(super) fn source(&self, listing: &LogListing) -> Option<NodeId> {
+        self.slots[self.newest(listing)?].source
+    }
+
     /// The newest copy, if it is of the log that is listed.
     fn following(&mut self, listing: &LogListing) -> Option<usize> {
-        let newest = self.slots.iter().enumerate().max_by_key(|(_, slot)| slot.about.serial);
-        let fits =
-            |slot: &Slot<D>| slot.about.generation == listing.generation && slot.about.facts == listing.about;
-        self.current = newest.filter(|(_, slot)| fits(slot)).map(|(at, _)| at);
+        self.current = self.newest(listing).filter(|at| self.slots[*at].source == Some(source_of(listing)));
         self.current
     }
 
@@ -264,11 +283,8 @@ impl<D: Disk> MirrorSet<D> {
             began: listing.durable,
             whole: false,
         };
-        let slot = Slot::begin(&self.disks[on], on, &dir, about).map_err(|source| CopyError::Io {
-            on,
-            dir,
-            source,
-        })?;
+        let slot = Slot::begin(&self.disks[on], on, &dir, about, source_of(listing))
+            .map_err(|source| CopyError::Io { on, dir, source })?;
         self.slots.push(slot);
         self.current = Some(self.slots.len() - 1);
         Ok(self.slots.len() - 1)
@@ -276,11 +292,15 @@ impl<D: Disk> MirrorSet<D> {
 
     /// Leaves one copy at most, the best: one that is not damaged, a whole one, and of such the last that has the
     /// checkpoints of its own time for which others go. Where none has them it is the first: those after it had not
-    /// taken its place yet.
+    /// taken its place yet. A mirror that another member's has superseded is never the best.
     fn make_place(&mut self) -> Result<(), CopyError> {
+        let superseded =
+            self.slots.iter().filter(|slot| self.slots.iter().any(|other| slot.is_superseded_by(other)));
+        let superseded: Vec<u64> = superseded.map(|slot| slot.about.serial).collect();
         self.slots.sort_by_key(|slot| {
             let (serial, settled) = (slot.about.serial, slot.has_own_checkpoints());
-            (!slot.damaged, slot.about.whole, settled, if settled { serial } else { u64::MAX - serial })
+            let age = if settled { serial } else { u64::MAX - serial };
+            (!slot.damaged, slot.about.whole, !superseded.contains(&serial), settled, age)
         });
         while self.slots.len() >= COPIES_MAX {
             let slot = self.slots.remove(0);

@@ -2,7 +2,8 @@
 //!
 //! The order keeps the mirror usable at all times:
 //! 1. The newest checkpoint, if the master's log does not continue the mirror's (a new mirror, or one that fell
-//!    behind).
+//!    behind). The same applies if a member of a group has a checkpoint beyond the mirror's log. It may have received
+//!    that from the leader, and its log then has a gap that only the checkpoint covers.
 //! 2. The log, piece by piece.
 //! 3. Other checkpoints.
 //!
@@ -29,6 +30,8 @@ pub(super) struct Held {
     /// The end of the log here was compared with the master's since the files were opened. Before, a power cut may have
     /// left zeros there.
     pub(super) compared: bool,
+    /// The mirror is known to have the state up to this record.
+    pub(super) covered: LogIndex,
 }
 
 /// The next thing to do.
@@ -62,7 +65,7 @@ impl Held {
         if let Some(why) = self.differs(listing) {
             return Plan { log_is_here: false, step: Step::Differs(why) };
         }
-        if self.needs_checkpoint_first(listing)
+        if (self.needs_checkpoint_first(listing) || self.may_have_gap(listing))
             && let Some(fetch) = self.checkpoint(listing)
         {
             return Plan { log_is_here: false, step: Step::Fetch(fetch) };
@@ -103,6 +106,13 @@ impl Held {
             .is_some_and(|(last, _)| listing.segments.iter().any(|segment| segment.first == *last));
         !goes_on
             && !listing.snapshots.iter().any(|checkpoint| self.checkpoints.contains_key(&checkpoint.index))
+    }
+
+    /// One checkpoint beyond `covered` is enough. Frequent checkpoints would otherwise keep the log from being fetched.
+    fn may_have_gap(&self, listing: &LogListing) -> bool {
+        listing.source.is_some()
+            && listing.snapshots.last().is_some_and(|newest| newest.index > self.covered)
+            && self.checkpoints.last_key_value().is_none_or(|(index, _)| *index <= self.covered)
     }
 
     /// More checkpoints are here than a master keeps, and one that it still has is among them: with the log they do

@@ -1,21 +1,25 @@
 //! One mirror's files: `copy.json`, which identifies the log, and `log/` and `snapshot/` as in a master's directory.
+//! `source.json` names the member of a group whose files these are. Without it, they are the first master's.
 //!
 //! Invariants:
 //! - A checkpoint gets its final name only after it was synced and read back.
-//! - A directory without `copy.json` counts as empty, so that file is created first and deleted first.
+//! - A directory without `copy.json` counts as empty, so that file is created after `source.json` and before any
+//!   data, and is deleted first.
 
 use std::io::{self, IoSlice};
 
 use dfs_disk::{Disk, DiskFile, Open, read_file, replace_file};
 use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::control::{LOG_TAIL, LogFile, LogListing};
-use dfs_proto::ids::LogIndex;
+use dfs_proto::ids::{LogIndex, NodeId};
 use dfs_proto::listing::CopyAbout;
 use serde::{Deserialize, Serialize};
 
+use super::FIRST_MASTER;
 use super::plan::{CHECKPOINTS, Fetch, Held};
 
 const ABOUT: &str = "copy.json";
+const SOURCE: &str = "source.json";
 /// A whole one takes 400 bytes.
 const ABOUT_MAX: usize = 4096;
 const FORMAT: u32 = 1;
@@ -58,6 +62,23 @@ pub(super) fn read_about<D: Disk>(disk: &D, dir: &str) -> io::Result<Option<Copy
     Ok(Some(file.copy))
 }
 
+#[derive(Serialize, Deserialize)]
+struct SourceFile {
+    format: u32,
+    master: NodeId,
+}
+
+/// Returns `None` if the file is unusable. The mirror can then still be restored from, but is not continued.
+fn read_source<D: Disk>(disk: &D, dir: &str) -> Option<NodeId> {
+    match read_file(disk, &format!("{dir}/{SOURCE}"), ABOUT_MAX) {
+        Ok(bytes) => {
+            let file: SourceFile = serde_json::from_slice(&bytes).ok()?;
+            (file.format == FORMAT).then_some(file.master)
+        }
+        Err(error) => (error.kind() == io::ErrorKind::NotFound).then_some(FIRST_MASTER),
+    }
+}
+
 /// Why a file of a copy does not come to be.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SlotError {
@@ -82,6 +103,8 @@ pub(super) struct Slot<D: Disk> {
     pub(super) on: usize,
     pub(super) dir: String,
     pub(super) about: CopyAbout,
+    /// The master whose files these are, if that is known.
+    pub(super) source: Option<NodeId>,
     /// It was found to be other than what was copied.
     pub(super) damaged: bool,
     held: Held,
@@ -103,13 +126,29 @@ impl<D: Disk> Slot<D> {
                 held.checkpoints.insert(LogIndex(index), entry.len);
             }
         }
-        let slot =
-            Slot { disk: disk.clone(), on, dir: dir.to_owned(), about, damaged: false, held, arriving: None };
+        held.covered = held.checkpoints.last_key_value().map(|(index, _)| *index).unwrap_or_default();
+        let source = read_source(disk, dir);
+        let slot = Slot {
+            disk: disk.clone(),
+            on,
+            dir: dir.to_owned(),
+            about,
+            source,
+            damaged: false,
+            held,
+            arriving: None,
+        };
         Ok(Some(slot))
     }
 
     /// Begins a copy in `dir`, of which nothing is kept.
-    pub(super) fn begin(disk: &D, on: usize, dir: &str, about: CopyAbout) -> io::Result<Slot<D>> {
+    pub(super) fn begin(
+        disk: &D,
+        on: usize,
+        dir: &str,
+        about: CopyAbout,
+        master: NodeId,
+    ) -> io::Result<Slot<D>> {
         clear(disk, dir)?;
         for sub in ["log", "snapshot"] {
             disk.create_dir_all(&format!("{dir}/{sub}"))?;
@@ -117,10 +156,25 @@ impl<D: Disk> Slot<D> {
         disk.sync_dir(dir)?;
         disk.sync_dir(super::DIR)?;
         disk.sync_dir("")?;
+        if master != FIRST_MASTER {
+            let mut text = serde_json::to_vec_pretty(&SourceFile { format: FORMAT, master })?;
+            text.push(b'\n');
+            replace_file(disk, &format!("{dir}/{SOURCE}"), &text)?;
+        }
         replace_file(disk, &format!("{dir}/{ABOUT}"), &render(&about)?)?;
         // Nothing is here that a power cut could have touched.
         let held = Held { compared: true, ..Held::default() };
-        Ok(Slot { disk: disk.clone(), on, dir: dir.to_owned(), about, damaged: false, held, arriving: None })
+        let source = Some(master);
+        Ok(Slot {
+            disk: disk.clone(),
+            on,
+            dir: dir.to_owned(),
+            about,
+            source,
+            damaged: false,
+            held,
+            arriving: None,
+        })
     }
 
     pub(super) fn held(&self) -> &Held {
@@ -130,6 +184,22 @@ impl<D: Disk> Slot<D> {
     /// Whether it has as many checkpoints as a master keeps that were made after it began.
     pub(super) fn has_own_checkpoints(&self) -> bool {
         self.held.checkpoints.range(self.about.began..).count() >= CHECKPOINTS
+    }
+
+    /// Records that the log is here up to `index`.
+    pub(super) fn cover(&mut self, index: LogIndex) {
+        self.held.covered = index;
+    }
+
+    /// Returns whether `other` is a later, complete mirror of the same history, copied from another master.
+    pub(super) fn is_superseded_by(&self, other: &Slot<D>) -> bool {
+        let (ours, theirs) = (&self.about, &other.about);
+        other.source != self.source
+            && theirs.generation == ours.generation
+            && theirs.serial > ours.serial
+            && theirs.began >= ours.began.max(self.held.covered)
+            && theirs.whole
+            && !other.damaged
     }
 
     /// Notes, once, that all that the master had was here.
@@ -253,10 +323,12 @@ impl<D: Disk> Slot<D> {
 
 /// Empties a copy's directory. A crash within leaves one that nobody takes for a copy.
 pub(super) fn clear<D: Disk>(disk: &D, dir: &str) -> io::Result<()> {
-    let about = format!("{dir}/{ABOUT}");
-    if disk.exists(&about)? {
-        disk.remove(&about)?;
-        disk.sync_dir(dir)?;
+    for name in [ABOUT, SOURCE] {
+        let path = format!("{dir}/{name}");
+        if disk.exists(&path)? {
+            disk.remove(&path)?;
+            disk.sync_dir(dir)?;
+        }
     }
     for sub in ["log", "snapshot"] {
         let sub = format!("{dir}/{sub}");

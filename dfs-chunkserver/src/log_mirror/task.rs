@@ -1,4 +1,4 @@
-//! The mirroring task: requests a listing from the master every second, then the missing pieces, one at a time.
+//! The mirroring task: requests a listing from its source every second, then the missing pieces, one at a time.
 //!
 //! When the mirror is up to date, the task verifies a stored piece if one is due. Disk work runs on blocking threads,
 //! so a hung disk stops only the mirroring.
@@ -10,10 +10,12 @@ use dfs_disk::Disk;
 use dfs_proto::checksum::crc32c;
 use dfs_proto::conn::{CallError, Conn};
 use dfs_proto::control::{ListLog, LogListing};
+use dfs_proto::ids::Term;
 use dfs_proto::status::Status;
 use tokio::sync::watch;
 
 use super::mirror_set::{CopyError, MirrorSet, Next};
+use super::source::Sources;
 use super::verify::Pass;
 use super::{Around, Said};
 use crate::clock;
@@ -41,58 +43,92 @@ enum Stopped {
 pub(crate) async fn keep<D: Disk, A: Around>(
     mirrors: MirrorSet<D>,
     mut master: watch::Receiver<Option<Conn>>,
+    mut sources: Sources,
     said: Said,
     around: Arc<A>,
 ) {
     let mirrors = Arc::new(Mutex::new(mirrors));
     let mut pass = Pass::new(around.scrub_period_ms(), clock::now());
     loop {
+        if master.borrow().is_none() {
+            sources.leader_lost();
+        }
         // Ends together with the server.
         let Ok(conn) = master.wait_for(Option::is_some).await.map(|conn| conn.clone()) else { return };
         let Some(conn) = conn else { continue };
-        let pause = match round(&mirrors, &conn, &said, &around).await {
-            Ok(Round::Done(listing)) => {
-                match verify(&mirrors, &conn, &said, &around, &mut pass, &listing).await {
-                    Ok(()) => EVERY,
-                    Err(stopped) => after(&mirrors, &said, &stopped).await,
+        let done = match conn.call(&ListLog {}, CALL_LIMIT).await {
+            Ok(led) => {
+                let done = update(&mirrors, (&conn, led.body), &mut sources, &said, &around, &mut pass).await;
+                if matches!(&done, Err(Stopped::Call(error)) if !is_routine(error)) {
+                    sources.failed();
                 }
+                done
             }
-            Ok(Round::MoreToCome) => Duration::ZERO,
+            Err(error) => {
+                if !is_routine(&error) {
+                    sources.leader_lost();
+                }
+                Err(error.into())
+            }
+        };
+        let pause = match done {
+            Ok(pause) => pause,
             Err(stopped) => after(&mirrors, &said, &stopped).await,
         };
         tokio::time::sleep(pause).await;
     }
 }
 
+/// Runs one round with the mirror's source, given the leader's listing. Returns the pause before the next round.
+async fn update<D: Disk, A: Around>(
+    mirrors: &Shared<D>,
+    (leader, led): (&Conn, LogListing),
+    sources: &mut Sources,
+    said: &Said,
+    around: &Arc<A>,
+    pass: &mut Pass,
+) -> Result<Duration, Stopped> {
+    let pinned = mirrors.lock().unwrap_or_else(PoisonError::into_inner).source(&led);
+    let (conn, listing) = sources.select((leader, &led), pinned).await?;
+    let listing = Arc::new(listing);
+    let pause = match round(mirrors, &conn, &listing, said, around).await? {
+        Round::Done => verify(mirrors, &conn, said, around, pass, &listing).await.map(|()| EVERY)?,
+        Round::MoreToCome => Duration::ZERO,
+    };
+    sources.served(listing.durable, led.durable);
+    Ok(pause)
+}
+
 enum Round {
-    Done(Arc<LogListing>),
+    Done,
     MoreToCome,
 }
 
 async fn round<D: Disk, A: Around>(
     mirrors: &Shared<D>,
     conn: &Conn,
+    listing: &Arc<LogListing>,
     said: &Said,
     around: &Arc<A>,
 ) -> Result<Round, Stopped> {
-    let listing = Arc::new(conn.call(&ListLog {}, CALL_LIMIT).await?.body);
     let asked = clock::now();
     for _ in 0..PIECES {
         let around = Arc::clone(around);
         let look = move |mirrors: &mut MirrorSet<D>, listing: &LogListing| {
             let (log_is_here, next) = mirrors.next(listing)?;
             if let (true, Some(on)) = (log_is_here, mirrors.current_disk()) {
-                around.heard(on, listing.generation, listing.durable);
+                let term = listing.source.map_or(Term(0), |source| source.term);
+                around.heard(on, listing.generation, term, listing.durable);
             }
             Ok((log_is_here, next))
         };
-        let (log_is_here, next) = on_disk(mirrors, &listing, look).await?;
+        let (log_is_here, next) = on_disk(mirrors, listing, look).await?;
         if log_is_here {
             said.whole(listing.generation, listing.durable, asked);
         }
-        let Next::Read(read) = next else { return Ok(Round::Done(listing)) };
+        let Next::Read(read) = next else { return Ok(Round::Done) };
         let reply = conn.call(&read, CALL_LIMIT).await?;
-        on_disk(mirrors, &listing, move |mirrors, listing| mirrors.take(listing, reply.body, &reply.payload))
+        on_disk(mirrors, listing, move |mirrors, listing| mirrors.take(listing, reply.body, &reply.payload))
             .await?;
     }
     Ok(Round::MoreToCome)
@@ -152,12 +188,9 @@ async fn on_disk<D: Disk, T: Send + 'static>(
 /// How long to wait, and what is said of it.
 async fn after<D: Disk>(mirrors: &Shared<D>, said: &Said, stopped: &Stopped) -> Duration {
     match stopped {
-        // The master goes on, or asks for patience: a file was pruned, others are being given the log, a new generation.
-        Stopped::Call(CallError::Status(Status::NotFound | Status::Overloaded | Status::Invalid, why)) => {
-            log::debug!("metadata log mirroring is paused: {why}");
-            EVERY
-        }
-        Stopped::Call(CallError::Status(status, why)) => {
+        Stopped::Call(error @ CallError::Status(status, why))
+            if !is_routine(error) && *status != Status::NotLeader =>
+        {
             said.trouble(&format!("{status}: {why}"));
             EVERY
         }
@@ -187,6 +220,11 @@ async fn after<D: Disk>(mirrors: &Shared<D>, said: &Said, stopped: &Stopped) -> 
             AGAIN
         }
     }
+}
+
+/// Returns whether a healthy master causes this: it pruned a file, serves other mirrors, or began a new generation.
+fn is_routine(error: &CallError) -> bool {
+    matches!(error, CallError::Status(Status::NotFound | Status::Overloaded | Status::Invalid, _))
 }
 
 /// A full disk, or a file that was taken away, is no disk that fails.

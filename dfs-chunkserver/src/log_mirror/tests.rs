@@ -6,14 +6,16 @@ use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open, read_file};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::control::{
-    ClusterFacts, LOG_TAIL, ListedSegment, ListedSnapshot, LogBytes, LogFile, LogListing, ReadLog,
+    ClusterFacts, LOG_TAIL, ListedSegment, ListedSnapshot, LogBytes, LogFile, LogListing, LogSource, ReadLog,
 };
-use dfs_proto::ids::{ClusterId, Generation, LogIndex};
+use dfs_proto::ids::{ClusterId, Generation, LogIndex, NodeId, Term};
 use dfs_proto::units::{ChunkSize, Micros};
 
 use super::mirror_set::{CopyError, Next};
 use super::verify::Pass;
 use super::{MirrorSet, is_file, name, survey};
+
+mod group;
 
 const CLUSTER: ClusterId = ClusterId(77);
 
@@ -25,6 +27,8 @@ struct Master {
     durable: u64,
     /// Tells one master's bytes from another's.
     salt: u8,
+    /// Its id, if it belongs to a group.
+    member: Option<u64>,
 }
 
 impl Master {
@@ -35,6 +39,7 @@ impl Master {
             segments: BTreeMap::new(),
             durable: 0,
             salt,
+            member: None,
         };
         master.segments.insert(1, Vec::new());
         master.append(100);
@@ -85,6 +90,7 @@ impl Master {
                 .map(|(first, bytes)| ListedSegment { first: *first, len: bytes.len() as u64 })
                 .collect(),
             durable: LogIndex(self.durable),
+            source: self.member.map(|id| LogSource { id: NodeId(id), term: Term(1) }),
         }
     }
 

@@ -19,6 +19,7 @@ use dfs_proto::units::CHUNK_SIZE_MAX;
 use super::{RETRY, StartError, Taken, random};
 use crate::clock;
 use crate::config::Config;
+use crate::driver::saved_masters::{self, Saved};
 use crate::store::{Expect, Fleet, Label, OpenError, Opened, Pace, Store, StoreConfig, load_all};
 
 /// A disk that the server goes on without, and why.
@@ -77,6 +78,11 @@ pub(super) async fn look_at_all<'a>(config: &'a Config, startup: &Startup) -> Re
 }
 
 impl Disks<'_> {
+    /// Returns the masters that an earlier run of this server saved.
+    pub(super) fn saved_masters(&self) -> Option<Saved> {
+        saved_masters::load(self.paths.iter().zip(&self.disks))
+    }
+
     /// Looks through all disks. Those without a label are empty.
     pub(super) fn load(
         &mut self,
