@@ -33,12 +33,13 @@ pub(crate) fn backup(target: &Target, args: &BackupArgs) -> ExitCode {
 }
 
 fn make(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
-    let line = target.line(None)?;
-    let LogListing { snapshots, segments, .. } = line.ask(&ListLog {})?;
+    let LogListing { snapshots, segments, .. } = target.line(None)?.ask(&ListLog {})?;
+    // All addresses, not the leader's alone: it may fail before the master's binary has learned the others.
+    let masters = target.addr(None)?;
     let size = snapshots.iter().map(|one| one.len).chain(segments.iter().map(|one| one.len)).sum();
     let fetched = |progress: &Progress| progress.at(bytes_in(&args.to));
     run_master(target, Progress::of_bytes("copying the log", size), fetched, |master| {
-        master.arg("backup").arg("--from").arg(line.addr().to_string()).arg("--to").arg(&args.to);
+        master.arg("backup").arg("--from").arg(masters.to_string()).arg("--to").arg(&args.to);
         Ok(())
     })
 }

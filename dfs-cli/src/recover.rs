@@ -17,7 +17,7 @@ pub(crate) struct Args {
     /// End the hold and permanently lose all metadata changes after this record. `dfs recover` shows the index
     #[arg(long, value_name = "INDEX")]
     accept_metadata_loss: Option<u64>,
-    /// Inspect the log mirrors on the chunk servers, after the master's data directory was lost
+    /// Inspect the log mirrors on the chunk servers, after the data directories of all masters were lost
     #[arg(long, requires = "sources", conflicts_with = "accept_metadata_loss")]
     pub(crate) from_servers: bool,
     /// Disk directory of a stopped chunk server. Repeat for every disk

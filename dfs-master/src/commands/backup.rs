@@ -1,6 +1,8 @@
 //! `dfs-master backup`: copies a running master's checkpoints and log into a directory, as a log mirror does. The copy
 //! counts as a backup only after it has been read back as at startup. It contains only data that is durable on the
 //! master.
+//!
+//! In a group, the source is the leader. The members' files differ, so a failover restarts the copy.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -11,9 +13,9 @@ use dfs_disk::real::RealDisk;
 use dfs_disk::{Disk, DiskFile, Open, replace_file};
 use dfs_master::wal::{self, RecordNum, checkpoint, segment};
 use dfs_proto::checksum::crc32c;
-use dfs_proto::conn::{CallError, Conn, Hello, Reply, Role};
+use dfs_proto::conn::{CallError, Conn, Hello, LeaderDial, Masters, Reply, Role};
 use dfs_proto::control::{LOG_READ_MAX, ListLog, LogBytes, LogFile, LogListing, ReadLog};
-use dfs_proto::ids::LogIndex;
+use dfs_proto::ids::{ClusterId, LogIndex};
 use dfs_proto::listing::{BACKUP, Backup, CopyAbout, ListedCopy};
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
@@ -30,8 +32,36 @@ const FORMAT: u32 = 1;
 const PATIENCE: Duration = Duration::from_secs(15);
 /// The master gives so many bytes a second to all who copy its log, chunk servers first of all.
 const OVERLOADED: Duration = Duration::from_millis(100);
-/// The master takes a checkpoint and prunes while it is copied. Once is rare, this often is another fault.
+/// Attempts at a copy that is interrupted by pruning or a failover. Either is rare, so this many indicate another fault.
 const TIMES: usize = 5;
+
+/// Why one attempt failed.
+#[derive(Debug)]
+enum Failed {
+    /// Another attempt may succeed.
+    Interrupted(String),
+    Fatal(anyhow::Error),
+}
+
+impl From<anyhow::Error> for Failed {
+    fn from(error: anyhow::Error) -> Failed {
+        Failed::Fatal(error)
+    }
+}
+
+impl From<CallError> for Failed {
+    fn from(error: CallError) -> Failed {
+        match error {
+            CallError::Status(Status::NotFound, _) => Failed::Interrupted(
+                "the master deleted a log or checkpoint file before it was copied".to_owned(),
+            ),
+            CallError::Closed | CallError::Deadline | CallError::Status(Status::NotLeader, _) => {
+                Failed::Interrupted(format!("the master stopped serving: {error}"))
+            }
+            error => Failed::Fatal(error.into()),
+        }
+    }
+}
 
 /// What was made.
 #[derive(Debug, Serialize)]
@@ -93,30 +123,42 @@ fn listed(dir: &Path, backup: &Backup) -> ListedCopy {
 
 async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<(Backup, u64)> {
     let hello = Hello::new(Role::Tool, "dfs-master backup", None);
-    let dialled = Conn::dial(&args.from, &hello, PATIENCE).await;
-    let (conn, welcome) = dialled.map_err(|error| anyhow!("cannot reach the master: {error}"))?;
-    wal::prepare(disk)?;
+    let mut dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, PATIENCE) };
+    let masters = Masters::new(args.from.clone());
+    let mut last = String::new();
     for _ in 0..TIMES {
-        let listing = ask(&conn, &ListLog {}).await?.body;
-        if let Some(bytes) = fetch_all(&conn, disk, &listing).await? {
-            let copy = CopyAbout {
-                cluster: welcome.cluster,
-                generation: listing.generation,
-                facts: listing.about,
-                serial: 0,
-                began: listing.durable,
-                whole: true,
-            };
-            let made = clock::now().wall.sec;
-            return Ok((Backup { format: FORMAT, index: listing.durable, made, copy }, bytes));
+        let dialled = masters.connect(&dial).await;
+        let (conn, welcome) = dialled.map_err(|error| anyhow!("cannot reach the master: {error}"))?;
+        dial.hello.cluster = Some(welcome.cluster);
+        wal::prepare(disk)?;
+        let copied = copy_once(&conn, welcome.cluster, disk).await;
+        conn.close();
+        match copied {
+            Ok(copied) => return Ok(copied),
+            Err(Failed::Interrupted(why)) => last = why,
+            Err(Failed::Fatal(error)) => return Err(error),
         }
         clear(disk)?;
     }
-    bail!("in each of {TIMES} attempts, the master deleted a log or checkpoint file before it was copied")
+    bail!("all {TIMES} attempts were interrupted; in the last one, {last}")
 }
 
-/// The bytes that were written; `None` when a file went meanwhile.
-async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> anyhow::Result<Option<u64>> {
+async fn copy_once(conn: &Conn, cluster: ClusterId, disk: &RealDisk) -> Result<(Backup, u64), Failed> {
+    let listing = ask(conn, &ListLog {}).await?.body;
+    let bytes = fetch_all(conn, disk, &listing).await?;
+    let copy = CopyAbout {
+        cluster,
+        generation: listing.generation,
+        facts: listing.about,
+        serial: 0,
+        began: listing.durable,
+        whole: true,
+    };
+    Ok((Backup { format: FORMAT, index: listing.durable, made: clock::now().wall.sec, copy }, bytes))
+}
+
+/// Copies the listed files, and returns their total size.
+async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> Result<u64, Failed> {
     let checkpoints = listing
         .snapshots
         .iter()
@@ -132,16 +174,13 @@ async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> anyhow
         while offset < len {
             let most = u32::try_from(len - offset).unwrap_or(u32::MAX).min(LOG_READ_MAX);
             let read = ReadLog { generation: listing.generation, file, offset, len: most, before: None };
-            let reply: Reply<LogBytes> = match ask(conn, &read).await {
-                Err(CallError::Status(Status::NotFound, _)) => return Ok(None),
-                reply => reply.with_context(|| path.clone())?,
-            };
+            let reply: Reply<LogBytes> = ask(conn, &read).await?;
             let bytes = &reply.payload;
             if crc32c(bytes) != reply.body.crc {
-                bail!("{path}: checksum mismatch in transfer");
+                return Err(anyhow!("{path}: checksum mismatch in transfer").into());
             }
             if !reply.body.same || bytes.is_empty() {
-                bail!("{path} was truncated during the backup");
+                return Err(anyhow!("{path} was truncated during the backup").into());
             }
             out.write_at(&[IoSlice::new(bytes)], offset).with_context(|| path.clone())?;
             offset += bytes.len() as u64;
@@ -150,9 +189,9 @@ async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> anyhow
         written += len;
     }
     for dir in [wal::DIR, checkpoint::DIR] {
-        disk.sync_dir(dir)?;
+        disk.sync_dir(dir).context(dir)?;
     }
-    Ok(Some(written))
+    Ok(written)
 }
 
 async fn ask<R: Request>(conn: &Conn, request: &R) -> Result<Reply<R::Reply>, CallError> {
@@ -164,7 +203,8 @@ async fn ask<R: Request>(conn: &Conn, request: &R) -> Result<Reply<R::Reply>, Ca
     }
 }
 
-fn clear(disk: &RealDisk) -> anyhow::Result<()> {
+/// Removes all segments and checkpoints.
+pub(super) fn clear(disk: &RealDisk) -> anyhow::Result<()> {
     for dir in [wal::DIR, checkpoint::DIR] {
         for entry in disk.list(dir)? {
             disk.remove(&format!("{dir}/{}", entry.name))?;

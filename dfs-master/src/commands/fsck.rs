@@ -1,5 +1,6 @@
 //! `dfs-master check`: checks the consistency of the state in a directory's checkpoint and log. It reads the
-//! same files as a start, and writes nothing.
+//! same files as a start, and writes nothing. For a member of a group, it also applies the records that are not known to
+//! be committed.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -9,14 +10,13 @@ use dfs_daemon::notify::Startup;
 use dfs_disk::Disk;
 use dfs_disk::read_only::ReadOnly;
 use dfs_disk::real::RealDisk;
+use dfs_master::core::offline;
 use dfs_master::core::state::check::Checker;
-use dfs_master::core::{Core, CoreConfig};
 use dfs_proto::admin::{Finding, FindingKind};
 use dfs_proto::words::in_words;
 
 use super::output::print_escaped;
 use crate::config::Check;
-use crate::driver::clock;
 use crate::driver::start::{Read, read};
 
 const FOUND: u8 = 1;
@@ -56,11 +56,7 @@ fn checked(dir: &Path, disk: &RealDisk) -> anyhow::Result<Checker> {
 
 /// The check of what a log comes to.
 pub(crate) fn check_all<D: Disk>(read: Read<D>) -> anyhow::Result<Checker> {
-    let Read { log, state } = read;
-    let identity = *log.identity();
-    let config = CoreConfig { generation: identity.generation, ..CoreConfig::new(identity.cluster) };
-    let core = Core::new(config, state, clock::now())?;
-    let mut checker = Checker::new(core.state().clone());
+    let mut checker = Checker::new(offline::replay(read.state)?);
     while !checker.step(SLICE) {}
     Ok(checker)
 }

@@ -3,9 +3,10 @@
 //! `dfs-master backup`.
 //!
 //! The source is read as at startup and is never modified. `cluster.json` is written only once the new directory is
-//! complete and verified.
+//! complete and verified. A copy of a group's log becomes a single master's, as with `force-new-cluster`.
 
 mod show;
+mod target;
 
 use std::path::{Path, PathBuf};
 
@@ -14,17 +15,16 @@ use dfs_daemon::notify::Startup;
 use dfs_disk::Disk as _;
 use dfs_disk::read_only::ReadOnly;
 use dfs_disk::real::RealDisk;
-use dfs_master::wal::{self, EntryId, Identity, Options, files};
+use dfs_master::wal::{self, ConfState, EntryId, EntryKind, Identity, NodeId, Options};
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, ServerId};
 use dfs_proto::listing::{Line, ListedCopy, ListedDisk};
 use dfs_proto::words::in_words;
 use serde::Serialize;
 
-use super::backup;
 use super::fsck::{check_all, defects};
 use super::header_dump::{self, OfDisk};
 use super::output::print_escaped;
-use super::rebuild::check_empty;
+use super::{backup, force_new};
 use crate::config::Restore;
 use crate::driver::start::read_from;
 
@@ -72,6 +72,8 @@ enum State {
         term: dfs_proto::ids::Term,
         #[serde(rename = "snapshot")]
         checkpoint: LogIndex,
+        /// Whether the log is that of a group of masters.
+        group: bool,
     },
     Unusable {
         why: String,
@@ -79,12 +81,27 @@ enum State {
 }
 
 impl Found {
-    /// By what one is better than another; `None` for one that can't be used.
-    fn rank(&self) -> Option<(Generation, LogIndex, dfs_proto::ids::Term)> {
+    /// Returns the last entry, or `None` if the copy is unusable.
+    fn last(&self) -> Option<EntryId> {
         match self.state {
-            State::Usable { index, term, .. } => Some((self.copy.about.generation, index, term)),
+            State::Usable { index, term, .. } => Some(EntryId { index, term }),
             State::Unusable { .. } => None,
         }
+    }
+
+    fn is_of_group(&self) -> bool {
+        matches!(self.state, State::Usable { group: true, .. })
+    }
+
+    /// Returns a key that is highest for the newest history among `all`, or `None` if the copy is unusable.
+    ///
+    /// In a group the term decides, since a deposed leader's log can be longer and still lack committed records. For a single
+    /// master the index decides, since it also takes a higher term when it is started from an outdated directory.
+    fn rank(&self, all: &[Found]) -> Option<(Generation, u64, u64)> {
+        let (generation, EntryId { index, term }) = (self.copy.about.generation, self.last()?);
+        let by_term =
+            all.iter().any(|found| found.is_of_group() && found.copy.about.generation == generation);
+        Some(if by_term { (generation, term.0, index.0) } else { (generation, index.0, term.0) })
     }
 
     fn identity(&self) -> Identity {
@@ -116,7 +133,7 @@ impl OfDisk for Copies {
 
 pub(crate) fn run(args: &Restore) -> anyhow::Result<()> {
     if let Some(dir) = &args.data {
-        check_empty(dir)?;
+        target::check(dir)?;
     }
     match &args.backup {
         Some(dir) => {
@@ -168,12 +185,15 @@ fn restore(
         );
     };
     let Some(dir) = &args.data else { return Ok(()) };
-    write(dir, best).with_context(|| format!("{}", dir.display()))?;
+    let is_detached = target::write(dir, best).with_context(|| format!("{}", dir.display()))?;
     if !args.json {
         print_escaped!(
             "metadata restored to {}; start the master with `dfs-master run --data {0}`",
             dir.display()
         );
+        if is_detached {
+            force_new::show_next_steps();
+        }
     }
     Ok(())
 }
@@ -212,11 +232,17 @@ fn look(server: Option<ServerId>, dir: PathBuf, copy: ListedCopy) -> Found {
     let state = match recovered(&found) {
         Ok(log) => {
             let EntryId { index, term } = log.last().entry;
-            State::Usable { index, term, checkpoint: log.base().index }
+            State::Usable { index, term, checkpoint: log.base().index, group: is_group_log(&log) }
         }
         Err(error) => State::Unusable { why: in_words(error.as_ref()) },
     };
     Found { state, ..found }
+}
+
+/// Returns whether the checkpoint or a later record names a second master.
+fn is_group_log<D: dfs_disk::Disk>(log: &wal::Recovered<D>) -> bool {
+    log.checkpoint().is_some_and(|meta| meta.conf != ConfState::of(&[NodeId(1)]))
+        || log.replay(log.base().index).map_while(Result::ok).any(|entry| entry.kind == EntryKind::ConfChange)
 }
 
 fn recovered(found: &Found) -> anyhow::Result<wal::Recovered<ReadOnly<RealDisk>>> {
@@ -237,9 +263,9 @@ pub(crate) fn checked(dir: &Path, copy: ListedCopy) -> anyhow::Result<LogIndex> 
 /// The best that also holds a state that is whole. Those that turn out to hold none are marked.
 fn best(copies: &mut [Found]) -> Option<usize> {
     loop {
-        let ranked = copies.iter().enumerate().filter_map(|(at, found)| Some((found.rank()?, at)));
+        let ranked = copies.iter().enumerate().filter_map(|(at, found)| Some((found.rank(copies)?, at)));
         let (_, at) = ranked.max()?;
-        let index = copies[at].rank().map(|(_, index, _)| index).unwrap_or_default();
+        let index = copies[at].last()?.index;
         let Err(error) = recovered(&copies[at]).and_then(|log| is_whole(log, index)) else { return Some(at) };
         copies[at].state = State::Unusable { why: in_words(error.as_ref()) };
     }
@@ -257,7 +283,7 @@ fn is_whole<D: dfs_disk::Disk>(log: wal::Recovered<D>, index: LogIndex) -> anyho
 }
 
 fn missing(best: &Found, remembered: Remembered) -> Option<u64> {
-    let (generation, index, _) = best.rank()?;
+    let (generation, index) = (best.copy.about.generation, best.last()?.index);
     match generation.cmp(&remembered.generation) {
         std::cmp::Ordering::Less => None,
         std::cmp::Ordering::Equal => Some(remembered.index.0.saturating_sub(index.0)),
@@ -265,14 +291,49 @@ fn missing(best: &Found, remembered: Remembered) -> Option<u64> {
     }
 }
 
-fn write(dir: &Path, best: &Found) -> anyhow::Result<()> {
-    let identity = best.identity();
-    std::fs::create_dir_all(dir)?;
-    let disk = RealDisk::new(dir)?;
-    wal::prepare(&disk)?;
-    files::put_back(&ReadOnly(RealDisk::new(&best.dir)?), &disk, &identity)?;
-    let log = wal::recover_as(&ReadOnly(disk.clone()), identity, Options::default())?;
-    let index = best.rank().map(|(_, index, _)| index).unwrap_or_default();
-    is_whole(log, index).context("the restored metadata failed verification")?;
-    Ok(identity.store(&disk)?)
+#[cfg(test)]
+mod tests {
+    use dfs_proto::control::ClusterFacts;
+    use dfs_proto::ids::Term;
+    use dfs_proto::listing::CopyAbout;
+    use dfs_proto::units::ChunkSize;
+
+    use super::*;
+
+    fn found(generation: u16, term: u64, index: u64, group: bool) -> Found {
+        let facts =
+            ClusterFacts { made_in: Generation(1), chunk_size: ChunkSize::DEFAULT, goal: 2, created: 0 };
+        let about = CopyAbout {
+            cluster: ClusterId(1),
+            generation: Generation(generation),
+            facts,
+            serial: 1,
+            began: LogIndex(0),
+            whole: true,
+        };
+        Found {
+            copy: ListedCopy { path: String::new(), about, written: 0 },
+            dir: PathBuf::new(),
+            server: None,
+            state: State::Usable { index: LogIndex(index), term: Term(term), checkpoint: LogIndex(0), group },
+        }
+    }
+
+    fn newest(all: &[Found]) -> Option<usize> {
+        (0..all.len()).max_by_key(|at| all[*at].rank(all))
+    }
+
+    #[test]
+    fn newest_history_of_a_group_has_the_highest_term_then_index() {
+        assert_eq!(newest(&[found(1, 4, 900, true), found(1, 5, 81, true), found(1, 5, 80, true)]), Some(1));
+        assert_eq!(newest(&[found(2, 3, 70, false), found(1, 5, 81, true)]), Some(0));
+    }
+
+    #[test]
+    fn single_master_started_from_an_outdated_directory_does_not_win() {
+        assert_eq!(
+            newest(&[found(2, 4, 900, false), found(2, 700, 81, false), found(1, 2, 9, true)]),
+            Some(0)
+        );
+    }
 }

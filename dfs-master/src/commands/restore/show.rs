@@ -22,14 +22,18 @@ pub(super) fn show(args: &Restore, report: &Report) -> anyhow::Result<()> {
 fn line(found: &Found) -> String {
     let about = &found.copy.about;
     let what = match &found.state {
-        State::Usable { index, checkpoint, .. } => {
+        State::Usable { index, term, checkpoint, group } => {
             let checkpoint = if checkpoint.0 == 0 {
                 "no checkpoint".into()
             } else {
                 format!("checkpoint at {checkpoint}")
             };
             let early = if about.whole { "" } else { ", initial sync incomplete" };
-            format!("up to record {index}, {checkpoint}, last written {}{early}", utc(found.copy.written))
+            let term = if *group { format!(" of term {term}") } else { String::new() };
+            format!(
+                "up to record {index}{term}, {checkpoint}, last written {}{early}",
+                utc(found.copy.written)
+            )
         }
         State::Unusable { why } => format!("unusable: {why}"),
     };
@@ -40,6 +44,9 @@ fn line(found: &Found) -> String {
 fn lacks(report: &Report) -> String {
     let on_hold = "the restored master will be on hold (run `dfs recover` after starting it)";
     let Some(remembered) = report.remembered else {
+        if report.copies.iter().any(Found::is_of_group) {
+            return format!("this is the backup of a group: {on_hold}");
+        }
         return format!("if a chunk server has seen later records, {on_hold}");
     };
     let (Generation(generation), index) = (remembered.generation, remembered.index);

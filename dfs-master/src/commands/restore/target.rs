@@ -1,0 +1,49 @@
+//! Writes the restored directory.
+//!
+//! A marker file exists from the first write until `cluster.json` is stored. An interrupted restore is recognized by it,
+//! and can be repeated into the same directory.
+
+use std::path::Path;
+
+use anyhow::Context;
+use dfs_daemon::notify::Startup;
+use dfs_disk::read_only::ReadOnly;
+use dfs_disk::real::RealDisk;
+use dfs_disk::{Disk, Open};
+use dfs_master::wal::{self, Options, files};
+
+use super::{Found, is_whole};
+use crate::commands::rebuild::check_empty;
+use crate::commands::{backup, force_new};
+use crate::driver::start::read_from;
+
+const MARKER: &str = "restore-incomplete";
+
+/// Checks that `dir` is missing, empty, or left by an interrupted restore.
+pub(super) fn check(dir: &Path) -> anyhow::Result<()> {
+    if dir.join(MARKER).is_file() && !dir.join(wal::IDENTITY).exists() { Ok(()) } else { check_empty(dir) }
+}
+
+/// Restores `source` into `dir`. Returns whether it was detached from a group.
+pub(super) fn write(dir: &Path, source: &Found) -> anyhow::Result<bool> {
+    const UNVERIFIED: &str = "the restored metadata failed verification";
+    let identity = source.identity();
+    std::fs::create_dir_all(dir)?;
+    let disk = RealDisk::new(dir)?;
+    disk.open(MARKER, Open::OrNew)?;
+    disk.sync_dir("")?;
+    wal::prepare(&disk)?;
+    backup::clear(&disk)?;
+    files::put_back(&ReadOnly(RealDisk::new(&source.dir)?), &disk, &identity)?;
+    let recover = || wal::recover_as(&ReadOnly(disk.clone()), identity, Options::default());
+    is_whole(recover()?, source.last().unwrap_or_default().index).context(UNVERIFIED)?;
+    let is_detached = force_new::detach(&disk, read_from(recover()?, &Startup::silent())?)?;
+    if is_detached {
+        let log = recover()?;
+        let checkpoint = log.base().index;
+        is_whole(log, checkpoint).context(UNVERIFIED)?;
+    }
+    identity.store(&disk)?;
+    disk.remove(MARKER)?;
+    Ok(is_detached)
+}
