@@ -14,7 +14,7 @@ use dfs_proto::ids::NodeId;
 use dfs_proto::request::Request;
 use dfs_proto::words::printable;
 
-use self::health::{is_up, label, quorum};
+use self::health::{is_settled, is_up, label, quorum};
 use crate::clock::Deadline;
 use crate::connect::{Line, OutcomeUnknown, Target, endpoint_of};
 use crate::output::{print_json, say};
@@ -22,6 +22,8 @@ use crate::progress::Progress;
 
 /// How long a change may take to show in the leader's report.
 const CHANGE_MAX: Duration = Duration::from_secs(15);
+/// How long a new leader may take to hear from the other voters.
+const SETTLE_MAX: Duration = Duration::from_secs(3);
 const TOO_OLD: &str = "this master's version does not support `dfs master`; upgrade it";
 
 #[derive(Debug, Subcommand)]
@@ -78,24 +80,29 @@ impl Group {
     }
 
     fn remove(&self, text: &str) -> anyhow::Result<GroupReport> {
-        let before = self.wait("finding the leader", |_| true)?;
+        let before = self.settled()?;
         let member = find(&before, text)?;
         let failed = || format!("cannot remove {}", label(member));
         if before.leader == Some(member.id) {
             // The next leader would refuse, but only after a pointless hand-over.
             check_leader_removal(&before).with_context(failed)?;
             self.transfer(&before, None).with_context(failed)?;
+            self.settled()?;
         }
         self.order(&RemoveMaster { id: member.id }).with_context(failed)?;
         let is_gone = |report: &GroupReport| report.masters.iter().all(|other| other.id != member.id);
         let after = self.wait("removing the master", is_gone)?;
         self.say(&format!("{} was removed", label(member)));
         self.say(&health::summary(&after));
+        let voters = after.voters().count();
+        if voters.is_multiple_of(2) && voters == after.masters.len() {
+            self.say(&format!("join or remove one more master: {}", health::even_voters(voters)));
+        }
         Ok(after)
     }
 
     fn hand_over(&self, text: Option<&str>) -> anyhow::Result<GroupReport> {
-        let before = self.wait("finding the leader", |_| true)?;
+        let before = self.settled()?;
         let to = text.map(|text| find(&before, text)).transpose()?;
         if let Some(leader) = to.filter(|to| before.leader == Some(to.id)) {
             self.say(&format!("{} is already the leader", label(leader)));
@@ -118,7 +125,7 @@ impl Group {
     }
 
     fn promote(&self) -> anyhow::Result<GroupReport> {
-        let before = self.wait("finding the leader", |_| true)?;
+        let before = self.settled()?;
         self.order(&PromoteMasters {}).context("cannot promote")?;
         let is_new = |voter: &&MasterReport| before.voters().all(|old| old.id != voter.id);
         let after = self.wait("promoting", |report| report.voters().any(|voter| is_new(&voter)))?;
@@ -131,11 +138,15 @@ impl Group {
     fn order(&self, request: &impl Request<Reply = OrderReport>) -> anyhow::Result<()> {
         match self.line.ask(request) {
             Ok(OrderReport { refused: Some(why), .. }) => bail!(why),
-            Ok(OrderReport { notes, .. }) => notes.iter().for_each(|note| self.say(note)),
-            Err(error) if error.is::<OutcomeUnknown>() => {}
-            Err(error) => return Err(error),
+            Err(error) if !error.is::<OutcomeUnknown>() => Err(error),
+            Ok(_) | Err(_) => Ok(()),
         }
-        Ok(())
+    }
+
+    /// Returns the leader's report. Waits until a new leader can judge an order, which it would otherwise refuse.
+    fn settled(&self) -> anyhow::Result<GroupReport> {
+        let limit = Deadline::after(SETTLE_MAX);
+        self.wait("finding the leader", |report| is_settled(report) || limit.passed())
     }
 
     /// Returns the first report of a serving leader that is `done`.

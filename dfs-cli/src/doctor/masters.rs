@@ -7,7 +7,7 @@ use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
 
 use super::Findings;
 use crate::connect::{Survey, Target, Until, endpoint_of};
-use crate::master::health::{fault, has_quorum, is_up, label, summary};
+use crate::master::health::{even_voters, fault, has_quorum, is_up, label, summary};
 
 const GUIDE: &str = "see docs/guide/masters.md";
 
@@ -50,8 +50,7 @@ fn quorum(report: &GroupReport, findings: &mut Findings) {
         findings.wrong("quorum", found, todo);
     }
     if voters.is_multiple_of(2) {
-        let found = format!("{voters} voters tolerate no more failures than {}", voters.saturating_sub(1));
-        findings.advice("voters", found, &format!("join or remove one master; {GUIDE}"));
+        findings.advice("voters", even_voters(voters), &format!("join or remove one master; {GUIDE}"));
     }
     if let Some(why) = &report.promotion_waits {
         findings.advice("promotion", format!("is waiting: {why}"), GUIDE);

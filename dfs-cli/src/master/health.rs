@@ -2,9 +2,9 @@
 
 use dfs_proto::group::{GroupReport, MasterReport};
 
-/// Returns `NAME (ID n)`. Names alone need not be unique.
+/// Returns `NAME (ID)`. Names alone need not be unique.
 pub(crate) fn label(member: &MasterReport) -> String {
-    format!("{} (ID {})", member.name, member.id)
+    format!("{} ({})", member.name, member.id)
 }
 
 pub(crate) fn is_up(member: &MasterReport) -> bool {
@@ -25,6 +25,12 @@ pub(crate) fn has_quorum(report: &GroupReport) -> bool {
     report.voters().filter(|voter| is_up(voter)).count() >= quorum(report.voters().count())
 }
 
+/// Returns whether the leader knows the state of every voter. A new leader counts a failed voter as up for 2 s after
+/// its last message.
+pub(crate) fn is_settled(report: &GroupReport) -> bool {
+    report.voters().all(|voter| !is_up(voter) || voter.behind.is_some())
+}
+
 /// Returns the number of voters that are up, and what follows from it.
 pub(crate) fn summary(report: &GroupReport) -> String {
     let (voters, up) = (report.voters().count(), report.voters().filter(|voter| is_up(voter)).count());
@@ -40,7 +46,15 @@ pub(crate) fn summary(report: &GroupReport) -> String {
         (Some(_), 1) => "1 failure is tolerated".to_owned(),
         (Some(_), count) => format!("{count} failures are tolerated"),
     };
-    format!("{up} of {voters} voters up; {consequence}")
+    match report.voters().filter(|voter| is_up(voter) && voter.catching_up).count() {
+        0 => format!("{up} of {voters} voters up; {consequence}"),
+        lagging => format!("{up} of {voters} voters up, {lagging} catching up; {consequence}"),
+    }
+}
+
+/// Explains why an even number of voters is undesirable.
+pub(crate) fn even_voters(voters: usize) -> String {
+    format!("{voters} voters tolerate no more failures than {}", voters.saturating_sub(1))
 }
 
 /// Returns why a member could not serve in the leader's place now, apart from being a learner.
@@ -102,9 +116,12 @@ pub(crate) mod tests {
             ("LFFFF", "5 of 5 voters up; 2 failures are tolerated"),
             ("FffN", "1 of 3 voters up; no quorum: a leader needs 2"),
             ("FFf", "2 of 3 voters up; no leader is elected; check the network between the masters"),
-            ("FFl", "2 of 3 voters up; m3 (ID 3) is named as the leader, but does not serve this machine"),
+            ("FFl", "2 of 3 voters up; m3 (3) is named as the leader, but does not serve this machine"),
         ] {
             assert_eq!(summary(&group(members)), expected);
         }
+        let mut lagging = group("LFF");
+        lagging.masters[2].catching_up = true;
+        assert_eq!(summary(&lagging), "3 of 3 voters up, 1 catching up; no failure is tolerated");
     }
 }

@@ -6,7 +6,7 @@ use anyhow::Context;
 use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
 
 use super::TOO_OLD;
-use super::health::{has_quorum, is_up, label, summary};
+use super::health::{has_quorum, is_settled, is_up, label, summary};
 use crate::clock::Deadline;
 use crate::connect::{Survey, Target, Until};
 use crate::output::{Table, Tone, print_json, say, span};
@@ -23,7 +23,9 @@ pub(super) fn run(target: &Target) -> anyhow::Result<()> {
         let report = survey.report().context(TOO_OLD)?;
         // Followers still name a failed leader until their election timeout.
         let may_change = report.leader.is_some() || has_quorum(&report);
-        if report.serving || !may_change || deadline.passed() {
+        // Scripts get the first report of a new leader.
+        let is_final = report.serving && (target.json || is_settled(&report));
+        if is_final || !may_change || deadline.passed() {
             break (survey, report);
         }
         std::thread::sleep(POLL_INTERVAL);
