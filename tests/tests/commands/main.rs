@@ -3,6 +3,8 @@
 mod addresses;
 mod cli;
 mod daemons;
+mod dev;
+mod membership;
 mod master_options;
 mod mount_helper;
 mod service;
