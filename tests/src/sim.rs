@@ -8,15 +8,17 @@
 //! Invariant: a run is a function of its seed and options. Nothing reads a clock, a thread's chance or a
 //! hash map's order.
 //!
-//! Reading order: [`fabric`] (events, time, network), [`master`], [`server`], [`client`] (the nodes), `kernel`,
-//! [`faults`], [`copies`], [`operator`], [`work`] (the programs), [`watch`] (at every moment), [`verify`] (after healing),
+//! Reading order: [`fabric`] (events, time, network), [`master`], [`masters`], [`server`], [`client`] (the nodes), `kernel`,
+//! [`faults`], [`copies`], [`operator`], `membership`, [`work`] (the programs), [`watch`] (at every moment), [`verify`] (after healing),
 //! [`trace`], [`geometry`] (sizes and timeouts).
 
 pub mod trace;
 pub mod copies;
 pub mod describe;
 pub mod fabric;
+mod ledger;
 pub mod master;
+pub mod masters;
 mod rot;
 pub mod server;
 pub mod client;
@@ -25,6 +27,7 @@ pub mod faults;
 pub mod geometry;
 pub mod options;
 pub mod operator;
+mod membership;
 pub mod work;
 pub mod verify;
 pub mod watch;
@@ -69,6 +72,8 @@ pub struct Outcome {
     pub parallel_copies: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
+    /// Changes of the serving master.
+    pub failovers: u64,
     pub simulated_us: u64,
     /// The last events, if text was asked for.
     pub tail: Vec<String>,
@@ -138,17 +143,20 @@ impl Shared {
 #[must_use]
 pub fn address_of(node: Node) -> String {
     match node {
-        Node::Master => "master:1".to_owned(),
+        Node::Master(num) => format!("master-{num}:1"),
         Node::Server(num) => format!("server-{num}:1"),
         Node::Client(num) => format!("client-{num}:1"),
     }
 }
 
-/// The chunk server of an address.
+/// Returns the master or chunk server at an address.
 #[must_use]
 pub fn node_of_address(address: &str) -> Option<Node> {
-    let num = address.strip_prefix("server-")?.strip_suffix(":1")?;
-    num.parse().ok().map(Node::Server)
+    match address.strip_suffix(":1")?.split_once('-')? {
+        ("master", num) => num.parse().ok().map(Node::Master),
+        ("server", num) => num.parse().ok().map(Node::Server),
+        _ => None,
+    }
 }
 
 thread_local! {

@@ -32,6 +32,9 @@ struct Cli {
     /// Simulated milliseconds of chaos; the seed chooses when it is not given
     #[arg(long)]
     chaos_ms: Option<u64>,
+    /// Number of masters; the seed chooses among 1, 3 and 5 when it is not given
+    #[arg(long, value_parser = masters)]
+    masters: Option<u16>,
     /// Run each seed twice, and compare
     #[arg(long)]
     twice: bool,
@@ -41,6 +44,10 @@ struct Cli {
     /// Add a line with what was done and found to this file
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
+}
+
+fn masters(text: &str) -> Result<u16, &'static str> {
+    text.parse().ok().filter(|count| [1, 3, 5].contains(count)).ok_or("expected 1, 3 or 5")
 }
 
 /// The sums over all runs.
@@ -54,6 +61,7 @@ struct Sums {
     simulated_us: u64,
     copies: u64,
     copies_met: u64,
+    failovers: u64,
     /// Combines the traces of all seeds. A change that keeps behaviour keeps it.
     hash: u64,
     failed: Vec<u64>,
@@ -67,6 +75,7 @@ impl Sums {
         self.operations += outcome.operations;
         self.events += outcome.events;
         self.simulated_us += outcome.simulated_us;
+        self.failovers += outcome.failovers;
         self.copies += outcome.copies;
         self.copies_met += outcome.copies_met;
         self.hash = self.hash.rotate_left(1) ^ outcome.hash;
@@ -80,6 +89,7 @@ impl Sums {
             "first": first,
             "seeds": self.seeds,
             "faults": self.faults,
+            "failovers": self.failovers,
             "power_cuts": self.power_cuts,
             "operations": self.operations,
             "simulated_s": self.simulated_us / 1_000_000,
@@ -94,7 +104,13 @@ fn main() -> ExitCode {
     if cli.verbose {
         env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn")).init();
     }
-    let options = Options { faults: !cli.calm, text: cli.verbose, echo: cli.verbose, chaos_ms: cli.chaos_ms };
+    let options = Options {
+        faults: !cli.calm,
+        text: cli.verbose,
+        echo: cli.verbose,
+        chaos_ms: cli.chaos_ms,
+        masters: cli.masters,
+    };
     let started = tokio::time::Instant::now();
     let mut sums = Sums::default();
     for seed in cli.seed..cli.seed.saturating_add(cli.seeds) {
@@ -113,7 +129,7 @@ fn main() -> ExitCode {
     let took = started.elapsed().as_secs_f64().max(0.001);
     println!(
         "seeds {} faults {} power-cuts {} operations {} events {} simulated-s {} raises {} reads-meanwhile {} \
-         hash {:016x} violations {} seeds/s {:.1}",
+         failovers {} hash {:016x} violations {} seeds/s {:.1}",
         sums.seeds,
         sums.faults.values().sum::<u64>(),
         sums.power_cuts,
@@ -122,6 +138,7 @@ fn main() -> ExitCode {
         sums.simulated_us / 1_000_000,
         sums.copies,
         sums.copies_met,
+        sums.failovers,
         sums.hash,
         sums.failed.len(),
         std::time::Duration::from_secs(sums.seeds).as_secs_f64() / took,
@@ -178,5 +195,6 @@ fn compare(options: &Options, outcome: &Outcome) {
 fn flags(cli: &Cli) -> String {
     let calm = if cli.calm { " --calm" } else { "" };
     let chaos = cli.chaos_ms.map(|ms| format!(" --chaos-ms {ms}")).unwrap_or_default();
-    format!("{calm}{chaos}")
+    let masters = cli.masters.map(|count| format!(" --masters {count}")).unwrap_or_default();
+    format!("{calm}{chaos}{masters}")
 }

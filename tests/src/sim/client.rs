@@ -11,7 +11,9 @@ use std::time::Duration;
 use dfs_client::net::{LinkId, Net, NetError, Notice, Notices, Peer};
 use dfs_proto::conn::Role;
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::request::Request;
+use dfs_proto::group::FindLeader;
+use dfs_proto::meta::SessionResumed;
+use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
@@ -68,10 +70,17 @@ impl ClientNode {
                 }
             },
             Happening::Answered { call, end } => {
+                if let CallEnd::Reply(frame) = &end
+                    && (frame.header.op, frame.header.status) == (Op::ResumeSession, Status::Ok)
+                {
+                    fabric.reported_tail_loss |=
+                        frame.decode::<SessionResumed>().is_ok_and(|resumed| resumed.tail_lost);
+                }
                 if let Some(waiter) = self.calls.remove(&call) {
                     let _ = waiter.send(result_of(end));
                 }
             }
+            Happening::Frame { frame, .. } if frame.header.op == Op::GroupChanged => {}
             Happening::Frame { conn, frame } => {
                 if let Some(notices) = self.links.get(&conn) {
                     let _ = notices.try_send(Notice::Frame(LinkId(conn.0), frame));
@@ -181,17 +190,20 @@ impl Net for SimNet {
     async fn dial_master(&self, notices: Notices) -> Result<LinkId, NetError> {
         let dialled = self.act(|client, fabric| {
             let (waiter, result) = oneshot::channel();
-            let dial = fabric.dial(client.who.clone(), Node::Master);
+            let leader = fabric.find_leader();
+            let dial = fabric.dial(client.who.clone(), leader);
             client.dials.insert(dial, (waiter, notices));
             result
         });
-        match dialled {
-            Some(result) => match result.await {
-                Ok(link) => link,
-                Err(_) => pending().await,
-            },
-            None => pending().await,
+        let Some(result) = dialled else { return pending().await };
+        let Ok(link) = result.await else { return pending().await };
+        let link = link?;
+        let is_single = self.shared.act(|world| world.shape.masters == 1);
+        if is_single || self.ask(link, &FindLeader {}).await.is_ok_and(|view| view.serving) {
+            return Ok(link);
         }
+        self.hang_up(link);
+        Err(NetError::Unreachable { dead: false })
     }
 
     fn hang_up(&self, link: LinkId) {

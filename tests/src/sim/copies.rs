@@ -4,8 +4,8 @@
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum};
 use dfs_proto::units::ChunkIndex;
 
-use super::fabric::Node;
 use super::faults::Fault;
+use super::masters::LEADER;
 use super::world::World;
 
 /// One copy in so many is met by a fault.
@@ -57,7 +57,7 @@ impl World {
             return;
         }
         // While no master runs the copy goes on.
-        let Some(state) = self.master.state() else { return };
+        let Some(state) = self.masters.state() else { return };
         if state.applied == self.copies.looked {
             return;
         }
@@ -82,11 +82,10 @@ impl World {
         if !self.faults_strike || !self.fabric.one_in(STRUCK) {
             return;
         }
-        let source = self.master.state().and_then(|state| state.chunks.get(copied.chunk)?.members.primary());
+        let source = self.masters.state().and_then(|state| state.chunks.get(copied.chunk)?.members.primary());
         let server = |num: Option<ServerNum>| num.and_then(|num| self.fabric.server_of(num));
         let (target, source) = (server(Some(copied.to)), server(source));
-        let whom =
-            [Some(Node::Master), target, source][usize::try_from(self.fabric.rng.below(3)).unwrap_or(0)];
+        let whom = [Some(LEADER), target, source][usize::try_from(self.fabric.rng.below(3)).unwrap_or(0)];
         let (delay_us, down_us) =
             (self.fabric.rng.below(STRUCK_WITHIN_US), 10_000 + self.fabric.rng.below(3_000_000));
         if let Some(node) = whom {

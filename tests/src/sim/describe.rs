@@ -1,5 +1,6 @@
 //! What happened, in words, for whoever reads a trace.
 
+use dfs_master::core::raft::{Envelope, RaftMessage};
 use dfs_proto::chunk::{Capability, CopyRange, ForwardMeta, ForwardSync, Sync, WriteMeta};
 use dfs_proto::control::{
     AddLearner, Applied, Apply, CloneChunk, Delete, Fence, Fenced, HeartbeatReply, LearnerReady, Reconcile,
@@ -23,6 +24,18 @@ pub fn happening(node: Node, what: &Happening) -> String {
     match what {
         Happening::Opened { conn, who } => format!("{node:?} <- {:?} connects ({})", who.node, conn.0),
         Happening::Dialled { conn, refused, .. } => format!("{node:?} dialled: {conn:?} refused {refused}"),
+        Happening::Frame { frame, .. } if frame.header.op == Op::Replicate => {
+            match Envelope::decode(&frame.meta) {
+                Ok(Envelope { from, term, raft: Some(raft), .. }) => {
+                    let RaftMessage { kind, index, commit, reject, entries, .. } = raft;
+                    let count = entries.len();
+                    format!(
+                        "{node:?} <- {kind:?} from {from} in {term}: {index}+{count}, commit {commit}, reject {reject}"
+                    )
+                }
+                other => format!("{node:?} <- {other:?}"),
+            }
+        }
         Happening::Frame { conn, frame } => {
             let header = &frame.header;
             format!("{node:?} <- {:?} call {} on {}: {}", header.op, header.call.0, conn.0, request(frame))

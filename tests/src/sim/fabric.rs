@@ -28,7 +28,7 @@ use queue::{Due, Queue};
 /// A process's place in the cluster. It keeps it across restarts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub enum Node {
-    Master,
+    Master(u16),
     Server(u16),
     /// Never restarted: a new client takes a new number.
     Client(u16),
@@ -144,6 +144,10 @@ pub struct Fabric {
     hosts: BTreeMap<Node, u16>,
     /// The numbers that the master gave to servers: every node can look them up.
     numbers: BTreeMap<ServerNum, Node>,
+    /// The masters that consider themselves the leader.
+    pub leaders: Vec<Node>,
+    /// A client was told that the log has lost its tail.
+    pub reported_tail_loss: bool,
     /// Servers call themselves busy.
     pub heat: bool,
     /// Servers say that they have disks of so many bytes, and twice as many every other one: what files have there is a
@@ -166,6 +170,8 @@ impl Fabric {
             cuts: Cuts::default(),
             hosts: BTreeMap::new(),
             numbers: BTreeMap::new(),
+            leaders: Vec::new(),
+            reported_tail_loss: false,
             heat: false,
             disks_of: None,
             broken: None,
@@ -324,7 +330,7 @@ impl Fabric {
         let host = |node: Node| match node {
             Node::Server(num) => Some(num),
             Node::Client(_) => self.hosts.get(&node).copied(),
-            Node::Master => None,
+            Node::Master(_) => None,
         };
         host(a).is_some() && host(a) == host(b)
     }
@@ -337,6 +343,12 @@ impl Fabric {
     #[must_use]
     pub fn server_of(&self, num: ServerNum) -> Option<Node> {
         self.numbers.get(&num).copied()
+    }
+
+    /// Chooses the master that a search for the leader arrives at. It may have been replaced already.
+    pub fn find_leader(&mut self) -> Node {
+        let which = if self.leaders.len() > 1 { self.rng.below(self.leaders.len() as u64) } else { 0 };
+        self.leaders.get(usize::try_from(which).unwrap_or(0)).copied().unwrap_or(Node::Master(0))
     }
 
     /// Adds an event.

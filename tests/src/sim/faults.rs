@@ -1,7 +1,11 @@
 //! What goes wrong, and when: drawn before the run from the fault model, so that a seed names a plan. Each
 //! run has its own mix; some runs have one kind of fault only, often.
 
+mod group;
+
+use self::group::GroupFault;
 use super::fabric::{Event, Fabric, Node};
+use super::masters::LEADER;
 use super::server::Server;
 use super::world::{Shape, World};
 
@@ -52,6 +56,7 @@ pub enum Fault {
     PauseClient(u64, u64),
     /// A client from one node, one way or both.
     CutClient(u64, Node, Way, u64),
+    Group(GroupFault),
 
     Start(Node),
     Resume(Node),
@@ -143,8 +148,9 @@ impl Plan {
             steps.push((at, Some(draw(fabric, shape, kind))));
             at += 1 + fabric.rng.below(2 * rate_us);
         }
+        steps.extend(group::draw(fabric, shape).into_iter().map(|(at, fault)| (at, Some(fault))));
         if shape.outage {
-            let fault = Fault::CutClient(fabric.rng.bits(), Node::Master, way(fabric), OUTAGE_US);
+            let fault = Fault::CutClient(fabric.rng.bits(), LEADER, way(fabric), OUTAGE_US);
             steps.push((FIRST_US + fabric.rng.below((shape.chaos_us - OUTAGE_US) / 2 + 1), Some(fault)));
         }
         if shape.bad_disk {
@@ -193,8 +199,15 @@ fn server(fabric: &mut Fabric, shape: Shape) -> Node {
     Node::Server(u16::try_from(fabric.rng.below(u64::from(shape.servers))).unwrap_or(0))
 }
 
+fn master(fabric: &mut Fabric, shape: Shape) -> Node {
+    match shape.masters == 1 || fabric.rng.coin() {
+        true => LEADER,
+        false => Node::Master(u16::try_from(fabric.rng.below(u64::from(shape.masters))).unwrap_or(0)),
+    }
+}
+
 fn server_or_master(fabric: &mut Fabric, shape: Shape) -> Node {
-    if fabric.one_in(3) { Node::Master } else { server(fabric, shape) }
+    if fabric.one_in(3) { master(fabric, shape) } else { server(fabric, shape) }
 }
 
 fn way(fabric: &mut Fabric) -> Way {
@@ -233,7 +246,7 @@ fn draw(fabric: &mut Fabric, shape: Shape, kind: Kind) -> Fault {
         }
         Kind::Cut => {
             let (a, b) = (server(fabric, shape), server_or_master(fabric, shape));
-            let b = if a == b { Node::Master } else { b };
+            let b = if a == b { LEADER } else { b };
             Fault::Cut(a, b, way(fabric), down_us)
         }
         Kind::Isolate => Fault::Isolate(server_or_master(fabric, shape), down_us),
@@ -242,13 +255,13 @@ fn draw(fabric: &mut Fabric, shape: Shape, kind: Kind) -> Fault {
             Fault::Break(a, b)
         }
         Kind::Slow => Fault::Slow(server_or_master(fabric, shape), fabric.rng.below(200_000)),
-        Kind::KillMaster => Fault::Kill(Node::Master, down_us),
-        Kind::PowerMaster => Fault::Power(Node::Master, down_us),
+        Kind::KillMaster => Fault::Kill(master(fabric, shape), down_us),
+        Kind::PowerMaster => Fault::Power(master(fabric, shape), down_us),
         Kind::StrikeMaster => {
             let strike = Strike { after_ops: fabric.rng.below(40), power: fabric.rng.coin(), down_us };
-            Fault::Strike(Node::Master, strike)
+            Fault::Strike(master(fabric, shape), strike)
         }
-        Kind::PauseMaster => Fault::Pause(Node::Master, down_us),
+        Kind::PauseMaster => Fault::Pause(master(fabric, shape), down_us),
         Kind::KillClient => Fault::KillClient(fabric.rng.bits()),
         Kind::PauseClient => Fault::PauseClient(fabric.rng.bits(), down_us),
         Kind::CutClient => {
@@ -272,15 +285,35 @@ impl Fault {
             Fault::Stall(..) => "paused, with its clock",
             Fault::Cut(..) | Fault::Isolate(..) | Fault::Break(..) | Fault::CutClient(..) => "cut off",
             Fault::Slow(..) => "slow network",
+            Fault::Group(fault) => fault.class(),
             Fault::Start(_) | Fault::Resume(_) | Fault::Heal(..) | Fault::Fast(_) | Fault::Room(_) => {
                 return None;
             }
         })
     }
 
+    /// Replaces [`LEADER`] with the current leader.
+    fn aimed(mut self, world: &World) -> Fault {
+        if let Fault::Kill(node, _)
+        | Fault::Power(node, _)
+        | Fault::Strike(node, _)
+        | Fault::HangDisk(node, _)
+        | Fault::Pause(node, _)
+        | Fault::Cut(_, node, ..)
+        | Fault::Isolate(node, _)
+        | Fault::Break(_, node)
+        | Fault::Slow(node, _)
+        | Fault::CutClient(_, node, ..) = &mut self
+        {
+            *node = world.aim(*node);
+        }
+        self
+    }
+
     /// Makes it happen.
     pub fn strike(self, world: &mut World) {
-        match self {
+        match self.aimed(world) {
+            Fault::Group(fault) => fault.strike(world),
             Fault::Kill(node, down_us) => go_down(world, node, false, down_us),
             Fault::Power(node, down_us) => go_down(world, node, true, down_us),
             Fault::Strike(node, strike) => world.arm(node, strike),
@@ -291,9 +324,11 @@ impl Fault {
                 world.plan.add(&mut world.fabric, for_us, Fault::Kill(node, 100_000));
             }
             Fault::HangDisk(node, for_us) => {
+                let until = world.fabric.now_us() + for_us;
                 if let Node::Server(num) = node {
-                    let until = world.fabric.now_us() + for_us;
                     world.servers[usize::from(num)].hang_disk(until);
+                } else if let Some(master) = world.masters.get_mut(node) {
+                    master.hang_disk(until);
                 }
             }
             Fault::FillDisks { of, left, for_us } => fill_disks(world, of, left, for_us),
@@ -302,7 +337,7 @@ impl Fault {
             }),
             Fault::PowerAll(down_us) => {
                 let mut nodes = all_servers(world);
-                nodes.push(Node::Master);
+                nodes.extend(world.masters.nodes());
                 nodes.into_iter().for_each(|node| go_down(world, node, true, down_us));
             }
             Fault::Pause(node, for_us) => pause(world, node, for_us),
@@ -310,7 +345,7 @@ impl Fault {
             Fault::Cut(a, b, way, for_us) => cut(world, a, b, way, for_us),
             Fault::Isolate(node, for_us) => {
                 let mut others = all_servers(world);
-                others.push(Node::Master);
+                others.extend(world.masters.nodes());
                 others.extend(world.live_clients());
                 for other in others.into_iter().filter(|other| *other != node) {
                     cut(world, node, other, Way::Both, for_us);

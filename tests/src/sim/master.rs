@@ -1,30 +1,32 @@
 //! The master's process: the production core over the production log on a simulated disk. It does what the
 //! binary's driver does, with each delay drawn by chance.
 
+mod peers;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use dfs_disk::sim::SimDisk;
-use dfs_master::core::state::State;
-use dfs_master::core::state::checkpoint::{ImageReader, StateImage};
+use dfs_master::core::raft::Envelope;
+use dfs_master::core::state::checkpoint::{ReadError, StateImage};
 use dfs_master::core::{
-    After, CallNum, ConnId, Core, CoreConfig, Effect, Input, MetadataSync, Now, Peer, Recovered,
-    RecoveredCheckpoint, ReqId,
+    After, CallNum, ConnId, Core, CoreConfig, Effect, Input, Now, Peer, Recovered, RecoveredCheckpoint, ReqId,
 };
 use dfs_master::wal::{
-    self, CheckpointStore, EntryId, Identity, LogConfig, LogWriter, Options, Record, RecordNum,
+    self, CheckpointStore, EntryId, Identity, LogConfig, LogEntry, LogWriter, Marker, NodeId, Options,
+    Record, RecordNum,
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{CallId, Flags};
-use dfs_proto::ids::{LogIndex, RequestId, ServerNum, Term};
+use dfs_proto::ids::{LogIndex, RequestId, Term};
 use dfs_proto::meta::PROMISED;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
-use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Happening, Node};
+use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Happening, Links, Node};
+use super::ledger::Ledger;
 use crate::model::Tick;
 
-const ME: Node = Node::Master;
 /// Records of up to a batch of recoveries fit; small, so that a run crosses segments.
 const SEGMENT_BYTES: u64 = 128 << 10;
 const TICK_US: u64 = 100_000;
@@ -34,6 +36,8 @@ const INTERVAL_US: u64 = 10_000;
 const TIMER_TICK: u64 = 0;
 const TIMER_SYNC: u64 = 1;
 const TIMER_CHECKPOINT: u64 = 2;
+const TIMER_FETCH: u64 = 3;
+const TIMER_RESIGN: u64 = 4;
 
 /// The log's settings in every run.
 #[must_use]
@@ -44,6 +48,7 @@ pub fn log_config() -> LogConfig {
 /// The master across its restarts.
 #[derive(Debug)]
 pub struct Master {
+    node: Node,
     disk: SimDisk,
     config: CoreConfig,
     running: Option<Running>,
@@ -55,6 +60,7 @@ pub struct Master {
 
 #[derive(Debug)]
 struct Running {
+    node: Node,
     core: Core,
     log: LogWriter<SimDisk>,
     identity: Identity,
@@ -66,8 +72,15 @@ struct Running {
     sync: Sync,
     checkpoint: Option<(LogIndex, Term, StateImage)>,
     inputs: VecDeque<Input>,
-    /// When each record that may not be on the disk was written.
+    /// When each record was written that counts as committed before it is synced.
     written: VecDeque<(LogIndex, Tick)>,
+    /// The log's entries that the ledger has yet to see applied.
+    unapplied: BTreeMap<LogIndex, LogEntry>,
+    installed: LogIndex,
+    peers: Links,
+    fetching: Option<(Node, EntryId)>,
+    hangs_until: u64,
+    retired: Option<bool>,
 }
 
 #[derive(Debug)]
@@ -113,7 +126,9 @@ impl Master {
     ///
     /// # Errors
     /// When its directory can't be made.
-    pub fn init(disk: SimDisk, config: CoreConfig) -> Result<Master, MasterError> {
+    pub fn init(node: Node, disk: SimDisk, config: CoreConfig) -> Result<Master, MasterError> {
+        let config =
+            CoreConfig { name: format!("{node:?}"), address: Some(super::address_of(node)), ..config };
         let identity = Identity {
             cluster: config.cluster,
             generation: config.generation,
@@ -124,7 +139,7 @@ impl Master {
         wal::init(&disk, &identity, log_config()).map_err(|error| MasterError::Log(error.to_string()))?;
         // The process that made it is gone, and its lock with it.
         disk.crash_process();
-        Ok(Master { disk, config, running: None, unsynced_since: None, wall_zero: 1_700_000_000 })
+        Ok(Master { node, disk, config, running: None, unsynced_since: None, wall_zero: 1_700_000_000 })
     }
 
     #[must_use]
@@ -132,16 +147,36 @@ impl Master {
         &self.disk
     }
 
-    /// Whether it takes it that the server serves nothing.
     #[must_use]
-    pub fn is_lease_over(&self, server: ServerNum) -> bool {
-        self.running.as_ref().is_some_and(|running| running.core.is_lease_over(server))
+    pub fn node(&self) -> Node {
+        self.node
     }
 
-    /// What the log says now, while the process runs.
+    /// Returns the core, while the process runs.
     #[must_use]
-    pub fn state(&self) -> Option<&State> {
-        self.running.as_ref().map(|running| running.core.state())
+    pub fn core(&self) -> Option<&Core> {
+        self.running.as_ref().map(|running| &running.core)
+    }
+
+    /// Returns whether its log was rolled back, once the core has told the process to stop for good.
+    pub(super) fn retired(&self) -> Option<bool> {
+        self.running.as_ref()?.retired
+    }
+
+    pub(super) fn id(&self) -> NodeId {
+        self.config.node
+    }
+
+    /// Delays syncs until this time of the simulation. The process keeps running.
+    pub(super) fn hang_disk(&mut self, until_us: u64) {
+        if let Some(running) = &mut self.running {
+            running.hangs_until = until_us;
+        }
+    }
+
+    /// Delivers SIGTERM.
+    pub(super) fn resign(&self, fabric: &mut Fabric) {
+        fabric.timer(self.node, 0, TIMER_RESIGN);
     }
 
     /// Recovers the log and starts the process.
@@ -149,19 +184,23 @@ impl Master {
     /// # Errors
     /// When the log or the core refuses what the disk holds.
     pub fn start(&mut self, fabric: &mut Fabric) -> Result<(), MasterError> {
-        let clock = match fabric.has_kernel(ME) {
-            true => fabric.clock(ME),
+        let clock = match fabric.has_kernel(self.node) {
+            true => fabric.clock(self.node),
             false => fabric.new_clock(),
         };
-        fabric.start(ME, clock);
+        fabric.start(self.node, clock);
         let disk = self.disk.reopen();
         let log_error = |error: &dyn std::fmt::Display| MasterError::Log(error.to_string());
         let mut recovered = wal::recover(&disk, Options::default()).map_err(|error| log_error(&error))?;
         let checkpoint = loop {
             match load(&recovered) {
                 Ok(checkpoint) => break checkpoint,
-                Err(error @ wal::CheckpointError::Io { .. }) => return Err(log_error(&error)),
-                Err(error) => recovered = recovered.fall_back(error).map_err(|error| log_error(&error))?,
+                Err(error @ (ReadError::File(wal::CheckpointError::Io { .. }) | ReadError::Image(_))) => {
+                    return Err(log_error(&error));
+                }
+                Err(ReadError::File(error)) => {
+                    recovered = recovered.fall_back(error).map_err(|error| log_error(&error))?
+                }
             }
         };
         let identity = *recovered.identity();
@@ -169,11 +208,16 @@ impl Master {
         let entries = entries.map_err(|error| log_error(&error))?;
         let hard_state = recovered.hard_state();
         let log = recovered.into_writer(log_config()).map_err(|error| log_error(&error))?;
-        let config = CoreConfig { seed: fabric.rng.bits(), ..self.config.clone() };
+        let seed = fabric.rng.bits();
+        let mut secret = self.config.secret;
+        secret[..8].copy_from_slice(&seed.to_le_bytes());
+        let config = CoreConfig { seed, secret, ..self.config.clone() };
+        let unapplied = entries.iter().map(|entry| (entry.index, entry.clone())).collect();
         let recovered = Recovered { checkpoint, entries, hard_state };
         let now = self.now(fabric);
         let core = Core::new(config, recovered, now).map_err(|error| MasterError::Core(error.to_string()))?;
         self.running = Some(Running {
+            node: self.node,
             core,
             log,
             identity,
@@ -186,23 +230,29 @@ impl Master {
             checkpoint: None,
             inputs: VecDeque::new(),
             written: VecDeque::new(),
+            unapplied,
+            installed: LogIndex(0),
+            peers: Links::default(),
+            fetching: None,
+            hangs_until: 0,
+            retired: None,
         });
         // Recovery synced what it found.
         self.unsynced_since = None;
-        fabric.timer(ME, 0, TIMER_TICK);
+        fabric.timer(self.node, 0, TIMER_TICK);
         Ok(())
     }
 
     /// kill -9, or the power fails. Returns since when what was logged is lost, if anything is.
     pub fn stop(&mut self, fabric: &mut Fabric, power: bool) -> Option<Tick> {
-        fabric.stop(ME, !power);
+        fabric.stop(self.node, !power);
         let ended = self.running.take();
         let lost =
             ended.and_then(|running| running.written.front().map(|(_, tick)| *tick)).or(self.unsynced_since);
         self.unsynced_since = lost.filter(|_| !power);
         if power {
             self.disk.power_cut();
-            lost.filter(|_| self.config.metadata_sync == MetadataSync::Interval)
+            lost
         } else {
             self.disk.crash_process();
             None
@@ -224,17 +274,23 @@ impl Master {
         let wall = fabric.now_us();
         let sec = self.wall_zero + i64::try_from(wall / 1_000_000).unwrap_or(0);
         let nsec = u32::try_from(wall % 1_000_000).unwrap_or(0) * 1000;
-        Now { mono: fabric.clock_of(ME), wall: Timespec { sec, nsec } }
+        Now { mono: fabric.clock_of(self.node), wall: Timespec { sec, nsec } }
     }
 
-    /// Something happened to the process. `tick` is the model's time.
-    pub fn happening(&mut self, fabric: &mut Fabric, tick: Tick, what: Happening) {
+    /// Handles an event. `tick` is the model's time, and `source` the disk from which a checkpoint transfer reads.
+    pub(super) fn happening(
+        &mut self,
+        fabric: &mut Fabric,
+        ledger: &mut Ledger,
+        (tick, what): (Tick, Happening),
+        source: Option<&SimDisk>,
+    ) {
         let now = self.now(fabric);
         let Some(running) = &mut self.running else { return };
         match what {
             Happening::Opened { conn, who } => {
                 let peer = Peer { role: who.role, name: who.name, server: who.server, boot: who.boot };
-                fabric.welcome(ME, conn);
+                fabric.welcome(self.node, conn);
                 running.inputs.push_back(Input::Connected { conn: ConnId(conn.0), peer });
             }
             Happening::Frame { conn, frame } => running.request(fabric, conn, frame),
@@ -243,18 +299,24 @@ impl Master {
                 running.inputs.push_back(Input::Answer { call, result: result_of(end) });
             }
             Happening::Closed { conn } => {
+                running.peers.closed(conn);
                 running.waiting.retain(|(of, _), _| *of != conn);
                 running.inputs.push_back(Input::Disconnected { conn: ConnId(conn.0) });
             }
             Happening::Timer(TIMER_TICK) => {
-                fabric.timer(ME, TICK_US, TIMER_TICK);
+                fabric.timer(self.node, TICK_US, TIMER_TICK);
                 running.inputs.push_back(Input::Tick);
             }
             Happening::Timer(TIMER_SYNC) => running.sync_due(fabric),
             Happening::Timer(TIMER_CHECKPOINT) => running.write_checkpoint(&self.disk),
-            Happening::Timer(_) | Happening::Dialled { .. } => {}
+            Happening::Timer(TIMER_FETCH) => running.finish_fetch(&self.disk, source),
+            Happening::Timer(TIMER_RESIGN) => running.inputs.push_back(Input::Resign),
+            Happening::Timer(_) => {}
+            Happening::Dialled { dial, conn, refused } => {
+                running.peers.dialled(fabric, self.node, dial, conn, refused);
+            }
         }
-        running.drive(fabric, now, tick, &self.disk);
+        running.drive(fabric, ledger, now, tick, &self.disk);
     }
 }
 
@@ -262,8 +324,12 @@ impl Running {
     fn request(&mut self, fabric: &mut Fabric, conn: ConnRef, frame: Frame) {
         let header = frame.header;
         if header.op == Op::Ping {
-            fabric.reply(ME, conn, header.call, Outgoing::reply_to(&header));
+            fabric.reply(self.node, conn, header.call, Outgoing::reply_to(&header));
             return;
+        }
+        if header.op == Op::Replicate {
+            let envelope = Envelope::decode(&frame.meta).expect("a master's message decodes");
+            return self.inputs.push_back(Input::Peer { envelope: Box::new(envelope) });
         }
         let req = ReqId(self.next_req);
         self.next_req += 1;
@@ -278,26 +344,44 @@ impl Running {
         });
     }
 
-    fn drive(&mut self, fabric: &mut Fabric, now: Now, tick: Tick, disk: &SimDisk) {
+    fn drive(&mut self, fabric: &mut Fabric, ledger: &mut Ledger, now: Now, tick: Tick, disk: &SimDisk) {
         let mut effects = Vec::new();
         while let Some(input) = self.inputs.pop_front() {
-            if disk.stopped() {
+            if disk.stopped() || self.retired.is_some() {
                 return;
             }
             self.core.step(now, input, &mut effects);
             for effect in effects.drain(..) {
-                self.perform(fabric, tick, effect);
+                if !disk.stopped() && self.retired.is_none() {
+                    self.perform(fabric, tick, effect);
+                }
+            }
+            if !disk.stopped() {
+                ledger.observe(&self.core, self.installed, &mut self.unapplied);
             }
         }
     }
 
     fn perform(&mut self, fabric: &mut Fabric, tick: Tick, effect: Effect) {
         match effect {
-            Effect::Persist { number, records: batch, must_sync } => {
-                if let Some(Record::Entry(last)) = batch.last() {
+            Effect::Persist { number, records, must_sync } => {
+                if let Some(Record::Entry(last)) = records.last().filter(|_| !must_sync) {
                     self.written.push_back((last.index, tick));
                 }
-                self.persist(fabric, number, &batch, must_sync);
+                self.persist(fabric, number, &records, must_sync);
+                for record in records {
+                    match record {
+                        Record::Entry(entry) => {
+                            self.unapplied.split_off(&entry.index);
+                            self.unapplied.insert(entry.index, entry);
+                        }
+                        Record::Marker(Marker::Installed(id)) => {
+                            self.installed = id.index;
+                            self.unapplied.clear();
+                        }
+                        Record::Marker(_) | Record::HardState(_) => {}
+                    }
+                }
             }
             Effect::Reply { conn, req, op, status, detail, body, dirs, words, promised, after } => {
                 let flags = if promised { PROMISED } else { Flags::NONE };
@@ -320,11 +404,13 @@ impl Running {
                 }
                 self.checkpoint = Some((index, term, image));
                 let delay = fabric.between(100, 100_000);
-                fabric.timer(ME, delay, TIMER_CHECKPOINT);
+                fabric.timer(self.node, delay, TIMER_CHECKPOINT);
             }
-            Effect::CloseConn { conn } => fabric.close(ME, ConnRef(conn.0)),
-            // Nothing rests on it.
-            _ => {}
+            Effect::CloseConn { conn } => fabric.close(self.node, ConnRef(conn.0)),
+            Effect::SendPeer { address, envelope } => self.send_peer(fabric, &address, &envelope),
+            Effect::FetchCheckpoint { address, id } => self.start_fetch(fabric, &address, id),
+            Effect::Retire { rolled_back } => self.retired = Some(rolled_back),
+            Effect::LogLoad { .. } => {}
         }
     }
 
@@ -340,7 +426,7 @@ impl Running {
             self.inputs.push_back(Input::Persisted { number });
             if self.sync == Sync::Idle {
                 self.sync = Sync::Soon;
-                fabric.timer(ME, INTERVAL_US, TIMER_SYNC);
+                fabric.timer(self.node, INTERVAL_US, TIMER_SYNC);
             }
         }
     }
@@ -353,7 +439,7 @@ impl Running {
                     true => fabric.between(5_000, 100_000),
                     false => fabric.between(50, 1_500),
                 };
-                fabric.timer(ME, delay, TIMER_SYNC);
+                fabric.timer(self.node, delay, TIMER_SYNC);
             }
             Sync::Running => self.sync = Sync::Again,
             Sync::Again => {}
@@ -361,6 +447,9 @@ impl Running {
     }
 
     fn sync_due(&mut self, fabric: &mut Fabric) {
+        if fabric.now_us() < self.hangs_until {
+            return fabric.timer(self.node, TICK_US, TIMER_SYNC);
+        }
         let again = match self.sync {
             Sync::Idle => return,
             Sync::Soon | Sync::Running => false,
@@ -424,13 +513,13 @@ impl Running {
                     Status::Ok => out,
                     status => Outgoing { words, ..Outgoing::failure(out.op, status, &detail) },
                 };
-                fabric.reply(ME, at, call, out);
+                fabric.reply(self.node, at, call, out);
             }
             Send::Call { call, out, deadline_us } => {
-                let reference = fabric.call(ME, at, out, deadline_us);
+                let reference = fabric.call(self.node, at, out, deadline_us);
                 self.calls.insert(reference, call);
             }
-            Send::Notify { out } => fabric.notify(ME, at, out),
+            Send::Notify { out } => fabric.notify(self.node, at, out),
         }
     }
 
@@ -470,17 +559,9 @@ fn result_of(end: CallEnd) -> Result<bytes::Bytes, Status> {
     }
 }
 
-fn load(recovered: &wal::Recovered<SimDisk>) -> Result<Option<RecoveredCheckpoint>, wal::CheckpointError> {
-    let Some(mut blocks) = recovered.open_checkpoint()? else { return Ok(None) };
-    let meta = blocks.meta().clone();
-    let broken = |error: &dyn std::fmt::Display| wal::CheckpointError::Io {
-        path: "snapshot".into(),
-        source: std::io::Error::other(error.to_string()),
-    };
-    let mut image = ImageReader::new(&meta.sections).map_err(|error| broken(&error))?;
-    while let Some(block) = blocks.next_block()? {
-        image.block(block.section, &block.bytes).map_err(|error| broken(&error))?;
-    }
-    let image = image.finish().map_err(|error| broken(&error))?;
+fn load(recovered: &wal::Recovered<SimDisk>) -> Result<Option<RecoveredCheckpoint>, ReadError> {
+    let Some(file) = recovered.open_checkpoint()? else { return Ok(None) };
+    let meta = file.meta().clone();
+    let image = StateImage::read(file, || {})?;
     Ok(Some(RecoveredCheckpoint { index: meta.id.index, term: meta.id.term, conf: meta.conf, image }))
 }

@@ -24,12 +24,20 @@ use super::world::NewClient;
 const AGAIN_US: u64 = 300_000;
 
 /// A tool that dials the master whenever it has to.
-struct Operator {
+pub(super) struct Operator {
     net: SimNet,
     link: Option<LinkId>,
 }
 
 impl Operator {
+    pub(super) fn new(net: SimNet) -> Operator {
+        Operator { net, link: None }
+    }
+
+    pub(super) fn hang_up(&mut self) {
+        self.link.take().into_iter().for_each(|link| self.net.hang_up(link));
+    }
+
     async fn link(&mut self) -> Result<LinkId, NetError> {
         let link = match self.link {
             Some(link) => link,
@@ -46,7 +54,7 @@ impl Operator {
         self.ask(order).await.map(drop)
     }
 
-    async fn ask<R: Request>(&mut self, question: &R) -> Result<R::Reply, NetError> {
+    pub(super) async fn ask<R: Request>(&mut self, question: &R) -> Result<R::Reply, NetError> {
         let link = self.link().await?;
         let answer = self.net.ask(link, question).await;
         if answer.is_err() {
@@ -71,7 +79,7 @@ pub(super) async fn run(shared: Arc<Shared>, duties: Duties) {
     while !shared.act(|world| world.quiet) {
         let new = shared.act(|world| world.new_client(Role::Tool, None));
         let NewClient { node, mut killed, seed, .. } = new;
-        let operator = Operator { net: SimNet::new(Arc::clone(&shared), node), link: None };
+        let operator = Operator::new(SimNet::new(Arc::clone(&shared), node));
         tokio::select! {
             biased;
             _ = &mut killed => {}
@@ -140,7 +148,7 @@ async fn remove_server(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut 
 /// Deletes the unknown replicas. The request also lists live and future chunks, which the master must ignore.
 async fn delete_unknown(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng) {
     let Ok(list) = operator.ask(&ListUnknown { from: ChunkId(0) }).await else { return };
-    let newest = shared.act(|world| Some(world.master.state()?.chunks.iter_from(ChunkId(0)).last()?.0));
+    let newest = shared.act(|world| Some(world.masters.state()?.chunks.iter_from(ChunkId(0)).last()?.0));
     let others = newest.into_iter().flat_map(|chunk| [chunk, ChunkId(chunk.0 + 1)]);
     let chunks = list.chunks.iter().map(|entry| entry.chunk).chain(others).collect();
     let order = DeleteUnknown { chunks, force: rng.coin() };
@@ -229,12 +237,12 @@ fn any_policy(rng: &mut Rng) -> Policy {
 /// be said.
 pub(super) async fn settle(shared: &Arc<Shared>, drained: Option<ServerNum>) {
     let new = shared.act(|world| world.new_client(Role::Tool, None));
-    let mut operator = Operator { net: SimNet::new(Arc::clone(shared), new.node), link: None };
+    let mut operator = Operator::new(SimNet::new(Arc::clone(shared), new.node));
     let goals = shared.act(|world| world.shape.goals);
     loop {
         // Removed servers are not listed until they are readmitted.
         let all_listed = shared.act(|world| {
-            let registry = world.master.state().map(|state| &state.servers);
+            let registry = world.masters.state().map(|state| &state.servers);
             registry.is_some_and(|registry| registry.iter().all(|server| !registry.is_removed(server.num)))
         });
         if all_listed && orders(&mut operator, drained, goals).await.is_ok() {

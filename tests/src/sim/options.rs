@@ -11,10 +11,12 @@ pub struct Options {
     pub echo: bool,
     /// Simulated milliseconds of chaos; `None` leaves it to the seed.
     pub chaos_ms: Option<u64>,
+    /// The number of masters; `None` leaves it to the seed.
+    pub masters: Option<u16>,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { faults: true, text: false, echo: false, chaos_ms: None }
+        Options { faults: true, text: false, echo: false, chaos_ms: None, masters: None }
     }
 }

@@ -101,6 +101,7 @@ enum Todo {
     Wake,
     Heartbeat,
     Redial,
+    Inventory,
 }
 
 #[derive(Debug)]
@@ -412,6 +413,7 @@ impl Running {
                 self.step(fabric, Input::Tick);
             }
             Todo::Heartbeat => self.heartbeat(fabric),
+            Todo::Inventory => self.send_inventory_part(fabric),
             Todo::Redial => self.dial_master(fabric),
         }
     }
@@ -530,9 +532,4 @@ fn disk_delay_us(fabric: &mut Fabric) -> u64 {
         1..40 => fabric.between(1_000, 15_000),
         _ => fabric.between(10, 300),
     }
-}
-
-/// The highest of a server's chunks.
-fn max_chunk(core: &Core) -> Option<ChunkId> {
-    core.inventory().iter().map(|replica| replica.chunk).max()
 }

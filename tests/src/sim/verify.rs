@@ -52,6 +52,11 @@ pub fn unfinished(world: &World) -> String {
     for flush in flushes.filter(|flush| alive(flush.actor)) {
         let _ = write!(text, " {:?} {:?} of {:?};", flush.actor, flush.kind, flush.file);
     }
+    if world.shape.masters > 1 {
+        for (node, core) in world.masters.cores() {
+            let _ = write!(text, " {node:?}: {:?};", core.group_report());
+        }
+    }
     if text.is_empty() { " no write or flush, but an open, a read or a name".to_owned() } else { text }
 }
 
@@ -257,9 +262,9 @@ fn last_look(world: &mut World) -> String {
     if !world.last_look.is_empty() {
         return std::mem::take(&mut world.last_look);
     }
-    let chunks = world.master.state().into_iter().flat_map(|state| state.chunks.iter_from(ChunkId(0)));
+    let chunks = world.masters.state().into_iter().flat_map(|state| state.chunks.iter_from(ChunkId(0)));
     let open = chunks.filter(|(_, meta)| meta.open);
-    let cuts = world.master.state().into_iter().flat_map(|state| state.ns.intents());
+    let cuts = world.masters.state().into_iter().flat_map(|state| state.ns.intents());
     format!(
         "{:?}; open: {:?}; being cut: {:?}",
         world.last_report,
@@ -388,7 +393,7 @@ async fn look_up_all(shared: &Arc<Shared>, client: &Client<SimNet>, owner: Actor
 /// What the log says of closed chunks is so on every member's disk (I10).
 fn check_closed(world: &mut World) {
     use dfs_chunkserver::store::StoreError;
-    let closed: Vec<_> = match world.master.state() {
+    let closed: Vec<_> = match world.masters.state() {
         Some(state) => state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| !meta.open).collect(),
         None => return,
     };

@@ -10,10 +10,10 @@ impl World {
     /// Something happened at `node`.
     pub(super) fn watch(&mut self, node: Node) {
         let broken = match node {
-            Node::Master => {
+            Node::Master(_) => {
                 self.follow_copies();
                 self.note_who_is_alone();
-                self.outlived().or_else(|| self.taken_for_gone())
+                self.watch_group(node).or_else(|| self.outlived()).or_else(|| self.taken_for_gone(node))
             }
             Node::Server(num) => {
                 if self.servers[usize::from(num)].lost_replicas() {
@@ -30,7 +30,7 @@ impl World {
 
     /// Tells the history of servers that are all of a config, if the log has moved: what they forget, nobody knows.
     fn note_who_is_alone(&mut self) {
-        let Some(state) = self.master.state().filter(|state| state.applied != self.watched) else { return };
+        let Some(state) = self.masters.state().filter(|state| state.applied != self.watched) else { return };
         for (_, meta) in state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.members.len() == 1) {
             let only = self.servers.iter().find(|server| server.server_num() == meta.members.primary());
             if let Some(Node::Server(num)) = only.map(Server::node) {
@@ -42,7 +42,7 @@ impl World {
     /// A server that may serve a chunk under an older version than the one that the log has made active, or is no member
     /// of: it was left out, or left behind, before it was fenced.
     fn outlived(&mut self) -> Option<(&'static str, String)> {
-        let state = self.master.state()?;
+        let state = self.masters.state()?;
         if state.applied == self.watched {
             return None;
         }
@@ -66,10 +66,11 @@ impl World {
     }
 
     /// A server whose lease the master takes for over, and that has one.
-    fn taken_for_gone(&self) -> Option<(&'static str, String)> {
+    fn taken_for_gone(&self, master: Node) -> Option<(&'static str, String)> {
+        let core = self.masters.get(master)?.core()?;
+        core.serves_at(self.fabric.clock_of(master))?;
         let wrong = |server: &&Server| {
-            server.server_num().is_some_and(|num| self.master.is_lease_over(num))
-                && server.has_lease(&self.fabric)
+            server.server_num().is_some_and(|num| core.is_lease_over(num)) && server.has_lease(&self.fabric)
         };
         let server = self.servers.iter().find(wrong)?;
         Some(("I8", format!("{:?} has a lease that the master takes for over", server.node())))
@@ -79,7 +80,7 @@ impl World {
     /// its chunk is gone.
     fn wrongly_deleted(&mut self, at: usize) -> Option<(&'static str, String)> {
         let (server, trashed) = self.servers[at].take_trashed()?;
-        let state = self.master.state()?;
+        let state = self.masters.state()?;
         let wrong = |chunk: &ChunkId| match state.chunks.get(*chunk) {
             Some(meta) => meta.members.contains(server),
             None => state.tombstones.get(*chunk).is_none(),

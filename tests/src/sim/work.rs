@@ -28,6 +28,7 @@ use super::copies::Copied;
 use super::fabric::Node;
 use super::geometry::Geometry;
 use super::kernel::Kernel;
+use super::membership::Membership;
 use super::operator;
 use super::verify;
 use super::world::NewClient;
@@ -161,24 +162,37 @@ fn config_of(new: &NewClient, soft: bool, geometry: Geometry) -> Config {
 
 /// The whole run: files, chaos, healing, verdicts.
 pub(super) async fn script(shared: Arc<Shared>) {
+    let shape = shared.act(|world| world.shape);
+    let mut membership = (shape.masters > 1).then(|| Membership::new(&shared));
+    if let Some(membership) = membership.as_mut().filter(|_| !shape.grows_late)
+        && let Err(late) = within(&shared, SETUP_LIMIT_US, membership.tend(&shared, false)).await
+    {
+        return shared.act(|world| world.violate("alive", format!("no group forms within {late} us")));
+    }
+    let chaos_ends_us = shared.act(|world| {
+        world.plan.schedule(&mut world.fabric);
+        world.fabric.now_us() + shape.chaos_us
+    });
     if let Err(late) = within(&shared, SETUP_LIMIT_US, setup(Arc::clone(&shared))).await {
         shared.act(|world| world.violate("alive", format!("no files could be made within {late} us")));
         return;
     }
-    let (clients, chaos_us) = shared.act(|world| (world.shape.clients, world.shape.chaos_us));
     let mut slots = JoinSet::new();
-    for slot in 0..clients {
+    if let Some(mut membership) = membership {
+        let shared = Arc::clone(&shared);
+        slots.spawn(async move { membership.tend(&shared, true).await });
+    }
+    for slot in 0..shape.clients {
         slots.spawn(run_slot(Arc::clone(&shared), slot));
     }
     let drains = shared.act(|world| world.fabric.one_in(3));
-    let shape = shared.act(|world| world.shape);
     let super::world::Shape { heat, maintains, goals, evicts, .. } = shape;
     let duties = operator::Duties { drains, heat, maintains, goals, evicts };
     if drains || heat || maintains || goals || evicts {
         slots.spawn(operator::run(Arc::clone(&shared), duties));
     }
     let now_us = shared.act(|world| world.fabric.now_us());
-    shared.sleep_us(chaos_us.saturating_sub(now_us)).await;
+    shared.sleep_us(chaos_ends_us.saturating_sub(now_us)).await;
     shared.act(|world| {
         world.heal();
         world.quiet = true;

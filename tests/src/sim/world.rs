@@ -7,7 +7,7 @@ use dfs_disk::sim::SimDisk;
 use dfs_master::core::{CoreConfig, MetadataSync};
 use dfs_proto::admin::ClusterReport;
 use dfs_proto::conn::Role;
-use dfs_proto::ids::{ClusterId, Ino, LogIndex, OsBootId, ServerNum};
+use dfs_proto::ids::{ClusterId, Ino, LogIndex, NodeId, OsBootId, ServerNum};
 use tokio::sync::oneshot;
 
 use super::client::ClientNode;
@@ -17,6 +17,7 @@ use super::fabric::{Event, Fabric, Happening, Node};
 use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, OUTAGE_US, Plan, Strike};
 use super::geometry::Geometry;
 use super::master::Master;
+use super::masters::Masters;
 use super::server::{Server, Setup};
 use super::trace::Trace;
 use super::work::appends::AppendLog;
@@ -36,6 +37,11 @@ const RESTART_US: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     pub geometry: Geometry,
+    pub masters: u16,
+    /// The group forms while applications run and faults strike, instead of before.
+    pub grows_late: bool,
+    /// The operator removes and replaces masters, and orders hand-overs.
+    pub reshapes: bool,
     pub servers: u16,
     pub goal: u8,
     pub clients: u16,
@@ -79,7 +85,8 @@ pub struct NewClient {
 pub struct World {
     pub fabric: Fabric,
     pub shape: Shape,
-    pub master: Master,
+    pub masters: Masters,
+    pub(super) master_config: CoreConfig,
     pub servers: Vec<Server>,
     clients: BTreeMap<Node, ClientNode>,
     next_client: u16,
@@ -113,6 +120,8 @@ pub struct World {
     /// Of each class.
     faults: BTreeMap<&'static str, u64>,
     power_cuts: u64,
+    /// A power cut may have lost acknowledged changes. That of a group's member never does.
+    lossy_power_cut: bool,
     /// How often the master lost records with its power.
     pub tails_lost: u64,
     /// Calls that succeeded on a handle from an earlier session.
@@ -139,8 +148,14 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
     let files = u32::try_from(1 + fabric.rng.below(3)).unwrap_or(1);
     let outage = seed % 11 == 6;
     let outage_us = if outage { OUTAGE_US } else { 0 };
+    let masters = options
+        .masters
+        .unwrap_or([1, 1, 3, 1, 1, 3, 1, 5, 1, 1, 3, 1, 3][usize::try_from(seed % 13).unwrap_or(0)]);
     Shape {
         geometry: Geometry::draw(seed),
+        masters,
+        grows_late: masters > 1 && fabric.one_in(3),
+        reshapes: masters > 1 && fabric.rng.coin(),
         servers,
         goal,
         clients,
@@ -171,6 +186,8 @@ fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
         heartbeat_ms: 333,
         session_lease_ms: 10_000,
         promise_ms: 2_500,
+        cache_lease_ms: 800,
+        entries_kept: if shape.masters > 1 && fabric.rng.coin() { 4 } else { 1_000 },
         repair_delay_ms: 1_500 + fabric.rng.below(3_000),
         key_life_ms: 1_000 + fabric.rng.below(8_000),
         close_after_ms: 200 + fabric.rng.below(2_000),
@@ -193,7 +210,8 @@ impl World {
         let chunk_size = config.chunk_size;
         let mut violations = Vec::new();
         let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
-        let master = Master::init(disk, config).expect("an empty disk takes a cluster");
+        let first =
+            Master::init(Node::Master(0), disk, config.clone()).expect("an empty disk takes a cluster");
         let mut servers = Vec::new();
         for num in 0..shape.servers {
             let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
@@ -207,7 +225,8 @@ impl World {
         let mut world = World {
             fabric,
             shape,
-            master,
+            masters: Masters::new(first),
+            master_config: config,
             servers,
             clients: BTreeMap::new(),
             next_client: 0,
@@ -230,6 +249,7 @@ impl World {
             operations: 0,
             faults: BTreeMap::new(),
             power_cuts: 0,
+            lossy_power_cut: false,
             tails_lost: 0,
             calls_after_reopen: 0,
             copies: Copies::default(),
@@ -239,7 +259,6 @@ impl World {
         };
         world.note([0, 0, 0], || format!("{shape:?}"));
         world.start_all();
-        world.plan.schedule(&mut world.fabric);
         world
     }
 
@@ -252,7 +271,7 @@ impl World {
     /// Whether a fault has struck that takes what was written and not synced.
     #[must_use]
     pub fn may_have_lost(&self) -> bool {
-        self.power_cuts > 0 || self.faults.contains_key(FAILED_SYNCS)
+        self.lossy_power_cut || self.faults.contains_key(FAILED_SYNCS)
     }
 
     /// Whether disks may be full or take nothing new, or have been so.
@@ -311,11 +330,13 @@ impl World {
 
     fn happening(&mut self, node: Node, what: Happening) {
         match node {
-            Node::Master => {
-                let tick = self.history.now();
-                self.master.happening(&mut self.fabric, tick, what);
-                if self.master.struck() {
+            Node::Master(_) => {
+                self.masters.happening(&mut self.fabric, node, self.history.now(), what);
+                let Some(master) = self.masters.get(node) else { return };
+                if master.struck() {
                     self.struck(node);
+                } else if let Some(rolled_back) = master.retired() {
+                    self.retire(node, master.id(), rolled_back);
                 }
             }
             Node::Server(num) => {
@@ -335,7 +356,7 @@ impl World {
 
     fn note_happening(&mut self, node: Node, what: &Happening) {
         let number = match node {
-            Node::Master => 1,
+            Node::Master(num) => 1 + u64::from(num),
             Node::Server(num) => 100 + u64::from(num),
             Node::Client(num) => 1000 + u64::from(num),
         };
@@ -354,9 +375,7 @@ impl World {
 
     /// Starts what is down.
     pub fn start_all(&mut self) {
-        if !self.master.is_running() {
-            self.start_master();
-        }
+        self.masters.nodes().into_iter().for_each(|node| self.start_master(node));
         for num in 0..self.servers.len() {
             if !self.servers[num].is_running() {
                 self.start_server(num);
@@ -364,17 +383,32 @@ impl World {
         }
     }
 
-    fn start_master(&mut self) {
-        if self.master.is_running() {
-            return;
+    fn start_master(&mut self, node: Node) {
+        let Some(master) = self.masters.get_mut(node).filter(|master| !master.is_running()) else { return };
+        let (started, is_struck) = (master.start(&mut self.fabric), master.disk().stopped());
+        self.note([20, 0, 0], || format!("{node:?} starts"));
+        match started {
+            Ok(()) => {}
+            Err(_) if is_struck => self.struck(node),
+            Err(error) => self.violate("start", format!("{node:?} does not start: {error}")),
         }
-        self.note([20, 0, 0], || "master starts".to_owned());
-        if let Err(error) = self.master.start(&mut self.fabric) {
-            if self.master.disk().stopped() {
-                return self.struck(Node::Master);
-            }
-            self.violate("start", format!("the master does not start: {error}"));
+    }
+
+    /// Ends a master that was told to leave. Only a removal may cause that: no simulated disk loses synced data.
+    fn retire(&mut self, node: Node, id: NodeId, rolled_back: bool) {
+        if rolled_back || self.masters.state().is_some_and(|state| state.group.masters.contains_key(&id)) {
+            self.violate(
+                "I25",
+                format!("{node:?} retires although it is a member (rolled back: {rolled_back})"),
+            );
         }
+        self.lose_master(node);
+    }
+
+    /// Stops a master and discards its directory.
+    pub(super) fn lose_master(&mut self, node: Node) {
+        self.stop(node, false);
+        self.masters.discard(node);
     }
 
     fn start_server(&mut self, num: usize) {
@@ -401,7 +435,7 @@ impl World {
     /// Starts a node's process again.
     pub fn start(&mut self, node: Node) {
         match node {
-            Node::Master => self.start_master(),
+            Node::Master(_) => self.start_master(node),
             Node::Server(num) => self.start_server(usize::from(num)),
             Node::Client(_) => {}
         }
@@ -414,8 +448,9 @@ impl World {
         });
         self.strikes.remove(&node);
         match node {
-            Node::Master => {
-                if let Some(since) = self.master.stop(&mut self.fabric, power) {
+            Node::Master(_) => {
+                let lost = self.masters.get_mut(node).and_then(|master| master.stop(&mut self.fabric, power));
+                if let Some(since) = lost {
                     self.tail_lost(since);
                 }
             }
@@ -439,11 +474,13 @@ impl World {
             }
         }
         self.power_cuts += u64::from(power);
+        self.lossy_power_cut |= power && !(matches!(node, Node::Master(_)) && self.shape.masters > 1);
     }
 
     fn tail_lost(&mut self, since: Tick) {
         self.note([23, since.0, 0], || format!("the master lost what it logged after tick {}", since.0));
         self.tails_lost += 1;
+        self.lossy_power_cut = true;
         self.history.tail_lost(since);
         let at = self.history.tick();
         self.shared_names.tail_lost(at);
@@ -455,7 +492,10 @@ impl World {
     /// Has a node's disk stop after some more operations; the process and perhaps the power go then.
     pub fn arm(&mut self, node: Node, strike: Strike) {
         let disk = match node {
-            Node::Master => self.master.disk(),
+            Node::Master(_) => match self.masters.get(node) {
+                Some(master) => master.disk(),
+                None => return,
+            },
             Node::Server(num) => self.servers[usize::from(num)].disk(),
             Node::Client(_) => return,
         };
@@ -492,7 +532,7 @@ impl World {
         }
         let mut nodes: Vec<Node> = self.servers.iter().map(Server::node).collect();
         nodes.extend(self.clients.keys().copied());
-        nodes.push(Node::Master);
+        nodes.extend((0..self.shape.masters).map(Node::Master));
         for (node, strike) in std::mem::take(&mut self.strikes) {
             // A disk that was to stop goes on as if after a crash of its process.
             self.stop(node, strike.power);
@@ -500,6 +540,7 @@ impl World {
         for node in nodes {
             self.fabric.set_slow(node, 0);
             self.fabric.resume(node);
+            self.masters.get_mut(node).into_iter().for_each(|master| master.hang_disk(0));
         }
         for server in &mut self.servers {
             server.hang_disk(0);
@@ -571,6 +612,7 @@ impl World {
             copies_met: self.copies.met,
             parallel_copies: self.copies.parallel,
             calls_after_reopen: self.calls_after_reopen,
+            failovers: self.masters.failovers,
             simulated_us: self.fabric.now_us(),
             tail: self.fabric.trace.tail(usize::MAX),
         }

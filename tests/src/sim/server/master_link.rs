@@ -8,11 +8,13 @@ use dfs_proto::control::{
     LearnerReady, Register, Registered, ServerLoad,
 };
 use dfs_proto::frame::Outgoing;
+use dfs_proto::group::FindLeader;
+use dfs_proto::ids::ChunkId;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Node};
-use super::{Running, Todo, encoded, max_chunk};
+use super::{Running, Todo, encoded};
 
 const DEADLINE_US: u64 = 2_000_000;
 const HOT_MAX: usize = 16;
@@ -29,6 +31,8 @@ pub(super) struct MasterLink {
     conn: Option<ConnRef>,
     calls: BTreeMap<CallRef, MasterCall>,
     registered: Option<Registered>,
+    /// Where the inventory of a continued registration goes on.
+    unlisted: Option<ChunkId>,
     /// A timer for the next heartbeat runs.
     beating: bool,
 }
@@ -45,7 +49,8 @@ enum MasterCall {
 impl Running {
     pub(super) fn dial_master(&mut self, fabric: &mut Fabric) {
         if self.master.conn.is_none() && self.master.dial.is_none() {
-            self.master.dial = Some(fabric.dial(self.who.clone(), Node::Master));
+            let leader = fabric.find_leader();
+            self.master.dial = Some(fabric.dial(self.who.clone(), leader));
         }
     }
 
@@ -61,7 +66,10 @@ impl Running {
         self.master.dial = None;
         self.master.conn = conn;
         match conn {
-            Some(_) => self.register(fabric),
+            Some(_) => {
+                self.tell_master(fabric, encoded(&FindLeader {}));
+                self.register(fabric);
+            }
             None => self.redial(fabric),
         }
         true
@@ -123,7 +131,7 @@ impl Running {
             disks: vec![self.disk_report(fabric)],
             max_term,
             max_meta_index,
-            max_chunk: max_chunk(&self.core),
+            max_chunk: self.core.newest_chunk(),
         };
         self.call_master(fabric, encoded(&register), MasterCall::Register);
     }
@@ -188,7 +196,31 @@ impl Running {
         self.who.server = Some(body.num);
         self.master.registered = Some(body.clone());
         self.oracle.registered(body.term);
+        self.master.unlisted = body.continued.then_some(ChunkId(u64::MAX));
         self.step(fabric, Input::Registered(body));
+        if self.master.unlisted.is_some() {
+            // A large server takes seconds to reach a given chunk.
+            let longest_us = if fabric.rng.coin() { 2_000_000 } else { 5_000 };
+            let delay = fabric.between(0, longest_us);
+            self.later(fabric, delay, Todo::Inventory);
+        } else {
+            self.send_inventory(fabric);
+        }
+        if !self.master.beating {
+            self.master.beating = true;
+            self.later(fabric, 0, Todo::Heartbeat);
+        }
+    }
+
+    pub(super) fn send_inventory_part(&mut self, fabric: &mut Fabric) {
+        let Some(upto) = self.master.unlisted.filter(|_| self.master.registered.is_some()) else { return };
+        let (replicas, next) = self.core.inventory_part(upto);
+        self.master.unlisted = next;
+        self.tell_master(fabric, encoded(&Inventory { boot: self.boot, replicas, last: next.is_none() }));
+        self.later(fabric, 1_000, Todo::Inventory);
+    }
+
+    fn send_inventory(&mut self, fabric: &mut Fabric) {
         let replicas = self.core.inventory();
         let parts = replicas.chunks(INVENTORY_PART).count().max(1);
         for part in 0..parts {
@@ -197,10 +229,6 @@ impl Running {
             let inventory =
                 Inventory { boot: self.boot, replicas: replicas[from..to].to_vec(), last: part + 1 == parts };
             self.tell_master(fabric, encoded(&inventory));
-        }
-        if !self.master.beating {
-            self.master.beating = true;
-            self.later(fabric, 0, Todo::Heartbeat);
         }
     }
 

@@ -27,6 +27,9 @@ const READ_TRIES: u64 = 8;
 impl Running {
     pub(super) fn request(&mut self, fabric: &mut Fabric, conn: ConnRef, frame: Frame) {
         let header = frame.header;
+        if header.op == Op::GroupChanged {
+            return;
+        }
         if header.op == Op::Committed {
             if let Ok(Committed { chunks }) = frame.decode() {
                 self.step(fabric, Input::Committed(chunks));
@@ -113,6 +116,7 @@ impl Running {
             Op::Delete => Input::Delete { call, body: frame.decode().map_err(bad)? },
             Op::Withdraw => Input::Withdraw { call, body: frame.decode().map_err(bad)? },
             Op::StartScrub => Input::StartScrub { call, body: frame.decode().map_err(bad)? },
+            Op::ReportReplicas => Input::ReportReplicas { call, body: frame.decode().map_err(bad)? },
             Op::Look => Input::Look { call, body: frame.decode().map_err(bad)? },
             Op::Examine => Input::Examine { call, body: frame.decode().map_err(bad)? },
             _ => return Err(Status::UnknownOp),
