@@ -7,22 +7,25 @@ mod alerts;
 mod watch;
 mod page;
 mod metrics;
+mod elections;
+mod role;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use dfs_admin::{Answer, Bound, Daemon, Figures, Inside};
-use dfs_proto::admin::ClusterStatus;
-use dfs_proto::words::printable;
 use tokio::runtime::Handle;
 
-use crate::driver::Driver;
+use crate::driver::{Driver, clock};
 
 /// Beside the port of the cluster.
 pub(crate) const USUAL: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), dfs_proto::conn::port::MASTER_ADMIN);
 
-struct Port(Arc<Driver>);
+struct Port {
+    driver: Arc<Driver>,
+    started_ms: u64,
+}
 
 /// Serves the port for as long as the process lives. Must be called on the runtime that drives the core.
 pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
@@ -30,30 +33,26 @@ pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
     let inside = Inside::new(Handle::current());
     let asker = api::Asker::new(inside.clone(), driver);
     let watch = Arc::new(watch::Watch::default());
-    let routes = api::routes(asker.clone()).merge(watch::routes(&watch)).merge(page::routes());
-    port.serve(inside, Arc::new(Port(Arc::clone(driver))), routes, watch.run(asker))
+    let routes = api::routes(asker.clone()).merge(watch::routes(&watch, asker.clone())).merge(page::routes());
+    let daemon = Port { driver: Arc::clone(driver), started_ms: clock::mono().as_ms() };
+    port.serve(inside, Arc::new(daemon), routes, watch.run(asker))
 }
 
 impl Daemon for Port {
     fn alive(&self) -> Answer<()> {
-        let driver = Arc::clone(&self.0);
+        let driver = Arc::clone(&self.driver);
         // Who gets here has the thread that steps the core, and then its lock.
         Box::pin(async move { driver.failure().map_or(Ok(()), Err) })
     }
 
     fn ready(&self) -> Answer<()> {
-        let driver = Arc::clone(&self.0);
-        Box::pin(async move {
-            let status = driver.ask(&ClusterStatus {}).await?;
-            match status.hold {
-                Some(why) => Err(format!("on hold: {}; run `dfs recover` for the options", printable(&why))),
-                None => Ok(()),
-            }
-        })
+        let driver = Arc::clone(&self.driver);
+        Box::pin(async move { role::ready(&driver).await })
     }
 
     fn figures(&self) -> Answer<Figures> {
-        let driver = Arc::clone(&self.0);
-        Box::pin(async move { Ok(metrics::of(driver).await) })
+        let driver = Arc::clone(&self.driver);
+        let uptime_ms = clock::mono().as_ms().saturating_sub(self.started_ms);
+        Box::pin(async move { Ok(metrics::of(driver, uptime_ms).await) })
     }
 }

@@ -1,6 +1,9 @@
 //! Builds alert messages for conditions that need an operator, from the same reports as the rest of the admin port.
 
+mod group;
+
 use dfs_proto::admin::{ClusterReport, ServerReport, ServerReports, SessionReports};
+use dfs_proto::group::GroupReport;
 use dfs_proto::words::printable;
 use serde::Serialize;
 
@@ -26,19 +29,35 @@ pub(super) struct Alert {
     pub(super) todo: String,
 }
 
-/// The worst first.
+impl Alert {
+    fn new(level: Level, what: &str, todo: &str) -> Alert {
+        Alert { level, what: printable(what).into_owned(), todo: todo.to_owned() }
+    }
+}
+
+/// Returns the alerts of a master that does not lead, worst first.
+pub(super) fn standby_alerts(masters: &GroupReport, elections: usize) -> Vec<Alert> {
+    let mut all = Vec::new();
+    group::check(masters, elections, &mut |level, what, todo: &str| all.push(Alert::new(level, &what, todo)));
+    all.sort_by_key(|alert| alert.level);
+    all
+}
+
+/// Returns the leader's alerts, worst first. `elections` is the number of recent leader changes.
 pub(super) fn alerts(
     status: &ClusterReport,
     servers: &ServerReports,
     sessions: &SessionReports,
+    elections: usize,
 ) -> Vec<Alert> {
     let mut all = Vec::new();
-    let mut say = |level, what: String, todo: &str| {
-        all.push(Alert { level, what: printable(&what).into_owned(), todo: todo.to_owned() });
-    };
+    let mut say = |level, what: String, todo: &str| all.push(Alert::new(level, &what, todo));
     // A master on hold refuses servers and clients, so their absence does not mean that they failed.
     let on_hold = status.hold.is_some();
     cluster(status, &mut say);
+    if let Some(masters) = &status.group {
+        group::check(masters, elections, &mut say);
+    }
     for server in servers.servers.iter().filter(|server| server.up || !on_hold) {
         of_server(server, &mut say);
     }
@@ -210,6 +229,7 @@ mod tests {
             deletions_held: 0,
             servers_waiting: 0,
             data: None,
+            group: None,
         }
     }
 
@@ -277,12 +297,12 @@ mod tests {
         servers: &ServerReports,
         sessions: &SessionReports,
     ) -> Vec<(Level, String)> {
-        alerts(status, servers, sessions).into_iter().map(|alert| (alert.level, alert.what)).collect()
+        alerts(status, servers, sessions, 0).into_iter().map(|alert| (alert.level, alert.what)).collect()
     }
 
     #[test]
     fn a_sound_cluster_needs_nobody() {
-        assert_eq!(alerts(&status(), &servers(), &sessions(true)), []);
+        assert_eq!(alerts(&status(), &servers(), &sessions(true), 0), []);
     }
 
     #[test]

@@ -15,10 +15,12 @@ use dfs_admin::Inside;
 use dfs_proto::admin::{
     ChunkChanges, ClusterStatus, Damaged, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
 };
-use dfs_proto::ids::Ino;
+use dfs_proto::group::{GroupReport, ListMasters, MasterRole};
+use dfs_proto::ids::{Ino, NodeId};
 use dfs_proto::request::Request;
 use serde::{Deserialize, Serialize};
 
+use super::role::{self, Refusal};
 use crate::driver::Driver;
 
 /// Chunks that `heat` names, and changes, if nobody says how many.
@@ -39,18 +41,24 @@ impl Asker {
     }
 
     /// Has a question of several parts answered at once.
-    pub(super) async fn ask_all<T, F>(&self, question: impl FnOnce(Arc<Driver>) -> F) -> Result<T, String>
+    pub(super) async fn ask_all<T, F>(&self, question: impl FnOnce(Arc<Driver>) -> F) -> Result<T, Refusal>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, String>> + Send + 'static,
     {
-        self.inside.ask(question(Arc::clone(&self.driver))).await
+        let (driver, asked) = (Arc::clone(&self.driver), question(Arc::clone(&self.driver)));
+        let explained = async move {
+            Ok(match asked.await {
+                Ok(answer) => Ok(answer),
+                Err(error) => Err(Refusal::of(&driver, error).await),
+            })
+        };
+        self.inside.ask(explained).await.map_err(Refusal::Failed)?
     }
 
     /// Asks what a tool may ask.
-    pub(super) async fn ask<R: Request>(&self, request: R) -> Result<R::Reply, String> {
-        let driver = Arc::clone(&self.driver);
-        self.inside.ask(async move { driver.ask(&request).await }).await
+    pub(super) async fn ask<R: Request>(&self, request: R) -> Result<R::Reply, Refusal> {
+        self.ask_all(|driver| async move { driver.ask(&request).await }).await
     }
 }
 
@@ -72,6 +80,7 @@ struct From {
 pub(super) fn routes(asker: Asker) -> Router {
     Router::new()
         .route("/api/v1/status", report(ClusterStatus {}))
+        .route("/api/v1/masters", report(ListMasters {}))
         .route("/api/v1/servers", report(ServerList {}))
         .route("/api/v1/sessions", report(SessionList {}))
         .route("/api/v1/scrub", report(ScrubStatus {}))
@@ -112,13 +121,48 @@ async fn damaged(State(at): State<Asker>, Query(wanted): Query<From>) -> Respons
 #[derive(Serialize)]
 struct Refused {
     error: String,
+    #[serde(flatten)]
+    standby: Option<Standby>,
+}
+
+/// Directs the caller from a member that does not serve requests to the leader.
+#[derive(Serialize)]
+struct Standby {
+    role: MasterRole,
+    leader: Option<Leader>,
+}
+
+#[derive(Serialize)]
+struct Leader {
+    id: NodeId,
+    name: String,
+    address: String,
+}
+
+impl Refused {
+    fn of(refusal: &Refusal) -> Refused {
+        let standby = match refusal {
+            Refusal::Failed(_) => None,
+            Refusal::Standby(group) => Some(Standby::of(group)),
+        };
+        Refused { error: refusal.message(), standby }
+    }
+}
+
+impl Standby {
+    fn of(group: &GroupReport) -> Standby {
+        let leader = role::leader(group).cloned();
+        let leader =
+            leader.map(|leader| Leader { id: leader.id, name: leader.name, address: leader.address });
+        Standby { role: role::own_role(group), leader }
+    }
 }
 
 /// A report as JSON, or why there is none.
-pub(super) fn shown<T: Serialize>(report: Result<T, String>) -> Response {
+pub(super) fn shown<T: Serialize>(report: Result<T, Refusal>) -> Response {
     let (status, body) = match report {
         Ok(report) => (StatusCode::OK, serde_json::to_vec(&report)),
-        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, serde_json::to_vec(&Refused { error })),
+        Err(refusal) => (StatusCode::SERVICE_UNAVAILABLE, serde_json::to_vec(&Refused::of(&refusal))),
     };
     match body {
         Ok(body) => (status, [(CONTENT_TYPE, "application/json")], body).into_response(),

@@ -1,17 +1,26 @@
 //! Prometheus metrics: this process's counters and, while it leads, the state of the cluster.
 
+mod group;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use dfs_admin::{Figures, Page, number, op_name, state};
 use dfs_proto::admin::{
     ClusterReport, ClusterStatus, Policy, PolicyReport, ServerList, ServerReport, ServerReports, SessionList,
     SessionReports,
 };
+use dfs_proto::group::{GroupReport, ListMasters};
 use dfs_proto::words::printable;
 
+use super::role::is_single;
 use crate::driver::Driver;
+
+/// The wait for a leader that is losing its quorum. It ends before the admin port's own limit, so that the scrape still
+/// returns the metrics of the process.
+const LEADER_WAIT: Duration = Duration::from_secs(1);
 
 /// What the core knows.
 struct Known {
@@ -23,13 +32,20 @@ struct Known {
 
 /// The figures of now. A master that does not lead has those of its process alone: what it would say of the cluster
 /// may be old.
-pub(super) async fn of(driver: Arc<Driver>) -> Figures {
-    let known = known(&driver).await;
+pub(super) async fn of(driver: Arc<Driver>, uptime_ms: u64) -> Figures {
+    let masters = driver.ask(&ListMasters {}).await.ok();
+    let known = match &masters {
+        Some(masters) if !is_single(masters) => known_in_group(&driver, masters).await,
+        _ => known(&driver).await.ok(),
+    };
     Box::new(move |page| {
-        process(page, &driver)?;
+        process(page, &driver, uptime_ms)?;
         let leads = "1 if this master is the leader and serves requests";
-        page.gauge("dfs_master_leader_state", leads, state(known.is_ok()))?;
-        let Ok(known) = &known else { return Ok(()) };
+        page.gauge("dfs_master_leader_state", leads, state(known.is_some()))?;
+        let Some(masters) = &masters else { return Ok(()) };
+        group::own(page, masters)?;
+        let Some(known) = &known else { return Ok(()) };
+        group::members(page, known.status.group.as_ref().unwrap_or(masters))?;
         cluster(page, &known.status)?;
         chunks(page, &known.status)?;
         load(page, known)?;
@@ -37,6 +53,13 @@ pub(super) async fn of(driver: Arc<Driver>) -> Figures {
         server_loads(page, &known.servers.servers)?;
         log_copies(page, &known.status)
     })
+}
+
+async fn known_in_group(driver: &Arc<Driver>, masters: &GroupReport) -> Option<Known> {
+    if masters.leader != Some(masters.me) {
+        return None;
+    }
+    tokio::time::timeout(LEADER_WAIT, known(driver)).await.ok()?.ok()
 }
 
 async fn known(driver: &Arc<Driver>) -> Result<Known, String> {
@@ -48,7 +71,13 @@ async fn known(driver: &Arc<Driver>) -> Result<Known, String> {
     })
 }
 
-fn process(page: &mut Page<'_>, driver: &Driver) -> fmt::Result {
+fn process(page: &mut Page<'_>, driver: &Driver, uptime_ms: u64) -> fmt::Result {
+    page.gauges(
+        "dfs_master_build_info",
+        "Always 1; the label holds the master's version",
+        [(vec![("version", env!("CARGO_PKG_VERSION").to_owned())], 1.0)],
+    )?;
+    page.gauge("dfs_master_uptime_seconds", "Time since the master started", ms(uptime_ms))?;
     let stats = driver.stats();
     let op = |op| vec![("op", op_name(op))];
     page.times(
@@ -85,12 +114,6 @@ fn process(page: &mut Page<'_>, driver: &Driver) -> fmt::Result {
 }
 
 fn cluster(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
-    page.gauges(
-        "dfs_master_build_info",
-        "Always 1; the label holds the master's version",
-        [(vec![("version", status.version.clone())], 1.0)],
-    )?;
-    page.gauge("dfs_master_uptime_seconds", "Time since the master started", ms(status.uptime_ms))?;
     page.gauge(
         "dfs_master_hold_state",
         "1 if the master is on hold and refuses changes",

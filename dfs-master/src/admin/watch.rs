@@ -19,14 +19,17 @@ use dfs_proto::admin::{
     ChangeReport, ChunkChanges, ChunkHeatShown, ClusterReport, ClusterStatus, EventList, Events, Heat,
     HeatShown, Policy, PolicyReport, ServerList, ServerReports, SessionList, SessionReports,
 };
+use dfs_proto::group::{GroupReport, ListMasters};
 use dfs_proto::ids::ChunkId;
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
 
-use super::alerts::{Alert, alerts};
+use super::alerts::{Alert, alerts, standby_alerts};
 use super::api::{Asker, EVENTS, shown};
+use super::elections::Elections;
+use super::role::{self, Refusal};
 use crate::driver::Driver;
 use crate::driver::clock;
 
@@ -56,6 +59,14 @@ struct View {
     master: MasterNow,
     /// When one was just taken.
     sample: Option<Sample>,
+}
+
+/// The page of a group member that does not serve requests.
+#[derive(Serialize)]
+struct StandbyView<'a> {
+    message: String,
+    alerts: Vec<Alert>,
+    group: &'a GroupReport,
 }
 
 /// What the master itself does; times of what came since the last sample.
@@ -120,10 +131,10 @@ impl Default for Watch {
     }
 }
 
-pub(super) fn routes(watch: &Arc<Watch>) -> Router {
+pub(super) fn routes(watch: &Arc<Watch>, asker: Asker) -> Router {
     Router::new()
         .route("/api/v1/events", get(events))
-        .route("/api/v1/history", get(history))
+        .route("/api/v1/history", get(|State(watch)| history(watch, asker)))
         .with_state(Arc::clone(watch))
 }
 
@@ -137,7 +148,11 @@ async fn events(State(watch): State<Arc<Watch>>) -> Response {
     Sse::new(events).keep_alive(KeepAlive::default()).into_response()
 }
 
-async fn history(State(watch): State<Arc<Watch>>) -> Response {
+async fn history(watch: Arc<Watch>, asker: Asker) -> Response {
+    // A former leader still has the samples from its term.
+    if let Ok(Some(group)) = asker.ask_all(|driver| async move { Ok(role::standby(&driver).await) }).await {
+        return shown::<History>(Err(Refusal::Standby(group)));
+    }
     let samples = watch.samples().iter().cloned().collect();
     shown(Ok(History { samples }))
 }
@@ -153,12 +168,16 @@ impl Watch {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut count = 0u32;
         let mut before = Before::default();
+        let mut elections = Elections::default();
         loop {
             ticks.tick().await;
             count = count.wrapping_add(1);
             let samples = count.is_multiple_of(SAMPLE_EVERY);
             if !samples && self.told.receiver_count() == 0 {
                 continue;
+            }
+            if samples && let Ok(group) = asker.ask(ListMasters {}).await {
+                elections.observe(clock::mono().as_ms(), group.leader_changes);
             }
             if self.told.receiver_count() == 0 {
                 // What nobody looks at is not asked for: in a large cluster the lists are long.
@@ -167,11 +186,17 @@ impl Watch {
                 }
                 continue;
             }
-            let told =
-                match asker.ask_all(move |driver| async move { View::now(&driver, samples).await }).await {
-                    Ok((view, times)) => self.told_of(view, times, &mut before),
-                    Err(why) => serde_json::to_string(&why).map(|why| ("refused", why)),
-                };
+            let recent = elections.recent();
+            let view = asker.ask_all(move |driver| async move { View::now(&driver, samples, recent).await });
+            let told = match view.await {
+                Ok((view, times)) => self.told_of(view, times, &mut before),
+                Err(Refusal::Failed(why)) => serde_json::to_string(&why).map(|why| ("refused", why)),
+                Err(Refusal::Standby(group)) => {
+                    let (message, alerts) = (role::describe(&group), standby_alerts(&group, recent));
+                    let view = StandbyView { message, alerts, group: &group };
+                    serde_json::to_string(&view).map(|text| ("standby", text))
+                }
+            };
             match told {
                 Ok(told) => drop(self.told.send_replace(Arc::new(told))),
                 Err(error) => log::error!("cannot encode the status page update: {error}"),
@@ -227,13 +252,17 @@ impl Before {
 
 impl View {
     /// With times, if a sample is due.
-    async fn now(driver: &Arc<Driver>, samples: bool) -> Result<(View, Option<Times>), String> {
+    async fn now(
+        driver: &Arc<Driver>,
+        samples: bool,
+        elections: usize,
+    ) -> Result<(View, Option<Times>), String> {
         let status = driver.ask(&ClusterStatus {}).await?;
         let servers = driver.ask(&ServerList {}).await?;
         let sessions = driver.ask(&SessionList {}).await?;
         let stats = driver.stats();
         let view = View {
-            alerts: alerts(&status, &servers, &sessions),
+            alerts: alerts(&status, &servers, &sessions, elections),
             status,
             servers,
             heat: driver.ask(&Heat { ino: None, most: HOT }).await?.shown(),

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+mod group;
+
 use std::fs;
 use std::io::Write;
 use std::time::Duration;

@@ -89,11 +89,11 @@ function fill(id, rows, emptyText) {
   update(table.tBodies[0], rows.length > 0 ? rows.map((row) => make("tr", row.map(cell))) : [make("tr", empty)]);
 }
 
-function showAlerts(alerts) {
+function showAlerts(alerts, emptyText = "No alerts.") {
   const advice = (text) => text.split("`").map((part, index) => index % 2 ? make("code", part) : part);
   const items = alerts.map((alert) =>
     make("li", [make("strong", alert.what), make("small", advice(alert.todo))], alert.level));
-  update(byId("alerts"), items.length > 0 ? items : [make("li", "No alerts.", "none")]);
+  update(byId("alerts"), items.length > 0 ? items : [make("li", emptyText, "none")]);
   document.title = alerts.length > 0 ? `(${alerts.length}) dfs` : "dfs";
 }
 
@@ -101,6 +101,7 @@ function showSummary(status, onHold) {
   const { data, servers_up: up, servers_known: known } = status;
   const unsized = data.deleting_unsized > 0 ? `plus ${count(data.deleting_unsized)} replicas of unknown size` : "";
   update(byId("tiles"), [
+    ...status.group ? [mastersTile(status.group)] : [],
     onHold
       ? tile("Servers running", `${up + status.servers_waiting} of ${known}`, { tone: "warn", note: "master on hold" })
       : tile("Servers up", `${up} of ${known}`, { tone: up === known ? "good" : "bad" }),
@@ -114,6 +115,53 @@ function showSummary(status, onHold) {
     tile("Inodes", count(status.inodes)),
     tile("Clients", count(status.sessions)),
   ]);
+}
+
+function mastersTile({ masters }) {
+  const up = masters.filter((master) => master.up).length;
+  return tile("Masters up", `${up} of ${masters.length}`, { tone: up === masters.length ? "good" : "bad" });
+}
+
+// Follows GroupReport::failures_tolerated.
+function tolerance({ masters }) {
+  const voters = masters.filter((master) => master.role !== "learner");
+  const healthy = voters.filter((master) => master.up && !master.catching_up);
+  const spare = Math.max(0, healthy.length - Math.floor(voters.length / 2) - 1);
+  return `Voters: ${voters.length}. Failures tolerated: ${spare}.`;
+}
+
+function masterState(master) {
+  if (master.up === false) return make("span", "down", "bad");
+  if (master.trouble !== null) return prose(master.trouble, "bad");
+  if (master.catching_up) return make("span", "catching up", "warn");
+  return master.up ? make("span", "up", "good") : make("span", "unknown");
+}
+
+function showGroup(group) {
+  document.body.classList.toggle("grouped", Boolean(group));
+  if (!group) return;
+  const detail = group.serving ? tolerance(group) : "Only the leader knows the state of every member.";
+  update(byId("masters-note"), [make("span", `Term ${group.term}. ${detail}`)]);
+  fill("master-table", group.masters.map((master) => [
+    [shortened(master.name), shortened(master.address, "faint")],
+    master.id,
+    [make("span", master.role), make("div", master.id === group.me ? "this master" : "", "faint")],
+    masterState(master),
+    master.id === group.me || master.silent_ms === null ? "–" : `${duration(master.silent_ms)} ago`,
+    master.behind === null ? "–" : count(master.behind),
+    shortened(master.version || "–"),
+  ]), "This master has not received the member list yet.");
+}
+
+function showStandby({ message, alerts, group }) {
+  document.body.classList.add("standby");
+  const advice = group.leader === null || group.leader === group.me
+    ? "Cluster data is available again once a leader serves requests."
+    : "Open the leader's status page for the cluster's data and alerts.";
+  update(byId("standby"), [make("strong", `${message[0].toUpperCase()}${message.slice(1)}.`), make("small", advice)]);
+  update(byId("about"), []);
+  showAlerts(alerts, "No alerts on this master.");
+  showGroup(group);
 }
 
 function serverState(server, onHold) {
@@ -311,12 +359,14 @@ function showMaster(status, master, onHold) {
 function show(view) {
   const { status, sample, policy } = view;
   const onHold = status.hold !== null;
+  document.body.classList.remove("standby");
   if (sample !== null) {
     samples = [...samples.filter(({ at_ms }) => at_ms < sample.at_ms && sample.at_ms - at_ms <= HISTORY_MS), sample];
   }
   update(byId("about"), [make("span", `cluster ${status.cluster}, version ${status.version}`)]);
   showAlerts(view.alerts);
   showSummary(status, onHold);
+  showGroup(status.group);
   showServers(view.servers.servers, onHold);
   showCharts();
   showHeat(view.heat.chunks, policy);
@@ -344,11 +394,13 @@ async function start() {
   showCharts();
   addEventListener("resize", showCharts);
   const stream = new EventSource("/api/v1/events");
-  stream.addEventListener("view", (event) => {
-    show(JSON.parse(event.data));
-    showConnection(null);
-    document.body.dataset.ready = "yes";
-  });
+  for (const [name, render] of [["view", show], ["standby", showStandby]]) {
+    stream.addEventListener(name, (event) => {
+      render(JSON.parse(event.data));
+      showConnection(null);
+      document.body.dataset.ready = "yes";
+    });
+  }
   stream.addEventListener("refused", (event) => showConnection(JSON.parse(event.data)));
   stream.onerror = () => showConnection("cannot reach the master");
 }

@@ -1,0 +1,153 @@
+//! Alerts about a group of masters.
+
+use dfs_proto::group::{GroupReport, MasterReport, MasterRole, VOTERS_MAX};
+
+use super::Level;
+use crate::admin::elections::{FREQUENT, WINDOW_MINUTES};
+
+/// An ordinary election ends sooner, even after a split vote.
+const LEADERLESS_MS: u64 = 3_000;
+
+/// Reports the group's problems. `elections` is the number of recent leader changes.
+pub(super) fn check(group: &GroupReport, elections: usize, say: &mut impl FnMut(Level, String, &str)) {
+    if group.leader.is_none() && group.leaderless_ms >= LEADERLESS_MS {
+        say(
+            Level::Critical,
+            format!("No leader for {} s", group.leaderless_ms / 1000),
+            "Either a majority of the voters is down and applications are waiting, or this master is cut off. \
+             Run `dfs master list`, then start the missing masters or repair the network.",
+        );
+    }
+    for master in &group.masters {
+        member(master, say);
+    }
+    if elections >= FREQUENT {
+        say(
+            Level::Warning,
+            format!("The leader changed {elections} times in {WINDOW_MINUTES} minutes"),
+            "Check the masters for slow log syncs, overload and packet loss. `dfs events` lists the elections.",
+        );
+    }
+    // Only the leader knows the state of every member.
+    if group.serving {
+        redundancy(group, say);
+    }
+}
+
+fn member(master: &MasterReport, say: &mut impl FnMut(Level, String, &str)) {
+    let name = &master.name;
+    if master.up == Some(false) {
+        let contact = master.silent_ms.map_or_else(
+            || "no contact since the election".to_owned(),
+            |ms| format!("last contact {} s ago", ms / 1000),
+        );
+        say(
+            Level::Warning,
+            format!("Master {name} is down: {contact}"),
+            "Check its host and log. If it will not return, run `dfs master remove` and join a replacement.",
+        );
+    } else if let Some(trouble) = &master.trouble {
+        say(Level::Warning, format!("Master {name} has a fault: {trouble}"), "Check its log and its disk.");
+    } else if master.catching_up {
+        let lag = master.behind.map(|records| format!(": {records} records behind")).unwrap_or_default();
+        say(
+            if master.role == MasterRole::Learner { Level::Info } else { Level::Warning },
+            format!("Master {name} is catching up{lag}"),
+            "This is normal after a join or an outage. If it lasts, check that master's disk and network.",
+        );
+    }
+}
+
+fn redundancy(group: &GroupReport, say: &mut impl FnMut(Level, String, &str)) {
+    let voters = group.voters().count();
+    let learners = group.masters.len() - voters;
+    if group.failures_tolerated() == 0 {
+        let todo = match (voters, learners) {
+            (3.., _) => {
+                "The cluster stops if another voter fails. Restore the others before you restart one."
+            }
+            (1, 1) | (2, 0) => "Failover needs three voters. Add a master with `dfs-master join`.",
+            _ => "Failover needs three voters. Learners are promoted once they have caught up.",
+        };
+        say(Level::Warning, "The masters tolerate no failure".to_owned(), todo);
+    }
+    // Two voters are reported above.
+    if voters.is_multiple_of(2) && (3..VOTERS_MAX).contains(&voters) {
+        say(
+            Level::Info,
+            format!("{voters} voters tolerate no more failures than {}", voters - 1),
+            "Add a master with `dfs-master join`, or remove one with `dfs master remove`.",
+        );
+    }
+    if let Some(why) = &group.promotion_waits {
+        say(
+            Level::Warning,
+            format!("Learners are waiting for promotion: {why}"),
+            "Upgrade those chunk servers and remount those clients. `dfs master promote` overrides the wait.",
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::ids::NodeId;
+
+    use super::*;
+    use crate::admin::role::tests::group;
+
+    const FRAGILE: &str = "Warning: The masters tolerate no failure";
+
+    fn said(group: &GroupReport, elections: usize) -> Vec<String> {
+        let mut all = Vec::new();
+        check(group, elections, &mut |level, what, _: &str| all.push(format!("{level:?}: {what}")));
+        all
+    }
+
+    #[test]
+    fn voter_count_decides_the_redundancy_alerts() {
+        for (voters, learners) in [(3, 0), (3, 1), (5, 2)] {
+            assert_eq!(said(&group(voters, learners), FREQUENT - 1), [""; 0]);
+        }
+        assert_eq!(said(&group(1, 1), 0), [FRAGILE]);
+        assert_eq!(said(&group(2, 0), 0), [FRAGILE]);
+        assert_eq!(said(&group(4, 0), 0), ["Info: 4 voters tolerate no more failures than 3"]);
+    }
+
+    #[test]
+    fn member_has_one_alert_for_its_worst_problem() {
+        let mut five = group(5, 0);
+        (five.masters[1].catching_up, five.masters[1].behind) = (true, Some(70));
+        assert_eq!(said(&five, 0), ["Warning: Master m2 is catching up: 70 records behind"]);
+        five.masters[1].trouble = Some("slow disk".to_owned());
+        assert_eq!(said(&five, 0), ["Warning: Master m2 has a fault: slow disk"]);
+        (five.masters[1].up, five.masters[1].silent_ms) = (Some(false), Some(7_300));
+        let down = "Warning: Master m2 is down: last contact 7 s ago";
+        assert_eq!(said(&five, 0), [down]);
+        (five.masters[2].up, five.masters[2].silent_ms) = (Some(false), None);
+        assert_eq!(
+            said(&five, 0),
+            [down, "Warning: Master m3 is down: no contact since the election", FRAGILE]
+        );
+    }
+
+    #[test]
+    fn follower_does_not_judge_members_that_it_cannot_see() {
+        let mut seen = GroupReport { me: NodeId(2), serving: false, ..group(3, 0) };
+        seen.masters[2].up = None;
+        assert_eq!(said(&seen, 0), [""; 0]);
+        (seen.leader, seen.leaderless_ms) = (None, LEADERLESS_MS - 1);
+        assert_eq!(said(&seen, 0), [""; 0]);
+        seen.leaderless_ms = LEADERLESS_MS;
+        assert_eq!(said(&seen, 0), ["Critical: No leader for 3 s"]);
+    }
+
+    #[test]
+    fn waiting_promotion_and_frequent_elections_are_reported() {
+        let waiting = GroupReport { promotion_waits: Some("client a is old".to_owned()), ..group(1, 2) };
+        assert_eq!(
+            said(&waiting, 0),
+            [FRAGILE, "Warning: Learners are waiting for promotion: client a is old"]
+        );
+        assert_eq!(said(&group(3, 0), FREQUENT), ["Warning: The leader changed 8 times in 30 minutes"]);
+    }
+}

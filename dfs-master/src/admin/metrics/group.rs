@@ -1,0 +1,80 @@
+//! Metrics of a group of masters. A single master reports itself as a group of one.
+
+use std::fmt;
+
+use dfs_admin::{Page, number, state};
+use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
+use dfs_proto::words::printable;
+
+use super::ms;
+use crate::admin::role::{own_role, role_name};
+
+/// Writes the metrics that every master has about itself.
+pub(super) fn own(page: &mut Page<'_>, group: &GroupReport) -> fmt::Result {
+    let roles = [MasterRole::Leader, MasterRole::Follower, MasterRole::Learner];
+    page.gauges(
+        "dfs_master_role_state",
+        "1 for this master's role: leader, follower or learner",
+        roles.map(|role| (vec![("role", role_name(role).to_owned())], state(role == own_role(group)))),
+    )?;
+    page.gauge("dfs_master_current_term", "This master's Raft term", number(group.term.0))?;
+    let known = "1 if this master is the leader or knows one";
+    page.gauge("dfs_master_leader_known_state", known, state(group.leader.is_some()))?;
+    let changes = "Leaders that this master has seen take over";
+    page.counter("dfs_master_leader_changes", changes, group.leader_changes)?;
+    let applied = "Index of the last metadata log record that this master has applied";
+    page.gauge("dfs_master_log_applied_records", applied, number(group.applied.0))
+}
+
+/// Writes the metrics that only the leader has.
+pub(super) fn members(page: &mut Page<'_>, group: &GroupReport) -> fmt::Result {
+    let voters = group.voters().count();
+    page.gauge(
+        "dfs_master_members",
+        "Masters in the group, including learners",
+        number(group.masters.len() as u64),
+    )?;
+    page.gauge("dfs_master_voting_members", "Masters that vote", number(voters as u64))?;
+    let tolerated = "Further voters that can fail before the group loses its quorum";
+    page.gauge("dfs_master_tolerated_failures", tolerated, number(group.failures_tolerated() as u64))?;
+    let waiting = "1 if learners have caught up, but their promotion is blocked";
+    page.gauge("dfs_master_promotion_waiting_state", waiting, state(group.promotion_waits.is_some()))?;
+    let each = |value: fn(&MasterReport) -> Option<f64>| {
+        group.masters.iter().filter_map(move |master| Some((labels(master), value(master)?)))
+    };
+    page.gauges(
+        "dfs_master_member_up_state",
+        "1 if the member responds to the leader",
+        each(|m| m.up.map(state)),
+    )?;
+    page.gauges(
+        "dfs_master_member_voter_state",
+        "1 if the member votes, 0 for a learner",
+        each(|m| Some(state(m.role != MasterRole::Learner))),
+    )?;
+    page.gauges(
+        "dfs_master_member_silent_seconds",
+        "Time since the member's last message; absent before the first one",
+        each(|m| m.silent_ms.map(ms)),
+    )?;
+    page.gauges(
+        "dfs_master_member_behind_records",
+        "Committed log records that the member has yet to store",
+        each(|m| m.behind.map(number)),
+    )?;
+    page.gauges(
+        "dfs_master_member_catching_up_state",
+        "1 if the member is receiving a checkpoint or is too far behind to replace a failed voter",
+        each(|m| Some(state(m.catching_up))),
+    )?;
+    page.gauges(
+        "dfs_master_member_trouble_state",
+        "1 if the member reports a fault that needs an operator",
+        each(|m| Some(state(m.trouble.is_some()))),
+    )
+}
+
+/// Names need not be unique, so the id is a label too.
+fn labels(master: &MasterReport) -> Vec<(&'static str, String)> {
+    vec![("master", printable(&master.name).into_owned()), ("id", master.id.to_string())]
+}
