@@ -99,6 +99,29 @@ fn show(target: &Target, report: &RecoverReport) -> anyhow::Result<()> {
             Tone::Plain,
         ),
     ]);
+    if report.ahead.is_empty() {
+        println!(
+            "No connected chunk server has seen a later record. Check in `dfs status` that none is missing."
+        );
+    } else {
+        show_ahead(report);
+    }
+    println!();
+    println!(
+        "If a newer backup or log mirror exists, stop the master and restore it (`dfs recover --from-servers`)."
+    );
+    println!(
+        "Otherwise, run `dfs recover --accept-metadata-loss {}` to continue with this log:\n\
+         - Later creates, renames and deletions are undone.\n\
+         - Data in chunks created later becomes unreachable. No replica is deleted.\n\
+         - Mounted clients lose their buffered writes.",
+        report.last_index
+    );
+    Ok(())
+}
+
+/// Prints the chunk servers that have seen records beyond the master's log.
+fn show_ahead(report: &RecoverReport) {
     let mut table = Table::new(&["SERVER", "RECORD", "RECORDS LOST", "CHUNK IDS LOST", "REPLICAS", "REASON"]);
     for server in &report.ahead {
         let records = server.index.0.saturating_sub(report.last_index.0);
@@ -120,16 +143,4 @@ fn show(target: &Target, report: &RecoverReport) -> anyhow::Result<()> {
     println!(
         "The real loss can be much larger: compare the time of this log's backup with the last use of the cluster."
     );
-    println!();
-    println!(
-        "If a newer backup or log mirror exists, stop the master and restore it (`dfs recover --from-servers`)."
-    );
-    println!(
-        "Otherwise, run `dfs recover --accept-metadata-loss {}` to continue with this log:\n\
-         - Later creates, renames and deletions are undone.\n\
-         - Data in chunks created later becomes unreachable. No replica is deleted.\n\
-         - Mounted clients lose their buffered writes.",
-        report.last_index
-    );
-    Ok(())
 }

@@ -188,6 +188,10 @@ async fn on_disk<D: Disk, T: Send + 'static>(
 /// How long to wait, and what is said of it.
 async fn after<D: Disk>(mirrors: &Shared<D>, said: &Said, stopped: &Stopped) -> Duration {
     match stopped {
+        Stopped::Call(CallError::Status(Status::Hold, why)) => {
+            said.trouble(&format!("the master is on hold: {why}"));
+            EVERY
+        }
         Stopped::Call(error @ CallError::Status(status, why))
             if !is_routine(error) && *status != Status::NotLeader =>
         {

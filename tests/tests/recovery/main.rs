@@ -2,5 +2,6 @@
 
 mod backup;
 mod from_servers;
+mod group;
 mod hold;
 mod rebuild;
