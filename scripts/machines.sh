@@ -2,6 +2,8 @@
 # Each has an overlay of one Debian tree, a network namespace and a cgroup of its own. They go away with the script.
 # shellcheck shell=bash
 tree=$root/target/systemd/tree
+# Mounted at /packages on every machine.
+packages=${DFS_PACKAGES:-$root/target/packages}
 lab=dfs-lab-$$
 net=10.77.0
 declare -A leader
@@ -78,7 +80,7 @@ run_machine() {
       join_cgroup "$lab-$1"
       exec systemd-nspawn --quiet -M "$lab-$1" -D "$work/$1/root" --boot --register=no --keep-unit \
         --bind=/dev/fuse ${autofs:+--bind=$autofs} --bind="$work/$1/disk:/srv/dfs/disk1" \
-        --bind-ro="$root/target/packages:/packages" --network-namespace-path="/run/netns/$lab-$1"
+        --bind-ro="$packages:/packages" --network-namespace-path="/run/netns/$lab-$1"
     ) >>"$work/$1/console" 2>&1 </dev/null &
     echo $! >"$work/$1/nspawn"
     code=0

@@ -5,8 +5,9 @@
 # left, upgrade and removal.
 # Mounts that systemd makes when somebody goes in have a machine of their own (test-automount.sh): it takes a kernel that has them.
 # As root, with /dev/fuse.
-# Usage: scripts/test-systemd.sh [prepare | five]    only the packages and the Debian tree; only the five machines, with those
-# DFS_BIN packs these programs.
+# Usage: scripts/test-systemd.sh [prepare | five | group]
+#   prepare: only the packages and the Debian tree. With those, five: only the five machines; group: only test-systemd-group.sh.
+# DFS_BIN packs these programs instead of making a release build. For five and group, DFS_PACKAGES replaces target/packages.
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/machines.sh"
 cd "$root"
@@ -28,9 +29,13 @@ prepare() {
 }
 case ${1:-} in
   prepare) prepare; exit ;;
-  five) [ -d target/packages/previous ] || die "no packages: run it with prepare first" ;;
-  "") prepare; step "a machine whose mount is made when somebody goes in"; scripts/test-automount.sh ;;
-  *) die "usage: scripts/test-systemd.sh [prepare | five]" ;;
+  five) [ -d "$packages/previous" ] || die "no packages: run it with prepare first" ;;
+  group) exec scripts/test-systemd-group.sh ;;
+  "")
+    prepare
+    step "a machine whose mount is made when somebody goes in"; scripts/test-automount.sh
+    step "a group of masters"; scripts/test-systemd-group.sh ;;
+  *) die "usage: scripts/test-systemd.sh [prepare | five | group]" ;;
 esac
 step "boot of five machines"
 start_machines master "${servers[@]}" client

@@ -1,0 +1,177 @@
+#!/usr/bin/env bash
+# Tests a group of masters from packages, on machines that boot systemd, while a workload that must see no error runs.
+# A cluster of the previous release is upgraded and grows to three masters. Then come a rolling upgrade, a killed leader,
+# and the removal and return of a master. m1 to m3 each run a master and a chunk server.
+# Needs root, /dev/fuse and the packages from `scripts/test-systemd.sh prepare`.
+# shellcheck source=scripts/lib.sh
+. "$(dirname "$0")/lib.sh"
+# shellcheck source=scripts/machines.sh
+. "$(dirname "$0")/machines.sh"
+[ "$(id -u)" = 0 ] || die "run as root: the test boots containers"
+[ -d "$packages/previous" ] || die "no packages: run scripts/test-systemd.sh prepare first"
+need_packages jq util-linux
+need_fuse
+masters=(m1 m2 m3)
+begin=$(now_ms)
+
+step() { say "$(($(now_ms) - begin)) ms: $*"; }
+# install_on HOST DIR PACKAGE...
+install_on() { on "$1" sh -ec "dpkg -i $(printf " $2/%s_*.deb" "${@:3}") >/dev/null"; }
+report() { on client dfs --json --master m1,m2,m3 "$@"; }
+group_is() { report master list | jq -e "$1"; }
+servers_up() { report status | jq -e '.servers_up == 3'; }
+leader_name() { report master list | jq -er '.masters[] | select(.role == "leader").name'; }
+# property HOST UNIT NAME
+property() { on "$1" systemctl show -P "$3" "$2"; }
+unit_is() { [ "$(property "$1" "$2" ActiveState)" = "$3" ]; }
+# restarted HOST UNIT OLD_PID
+restarted() { [[ $(property "$1" "$2" MainPID) != @(0|"$3") ]] && unit_is "$1" "$2" active; }
+
+await_three_voters() {
+  await - 60 "three healthy voters" group_is \
+    '.serving and ([.masters[] | select(.role != "learner" and .up and (.catching_up | not))] | length == 3)'
+}
+
+# upgrade HOST DIR PACKAGE UNIT: installs the package, which restarts the unit.
+upgrade() {
+  local pid
+  pid=$(property "$1" "$4" MainPID)
+  install_on "$1" "$2" "$3"
+  await - 60 "restart of $4 on $1" restarted "$1" "$4" "$pid"
+  if on "$1" journalctl -b -u "$4" --no-pager | grep 'Failed with result'; then die "$4 on $1 did not restart cleanly"; fi
+}
+
+# join_group HOST ADDRESSES
+join_group() {
+  on "$1" runuser -u dfs-master -- dfs-master join --data /var/lib/dfs-master --master "$2"
+  on "$1" systemctl enable --now --quiet dfs-master
+}
+
+# start_workload NAME: mounts /mnt/NAME by the address of m1 alone, and runs the workload there.
+start_workload() {
+  workload=$1
+  on client mkdir "/mnt/$1" "/root/$1"
+  on client mount -t dfs m1:9400 "/mnt/$1"
+  on client systemd-run --quiet --unit "workload-$1" --remain-after-exit /root/workload.sh "/mnt/$1/$1" "/root/$1"
+  check_workload
+}
+rounds() { on client cat "/root/$workload/rounds" 2>/dev/null || echo 0; }
+workload_failed() { unit_is client "workload-$workload" failed; }
+workload_passed() { [ "$(rounds)" -ge "$1" ] || workload_failed; }
+workload_ended() { [ "$(property client "workload-$1" SubState)" != running ]; }
+
+# Waits for further rounds of the current workload.
+check_workload() {
+  await - 60 "progress of the workload" workload_passed $(($(rounds) + 3))
+  ! workload_failed || die "the workload failed: $(on client journalctl -u "workload-$workload" --no-pager)"
+}
+
+# stop_workload NAME: also unmounts.
+stop_workload() {
+  on client touch "/root/$1/stop"
+  await - 60 "end of the workload" workload_ended "$1"
+  unit_is client "workload-$1" active || die "the workload failed: $(on client journalctl -u "workload-$1" --no-pager)"
+  on client umount "/mnt/$1"
+  echo "workload $1: $(on client cat "/root/$1/rounds") rounds"
+}
+
+step "boot of four machines"
+start_machines "${masters[@]}" client
+install "$root/scripts/systemd/workload.sh" "$work/client/root/root/"
+
+step "a cluster of the previous release"
+install_on m1 /packages/previous dfs-master
+on m1 runuser -u dfs-master -- dfs-master init --data /var/lib/dfs-master --replicas 2
+on m1 systemctl enable --now --quiet dfs-master
+for number in 1 2 3; do
+  install_on "m$number" /packages/previous dfs-chunkserver
+  on "m$number" chown dfs-chunkserver: /srv/dfs/disk1
+  on "m$number" tee /etc/dfs/chunkserver-a.toml >/dev/null <<TOML
+master = "$net.1:9400"
+listen = "0.0.0.0:9720"
+advertise = "$net.$number:9720"
+disk = ["/srv/dfs/disk1"]
+TOML
+  on "m$number" systemctl enable --now --quiet dfs-chunkserver@a
+done
+install_on client /packages/previous dfs-client
+install_on client /packages dfs-tools
+start_workload old
+
+step "upgrade of the master and the chunk servers"
+upgrade m1 /packages dfs-master dfs-master
+check_workload
+for host in "${masters[@]}"; do
+  upgrade "$host" /packages dfs-chunkserver dfs-chunkserver@a
+  await - 60 "three chunk servers" servers_up
+  check_workload
+done
+
+step "two masters join, and wait for the old client"
+for host in m2 m3; do
+  install_on "$host" /packages dfs-master dfs-tools
+  join_group "$host" m1
+done
+await - 60 "wait for the old client" group_is '.promotion_waits // "" | contains("/mnt/old")'
+group_is '[.masters[].role] == ["leader", "learner", "learner"]' >/dev/null || die "a master was promoted too early"
+check_workload
+
+step "the client is upgraded, and the group gets three voters"
+install_on client /packages dfs-client
+start_workload new
+stop_workload old
+await_three_voters
+check_workload
+# On a follower's host, dfs finds the cluster without --master.
+on m3 dfs master list
+on m3 dfs status >/dev/null
+
+step "rolling upgrade of the masters"
+for host in "${masters[@]}"; do
+  led=$(leader_name)
+  upgrade "$host" /packages/upgrade dfs-master dfs-master
+  if [ "$led" = "$host" ]; then
+    on "$host" journalctl -b -u dfs-master --no-pager | grep 'handing over.*stopping' || die "$host stopped without a hand-over"
+  fi
+  await_three_voters
+  check_workload
+  echo "$host is upgraded; $(leader_name) leads"
+done
+
+step "kill -9 of the leader"
+host=$(leader_name)
+term=$(report master list | jq .term)
+pid=$(property "$host" dfs-master MainPID)
+on "$host" kill -9 "$pid"
+check_workload
+await - 60 "restart of the master on $host" restarted "$host" dfs-master "$pid"
+await_three_voters
+group_is ".term > $term" >/dev/null || die "there was no election"
+
+step "removal of m1, the only master that the client and the chunk servers were given"
+if [ "$(leader_name)" = m1 ]; then report master hand-over m2 >/dev/null; fi
+await - 20 "other leader than m1" group_is '.serving and .leader != 1'
+report master remove m1 >/dev/null
+await - 20 "clean exit of m1" unit_is m1 dfs-master inactive
+check_workload
+# As at the next boot. A unit that systemd keeps restarting never reaches the state `failed`.
+if on m1 systemctl start dfs-master 2>/dev/null; then die "the removed master started"; fi
+await - 10 "end of the attempts to start m1" unit_is m1 dfs-master failed
+[ "$(property m1 dfs-master NRestarts)" = 0 ] || die "systemd restarted the removed master"
+[ "$(property m1 dfs-master ExecMainStatus)" = 2 ] || die "the removed master did not exit with 2"
+
+step "m1 joins again with an empty directory"
+on m1 find /var/lib/dfs-master -mindepth 1 -delete
+join_group m1 m2,m3
+await_three_voters
+check_workload
+
+step "a new mount finds the lock and everything that the workloads wrote"
+on client sh -ec 'mkdir /mnt/check; echo "m1,m2,m3 /mnt/check dfs _netdev,nofail 0 0" >>/etc/fstab; mount /mnt/check'
+code=0
+on client flock --nonblock --conflict-exit-code 75 /mnt/check/new/journal true || code=$?
+[ $code = 75 ] || die "the workload lost its lock: flock exited with $code"
+stop_workload new
+for name in old new; do on client diff -r "/root/$name/expected" "/mnt/check/$name"; done
+on client umount /mnt/check
+step "all passed"
