@@ -4,7 +4,7 @@
 # Usage: scripts/reliability.sh [PART...]   parts: simulate powercut crashimages flips matrix planted; all if none is given
 #        scripts/reliability.sh --render    only writes the tables anew, from the records in docs/evidence/reliability/
 #        scripts/reliability.sh --check     fails if they are not what the records say
-# SEED and SEEDS (in whole slices of 5,000), CUTS (on each filesystem), IMAGES, FLIPS and TIMES (of the matrix) choose other sizes.
+# SEED and SEEDS (in whole slices of 5,000), CUTS (on each filesystem; half as many more with three masters), IMAGES, FLIPS and TIMES (of the matrix) choose other sizes.
 # Slices that are recorded of this build are not run again; the last complete run is kept until it has 200,000 seeds.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -85,6 +85,7 @@ powercut() {
     for spread in one each; do
       "$bin/powercut" --quiet --fs $fs --spread $spread --cuts $((${CUTS:-100} / 2)) --report "$new" || code=1
     done
+    "$bin/powercut" --quiet --fs $fs --spread each --masters 3 --cuts $((${CUTS:-100} / 2)) --report "$new" || code=1
   done
   return $code
 }

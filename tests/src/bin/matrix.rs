@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use dfs_tests::cluster::binaries;
-use dfs_tests::real::matrix::{Options, ROWS, Row, run};
+use dfs_tests::real::matrix::{self, Options, Row, run};
 use dfs_tests::record;
 
 /// Break a cluster of real processes in network namespaces, in one way after the other
@@ -43,10 +43,10 @@ const NOT_RUN: &[(&str, &str)] =
 
 fn rows(names: &[String]) -> Result<Vec<&'static Row>, String> {
     if names.is_empty() {
-        return Ok(ROWS.iter().collect());
+        return Ok(matrix::rows().collect());
     }
     let find = |name: &String| {
-        let row = ROWS.iter().find(|row| row.name == name);
+        let row = matrix::rows().find(|row| row.name == name);
         row.ok_or_else(|| format!("no row {name}; `matrix --list` prints all"))
     };
     names.iter().map(find).collect()
@@ -55,7 +55,7 @@ fn rows(names: &[String]) -> Result<Vec<&'static Row>, String> {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     if cli.list {
-        for row in ROWS {
+        for row in matrix::rows() {
             println!("{:18} {}", row.name, row.fault);
         }
         return ExitCode::SUCCESS;

@@ -25,6 +25,9 @@ struct Cli {
     /// one: all state on one filesystem; each: one for every process, of which one or all are cut
     #[arg(long, default_value = "one")]
     spread: Spread,
+    /// Number of masters: 1, 3 or 5. With `--spread each`, a group's leader, all hosts and any host are cut in turn
+    #[arg(long, default_value_t = 1, value_parser = master_count)]
+    masters: u16,
     /// Chooses what is done and cut; the machine's timing is not its to choose
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -39,11 +42,16 @@ struct Cli {
     report: Option<PathBuf>,
 }
 
+fn master_count(text: &str) -> Result<u16, &'static str> {
+    text.parse().ok().filter(|count| [1, 3, 5].contains(count)).ok_or("expected 1, 3 or 5")
+}
+
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let options = Options {
         fs: cli.fs,
         spread: cli.spread,
+        masters: cli.masters,
         cuts: cli.cuts,
         seed: cli.seed,
         dir: cli.dir,
@@ -60,13 +68,15 @@ fn main() -> ExitCode {
     for violation in report.violations.iter().take(10) {
         println!("VIOLATION {violation}");
     }
-    let Options { fs, spread, seed, .. } = options;
-    println!("powercut {fs} {spread:?} seed {seed}: {report}");
+    let Options { fs, spread, masters, seed, .. } = options;
+    println!("powercut {fs} {spread:?} masters {masters} seed {seed}: {report}");
+    let hosts = if spread == Spread::One { "one" } else { "each its own" };
     let figures = json!({
         "fs": fs.to_string(),
-        "hosts": if spread == Spread::One { "one" } else { "each its own" },
+        "hosts": if masters == 1 { hosts.to_owned() } else { format!("{hosts}, {masters} masters") },
         "cuts": report.cuts,
         "of_all": report.of_all,
+        "of_leader": report.of_leader,
         "in_recovery": report.again,
         "operations": report.operations,
         "fsyncs": report.synced,

@@ -1,6 +1,6 @@
 //! A directory that fails on demand: a FUSE server of this process shows a directory of a real filesystem, and
-//! answers reads, writes or syncs with EIO, or says that the disk is full, when told to. A chunk server that keeps
-//! its disk in it takes it for a disk that goes bad.
+//! answers reads, writes or syncs with EIO, says that the disk is full, or hangs, when told to. A daemon that keeps
+//! its state in it takes it for a disk that goes bad.
 //!
 //! It serves what `dfs-disk` asks of a filesystem and nothing else: files and directories, no links.
 
@@ -27,6 +27,8 @@ use self::tree::Tree;
 
 /// Names change behind nobody's back, but faults come and go.
 const TTL: Duration = Duration::ZERO;
+/// How often a blocked sync checks whether the fault has ended.
+const HANG_POLL: Duration = Duration::from_millis(10);
 
 /// What goes wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,6 +43,8 @@ pub enum Fault {
     /// Everything that takes space fails with ENOSPC, and no space is free. Overwriting goes on, and filling
     /// what was allocated, as on a filesystem that writes blocks in place.
     Full = 4,
+    /// The next sync blocks until the fault ends, and all later calls wait behind it.
+    Hang = 5,
 }
 
 /// What the server and those who break it share.
@@ -75,7 +79,7 @@ impl Faulty {
         Ok(Faulty { shown, session, at: at.to_owned() })
     }
 
-    /// How many calls it has made fail.
+    /// How many calls it has made fail or hang.
     #[must_use]
     pub fn failed(&self) -> u64 {
         self.shown.failed.load(Ordering::Relaxed)
@@ -101,6 +105,7 @@ impl Faulty {
 
 impl Drop for Faulty {
     fn drop(&mut self) {
+        self.set(Fault::None);
         // Where the kernel's list of connections is not mounted, it ends with the last mount.
         drop(self.abort());
         if let Some(Err(error)) = self.session.take().map(BackgroundSession::umount_and_join) {
@@ -112,6 +117,13 @@ impl Drop for Faulty {
 impl Shown {
     fn has(&self, fault: Fault) -> bool {
         self.fault.load(Ordering::Relaxed) == fault as u8
+    }
+
+    fn wait_while_hung(&self) {
+        self.failed.fetch_add(u64::from(self.has(Fault::Hang)), Ordering::Relaxed);
+        while self.has(Fault::Hang) {
+            std::thread::sleep(HANG_POLL);
+        }
     }
 
     /// Fails if that is the fault.
@@ -305,6 +317,7 @@ impl Filesystem for Server {
     }
 
     fn fsync(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        self.0.wait_while_hung();
         let synced = self.0.pass(Fault::Sync);
         empty(reply, synced.and_then(|()| self.0.tree.file(ino)?.sync_data()));
     }

@@ -5,6 +5,7 @@
 mod rig;
 mod rows;
 mod disks;
+mod groups;
 mod rest;
 
 use std::collections::BTreeMap;
@@ -14,7 +15,10 @@ use std::time::Duration;
 use super::clock;
 use super::work::Kind;
 
-pub use self::rows::ROWS;
+/// Returns all rows: those with one master, then those with three.
+pub fn rows() -> impl Iterator<Item = &'static Row> {
+    rows::ROWS.iter().chain(groups::ROWS)
+}
 
 /// How long calls may take while the fault is there and after it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,6 +39,19 @@ pub enum Needs {
     FaultyDisks,
     /// Mounts that come and go: what they share is not always open on all of them.
     Mounts,
+    /// Three masters. No call of a program may fail.
+    Group,
+    /// The same with a disk that fails on demand under the first master.
+    GroupWithFaultyDisk,
+}
+
+impl Needs {
+    fn masters(self) -> u16 {
+        match self {
+            Needs::Nothing | Needs::FaultyDisk | Needs::FaultyDisks | Needs::Mounts => 1,
+            Needs::Group | Needs::GroupWithFaultyDisk => 3,
+        }
+    }
 }
 
 /// A fault of the table.

@@ -1,5 +1,7 @@
-//! A cluster: a master, chunk servers and mounts, each a [`Daemon`] on its [`Host`], started in any order and as
+//! A cluster: masters, chunk servers and mounts, each a [`Daemon`] on its [`Host`], started in any order and as
 //! often as faults want it. Each listens where it did at first, so that the others find it again.
+
+mod group;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -14,16 +16,27 @@ use super::volume::run;
 /// One of the processes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub enum Who {
+    /// The master that created the cluster.
     Master,
+    /// A master that joined it, from 0.
+    Joined(u16),
     /// From 0.
     Server(u16),
     Mount(u16),
+}
+
+impl Who {
+    #[must_use]
+    pub fn is_master(self) -> bool {
+        matches!(self, Who::Master | Who::Joined(_))
+    }
 }
 
 impl fmt::Display for Who {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Who::Master => f.write_str("master"),
+            Who::Joined(n) => write!(f, "master{}", n + 2),
             Who::Server(n) => write!(f, "cs{}", n + 1),
             Who::Mount(n) => write!(f, "mount{}", n + 1),
         }
@@ -78,18 +91,39 @@ impl Nodes {
     /// # Errors
     /// When the directories can't be made.
     pub fn new(dir: &Path, bin: &Path, shape: Shape, place: impl Fn(Who) -> Place) -> anyhow::Result<Nodes> {
+        Nodes::with_masters(1, dir, bin, shape, place)
+    }
+
+    /// The same with a group of `masters`.
+    ///
+    /// # Errors
+    /// When the directories can't be made.
+    pub fn with_masters(
+        masters: u16,
+        dir: &Path,
+        bin: &Path,
+        shape: Shape,
+        place: impl Fn(Who) -> Place,
+    ) -> anyhow::Result<Nodes> {
         for sub in ["run", "log"] {
             std::fs::create_dir_all(dir.join(sub))?;
         }
+        let joined = (0..masters.saturating_sub(1)).map(Who::Joined);
         let servers = (0..shape.servers).map(Who::Server);
-        let all = [Who::Master].into_iter().chain(servers).chain((0..shape.mounts).map(Who::Mount));
+        let all =
+            [Who::Master].into_iter().chain(joined).chain(servers).chain((0..shape.mounts).map(Who::Mount));
         let nodes = all.map(|who| {
             let name = who.to_string();
             let daemon = Daemon::new(&name, dir.join(format!("log/{name}.log")));
             Node { who, daemon, place: place(who) }
         });
         let nodes = nodes.collect();
-        Ok(Nodes { dir: dir.to_owned(), bin: bin.to_owned(), shape, nodes, mount_options: Vec::new() })
+        let mut nodes =
+            Nodes { dir: dir.to_owned(), bin: bin.to_owned(), shape, nodes, mount_options: Vec::new() };
+        if nodes.is_group() {
+            nodes.choose_master_ports()?;
+        }
+        Ok(nodes)
     }
 
     #[must_use]
@@ -115,10 +149,11 @@ impl Nodes {
         node.map(|node| node.place.at.clone()).unwrap_or_default()
     }
 
-    /// Where mounts and tools find the master.
+    /// The masters' addresses, separated by commas.
     #[must_use]
-    pub fn master_addr(&self) -> &str {
-        &self.nodes[0].place.listen
+    pub fn master_addr(&self) -> String {
+        let masters = self.nodes.iter().filter(|node| node.who.is_master());
+        masters.map(|node| node.place.listen.as_str()).collect::<Vec<_>>().join(",")
     }
 
     /// Starts one, and waits until it serves.
@@ -127,7 +162,7 @@ impl Nodes {
     /// When it does not come up.
     pub fn start(&mut self, who: Who) -> anyhow::Result<()> {
         match who {
-            Who::Master => self.start_master(),
+            Who::Master | Who::Joined(_) => self.start_master(who),
             Who::Server(_) => self.start_server(who),
             Who::Mount(_) => self.start_mount(who),
         }
@@ -164,6 +199,14 @@ impl Nodes {
         self.node(who)?.daemon.signal(signal)
     }
 
+    /// Waits until it has exited.
+    ///
+    /// # Errors
+    /// When that takes over a minute.
+    pub fn wait_gone(&mut self, who: Who) -> anyhow::Result<()> {
+        self.node(who)?.daemon.wait_gone()
+    }
+
     /// Whether it runs.
     pub fn is_running(&mut self, who: Who) -> bool {
         self.node(who).is_ok_and(|node| node.daemon.is_running())
@@ -174,18 +217,24 @@ impl Nodes {
     /// # Errors
     /// When it fails, or prints no JSON.
     pub fn tool(&self, from: Who, args: &[&str]) -> anyhow::Result<serde_json::Value> {
-        let dfs = self.bin.join("dfs").display().to_string();
-        let host = self.nodes.iter().find(|node| node.who == from).map(|node| &node.place.host);
+        let printed =
+            self.run_on(from, "dfs", &[&["--master", &self.master_addr(), "--json"], args].concat())?;
+        serde_json::from_str(&printed).with_context(|| format!("dfs {}", args.join(" ")))
+    }
+
+    /// Runs one of the dfs programs in the network namespace of `who`, and returns its output.
+    fn run_on(&self, who: Who, program: &str, args: &[&str]) -> anyhow::Result<String> {
+        let host = self.nodes.iter().find(|node| node.who == who).map(|node| &node.place.host);
         let mut words = Vec::new();
         if let Some(name) = host.and_then(|host| host.netns.as_ref()) {
             words.extend(["nsenter".to_owned(), format!("--net=/run/netns/{name}")]);
         }
-        words.extend([dfs, "--master".to_owned(), self.master_addr().to_owned(), "--json".to_owned()]);
+        words.push(self.bin.join(program).display().to_string());
         let output = Command::new(&words[0]).args(&words[1..]).args(args).output()?;
         if !output.status.success() {
-            bail!("dfs {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+            bail!("{program} {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim());
         }
-        serde_json::from_slice(&output.stdout).with_context(|| format!("dfs {}", args.join(" ")))
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     /// The last lines of every process's log.
@@ -195,24 +244,34 @@ impl Nodes {
         self.nodes.iter().map(tail).collect::<Vec<_>>().join("\n")
     }
 
-    fn start_master(&mut self) -> anyhow::Result<()> {
-        let data = self.at(Who::Master).join("data");
+    fn start_master(&mut self, who: Who) -> anyhow::Result<()> {
+        let data = self.at(who).join("data");
         if !data.join("cluster.json").exists() {
             std::fs::create_dir_all(&data)?;
-            let (replicas, size) = (self.shape.replicas.to_string(), self.shape.chunk_size.to_string());
-            let binary = self.bin.join("dfs-master").display().to_string();
             let at = data.display().to_string();
-            run(&binary, &["init", "--data", &at, "--replicas", &replicas, "--chunk-size", &size])?;
+            if who == Who::Master {
+                let (replicas, size) = (self.shape.replicas.to_string(), self.shape.chunk_size.to_string());
+                self.run_on(
+                    who,
+                    "dfs-master",
+                    &["init", "--data", &at, "--replicas", &replicas, "--chunk-size", &size],
+                )?;
+            } else {
+                self.join(who, &at)?;
+            }
         }
         let mut args = words(&["run", "--data", &data.display().to_string()]);
+        if self.is_group() {
+            args.extend(words(&["--name", &who.to_string()]));
+        }
         args.extend(self.shape.master_options.clone());
-        self.serve(Who::Master, "dfs-master", args)
+        self.serve(who, "dfs-master", args)
     }
 
     fn start_server(&mut self, who: Who) -> anyhow::Result<()> {
         let disk = self.at(who).join("disk");
         std::fs::create_dir_all(&disk)?;
-        let master = self.master_addr().to_owned();
+        let master = self.master_addr();
         let mut args = words(&["--master", &master, "--name", &who.to_string()]);
         args.extend(words(&["--disk", &disk.display().to_string()]));
         args.extend(self.shape.server_options.clone());
@@ -249,7 +308,7 @@ impl Nodes {
     fn start_mount(&mut self, who: Who) -> anyhow::Result<()> {
         let at = self.at(who);
         std::fs::create_dir_all(&at)?;
-        let mut args = words(&["--master", self.master_addr(), &at.display().to_string(), "--foreground"]);
+        let mut args = words(&["--master", &self.master_addr(), &at.display().to_string(), "--foreground"]);
         if !self.shape.unix {
             args.extend(words(&["-o", "tcp"]));
         }
@@ -280,14 +339,14 @@ fn words(list: &[&str]) -> Vec<String> {
 }
 
 /// Whether something is mounted exactly there.
-fn is_mounted(at: &Path) -> bool {
+pub(crate) fn is_mounted(at: &Path) -> bool {
     let table = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let at = at.display().to_string();
     table.lines().any(|line| line.split(' ').nth(1) == Some(at.as_str()))
 }
 
 /// Takes away what a killed mount leaves; programs get ENOTCONN.
-fn clear_mount(at: &Path) -> anyhow::Result<()> {
+pub(crate) fn clear_mount(at: &Path) -> anyhow::Result<()> {
     while is_mounted(at) {
         run("umount", &["--lazy", &at.display().to_string()])?;
     }

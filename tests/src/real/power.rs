@@ -42,6 +42,8 @@ impl FromStr for Spread {
 pub struct Options {
     pub fs: FsKind,
     pub spread: Spread,
+    /// 1, 3 or 5. A group must lose no acknowledged change of a name, whether synced or not.
+    pub masters: u16,
     pub cuts: u64,
     pub seed: u64,
     /// Where the images go; a directory is made in it, and removed unless something was violated.
@@ -58,6 +60,8 @@ pub struct Report {
     pub cuts: u64,
     /// Cuts of everything at once; the others took one host.
     pub of_all: u64,
+    /// Cuts of the host of a group's leader alone. The cluster must be usable before that host returns.
+    pub of_leader: u64,
     /// Cuts while the cluster recovered from one.
     pub again: u64,
     /// Cuts that took the mounts too.
@@ -79,9 +83,10 @@ impl std::fmt::Display for Report {
         let (usable, readable) = (self.usable_max.as_secs_f64(), self.readable_max.as_secs_f64());
         write!(
             f,
-            "cuts {} of-all {} in-recovery {} with-mounts {} operations {} fsyncs {} judged-MB {} usable-max-s {usable:.1} readable-max-s {readable:.1} violations {}",
+            "cuts {} of-all {} of-leader {} in-recovery {} with-mounts {} operations {} fsyncs {} judged-MB {} usable-max-s {usable:.1} readable-max-s {readable:.1} violations {}",
             self.cuts,
             self.of_all,
+            self.of_leader,
             self.again,
             self.with_mounts,
             self.operations,

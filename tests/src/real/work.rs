@@ -76,6 +76,8 @@ pub struct Record {
     pub violations: Vec<Violation>,
     pub operations: u64,
     pub slow: Vec<Slow>,
+    /// Calls that failed, other than for a name that is missing or taken.
+    pub errors: Vec<String>,
     /// Disks are dying and the processes that use them are not dead yet. Kernels acknowledge a sync then that did
     /// nothing, so that none counts.
     pub dying: bool,
@@ -104,7 +106,16 @@ impl Shared {
     }
 
     /// Makes a call and measures it.
-    pub fn call<T>(&self, actor: Actor, kind: Kind, what: String, call: impl FnOnce() -> T) -> T {
+    ///
+    /// # Errors
+    /// The call's.
+    pub fn call<T>(
+        &self,
+        actor: Actor,
+        kind: Kind,
+        what: String,
+        call: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
         let began = clock::now();
         self.record().now_at.insert(actor, (began, what.clone()));
         let result = call();
@@ -112,6 +123,12 @@ impl Shared {
         let mut record = self.record();
         record.now_at.remove(&actor);
         record.operations += 1;
+        if let Err(error) = &result
+            && !(kind == Kind::Name
+                && matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists))
+        {
+            record.errors.push(format!("error: {actor:?} {what}: {error}"));
+        }
         if took > SLOW {
             record.slow.push(Slow { actor, kind, began, took, what });
         }

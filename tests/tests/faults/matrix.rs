@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dfs_tests::cluster::binaries;
-use dfs_tests::real::matrix::{Options, ROWS, run};
+use dfs_tests::real::matrix::{Options, rows, run};
 
 /// What other tests beside this one may cost.
 const SLACK: Duration = Duration::from_secs(4);
 
 fn is_green(name: &str) {
-    let row = ROWS.iter().find(|row| row.name == name).unwrap();
+    let row = rows().find(|row| row.name == name).unwrap();
     let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
     let report = run(row, &Options { seed: 1, dir, bin: binaries(), slack: SLACK }).unwrap();
     assert!(report.violations.is_empty(), "{report}\n{:#?}", report.violations);
@@ -53,4 +53,14 @@ fn disks_that_are_full_all_at_once() {
 #[test]
 fn a_server_that_is_left_out_while_disks_are_full() {
     is_green("full-pause");
+}
+
+#[test]
+fn a_leader_that_is_cut_off_from_its_followers() {
+    is_green("leader-cut");
+}
+
+#[test]
+fn a_leader_whose_disk_hangs() {
+    is_green("leader-disk-hung");
 }

@@ -5,28 +5,35 @@
 use std::path::PathBuf;
 
 use dfs_tests::cluster::binaries;
-use dfs_tests::real::power::{Options, Spread, run};
+use dfs_tests::real::power::{Options, Report, Spread, run};
 use dfs_tests::real::volume::FsKind;
 
-fn three_cuts(fs: FsKind, spread: Spread) {
+fn three_cuts(fs: FsKind, spread: Spread, masters: u16) -> Report {
     let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
-    let options = Options { fs, spread, cuts: 3, seed: 1, dir, bin: binaries(), verbose: false };
+    let options = Options { fs, spread, masters, cuts: 3, seed: 1, dir, bin: binaries(), verbose: false };
     let report = run(&options).unwrap();
     assert!(report.violations.is_empty(), "{:#?}", report.violations);
     assert!(report.cuts >= 3 && report.synced > 0 && report.judged_bytes > 0, "{report}");
+    report
 }
 
 #[test]
 fn what_was_synced_survives_cuts_of_everything_on_ext4() {
-    three_cuts(FsKind::Ext4, Spread::One);
+    three_cuts(FsKind::Ext4, Spread::One, 1);
 }
 
 #[test]
 fn what_was_synced_survives_cuts_of_everything_on_xfs() {
-    three_cuts(FsKind::Xfs, Spread::One);
+    three_cuts(FsKind::Xfs, Spread::One, 1);
 }
 
 #[test]
 fn what_was_synced_survives_cuts_of_one_host_or_all() {
-    three_cuts(FsKind::Ext4, Spread::Each);
+    three_cuts(FsKind::Ext4, Spread::Each, 1);
+}
+
+#[test]
+fn a_group_survives_cuts_of_its_leader_and_of_everything() {
+    let report = three_cuts(FsKind::Ext4, Spread::Each, 3);
+    assert!(report.of_leader > 0 && report.of_all > 0, "{report}");
 }

@@ -11,7 +11,7 @@ use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::units::ChunkSize;
 use rustix::process::Signal;
 
-use super::rig::{CHUNK, Rig, SERVERS};
+use super::rig::{CHUNK, LOOKER, Rig, SERVERS};
 use crate::real::clock;
 use crate::real::nodes::Who;
 
@@ -30,6 +30,7 @@ impl Rig {
     /// Waits until all servers are there and every chunk has its replicas.
     pub(super) fn come_to_rest(&mut self) -> anyhow::Result<()> {
         let began = clock::now();
+        self.nodes.wait_for_masters(LOOKER)?;
         let mut last = String::new();
         let rest = clock::poll(REST_LIMIT, || {
             let whole = self.look_at_status();

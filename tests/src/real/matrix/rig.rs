@@ -1,7 +1,7 @@
 //! The cluster of a row: hosts on a network, programs on its mounts, and hands to break it with.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use crate::real::work::{Kind, Running, Shared, WorkFile, path_of, prepare, write
 pub(super) const SERVERS: u16 = 4;
 /// Mounts with programs; one more looks at the end.
 const MOUNTS: u16 = 2;
-const LOOKER: Who = Who::Mount(MOUNTS);
+pub(super) const LOOKER: Who = Who::Mount(MOUNTS);
 pub(super) const CHUNK: u32 = 65536;
 /// Files that only one mount uses, files that all use, and files that are only read.
 const PRIVATE: u32 = 2;
@@ -46,6 +46,8 @@ pub(super) struct Rig {
     /// What keeps shared files shared.
     held: Option<Held>,
     pub(super) faulty: Vec<Faulty>,
+    /// The first master's disk, if the row needs it to fail.
+    pub(super) master_disk: Option<Faulty>,
     pub(super) network: Network,
     pub(super) shared: Arc<Shared>,
     pub(super) report: Report,
@@ -64,28 +66,42 @@ pub(super) fn port(who: Who) -> Port {
         Who::Master => 0,
         Who::Server(n) => 1 + n,
         Who::Mount(n) => 1 + SERVERS + n,
+        Who::Joined(n) => 1 + SERVERS + MOUNTS + 1 + n,
     };
     Port(u8::try_from(number).unwrap_or(u8::MAX))
 }
 
-fn shape() -> Shape {
+fn shape(needs: Needs) -> Shape {
+    // Seconds instead of a minute until a server that stays away is replaced.
+    let mut master_options = vec!["--repair-delay".into(), "5".into()];
+    if needs == Needs::GroupWithFaultyDisk {
+        // Log segments are preallocated, so a full disk first affects checkpoints.
+        master_options.extend(["--snapshot-records".into(), "200".into()]);
+    }
     Shape {
         servers: SERVERS,
         replicas: 3,
         mounts: MOUNTS + 1,
         chunk_size: CHUNK,
         unix: false,
-        // Seconds instead of a minute until a server that stays away is replaced.
-        master_options: vec!["--repair-delay".into(), "5".into()],
+        master_options,
         server_options: Vec::new(),
     }
+}
+
+/// Mounts a disk that fails on demand at `at`, and stores its contents in the sibling directory `under`.
+fn faulty_at(at: &Path) -> anyhow::Result<Faulty> {
+    let under = at.with_file_name("under");
+    std::fs::create_dir_all(&under)?;
+    std::fs::create_dir_all(at)?;
+    Faulty::new(&under, at)
 }
 
 impl Rig {
     pub(super) fn new(options: &Options, needs: Needs) -> anyhow::Result<Rig> {
         let dir =
             TempDir::with_prefix_in("dfs-matrix.", &options.dir).context("no directory for the state")?;
-        let network = Network::new(u8::try_from(1 + SERVERS + MOUNTS + 1)?)?;
+        let network = Network::new(u8::try_from(needs.masters() + SERVERS + MOUNTS + 1)?)?;
         let under = SharedDir::new(&dir.path().join("vol"))?;
         let root = dir.path().join("vol/state");
         let volume = Volume::create(FsKind::Ext4, &dir.path().join("state.img"), STATE_BYTES, &root)?;
@@ -94,11 +110,12 @@ impl Rig {
             listen: format!("{}:9700", network.address(port(who))),
             at: root.join(who.to_string()),
         };
-        let nodes = Nodes::new(&root, &options.bin, shape(), place)?;
+        let nodes = Nodes::with_masters(needs.masters(), &root, &options.bin, shape(needs), place)?;
         let mut rig = Rig {
             nodes,
             held: None,
             faulty: Vec::new(),
+            master_disk: None,
             network,
             shared: Arc::default(),
             report: Report::default(),
@@ -111,6 +128,7 @@ impl Rig {
         };
         rig.make_faulty()?;
         rig.start_all()?;
+        rig.nodes.wait_for_masters(LOOKER)?;
         let mount = rig.nodes.at(Who::Mount(0));
         let names: Vec<Actor> = (0..MOUNTS).map(|client| Actor { client, stream: STREAMS }).collect();
         prepare(&mount, &rig.all_files(), &names)?;
@@ -126,16 +144,15 @@ impl Rig {
 
     fn make_faulty(&mut self) -> anyhow::Result<()> {
         let count = match self.needs {
-            Needs::Nothing | Needs::Mounts => 0,
+            Needs::Nothing | Needs::Mounts | Needs::Group | Needs::GroupWithFaultyDisk => 0,
             Needs::FaultyDisk => 1,
             Needs::FaultyDisks => SERVERS,
         };
         for server in 0..count {
-            let at = self.nodes.at(Who::Server(server));
-            let (under, disk) = (at.join("under"), at.join("disk"));
-            std::fs::create_dir_all(&under)?;
-            std::fs::create_dir_all(&disk)?;
-            self.faulty.push(Faulty::new(&under, &disk)?);
+            self.faulty.push(faulty_at(&self.nodes.at(Who::Server(server)).join("disk"))?);
+        }
+        if self.needs == Needs::GroupWithFaultyDisk {
+            self.master_disk = Some(faulty_at(&self.nodes.at(Who::Master).join("data"))?);
         }
         Ok(())
     }
@@ -185,10 +202,10 @@ impl Rig {
 
     /// Holds every call since the strike against the bounds. A mount that was struck itself does not count.
     pub(super) fn measure(&mut self, struck: Duration, bounds: Bounds) {
-        let spared = match self.needs {
-            Needs::Mounts => Some(0),
-            Needs::Nothing | Needs::FaultyDisk | Needs::FaultyDisks => None,
-        };
+        let spared = (self.needs == Needs::Mounts).then_some(0);
+        if self.nodes.is_group() {
+            self.report.violations.append(&mut self.shared.record().errors);
+        }
         let slow = std::mem::take(&mut self.shared.record().slow);
         let mut longest: BTreeMap<Kind, Duration> = BTreeMap::new();
         for call in slow.iter().filter(|call| call.began + call.took > struck) {

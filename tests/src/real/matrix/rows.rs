@@ -32,8 +32,8 @@ const LASTS: Duration = seconds(12);
 
 pub(super) const USUAL: Bounds = Bounds { still: ELSEWHERE, others: EXCLUDED };
 
-/// All rows that are built.
-pub const ROWS: &[Row] = &[
+/// The rows with a single master.
+pub(super) const ROWS: &[Row] = &[
     Row {
         name: "kill-secondary",
         fault: "kill -9, back after 12 s",

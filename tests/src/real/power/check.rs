@@ -14,6 +14,7 @@ use crate::model::stamp::{SECTOR, Stamp, fill};
 use crate::real::clock;
 use crate::real::look::{Look, in_time, look};
 use crate::real::nodes::Who;
+use crate::real::work::path_of;
 
 /// Sectors of a file that is written once: two chunks.
 const ARCHIVED: u64 = 256;
@@ -52,6 +53,21 @@ impl Rig {
             Ok(())
         })?;
         Ok(clock::now().saturating_sub(began))
+    }
+
+    /// Syncs every file through `mount`. A mount reports lost writes at the file's next fsync, which could otherwise fall
+    /// into a later round in which no call may fail.
+    pub(super) fn collect_loss_reports(&self, mount: Who) -> anyhow::Result<()> {
+        let mount = self.nodes.at(mount);
+        let paths: Vec<_> = self.all_files().iter().map(|file| path_of(&mount, file.num)).collect();
+        in_time("every file is synced", USABLE_LIMIT, move || {
+            for path in paths {
+                let file = File::options().write(true).open(&path)?;
+                let synced = file.sync_all().or_else(|_| file.sync_all());
+                synced.with_context(|| format!("{}: a second fsync fails too", path.display()))?;
+            }
+            Ok(())
+        })
     }
 
     /// Reads everything through a new mount and judges the round. How long the reading took.

@@ -53,6 +53,8 @@ pub(super) struct Rig {
     pub(super) options: Options,
     pub(super) report: Report,
     pub(super) rng: Rng,
+    /// Rounds begun.
+    rounds: u64,
     /// Files written once and never again.
     pub(super) archive: Vec<(FileNum, Stamp)>,
     dir: TempDir,
@@ -93,13 +95,13 @@ impl Rig {
             let (boot_id, at) = match who {
                 // Mounts are on hosts that keep their power.
                 Who::Mount(_) => (None, root.join(who.to_string())),
-                Who::Master | Who::Server(_) => {
+                Who::Master | Who::Joined(_) | Who::Server(_) => {
                     (Some(root.join("boot").join(&host)), root.join("vol").join(&host).join(who.to_string()))
                 }
             };
             Place { host: Host { netns: None, boot_id }, listen: "127.0.0.1:0".to_owned(), at }
         };
-        let nodes = Nodes::new(&root, &options.bin, shape, place)?;
+        let nodes = Nodes::with_masters(options.masters, &root, &options.bin, shape, place)?;
         let mut rig = Rig {
             nodes,
             volumes: BTreeMap::new(),
@@ -108,6 +110,7 @@ impl Rig {
             options: options.clone(),
             report: Report::default(),
             rng: Rng::new(options.seed),
+            rounds: 0,
             archive: Vec::new(),
             dir,
         };
@@ -115,6 +118,7 @@ impl Rig {
         for who in rig.nodes.all().into_iter().filter(|who| *who != LOOKER) {
             rig.nodes.start(who)?;
         }
+        rig.nodes.wait_for_masters(LOOKER)?;
         let mount = rig.nodes.at(Who::Mount(0));
         prepare(&mount, &rig.all_files(), &name_actors())?;
         Ok(rig)
@@ -193,12 +197,29 @@ impl Rig {
         Held::open(paths)
     }
 
+    /// Chooses the hosts of this round's cut. A group takes turns: its leader, everything, any host.
+    fn choose_hosts(&mut self) -> anyhow::Result<Vec<String>> {
+        let (hosts, spread): (Vec<String>, _) = (self.volumes.keys().cloned().collect(), self.options.spread);
+        self.rounds += 1;
+        let turn = self.nodes.is_group().then_some(self.rounds % 3);
+        if turn == Some(1) {
+            return Ok(vec![host_of(spread, self.nodes.leader(LOOKER)?)]);
+        }
+        let all = spread == Spread::One || turn.map_or_else(|| self.rng.below(3) == 0, |turn| turn == 2);
+        let one = usize::try_from(self.rng.below(hosts.len() as u64)).unwrap_or(0);
+        Ok(if all { hosts } else { vec![hosts[one].clone()] })
+    }
+
+    /// Returns whether the cut takes one master of a group and nothing else.
+    fn takes_one_master(&self, hosts: &[String]) -> bool {
+        let is_taken = |who: &Who| hosts == [who.to_string()];
+        self.nodes.is_group() && self.nodes.masters().iter().any(is_taken)
+    }
+
     /// Work, a cut or two in it, work again, and a look at everything.
     pub(super) fn round(&mut self) -> anyhow::Result<()> {
-        let hosts: Vec<String> = self.volumes.keys().cloned().collect();
-        let all = self.options.spread == Spread::One || self.rng.below(3) == 0;
-        let one = usize::try_from(self.rng.below(hosts.len() as u64)).unwrap_or(0);
-        let cut = if all { hosts.clone() } else { vec![hosts[one].clone()] };
+        let cut = self.choose_hosts()?;
+        let (all, one_master) = (cut.len() == self.volumes.len(), self.takes_one_master(&cut));
         let mounts_too = all && self.rng.below(MOUNTS_TOO) == 0;
         let held = if mounts_too { None } else { Some(self.hold()?) };
         let running = self.programs(!mounts_too)?;
@@ -207,7 +228,11 @@ impl Rig {
             self.report.with_mounts += 1;
             (0..MOUNTS).try_for_each(|client| self.nodes.kill(Who::Mount(client)))?;
         }
+        self.report.of_leader += u64::from(one_master && cut == [self.nodes.leader(LOOKER)?.to_string()]);
         self.cut(&cut)?;
+        if one_master {
+            self.probe(clock::now()).context("the remaining masters do not serve")?;
+        }
         let mut began = self.start_all()?;
         while self.report.cuts < self.options.cuts && self.rng.below(4) == 0 {
             self.pause(0, 1500);
@@ -220,7 +245,15 @@ impl Rig {
         self.pause(200, 800);
         running.end(END_LIMIT)?;
         held.map_or(Ok(()), Held::close)?;
+        let errors = std::mem::take(&mut self.shared.record().errors);
+        if one_master {
+            self.report.violations.extend(errors);
+        }
+        self.nodes.wait_for_masters(LOOKER)?;
         let readable = self.look()?;
+        if self.nodes.is_group() && !one_master {
+            (0..MOUNTS).try_for_each(|client| self.collect_loss_reports(Who::Mount(client)))?;
+        }
         self.report.readable_max = self.report.readable_max.max(readable);
         if self.options.verbose {
             let what = if all { "all".to_owned() } else { cut.join(" ") };
@@ -246,8 +279,11 @@ impl Rig {
             self.powered().into_iter().filter(|who| hosts.contains(&host_of(spread, *who))).collect();
         // Either everything stands still in one instant, or the disk goes first and the processes see it.
         let frozen = self.rng.coin();
-        if frozen {
-            dying.iter().try_for_each(|who| self.nodes.signal(*who, Signal::STOP))?;
+        // A member of a group always stands still: a filesystem that is shut down may acknowledge a sync that did
+        // nothing, and the member would report those records as durable. A machine without power cannot do that.
+        let is_group = self.nodes.is_group();
+        for who in dying.iter().filter(|who| frozen || (is_group && who.is_master())) {
+            self.nodes.signal(*who, Signal::STOP)?;
         }
         self.shared.record().dying = true;
         for host in hosts {
@@ -270,7 +306,7 @@ impl Rig {
         self.volumes.get_mut(host).with_context(|| format!("no host {host}"))
     }
 
-    /// Tells the models what may be lost: of servers all that was not synced, of the master too.
+    /// Tells the models what may be lost: of servers all that was not synced, of a single master too.
     fn note_loss(&self, dying: &[Who]) {
         let mut record = self.shared.record();
         record.dying = false;
@@ -280,12 +316,12 @@ impl Rig {
                     record.history.server_ended(*n);
                     record.history.server_lost_power(*n);
                 }
-                Who::Master => {
+                Who::Master if !self.nodes.is_group() => {
                     record.believed_until = clock::now() + BELIEF;
                     record.history.tail_lost(Tick(0));
                     record.directories.values_mut().for_each(|directory| directory.tail_lost(Tick(0)));
                 }
-                Who::Mount(_) => {}
+                Who::Master | Who::Joined(_) | Who::Mount(_) => {}
             }
         }
     }
