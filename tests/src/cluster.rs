@@ -4,6 +4,8 @@
 //! The binaries come from `DFS_BIN`, else from this workspace's release or debug build; without them a
 //! test fails, it doesn't skip.
 
+mod group;
+
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -13,6 +15,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
+
+pub use self::group::{MountProcess, is_healthy, names};
 
 /// A test's cluster lives no longer than this. A mount waits for its servers as long as it takes, so that what is
 /// wrong with them shows as a system call that never returns.

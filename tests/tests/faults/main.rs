@@ -4,6 +4,7 @@ mod close;
 mod crash;
 mod damage;
 mod failed_filesystem;
+mod failover;
 mod full_disks;
 mod kills;
 mod matrix;
