@@ -9,5 +9,7 @@ need_fuse
 DFS_BIN=$(realpath "$bin")
 say "cluster directory of 0.2.0"
 "$root/scripts/compat/data.sh" check "$root/tests/fixtures/0.2.0"
+say "cluster directory of 0.2.0, grown to three masters"
+"$root/scripts/compat/data.sh" grow "$root/tests/fixtures/0.2.0"
 say "commands of 0.2.0"
 "$root/scripts/compat/commands.sh" check "$root/tests/fixtures/0.2.0"

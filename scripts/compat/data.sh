@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Opens a cluster directory that a release wrote, compares every inode with the recorded listing, and writes to it.
-# Usage: scripts/compat/data.sh check|record FIXTURE_DIR     Record with DFS_BIN set to the release's programs.
+# `grow` adds two masters while the cluster is in use, and compares after the original master is killed.
+# Usage: scripts/compat/data.sh check|grow|record FIXTURE_DIR     Record with DFS_BIN set to the release's programs.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../lib.sh"
 set -o pipefail
-[[ $# = 2 && $1 =~ ^(check|record)$ ]] || die "usage: scripts/compat/data.sh check|record FIXTURE_DIR"
+[[ $# = 2 && $1 =~ ^(check|grow|record)$ ]] || die "usage: scripts/compat/data.sh check|grow|record FIXTURE_DIR"
 fixture=$(realpath "$2")
 need_packages acl attr fuse3 jq libcap2-bin xz-utils
 export LC_ALL=C PATH=$bin:$PATH
@@ -119,13 +120,17 @@ verify() {
   dfs --master "$master" fsck
 }
 
-check() {
-  local dir earlier
+unpack() {
   work=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs.XXXXXX")
   mnt=$work/mnt
   trap stop_cluster EXIT
   mkdir "$work/cluster"
   tar -xJf "$fixture/cluster.tar.xz" -C "$work/cluster"
+}
+
+check() {
+  local dir earlier
+  unpack
   dfs-master check --data "$work/cluster/master"
   earlier=$(checkpoints)
   dev up --mount "$mnt" >/dev/null
@@ -159,6 +164,81 @@ check() {
     large_content | cmp - "$dir/original"
     seq 3001 | cmp - "$dir/nested/deeper/file"
   done
+}
+
+# Prints a free loopback address.
+free_address() { perl -MIO::Socket::INET -e 'print "127.0.0.1:", IO::Socket::INET->new(LocalAddr => "127.0.0.1", Listen => 1)->sockport'; }
+
+# add_master NAME: joins and starts a master with the manual's commands, and adds its address to $joined.
+add_master() {
+  local address
+  address=$(free_address)
+  dfs-master join --data "$work/$1" --master "$master" --advertise "$address" --name "$1"
+  dfs-master run --data "$work/$1" --listen "$address" --name "$1" --admin off 2>"$work/cluster/log/$1.log" &
+  joined+=${joined:+,}$address
+}
+
+# Creates numbered files until $work/enough exists, and lists each in $work/written once it is synced.
+write_files() {
+  local n=0
+  until [ -e "$work/enough" ]; do
+    n=$((n + 1))
+    write_at "$mnt/growing/$n" 0 "$n"
+    large_content | cmp - "$mnt/log/original"
+    echo "$n" >>"$work/written"
+  done
+}
+
+wait_for_writes() {
+  local target=$(($(wc -l <"$work/written") + 5))
+  for _ in {1..600}; do
+    [ "$(wc -l <"$work/written")" -lt $target ] || return 0
+    sleep 0.1
+  done
+  die "the writer failed or hangs"
+}
+
+stop_grown_cluster() {
+  local code=$? job
+  set +e
+  touch "$work/enough"
+  # Unmount while the masters still have a quorum.
+  ! mountpoint -q "$work/new-mount" || umount -l "$work/new-mount"
+  dev stop mount
+  for job in $(jobs -p); do kill -KILL "$job" && wait "$job"; done 2>/dev/null
+  (exit $code)
+  stop_cluster
+}
+
+grow() {
+  local joined='' writer n
+  unpack
+  trap stop_grown_cluster EXIT
+  dev up --mount "$mnt" >/dev/null
+  master=$(dev addr)
+  mkdir "$mnt/growing" "$work/new-mount"
+  touch "$work/written"
+  write_files &
+  writer=$!
+  wait_for_writes
+  add_master second
+  add_master third
+  wait_status "three voters" 60 '[.group.masters[]? | select(.role != "learner" and .up and (.catching_up | not))] | length == 3'
+  wait_for_writes
+
+  # The mount and the chunk servers were given only this master's address.
+  dev kill master
+  master=$joined
+  wait_for_writes
+  touch "$work/enough"
+  wait "$writer" || die "the writer failed"
+  verify
+
+  say "the same through a new mount"
+  mnt=$work/new-mount
+  dfs-fuse --master "$master" "$mnt"
+  verify
+  while read -r n; do [ "$(<"$mnt/growing/$n")" = "$n" ] || die "growing/$n has wrong contents"; done <"$work/written"
 }
 
 "$1"
