@@ -14,10 +14,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 GUIDE = ROOT / "docs/guide"
-HOSTS = "master1 chunk1 chunk2 chunk3 chunk4 client1 client2 laptop".split()
+HOSTS = "master1 master2 master3 chunk1 chunk2 chunk3 chunk4 client1 client2 laptop".split()
 # These pages share one cluster and run in this order. All others run beside them, on the laptop.
 CLUSTER_PAGES = [
-    GUIDE / f"{name}.md" for name in "install mounting replication monitoring operations troubleshooting disaster-recovery".split()
+    GUIDE / f"{name}.md"
+    for name in "install mounting replication monitoring operations troubleshooting disaster-recovery masters".split()
 ]
 DATA_LANGUAGES = {"text", "toml", "ini", "yaml", "json", "fstab"}
 # Commands that build or install, by prefix, and the test that must contain the whole command.

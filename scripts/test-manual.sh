@@ -32,7 +32,7 @@ add_disk() {
   on "$1" mknod "$2" b "$(stat -c %Hr "$loop")" "$(stat -c %Lr "$loop")"
 }
 
-start_machines master1 chunk{1..4} client{1,2} laptop
+start_machines master1 chunk{1..4} client{1,2} laptop master{2,3}
 for host in chunk{1..4}; do
   add_disk "$host" /dev/sdb1
   on "$host" sh -ec 'umount /srv/dfs/disk1; mount /dev/sdb1 /srv/dfs/disk1'
