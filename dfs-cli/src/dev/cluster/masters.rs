@@ -74,9 +74,7 @@ impl Cluster {
         masters.retain(|master| {
             let is_retired = self.is_retired(*master);
             if is_retired {
-                eprintln!(
-                    "dfs: {master} has left the group; delete its directory to let it join again"
-                );
+                eprintln!("dfs: {master} has left the group; delete its directory to let it join again");
             }
             !is_retired
         });
