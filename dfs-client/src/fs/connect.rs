@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use dfs_proto::conn::{Endpoint, port};
 use dfs_proto::ids::Ino;
+use dfs_proto::status::Status;
 
 use super::common::{client_setup, explain, lookup_failure};
 use super::credentials::{Credentials, GroupTable};
@@ -134,6 +135,7 @@ fn cannot_connect(errno: i32, reason: impl std::fmt::Display) -> Error {
 
 fn no_master(masters: &[String], error: &ConnectError) -> Error {
     let errno = match error {
+        ConnectError::NoMaster(NetError::Status(Status::NotLeader, _)) => libc::ETIMEDOUT,
         ConnectError::NoMaster(NetError::Status(..) | NetError::Malformed) => libc::ECONNREFUSED,
         ConnectError::NoMaster(NetError::Deadline | NetError::Closed | NetError::Unreachable { .. }) => {
             libc::ETIMEDOUT

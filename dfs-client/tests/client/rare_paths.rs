@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::{Client, Error, FileHandle, SetAttrs};
+use dfs_client::{CacheState, Client, Error, FileHandle, SetAttrs};
 use dfs_proto::meta::{Access, Recall, SetTime};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -100,6 +100,25 @@ async fn grant_is_not_used_after_the_session_lease() {
     let write = timeout(STALL, client.write(&file, 0, "new".into(), false));
     let (written, read) = tokio::join!(write, timeout(STALL, client.read(&file, 0, 100)));
     assert!(written.is_err() && read.is_err(), "{written:?}, {read:?}");
+    net.world().master_down = false;
+    assert_eq!(get(&client, &file, 0, 100).await, OLD);
+}
+
+#[tokio::test(start_paused = true)]
+async fn grant_is_not_used_after_the_cache_lease() {
+    let (net, client, file) = setup(false).await;
+    // The master has joined a group. The client learns that when it resumes.
+    net.world().master.cache_ms = 1_500;
+    net.cut_links();
+    sleep(Duration::from_secs(5)).await;
+    assert!(
+        matches!(client.cache_state(file.ino()), CacheState::Granted(left) if left >= Duration::from_millis(900))
+    );
+    net.world().master_down = true;
+    advance(Duration::from_millis(1_500)).await;
+    assert_eq!(client.cache_state(file.ino()), CacheState::Granted(Duration::ZERO));
+    assert!(timeout(STALL, client.read(&file, 0, 100)).await.is_err());
+    assert!(!client.lease_left().is_zero());
     net.world().master_down = false;
     assert_eq!(get(&client, &file, 0, 100).await, OLD);
 }

@@ -67,3 +67,9 @@ mod engine {
     pub(crate) mod restart;
     mod trail;
 }
+
+mod group {
+    mod failover;
+    mod harness;
+    mod members;
+}

@@ -80,6 +80,7 @@ struct Running {
     peers: Links,
     fetching: Option<(Node, EntryId)>,
     hangs_until: u64,
+    is_stopping: bool,
     retired: Option<bool>,
 }
 
@@ -175,8 +176,15 @@ impl Master {
     }
 
     /// Delivers SIGTERM.
-    pub(super) fn resign(&self, fabric: &mut Fabric) {
-        fabric.timer(self.node, 0, TIMER_RESIGN);
+    pub(super) fn resign(&mut self, fabric: &mut Fabric) {
+        if let Some(running) = &mut self.running {
+            running.is_stopping = true;
+            fabric.timer(self.node, 0, TIMER_RESIGN);
+        }
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.running.as_ref().is_some_and(|running| running.is_stopping)
     }
 
     /// Recovers the log and starts the process.
@@ -235,6 +243,7 @@ impl Master {
             peers: Links::default(),
             fetching: None,
             hangs_until: 0,
+            is_stopping: false,
             retired: None,
         });
         // Recovery synced what it found.

@@ -538,6 +538,9 @@ impl World {
             self.stop(node, strike.power);
         }
         for node in nodes {
+            if self.masters.get(node).is_some_and(Master::is_stopping) {
+                self.stop(node, false);
+            }
             self.fabric.set_slow(node, 0);
             self.fabric.resume(node);
             self.masters.get_mut(node).into_iter().for_each(|master| master.hang_disk(0));

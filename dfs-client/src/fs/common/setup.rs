@@ -65,6 +65,7 @@ pub fn explain(masters: &[String], attempt: &str, error: &ConnectError) -> Strin
         NetError::Status(Status::WrongCluster, text) => {
             format!("{masters} belongs to another cluster ({text}): check the address")
         }
+        NetError::Status(Status::NotLeader, why) => format!("cannot find the leader: {why}"),
         NetError::Status(..) => format!("{masters} refused the {attempt}: {error}"),
         NetError::Malformed => format!("{masters} is not a dfs master; check the address and port"),
         NetError::Deadline | NetError::Closed | NetError::Unreachable { .. } => format!(

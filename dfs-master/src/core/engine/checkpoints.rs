@@ -52,19 +52,20 @@ impl Core {
         if !due || self.engine.log.checkpointing || self.state.applied <= self.engine.log.checkpoint {
             return;
         }
-        // G5: the members must be those at the checkpoint's index, which is a command's.
-        if self.engine.log.members_changed > self.state.applied && !planted!(SnapshotWithLaterConf) {
-            return;
-        }
+        // G5: the checkpoint is at the last command, which membership changes may have followed.
+        let members = match planted!(SnapshotWithLaterConf) {
+            true => self.engine.raft.members().clone(),
+            false => self.engine.raft.members_at(self.state.applied).clone(),
+        };
         self.engine.log.checkpointing = true;
         self.engine.log.checkpoint_urgent = false;
-        self.engine.log.checkpoint_members = self.engine.raft.members().clone();
+        self.engine.log.checkpoint_members = members.clone();
         self.engine.log.checkpoint_at = self.now.mono;
         self.engine.log.checkpoint_wanted = false;
         self.engine.log.bytes = 0;
         self.engine.log.records = 0;
         let terms = self.engine.log.terms_up_to(self.state.applied);
-        let image = StateImage::new(self.state.clone(), self.engine.raft.members().clone()).with_terms(terms);
+        let image = StateImage::new(self.state.clone(), members).with_terms(terms);
         self.engine.log.held = Some((self.state.applied, self.engine.log.applied_term, image));
         self.release_checkpoint();
     }

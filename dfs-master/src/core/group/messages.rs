@@ -163,6 +163,7 @@ impl Core {
             address: self.own_address(),
             version: self.config.version.clone(),
             record_version: self.config.record_version,
+            applied: self.state.applied,
             checkpoint: self.engine.log().checkpoint,
             checkpoint_needed: self.group.term.checkpoint_needed,
             fetching: self.group.fetching.is_some(),

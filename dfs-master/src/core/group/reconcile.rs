@@ -17,7 +17,7 @@ use crate::core::state::command::Command;
 use crate::core::state::group::GroupCommand;
 
 /// A member within this many records of the commit index has caught up.
-const CAUGHT_UP: u64 = 4_096;
+pub(super) const CAUGHT_UP: u64 = 4_096;
 /// Peers named in the reason for a delayed promotion.
 const NAMED_MAX: usize = 8;
 

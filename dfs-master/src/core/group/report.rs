@@ -5,6 +5,7 @@ use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
 use dfs_proto::ids::{Generation, LogIndex, NodeId};
 use dfs_proto::status::Status;
 
+use super::reconcile::CAUGHT_UP;
 use crate::core::Core;
 
 /// The part of the log that chunk servers and backups may copy.
@@ -81,7 +82,9 @@ impl Core {
     fn has_caught_up(&self) -> bool {
         let is_current =
             self.engine.raft().leader().is_none() || self.engine.log().newest_term() == self.term();
-        self.group.fetching.is_none() && self.state.cluster.is_some() && is_current
+        let leader = self.engine.raft().leader().and_then(|leader| self.group.peers.status(leader));
+        let is_near = leader.is_none_or(|leader| leader.applied.0 <= self.state.applied.0 + CAUGHT_UP);
+        self.group.fetching.is_none() && self.state.cluster.is_some() && is_current && is_near
     }
 
     /// Returns what may be copied of this master's files.

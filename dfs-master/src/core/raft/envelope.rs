@@ -41,6 +41,9 @@ pub struct MemberStatus {
     pub version: String,
     /// The newest log record version that it supports.
     pub record_version: u8,
+    /// The last record that it has applied.
+    #[serde(default)]
+    pub applied: LogIndex,
     /// Its newest checkpoint.
     pub checkpoint: LogIndex,
     /// From a leader: deletions wait until a majority has checkpoints that include this record.

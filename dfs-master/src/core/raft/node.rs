@@ -22,6 +22,8 @@ pub struct RaftNode {
     id: NodeId,
     /// The members after the last applied change.
     members: ConfState,
+    /// Applied membership changes that are still in memory, each with the members before it.
+    earlier_members: VecDeque<(LogIndex, ConfState)>,
     /// To be persisted and not yet handed to the driver.
     out: VecDeque<ReadyOut>,
     /// Numbers of what is to be persisted, handed out or not, in order.
@@ -67,6 +69,7 @@ impl RaftNode {
             raw,
             id,
             members,
+            earlier_members: VecDeque::new(),
             out: VecDeque::new(),
             waiting: VecDeque::new(),
             newest: 0,
@@ -210,6 +213,7 @@ impl RaftNode {
         self.pump();
         let entries = std::mem::take(&mut self.committed);
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
+            self.earlier_members.push_back((entry.index, self.members.clone()));
             self.change_members(&entry.data);
         }
         if let Some(last) = entries.last() {
@@ -251,6 +255,7 @@ impl RaftNode {
     pub fn compact(&mut self, index: LogIndex) {
         let applied = self.raw.raft.raft_log.applied();
         self.raw.mut_store().compact(index.0.min(applied));
+        self.earlier_members.retain(|(changed, _)| *changed > index);
     }
 
     /// Takes in all that raft-rs has to say.
@@ -273,6 +278,7 @@ impl RaftNode {
         let install = (!ready.snapshot().is_empty()).then(|| convert::checkpoint_out(ready.snapshot()));
         if let Some(offer) = &install {
             self.members = offer.conf.clone();
+            self.earlier_members.clear();
             self.raw.mut_store().install(ready.snapshot());
             self.committed.clear();
         }
@@ -359,6 +365,13 @@ impl RaftNode {
     #[must_use]
     pub fn members(&self) -> &ConfState {
         &self.members
+    }
+
+    /// Returns the members as of an applied entry that has not been compacted.
+    #[must_use]
+    pub fn members_at(&self, index: LogIndex) -> &ConfState {
+        let next_change = self.earlier_members.iter().find(|(changed, _)| *changed > index);
+        next_change.map_or(&self.members, |(_, before)| before)
     }
 
     /// Returns whether there is no other voter or learner.

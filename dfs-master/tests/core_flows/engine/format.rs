@@ -9,12 +9,13 @@ use dfs_master::core::state::command::{
     Activation, BlockCount, CloseDone, Command, CommitFile, Departure, GiveUp, LearnerChange, NewChunk,
     Origin, Record, Unshare, Unused,
 };
+use dfs_master::core::state::group::{GroupCommand, Leases, Master};
 use dfs_master::core::state::ops;
 use dfs_master::core::state::servers::ServerInfo;
 use dfs_proto::admin::{ClusterEvent, Goal, Severity};
 use dfs_proto::ids::{
-    BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, OpenNum, OsBootId,
-    RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
+    BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, NodeId, OpenNum,
+    OsBootId, RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
 };
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 
@@ -209,4 +210,35 @@ fn what_is_no_record_is_refused() {
     assert!(Record::decode(&[]).is_err());
     assert!(Record::decode(&[9, 0, 0]).is_err());
     assert!(Record::decode(&[1]).is_err());
+}
+
+#[test]
+fn group_records_are_the_ones_of_the_fixture() {
+    let (node, session, ino) = (NodeId(2), SessionId(4), Ino(9));
+    let master = Master { name: "m".into(), address: "m:1".into(), token: 7, leaving: false };
+    let leases = Leases { server_ms: 1, session_ms: 2, metadata_ms: 3, cache_ms: 4 };
+    let commands = [
+        GroupCommand::Form { id: 8, node, first: master.clone(), record_version: 5, leases },
+        GroupCommand::Add(master),
+        GroupCommand::Update { node, name: "n".into(), address: "n:1".into() },
+        GroupCommand::Leave { node },
+        GroupCommand::Remove { node },
+        GroupCommand::SetRecordVersion(6),
+        GroupCommand::SetLeases(leases),
+        GroupCommand::Noop,
+        GroupCommand::Evict { session },
+        GroupCommand::TrackClaims { session, inos: vec![ino] },
+        GroupCommand::Claim { session, ino },
+        GroupCommand::ReleaseClaims { claims: vec![(session, ino)] },
+    ];
+    let mut now = String::new();
+    for command in commands {
+        let record =
+            Record { origin: None, wall: Timespec { sec: 1, nsec: 6 }, command: Command::Group(command) };
+        let bytes = record.encode();
+        assert_eq!((bytes[0], Record::decode(&bytes).as_ref()), (5, Ok(&record)));
+        bytes.iter().for_each(|byte| write!(now, "{byte:02x}").unwrap());
+        now.push('\n');
+    }
+    assert_eq!(include_str!("../../fixtures/record.v5"), now);
 }

@@ -77,7 +77,7 @@ impl GroupFault {
             GroupFault::CutFollower(way, for_us) => cut(world, leader, followers[0], way, for_us),
             GroupFault::Stop(node, down_us) => {
                 let node = world.aim(node);
-                if let Some(master) = world.masters.get(node) {
+                if let Some(master) = world.masters.get_mut(node) {
                     master.resign(&mut world.fabric);
                 }
                 let delay = world.fabric.between(1_000, 600_000);

@@ -1,0 +1,104 @@
+//! What a deposed leader may no longer do, and what its successor waits for.
+
+use dfs_proto::admin::EvictSession;
+use dfs_proto::conn::Role;
+use dfs_proto::group::HandOver;
+use dfs_proto::ids::{Handle, Ino, NodeId, SessionId};
+use dfs_proto::meta::{Create, Creds, KeepAlive, Open, ResumeSession};
+use dfs_proto::status::Status;
+
+use super::harness::{Group, Link};
+use crate::cluster::{RO, RW, resume_of};
+
+fn create(name: &str, handle: u64) -> Create {
+    Create {
+        parent: Ino::ROOT,
+        name: name.as_bytes().to_vec().into(),
+        mode: 0o644,
+        umasked: 0,
+        handle: Handle(handle),
+        access: RW,
+        exclusive: false,
+        truncate: false,
+        creds: Creds::default(),
+    }
+}
+
+fn resume(group: &mut Group, session: SessionId) -> Result<Link, Status> {
+    let link = group.connect(group.leader(), Role::Client);
+    group.ask(link, &ResumeSession { cache_lease: true, ..resume_of(session) }).map(|_| link)
+}
+
+fn open(group: &mut Group, link: Link, ino: Ino) -> Result<(), Status> {
+    let open =
+        Open { ino, handle: Handle(100 + ino.0), access: RO, truncate: false, creds: Creds::default() };
+    group.ask(link, &open).map(|_| ())
+}
+
+#[test]
+fn an_isolated_leader_stops_serving_and_answers_nothing_undecided() {
+    let mut group = Group::of(3);
+    let (link, _) = group.session();
+    group.isolated.insert(link.0);
+    let undecided = group.send(link, &create("f", 1));
+    group.run(600);
+    assert!(group.serving().is_empty());
+    let read = group.send(link, &KeepAlive { servers_epoch: Default::default() });
+    group.run(2_000);
+    assert_ne!(group.leader(), link.0);
+    assert!(group.is_closed(link) && !group.is_answered(undecided) && !group.is_answered(read));
+}
+
+#[test]
+fn a_hand_over_needs_no_election_timeout() {
+    let mut group = Group::of(3);
+    assert_eq!(group.order(&HandOver { to: Some(NodeId(3)) }).refused, None);
+    assert_eq!(group.leader(), 3);
+}
+
+#[test]
+fn a_dead_client_blocks_only_the_files_that_it_claimed() {
+    let mut group = Group::of(3);
+    let ((dead, _), (link, alive)) = (group.session(), group.session());
+    let written = group.ask(dead, &create("written", 1)).unwrap().opened.attr.ino;
+    let other = group.ask(link, &create("other", 1)).unwrap().opened.attr.ino;
+    group.fail_over();
+    let link = resume(&mut group, alive).unwrap();
+    assert!(open(&mut group, link, other).is_err(), "the dead client's cache lease may still hold");
+    group.run(1_700);
+    assert_eq!(open(&mut group, link, other), Ok(()));
+    group.ask(link, &create("new", 2)).unwrap();
+    for _ in 0..28 {
+        assert!(open(&mut group, link, written).is_err());
+        group.run(1_000);
+    }
+    group.run(2_000);
+    assert_eq!(open(&mut group, link, written), Ok(()));
+}
+
+#[test]
+fn an_eviction_survives_a_failover() {
+    let mut group = Group::of(3);
+    let ((_, evicted), (_, other)) = (group.session(), group.session());
+    group.order(&EvictSession { session: evicted });
+    group.fail_over();
+    assert!(resume(&mut group, other).is_ok());
+    assert!(resume(&mut group, evicted).is_err());
+}
+
+#[test]
+fn a_successor_outwaits_longer_leases_of_its_predecessor() {
+    let mut group = Group::of(3);
+    let (_, session) = group.session();
+    for id in [2, 3] {
+        group.restart(id, |config| config.session_lease_ms = 2_000);
+    }
+    group.run(1_000);
+    let leader = group.fail_over();
+    group.run(29_000);
+    assert!(group.core(leader).state().sessions.get(session).is_some());
+    group.run(3_000);
+    let state = group.core(leader).state();
+    assert!(state.sessions.get(session).is_none());
+    assert_eq!(state.group.leases.session_ms, 2_000);
+}
