@@ -367,3 +367,41 @@ fn init_only_once() {
     let writer: LogWriter<SimDisk> = begun(&disk);
     assert!(writer.durable().record >= RecordNum(1));
 }
+
+/// Stores the checkpoint of a group of two.
+fn store_group_checkpoint(disk: &SimDisk, index: u64, term: u64) -> EntryId {
+    let id = EntryId { index: LogIndex(index), term: Term(term) };
+    let store = CheckpointStore::new(disk.clone(), &identity());
+    store.begin(id, ConfState::of(&[NodeId(1), NodeId(2)]), Vec::new()).unwrap().finish().unwrap();
+    id
+}
+
+#[test]
+fn a_later_term_replaces_a_tail_that_spans_segments() {
+    let disk = fresh(1);
+    let mut writer = begun(&disk);
+    writer.append(&entries(1..=200, 1)).unwrap();
+    assert!(segments(&disk).len() > 2);
+    writer.append(&[hard_state(2)]).unwrap();
+    writer.append(&entries(3..=150, 2)).unwrap();
+    writer.sync().unwrap();
+    for base in [2, 100] {
+        store_group_checkpoint(&disk, base, if base < 3 { 1 } else { 2 });
+        assert_eq!(reopened(&disk), (base + 1..=150).map(|index| (index, 2)).collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn a_fetched_checkpoint_supersedes_a_conflicting_tail() {
+    let disk = fresh(1);
+    let mut writer = begun(&disk);
+    writer.append(&entries(1..=20, 1)).unwrap();
+    writer.sync().unwrap();
+    // The process ends before it logs the installation.
+    let id = store_group_checkpoint(&disk, 10, 2);
+    disk.crash_process();
+    let recovered = recover(&disk, Options::default()).unwrap();
+    assert_eq!((recovered.last().entry, replayed(&recovered)), (id, Vec::new()));
+    recovered.into_writer(CONFIG).unwrap().append(&[entry(11, 2)]).unwrap();
+    assert_eq!(reopened(&disk), [(11, 2)]);
+}

@@ -16,14 +16,16 @@ fn a_seed_is_one_run() {
 
 #[test]
 fn seeds_keep_every_promise() {
-    let (mut calls_after_reopen, mut parallel_copies) = (0, 0);
+    let (mut calls_after_reopen, mut parallel_copies, mut failovers) = (0, 0, 0);
     for seed in 1..=SEEDS {
         let outcome = sim::run(seed, &Options::default());
         let replay = format!("cargo run --release -p dfs-tests --bin simulate -- --seed {seed}");
         assert!(outcome.violations.is_empty(), "{replay}\n{:#?}", outcome.violations);
         calls_after_reopen += outcome.calls_after_reopen;
+        failovers += outcome.failovers;
         parallel_copies += outcome.parallel_copies;
     }
     assert!(calls_after_reopen > 0, "no seed used a reopened file");
+    assert!(failovers > 0, "no seed changed its leader");
     assert!(parallel_copies > 0, "no seed had several learners of one chunk");
 }
