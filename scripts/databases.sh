@@ -3,15 +3,16 @@
 # under pgbench, SQLite with its log and with rollback journals from two mounts, git. Then what they say of their own data has to
 # be clean: nothing that was committed is missing, no page or object is damaged.
 # Usage: scripts/databases.sh [SECONDS]
+# With MASTERS=3 or 5 the cluster has a group of masters, and its leader is killed again and again instead.
 . "$(dirname "$0")/lib.sh"
-seconds=${1:-15}
+seconds=${1:-15} masters=${MASTERS:-1}
 [ "$(id -u)" = 0 ] || die "run as root: PostgreSQL gets a user of its own"
 # No server of the machine's own is made or started.
 [ -e /etc/postgresql-common/createcluster.conf ] || { mkdir -p /etc/postgresql-common; echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.conf; }
 need_packages fuse3 jq git sqlite3 postgresql procps util-linux
 need_fuse
 [ -x "$bin/dfs-fuse" ] || build_release
-start_cluster --servers 4
+start_cluster --servers 4 --masters "$masters"
 postgres=$(find /usr/lib/postgresql -name initdb | sort -V | tail -n 1)
 postgres=${postgres%/*}
 second=$work/second
@@ -27,6 +28,15 @@ go_down() {
 trap 'code=$?; set +e; go_down; (exit $code); stop_cluster' EXIT
 as_postgres() { (cd "$work" && setpriv --reuid postgres --regid postgres --init-groups "$@"); }
 
+# The killed master returns only after another one has taken over.
+kill_leader() {
+  local who
+  who=$(dev kill leader)
+  wait_status "new leader" 60 '.group.serving'
+  dev start "$who"
+  wait_status "complete group" 60 'all(.group.masters[]; .up and (.catching_up | not))'
+}
+
 # strike: every daemon but the mounts is killed in turn and comes back, until the time is over.
 kills=0
 strike() {
@@ -34,8 +44,12 @@ strike() {
   while :; do
     for who in cs1 master cs2 cs3 master cs4; do
       [ "$(now_ms)" -lt $end ] || return 0
-      dev kill $who
-      dev start $who
+      if [ "$masters" = 1 ]; then
+        dev kill $who
+        dev start $who
+      else
+        kill_leader
+      fi
       kills=$((kills + 1))
       sleep 1
     done

@@ -55,7 +55,7 @@ simulate() {
   for job in "${runs[@]}"; do wait "$job" || failed=1; done
   [ $failed = 0 ] || die "the simulator found violations"
 }
-mounted() { scripts/posix.sh && scripts/databases.sh 6 && scripts/stress.sh; }
+mounted() { scripts/posix.sh && scripts/databases.sh 6 && MASTERS=3 scripts/databases.sh 6 && scripts/stress.sh; }
 # Prints a line of arguments for run_program per job. Programs that start clusters take the longest, so they come first, with a job
 # for each module.
 test_programs() (
