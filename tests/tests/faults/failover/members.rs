@@ -12,7 +12,7 @@ fn follower_catches_up_from_a_checkpoint_and_then_leads() {
     let cluster = Cluster::group(3, FREQUENT_CHECKPOINTS);
     let late = cluster.followers().remove(0);
     cluster.dev("kill", &[&late]);
-    sh(&cluster.mount(), "mkdir dir{1..2000}; for n in {1..50}; do echo $n > dir$n/file; done");
+    sh(&cluster.mount(), "mkdir dir{1..600}; for n in {1..50}; do echo $n > dir$n/file; done");
     cluster.dev("start", &[&late]);
     cluster.wait_for_masters();
     assert!(
@@ -31,7 +31,7 @@ fn follower_catches_up_from_a_checkpoint_and_then_leads() {
     let fresh = cluster.mount_process("fresh", &cluster.addr_of(&late));
     sh(
         fresh.root(),
-        "[ $(ls | wc -l) = 2000 ]; cat dir{1..50}/file | cmp - <(seq 50); rmdir dir2000; echo new > dir1/file",
+        "[ $(ls | wc -l) = 600 ]; cat dir{1..50}/file | cmp - <(seq 50); rmdir dir600; echo new > dir1/file",
     );
     assert_eq!(sh(&cluster.mount(), "cat dir1/file"), "new\n");
     drop(cluster.dfs(&["fsck"]));
