@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use dfs_daemon::notify::{self, Startup, Watchdog};
 use dfs_disk::real::{RealDisk, replace_file_at};
-use dfs_proto::conn::{Acceptor, Hello, Listener, PeerAddr, Role, RoleSet, Welcome};
+use dfs_proto::conn::{Acceptor, Hello, Listener, Masters, PeerAddr, Role, RoleSet, Welcome};
 use dfs_proto::control::DiskReport;
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use tokio::signal::unix::{SignalKind, signal};
@@ -72,15 +72,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         admin::serve(port, &server)?;
     }
     let sources = Sources::new(masters.learned(), hello.clone(), usize::from(ids.server.0.to_le_bytes()[0]));
-    for disk in &server.disks {
-        tokio::spawn(saved_masters::keep_current(disk.path.clone(), cluster, masters.learned()));
-    }
     server.set_peers(Peers::new(hello, public.clone(), ids.os_boot));
-    (0..server.disks.len()).for_each(|at| measure(&server, at));
-    server.look_at_disks();
-    tokio::spawn(Arc::clone(&server).run_timers());
-    tokio::spawn(housekeeping(Arc::clone(&server)));
-    tokio::spawn(watch(Arc::clone(&server)));
+    start_background_tasks(&server, cluster, &masters);
     let (is_ready, mut wait_ready) = watch::channel(false);
     let (conn, master) = watch::channel(None);
     tokio::spawn(probe::run(Arc::clone(&server), public_addr(&config, &addr), master.clone()));
@@ -126,6 +119,17 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     }
     let conn = master.borrow().clone();
     stop(&server, conn, ids).await
+}
+
+fn start_background_tasks(server: &Arc<Server>, cluster: ClusterId, masters: &Masters) {
+    for (at, disk) in server.disks.iter().enumerate() {
+        tokio::spawn(saved_masters::keep_current(disk.path.clone(), cluster, masters.learned()));
+        measure(server, at);
+    }
+    server.look_at_disks();
+    tokio::spawn(Arc::clone(server).run_timers());
+    tokio::spawn(housekeeping(Arc::clone(server)));
+    tokio::spawn(watch(Arc::clone(server)));
 }
 
 /// The server, as the copy of the master's log needs it.

@@ -120,7 +120,7 @@ statuses! {
     /// This master does not lead; the body names the leader if known.
     NotLeader = 109, "this master is not the leader";
     /// The master holds: a chunk server knows a newer history. Reads only.
-    Hold = 110, "the master is on hold: a chunk server has seen newer metadata";
+    Hold = 110, "the master is on hold: its metadata may be outdated";
     /// The session ended or was never known: open a new one.
     NoSession = 111, "session ended";
     /// The chunk's version here is another: ask the master for the current one.

@@ -1,7 +1,7 @@
 //! `masters.json`: the members of the master group, saved on every disk.
 //!
 //! With it, a server restarts even if all the masters in `--master` are gone. The file is only a hint. A server ignores
-//! a corrupt one, and keeps serving if it cannot write one. A cluster with a single master has no such file.
+//! a corrupt one, and keeps serving if it cannot write one. A cluster that never had a group has no such file.
 
 use std::io;
 use std::path::PathBuf;

@@ -101,8 +101,9 @@ impl Line {
     /// Like [`Line::ask`], and also returns the reply's unverified payload.
     pub(crate) fn ask_for_bytes<R: Request>(&self, request: &R) -> anyhow::Result<(R::Reply, bytes::Bytes)> {
         let mut give_up = None;
+        let mut is_in_doubt = false;
         loop {
-            let conn = self.connection()?;
+            let conn = self.connection().map_err(|error| with_doubt(error, is_in_doubt))?;
             let error = match self.runtime.block_on(conn.call(request, self.timeout)) {
                 Ok(reply) => return Ok((reply.body, reply.payload)),
                 Err(error) => error,
@@ -119,8 +120,10 @@ impl Line {
             if was_lost && !is_idempotent(R::OP) {
                 return Err(anyhow!(OutcomeUnknown));
             }
+            is_in_doubt |= was_lost && !only_reads(R::OP);
             if give_up.get_or_insert_with(|| Deadline::after(FAILOVER_MAX)).passed() {
-                return Err(error).context("request failed repeatedly; see `dfs master list`");
+                let error = anyhow!(error).context("request failed repeatedly; see `dfs master list`");
+                return Err(with_doubt(error, is_in_doubt));
             }
             std::thread::sleep(RETRY_PAUSE);
         }
@@ -154,9 +157,13 @@ impl Line {
     }
 }
 
-/// Returns whether sending the request twice has the same effect as sending it once.
-fn is_idempotent(op: Op) -> bool {
-    let only_reads = matches!(
+/// A change whose reply was lost may still be committed, even if no leader can be found now.
+fn with_doubt(error: anyhow::Error, is_in_doubt: bool) -> anyhow::Error {
+    if is_in_doubt { error.context(OutcomeUnknown) } else { error }
+}
+
+fn only_reads(op: Op) -> bool {
+    matches!(
         op,
         Op::ChunkChanges
             | Op::ClusterStatus
@@ -176,6 +183,10 @@ fn is_idempotent(op: Op) -> bool {
             | Op::ServerList
             | Op::SessionList
             | Op::ShowGoal
-    );
-    only_reads || matches!(op, Op::DrainServer | Op::Policy | Op::ScrubNow | Op::SetGoal)
+    )
+}
+
+/// Returns whether sending the request twice has the same effect as sending it once.
+fn is_idempotent(op: Op) -> bool {
+    only_reads(op) || matches!(op, Op::DrainServer | Op::Policy | Op::ScrubNow | Op::SetGoal)
 }

@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use dfs_disk::Disk;
 use dfs_master::core::state::command::VERSION;
 use dfs_master::wal::member::Member;
 use dfs_master::wal::{self, EntryId, Identity, LogConfig};
@@ -26,6 +27,11 @@ const ATTEMPTS: usize = 5;
 pub(crate) fn run(args: &Join) -> anyhow::Result<()> {
     let at = args.data.display();
     let disk = start::prepare(&args.data)?;
+    // A member whose directory cannot be created would have to be removed again.
+    let needed = 2 * LogConfig::default().segment_bytes;
+    if disk.space().is_ok_and(|space| space.free < needed) {
+        bail!("{at} has less than {} MiB free, which the log needs", needed >> 20);
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (cluster, request, Joined { id, group, about, masters }) = runtime.block_on(register(args))?;
     let identity = Identity {
@@ -60,6 +66,9 @@ async fn register(args: &Join) -> anyhow::Result<(ClusterId, JoinMaster, Joined)
     for _ in 0..ATTEMPTS {
         let (conn, welcome) =
             masters.connect(&dial).await.map_err(|error| anyhow!("cannot reach the leader: {error}"))?;
+        if welcome.name != "master" {
+            bail!("{} is not a master; check the address and port", conn.peer().addr);
+        }
         if welcome.features & GROUPS == 0 {
             bail!("the master at {} is too old to form a group; upgrade it first", conn.peer().addr);
         }

@@ -136,7 +136,10 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
 pub(crate) fn recover(run: &Run, port: u16, startup: &Startup) -> anyhow::Result<Started> {
     let at = run.data.display();
     if !run.data.is_dir() {
-        bail!("{at} is not a directory; create a cluster with `dfs-master init --data {at}`");
+        bail!(
+            "{at} is not a directory; create a cluster with `dfs-master init --data {at}`, \
+            or add a master to one with `dfs-master join`"
+        );
     }
     let disk = RealDisk::new(&run.data).with_context(|| format!("{at}"))?;
     let member = Member::load(&disk).with_context(|| format!("{at}"))?;

@@ -34,8 +34,8 @@ pub enum IdentityError {
     #[error("{PATH}: {0}")]
     Io(#[from] io::Error),
     #[error(
-        "{PATH} is missing. Create a new cluster with `dfs-master init`, or recover an existing one with \
-         `dfs restore` or `dfs recover --from-servers`"
+        "{PATH} is missing. Create a new cluster with `dfs-master init`, add a master with `dfs-master join`, \
+         or recover a cluster with `dfs restore` or `dfs recover --from-servers`"
     )]
     Missing,
     #[error("{PATH} exists: the directory is already initialised")]

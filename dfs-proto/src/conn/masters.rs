@@ -105,10 +105,11 @@ impl Masters {
         &self.configured
     }
 
-    /// Replaces the learned members, for example with a saved list.
+    /// Replaces the learned members, for example with a saved list. An empty list is ignored: a master that was taken out
+    /// of its group lists none, and may be known only by a learned address.
     pub fn learn(&self, masters: &[MasterAddr]) {
         self.learned.send_if_modified(|known| {
-            let is_new = known != masters;
+            let is_new = known != masters && !masters.is_empty();
             if is_new {
                 *known = masters.to_vec();
             }
@@ -116,7 +117,7 @@ impl Masters {
         });
     }
 
-    /// Returns the members that the last leader listed, and their future changes. Empty for a single master.
+    /// Returns the members that a leader last listed, and their future changes. Empty if there was never a group.
     #[must_use]
     pub fn learned(&self) -> watch::Receiver<Vec<MasterAddr>> {
         self.learned.subscribe()

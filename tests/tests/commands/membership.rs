@@ -171,7 +171,7 @@ fn promotion_waits_for_an_old_client_until_it_is_forced() {
     let mut site = Site::new();
     // Like a 0.2.0 client, this one opens a session without asking for the leader.
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let _old_client = runtime.block_on(async {
+    runtime.block_on(async {
         let (name, limit) = ("old:/mnt".to_owned(), Duration::from_secs(30));
         let master = Endpoint::parse("127.0.0.11", port::MASTER).expect("an address");
         let (conn, _) =
@@ -191,7 +191,7 @@ fn promotion_waits_for_an_old_client_until_it_is_forced() {
             while renewing.call(&KeepAlive { servers_epoch: 0 }, limit).await.is_ok() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-        })
+        });
     });
     site.join("m2", "m1");
     site.join("m3", "m1");
@@ -201,4 +201,17 @@ fn promotion_waits_for_an_old_client_until_it_is_forced() {
     for line in ["m2 (2) is now a voter", "m3 (3) is now a voter", "3 of 3 voters up"] {
         assert!(printed.contains(line), "{printed}");
     }
+}
+
+#[test]
+fn the_first_address_that_responds_decides_the_cluster() {
+    let mut site = Site::new();
+    site.sandbox.sh("dfs-master init --data m2");
+    site.run("m2");
+    for (list, first) in [("m1,m2", "m1"), ("m2,m1", "m2"), ("m3,m2,m1", "m2")] {
+        for _ in 0..5 {
+            site.sandbox.sh(&format!("dfs --master {list} master list --json | grep '\"{first}:9400\"'"));
+        }
+    }
+    site.assert_fails("dfs-master join --data m3 --master localhost:9720", "is not a master");
 }

@@ -37,7 +37,9 @@ impl Core {
             Some("is a learner".to_owned())
         } else if master.leaving {
             Some("is being removed".to_owned())
-        } else if self.group.peers.silent_ms(id, self.now.mono).is_none_or(|ms| ms >= RESPONSIVE_MS) {
+        } else if self.group.peers.silent_ms(id, self.now.mono).is_none_or(|ms| ms >= RESPONSIVE_MS)
+            || self.is_master_deaf(id)
+        {
             Some("does not respond".to_owned())
         } else if self.is_catching_up(id) {
             Some("is still catching up".to_owned())

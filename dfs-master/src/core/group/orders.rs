@@ -78,7 +78,7 @@ impl Core {
         } else if is_loopback(address) != is_loopback(own_address) {
             Some(format!(
                 "{address} and the leader's {own_address} cannot reach each other, because only one is a loopback \
-                 address; change it with --advertise"
+                 address; give routable addresses in --master and --advertise"
             ))
         } else if let Some(id) = group.at_address(address) {
             let label = self.master_label(id);

@@ -72,8 +72,20 @@ pub(super) fn majority<T: Ord + Copy + Default>(conf: &ConfState, value: impl Fn
 }
 
 impl Core {
-    /// Returns whether the member is this one, or has sent a message recently.
+    /// Returns whether the member can take part in the group. A leader also requires that it receives messages.
     pub(super) fn is_master_up(&self, id: NodeId) -> bool {
+        self.is_master_heard(id) && !self.is_master_deaf(id)
+    }
+
+    /// Returns whether this leader's last message from the member came long after its last echo.
+    pub(super) fn is_master_deaf(&self, id: NodeId) -> bool {
+        let Some(Peer { heard: Some(heard), echo, .. }) = self.group.peers.get(id) else { return false };
+        let since = if echo.0 == self.term() { echo.1 } else { self.group.term.since };
+        self.engine.raft().leads() && heard.ms_since(since) >= DOWN_MS
+    }
+
+    /// Returns whether the member is this one, or has sent a message recently.
+    fn is_master_heard(&self, id: NodeId) -> bool {
         id == self.config.node || self.group.peers.silent_ms(id, self.now.mono).is_some_and(|ms| ms < DOWN_MS)
     }
 
@@ -86,7 +98,7 @@ impl Core {
         let reported = reported.filter(|address| !address.is_empty());
         let logged = || self.state.group.masters.get(&id).map(|master| master.address.as_str());
         let saved = || self.config.peers.iter().find(|peer| peer.id == id).map(|peer| peer.address.as_str());
-        reported.filter(|_| self.is_master_up(id)).or_else(logged).or(reported).or_else(saved)
+        reported.filter(|_| self.is_master_heard(id)).or_else(logged).or(reported).or_else(saved)
     }
 
     /// Returns the members in the log, or those given at the join until the log has arrived.

@@ -5,6 +5,7 @@ use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
 use dfs_proto::ids::{Generation, LogIndex, NodeId};
 use dfs_proto::status::Status;
 
+use super::peers::DOWN_MS;
 use super::reconcile::CAUGHT_UP;
 use crate::core::Core;
 
@@ -74,8 +75,17 @@ impl Core {
                 false => is_me && !self.has_caught_up(),
             },
             version: status.map(|status| status.version.clone()).unwrap_or_default(),
-            trouble: status.and_then(|status| status.trouble.clone()),
+            trouble: status.and_then(|status| status.trouble.clone()).or_else(|| self.deafness(id)),
         }
+    }
+
+    fn deafness(&self, id: NodeId) -> Option<String> {
+        // Such a member is heard only once per election timeout.
+        let is_running = self.group.peers.silent_ms(id, self.now.mono)? < 2 * DOWN_MS;
+        let address = self.master_address(id).filter(|_| is_running && self.is_master_deaf(id))?;
+        Some(format!(
+            "it runs, but the leader cannot reach it at {address}; check its --advertise and the firewall"
+        ))
     }
 
     /// Returns whether a follower has the log up to its leader's term, as far as it knows one.

@@ -257,9 +257,9 @@ impl Group {
                 member.checkpoint = Some((EntryId { index, term }, image));
                 self.inputs.push_back((id, Input::CheckpointDone { index, term }));
             }
-            Effect::SendPeer { envelope, .. } => {
+            Effect::SendPeer { address: dialled, envelope } => {
                 let NodeId(to) = envelope.to;
-                if !self.isolated.contains(&id) && !self.isolated.contains(&to) {
+                if dialled == address(to) && !self.isolated.contains(&id) && !self.isolated.contains(&to) {
                     self.inputs.push_back((to, Input::Peer { envelope }));
                 }
             }

@@ -9,6 +9,7 @@ use dfs_proto::ids::NodeId;
 use dfs_proto::meta::OpenSession;
 
 use super::harness::Group;
+use crate::cluster::TICK_MS;
 
 #[test]
 fn voters_go_from_one_to_three_to_five() {
@@ -92,4 +93,43 @@ fn a_detached_log_has_one_voter_and_rejects_its_former_peers() {
             && state.group.has_removed(old, NodeId(3))
             && state.sessions.get(session).is_some()
     );
+}
+
+#[test]
+fn a_checkpoint_is_offered_when_a_membership_change_is_the_last_committed_entry() {
+    let mut group = Group::of(3);
+    for id in 1..=3 {
+        group.restart(id, |config| config.entries_kept = 0);
+    }
+    group.run(3_000);
+    let leader = group.leader();
+    let (lagging, failing) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    group.isolated.extend([lagging, 4, 5]);
+    group.session();
+    group.run(3_000);
+    // The events of the joins follow the first learner's entry. Nothing follows the second.
+    (0..2).for_each(|_| assert_eq!(group.join(VERSION), None));
+    group.run(2 * TICK_MS);
+    assert!(group.core(leader).members().0 > group.core(leader).state().applied);
+    // Nothing can be committed until the lagging member has a checkpoint.
+    group.isolated = [failing, 4, 5].into();
+    group.run(5_000);
+    group.session();
+}
+
+#[test]
+fn a_member_with_a_wrong_address_is_down_until_it_is_corrected() {
+    let mut group = Group::of(3);
+    group.restart(3, |config| config.address = Some("typo:9400".into()));
+    group.run(10_000);
+    for _ in 0..10 {
+        group.run(500);
+        let report = group.report();
+        assert_eq!((report.failures_tolerated(), report.masters[2].up), (0, Some(false)));
+        assert!(report.masters[2].trouble.as_ref().unwrap().contains("cannot reach it at typo:9400"));
+    }
+    group.restart(3, |config| config.address = Some("m3:9400".into()));
+    group.run(3_000);
+    let report = group.report();
+    assert_eq!((report.failures_tolerated(), &report.masters[2].trouble), (1, &None));
 }

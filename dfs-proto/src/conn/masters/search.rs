@@ -1,14 +1,22 @@
 //! One search for the leader: resolves and dials all addresses concurrently, and follows the members that masters name.
+//!
+//! A caller that does not know its cluster yet gives each address a head start over the next. If a list mixes clusters by
+//! mistake, its order then decides, and not a race.
+
+use std::collections::VecDeque;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::probe::Probe;
 use super::{LeaderDial, endpoint_of};
 use crate::conn::endpoint::is_rejection;
 use crate::conn::{ConnError, DialError, Endpoint, PeerAddr};
 use crate::group::GroupView;
+
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The completion of one concurrent step.
 enum Step {
@@ -21,6 +29,8 @@ enum Step {
 struct Search {
     dial: LeaderDial,
     steps: FuturesUnordered<BoxFuture<'static, Step>>,
+    /// Addresses whose turn has not come.
+    waiting: VecDeque<Endpoint>,
     resolved: Vec<Endpoint>,
     /// Addresses that are being dialled or are connected.
     active: Vec<PeerAddr>,
@@ -34,14 +44,22 @@ pub(super) async fn find_leader(endpoints: Vec<Endpoint>, dial: &LeaderDial) -> 
     let mut search = Search {
         dial: dial.clone(),
         steps: FuturesUnordered::new(),
+        waiting: endpoints.into(),
         resolved: Vec::new(),
         active: Vec::new(),
         failure: DialError::Lookup("no master address was given".to_owned()),
         follower: None,
     };
-    endpoints.into_iter().for_each(|endpoint| search.resolve(endpoint, false));
     loop {
+        search.start_waiting();
         let step = match &search.follower {
+            None if !search.waiting.is_empty() => match timeout(HEAD_START, search.steps.next()).await {
+                Ok(step) => step,
+                Err(_elapsed) => {
+                    search.start_next();
+                    continue;
+                }
+            },
             Some((.., until)) => timeout_at(*until, search.steps.next()).await.ok().flatten(),
             None => search.steps.next().await,
         };
@@ -62,6 +80,19 @@ pub(super) async fn find_leader(endpoints: Vec<Endpoint>, dial: &LeaderDial) -> 
 }
 
 impl Search {
+    /// Starts all waiting addresses once the cluster is known, and otherwise the next one if no attempt is left.
+    fn start_waiting(&mut self) {
+        while !self.waiting.is_empty() && (self.dial.hello.cluster.is_some() || self.steps.is_empty()) {
+            self.start_next();
+        }
+    }
+
+    fn start_next(&mut self) {
+        if let Some(endpoint) = self.waiting.pop_front() {
+            self.resolve(endpoint, false);
+        }
+    }
+
     fn resolve(&mut self, endpoint: Endpoint, again: bool) {
         let is_new = !self.resolved.contains(&endpoint);
         if is_new {

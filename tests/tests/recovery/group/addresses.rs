@@ -1,5 +1,7 @@
 //! A chunk server remembers the members of the group.
 
+#![allow(clippy::disallowed_methods, reason = "tests use plain file writes")]
+
 use std::fs;
 
 use super::*;

@@ -1,5 +1,7 @@
 //! The permanent loss of a majority, and `dfs-master force-new-cluster`.
 
+#![allow(clippy::disallowed_methods, reason = "tests use plain file writes")]
+
 use std::fs;
 
 use dfs_proto::group::MasterRole;
@@ -60,6 +62,22 @@ fn survivor_recovers_the_cluster_under_a_live_mount_and_grows_back_to_three() {
     populate(&cluster, "failed-over");
     sh(&cluster.mount(), "rm -r failed-over");
     assert_eq!(tree(&cluster), grown);
+}
+
+#[test]
+fn a_mount_that_was_given_only_a_lost_master_stays_with_the_survivor() {
+    let cluster = Cluster::group(3, &[]);
+    let mount = cluster.mount_process("through-one", &cluster.addr_of("master1"));
+    sh(mount.root(), "echo before > file; sync file");
+    let (survivor, _) = lose_majority(&cluster);
+    cluster.dev("stop", &[&survivor]);
+    stdout(force_new(&cluster.dir_of(&survivor), &["--yes"]));
+    cluster.dev("start", &[&survivor]);
+    end_hold(&cluster);
+    sh(mount.root(), "mkdir after");
+    cluster.dev("stop", &[&survivor]);
+    cluster.dev("start", &[&survivor]);
+    assert_eq!(sh(mount.root(), "mkdir restarted; cat file"), "before\n");
 }
 
 #[test]
