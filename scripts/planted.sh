@@ -29,6 +29,9 @@ declare -A tests=(
   [SessionCutShort]="dfs-master --test core_flows a_silent_session_ends_with_its_lease"
   [ObeyOlderMaster]="dfs-chunkserver --lib an_older_master_is_not_obeyed"
 )
+# Mutations that only a group of masters can reach. All their seeds run with three masters.
+of_groups=(ReadWithoutLeaderLease VoteAfterRestart LeaseSurvivesHandOver NotLeaderForUndecided SoleVoterFromOldConf
+  UnsyncedWithLearner MarkAboveCommit SoftSurvivesStepDown ContinueSkipsEvent WriteClaimNotLogged SnapshotWithLaterConf)
 # Mutations that the simulator, the client's model test and the differential tests must each detect.
 everywhere=(PiecesByChunk)
 layers=(
@@ -66,12 +69,13 @@ say "without a mistake"
 
 # by_simulation MISTAKE: one line with what found it, after how many seeds.
 by_simulation() {
-  local log=$out/$1.log found code=0
-  DFS_PLANTED=$1 timeout 900 "$simulate" --seed "$seed" --seeds "$seeds" --last 0 >"$log" 2>&1 || code=$?
+  local log=$out/$1.log found code=0 shape=()
+  [[ " ${of_groups[*]} " != *" $1 "* ]] || shape=(--masters 3)
+  DFS_PLANTED=$1 timeout 900 "$simulate" --seed "$seed" --seeds "$seeds" "${shape[@]}" --last 0 >"$log" 2>&1 || code=$?
   found=$(sed -n 's/^seed \([0-9]*\): .* violations$/\1/p' "$log")
   if [ $code != 1 ] || [ -z "$found" ]; then
     echo "MISSED (code $code): $(tail -n 1 "$log")"
-  elif ! "$simulate" --seed "$found" >"$log.without" 2>&1; then
+  elif ! "$simulate" --seed "$found" "${shape[@]}" >"$log.without" 2>&1; then
     echo "MISSED: seed $found is violated without it"
   else
     echo "simulator, \`$(sed -n '3s/^ *\([A-Za-z0-9]*\): \?\(panicked.*\|.*\)$/\1/p' "$log")\`|$((found - seed + 1))"

@@ -103,6 +103,7 @@ beside compatibility scripts/test-compat.sh
 # The machines leave a processor free, and nothing else needs cargo's lock any more.
 beside lints idly scripts/check.sh
 scripts/test-systemd.sh five; took "machines done"
+scripts/test-systemd.sh group; took "group of masters done"
 for name in "${!beside[@]}"; do hear_of "$name"; done
 scripts/test-manual.sh; took "manual done"
 # Runs alone: other load would move the bottlenecks that it sets up.
