@@ -8,7 +8,7 @@ use dfs_proto::ids::{ChunkId, LogIndex, NodeId};
 use crate::core::Core;
 use crate::core::replication::gc::ChunkSizes;
 use crate::core::state::chunks::Pointer;
-use crate::core::state::command::{Command, Record};
+use crate::core::state::command::{Answer, Command, Record};
 use crate::core::state::group::GroupCommand;
 use crate::core::state::{Outcome, State};
 use crate::wal::entry::{EntryKind, LogEntry};
@@ -155,7 +155,10 @@ impl Core {
                 self.learners_applied(index, learners);
             }
             Command::DropLearners { learners } => self.learners_dropped(learners),
-            Command::CommitLearner { chunk, server, .. } => self.learner_committed(index, *chunk, *server),
+            Command::CommitLearner { chunk, server, .. } if !matches!(outcome.answer, Answer::Failed(_)) => {
+                self.learner_committed(index, *chunk, *server);
+            }
+            Command::CommitLearner { .. } => {}
             Command::Leave { leaving } => self.leave_applied(leaving),
             Command::Left { left } => self.left_applied(index, left),
             Command::DrainServer { .. } => {

@@ -62,6 +62,11 @@ pub(crate) struct LogProgress {
 }
 
 impl LogProgress {
+    /// Returns the commit index that a restart would find.
+    pub(crate) fn stored_commit(&self) -> LogIndex {
+        self.written.commit
+    }
+
     /// Returns the progress at startup: the log is synced up to `last`, and applied up to `applied`.
     pub(crate) fn recovered(
         last: LogIndex,

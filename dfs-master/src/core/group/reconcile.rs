@@ -98,8 +98,16 @@ impl Core {
         } else if group.leases != self.config.leases() && has_outwaited {
             Some(GroupCommand::SetLeases(self.config.leases()))
         } else {
-            (self.engine.log().members_changed > self.state.applied).then_some(GroupCommand::Noop)
+            self.needs_record_after_change().then_some(GroupCommand::Noop)
         }
+    }
+
+    /// Returns whether the last membership change needs a record after it. A new learner's checkpoint is taken at one. Members
+    /// also store the commit index only with a record, and without it they would restart with the old members.
+    fn needs_record_after_change(&self) -> bool {
+        let log = self.engine.log();
+        log.members_changed > self.state.applied
+            || (log.members_changed > log.stored_commit() && !self.engine.raft().is_alone())
     }
 
     /// Logs this leader's lease durations if any is longer than the logged bound. It serves only after that.

@@ -407,30 +407,28 @@ impl Core {
         self.replica_event(chunk, ReplicaEvent::BackfillFailed { server: copy.target });
     }
 
-    /// A learner is a member now.
+    /// Follows up on the promotion of a learner.
     pub(crate) fn learner_committed(&mut self, index: LogIndex, chunk: ChunkId, target: ServerNum) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
-        let Some(copy) = self.replication.backfills.copies.get(&(chunk, target)).copied() else { return };
-        if meta.members.as_slice().last() != Some(&copy.target) {
-            return;
-        }
-        self.replication.backfills.end(chunk, target, self.now.mono);
+        // A backfill that a previous leader began can finish before this one has adopted it.
+        let filled =
+            self.replication.backfills.end(chunk, target, self.now.mono).and_then(|copy| copy.filled);
         self.replication.backfills.failed.remove(&chunk);
         // One that it had before may have been on a disk that takes no writes.
-        self.replication.read_only.made_anew(chunk, copy.target);
+        self.replication.read_only.made_anew(chunk, target);
         self.replication.finalizer.may_be_opened(chunk, index);
         self.replication.seen.insert(chunk.0, ());
         // Another process may have registered since this was proposed: what it has is for a recovery to find.
-        match self.cluster.servers().get(copy.target).map(|live| live.incarnation) {
-            Some(now) if copy.filled == Some(now) => {
+        match self.cluster.servers().get(target).map(|live| live.incarnation) {
+            Some(now) if filled == Some(now) => {
                 self.replication.confirmed.set(chunk, meta.members.len() - 1, now);
             }
             Some(_) | None => self.cluster.request_scan(),
         }
         let config = self.active_config(chunk, &meta, Vec::new(), Seq(0));
         self.tell_confirmed(index, &config, &meta.members, None);
-        self.replication.gc.not_stale(copy.target, chunk);
-        self.replica_event(chunk, ReplicaEvent::Added { meta: &meta, server: copy.target });
+        self.replication.gc.not_stale(target, chunk);
+        self.replica_event(chunk, ReplicaEvent::Added { meta: &meta, server: target });
         let goal = self.state.goal_of(&meta);
         if meta.members.len() > goal {
             self.cluster.request_scan();

@@ -133,3 +133,16 @@ fn a_member_with_a_wrong_address_is_down_until_it_is_corrected() {
     let report = group.report();
     assert_eq!((report.failures_tolerated(), &report.masters[2].trouble), (1, &None));
 }
+
+#[test]
+fn a_promotion_outlives_the_leader_and_a_restart_of_the_others() {
+    let mut group = Group::of(3);
+    assert_eq!(group.order(&RemoveMaster { id: NodeId(2) }).refused, None);
+    assert_eq!(group.join(VERSION), None);
+    group.run(1_000);
+    assert_eq!(group.report().voters().count(), 3);
+    group.isolated.insert(1);
+    [3, 4].into_iter().for_each(|id| group.restart(id, |_| {}));
+    group.run(5_000);
+    assert_ne!(group.leader(), 1);
+}

@@ -52,3 +52,19 @@ fn a_replica_on_another_disk_of_the_same_server_takes_writes() {
     });
     assert!(cluster.map_write(client, attr.ino, 0).is_ok(), "it is left out again");
 }
+
+#[test]
+fn members_hear_of_a_promotion_whose_backfill_a_previous_leader_began() {
+    let mut cluster = Cluster::new(2, 3);
+    let client = cluster.client();
+    let (_, place) = cluster.written_file(client, "f");
+    let (chunk, primary) = (place.chunk(), place.members[0].server);
+    let added = cluster.add_server(3, &[]);
+    cluster.until(60_000, |cluster| !cluster.server(primary).learners_asked.is_empty());
+    cluster.restart(0);
+    cluster.rejoin_all();
+    assert_eq!(cluster.finish_learners(primary), [added]);
+    for member in &place.members {
+        assert_eq!(cluster.server(member.server).replicas[&chunk].config, cluster.meta(chunk).config);
+    }
+}

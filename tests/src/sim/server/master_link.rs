@@ -236,7 +236,9 @@ impl Running {
     fn load(&self, fabric: &Fabric) -> ServerLoad {
         let Node::Server(place) = self.node else { return ServerLoad::default() };
         if !fabric.heat {
-            return ServerLoad::default();
+            // Rebalancing is paced by a share of the capacity.
+            let capacity_bytes_per_s = if fabric.disks_of.is_some() { 100_000_000 } else { 0 };
+            return ServerLoad { capacity_bytes_per_s, ..ServerLoad::default() };
         }
         let turn = fabric.now_us() / IDLE_TURN_US;
         let idle = (turn + u64::from(place)) % 4 < 2;
