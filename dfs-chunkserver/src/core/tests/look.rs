@@ -1,9 +1,10 @@
 //! What a server says it has; and blocks that an operator gives up.
 
 use dfs_disk::Disk;
-use dfs_proto::chunk::Range;
+use dfs_proto::chunk::{Capability, Range};
 use dfs_proto::control::{
-    Examine, Examined, HeldState, Holdings, Look, Reconcile, Reconciled, ReplicaClass, Settle,
+    Examine, Examined, HeldState, Holdings, Look, PACED_INVENTORY_PART, Reconcile, Reconciled, ReplicaClass,
+    ReportReplicas, Settle,
 };
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, Term};
 use dfs_proto::status::Status;
@@ -53,6 +54,30 @@ fn a_look_asks_the_disk_and_needs_no_lease() {
     let body = Look { term: Term(0), from: ChunkId(0) };
     let call = bench.ask(1, |call| Input::Look { call, body });
     assert!(matches!(bench.replies[&call], Reply::Failed(_)), "{:?}", bench.replies[&call]);
+}
+
+#[test]
+fn a_paced_inventory_lists_each_unconfirmed_replica_once_newest_first() {
+    let mut bench = Bench::new(1);
+    let newest = 2 * PACED_INVENTORY_PART as u64 + 1;
+    for chunk in (1..=newest).map(ChunkId) {
+        bench.write_new(1, Capability { chunk, ..bench.cap(1, 1) }, 1, BLOCK0, 1, bench.members(&[1]));
+    }
+    bench.register(num(1));
+    let body = ReportReplicas { term: TERM, chunks: vec![CHUNK, ChunkId(newest + 1)] };
+    let call = bench.ask(1, |call| Input::ReportReplicas { call, body });
+    let Reply::Reported(reported) = &bench.replies[&call] else { panic!("{:?}", bench.replies[&call]) };
+    assert_eq!(reported.replicas.iter().map(|replica| replica.chunk).collect::<Vec<_>>(), [CHUNK]);
+    bench.active(&[1], 1, 1, bench.members(&[1]));
+
+    let (mut listed, mut next) = (Vec::new(), Some(ChunkId(u64::MAX)));
+    while let Some(upto) = next {
+        let (part, rest) = bench.nodes[&num(1)].core.inventory_part(upto);
+        assert!(part.len() <= PACED_INVENTORY_PART);
+        listed.extend(part.iter().map(|replica| replica.chunk));
+        next = rest;
+    }
+    assert_eq!(listed, (1..=newest).rev().map(ChunkId).filter(|chunk| *chunk != CHUNK).collect::<Vec<_>>());
 }
 
 #[test]
