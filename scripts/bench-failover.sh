@@ -25,8 +25,6 @@ declare -A fault_title=(
 )
 faults=(none kill freeze kill-with-mount freeze-with-mount hand-over terminate)
 files=1000000 keep='' rounds=3 seconds=20 creates=2000 parts=()
-# Seconds allowed for restarts, which grow with the number of files.
-readonly SETTLE_LIMIT=600
 
 while [ $# -gt 0 ]; do
   case $1 in
@@ -90,9 +88,11 @@ gcc -O2 -w -pthread -o "$out/mdbench" "$root/scripts/bench/mdbench.c"
 
 # wait_until WHAT COMMAND...
 wait_until() {
-  local end=$((SECONDS + SETTLE_LIMIT))
+  # Finalization can take 4 ms per chunk on a small machine.
+  local limit=$((600 + files / 200))
+  local end=$((SECONDS + limit))
   until "${@:2}" >"$out/waiting" 2>&1; do
-    [ $SECONDS -lt $end ] || die "not within $SETTLE_LIMIT s: $1: $(cat "$out/waiting")"
+    [ $SECONDS -lt $end ] || die "not within $limit s: $1: $(cat "$out/waiting")"
     sleep 0.25
   done
 }
