@@ -110,25 +110,27 @@ async fn what_is_sent_together_leaves_at_the_end() {
 }
 
 #[tokio::test]
-async fn every_master_has_its_turn() {
+async fn a_dead_master_address_is_passed_over() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec!["127.0.0.1:1".into(), bound.to_string()]);
     let (notices, _incoming) = mpsc::channel(8);
-    let first = net.dial_master(notices.clone()).await;
-    assert_eq!(first.unwrap_err(), NetError::Unreachable { dead: false });
     assert!(net.dial_master(notices).await.is_ok());
 }
 
 #[tokio::test]
 async fn another_clusters_master_is_refused_however_it_comes_by_the_address() {
     let any = "127.0.0.1:0".parse().unwrap();
-    let ours = listen_as(&any, ClusterId(1)).await;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("master");
+    let ours = listen_as(&PeerAddr::Unix(path.clone()), ClusterId(1)).await;
     let theirs = listen_as(&any, ClusterId(2)).await;
-    let net = net(vec![ours.to_string(), theirs.to_string(), ours.to_string()]);
+    let net = net(vec![ours.to_string(), theirs.to_string()]);
     let (notices, _incoming) = mpsc::channel(8);
     assert!(net.dial_master(notices.clone()).await.is_ok());
+    std::fs::remove_file(&path).unwrap();
     let refused = net.dial_master(notices.clone()).await.unwrap_err();
     assert!(matches!(&refused, NetError::Status(Status::WrongCluster, _)), "{refused}");
+    listen_as(&ours, ClusterId(1)).await;
     assert!(net.dial_master(notices).await.is_ok());
 }
 

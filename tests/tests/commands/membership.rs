@@ -210,7 +210,7 @@ fn the_first_address_that_responds_decides_the_cluster() {
     site.run("m2");
     for (list, first) in [("m1,m2", "m1"), ("m2,m1", "m2"), ("m3,m2,m1", "m2")] {
         for _ in 0..5 {
-            site.sandbox.sh(&format!("dfs --master {list} master list --json | grep '\"{first}:9400\"'"));
+            site.sandbox.sh(&format!("dfs --master {list} master list --json | grep 'name.: *.{first}'"));
         }
     }
     site.assert_fails("dfs-master join --data m3 --master localhost:9720", "is not a master");

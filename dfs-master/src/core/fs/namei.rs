@@ -146,10 +146,10 @@ impl Core {
         Ok(())
     }
 
-    /// Servers are on their way back to a leader that has just begun. What is free without them looks like a full cluster.
+    /// Returns whether a new leader still awaits the first heartbeat of some server. Without it the cluster may look full.
     fn may_have_more_space(&self) -> bool {
         let now = self.now.mono;
-        let mut untold = self.cluster.servers().iter().filter(|(_, live)| live.disks.is_empty());
+        let mut untold = self.cluster.servers().iter().filter(|(_, live)| !live.spoke);
         let is_young = now.ms_since(self.engine.elected()) < SERVERS_BACK_MS;
         (is_young || self.space().0 == 0) && untold.any(|(_, live)| live.standing(now) == Standing::Silent)
     }

@@ -295,6 +295,12 @@ fn a_new_leader_calls_nothing_full_before_its_servers_are_back() {
     cluster.restart(0);
     let client = cluster.client();
     assert_eq!(cluster.ask(client.conn, &Statfs {}).unwrap_err(), Status::Recovering);
+    for at in 0..3 {
+        let (conn, register) =
+            (cluster.connect(dfs_proto::conn::Role::ChunkServer), cluster.servers[at].register());
+        cluster.ask(conn, &register).unwrap();
+    }
+    assert_eq!(cluster.ask(client.conn, &Statfs {}).unwrap_err(), Status::Recovering, "no heartbeats yet");
     cluster.rejoin_all();
     cluster.run(2_000);
     assert_eq!(cluster.ask(client.conn, &Statfs {}).unwrap().free_bytes, 1 << 39);
