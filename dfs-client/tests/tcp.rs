@@ -127,10 +127,11 @@ async fn another_clusters_master_is_refused_however_it_comes_by_the_address() {
     let net = net(vec![ours.to_string(), theirs.to_string()]);
     let (notices, _incoming) = mpsc::channel(8);
     assert!(net.dial_master(notices.clone()).await.is_ok());
-    std::fs::remove_file(&path).unwrap();
+    let hidden = dir.path().join("hidden");
+    std::fs::rename(&path, &hidden).unwrap();
     let refused = net.dial_master(notices.clone()).await.unwrap_err();
     assert!(matches!(&refused, NetError::Status(Status::WrongCluster, _)), "{refused}");
-    listen_as(&ours, ClusterId(1)).await;
+    std::fs::rename(&hidden, &path).unwrap();
     assert!(net.dial_master(notices).await.is_ok());
 }
 

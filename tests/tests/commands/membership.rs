@@ -209,8 +209,10 @@ fn the_first_address_that_responds_decides_the_cluster() {
     site.sandbox.sh("dfs-master init --data m2");
     site.run("m2");
     for (list, first) in [("m1,m2", "m1"), ("m2,m1", "m2"), ("m3,m2,m1", "m2")] {
+        let cluster =
+            |master| site.sandbox.sh(&format!("dfs --master {master} status --json | jq -e .cluster"));
         for _ in 0..5 {
-            site.sandbox.sh(&format!("dfs --master {list} master list --json | grep 'name.: *.{first}'"));
+            assert_eq!(cluster(list), cluster(first));
         }
     }
     site.assert_fails("dfs-master join --data m3 --master localhost:9720", "is not a master");

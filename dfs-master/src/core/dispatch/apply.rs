@@ -155,10 +155,8 @@ impl Core {
                 self.learners_applied(index, learners);
             }
             Command::DropLearners { learners } => self.learners_dropped(learners),
-            Command::CommitLearner { chunk, server, .. } if !matches!(outcome.answer, Answer::Failed(_)) => {
-                self.learner_committed(index, *chunk, *server);
-            }
-            Command::CommitLearner { .. } => {}
+            Command::CommitLearner { .. } if matches!(outcome.answer, Answer::Failed(_)) => {}
+            Command::CommitLearner { chunk, server, .. } => self.learner_committed(index, *chunk, *server),
             Command::Leave { leaving } => self.leave_applied(leaving),
             Command::Left { left } => self.left_applied(index, left),
             Command::DrainServer { .. } => {
