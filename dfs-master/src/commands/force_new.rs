@@ -20,10 +20,6 @@ use super::output::print_escaped;
 use crate::config::ForceNew;
 use crate::driver::start::{self, Read};
 
-/// Fewer terms than this are skipped, as at the start of a single master. The random skip keeps two directories that were
-/// detached from one log from using the same term.
-const TERM_SKIP: u64 = 1024;
-
 pub(crate) fn run(args: &ForceNew) -> anyhow::Result<()> {
     let at = args.data.display();
     if !args.data.join(wal::IDENTITY).is_file() {
@@ -96,7 +92,7 @@ pub(super) fn show_next_steps() {
 /// Makes node 1 the only voter of the log that was read from `disk`. Returns false, and changes nothing, if the log is not
 /// a group's.
 pub(super) fn detach(disk: &RealDisk, read: Read<ReadOnly<RealDisk>>) -> anyhow::Result<bool> {
-    let Some((at, image)) = offline::detach(read.state, start::random()? % TERM_SKIP)? else {
+    let Some((at, image)) = offline::detach(read.state, start::term_skip()?)? else {
         return Ok(false);
     };
     let store = CheckpointStore::new(disk.clone(), read.log.identity());

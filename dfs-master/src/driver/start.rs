@@ -228,10 +228,15 @@ fn config(run: &Run, identity: &Identity, member: Member, port: u16) -> anyhow::
         checkpoint_records: run.snapshot_records,
         load_log: run.load_log_bytes > 0,
         seed: random()?,
-        term_skip: random()? % TERM_SKIP,
+        term_skip: term_skip()?,
         secret: secret()?,
         ..CoreConfig::new(identity.cluster)
     })
+}
+
+/// Draws the number of terms to skip, so that masters started or detached from copies of one log use different terms.
+pub(crate) fn term_skip() -> anyhow::Result<u64> {
+    Ok(random()? % TERM_SKIP)
 }
 
 fn secret() -> anyhow::Result<[u8; 16]> {
