@@ -15,7 +15,7 @@ use dfs_daemon::notify::Startup;
 use dfs_disk::Disk as _;
 use dfs_disk::read_only::ReadOnly;
 use dfs_disk::real::RealDisk;
-use dfs_master::wal::{self, ConfState, EntryId, EntryKind, Identity, NodeId, Options};
+use dfs_master::wal::{self, EntryId, Identity, Options};
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, ServerId};
 use dfs_proto::listing::{Line, ListedCopy, ListedDisk};
 use dfs_proto::words::in_words;
@@ -26,7 +26,7 @@ use super::header_dump::{self, OfDisk};
 use super::output::print_escaped;
 use super::{backup, force_new};
 use crate::config::Restore;
-use crate::driver::start::read_from;
+use crate::driver::start::{self, read_from};
 
 /// A disk, and the copies on it.
 pub(crate) type Copies = (ListedDisk, Vec<ListedCopy>);
@@ -232,17 +232,16 @@ fn look(server: Option<ServerId>, dir: PathBuf, copy: ListedCopy) -> Found {
     let state = match recovered(&found) {
         Ok(log) => {
             let EntryId { index, term } = log.last().entry;
-            State::Usable { index, term, checkpoint: log.base().index, group: is_group_log(&log) }
+            State::Usable { index, term, checkpoint: log.base().index, group: is_of_group(&log) }
         }
         Err(error) => State::Unusable { why: in_words(error.as_ref()) },
     };
     Found { state, ..found }
 }
 
-/// Returns whether the checkpoint or a later record names a second master.
-fn is_group_log<D: dfs_disk::Disk>(log: &wal::Recovered<D>) -> bool {
-    log.checkpoint().is_some_and(|meta| meta.conf != ConfState::of(&[NodeId(1)]))
-        || log.replay(log.base().index).map_while(Result::ok).any(|entry| entry.kind == EntryKind::ConfChange)
+fn is_of_group<D: dfs_disk::Disk>(log: &wal::Recovered<D>) -> bool {
+    let later = log.replay(log.base().index).map_while(Result::ok).map(|entry| entry.kind);
+    start::is_group_log(log.checkpoint().map(|meta| &meta.conf), later)
 }
 
 fn recovered(found: &Found) -> anyhow::Result<wal::Recovered<ReadOnly<RealDisk>>> {

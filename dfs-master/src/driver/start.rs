@@ -10,7 +10,7 @@ use dfs_master::core::state::checkpoint::{ReadError, StateImage};
 use dfs_master::core::{Core, CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint};
 use dfs_master::wal::member::{self, Member};
 use dfs_master::wal::{
-    self, EntryId, EntryKind, Identity, IdentityError, LogConfig, LogWriter, NodeId, Options,
+    self, ConfState, EntryId, EntryKind, Identity, IdentityError, LogConfig, LogWriter, NodeId, Options,
 };
 use dfs_proto::ids::{ClusterId, Generation, LogIndex};
 use dfs_proto::words::printable;
@@ -158,7 +158,8 @@ pub(crate) fn recover(run: &Run, port: u16, startup: &Startup) -> anyhow::Result
     if run.accept_metadata_loss.is_some() {
         log::warn!("started with --accept-metadata-loss; remove the option before the next start");
     }
-    let is_grouped = has_members(&state);
+    let conf = state.checkpoint.as_ref().map(|checkpoint| &checkpoint.conf);
+    let is_grouped = is_group_log(conf, state.entries.iter().map(|entry| entry.kind));
     if is_grouped && member.is_none() {
         bail!(Unusable(format!(
             "{at} contains a group's log but no {}, so it is a copy; add a master with `dfs-master join`, or make the \
@@ -187,13 +188,13 @@ fn load<D: Disk>(
     Ok(Some(RecoveredCheckpoint { index: meta.id.index, term: meta.id.term, conf: meta.conf, image }))
 }
 
-/// Returns whether the log has had members other than the master that created it.
-fn has_members(state: &Recovered) -> bool {
-    let is_shared = |checkpoint: &RecoveredCheckpoint| {
-        !checkpoint.conf.is_sole_voter(NodeId(1)) || !checkpoint.conf.learners.is_empty()
-    };
-    state.checkpoint.as_ref().is_some_and(is_shared)
-        || state.entries.iter().any(|entry| entry.kind == EntryKind::ConfChange)
+/// Returns whether a log's checkpoint or one of its later entries names a second master.
+pub(crate) fn is_group_log(
+    checkpoint: Option<&ConfState>,
+    mut later: impl Iterator<Item = EntryKind>,
+) -> bool {
+    checkpoint.is_some_and(|conf| *conf != ConfState::of(&[NodeId(1)]))
+        || later.any(|kind| kind == EntryKind::ConfChange)
 }
 
 pub(crate) fn host_name() -> String {
