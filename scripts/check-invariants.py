@@ -12,7 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = "docs/design/invariants.md"
-CODE = re.compile(r"\b[ILRFBDG][0-9]{1,2}\b")
+CODE = re.compile(r"\b[ILRFBDG][0-9]{1,2}\b|(?<=[(*])S[0-9]\b")
 RULE = re.compile(r"^- \*\*(\w+)\.\*\*(.*(?:\n  .*)*)", re.MULTILINE)
 # Other attributes and comments may stand between the test attribute and the function.
 TEST = re.compile(r"#\[(?:tokio::)?test\b.*\n(?:\s*(?:#\[|//).*\n)*\s*(?:async )?fn (\w+)")

@@ -2,6 +2,7 @@
 # Programs that are picky, on a mount through kill -9 of chunk servers and of the master, for so long each (default 15 s): PostgreSQL
 # under pgbench, SQLite with its log and with rollback journals from two mounts, git. Then what they say of their own data has to
 # be clean: nothing that was committed is missing, no page or object is damaged.
+# A snapshot of each database, taken while it commits, has to recover too.
 # Usage: scripts/databases.sh [SECONDS]
 # With MASTERS=3 or 5 the cluster has a group of masters, and its leader is killed again and again instead.
 . "$(dirname "$0")/lib.sh"
@@ -20,9 +21,11 @@ mkdir "$second"
 "$bin/dfs-fuse" --master "$master" "$second"
 jobs_of=()
 go_down() {
-  local job
+  local job data
   for job in "${jobs_of[@]}"; do kill "$job" 2>/dev/null || true; done
-  ! [ -d "$mnt/pg/data" ] || as_postgres "$postgres/pg_ctl" -D "$mnt/pg/data" -m immediate -w stop >/dev/null 2>&1 || true
+  for data in "$mnt"/pg{,-clone}/data; do
+    ! [ -d "$data" ] || as_postgres "$postgres/pg_ctl" -D "$data" -m immediate -w stop >/dev/null 2>&1 || true
+  done
   umount "$second" 2>/dev/null || umount -l "$second" 2>/dev/null || true
 }
 trap 'code=$?; set +e; go_down; (exit $code); stop_cluster' EXIT
@@ -62,7 +65,7 @@ mkdir "$mnt/pg"
 chown postgres: "$mnt/pg"
 as_postgres "$postgres/initdb" -D "$mnt/pg/data" --data-checksums --no-instructions >"$work/initdb.log" || die "$(tail -n 5 "$work/initdb.log")"
 start_postgres() {
-  as_postgres "$postgres/pg_ctl" -D "$mnt/pg/data" -w -t 120 -l "$work/postgres.log" -o "-c listen_addresses= -k '$work/pgrun'" start >/dev/null ||
+  as_postgres "$postgres/pg_ctl" -D "${1:-$mnt/pg/data}" -w -t 120 -l "$work/postgres.log" -o "-c listen_addresses= -k '$work/pgrun'" start >/dev/null ||
     die "PostgreSQL does not start: $(tail -n 5 "$work/postgres.log")"
 }
 ask() { as_postgres psql -h "$work/pgrun" -qAt -v ON_ERROR_STOP=1 "$@"; }
@@ -83,23 +86,55 @@ for child in $children; do
   timeout 60 tail -s 0.1 --pid="$child" -f /dev/null || die "a process of PostgreSQL outlives the one that started it"
 done
 start_postgres
-[ "$(ask -c 'select count(*) from pgbench_history')" -ge "$done_" ] || die "transactions are missing of $done_"
-sums=$(ask -c 'select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)
-  and (select sum(bbalance) from pgbench_branches) = (select sum(delta) from pgbench_history)')
-[ "$sums" = t ] || die "the balances are wrong"
-ask -c 'create extension amcheck' -c "select bt_index_check(indexrelid, true) from pg_index join pg_class on pg_class.oid = indexrelid
-  join pg_am on pg_am.oid = relam where amname = 'btree' and relpersistence = 'p'" >/dev/null
-as_postgres "$postgres/pg_ctl" -D "$mnt/pg/data" -w stop >/dev/null
-as_postgres "$postgres/pg_checksums" --check -D "$mnt/pg/data" | sed -n 's/^\(Blocks scanned\|Bad checksums\)/  \1/p'
+transactions() { ask -c 'select count(*) from pgbench_history'; }
+[ "$(transactions)" -ge "$done_" ] || die "transactions are missing of $done_"
+# check_postgres DATA: checks the running server's tables and indexes, stops it, and checks its pages.
+check_postgres() {
+  sums=$(ask -c 'select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)
+    and (select sum(bbalance) from pgbench_branches) = (select sum(delta) from pgbench_history)')
+  [ "$sums" = t ] || die "the balances are wrong"
+  ask -c 'create extension amcheck' -c "select bt_index_check(indexrelid, true) from pg_index join pg_class on pg_class.oid = indexrelid
+    join pg_am on pg_am.oid = relam where amname = 'btree' and relpersistence = 'p'" >/dev/null
+  as_postgres "$postgres/pg_ctl" -D "$1" -w stop >/dev/null
+  as_postgres "$postgres/pg_checksums" --check -D "$1" >"$work/checksums" || die "$1: $(cat "$work/checksums")"
+  sed -n 's/^\(Blocks scanned\|Bad checksums\)/  \1/p' "$work/checksums"
+}
+# await_transactions: waits for 20 more commits, and sets $count to their total.
+await_transactions() {
+  local target=$(($(transactions) + 20)) end=$(($(now_ms) + 60000))
+  until count=$(transactions); [ "$count" -ge $target ]; do
+    [ "$(now_ms)" -lt $end ] || die "pgbench commits nothing: $(tail -n 5 "$work/pgbench")"
+    sleep 0.1
+  done
+}
+(cd "$work" && exec setpriv --reuid postgres --regid postgres --init-groups pgbench -h "$work/pgrun" -n -c 4 -T 600) >"$work/pgbench" 2>&1 & job=$! jobs_of+=($!)
+await_transactions
+before_snapshot=$count
+"$bin/dfs" snapshot create "$second/pg" running
+await_transactions
+kill $job
+wait $job 2>/dev/null || true
+check_postgres "$mnt/pg/data"
 echo "$done_ transactions, $kills kills, every page sound"
+
+say "PostgreSQL from a snapshot"
+"$bin/dfs" clone "$mnt/pg/.snapshots/running" "$mnt/pg-clone"
+rm "$mnt/pg-clone/data/postmaster.pid"
+start_postgres "$mnt/pg-clone/data"
+recovered=$(transactions)
+[ "$recovered" -ge "$before_snapshot" ] || die "the snapshot has $recovered of $before_snapshot transactions"
+[ "$recovered" -lt "$count" ] || die "the snapshot has transactions that followed it"
+check_postgres "$mnt/pg-clone/data"
+echo "$recovered transactions recovered, of which $before_snapshot were committed before the snapshot"
 
 # --- SQLite ---
 for journal in delete wal; do
   say "SQLite, journal_mode $journal"
-  db=$mnt/$journal.db
+  mkdir "$mnt/$journal"
+  db=$mnt/$journal/db
   sqlite3 "$db" "pragma journal_mode=$journal; create table t (who int, n int, filler text, primary key (who, n))" >/dev/null
   # Its log needs memory that its users share: one mount. With rollback journals locks alone are enough, on two.
-  others=$second/$journal.db
+  others=$second/$journal/db
   [ $journal = delete ] || others=$db
   committed=()
   kills=0
@@ -123,6 +158,9 @@ for journal in delete wal; do
     timeout 60 sh -c 'until grep -qE "^[0-9]+$" "$1"; do sleep 0.1; done' - "$work/sqlite.$who" ||
       die "$who has committed nothing for a minute: $(cat "$work/sqlite.$who.err")"
   done
+  snapshotted=()
+  for who in 0 1 2 3; do snapshotted+=("$(grep -E '^[0-9]+$' "$work/sqlite.$who" | tail -n 1)"); done
+  "$bin/dfs" snapshot create "$mnt/$journal" running
   # Killed within a transaction.
   for job in "${committed[@]}"; do kill -0 "$job" 2>/dev/null || die "SQLite: $(cat "$work"/sqlite.*.err)"; kill -9 "$job"; wait "$job" 2>/dev/null || true; done
   all=0
@@ -134,6 +172,13 @@ for journal in delete wal; do
   done
   [ "$(sqlite3 -cmd '.timeout 60000' "$db" 'pragma integrity_check')" = ok ] || die "SQLite, $journal: damaged"
   echo "$all commits, $kills kills, all there, integrity_check ok"
+  "$bin/dfs" clone "$mnt/$journal/.snapshots/running" "$mnt/$journal-clone"
+  for who in 0 1 2 3; do
+    there=$(sqlite3 "$mnt/$journal-clone/db" "select count(*) from t where who = $who and n <= ${snapshotted[who]}")
+    [ "$there" = "${snapshotted[who]}" ] || die "SQLite, $journal: the snapshot has $there of ${snapshotted[who]} rows of $who"
+  done
+  [ "$(sqlite3 "$mnt/$journal-clone/db" 'pragma integrity_check')" = ok ] || die "SQLite, $journal: the snapshot is damaged"
+  echo "the snapshot has every earlier commit, integrity_check ok"
 done
 
 # --- git ---

@@ -144,6 +144,13 @@ await_boot() {
 # on NAME COMMAND...: runs it there.
 on() { nsenter -t "${leader[$1]}" -m -u -i -n -p -r -w -- "${@:2}"; }
 
+# join_machines ISSUER ROLE NAME...: creates a token on ISSUER, and redeems it on each machine.
+join_machines() {
+  local token name
+  token=$(on "$1" dfs token create --role "$2" --uses $(($# - 2)))
+  for name in "${@:3}"; do on "$name" dfs join --token-file - <<<"$token"; done
+}
+
 # reboot_machine NAME: returns when it is up again.
 reboot_machine() {
   local before

@@ -28,7 +28,21 @@ declare -A tests=(
   [ReplyBeforeDurable]="dfs-master --test core_flows a_new_session_waits_for_the_disk"
   [SessionCutShort]="dfs-master --test core_flows a_silent_session_ends_with_its_lease"
   [ObeyOlderMaster]="dfs-chunkserver --lib an_older_master_is_not_obeyed"
+  [SecretBeforePin]="dfs-auth --test tls a_joiner_sends_its_secret_only_to_a_master_of_the_tokens_ca"
+  [PlaintextFallback]="dfs-auth --test tls a_credential_never_falls_back_to_plaintext"
+  [CiphertextNotFlushed]="dfs-auth --test tls the_last_ciphertext_of_a_reply_survives_a_full_socket"
 )
+# Mutations that a test of the target `security` detects, with real processes.
+declare -A cluster_tests=(
+  [RoleFromHello]=every_operation_is_served_only_to_its_roles
+  [ResumeForeignSession]=a_principal_cannot_act_as_another
+  [SealIgnoresPrincipal]=a_principal_cannot_act_as_another
+  [ClaimOutsideExport]=a_resumed_session_claims_only_what_its_export_allows
+)
+# Mutations that only a secure cluster can reach. All their seeds run one.
+of_secure=(TokenReused RevokedStaysConnected)
+# Mutations that only snapshots can reach. Nearly all their seeds take some.
+of_snapshots=(SnapshotSkipsFinalize SnapshotSkipsPause TombstoneForHeldChunk WriteToHeldChunk)
 # Mutations that only a group of masters can reach. All their seeds run with three masters.
 of_groups=(ReadWithoutLeaderLease VoteAfterRestart LeaseSurvivesHandOver NotLeaderForUndecided SoleVoterFromOldConf
   UnsyncedWithLearner MarkAboveCommit SoftSurvivesStepDown ContinueSkipsEvent WriteClaimNotLogged SnapshotWithLaterConf)
@@ -71,6 +85,8 @@ say "without a mistake"
 by_simulation() {
   local log=$out/$1.log found code=0 shape=()
   [[ " ${of_groups[*]} " != *" $1 "* ]] || shape=(--masters 3)
+  [[ " ${of_secure[*]} " != *" $1 "* ]] || shape=(--secure)
+  [[ " ${of_snapshots[*]} " != *" $1 "* ]] || shape=(--snapshots)
   DFS_PLANTED=$1 timeout 900 "$simulate" --seed "$seed" --seeds "$seeds" "${shape[@]}" --last 0 >"$log" 2>&1 || code=$?
   found=$(sed -n 's/^seed \([0-9]*\): .* violations$/\1/p' "$log")
   if [ $code != 1 ] || [ -z "$found" ]; then
@@ -87,6 +103,12 @@ by_test() {
   local log=$out/$1.log
   build test -p dfs-tests -p "${@:2}" >"$log" 2>&1 && grep -q '^test result: ok. [1-9]' "$log" || { echo "MISSED: the test fails without it"; return; }
   if DFS_PLANTED=$1 build test -p dfs-tests -p "${@:2}" >"$log" 2>&1; then echo "MISSED: the test passes"; else echo "\`${*: -1}\`|-"; fi
+}
+
+# by_cluster_test MISTAKE: by_test with programs that have the mistake too. Needs root, for the mounts.
+by_cluster_test() {
+  build build --workspace --bins
+  DFS_BIN=$target/release TMPDIR=$out by_test "$1" dfs-tests --test security "${cluster_tests[$1]}"
 }
 
 # by_every_layer MISTAKE: the simulator's result, extended by each test in $layers. Needs root, for the mounts.
@@ -108,6 +130,7 @@ hunt() {
   begin=$(now_ms)
   # Tests go one at a time: each begins with a build.
   if [[ " ${everywhere[*]} " == *" $1 "* ]]; then exec 9>"$out/lock"; flock 9; by_every_layer "$1" >"$out/$1"
+  elif [ -n "${cluster_tests[$1]:-}" ]; then exec 9>"$out/lock"; flock 9; by_cluster_test "$1" >"$out/$1"
   elif [ -n "${tests[$1]:-}" ]; then exec 9>"$out/lock"; flock 9; by_test "$1" ${tests[$1]} >"$out/$1"; else by_simulation "$1" >"$out/$1"; fi
   echo "$((($(now_ms) - begin + 500) / 1000))" >"$out/$1.s"
 }

@@ -18,7 +18,7 @@ HOSTS = "master1 master2 master3 chunk1 chunk2 chunk3 chunk4 client1 client2 lap
 # These pages share one cluster and run in this order. All others run beside them, on the laptop.
 CLUSTER_PAGES = [
     GUIDE / f"{name}.md"
-    for name in "install mounting replication monitoring operations troubleshooting disaster-recovery masters".split()
+    for name in "install mounting replication monitoring security operations troubleshooting disaster-recovery masters".split()
 ]
 DATA_LANGUAGES = {"text", "toml", "ini", "yaml", "json", "fstab"}
 # Commands that build or install, by prefix, and the test that must contain the whole command.
@@ -210,11 +210,19 @@ class Lab:
         if postinst.exists():
             subprocess.run([*self.enter(host), "sh", "-c", postinst.read_text(), "postinst", "configure"], check=True)
 
+    def copy(self, source: str, name: str, host: str) -> None:
+        """Stands in for scp: copies a file between the working directories of two hosts."""
+        data = subprocess.run([*self.enter(source), "cat", name], stdout=subprocess.PIPE, check=True).stdout
+        subprocess.run([*self.enter(host), "install", "-m", "600", "/dev/stdin", name], input=data, check=True)
+
     def run_example(self, host: str, example: Example, previous: str) -> None:
         command = example.command
         if example.delegate():
             for package in re.findall(r"(\S+)_\*\.deb", command) if host != "laptop" else []:
                 self.install(host, package)
+            return
+        if copied := re.fullmatch(r"scp (\w+):(\S+) \.", command):
+            self.copy(copied[1], copied[2], host)
             return
         if index := re.search(r"--accept-metadata-loss (\d+)", previous):
             command = command.replace("INDEX", index[1])

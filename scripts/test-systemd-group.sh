@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests a group of masters from packages, on machines that boot systemd, while a workload that must see no error runs.
-# A cluster of the previous release is upgraded and grows to three masters. Then come a rolling upgrade, a killed leader,
-# and the removal and return of a master. m1 to m3 each run a master and a chunk server.
+# A cluster of the previous release is upgraded and grows to three masters. Then come a rolling upgrade, the conversion to a
+# secure cluster, a killed leader, and the removal and return of a master. m1 to m3 each run a master and a chunk server.
 # Needs root, /dev/fuse and the packages from `scripts/test-systemd.sh prepare`.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -41,7 +41,7 @@ upgrade() {
   if on "$1" journalctl -b -u "$4" --no-pager | grep 'Failed with result'; then die "$4 on $1 did not restart cleanly"; fi
 }
 
-# join_group HOST ADDRESSES
+# join_group HOST ADDRESSES: adds a master to an open cluster.
 join_group() {
   on "$1" runuser -u dfs-master -- dfs-master join --data /var/lib/dfs-master --master "$2"
   on "$1" systemctl enable --now --quiet dfs-master
@@ -138,6 +138,21 @@ for host in "${masters[@]}"; do
   echo "$host is upgraded; $(leader_name) leads"
 done
 
+step "conversion to a secure cluster"
+install_on m1 /packages dfs-tools
+host=$(leader_name)
+mapfile -t followers < <(printf '%s\n' "${masters[@]}" | grep -vx "$host")
+on "$host" dfs secure begin
+await "$host" 20 "mixed mode" dfs credential list
+join_machines "$host" master "${followers[@]}"
+await "$host" 20 "join of all masters" dfs token create --role monitor --for 1s
+join_machines "$host" chunkserver "${masters[@]}"
+join_machines "$host" client client
+join_machines "$host" admin client
+await - 20 "end of the conversion" report secure finish
+await_three_voters
+check_workload
+
 step "kill -9 of the leader"
 host=$(leader_name)
 term=$(report master list | jq .term)
@@ -162,7 +177,8 @@ await - 10 "end of the attempts to start m1" unit_is m1 dfs-master failed
 
 step "m1 joins again with an empty directory"
 on m1 find /var/lib/dfs-master -mindepth 1 -delete
-join_group m1 m2,m3
+join_machines client master m1
+on m1 systemctl start dfs-master
 await_three_voters
 check_workload
 

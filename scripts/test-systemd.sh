@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # From packages to a cluster of five machines that boot real systemd: a master, three chunk servers and a client on a
 # private network. Installs, mounts by fstab and by a unit, copies a tree; kills daemons, reboots machines one by one,
-# upgrades from the version before this one, and purges, and looks at the tree after each. Then RPM packages over what the purge
-# left, upgrade and removal.
+# upgrades from the version before this one, converts the cluster to a secure one, and purges, and looks at the tree after each.
+# Then RPM packages over what the purge left, upgrade and removal. Last, a new secure cluster is set up as in the manual.
 # Mounts that systemd makes when somebody goes in have a machine of their own (test-automount.sh): it takes a kernel that has them.
 # As root, with /dev/fuse.
 # Usage: scripts/test-systemd.sh [prepare | five | group]
@@ -176,7 +176,7 @@ upgrade() {
   between master
   for server in "${servers[@]}"; do
     old=$(pid "$server" dfs-chunkserver@a)
-    put "$server" "$1" dfs-chunkserver
+    put "$server" "$1" dfs-chunkserver dfs-tools
     await - 60 "server of the new package" back "$server" dfs-chunkserver@a "$old"
     await - 60 "three servers" up
     between "$server"
@@ -203,7 +203,7 @@ versions() {
 purge() {
   local name server left
   on client sh -ec "umount /mnt/dfs; systemctl stop $mount; $* dfs-client dfs-tools"
-  for server in "${servers[@]}"; do on "$server" "$@" dfs-chunkserver; done
+  for server in "${servers[@]}"; do on "$server" "$@" dfs-chunkserver dfs-tools; done
   on master "$@" dfs-master dfs-tools
   for name in master "${servers[@]}" client; do
     # shellcheck disable=SC2016
@@ -212,6 +212,7 @@ purge() {
     [ -z "$left" ] || die "$name: left by the purge: $left"
   done
   on master test -e /var/lib/dfs-master/cluster.json || die "the purge took the cluster's names"
+  on master test -e /var/lib/dfs-master/security/ca.key || die "the purge took the CA"
 }
 
 step "upgrade from the version before this one"
@@ -220,6 +221,28 @@ before=$(versions)
 upgrade /packages
 echo "from $before to $(versions)"
 [[ "$before" != "$(versions)" && $(versions) != *' '*' ' ]] || die "not all went from one version to another"
+
+mode_is() { [ "$(on master dfs --json status | jq -r .security.mode)" = "$1" ]; }
+# refuses_plaintext: a tool without a credential is told to join.
+refuses_plaintext() {
+  local output
+  if output=$(on client dfs --credential none --master "$master" status 2>&1); then die "the master served a stranger"; fi
+  [[ $output == *"dfs join"* ]] || die "unexpected refusal: $output"
+}
+step "conversion to a secure cluster, without a restart"
+old=$(mount_daemon)
+on master dfs secure begin
+await - 20 "mixed mode" mode_is mixed
+join_machines master chunkserver "${servers[@]}"
+join_machines master client client
+join_machines master monitor client
+await master 20 "end of the conversion" dfs secure finish
+mode_is secure || die "the cluster is not secure"
+refuses_plaintext
+await - 20 "three servers" up
+between secure
+[ "$(mount_daemon)" = "$old" ] || die "the mount was restarted"
+
 step "purge"
 purge dpkg --purge
 
@@ -232,7 +255,7 @@ kind=rpm
 put master /packages dfs-master dfs-tools
 on master systemctl enable --now --quiet dfs-master
 for server in "${servers[@]}"; do
-  put "$server" /packages dfs-chunkserver
+  put "$server" /packages dfs-chunkserver dfs-tools
   on "$server" systemctl enable --now --quiet dfs-chunkserver@a
 done
 put client /packages dfs-client dfs-tools
@@ -243,4 +266,40 @@ step "upgrade of RPM packages"
 upgrade /packages/upgrade
 step "removal of RPM packages"
 purge rpm -e --force-debian
+
+step "a new secure cluster, as in the manual"
+on master sh -ec 'rm -r /var/lib/dfs-master
+  dpkg -i /packages/dfs-master_*.deb /packages/dfs-tools_*.deb >/dev/null
+  dfs cluster create --data /var/lib/dfs-master --replicas 2
+  echo "renew-after = \"2s\"" >>/etc/dfs/master.toml
+  systemctl enable --now --quiet dfs-master'
+for server in "${servers[@]}"; do
+  # A new directory, because deleting the old chunks takes longer than the rest of this step.
+  on "$server" sh -ec 'rm -r /var/lib/dfs-chunkserver
+    install -d -o dfs-chunkserver /srv/dfs/disk1/new; sed -i s,disk1,disk1/new, /etc/dfs/chunkserver-a.toml
+    dpkg -i /packages/dfs-chunkserver_*.deb /packages/dfs-tools_*.deb >/dev/null'
+done
+join_machines master chunkserver "${servers[@]}"
+for server in "${servers[@]}"; do on "$server" systemctl enable --now --quiet dfs-chunkserver@a; done
+step "its client"
+on client sh -ec 'rm -r /var/lib/dfs; dpkg -i /packages/dfs-client_*.deb /packages/dfs-tools_*.deb >/dev/null'
+join_machines master client client
+on client sh -ec "systemctl daemon-reload; systemctl start $mount; cp /etc/os-release /mnt/dfs/; sync /mnt/dfs/os-release"
+refuses_plaintext
+
+# renewed ROLE COUNT GENERATION: whether that many credentials have reached the key generation.
+renewed() {
+  on master dfs --json credential list |
+    jq -e "[.credentials[] | select(.role == \"$1\" and .generation >= $3)] | length == $2"
+}
+step "renewal of keys inside the units' sandboxes"
+await master 20 "renewal by the master" sh -c 'journalctl -b -u dfs-master | grep "renewed this master"'
+await - 20 "renewal by the chunk servers" renewed chunkserver 3 2
+await - 20 "renewal by the fstab mount" renewed client 1 2
+on client sh -ec "umount /mnt/dfs; systemctl stop $mount
+  printf 'master = \"master\"\nmount-point = \"/mnt/dfs\"\n' >/etc/dfs/fuse-b.toml
+  systemctl start dfs-fuse@b"
+generation=$(on master dfs --json credential list | jq '.credentials[] | select(.role == "client").generation')
+await - 20 "renewal by dfs-fuse@b" renewed client 1 $((generation + 1))
+on client cmp /etc/os-release /mnt/dfs/os-release
 step "all passed"

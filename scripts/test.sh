@@ -6,7 +6,7 @@
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount file systems"
-need_packages fuse3 chromium fonts-dejavu-core acl attr git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng python3 libcap2-bin
+need_packages fuse3 chromium fonts-dejavu-core acl attr curl git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng python3 libcap2-bin
 need_fuse
 begin=$(now_ms)
 took() { say "$1: $((($(now_ms) - begin) / 1000)) s since the start"; }
@@ -102,13 +102,15 @@ beside automount scripts/test-automount.sh
 beside compatibility scripts/test-compat.sh
 # The machines leave a processor free, and nothing else needs cargo's lock any more.
 beside lints idly scripts/check.sh
+others=("${!beside[@]}")
+beside quickstart-and-cargo-install idly scripts/test-install.sh
 scripts/test-systemd.sh five; took "machines done"
 scripts/test-systemd.sh group; took "group of masters done"
-for name in "${!beside[@]}"; do hear_of "$name"; done
+for name in "${others[@]}"; do hear_of "$name"; done
 scripts/test-manual.sh; took "manual done"
+hear_of quickstart-and-cargo-install
 # Runs alone: other load would move the bottlenecks that it sets up.
 scripts/test-load.sh; took "load-adaptive replication done"
 # Runs alone: emulation needs both processors.
 scripts/test-kernel.sh; took "oldest kernel done"
-scripts/test-install.sh; took "quickstart and cargo install done"
 say "all passed"

@@ -14,9 +14,10 @@ const OFF: &str = "off";
 /// For the command line of a daemon, to be flattened into it.
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default)]
 pub struct AdminArgs {
-    /// Address of the admin port (/healthz, /readyz, /metrics), or `off`. It shows file and server names, so expose it
-    /// only to a trusted network. The default port is 9401 for a master, 9721 for a chunk server and 9731 for a mount;
-    /// port 0 takes a free one. Without this option, masters and chunk servers try 127.0.0.1 and mounts open no port
+    /// Address of the admin port (/healthz, /readyz, /metrics), or `off`. In an open cluster it shows file and server
+    /// names without a login, so expose it only to a trusted network. The default port is 9401 for a master, 9721 for a
+    /// chunk server and 9731 for a mount; port 0 takes a free one. Without this option, masters and chunk servers try
+    /// 127.0.0.1 and mounts open no port
     #[arg(long, value_name = "HOST[:PORT]")]
     pub admin: Option<String>,
     /// Write the admin port's address to this file

@@ -1,11 +1,18 @@
-//! The admin port of a daemon: an HTTP server on a thread of its own that says whether the daemon is alive
-//! (`/healthz`), whether it does its work (`/readyz`), and its figures (`/metrics`). What else a daemon shows there it
-//! brings as routes.
+//! The admin port of a daemon: an HTTP server on its own thread, with `/healthz`, `/readyz`, `/metrics` and the routes
+//! that the daemon adds. In a secure cluster it also serves TLS, and checks each request's ticket ([`Caller`]).
 //!
-//! Invariants. No route changes anything: whoever reaches the port can look, and no more. The thread waits for the
-//! daemon with a bound, so that a daemon that hangs is said to hang and not waited for. What a daemon counts on its hot
-//! paths, [`Histogram`] and [`Count`], is relaxed atomics: no lock, no allocation, no clock.
+//! Invariants:
+//! - No route changes the cluster.
+//! - Every wait for the daemon has a timeout, so a daemon that hangs is reported as such.
+//! - [`Histogram`] and [`Count`] are relaxed atomics, so hot paths take no lock, allocate nothing and read no clock.
+//! - No ticket appears in a log or an error message.
 
+mod access;
+mod denied;
+mod pem;
+mod stream;
+mod ticket;
+pub mod clock;
 mod args;
 mod count;
 mod histogram;
@@ -19,13 +26,17 @@ mod serve;
 use std::future::Future;
 use std::pin::Pin;
 
+pub use access::Caller;
 pub use args::{AdminArgs, BadAdmin};
 pub use count::Count;
+pub use denied::Denied;
 pub use histogram::{Histogram, Tally};
 pub use inside::Inside;
 pub use ops::{OpTimes, op_name};
 pub use page::{Figures, Page, number, state};
+pub use pem::certificate_pem;
 pub use serve::{Bound, secured};
+pub use ticket::{Claims, Purpose, TICKET_MAX};
 
 /// What a daemon answers, on its own runtime; an error is in words, for people.
 pub type Answer<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;

@@ -1,4 +1,4 @@
-//! The port and its thread: what every daemon's port serves.
+//! The admin port's thread, and the routes that all daemons share.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context;
-use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::{ConnectInfo, Request, State};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
     X_FRAME_OPTIONS,
@@ -16,14 +15,17 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use dfs_disk::real::replace_file_at;
-use dfs_proto::conn::Endpoint;
+use dfs_proto::conn::{Endpoint, Keyring};
 use dfs_proto::words::printable;
 use prometheus_client::encoding::prometheus_text;
 
+use crate::access::{self, Caller};
 use crate::host::is_of_this_machine;
 use crate::inside::Inside;
-use crate::listen::{self, Bounded, Connection};
+use crate::listen::{self, Bounded};
+use crate::stream::Connection;
 use crate::{Daemon, page};
 
 /// What a page from here may load: its own files, and nothing of anybody else.
@@ -38,6 +40,16 @@ pub struct Bound {
     name: Option<String>,
     addr: SocketAddr,
     port_file: Option<PathBuf>,
+    keyring: Keyring,
+    public: Router,
+}
+
+/// What [`identify`] needs to know about a listener.
+#[derive(Clone)]
+struct Entrance {
+    keyring: Keyring,
+    name: Option<String>,
+    is_loopback: bool,
 }
 
 #[derive(Clone)]
@@ -54,14 +66,26 @@ impl Bound {
             Endpoint::Name(host, _) => Some(host.clone()),
             Endpoint::Literal(_) => None,
         };
-        Ok(Bound { listeners, name, addr, port_file })
+        Ok(Bound { listeners, name, addr, port_file, keyring: Keyring::default(), public: Router::new() })
     }
 
-    /// Serves `daemon`, and `more`, on a thread of its own for as long as the process lives; `beside` runs there, too.
-    /// Questions run where `inside` leads.
+    /// Makes the port follow the keyring's security settings, and serve TLS with its certificate.
+    #[must_use]
+    pub fn with_keyring(self, keyring: &Keyring) -> Bound {
+        Bound { keyring: keyring.clone(), ..self }
+    }
+
+    /// Adds routes that need no login, or that check their [`Caller`] themselves.
+    #[must_use]
+    pub fn with_public(self, routes: Router) -> Bound {
+        Bound { public: self.public.merge(routes), ..self }
+    }
+
+    /// Serves the port on a new thread until the process ends, and runs `beside` there. In a secure cluster, the routes
+    /// in `more` need a login. Requests to `daemon` run on the runtime of `inside`.
     ///
     /// # Errors
-    /// When the thread can't be started or the address can't be told.
+    /// If the thread cannot be started or the port file cannot be written.
     pub fn serve(
         self,
         inside: Inside,
@@ -69,26 +93,26 @@ impl Bound {
         more: Router,
         beside: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
-        let Bound { listeners, name, addr, port_file } = self;
+        let Bound { listeners, name, addr, port_file, keyring, public } = self;
         let here = Here { daemon, inside };
         let own = Router::new()
             .route("/healthz", get(healthz))
             .route("/readyz", get(readyz))
             .route("/metrics", get(metrics))
             .with_state(here);
-        let routes = secured(own.merge(more)).layer(middleware::from_fn(listen::track));
+        let routes = own.merge(public).merge(guarded(more));
+        let routes = secured(routes).layer(middleware::from_fn(listen::track));
         let limit = listen::limit();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let serve = async move {
             drop(tokio::spawn(beside));
             let mut servers = tokio::task::JoinSet::new();
             for listener in listeners {
-                let mut routes = routes.clone();
-                if listener.local_addr()?.ip().is_loopback() {
-                    routes = routes.layer(middleware::from_fn_with_state(name.clone(), only_this_machine));
-                }
+                let is_loopback = listener.local_addr()?.ip().is_loopback();
+                let entrance = Entrance { keyring: keyring.clone(), name: name.clone(), is_loopback };
+                let routes = routes.clone().layer(middleware::from_fn_with_state(entrance, identify));
                 let listener = tokio::net::TcpListener::from_std(listener)?;
-                let listener = Bounded { listener, limit: Arc::clone(&limit) };
+                let listener = Bounded::start(listener, Arc::clone(&limit), keyring.clone())?;
                 let routes = routes.into_make_service_with_connect_info::<Connection>();
                 servers.spawn(axum::serve(listener, routes).into_future());
             }
@@ -127,36 +151,58 @@ pub fn secured(routes: Router) -> Router {
     }))
 }
 
-async fn only_this_machine(State(name): State<Option<String>>, request: Request, next: Next) -> Response {
+fn guarded(routes: Router) -> Router {
+    // `route_layer` panics without routes. `layer` would also guard the response for unknown paths.
+    if routes.has_routes() { routes.route_layer(middleware::from_fn(access::require_login)) } else { routes }
+}
+
+/// Attaches the [`Caller`] to a request. On a loopback listener, refuses DNS rebinding, which TLS rules out by itself.
+async fn identify(
+    State(entrance): State<Entrance>,
+    ConnectInfo(connection): ConnectInfo<Connection>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     // Load balancers probe without the header. Browsers, which this check is for, always send it.
     let host = request.headers().get(HOST).map_or("localhost", |host| host.to_str().unwrap_or_default());
     let is_configured =
-        name.zip(host.split(':').next()).is_some_and(|(name, host)| name.eq_ignore_ascii_case(host));
-    if is_configured || is_of_this_machine(host) {
-        return next.run(request).await;
+        entrance.name.zip(host.split(':').next()).is_some_and(|(name, host)| name.eq_ignore_ascii_case(host));
+    let is_own_host = is_configured || is_of_this_machine(host);
+    if entrance.is_loopback && !is_own_host && !connection.is_tls {
+        let why =
+            "unexpected Host header: connect as localhost, or expose this port to the network with --admin\n";
+        return (StatusCode::MISDIRECTED_REQUEST, why).into_response();
     }
-    let why =
-        "unexpected Host header: connect as localhost, or expose this port to the network with --admin\n";
-    (StatusCode::MISDIRECTED_REQUEST, why).into_response()
+    let is_local = connection.is_loopback && is_own_host;
+    let caller = Caller::new(&entrance.keyring, request.headers(), is_local, connection.is_tls);
+    request.extensions_mut().insert(caller);
+    next.run(request).await
 }
 
-/// Sound, or not and why.
-fn verdict(said: Result<(), String>) -> Response {
-    match said {
-        Ok(()) => (StatusCode::OK, "ok\n").into_response(),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", printable(&why))).into_response(),
+/// Returns the result of a health check. A reason can name hosts and paths, so it is guarded like the metrics.
+fn verdict(result: Result<(), String>, caller: &Caller) -> Response {
+    let Err(reason) = result else { return (StatusCode::OK, "ok\n").into_response() };
+    let body = match caller.check_metrics() {
+        Ok(()) => format!("{}\n", printable(&reason)),
+        Err(_) => {
+            "failed; for the reason, ask on loopback, or use https and `dfs page --bearer`\n".to_owned()
+        }
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
+}
+
+async fn healthz(State(here): State<Here>, Extension(caller): Extension<Caller>) -> Response {
+    verdict(here.inside.ask(here.daemon.alive()).await, &caller)
+}
+
+async fn readyz(State(here): State<Here>, Extension(caller): Extension<Caller>) -> Response {
+    verdict(here.inside.ask(here.daemon.ready()).await, &caller)
+}
+
+async fn metrics(State(here): State<Here>, Extension(caller): Extension<Caller>) -> Response {
+    if let Err(denied) = caller.check_metrics() {
+        return denied.as_text();
     }
-}
-
-async fn healthz(State(here): State<Here>) -> Response {
-    verdict(here.inside.ask(here.daemon.alive()).await)
-}
-
-async fn readyz(State(here): State<Here>) -> Response {
-    verdict(here.inside.ask(here.daemon.ready()).await)
-}
-
-async fn metrics(State(here): State<Here>) -> Response {
     let text = match here.inside.ask(here.daemon.figures()).await {
         Ok(figures) => page::text(figures).map_err(|error| error.to_string()),
         Err(why) => Err(why),

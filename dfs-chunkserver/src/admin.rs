@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::Router;
 use dfs_admin::{Answer, Bound, Daemon, Figures, Inside};
+use dfs_proto::conn::Keyring;
 use tokio::sync::oneshot;
 
 use crate::clock;
@@ -23,9 +24,9 @@ const DISK_LIMIT: Duration = Duration::from_millis(1500);
 struct Port(Arc<Server>);
 
 /// Serves the port for as long as the process lives.
-pub(crate) fn serve(port: Bound, server: &Arc<Server>) -> anyhow::Result<()> {
+pub(crate) fn serve(port: Bound, server: &Arc<Server>, keyring: &Keyring) -> anyhow::Result<()> {
     let inside = Inside::new(server.runtime.clone());
-    port.serve(inside, Arc::new(Port(Arc::clone(server))), Router::new(), async {})
+    port.with_keyring(keyring).serve(inside, Arc::new(Port(Arc::clone(server))), Router::new(), async {})
 }
 
 impl Daemon for Port {

@@ -26,6 +26,10 @@ pub struct Args {
     /// separated by commas
     #[arg(long, value_name = "ADDR")]
     pub master: String,
+    /// Credential file that `dfs join` wrote, or `none` to connect without one. Defaults to
+    /// /var/lib/dfs-chunkserver/security/chunkserver.credential, if that exists
+    #[arg(long, value_name = "FILE")]
+    pub credential: Option<PathBuf>,
     /// Address to listen on. A name stands for all its local addresses; port 0 takes a free port
     #[arg(long, value_name = "HOST[:PORT]", default_value = "0.0.0.0:9720")]
     pub listen: String,
@@ -69,6 +73,8 @@ pub struct Args {
 pub struct Config {
     /// Resolved again at each dial.
     pub master: MasterList,
+    /// The value of `--credential`.
+    pub credential: Option<PathBuf>,
     pub listen: Endpoint,
     /// Port 0 stands for the bound port. A wildcard is replaced at startup by the detected address.
     pub advertise: Endpoint,
@@ -138,6 +144,7 @@ impl Args {
         }
         Ok(Config {
             master,
+            credential: self.credential,
             listen,
             advertise,
             unix: self.unix,

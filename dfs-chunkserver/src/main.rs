@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser};
 use dfs_chunkserver::config::{Args, Config};
 use dfs_chunkserver::headers::{self, HeadersArgs, HeadersError};
-use dfs_chunkserver::run::run;
+use dfs_chunkserver::run::{needs_credential, run};
 use dfs_daemon::settings::Settings;
 use dfs_daemon::{descriptors, logging, memory, pages, reload};
 use dfs_proto::words::{in_words, printable, wrong_usage};
@@ -19,6 +19,9 @@ const WORKERS_MAX: usize = 4;
 
 /// The one other thing that the program does than serve.
 const HEADERS: &str = "headers";
+
+/// The exit code after which systemd does not restart the server.
+const NO_RESTART: u8 = 2;
 
 fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|first| first == HEADERS) {
@@ -47,7 +50,10 @@ fn main() -> ExitCode {
     match start(config, read.settings) {
         // Threads of a disk that hangs must not keep the process.
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => complain(error.as_ref()),
+        Err(error) => {
+            let code = complain(error.as_ref());
+            if needs_credential(&error) { ExitCode::from(NO_RESTART) } else { code }
+        }
     }
 }
 

@@ -26,7 +26,7 @@ use crate::driver::peers::Peers;
 use crate::driver::requests::Public;
 use crate::driver::saved_masters;
 use crate::driver::server::{REPORTS_MAX, Server};
-use crate::driver::startup::{Ids, Ready, Taken, disk_ix, open_disks, public_addr};
+use crate::driver::startup::{Ids, Ready, StartError, Taken, disk_ix, open_disks, open_keyring, public_addr};
 use crate::exec;
 use crate::log_mirror::{Around, MirrorSet, Said, Sources, keep};
 use crate::store::Mhwm;
@@ -52,10 +52,11 @@ const SHORT_PARTS: u64 = 10;
 /// When it can't start; the text says what to do.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let startup = Startup::begin("starting")?;
+    let keyring = open_keyring(&config)?;
     let listeners = Listener::bind_all(&config.listen)?;
     let admin_port = config.admin.bind(Some(admin::USUAL))?;
     let addr = listeners[0].local_addr().clone();
-    let ready = open_disks(&config, &addr, &startup).await?;
+    let ready = open_disks(&config, &keyring, &addr, &startup).await?;
     // Not before: a socket that nobody listens at proves to others that the last process is dead, and opening
     // disks after a crash can take long.
     let unix = match &config.unix {
@@ -67,9 +68,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let config = Config { advertise, ..config };
     let server = make_server(&config, ids, stores, reports)?;
     let public = Arc::new(Public(Arc::clone(&server)));
-    let hello = Hello::new(Role::ChunkServer, config.name.clone(), Some(cluster));
+    let hello = Hello::new(Role::ChunkServer, config.name.clone(), Some(cluster)).with_keyring(&keyring);
     if let Some(port) = admin_port {
-        admin::serve(port, &server)?;
+        admin::serve(port, &server, &keyring)?;
     }
     let sources = Sources::new(masters.learned(), hello.clone(), usize::from(ids.server.0.to_le_bytes()[0]));
     server.set_peers(Peers::new(hello, public.clone(), ids.os_boot));
@@ -83,6 +84,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         ids,
         cluster,
         masters,
+        keyring: keyring.clone(),
         addr: addr.clone(),
         ready: is_ready,
         conn,
@@ -95,7 +97,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(keep(mirrors(&server, cluster)?, master.clone(), sources, link.copy.clone(), around));
     // Accepting before the first registration is safe: without a lease everything is refused.
     let acceptor = Acceptor {
-        welcome: Welcome::new(config.name.clone(), cluster, ids.boot),
+        welcome: Welcome { keyring, ..Welcome::new(config.name.clone(), cluster, ids.boot) },
         roles: RoleSet::of(&[Role::Client, Role::ChunkServer, Role::Tool]),
         handler: public,
     };
@@ -119,6 +121,12 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     }
     let conn = master.borrow().clone();
     stop(&server, conn, ids).await
+}
+
+/// Returns whether [`run`] failed because of its credential, which a restart does not change.
+#[must_use]
+pub fn needs_credential(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(StartError::BadCredential(_) | StartError::Denied { .. }))
 }
 
 fn start_background_tasks(server: &Arc<Server>, cluster: ClusterId, masters: &Masters) {

@@ -59,6 +59,7 @@ pub use self::error::{Damage, OpenError, StoreError};
 pub use self::evidence::{BadPart, Evidence};
 pub use self::header::{Header, HeaderChange};
 pub use self::header_scan::{Survey, Whose, survey, survey_label};
+pub(crate) use self::layout::LABEL;
 pub use self::layout::chunk_path as chunk_file;
 pub use self::metrics::Metrics;
 pub use self::pieces::Write;

@@ -13,7 +13,8 @@ use crate::progress::{Progress, bytes_in};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
-    /// Backup directory, which must be new or empty. It needs as much space as the master's data directory
+    /// Backup directory, which must be new or empty. It needs as much space as the master's data directory. In a
+    /// secure cluster it receives the CA's key, and must be kept secret
     #[arg(value_name = "DIR")]
     to: PathBuf,
 }
@@ -35,11 +36,12 @@ pub(crate) fn backup(target: &Target, args: &BackupArgs) -> ExitCode {
 fn make(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let LogListing { snapshots, segments, .. } = target.line(None)?.ask(&ListLog {})?;
     // All addresses, not the leader's alone: it may fail before the master's binary has learned the others.
-    let masters = target.addr(None)?;
+    let (masters, credential) = (target.addr(None)?, target.credential()?);
     let size = snapshots.iter().map(|one| one.len).chain(segments.iter().map(|one| one.len)).sum();
     let fetched = |progress: &Progress| progress.at(bytes_in(&args.to));
     run_master(target, Progress::of_bytes("copying the log", size), fetched, |master| {
         master.arg("backup").arg("--from").arg(masters.to_string()).arg("--to").arg(&args.to);
+        master.arg("--credential").arg(credential.option());
         Ok(())
     })
 }

@@ -1,24 +1,29 @@
 //! Selects a command's cluster, and sends requests to its leader or to a chunk server.
 
+mod choice;
+mod credential;
 mod leader;
 mod line;
 mod local;
 mod runtime;
 mod survey;
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use dfs_proto::conn::{Conn, Endpoint, Hello, MasterList, Role, port};
+use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, port};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::request::Request;
 
-use self::leader::Leader;
-pub(crate) use self::leader::NoLeader;
-pub(crate) use self::line::{Line, OutcomeUnknown};
-use self::runtime::Runtime;
+pub(crate) use self::credential::{Credential, caller, host_name};
+use self::leader::{Leader, is_refusal};
+pub(crate) use self::leader::{NoLeader, Refused};
+pub(crate) use self::line::{Line, OutcomeUnknown, status_of};
+pub(crate) use self::runtime::Runtime;
 pub(crate) use self::survey::{Survey, Until, endpoint_of};
 use crate::mounts;
 use crate::output::shown;
@@ -29,14 +34,38 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// The same where the master asks a chunk server first, which reads its disks.
 const PATIENCE_OF_LINE: Duration = Duration::from_secs(15);
 
-/// What the global options say.
+/// The global options, and the choices that follow from them.
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) master: Option<String>,
     pub(crate) json: bool,
+    credential: Option<PathBuf>,
+    /// By the mount point of the command's path. A command must not switch clusters or credentials between two requests.
+    leaders: Mutex<BTreeMap<Option<PathBuf>, Leader>>,
+}
+
+/// The addresses of a cluster, and the credential for it.
+#[derive(Clone, Debug)]
+struct Route {
+    masters: MasterList,
+    credential: Credential,
 }
 
 impl Target {
+    pub(crate) fn new(master: Option<String>, credential: Option<PathBuf>, json: bool) -> Target {
+        Target { master, json, credential, leaders: Mutex::default() }
+    }
+
+    /// Returns the target of `--master MASTERS --credential CREDENTIAL`.
+    pub(crate) fn at(masters: &str, credential: &Path) -> Target {
+        Target::new(Some(masters.to_owned()), Some(credential.to_owned()), false)
+    }
+
+    /// Returns the same target without `--master`.
+    pub(crate) fn without_master(&self) -> Target {
+        Target::new(None, self.credential.clone(), self.json)
+    }
+
     /// Asks the leader of the masters that `--master` or `DFS_MASTER` names, or else of the mount that holds `path`.
     pub(crate) fn ask<R: Request>(&self, request: &R, path: Option<&Path>) -> anyhow::Result<R::Reply> {
         self.connect(path, PATIENCE)?.ask(request)
@@ -48,15 +77,20 @@ impl Target {
     }
 
     fn connect(&self, path: Option<&Path>, timeout: Duration) -> anyhow::Result<Line> {
-        let (leader, runtime) = (Leader::of(self.addr(path)?), Runtime::new()?);
+        let (leader, runtime) = (self.leader(path)?, Runtime::new()?);
         let connected = runtime.block_on(leader.connect())?;
-        Ok(Line::new(runtime, connected, Some(leader), timeout))
+        Ok(Line::new(runtime, connected, leader.route().credential.clone(), Some(leader), timeout))
     }
 
-    /// The inode of a path on a mount.
+    /// Returns the cluster's inode number of a path on a mount.
     pub(crate) fn inode_of(&self, path: &Path) -> anyhow::Result<Ino> {
-        // Before the path is looked at: on a mount that waits for its master that would take as long.
+        // Connect first: a stat would block for as long as the master is down.
         self.line(Some(path))?;
+        self.mounted_inode(path)
+    }
+
+    /// Like [`Target::inode_of`], for a caller that has already reached the master.
+    pub(crate) fn mounted_inode(&self, path: &Path) -> anyhow::Result<Ino> {
         let mounts = mounts::of_dfs()?;
         let mount_of = |device| mounts.iter().find(|mount| mount.device == device);
         let mut stat = std::fs::symlink_metadata(path).with_context(|| shown(path))?;
@@ -79,29 +113,77 @@ impl Target {
                 shown(path)
             ),
         }
-        Ok(Ino(stat.ino()))
+        mount_of(stat.dev()).map_or(Ok(Ino(stat.ino())), |mount| mount.cluster_inode(Ino(stat.ino())))
     }
 
     /// Returns the addresses that [`Target::ask`] would try.
     pub(crate) fn addr(&self, path: Option<&Path>) -> anyhow::Result<MasterList> {
-        match (&self.master, path) {
-            (Some(text), _) => parse_masters(text),
-            (None, Some(path)) => parse_masters(&mounts::containing(path)?.master()),
-            (None, None) => local::masters(),
+        Ok(self.leader(path)?.route().masters.clone())
+    }
+
+    /// Returns the credential for the selected masters, or if none are selected yet, this user's own. Recovery commands run
+    /// without a master, and one that is found on this machine may be another cluster's.
+    pub(crate) fn credential(&self) -> anyhow::Result<Credential> {
+        let has_masters = self.master.is_some() || self.leaders().contains_key(&None);
+        if has_masters { Ok(self.leader(None)?.route().credential.clone()) } else { self.own_credential() }
+    }
+
+    /// Asks each master for its own view.
+    pub(crate) fn survey(&self, until: Until) -> anyhow::Result<Survey> {
+        Survey::run(self.leader(None)?.route(), until)
+    }
+
+    fn leader(&self, path: Option<&Path>) -> anyhow::Result<Leader> {
+        let mount = match path.map(mounts::containing) {
+            // The table lacks the mounts of other namespaces, which `--master` makes usable.
+            Some(Err(_)) if self.master.is_some() => None,
+            other => other.transpose()?,
+        };
+        let key = mount.as_ref().map(|mount| mount.at.clone());
+        if let Some(leader) = self.leaders().get(&key) {
+            return Ok(leader.clone());
         }
+        let masters = match (&self.master, &mount) {
+            (Some(text), _) => parse_masters(text)?,
+            (None, Some(mount)) => parse_masters(&mount.master())?,
+            (None, None) => local::masters(self)?,
+        };
+        let leader = Leader::new(self.route(masters, mount.as_ref())?);
+        Ok(self.leaders().entry(key).or_insert(leader).clone())
+    }
+
+    fn route(&self, masters: MasterList, mount: Option<&mounts::Mount>) -> anyhow::Result<Route> {
+        match &self.credential {
+            Some(path) => Ok(Route { masters, credential: Credential::named(path)? }),
+            None => choice::route(masters, mount),
+        }
+    }
+
+    /// Returns the credential that was named, or else this user's default one.
+    fn own_credential(&self) -> anyhow::Result<Credential> {
+        self.credential.as_deref().map_or_else(choice::default, Credential::named)
+    }
+
+    fn leaders(&self) -> MutexGuard<'_, BTreeMap<Option<PathBuf>, Leader>> {
+        self.leaders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A connection to a chunk server, which has to be of `cluster` if that is known, and the cluster that it is of.
-pub(crate) fn chunk_server(addr: &str, cluster: Option<ClusterId>) -> anyhow::Result<(Line, ClusterId)> {
-    let runtime = Runtime::new()?;
-    let parsed = Endpoint::parse(addr, port::CHUNK_SERVER)?;
-    let hello = Hello::new(Role::Tool, "dfs", cluster);
-    let dialled = runtime.block_on(Conn::dial(&parsed, &hello, PATIENCE));
-    let (conn, welcome) =
-        dialled.map_err(|error| anyhow!("cannot connect to chunk server {addr}: {error}"))?;
+/// Connects to a chunk server, which must be of `cluster` if that is known. Also returns its cluster.
+pub(crate) fn chunk_server(
+    addr: &str,
+    cluster: Option<ClusterId>,
+    keyring: &Keyring,
+) -> anyhow::Result<(Line, ClusterId)> {
+    let (runtime, parsed) = (Runtime::new()?, Endpoint::parse(addr, port::CHUNK_SERVER)?);
+    let credential = Credential { keyring: keyring.clone(), path: None };
+    let hello = credential.hello(cluster).with_target(dfs_proto::conn::Target::ChunkServer);
+    let (conn, welcome) = runtime.block_on(Conn::dial(&parsed, &hello, PATIENCE)).map_err(|error| {
+        let text = format!("cannot connect to chunk server {addr}: {error}");
+        if is_refusal(&error) { anyhow!(Refused(text)) } else { anyhow!(text) }
+    })?;
     let cluster = welcome.cluster;
-    Ok((Line::new(runtime, (conn, welcome), None, PATIENCE_OF_LINE), cluster))
+    Ok((Line::new(runtime, (conn, welcome), credential, None, PATIENCE_OF_LINE), cluster))
 }
 
 /// Parses one address, or a comma-separated list as in a mount's source.

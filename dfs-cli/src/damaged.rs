@@ -1,15 +1,18 @@
 //! `dfs damaged`: which bytes of which files have no good replica, and what is wrong with each that there is.
 
+mod holder;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use dfs_proto::admin::{Damaged, DamagedChunk, DamagedReplica, FileInfo, ReplicaFault};
+use dfs_proto::admin::{Damaged, DamagedChunk, DamagedReplica, ReplicaFault};
 use dfs_proto::control::runs_of;
 use dfs_proto::ids::Ino;
-use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, ChunkSize};
+use dfs_proto::units::{BLOCK_SIZE, ChunkSize};
 use dfs_proto::words::path_in_words;
 
+use self::holder::{Holder, holders};
 use crate::connect::{Line, Target};
 use crate::output::{Tone, bytes, colour, ended, from_root, paint, print_json, say, span};
 
@@ -46,20 +49,17 @@ fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
     }
     let any = !files.is_empty();
     let mut json = Vec::new();
+    let holders = holders(&line, files.keys().copied());
     for (ino, losses) in files {
-        let path = path_of(&line, ino, if target.json { path_in_words } else { from_root });
         if target.json {
-            json.push(to_json(&path, ino, &losses));
+            json.push(to_json(ino, &holders[&ino], &losses));
         } else {
-            print_file(&path, &losses);
+            print_file(&title(ino, &holders[&ino]), &losses);
         }
     }
     match (target.json, any) {
         (true, _) => print_json(&json)?,
-        (false, true) => say!(
-            "Start any servers that are down; their replicas become available again automatically. If the data is \
-             permanently lost, `dfs discard-damaged PATH` replaces it with zeros."
-        ),
+        (false, true) => print_advice(holders.values()),
         (false, false) => say!("no damage: every chunk has a good replica"),
     }
     Ok(any)
@@ -104,12 +104,29 @@ pub(crate) fn cut(start: u64, runs: &[(u32, u32)], size: u64) -> Vec<(u64, u64)>
     runs.iter().map(range).filter(|(from, to)| from < to).collect()
 }
 
-/// The path as the master has it, from the root of the filesystem.
-fn path_of(line: &Line, ino: Ino, format: fn(&[u8]) -> String) -> String {
-    let path = line.ask(&FileInfo { ino, from: ChunkIndex(u64::MAX) }).map(|report| report.path);
-    match path {
-        Ok(path) if !path.is_empty() => format(&path),
-        _ => format!("inode {ino} (no path)"),
+fn title(ino: Ino, holder: &Holder) -> String {
+    match holder {
+        Holder::File(path) | Holder::Snapshot(path) => from_root(path),
+        Holder::Trash(path) => format!("inode {ino} (in the trash, deleted from {})", from_root(path)),
+        Holder::Deleted => format!("inode {ino} (deleted: still open, or in the trash)"),
+        Holder::Unknown => format!("inode {ino} (no path)"),
+    }
+}
+
+fn print_advice<'a>(holders: impl Iterator<Item = &'a Holder> + Clone) {
+    say!(
+        "Start any servers that are down; their replicas become available again automatically. If the data is \
+         permanently lost, `dfs discard-damaged PATH` replaces it with zeros."
+    );
+    if holders.clone().any(|holder| matches!(holder, Holder::Snapshot(_))) {
+        say!(
+            "Only snapshots use the chunks listed under .snapshots. `dfs snapshot delete` also removes that damage."
+        );
+    }
+    if holders.into_iter().any(|holder| matches!(holder, Holder::Trash(_))) {
+        say!(
+            "Remove a damaged file from the trash with `dfs trash purge PATH`, or restore it and discard the damage."
+        );
     }
 }
 
@@ -149,7 +166,13 @@ fn fault(replica: &DamagedReplica) -> String {
     }
 }
 
-fn to_json(path: &str, ino: Ino, losses: &[Loss]) -> serde_json::Value {
+fn to_json(ino: Ino, holder: &Holder, losses: &[Loss]) -> serde_json::Value {
+    // A trashed file's former path may now name an intact file, so it has a key of its own.
+    let (path, trash_path) = match holder {
+        Holder::File(path) | Holder::Snapshot(path) => (Some(path_in_words(path)), None),
+        Holder::Trash(path) => (None, Some(path_in_words(path))),
+        Holder::Deleted | Holder::Unknown => (None, None),
+    };
     let loss = |loss: &Loss| {
         serde_json::json!({
             "chunk": loss.chunk.chunk,
@@ -163,7 +186,9 @@ fn to_json(path: &str, ino: Ino, losses: &[Loss]) -> serde_json::Value {
         })
     };
     serde_json::json!({
-        "path": path,
+        "path": path.unwrap_or_else(|| format!("inode {ino} (no path)")),
+        "trash_path": trash_path,
+        "in_snapshot": ino.is_in_snapshot(),
         "inode": ino,
         "size": losses.first().map(|loss| loss.chunk.size),
         "damage": losses.iter().map(loss).collect::<Vec<_>>(),

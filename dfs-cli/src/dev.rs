@@ -19,6 +19,7 @@ use dfs_proto::units::ChunkSize;
 
 use crate::clock::Deadline;
 use crate::connect::Target;
+pub(crate) use crate::dev::cluster::admin_credential;
 use crate::dev::cluster::{Cluster, Spec, one};
 use crate::dev::member::{Member, Selector};
 pub(crate) use crate::dev::process::{find, print_config};
@@ -65,7 +66,7 @@ pub(crate) enum Command {
     },
     /// Print the address of a process's admin port
     Admin(Who),
-    /// List the processes and their state
+    /// List the processes and their state. With --json, also where each looks for its credential
     Status {
         #[command(flatten)]
         dir: Dir,
@@ -118,6 +119,10 @@ pub(crate) struct UpArgs {
     /// Mount options, as for dfs-fuse -o
     #[arg(short = 'o')]
     mount_options: Option<String>,
+    /// Create a secure cluster, and join its processes. The admin credential is DIR/admin.credential, which `dfs` finds
+    /// for the cluster's owner. Fixed at creation
+    #[arg(long)]
+    secure: bool,
     /// Use TCP instead of Unix sockets between the processes
     #[arg(long)]
     tcp: bool,
@@ -192,28 +197,40 @@ impl Who {
 
 fn up(args: &UpArgs) -> anyhow::Result<()> {
     let before = Cluster::made(&args.dir.dir)?;
+    anyhow::ensure!(
+        !args.secure
+            || before.as_ref().is_none_or(|old| old.secure)
+            || admin_credential(&args.dir.dir).is_some(),
+        "--secure: this cluster was created open; start it without the flag and convert it with `dfs secure begin`"
+    );
     let cluster = Cluster::prepare(&args.dir.dir, spec(args, before)?)?;
     cluster.up()?;
     let master = cluster.master_addr()?;
-    wait_for_takers(&master)?;
+    wait_for_takers(&cluster.target()?)?;
     println!("master  {master}");
     if let Some(at) = cluster.mount() {
         println!("mount   {}", shown(at));
     }
-    println!("status  http://{}/", cluster.admin_addr(cluster.leader()?)?);
+    match cluster.admin_credential() {
+        Some(path) => {
+            println!("status  run `dfs --master {master} page` for a login link");
+            println!("admin   {}", shown(path));
+        }
+        None => println!("status  http://{}/", cluster.admin_addr(cluster.leader()?)?),
+    }
     println!("logs    {}", shown(args.dir.dir.join("log")));
     Ok(())
 }
 
 /// Waits until every server that can take replicas does. A file made before would begin with fewer than its goal, and a
 /// goal of all servers would be refused. One that can't be had back is no reason to fail: the others serve.
-fn wait_for_takers(master: &str) -> anyhow::Result<()> {
+fn wait_for_takers(target: &Target) -> anyhow::Result<()> {
     let has_room = |disk: &DiskReport| disk.failed.is_none() && disk.free_bytes > disk.total_bytes / 10;
     let can = |server: &&ServerReport| {
         let writable = server.disks.is_empty() || server.disks.iter().any(has_room);
         writable && !server.draining && server.maintenance_ms.is_none()
     };
-    let line = Target { master: Some(master.to_owned()), json: false }.line(None)?;
+    let line = target.line(None)?;
     Deadline::after(TAKEN).poll(|| {
         let wanted = line.ask(&ServerList {})?.servers.iter().filter(can).count();
         let takers = line.ask(&ShowGoal { ino: Ino::ROOT })?.servers;
@@ -236,6 +253,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         mount: None,
         base_port: None,
         mount_options: None,
+        secure: args.secure,
         tcp: false,
         master_options: Vec::new(),
         cs_options: Vec::new(),
@@ -276,6 +294,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         cs_options: or_old(cs_options, old.cs_options),
         replicas: old.replicas,
         chunk_size: old.chunk_size,
+        secure: old.secure,
     })
 }
 

@@ -1,5 +1,7 @@
 //! Finds master addresses when the command line gives none, from this machine's mounts and running daemons.
 
+mod master;
+
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use dfs_proto::conn::{Endpoint, PeerAddr, port};
 
+pub(crate) use self::master::{LocalMaster, is_local};
 use crate::doctor::processes::{listening_socket, processes};
 use crate::mounts::{self, Mount};
 
@@ -16,7 +19,7 @@ use crate::mounts::{self, Mount};
 pub(crate) fn masters() -> anyhow::Result<BTreeSet<String>> {
     let mut found: BTreeSet<String> = mounts::of_dfs()?.iter().map(Mount::master).collect();
     if found.is_empty() {
-        found.extend(running("dfs-master").filter_map(|master| master.listen_address()));
+        found.extend(running("dfs-master").filter_map(|master| Some(dialable(master.listen()?).to_string())));
     }
     if found.is_empty() {
         found.extend(
@@ -78,19 +81,24 @@ impl Process {
         std::fs::read_to_string(path).ok()
     }
 
-    /// Returns the address at which this master accepts local connections.
-    fn listen_address(&self) -> Option<String> {
+    /// Returns the address at which this master listens.
+    fn listen(&self) -> Option<Endpoint> {
         self.args().next().filter(|command| *command == b"run")?;
         let listen = self.option("listen").unwrap_or_else(|| "0.0.0.0".into());
-        let mut endpoint = Endpoint::parse(listen.to_str()?, port::MASTER).ok()?;
+        let endpoint = Endpoint::parse(listen.to_str()?, port::MASTER).ok()?;
         if endpoint.port() == Some(0) {
-            endpoint = Endpoint::parse(self.read(&self.option("port-file")?)?.trim(), port::MASTER).ok()?;
+            return Endpoint::parse(self.read(&self.option("port-file")?)?.trim(), port::MASTER).ok();
         }
-        if let Endpoint::Literal(PeerAddr::Tcp(addr)) = &mut endpoint
-            && addr.ip().is_unspecified()
-        {
-            addr.set_ip(if addr.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
-        }
-        Some(endpoint.to_string())
+        Some(endpoint)
     }
+}
+
+/// Replaces a wildcard address with loopback.
+fn dialable(mut endpoint: Endpoint) -> Endpoint {
+    if let Endpoint::Literal(PeerAddr::Tcp(addr)) = &mut endpoint
+        && addr.ip().is_unspecified()
+    {
+        addr.set_ip(if addr.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    endpoint
 }

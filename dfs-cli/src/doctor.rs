@@ -22,6 +22,8 @@ use crate::output::{Tone, colour, ended, paint, print_json, say};
 
 /// The exit code where something is wrong.
 const FOUND: u8 = 1;
+/// The advice for a check that was skipped because authentication failed.
+const NEEDS_CREDENTIAL: &str = "this check needs an admin or monitor credential that the process accepts";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -78,8 +80,8 @@ pub(crate) fn findings(target: &Target, etc: &Path) -> Findings {
     machine::look(etc, &mut findings);
     processes::limits(&mut findings);
     processes::master(etc, &mut findings);
-    let cluster = cluster::look(target, &mut findings);
-    disks::look(etc, cluster, &mut findings);
+    let status = cluster::look(target, &mut findings);
+    disks::look(etc, status.as_ref(), &mut findings);
     findings
 }
 

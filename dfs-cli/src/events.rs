@@ -7,13 +7,11 @@ use dfs_proto::values;
 use dfs_proto::words::printable;
 
 use crate::connect::Target;
-use crate::output::{Tone, colour, escape_json, paint, print_json};
+use crate::output::{Tone, colour, date, escape_json, paint, print_json};
 use crate::status::require_upgraded_master;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const DEFAULT_COUNT: usize = 50;
-/// The end of the year 9999, the last time that RFC 3339 can express.
-const TIME_MAX_MS: u64 = 253_402_300_799_000;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -78,6 +76,7 @@ fn follow(
                 }
                 (seen, is_connected) = (events, true);
             }
+            Err(error) if error.is::<crate::connect::Refused>() => return Err(error),
             Err(error) if is_connected => {
                 eprintln!("dfs: {}; retrying", printable(&error.to_string()));
                 is_connected = false;
@@ -92,8 +91,7 @@ fn print(target: &Target, event: &ClusterEvent) -> anyhow::Result<()> {
         println!("{}", escape_json(&serde_json::to_string(event)?));
         return Ok(());
     }
-    let time =
-        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(event.time_ms.min(TIME_MAX_MS)));
+    let time = date(i64::try_from(event.time_ms / 1000).unwrap_or(i64::MAX));
     let (severity, tone) = match event.severity {
         Severity::Info => ("info", Tone::Plain),
         Severity::Warning => ("warning", Tone::Bad),

@@ -23,7 +23,8 @@ fn restore(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     }
     let scratch = tempfile::Builder::new().prefix("dfs-copies-").tempdir_in(&args.scratch);
     let scratch = scratch.with_context(|| format!("--scratch {}", args.scratch.display()))?;
-    let lines = online::copies(&args.disks, &args.servers, &offline::utf8_alias(scratch.path())?)?;
+    let keyring = online::keyring(target, args.ca.as_deref())?;
+    let lines = online::copies(&args.disks, &args.servers, &keyring, &offline::utf8_alias(scratch.path())?)?;
     offline::feed(&lines, master)
 }
 
@@ -34,6 +35,9 @@ fn master(target: &Target, args: &Args, mut master: Command) -> Command {
     }
     if let Some(generation) = args.generation {
         master.arg("--generation").arg(generation.to_string());
+    }
+    if let Some(ca) = &args.ca {
+        master.arg("--ca").arg(ca);
     }
     if target.json {
         master.arg("--json");

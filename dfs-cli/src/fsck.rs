@@ -39,7 +39,7 @@ pub(crate) struct Args {
     /// Print the number of objects checked on the master and on each server
     #[arg(long)]
     verbose: bool,
-    /// Check the log and snapshot in a stopped master's data directory, without modifying it
+    /// Check the log and checkpoint in a stopped master's data directory, without modifying it
     #[arg(long, value_name = "DIR")]
     master_dir: Option<PathBuf>,
 }

@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::Subcommand;
 use dfs_proto::admin::{GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, ShowGoal};
-use dfs_proto::conn::CallError;
 use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
-use crate::connect::{Line, Target};
+use crate::connect::{Line, Target, status_of};
 use crate::output::{Tone, from_root, pairs, print_json, say, shown};
 use crate::progress::Progress;
 
@@ -100,7 +99,7 @@ fn walk(line: &Line, root: Ino, goal: Goal, path: &Path, changed: &mut Changed) 
         while let Some(cookie) = below {
             let part = match ask(line, SetGoal { ino: dir, goal, below: Some(cookie) }, path) {
                 Ok(part) => part,
-                Err(gone) if dir != root && is_gone(&gone) => break,
+                Err(gone) if dir != root && status_of(&gone) == Some(Status::NotFound) => break,
                 Err(error) => {
                     let Changed { files, directories, .. } = changed;
                     let so_far = format!("{files} files and {directories} directories were changed");
@@ -116,12 +115,6 @@ fn walk(line: &Line, root: Ino, goal: Goal, path: &Path, changed: &mut Changed) 
         }
     }
     Ok(())
-}
-
-/// Removed since its name was listed.
-fn is_gone(error: &anyhow::Error) -> bool {
-    let status = error.chain().find_map(|cause| cause.downcast_ref::<CallError>());
-    status.is_some_and(|error| error.status() == Status::NotFound)
 }
 
 fn ask(line: &Line, request: SetGoal, path: &Path) -> anyhow::Result<GoalSet> {

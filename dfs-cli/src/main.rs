@@ -1,40 +1,57 @@
 //! The `dfs` command: what an operator or a user asks of a cluster. One file a command; this one only
 //! parses and dispatches. It holds no state of the cluster and changes none by itself.
 
+mod accounts;
 mod backup;
 mod chunk;
 mod clock;
+mod clone;
+mod cluster;
 mod connect;
+mod copy_tree;
+mod credentials;
 mod damaged;
 mod dev;
 mod discover;
 mod doctor;
+mod du;
 mod events;
 mod file;
 mod from_servers;
 mod fsck;
 mod goal;
 mod heat;
+mod join;
+mod location;
 mod master;
+mod master_dir;
 mod mounts;
 mod offline;
 mod online;
 mod ops;
 mod output;
+mod page;
 mod policy;
 mod progress;
+mod quota;
 mod rebuild;
 mod recover;
 mod scrub;
 mod repair;
+mod secure;
 mod server;
 mod session;
+mod signals;
+mod snapshot;
 mod status;
 mod support;
+mod token;
 mod top;
+mod trash;
 mod values;
 
 use std::io::Write;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -46,9 +63,13 @@ use dfs_proto::words::{printable, wrong_usage};
 #[command(name = "dfs", version, max_term_width = 100)]
 struct Args {
     /// Master address: HOST, HOST:PORT (default port 9400) or unix:/PATH. For a group, any member or a
-    /// comma-separated list. By default, it is found from this machine's mounts or running daemons
+    /// comma-separated list. By default, it is found from this machine's mounts, running daemons or credential
     #[arg(long, global = true, env = "DFS_MASTER")]
     master: Option<String>,
+    /// Credential file for a secure cluster, or `none` for plaintext. The default is $DFS_CREDENTIAL, or else the one with
+    /// the most rights among this user's, the local master's and the mount's. For `dfs join`, the file to create
+    #[arg(long, global = true, value_name = "FILE")]
+    credential: Option<PathBuf>,
     /// Print JSON instead of tables.
     #[arg(long, global = true)]
     json: bool,
@@ -81,6 +102,22 @@ enum Command {
     /// Discard the unrecoverable parts of a damaged file so that it can be read again
     #[command(visible_alias = "repair-file")]
     DiscardDamaged(repair::Args),
+    /// Create a secure cluster
+    #[command(subcommand)]
+    Cluster(cluster::Command),
+    /// Create, list and revoke the tokens with which machines join a secure cluster
+    #[command(subcommand)]
+    Token(token::Command),
+    /// Join this machine to a secure cluster: redeem a token and store the credential
+    Join(join::Args),
+    /// List and revoke the credentials of a secure cluster
+    #[command(subcommand)]
+    Credential(credentials::Command),
+    /// Convert an open cluster to a secure one, set the protection of file data, or recover the certificate authority
+    #[command(subcommand)]
+    Secure(secure::Command),
+    /// Print a link to the status page, or a token for Prometheus and scripts
+    Page(page::Args),
     /// List and manage the masters
     #[command(subcommand)]
     Master(master::Command),
@@ -105,6 +142,19 @@ enum Command {
     /// Show and set the goal (replication factor) of files and directories
     #[command(subcommand)]
     Goal(goal::Command),
+    /// Show the space and inodes that a tree uses, without walking it
+    Du(du::Args),
+    /// Show and set quotas of directories, users and groups
+    #[command(subcommand)]
+    Quota(quota::Command),
+    /// List and restore deleted files and earlier versions
+    #[command(subcommand)]
+    Trash(trash::Command),
+    /// Create, schedule and restore read-only snapshots of a directory
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
+    /// Make a writable copy of a file or tree that shares its data
+    Clone(clone::Args),
     /// Explain a chunk's replica count
     #[command(subcommand)]
     Chunk(chunk::Command),
@@ -139,12 +189,21 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
+    if let Some(exposed) = token::text::in_arguments(std::env::args_os()) {
+        return wrong_usage("dfs", &format!("error: {exposed}"));
+    }
     let args = match Args::try_parse() {
         Ok(args) => args,
         Err(wrong) if wrong.use_stderr() => return wrong_usage("dfs", &wrong),
         Err(help) => help.exit(),
     };
-    let target = connect::Target { master: args.master, json: args.json };
+    dispatch(args)
+}
+
+fn dispatch(args: Args) -> ExitCode {
+    let from_environment =
+        std::env::var_os("DFS_CREDENTIAL").filter(|path| !path.is_empty()).map(PathBuf::from);
+    let target = connect::Target::new(args.master, args.credential.clone().or(from_environment), args.json);
     let result = match args.command {
         Command::Status => status::run(&target),
         Command::Events(args) => events::run(&target, &args),
@@ -160,6 +219,14 @@ fn main() -> ExitCode {
         Command::Fsck(args) => return fsck::run(&target, &args),
         Command::Damaged(args) => return damaged::run(&target, &args),
         Command::DiscardDamaged(args) => repair::run(&target, &args),
+        Command::Cluster(command) => {
+            return output::ended(cluster::run(&target, &command), ExitCode::FAILURE);
+        }
+        Command::Token(command) => token::run(&target, &command),
+        Command::Join(options) => join::run(&target, args.credential.as_deref(), &options),
+        Command::Credential(command) => credentials::run(&target, &command),
+        Command::Secure(command) => return output::ended(secure::run(&target, &command), ExitCode::FAILURE),
+        Command::Page(args) => page::run(&target, &args),
         Command::Master(command) => master::run(&target, &command),
         Command::Server(command) => server::run(&target, &command),
         Command::Session(command) => session::run(&target, &command),
@@ -168,6 +235,11 @@ fn main() -> ExitCode {
         Command::Heat(command) => heat::run(&target, &command),
         Command::Policy(command) => policy::run(&target, &command),
         Command::Goal(command) => goal::run(&target, &command),
+        Command::Du(args) => return output::ended(du::run(&target, &args), ExitCode::FAILURE),
+        Command::Quota(command) => quota::run(&target, &command),
+        Command::Trash(command) => trash::run(&target, &command),
+        Command::Snapshot(command) => snapshot::run(&target, &command),
+        Command::Clone(args) => clone::run(&target, &args),
         Command::Chunk(command) => chunk::run(&target, &command),
         Command::Dev(command) => dev::run(&command, target.json),
     };

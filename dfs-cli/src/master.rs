@@ -87,7 +87,6 @@ impl Group {
             // The next leader would refuse, but only after a pointless hand-over.
             check_leader_removal(&before).with_context(failed)?;
             self.transfer(&before, None).with_context(failed)?;
-            self.settled()?;
         }
         self.order(&RemoveMaster { id: member.id }).with_context(failed)?;
         let is_gone = |report: &GroupReport| report.masters.iter().all(|other| other.id != member.id);
@@ -121,7 +120,7 @@ impl Group {
             "the transfer failed, and {leader} was elected; see `dfs master list`"
         );
         self.say(&format!("{leader} is now the leader"));
-        Ok(after)
+        self.settled_and(|report| health::hears_same_voters(before, report))
     }
 
     fn promote(&self) -> anyhow::Result<GroupReport> {
@@ -136,8 +135,7 @@ impl Group {
 
     /// Sends an order and fails if it is refused. The caller must wait for its effect, since the reply can be lost.
     fn order(&self, request: &impl Request<Reply = OrderReport>) -> anyhow::Result<()> {
-        match self.line.ask(request) {
-            Ok(OrderReport { refused: Some(why), .. }) => bail!(why),
+        match crate::secure::order(&self.line, request) {
             Err(error) if !error.is::<OutcomeUnknown>() => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
@@ -145,8 +143,15 @@ impl Group {
 
     /// Returns the leader's report. Waits until a new leader can judge an order, which it would otherwise refuse.
     fn settled(&self) -> anyhow::Result<GroupReport> {
+        self.settled_and(|_| true)
+    }
+
+    fn settled_and(&self, also: impl Fn(&GroupReport) -> bool) -> anyhow::Result<GroupReport> {
         let limit = Deadline::after(SETTLE_MAX);
-        self.wait("finding the leader", |report| is_settled(report) || limit.passed())
+        // Right after an election, a voter that lacks only the leader's first record counts as catching up.
+        let is_ready =
+            |report: &GroupReport| is_settled(report) && report.voters().all(|voter| !voter.catching_up);
+        self.wait("finding the leader", |report| (is_ready(report) && also(report)) || limit.passed())
     }
 
     /// Returns the first report of a serving leader that is `done`.

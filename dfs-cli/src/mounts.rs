@@ -5,18 +5,23 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use dfs_proto::ids::Ino;
 
 use crate::output::shown;
 
 /// A client answers this extended attribute with its master addresses.
 const MASTER_XATTR: &str = "system.dfs.master";
+/// The same for the path of its credential, or `none`.
+const CREDENTIAL_XATTR: &str = "system.dfs.credential";
+/// The same for the cluster's inode number of its root.
+const ROOT_XATTR: &str = "system.dfs.root";
 const XATTR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same if the mount table already has an address.
 const XATTR_TIMEOUT_SHORT: Duration = Duration::from_millis(250);
 
 /// One entry of the mount table.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Mount {
     pub(crate) at: PathBuf,
     /// The `st_dev` of its files.
@@ -31,15 +36,43 @@ impl Mount {
         let source = without_subdirectory(&self.source);
         let has_port = source.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         // The `fsname` option may have replaced the source, and the client may know further masters of a group.
-        // A hung client must not block the command.
         let timeout = if has_port { XATTR_TIMEOUT_SHORT } else { XATTR_TIMEOUT };
+        let value = self.xattr(MASTER_XATTR, timeout);
+        value.map_or_else(|| source.to_owned(), |value| String::from_utf8_lossy(&value).into_owned())
+    }
+
+    /// Returns the `credential` option that is in effect for a dfs mount. An older client does not tell.
+    pub(crate) fn credential(&self) -> Option<PathBuf> {
+        self.xattr(CREDENTIAL_XATTR, XATTR_TIMEOUT).map(|value| OsString::from_vec(value).into())
+    }
+
+    /// Returns the cluster's inode for one of this mount's. A mount of a subdirectory or an export shows its root as inode 1.
+    pub(crate) fn cluster_inode(&self, ino: Ino) -> anyhow::Result<Ino> {
+        if ino != Ino::ROOT {
+            return Ok(ino);
+        }
+        if let Some(value) = self.xattr(ROOT_XATTR, XATTR_TIMEOUT) {
+            return Ok(Ino(String::from_utf8_lossy(&value).parse()?));
+        }
+        // An older client lacks the attribute, and has no export.
+        ensure!(
+            self.credential().is_none()
+                && without_subdirectory(&self.source) == self.source.trim_end_matches([':', '/']),
+            "cannot identify the directory that is mounted at {}; use its path on a mount of the whole filesystem",
+            shown(&self.at)
+        );
+        Ok(ino)
+    }
+
+    /// Reads an attribute on another thread, because a hung client must not block the command.
+    fn xattr(&self, name: &'static str, timeout: Duration) -> Option<Vec<u8>> {
         let (at, (sender, receiver)) = (self.at.clone(), std::sync::mpsc::channel());
         std::thread::spawn(move || {
             let mut value = [0; 4096];
-            let len = rustix::fs::getxattr(at, MASTER_XATTR, &mut value[..]).ok()?;
-            sender.send(String::from_utf8_lossy(&value[..len]).into_owned()).ok()
+            let len = rustix::fs::getxattr(at, name, &mut value[..]).ok()?;
+            sender.send(value[..len].to_vec()).ok()
         });
-        receiver.recv_timeout(timeout).unwrap_or_else(|_| source.to_owned())
+        receiver.recv_timeout(timeout).ok()
     }
 
     /// Returns whether both mounts use the same masters.
@@ -67,21 +100,23 @@ pub(crate) fn of_dfs() -> anyhow::Result<Vec<Mount>> {
     Ok(all()?.into_iter().filter(|mount| mount.fs_type == "fuse.dfs").collect())
 }
 
+/// Returns the last mounted of the deepest mounts above an absolute path, without resolving the path.
+pub(crate) fn innermost<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+    mounts.iter().filter(|mount| path.starts_with(&mount.at)).max_by_key(|mount| mount.at.as_os_str().len())
+}
+
 /// Returns the innermost dfs mount that contains `path`.
 pub(crate) fn containing(path: &Path) -> anyhow::Result<Mount> {
-    let innermost = |path: &Path| {
-        let above = of_dfs()?.into_iter().filter(|mount| path.starts_with(&mount.at));
-        anyhow::Ok(above.max_by_key(|mount| mount.at.as_os_str().len()))
-    };
+    let mounts = of_dfs()?;
     // Compare the text first: resolving a path blocks while its master is down.
     let absolute = std::path::absolute(path).with_context(|| shown(path))?;
     if !absolute.components().any(|part| part == Component::ParentDir)
-        && let Some(mount) = innermost(&absolute)?
+        && let Some(mount) = innermost(&mounts, &absolute)
     {
-        return Ok(mount);
+        return Ok(mount.clone());
     }
     let resolved = std::fs::canonicalize(path).with_context(|| shown(path))?;
-    innermost(&resolved)?.with_context(|| format!("{} is not on a dfs mount", shown(path)))
+    innermost(&mounts, &resolved).cloned().with_context(|| format!("{} is not on a dfs mount", shown(path)))
 }
 
 /// Parses `ID PARENT MAJOR:MINOR ROOT POINT OPTIONS... - TYPE SOURCE OPTIONS`.

@@ -5,28 +5,62 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
+use dfs_auth::{Authority, secret_file};
 use dfs_proto::checksum::crc32c;
+use dfs_proto::conn::Keyring;
 use dfs_proto::control::{
     CopyFile, CopyFiles, CopyPart, HeaderPart, LOG_READ_MAX, ListCopies, ListHeaders, ReadCopy,
 };
-use dfs_proto::ids::{ChunkId, ClusterId};
+use dfs_proto::ids::{ChunkId, ClusterId, PrincipalId};
 use dfs_proto::listing::{Line, ListedCopy, ListedDisk};
+use dfs_proto::security::{Identity, PrincipalRole, random_bytes};
 
-use crate::connect::{self, chunk_server};
+use crate::connect::{self, Refused, Target};
 use crate::offline;
-use crate::output::{bytes, warn};
+use crate::output::{bytes, shown, warn};
 use crate::progress::Progress;
+
+/// Returns the command's credential, or with a saved CA, an admin credential that exists only in this process.
+pub(crate) fn keyring(target: &Target, ca: Option<&Path>) -> anyhow::Result<Keyring> {
+    let Some(ca) = ca else { return Ok(target.credential()?.keyring) };
+    let issue = || {
+        let key = secret_file::read_json(ca, "CA key")?;
+        let authority = Authority(key.context("no such file; give security/ca.key of a backup or a master")?);
+        let (cluster, principal) = (authority.0.cluster, PrincipalId(u64::from_le_bytes(random_bytes()?)));
+        let admin = Identity { cluster, role: PrincipalRole::Admin, principal, generation: 1 };
+        let keyring = authority.issue(&admin, Vec::new()).and_then(Keyring::fixed);
+        keyring.map_err(|_| anyhow!("the CA is damaged; use another copy"))
+    };
+    issue().with_context(|| format!("--ca {}", shown(ca)))
+}
+
+/// Connects to a chunk server, which must be of `cluster` once that is known.
+fn dial(server: &str, keyring: &Keyring, cluster: &mut Option<ClusterId>) -> anyhow::Result<connect::Line> {
+    let (line, theirs) = connect::chunk_server(server, *cluster, keyring).map_err(|error| {
+        if !error.is::<Refused>() {
+            return error;
+        }
+        anyhow!("{error}; while no master runs, give an admin's --credential or the saved CA with --ca, or stop the server and use --disk")
+    })?;
+    cluster.get_or_insert(theirs);
+    Ok(line)
+}
 
 /// The listing of these disks and these servers, in one.
 ///
 /// # Errors
 /// The first server that does not answer, by its name, or is of another cluster than the one before; with `without`,
 /// such a server is left out, and said to be.
-pub(crate) fn listing(disks: &[PathBuf], servers: &[String], without: bool) -> anyhow::Result<Vec<Line>> {
+pub(crate) fn listing(
+    disks: &[PathBuf],
+    servers: &[String],
+    keyring: &Keyring,
+    without: bool,
+) -> anyhow::Result<Vec<Line>> {
     let mut lines = offline::lines(disks, &[])?;
     let mut cluster = cluster_of(&lines);
     for server in servers {
-        match headers_of(server, &mut cluster) {
+        match headers_of(server, keyring, &mut cluster) {
             Ok(more) => lines.extend(more),
             Err(error) if without => warn(&format!("dfs: server skipped: {error:#}")),
             Err(error) => {
@@ -44,7 +78,7 @@ pub(crate) fn listing(disks: &[PathBuf], servers: &[String], without: bool) -> a
     Ok(lines)
 }
 
-fn cluster_of(lines: &[Line]) -> Option<ClusterId> {
+pub(crate) fn cluster_of(lines: &[Line]) -> Option<ClusterId> {
     lines.iter().find_map(|line| match line {
         Line::Disk(disk) => Some(disk.cluster),
         _ => None,
@@ -56,11 +90,16 @@ fn cluster_of(lines: &[Line]) -> Option<ClusterId> {
 /// # Errors
 /// The first server that does not answer, by its name, or is of another cluster than the one before; and what is wrong with
 /// `dir`.
-pub(crate) fn copies(disks: &[PathBuf], servers: &[String], dir: &Path) -> anyhow::Result<Vec<Line>> {
+pub(crate) fn copies(
+    disks: &[PathBuf],
+    servers: &[String],
+    keyring: &Keyring,
+    dir: &Path,
+) -> anyhow::Result<Vec<Line>> {
     let mut lines = offline::lines(disks, &["--copies"])?;
     let mut cluster = cluster_of(&lines);
     for server in servers {
-        let more = copies_of(server, &mut cluster, &dir.join(server));
+        let more = copies_of(server, keyring, &mut cluster, &dir.join(server));
         lines.extend(
             more.map_err(|error| anyhow!("{error:#}; omit this server to continue without its log mirror"))?,
         );
@@ -70,9 +109,13 @@ pub(crate) fn copies(disks: &[PathBuf], servers: &[String], dir: &Path) -> anyho
     Ok(lines)
 }
 
-fn copies_of(server: &str, cluster: &mut Option<ClusterId>, dir: &Path) -> anyhow::Result<Vec<Line>> {
-    let (line, theirs) = chunk_server(server, *cluster)?;
-    cluster.get_or_insert(theirs);
+fn copies_of(
+    server: &str,
+    keyring: &Keyring,
+    cluster: &mut Option<ClusterId>,
+    dir: &Path,
+) -> anyhow::Result<Vec<Line>> {
+    let line = dial(server, keyring, cluster)?;
     let mut lines = Vec::new();
     let progress = Progress::show(format!("fetching log mirrors from {server}"));
     for disk in 0.. {
@@ -87,7 +130,10 @@ fn copies_of(server: &str, cluster: &mut Option<ClusterId>, dir: &Path) -> anyho
                 fetch(&line, disk, file, &dir.join(file.name.as_str()))
                     .with_context(|| format!("{server}: {}", file.name.as_str()))?;
             }
-            let path = dir.join(place.as_str()).display().to_string();
+            let path = dir.join(place.as_str());
+            // Servers list only files, and the mirror of a new cluster has no checkpoint yet.
+            std::fs::create_dir_all(path.join("snapshot")).with_context(|| shown(&path))?;
+            let path = path.display().to_string();
             lines.push(Line::Copy(ListedCopy { path, about, written }));
         }
         lines.push(Line::End { replicas: 0, damaged_slots: 0 });
@@ -117,9 +163,8 @@ fn fetch(line: &connect::Line, disk: u16, file: &CopyFile, to: &Path) -> anyhow:
 }
 
 /// The lines of all disks of a server.
-fn headers_of(server: &str, cluster: &mut Option<ClusterId>) -> anyhow::Result<Vec<Line>> {
-    let (line, theirs) = chunk_server(server, *cluster)?;
-    cluster.get_or_insert(theirs);
+fn headers_of(server: &str, keyring: &Keyring, cluster: &mut Option<ClusterId>) -> anyhow::Result<Vec<Line>> {
+    let line = dial(server, keyring, cluster)?;
     let mut lines = Vec::new();
     let progress = Progress::show(format!("reading the headers of {server}"));
     for disk in 0.. {

@@ -5,6 +5,7 @@ use std::ffi::OsStr;
 use std::io::{BufRead, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
+use std::time::{Duration, UNIX_EPOCH};
 
 use dfs_proto::words::{in_words, printable, printable_bytes};
 
@@ -96,6 +97,10 @@ impl Table {
     pub(crate) fn row(&mut self, cells: Vec<(String, Tone)>) {
         // Escaped here, because column widths count the escapes.
         self.rows.push(cells.into_iter().map(|(text, tone)| (printable(&text).into_owned(), tone)).collect());
+    }
+
+    pub(crate) fn plain_row(&mut self, cells: impl IntoIterator<Item = String>) {
+        self.row(cells.into_iter().map(|text| (text, Tone::Plain)).collect());
     }
 
     pub(crate) fn print(&self) {
@@ -195,6 +200,11 @@ pub(crate) fn bytes(count: u64) -> String {
     }
 }
 
+/// Formats a count with the matching form of its noun.
+pub(crate) fn counted(count: u64, one: &str, many: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { many })
+}
+
 /// How long something took, in the unit that fits.
 pub(crate) fn micros(us: u64) -> String {
     match us {
@@ -203,6 +213,14 @@ pub(crate) fn micros(us: u64) -> String {
         100_000..10_000_000 => format!("{} ms", us / 1_000),
         _ => format!("{} s", us / 1_000_000),
     }
+}
+
+/// Formats seconds since 1970 as a time in UTC.
+pub(crate) fn date(unix_s: i64) -> String {
+    /// The end of the year 9999, the last time that RFC 3339 can express.
+    const LAST: i64 = 253_402_300_799;
+    let since = Duration::from_secs(unix_s.clamp(0, LAST).unsigned_abs());
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string()
 }
 
 /// A span of time in the two largest units.

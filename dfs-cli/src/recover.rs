@@ -47,6 +47,10 @@ pub(crate) struct Args {
     /// With --delete-unknown: proceed even if servers are down or chunks are unavailable
     #[arg(long, requires = "delete_unknown")]
     force: bool,
+    /// Saved CA of a secure cluster (security/ca.key of a backup). It authenticates to the chunk servers, and is
+    /// installed with --to
+    #[arg(long, value_name = "FILE", requires = "from_servers")]
+    pub(crate) ca: Option<PathBuf>,
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {

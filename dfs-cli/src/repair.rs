@@ -22,7 +22,7 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A file on a dfs mount
+    /// A file on a dfs mount, or in a snapshot
     path: PathBuf,
     /// Do not ask for confirmation
     #[arg(long)]
@@ -53,8 +53,8 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     println!("{shown}:");
     steps.iter().for_each(|step| println!("  {}\n    {}", printable(&describe(&step.loss)), becomes(step)));
     println!(
-        "This permanently discards that data and any unsynced writes to it. Remaining replicas stay on disk but are \
-         never used again. If a server that is down may return, wait for it instead."
+        "This permanently discards that data and any unsynced writes to it, also in snapshots and copies that share \
+         it. Remaining replicas stay on disk but are never used again. If a server that is down may return, wait for it instead."
     );
     if !args.yes {
         let name = path.file_name().map(output::shown).unwrap_or_default();

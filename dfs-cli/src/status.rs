@@ -1,5 +1,7 @@
 //! `dfs status`: the cluster on one page.
 
+pub(crate) mod protection;
+
 use anyhow::ensure;
 use dfs_proto::admin::{ClusterReport, ClusterStatus, LogCopy};
 use dfs_proto::group::GroupReport;
@@ -7,6 +9,7 @@ use dfs_proto::group::GroupReport;
 use crate::connect::Target;
 use crate::master::health;
 use crate::output::{Tone, bytes, pairs, print_json, span};
+use crate::secure::summary::{Statement, statements};
 
 /// Asks and prints. A degraded cluster is shown, not an error.
 #[expect(clippy::too_many_lines, reason = "one line of the page after the other")]
@@ -82,12 +85,14 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         ("  unavailable", gone, gone_tone),
         ("  unknown replicas", unknown, unknown_tone),
     ];
+    lines.splice(2..2, report.security.iter().flat_map(statements).map(line_of));
     lines.splice(2..2, report.group.iter().flat_map(group));
     lines.extend(data_usage(&report));
     if report.deletions_held > 0 {
         let text = format!("{} stale replicas; the hourly deletion limit was reached", report.deletions_held);
         lines.push(("  deferred", text, Tone::Bad));
     }
+    lines.extend(report.protection.iter().flat_map(protection::statements).map(line_of));
     if report.blocks_damaged > 0 {
         let lost = match report.blocks_hopeless {
             0 => "being repaired".to_owned(),
@@ -124,6 +129,13 @@ pub(crate) fn require_upgraded_master(target: &Target, command: &str) -> anyhow:
     let report = target.ask(&ClusterStatus {}, None)?;
     ensure!(report.data.is_some(), "master {} does not support `{command}`; upgrade it", report.version);
     Ok(())
+}
+
+fn line_of(Statement { label, text, remedy }: Statement) -> (&'static str, String, Tone) {
+    match remedy {
+        Some(remedy) => (label, format!("{text}; {remedy}"), Tone::Bad),
+        None => (label, text, Tone::Plain),
+    }
 }
 
 /// Returns the lines that follow the leader's own.

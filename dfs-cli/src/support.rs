@@ -1,8 +1,10 @@
 //! `dfs support-bundle`: what somebody who is to help needs to see, in one file. It changes nothing, waits for nothing without a
-//! bound, and what can't be had is named instead.
+//! bound, and what can't be had is named instead. Every file is redacted before it enters the archive.
+
+mod redact;
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::{Read, Seek, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -15,11 +17,13 @@ use dfs_proto::admin::{
 };
 use dfs_proto::conn::{Endpoint, port};
 use dfs_proto::request::Request;
+use dfs_proto::security::{DataPath, Mode, SecurityReport};
 use dfs_proto::words::printable;
 use serde::{Deserialize, Serialize};
 
+use self::redact::redact;
 use crate::clock::Deadline;
-use crate::connect::{Line, Survey, Target, Until};
+use crate::connect::{Line, Target, Until};
 use crate::dev::print_config;
 use crate::doctor;
 use crate::output::{bytes, say, shown};
@@ -78,7 +82,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let size = fs::metadata(&to)?.len();
     say!("{}: {} files, {}", shown(&to), bundle.files, bytes(size));
     say!(
-        "The archive has host, mount and file names, configuration and logs, but no file contents. Review it before sharing."
+        "The archive has host, mount and file names, configuration and logs, but no file contents or keys. Review it before sharing."
     );
     bundle.missing.iter().for_each(|what| say!("not collected: {what}"));
     Ok(())
@@ -112,9 +116,16 @@ fn gather(target: &Target, args: &Args, name: &str, out: File) -> anyhow::Result
 fn cluster(target: &Target, bundle: &mut Bundle) {
     let line = match target.line(None) {
         Ok(line) => line,
-        Err(error) => return bundle.missing.push(format!("cluster status: {error:#}")),
+        Err(error) => {
+            bundle.keep("security.txt", security(target, None).as_bytes());
+            return bundle.missing.push(format!("cluster status: {error:#}"));
+        }
     };
-    bundle.ask(&line, "status", &ClusterStatus {});
+    let status = line.ask(&ClusterStatus {});
+    // A master that reports no mode predates secure clusters.
+    let report = status.as_ref().ok().map(|status| status.security.clone().unwrap_or_default());
+    bundle.keep("security.txt", security(target, report.as_ref()).as_bytes());
+    bundle.json("cluster/status.json", status);
     bundle.ask(&line, "servers", &ServerList {});
     bundle.ask(&line, "sessions", &SessionList {});
     bundle.ask(&line, "policy", &Policy::default());
@@ -126,10 +137,26 @@ fn cluster(target: &Target, bundle: &mut Bundle) {
     bundle.ask(&line, "events", &Events { most: EVENTS });
 }
 
+/// Describes the cluster's security mode, and the identity with which the bundle was collected.
+fn security(target: &Target, report: Option<&SecurityReport>) -> String {
+    let mode = match report.map(|report| (report.mode, report.data_path)) {
+        None => "unknown, because the cluster's status is unavailable",
+        Some((Mode::Open, _)) => "open",
+        Some((Mode::Mixed, _)) => "mixed",
+        Some((Mode::Secure, DataPath::Encrypt)) => "secure",
+        Some((Mode::Secure, DataPath::AuthenticateOnly)) => "secure, with an authenticate-only data path",
+    };
+    let credential = match target.credential().map(|credential| credential.keyring.identity()) {
+        Ok(identity) => identity.map_or_else(|| "none".to_owned(), |identity| identity.to_uri()),
+        Err(error) => format!("{error:#}"),
+    };
+    format!("mode: {mode}\ncredential: {credential}\n")
+}
+
 /// Collects each master's own view of the group. This needs no leader.
 fn masters(target: &Target, bundle: &mut Bundle) {
     // `cluster` has already recorded why no master can be asked.
-    let Ok(survey) = target.addr(None).and_then(|list| Survey::run(&list, Until::All)) else { return };
+    let Ok(survey) = target.survey(Until::All) else { return };
     let Some(report) = survey.report() else { return };
     bundle.json("cluster/masters.json", Ok(&report));
     for member in report.masters.iter().filter(|_| report.masters.len() > 1) {
@@ -251,7 +278,7 @@ impl Bundle {
     }
 
     fn keep(&mut self, file: &str, bytes: &[u8]) {
-        match self.create(file).and_then(|mut to| Ok(to.write_all(bytes)?)) {
+        match self.create(file).and_then(|mut to| Ok(to.write_all(&redact(bytes))?)) {
             Ok(()) => self.files += 1,
             Err(error) => self.missing.push(format!("{file}: {error:#}")),
         }
@@ -265,19 +292,21 @@ impl Bundle {
 
     /// What a program prints, which is kept also where it fails.
     fn output(&mut self, file: &str, mut command: Command) -> anyhow::Result<Vec<u8>> {
-        let to = self.create(file)?;
-        let errors = to.try_clone()?;
-        let mut child = command.stdin(Stdio::null()).stdout(to).stderr(errors).spawn()?;
+        let mut raw = tempfile::tempfile()?;
+        let mut child =
+            command.stdin(Stdio::null()).stdout(raw.try_clone()?).stderr(raw.try_clone()?).spawn()?;
         let ended = Deadline::after(PATIENCE).poll(|| Ok(child.try_wait()?))?;
-        self.files += 1;
-        let said = fs::read(self.dir.join(file))?;
+        if ended.is_none() {
+            child.kill()?;
+        }
+        let mut said = Vec::new();
+        raw.rewind()?;
+        raw.read_to_end(&mut said)?;
+        self.keep(file, &said);
         match ended {
             Some(status) if status.success() => Ok(said),
             Some(status) => Err(anyhow!("{status}; its output is in the archive")),
-            None => {
-                child.kill()?;
-                Err(anyhow!("timed out after {} s", PATIENCE.as_secs()))
-            }
+            None => Err(anyhow!("timed out after {} s", PATIENCE.as_secs())),
         }
     }
 }

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use dfs_proto::conn::{Endpoint, port};
+use dfs_proto::security::CREDENTIAL_NAME_MAX;
 use dfs_proto::units::ChunkSize;
 use dfs_proto::values::{self, BadValue};
 
@@ -31,6 +33,15 @@ pub(crate) fn interval(text: &str) -> anyhow::Result<Duration> {
     Ok(interval)
 }
 
+/// Parses a count with an optional decimal suffix: `5M` is 5,000,000.
+pub(crate) fn count(text: &str) -> anyhow::Result<u64> {
+    let text = text.trim();
+    let suffix = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').to_ascii_uppercase();
+    let is_valid = ["", "K", "M", "G"].contains(&suffix.as_str());
+    let count = values::size(&format!("{}B", text.to_ascii_uppercase()), 1).ok().filter(|_| is_valid);
+    count.with_context(|| format!("{text:?} is not a count; use a value such as 20000, 20k or 5M"))
+}
+
 /// Parses a chunk size and returns bytes.
 pub(crate) fn chunk_size(text: &str) -> anyhow::Result<u32> {
     let bytes = values::size(text, 1)?;
@@ -38,6 +49,26 @@ pub(crate) fn chunk_size(text: &str) -> anyhow::Result<u32> {
     valid.with_context(|| {
         format!("{bytes} bytes is not a power of two from 64KiB to 64MiB; use a value such as 16MiB")
     })
+}
+
+/// Parses the address at which other machines reach a master.
+pub(crate) fn advertised(text: &str) -> anyhow::Result<Endpoint> {
+    let endpoint = Endpoint::parse(text, port::MASTER)?;
+    ensure!(
+        !endpoint.is_wildcard() && endpoint.port().is_some_and(|port| port != 0),
+        "other machines cannot connect to this; use a host name or IP address, such as master1.example"
+    );
+    Ok(endpoint)
+}
+
+/// Parses the name of a credential or token.
+pub(crate) fn credential_name(text: &str) -> anyhow::Result<String> {
+    let name = text.trim();
+    ensure!(
+        (1..=CREDENTIAL_NAME_MAX).contains(&name.len()) && !name.contains(char::is_control),
+        "a name has 1 to {CREDENTIAL_NAME_MAX} bytes, and no control characters"
+    );
+    Ok(name.to_owned())
 }
 
 /// Converts an age such as `2h` for `journalctl --since`. Dates and journalctl's own words pass through.

@@ -40,7 +40,7 @@ pub enum CacheState {
 /// Why there is no client.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// No master answered in time; the last failure.
+    /// No master accepted the client in time. Contains the last failure.
     #[error("cannot connect to the master: {0}")]
     NoMaster(NetError),
 }
@@ -61,7 +61,8 @@ impl<N: Net> Client<N> {
     /// Opens a session.
     ///
     /// # Errors
-    /// If no master replies within [`Config::connect_timeout`].
+    /// If no master replies within [`Config::connect_timeout`]. At once if the master refuses the credential or cannot be
+    /// authenticated.
     pub async fn connect(
         config: Config,
         net: N,
@@ -74,7 +75,7 @@ impl<N: Net> Client<N> {
         while let Err(error) = shared.first_session(notices.clone()).await {
             log::info!("cannot open a session: {error}");
             let wait = backoff.next(&mut lock(&shared.rng));
-            if tokio::time::Instant::now() + wait >= until {
+            if error.is_denial() || tokio::time::Instant::now() + wait >= until {
                 return Err(ConnectError::NoMaster(error));
             }
             tokio::time::sleep(wait).await;

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use dfs_proto::frame::Frame;
 use dfs_proto::meta::{AskSize, Callback, LocationsChanged, LockGiven, Recall};
+use dfs_proto::protect::Pause;
 use dfs_proto::request::Op;
 use tokio::sync::mpsc;
 
-use crate::net::{Net, Notice};
+use crate::net::{LinkId, Net, Notice};
 use crate::rpc::RpcEvents;
 use crate::session::View;
 use crate::shared::Shared;
@@ -25,6 +26,7 @@ impl<N: Net> RpcEvents for Shared<N> {
     fn on_link_lost(&self) {
         self.forget_absent();
         self.end_promises();
+        self.expire_pauses();
     }
 
     fn on_outcome_unknown(&self) {
@@ -40,6 +42,7 @@ impl<N: Net> Shared<N> {
             self.sweep_kept();
             self.sweep_listings();
             self.write_back();
+            self.expire_pauses();
         }
     }
 
@@ -55,7 +58,7 @@ impl<N: Net> Shared<N> {
                     // once, and somebody's change waits for it.
                     let up = |view: &View| (view.closed || view.link.is_some()).then_some(view.link);
                     if self.session.wait_for(up).await == Some(link) {
-                        self.notice(&frame);
+                        self.notice(link, &frame);
                     }
                 }
             }
@@ -65,7 +68,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    fn notice(self: &Arc<Self>, frame: &Frame) {
+    fn notice(self: &Arc<Self>, link: LinkId, frame: &Frame) {
         match frame.header.op {
             Op::Recall => match frame.decode::<Recall>() {
                 Ok(recall) => self.recalled(recall.ino, recall.grant),
@@ -87,6 +90,11 @@ impl<N: Net> Shared<N> {
                 Ok(changed) => self.relocated(&changed.chunks),
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
+            Op::Pause => match frame.decode::<Pause>() {
+                Ok(pause) => self.pause_writers(link, pause),
+                Err(error) => log::warn!("invalid message from the master: {error}"),
+            },
+            Op::Unpause => self.unpause_writers(),
             other => log::debug!("ignoring an unexpected {other:?} message from the master"),
         }
     }

@@ -3,6 +3,7 @@
 //! [`Error::from_status`] is total. An internal status reaches it only after the library has stopped retrying, and
 //! becomes [`Error::Io`] or [`Error::TimedOut`].
 
+use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
 
 macro_rules! errors {
@@ -88,6 +89,10 @@ errors! {
 }
 
 impl Error {
+    /// The error of a rename or link across the boundary of an export: EXDEV. It shares the variant [`Error::Range`], which
+    /// these operations do not return otherwise.
+    pub const CROSS_EXPORT: Error = Error::Range;
+
     /// Converts a status to the error that an application sees. `Ok` has none and counts as a protocol error.
     #[must_use]
     pub fn from_status(status: Status) -> Error {
@@ -108,6 +113,11 @@ impl std::fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+/// Fails with [`Error::ReadOnly`] if the inode is in a snapshot.
+pub(crate) fn check_live(ino: Ino) -> Result<()> {
+    if ino.is_in_snapshot() { Err(Error::ReadOnly) } else { Ok(()) }
+}
 
 /// What operations return.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

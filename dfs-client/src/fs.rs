@@ -18,6 +18,7 @@ mod metadata;
 mod open;
 mod resolve;
 mod session;
+mod space;
 mod view;
 
 pub use std::fs::Permissions;
@@ -32,3 +33,4 @@ pub use file::File;
 pub use filesystem::Filesystem;
 pub use metadata::{FileType, Metadata};
 pub use open::OpenOptions;
+pub use space::Space;

@@ -10,6 +10,7 @@
 
 mod acked;
 mod attrs;
+mod budget;
 mod crowd;
 mod errseq;
 mod grant;
@@ -30,12 +31,13 @@ mod writeback;
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use dfs_proto::ids::{ChunkId, Ino, OpId, SizeEpoch};
+use dfs_proto::ids::{Ino, OpId, SizeEpoch};
 use dfs_proto::meta::ChunkPlace;
 use dfs_proto::units::{ChunkIndex, ChunkSize};
 use tokio::sync::Notify;
 
 pub use self::attrs::SetAttrs;
+pub(crate) use self::budget::Span;
 pub(crate) use self::grant::Gate;
 pub use self::handle::FileHandle;
 pub(crate) use self::handle::{OpenFile, Pages, Phase};
@@ -68,6 +70,8 @@ pub(crate) struct Inode {
     pub(crate) append_turn: Arc<tokio::sync::Mutex<()>>,
     /// One request about locks at a time, so that the master takes them in order.
     pub(crate) lock_turn: tokio::sync::Mutex<()>,
+    /// One request for an allowance at a time, because each replaces the previous one.
+    pub(crate) reserve_turn: tokio::sync::Mutex<()>,
 }
 
 impl Inode {
@@ -81,6 +85,7 @@ impl Inode {
             map_turns: Default::default(),
             append_turn: Arc::default(),
             lock_turn: tokio::sync::Mutex::new(()),
+            reserve_turn: tokio::sync::Mutex::new(()),
         }
     }
 
@@ -107,20 +112,20 @@ impl Inode {
         }
     }
 
-    /// The number for one write to `chunk`, as soon as the window allows it; none when the inode died.
-    pub(crate) async fn take_op(&self, chunk: ChunkId, floor: u64) -> Option<OpId> {
+    /// Returns the id for one write to a chunk slot, once the window allows it. Returns `None` if the inode died.
+    pub(crate) async fn take_op(&self, index: ChunkIndex, floor: u64) -> Option<OpId> {
         self.until(|state| {
             if state.is_dead() {
                 return Some(None);
             }
-            state.ops.take(chunk, floor).map(Some)
+            state.ops.take(index, floor).map(Some)
         })
         .await
     }
 
-    /// The operation will not be sent again. `known`: what became of it.
-    pub(crate) fn op_is_over(&self, chunk: ChunkId, op: OpId, known: bool) {
-        self.lock().ops.finish(chunk, op, known);
+    /// Retires an operation that will not be sent again. `known` says whether its outcome is definite.
+    pub(crate) fn op_is_over(&self, index: ChunkIndex, op: OpId, known: bool) {
+        self.lock().ops.finish(index, op, known);
         self.changed.notify_waiters();
     }
 
@@ -163,19 +168,19 @@ mod tests {
     #[tokio::test]
     async fn a_file_that_is_cut_and_written_for_months_stays_small_and_gives_no_id_twice() {
         let inode = Inode::new(Ino(7), 1, ChunkSize::DEFAULT);
-        let (under_way, mut last) = (ChunkId(1), inode.take_op(ChunkId(1), 10).await.unwrap());
-        assert_eq!(last, OpId(11));
+        let (under_way, mut last) = (ChunkIndex(1), inode.take_op(ChunkIndex(1), 10).await.unwrap());
+        assert_eq!(last, OpId(OpId::PER_SLOT.0 + 1));
         for n in 2..100u32 {
             let (epoch, n) = (SizeEpoch(n), u64::from(n));
-            let op = inode.take_op(ChunkId(n), 10).await.unwrap();
-            inode.op_is_over(ChunkId(n), op, true);
+            let op = inode.take_op(ChunkIndex(n), 10).await.unwrap();
+            inode.op_is_over(ChunkIndex(n), op, true);
             let attr = Attr { size_epoch: epoch, ..Attr::new(Ino(7), FileKind::File) };
             inode.lock().take_attr(&ToldAttr { attr, told: Told::default() }, LogIndex(n));
-            assert_eq!(inode.lock().ops.chunks(), [&under_way]);
+            assert_eq!(inode.lock().ops.slots(), [&under_way]);
             // Of a chunk that the cut has left, too.
-            let again = inode.take_op(ChunkId(n), 10).await.unwrap();
+            let again = inode.take_op(ChunkIndex(n), 10).await.unwrap();
             assert!(again > op && again > last);
-            inode.op_is_over(ChunkId(n), again, true);
+            inode.op_is_over(ChunkIndex(n), again, true);
             last = again;
         }
         assert!(inode.lock().ops.forget_all() >= last.0);

@@ -1,11 +1,14 @@
 //! The data path of a file within one session: reads, read-ahead, writes, writeback, fsync, fallocate and copies.
 //!
-//! Owns the dirty list and the unsynced state of evicted inodes. May use `lock` and the folders below it.
+//! Owns the dirty list, the pauses for snapshots and the unsynced state of evicted inodes. May use `lock` and the folders
+//! below it.
 
 mod barrier;
 mod crowd;
 mod deferred_setattr;
 mod fallocate;
+mod pause;
+mod quota;
 mod read;
 mod readahead;
 mod reflink;
@@ -27,16 +30,18 @@ pub use self::seek::Seek;
 pub(crate) use self::server_copy::Prepared;
 pub(crate) use self::write::Placed;
 
+use self::pause::Pauses;
 use self::unsynced_closed::Owed;
 use crate::inode::{Inode, State};
 use crate::mutex::lock;
 
-/// The state of this folder. Both locks are taken after the inode table and an inode's state.
+/// The state of this folder. Its locks are taken after the inode table and an inode's state.
 #[derive(Debug, Default)]
 pub(crate) struct Io {
     /// The dirty list: inodes with data to write or attributes to commit.
     dirty: Mutex<BTreeMap<Ino, Arc<Inode>>>,
     owed: Mutex<Owed>,
+    pauses: Pauses,
 }
 
 impl Io {
@@ -58,11 +63,6 @@ impl Io {
     /// Returns that state to the inode when the file is opened again.
     pub(crate) fn restore_unsynced(&self, ino: Ino, state: &mut State) {
         lock(&self.owed).take(ino).pass_to(state);
-    }
-
-    /// Drops that state because the file's last name was removed.
-    pub(crate) fn forget_unsynced(&self, ino: Ino) {
-        lock(&self.owed).forget(ino);
     }
 
     /// Records that the log record at `index` changed an inode that is not in the table.

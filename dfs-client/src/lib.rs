@@ -54,6 +54,7 @@ mod inode;
 mod rpc;
 mod lease;
 mod session;
+mod export;
 mod deadline;
 mod memory;
 mod metrics;

@@ -5,6 +5,7 @@
 mod attrs;
 mod namei;
 mod readdir;
+mod statfs;
 mod unsynced_dirs;
 mod validity;
 mod xattrs;
@@ -18,13 +19,15 @@ pub use self::xattrs::CAPABILITY;
 
 use self::unsynced_dirs::DirChanges;
 use crate::mutex::lock;
-use crate::net::Net;
+use crate::net::{LinkId, Net};
 use crate::shared::Shared;
 
 /// The state of this folder.
 #[derive(Debug, Default)]
 pub(crate) struct Namespace {
     dir_changes: Mutex<DirChanges>,
+    /// Whether the master on this link knows quotas.
+    has_quotas: Mutex<Option<(LinkId, bool)>>,
 }
 
 impl Namespace {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::meta::ServerAddr;
+use dfs_proto::security::Export;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use tokio::sync::mpsc;
@@ -67,6 +68,11 @@ pub enum NetError {
 }
 
 impl NetError {
+    /// Returns whether one side of a master link does not accept the other's credential, which only an operator can change.
+    pub(crate) fn is_denial(&self) -> bool {
+        matches!(self, NetError::Status(Status::Access | Status::NotPermitted, _))
+    }
+
     /// Returns the status that best describes the failure.
     #[must_use]
     pub fn status(&self) -> Status {
@@ -85,7 +91,15 @@ pub trait Net: Clone + Send + Sync + 'static {
     fn now(&self) -> Micros;
 
     /// Connects to the leader. The link should close when another master takes over. Incoming messages go to `notices`.
+    ///
+    /// [`Status::Access`] means that the master refuses this client's credential, and [`Status::NotPermitted`] that the
+    /// peer could not be authenticated as a master.
     fn dial_master(&self, notices: Notices) -> impl Future<Output = Result<LinkId, NetError>> + Send;
+
+    /// Returns the limits of this client's credential, as of the last master link.
+    fn export(&self) -> Export {
+        Export::default()
+    }
 
     /// Ends a master link; calls on it fail with [`NetError::Closed`].
     fn hang_up(&self, link: LinkId);

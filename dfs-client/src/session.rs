@@ -120,7 +120,7 @@ impl Session {
             op_floor: 0,
             suspected: false,
         };
-        let view = Watched::new(View { link: None, incarnation: 0, closed: false });
+        let view = Watched::new(View { link: None, incarnation: 0, closed: false, denied: false });
         Session { state: Mutex::new(state), view, wake: Notify::new(), answered: Notify::new() }
     }
 
@@ -271,6 +271,17 @@ impl Session {
         self.wake.notify_one();
     }
 
+    /// Fails all requests that wait for a link, and ends the lease, so that nothing is served from a cache or buffered.
+    pub(crate) fn deny(&self) {
+        lock(&self.state).lease_until = Micros(0);
+        self.view.modify(|view| view.denied = true);
+    }
+
+    /// Lets requests wait for a link again, after [`Session::deny`].
+    pub(crate) fn admit(&self) {
+        self.view.modify(|view| view.denied = false);
+    }
+
     pub(crate) fn close(&self) {
         self.view.modify(|view| view.closed = true);
         self.wake.notify_one();
@@ -346,6 +357,7 @@ impl Session {
         self.view.modify(|view| {
             view.link = Some(link);
             view.incarnation += 1;
+            view.denied = false;
         });
     }
 

@@ -15,7 +15,7 @@ pub mod sim;
 use std::io::{self, IoSlice};
 
 /// The file whose flock is the tree's exclusive lock. [`Disk::sync_all`] also writes its probe there.
-const LOCK_FILE: &str = ".lock";
+pub const LOCK_FILE: &str = ".lock";
 
 /// How [`Disk::open`] opens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

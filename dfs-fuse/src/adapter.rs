@@ -30,19 +30,22 @@ mod privileges;
 mod recall;
 mod retries;
 mod space;
+mod squash;
 mod sync_mount;
 mod tasks;
 mod xattrs;
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use dfs_client::Client;
-use dfs_client::fs::common::FlagCache;
+use dfs_client::fs::common::{FlagCache, link_errno};
 use dfs_client::net::tcp::TcpNet;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
+use dfs_proto::security::PrincipalRole;
 use fuser::{Errno, Generation, INodeNo, ReplyEmpty, Request};
 use tokio::runtime::Handle;
 
@@ -64,7 +67,7 @@ use listed::Listed;
 use listing::OpenDir;
 use tasks::{Interrupts, Tasks, guarded};
 
-/// Inode numbers are never used again, so one generation is enough to tell all apart.
+/// The generation of a new inode. Inode numbers are never reused, so only [`Inodes::removed`] raises it.
 const GENERATION: Generation = Generation(0);
 
 /// What the requests work with. Shared by the threads and the tasks.
@@ -85,6 +88,10 @@ pub(crate) struct Shared {
     busy_poll: bool,
     /// Programs' locks are the cluster's.
     locks: bool,
+    /// The kernel checks modes and ACLs.
+    default_permissions: bool,
+    /// The credential's location, or `none`.
+    credential: PathBuf,
     pub(crate) mount_flags: Arc<LiveFlags>,
     /// The value of [`OPTIONS_XATTR`].
     published_options: Vec<u8>,
@@ -125,6 +132,11 @@ impl Shared {
             max_background: options.max_background,
             busy_poll: options.busy_poll,
             locks: options.locks,
+            default_permissions: options.default_permissions,
+            credential: config
+                .credential
+                .clone()
+                .unwrap_or_else(|| dfs_auth::paths::default_credential(PrincipalRole::Client)),
             mount_flags: LiveFlags::new(options.flags),
             published_options: crate::remount::published_options(config),
             stats,
@@ -207,6 +219,11 @@ impl Shared {
     fn shown(&self, attr: &Attr) -> fuser::FileAttr {
         attr::file_attr(attr, self.numbers.number(attr.ino))
     }
+}
+
+/// Returns the errno of a failed rename or link.
+fn link_code(code: Errno) -> Errno {
+    Errno::from_i32(link_errno(code.code()))
 }
 
 /// For a reply that carries no result.

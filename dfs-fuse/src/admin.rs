@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::Router;
 use dfs_admin::{Answer, Bound, Daemon, Figures, Inside, Page, number};
+use dfs_proto::conn::Keyring;
 use tokio::runtime::Handle;
 
 use crate::adapter::Shared;
@@ -13,8 +14,18 @@ use crate::adapter::Shared;
 struct Port(Arc<Shared>);
 
 /// Serves the port for as long as the process lives.
-pub(crate) fn serve(port: Bound, runtime: Handle, shared: &Arc<Shared>) -> anyhow::Result<()> {
-    port.serve(Inside::new(runtime), Arc::new(Port(Arc::clone(shared))), Router::new(), async {})
+pub(crate) fn serve(
+    port: Bound,
+    runtime: Handle,
+    shared: &Arc<Shared>,
+    keyring: &Keyring,
+) -> anyhow::Result<()> {
+    port.with_keyring(keyring).serve(
+        Inside::new(runtime),
+        Arc::new(Port(Arc::clone(shared))),
+        Router::new(),
+        async {},
+    )
 }
 
 impl Daemon for Port {

@@ -37,6 +37,8 @@ pub(crate) struct Config {
     pub(crate) options: Options,
     /// The `-o` arguments that `options` was parsed from.
     pub(crate) option_lists: Vec<OsString>,
+    /// The absolute path of the credential, or `none`, from `--credential` or the mount option.
+    pub(crate) credential: Option<PathBuf>,
     pub(crate) foreground: bool,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) log_file: Option<PathBuf>,
@@ -99,6 +101,10 @@ pub(crate) struct DaemonArgs {
     /// Comma-separated mount options (listed by --help)
     #[arg(short = 'o', long = "options", value_name = "OPTIONS")]
     options: Vec<OsString>,
+    /// Credential file that `dfs join` wrote, or `none` to connect without one. Defaults to this user's client credential,
+    /// if that exists: /var/lib/dfs/client.credential for root, and ~/.local/state/dfs/client.credential for others
+    #[arg(long, value_name = "FILE")]
+    credential: Option<PathBuf>,
     /// Stay in the foreground and log to standard error
     #[arg(long, short = 'f')]
     foreground: bool,
@@ -187,6 +193,7 @@ fn daemon(args: Vec<OsString>) -> Result<Wish, ConfigError> {
     let config = Box::new(Config {
         spec,
         mount_point: args.mount_point,
+        credential: args.credential.or_else(|| options.credential.clone()).map(credential_path),
         options,
         option_lists: args.options,
         foreground: args.foreground,
@@ -229,6 +236,7 @@ fn helper(args: Vec<OsString>) -> Result<Wish, ConfigError> {
     let config = Box::new(Config {
         spec,
         mount_point: args.mount_point,
+        credential: options.credential.clone().map(credential_path),
         options,
         option_lists: supervised,
         foreground: false,
@@ -249,6 +257,10 @@ fn narrowed(spec: Spec, options: &Options) -> Result<Spec, SpecError> {
         Some(dir) => spec.within(dir),
         None => Ok(spec),
     }
+}
+
+fn credential_path(path: PathBuf) -> PathBuf {
+    if path == Path::new(dfs_auth::NONE) { path } else { absolute(path) }
 }
 
 fn absolute(path: PathBuf) -> PathBuf {
@@ -294,6 +306,22 @@ mod tests {
         assert!(matches!(parse("mount.dfs m1:9000 /mnt/a -f"), Ok(Wish::Nothing)));
         let Ok(Wish::Mount(config, _)) = parse("mount.dfs m1:9000 /mnt/a -o nosupervise") else { panic!() };
         assert!(!config.options.supervise);
+    }
+
+    #[test]
+    fn credential_flag_overrides_the_mount_option() {
+        let credential = |line| config(line).credential.unwrap();
+        assert_eq!(
+            credential("mount.dfs m1 /mnt/a -o credential=c"),
+            std::env::current_dir().unwrap().join("c")
+        );
+        assert_eq!(
+            credential("dfs-fuse --master m1 /mnt/a -o credential=/c --credential none"),
+            Path::new("none")
+        );
+        for wrong in ["mount.dfs m1 /mnt/a -o credential", "mount.dfs m1 /mnt/a -o credential="] {
+            assert!(parse(wrong).unwrap_err().to_string().contains("needs a value"), "{wrong}");
+        }
     }
 
     #[test]

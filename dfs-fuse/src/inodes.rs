@@ -109,6 +109,8 @@ pub(crate) enum SharedWrite {
 #[derive(Debug, Default)]
 struct Known {
     lookups: u64,
+    /// See [`Inodes::removed`].
+    generation: u16,
     /// The last that the kernel was told for it.
     name: NameHash,
     /// It had several at some time.
@@ -191,14 +193,27 @@ impl Inodes {
         Inodes { state: Mutex::new(state) }
     }
 
-    /// An entry is about to be answered: the kernel takes a reference and believes `attr`.
-    pub(crate) fn entry(&self, attr: &Attr, name: NameHash) {
+    /// Records an entry reply, with which the kernel takes a reference and caches `attr`. Returns the inode's generation.
+    pub(crate) fn entry(&self, attr: &Attr, name: NameHash) -> u64 {
         let mut state = self.lock();
         let known = state.known.entry(attr.ino).or_default();
         known.lookups += 1;
         known.name = name;
         known.linked |= attr.nlink > 1 && attr.kind != FileKind::Dir;
         known.tell(attr);
+        known.generation.into()
+    }
+
+    /// Records that the inode lost a name through this mount.
+    ///
+    /// The kernel marks a removed directory as dead, and keeps it while a process is in it. If the directory comes back from
+    /// the trash meanwhile, only a new generation makes the kernel replace the dead inode.
+    pub(crate) fn removed(&self, ino: Ino) {
+        if let Some(known) = self.lock().known.get_mut(&ino)
+            && known.held.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir)
+        {
+            known.generation = known.generation.wrapping_add(1);
+        }
     }
 
     /// A rename has moved the inode. False if that is not the one that the kernel has under the old name. Of a file

@@ -17,9 +17,10 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use dfs_client::fs::common::{client_setup, explain, lookup_failure};
-use dfs_client::net::tcp::TcpNet;
-use dfs_client::{Caller, Client, Error};
+use dfs_client::net::tcp::{TcpNet, open_keyring};
+use dfs_client::{Client, Error};
 use dfs_daemon::{logging, memory, notify as manager, reload};
+use dfs_proto::conn::Keyring;
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::FileKind;
 use dfs_proto::words::{in_words, printable};
@@ -122,6 +123,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     if config.options.timeo_in_vain {
         crate::print_error(&"warning: timeo has no effect without soft; a hard mount retries indefinitely");
     }
+    let keyring = open_keyring(config.credential.as_deref())?;
     let admin_port = config.admin.bind(None)?;
     let (at, non_empty) = (&config.mount_point, config.options.non_empty);
     let point = if config.replace_dead {
@@ -153,7 +155,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     let recalls = Recalls { inodes, pages, callbacks, runtime: runtime.handle().clone() };
     let connected = runtime.block_on(async {
         tokio::select! {
-            connected = connect(config, &point, &recalls) => connected,
+            connected = connect(config, &point, &recalls, &keyring) => connected,
             () = signals.any() => Err(anyhow!("interrupted")),
         }
     });
@@ -171,12 +173,13 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
         mount::clear_dead(&point)?;
         return Ok(Started::LeftToAutomount);
     }
+    let config = &Config { options: config.options.limited_to(client.export()), ..config.clone() };
     let live = runtime.block_on(root(&client, config)).and_then(|root| {
         let shared = Shared::new(client.clone(), &recalls, root, runtime.handle().clone(), config);
         let stats = Arc::clone(&shared.stats);
         dfs_proto::conn::tell_more(move || stats.flights());
         if let Some(port) = admin_port {
-            admin::serve(port, runtime.handle().clone(), &shared)?;
+            admin::serve(port, runtime.handle().clone(), &shared, &keyring)?;
         }
         serve(config, point, shared, (page_jobs, name_jobs))
     });
@@ -246,10 +249,16 @@ fn serve(
 }
 
 /// A session with the cluster.
-async fn connect(config: &Config, point: &MountPoint, recalls: &Recalls) -> anyhow::Result<Client<TcpNet>> {
+async fn connect(
+    config: &Config,
+    point: &MountPoint,
+    recalls: &Recalls,
+    keyring: &Keyring,
+) -> anyhow::Result<Client<TcpNet>> {
     let (masters, unix) = (config.spec.masters.clone(), !config.options.tcp_only);
-    let (mut settings, net) = client_setup(masters, &point.path().display().to_string(), unix)
-        .context("cannot read the kernel's boot id")?;
+    let (mut settings, net) =
+        client_setup(masters, &point.path().display().to_string(), unix, keyring.clone())
+            .context("cannot read the kernel's boot id")?;
     settings.connect_timeout = CONNECT_LIMIT;
     settings.recover = config.options.recover;
     settings.patience = match config.options.patience {
@@ -269,15 +278,26 @@ async fn connect(config: &Config, point: &MountPoint, recalls: &Recalls) -> anyh
     }
 }
 
-/// Walks to the directory to mount, with the rights of root: who mounts decides what is mounted.
+/// Walks from the export's root to the directory to mount, with as many rights as the export gives.
 async fn root(client: &Client<TcpNet>, config: &Config) -> anyhow::Result<Ino> {
-    let mut at = Ino::ROOT;
+    let mut at = client.export().root;
+    if at != Ino::ROOT
+        && matches!(client.getattr(at).await.map(|dir| dir.attr.nlink), Ok(0) | Err(Error::Stale))
+    {
+        bail!(
+            "the credential's exported directory was removed; get a token for another one, and run `dfs join --force`"
+        );
+    }
     let path = String::from_utf8_lossy(&config.spec.sub);
     for name in config.spec.sub_names() {
-        let attr = match client.lookup(at, name, Caller::default()).await {
+        let lookup = async {
+            client.lookup(at, name, client.privileged_caller(&client.getattr(at).await?.attr)).await
+        };
+        let attr = match lookup.await {
             Ok(attr) => attr,
             Err(Error::NotFound | Error::NotDir) => {
-                bail!("directory {path} does not exist in the cluster; mount the root and create it first")
+                let tree = if client.export().root == Ino::ROOT { "cluster" } else { "credential's export" };
+                bail!("directory {path} does not exist in the {tree}; mount the root and create it first")
             }
             Err(error) => return Err(anyhow!(error).context(format!("cannot look up {path} in the cluster"))),
         };

@@ -72,6 +72,7 @@ kinds! {
     Listxattr = "listxattr",
     Removexattr = "removexattr",
     Ioctl = "ioctl",
+    Access = "access",
 }
 
 /// All times, by kind.

@@ -8,6 +8,7 @@ mod watch;
 mod page;
 mod metrics;
 mod elections;
+mod login;
 mod role;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -29,11 +30,12 @@ struct Port {
 
 /// Serves the port for as long as the process lives. Must be called on the runtime that drives the core.
 pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
-    driver.open_tool();
     let inside = Inside::new(Handle::current());
     let asker = api::Asker::new(inside.clone(), driver);
     let watch = Arc::new(watch::Watch::default());
-    let routes = api::routes(asker.clone()).merge(watch::routes(&watch, asker.clone())).merge(page::routes());
+    let routes = api::routes(asker.clone()).merge(watch::routes(&watch, asker.clone()));
+    let port = port.with_keyring(driver.keyring()).with_public(page::routes().merge(login::routes(driver)));
+    driver.admin_address.get_or_init(|| port.addr());
     let daemon = Port { driver: Arc::clone(driver), started_ms: clock::mono().as_ms() };
     port.serve(inside, Arc::new(daemon), routes, watch.run(asker))
 }

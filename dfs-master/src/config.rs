@@ -23,12 +23,17 @@ pub(crate) struct Cli {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a cluster in an empty data directory
+    ///
+    /// Without --secure the cluster is open: it has no authentication and no encryption.
     Init(Init),
     /// Add a master to a running cluster, and create its data directory
     ///
     /// Start it with `dfs-master run` afterwards. It receives the metadata from the leader, and becomes a voter once the
-    /// group can reach an odd number of voters.
+    /// group can reach an odd number of voters. In a secure cluster use `dfs join`, which gets a credential and then runs
+    /// this command.
     Join(Join),
+    /// Create, restore or replace the CA in a data directory (used by `dfs secure`)
+    Secure(Secure),
     /// Run the master
     Run(Box<Run>),
     /// Check the metadata of a stopped master without changing it
@@ -49,6 +54,43 @@ pub(crate) enum Command {
     ///
     /// Omitted settings keep their recorded values.
     Replay(ReplayArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Secure {
+    #[command(subcommand)]
+    pub(crate) step: SecureStep,
+    /// Print JSON
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SecureStep {
+    /// Create the CA of an open cluster, which then serves machines with and without a credential
+    Begin {
+        /// Data directory of the leader, which can keep running
+        #[arg(long, value_name = "DIR")]
+        data: PathBuf,
+    },
+    /// Install a saved CA, so that all credentials in the metadata stay valid
+    Restore {
+        /// Data directory of the stopped master
+        #[arg(long, value_name = "DIR")]
+        data: PathBuf,
+        /// The file security/ca.key of a backup or of another master
+        #[arg(long, value_name = "FILE")]
+        ca: PathBuf,
+    },
+    /// Replace a lost or stolen CA. All machines must join again
+    Reset {
+        /// Data directory of a single master
+        #[arg(long, value_name = "DIR")]
+        data: PathBuf,
+        /// Confirm that all credentials and tokens become invalid
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -92,6 +134,9 @@ pub(crate) struct Backup {
     /// New or empty directory for the backup
     #[arg(long, value_name = "DIR")]
     pub(crate) to: PathBuf,
+    /// Admin credential for a secure cluster, or `none`. Defaults to the one stored by `dfs join`
+    #[arg(long, value_name = "FILE")]
+    pub(crate) credential: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
@@ -132,6 +177,9 @@ pub(crate) struct Restore {
     /// Data directory to create. Omit it for a dry run
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
+    /// Saved CA to install with a log mirror: the file security/ca.key of a backup or a master
+    #[arg(long, value_name = "FILE", conflicts_with = "backup")]
+    pub(crate) ca: Option<PathBuf>,
     /// Use only log mirrors of this cluster generation
     #[arg(long, value_name = "NUMBER")]
     pub(crate) generation: Option<u16>,
@@ -154,6 +202,9 @@ pub(crate) struct Rebuild {
     /// Replication goal, from 1 to 16. Defaults to that of most chunks
     #[arg(long, value_name = "COUNT", value_parser = parse::replicas)]
     pub(crate) replicas: Option<u8>,
+    /// Make the rebuilt cluster secure, with a new CA
+    #[arg(long)]
+    pub(crate) secure: bool,
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
@@ -161,7 +212,7 @@ pub(crate) struct Rebuild {
 
 #[derive(Debug, Args)]
 pub(crate) struct Check {
-    /// Data directory, created by `dfs-master init`
+    /// Data directory of the stopped master
     #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
     /// Print JSON
@@ -180,12 +231,21 @@ pub(crate) struct Init {
     /// Default replication goal, from 1 to 16
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = parse::replicas)]
     pub(crate) replicas: u8,
+    /// Create a secure cluster, with a CA and an admin credential in DIR/security (used by `dfs cluster create`)
+    #[arg(long)]
+    pub(crate) secure: bool,
+    /// Address at which other machines will reach this master. It is stored in the admin credential
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::advertise, requires = "secure")]
+    pub(crate) advertise: Option<Endpoint>,
+    /// Print JSON
+    #[arg(long, requires = "secure")]
+    pub(crate) json: bool,
 }
 
 // The defaults are bare numbers, so that `--print-config` keeps its released TOML types.
 #[derive(Debug, Args)]
 pub(crate) struct Run {
-    /// Data directory, created by `dfs-master init` or `dfs-master join`
+    /// Data directory, created by `dfs cluster create`, `dfs join`, `dfs-master init` or `dfs-master join`
     #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
     /// Address to listen on. A host name binds all its local addresses; port 0 picks a free port
@@ -225,6 +285,10 @@ pub(crate) struct Run {
     /// The delay restarts with the master
     #[arg(long = "gc-delay", value_name = "DURATION", default_value = "3600", value_parser = parse::delay_ms)]
     pub(crate) gc_delay_ms: u64,
+    /// In a secure cluster, the age at which each machine replaces its key: 1s or more (bare number: seconds)
+    #[arg(long = "renew-after", value_name = "DURATION", default_value = "30d")]
+    #[arg(value_parser = parse::renew_after_ms)]
+    pub(crate) renew_after_ms: u64,
     /// Log records between metadata checkpoints. A large namespace raises this to one per 16 files and chunks
     #[arg(long, value_name = "COUNT", default_value_t = 400_000, value_parser = parse::snapshot_records)]
     pub(crate) snapshot_records: u64,

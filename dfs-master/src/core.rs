@@ -13,6 +13,8 @@
 //! |---|---|
 //! | `dispatch` | Routes inputs, applied records and call results to the folders |
 //! | `admin` | Operator requests and reports |
+//! | `protect` | Usage, quotas, the trash and snapshots |
+//! | `security` | Principals, tokens and exports |
 //! | `control` | Registrations, heartbeats and inventories of chunk servers |
 //! | `scan` | The background pass over all chunks |
 //! | `fs` | POSIX requests |
@@ -30,6 +32,8 @@
 
 mod dispatch;
 mod admin;
+mod protect;
+mod security;
 mod control;
 mod scan;
 mod fs;
@@ -62,8 +66,10 @@ use self::dispatch::apply::AppliedState;
 use self::engine::Engine;
 use self::fs::Fs;
 use self::group::Group;
+use self::protect::Protection;
 use self::replication::Replication;
 use self::scan::Scan;
+use self::security::Guard;
 use self::state::State;
 use crate::wal::entry::ConfState;
 
@@ -71,6 +77,7 @@ pub use self::config::{CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint,
 pub use self::group::Copyable;
 pub use self::io::{After, CallNum, ConnId, Effect, Input, Now, Peer, ReqId};
 pub use self::policy::{ChunkSeen, LoadSecond, Rest};
+pub use self::security::{Redeem, Redeemed, Reissue};
 
 /// The master's state machine: inputs that all folders read, and one struct per folder.
 #[derive(Debug)]
@@ -83,6 +90,8 @@ pub struct Core {
 
     dispatcher: Dispatcher,
     admin: Admin,
+    protection: Protection,
+    guard: Guard,
     control: Control,
     scan: Scan,
     fs: Fs,

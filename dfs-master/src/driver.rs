@@ -13,7 +13,9 @@ mod held;
 mod load_log;
 mod ops;
 mod peers;
+mod security;
 mod service;
+mod tickets;
 mod checkpoints;
 mod stats;
 mod sync;
@@ -22,7 +24,8 @@ pub(crate) mod clock;
 pub(crate) mod start;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::net::SocketAddr;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use dfs_disk::real::RealDisk;
@@ -40,6 +43,7 @@ use dfs_proto::units::Micros;
 
 use crate::driver::held::Held;
 use crate::driver::peers::Peers;
+use crate::driver::start::{Keys, Started};
 use crate::driver::tool::Tool;
 
 pub(crate) use load_log::LoadLog;
@@ -59,6 +63,9 @@ pub(crate) struct Driver {
     copies: log_mirror::Copies,
     load_log: Option<LoadLog>,
     stats: Stats,
+    keys: Keys,
+    /// The admin port's address, if there is one.
+    pub(crate) admin_address: OnceLock<SocketAddr>,
 }
 
 #[derive(Debug)]
@@ -84,6 +91,7 @@ struct Inner {
     /// Set when this member has left its group.
     retired: Option<Result<(), start::Unusable>>,
     stopping: bool,
+    published: security::Published,
 }
 
 /// Who waits for an answer.
@@ -100,10 +108,7 @@ enum Waiting {
 
 impl Driver {
     pub(crate) fn new(
-        core: Core,
-        log: LogWriter<RealDisk>,
-        disk: RealDisk,
-        identity: Identity,
+        Started { core, log, disk, identity, keys }: Started,
         load_log: Option<LoadLog>,
         runtime: tokio::runtime::Handle,
     ) -> Arc<Driver> {
@@ -122,11 +127,26 @@ impl Driver {
             failed: None,
             retired: None,
             stopping: false,
+            published: security::Published::default(),
         };
         let (inner, dirty, copies) = (Mutex::new(inner), Condvar::new(), log_mirror::Copies::default());
         let stats = Stats::default();
-        let peers = Peers::new(Hello::new(Role::Master, "master", Some(identity.cluster)));
-        Arc::new(Driver { inner, dirty, disk, identity, runtime, peers, copies, load_log, stats })
+        let peers = Peers::new(
+            Hello::new(Role::Master, "master", Some(identity.cluster)).with_keyring(&keys.keyring),
+        );
+        Arc::new(Driver {
+            inner,
+            dirty,
+            disk,
+            identity,
+            runtime,
+            peers,
+            copies,
+            load_log,
+            stats,
+            keys,
+            admin_address: OnceLock::new(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -169,6 +189,7 @@ impl Driver {
                 return;
             }
             inner.core.step(now.take().unwrap_or_else(clock::now), input, &mut effects);
+            self.publish_trust(inner);
             for effect in effects.drain(..) {
                 if inner.failed.is_none() {
                     self.perform(inner, effect);

@@ -22,10 +22,11 @@ use dfs_disk::real::replace_file_at;
 use dfs_master::core::Input;
 use dfs_proto::conn::{Acceptor, BindError, Endpoint, GROUPS, Listener, PeerAddr, RoleSet, Welcome, port};
 use dfs_proto::ids::BootId;
+use dfs_proto::security::Mode;
 use dfs_proto::words::in_words;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::commands::{backup, force_new, fsck, join, policy_replay, rebuild, restore};
+use crate::commands::{backup, force_new, fsck, init, join, policy_replay, rebuild, restore, secure};
 use crate::config::{Cli, Command, Run};
 use crate::driver::{Driver, LoadLog, Service, start};
 
@@ -61,7 +62,7 @@ fn main() -> ExitCode {
     let cli = read.args;
     let level = match &cli.command {
         Command::Init(_) => "info",
-        Command::Join(_) | Command::ForceNewCluster(_) => "warn",
+        Command::Join(_) | Command::Secure(_) | Command::ForceNewCluster(_) => "warn",
         Command::Check(_) | Command::Rebuild(_) | Command::Replay(_) => "warn",
         // What stands in the way is in the report.
         Command::Restore(_) | Command::Backup(_) => "off",
@@ -72,7 +73,8 @@ fn main() -> ExitCode {
     }
     abort_on_panic();
     let result = match &cli.command {
-        Command::Init(init) => start::init(init),
+        Command::Init(args) => init::run(args),
+        Command::Secure(args) => secure::run(args),
         Command::Join(args) => join::run(args),
         Command::ForceNewCluster(args) => force_new::run(args),
         Command::Run(run) => serve(run, read.settings),
@@ -118,6 +120,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
         PeerAddr::Tcp(addr) => addr.port(),
         PeerAddr::Unix(_) => port::MASTER,
     };
+    let beyond_loopback = listeners.iter().any(is_exposed);
     let mut unix = None;
     if let Some(path) = &run.unix {
         match Listener::bind(&PeerAddr::Unix(path.clone())).await {
@@ -133,11 +136,14 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
         }
     }
     let admin_port = run.admin.bind(Some(admin::USUAL))?;
-    let started = start::recover(run, port, &startup)?;
+    let started = start::recover(run, (port, beyond_loopback), &startup)?;
     let identity = started.identity;
     let load_log = load_log(run)?;
     let runtime = tokio::runtime::Handle::current();
-    let driver = Driver::new(started.core, started.log, started.disk, identity, load_log, runtime);
+    let driver = Driver::new(started, load_log, runtime);
+    driver.follow_credential()?;
+    driver.open_tool();
+    tokio::spawn(Arc::clone(&driver).maintain_keys(Duration::from_millis(run.renew_after_ms)));
     let sync = driver.start_sync()?;
     driver.input(Input::Tick);
     if let Some(port) = admin_port {
@@ -148,6 +154,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     let addr = listeners[0].local_addr().to_string();
     let mut welcome = Welcome::new("master", identity.cluster, BootId(start::random()?));
     welcome.unix = unix;
+    welcome.keyring = driver.keyring().clone();
     welcome.features |= GROUPS;
     for listener in listeners {
         let handler = Arc::new(Service { driver: Arc::clone(&driver) });
@@ -158,6 +165,11 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
         replace_file_at(file, addr.as_bytes()).with_context(|| format!("cannot write {}", file.display()))?;
     }
     log::info!("serving cluster {} at {addr}", identity.cluster);
+    if beyond_loopback && driver.keyring().trust().mode == Mode::Open {
+        log::warn!(
+            "this cluster is open: anyone who can reach {addr} has full access; secure it with `dfs secure begin`"
+        );
+    }
     notify::ready(&format!("serving cluster {} at {addr}", identity.cluster));
     let result = run_until_end(&driver).await;
     notify::stopping();
@@ -181,6 +193,10 @@ async fn hand_over(driver: &Arc<Driver>) {
         tokio::time::sleep(HAND_OVER_POLL).await;
         driver.input(Input::Tick);
     }
+}
+
+fn is_exposed(listener: &Listener) -> bool {
+    matches!(listener.local_addr(), PeerAddr::Tcp(addr) if !addr.ip().to_canonical().is_loopback())
 }
 
 fn load_log(run: &Run) -> anyhow::Result<Option<LoadLog>> {

@@ -73,7 +73,12 @@ fn checksums(c: &mut Criterion) {
 /// What `dfs ops` takes from each request that a daemon serves.
 fn flights(c: &mut Criterion) {
     let said = PeerSaid::Hello(Hello::new(Role::Client, "a-host-name:/mnt/dfs", None));
-    let book = Book::of(PeerInfo { addr: PeerAddr::Unix("/run/socket".into()), said });
+    let book = Book::of(PeerInfo {
+        addr: PeerAddr::Unix("/run/socket".into()),
+        said,
+        authn: Default::default(),
+        encrypted: false,
+    });
     c.bench_function("a served request in the table of dfs ops", |b| {
         b.iter(|| book.request(Op::Read, black_box(&[7; 64])));
     });

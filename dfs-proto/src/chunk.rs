@@ -87,6 +87,11 @@ impl Range {
 /// Most ranges of one WRITE.
 pub const RANGES_MAX: usize = 256;
 
+impl OpId {
+    /// From here on, a session's ids are unique per chunk slot of a file, across the chunks that replace each other there.
+    pub const PER_SLOT: OpId = OpId(1 << 62);
+}
+
 /// A WRITE's metadata. The payload is the ranges' bytes, one behind the other; none of zeros.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteMeta {

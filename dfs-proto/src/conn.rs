@@ -10,11 +10,14 @@
 
 mod addr;
 mod calls;
+mod channel;
 mod endpoint;
 mod error;
 mod flight;
+mod guard;
 mod handshake;
 mod hello;
+mod keyring;
 mod limit;
 mod listen;
 mod masters;
@@ -24,6 +27,7 @@ mod reader;
 mod resolver;
 mod responder;
 mod stream;
+mod tls;
 mod together;
 
 use std::fmt;
@@ -42,7 +46,8 @@ pub use error::{BindError, CallError, ConnError};
 pub use flight::Book;
 pub use flight::{in_flight, tell_more};
 pub use handshake::{Acceptor, HANDSHAKE_MAX};
-pub use hello::{FEATURES, GROUPS, Hello, Role, RoleSet, Welcome};
+pub use hello::{FEATURES, GROUPS, Hello, Role, RoleSet, Target, Welcome};
+pub use keyring::{CredentialStore, Keyring};
 pub use limit::{Activity, Admission, ConnLimit, descriptor_limit};
 pub use listen::{Listener, evict_idle_connection};
 pub use masters::{LeaderDial, MasterList, Masters};
@@ -54,6 +59,7 @@ pub use together::together;
 
 use crate::admin::Side;
 use crate::conn::calls::Calls;
+use crate::conn::channel::Shaken;
 use crate::conn::flight::{Entry, Serving};
 use crate::conn::outbox::{Left, Outbox, Waiter};
 use crate::conn::reader::Reader;
@@ -62,6 +68,7 @@ use crate::frame::{Frame, Outgoing};
 use crate::header::{CallId, Flags, Header, Load, Words};
 use crate::ids::BootId;
 use crate::request::{Op, Request};
+use crate::security::Authn;
 use crate::status::Status;
 use crate::trace;
 
@@ -133,6 +140,10 @@ pub struct PeerInfo {
     pub addr: PeerAddr,
     /// What it said about itself.
     pub said: PeerSaid,
+    /// What was verified about it.
+    pub authn: Authn,
+    /// Whether the frames after the handshake are encrypted.
+    pub encrypted: bool,
 }
 
 impl PeerInfo {
@@ -178,9 +189,8 @@ impl Conn {
         handler: Arc<dyn Handler>,
         limit: Duration,
     ) -> Result<(Conn, Welcome), ConnError> {
-        let (shaken, welcome) = handshake::dial_within(limit, addr, &hello).await?;
-        let peer = PeerInfo { addr: addr.clone(), said: PeerSaid::Welcome(welcome.clone()) };
-        Ok((Conn::start(shaken, peer, handler, None), welcome))
+        let (shaken, peer, welcome) = handshake::dial_within(limit, addr, &hello).await?;
+        Ok((Conn::start(shaken, peer, handler, None, (&hello.keyring, Some(hello.target))), welcome))
     }
 
     /// Connects to any address of `endpoint`, for a caller that serves no requests. `limit` applies to each address.
@@ -202,20 +212,20 @@ impl Conn {
         handler: Arc<dyn Handler>,
         limit: Duration,
     ) -> Result<(Conn, Welcome), ConnError> {
-        let (mut shaken, welcome) = handshake::dial_within(limit, addr, &hello).await?;
-        let mut addr = addr.clone();
+        let (mut shaken, mut peer, welcome) = handshake::dial_within(limit, addr, &hello).await?;
         if let Some(path) = &welcome.unix {
             let near = PeerAddr::Unix(path.into());
             hello.cluster = Some(welcome.cluster);
             match handshake::dial_within(limit.min(NEAR_MAX), &near, &hello).await {
-                Ok((other, said)) if said.boot == welcome.boot => (shaken, addr) = (other, near),
+                Ok((other, same, said)) if said.boot == welcome.boot && same.authn == peer.authn => {
+                    (shaken, peer) = (other, same)
+                }
                 Ok(_) => log::debug!("{near} and {addr} belong to different processes"),
                 // Of another machine, or not ours to open.
                 Err(error) => log::debug!("{error}"),
             }
         }
-        let peer = PeerInfo { addr, said: PeerSaid::Welcome(welcome.clone()) };
-        Ok((Conn::start(shaken, peer, handler, None), welcome))
+        Ok((Conn::start(shaken, peer, handler, None, (&hello.keyring, Some(hello.target))), welcome))
     }
 
     /// Takes the listening side of the handshake on a stream that was just accepted.
@@ -228,17 +238,22 @@ impl Conn {
         acceptor: &Acceptor,
         activity: Option<Arc<Activity>>,
     ) -> Result<Conn, ConnError> {
-        let addr = stream.peer_addr();
-        let (shaken, hello) = handshake::receive(stream, &addr, acceptor).await?;
-        let peer = PeerInfo { addr, said: PeerSaid::Hello(hello) };
-        Ok(Conn::start(shaken, peer, Arc::clone(&acceptor.handler), activity))
+        let (shaken, peer) = handshake::receive(stream, acceptor).await?;
+        Ok(Conn::start(
+            shaken,
+            peer,
+            Arc::clone(&acceptor.handler),
+            activity,
+            (&acceptor.welcome.keyring, None),
+        ))
     }
 
     fn start(
-        shaken: handshake::Shaken,
+        shaken: Shaken,
         peer: PeerInfo,
         handler: Arc<dyn Handler>,
         activity: Option<Arc<Activity>>,
+        (keyring, target): (&Keyring, Option<Target>),
     ) -> Conn {
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let inner = Arc::new(Inner {
@@ -255,9 +270,16 @@ impl Conn {
         });
         flight::enter(Arc::downgrade(&inner));
         let conn = Conn { inner };
+        guard::watch(&conn, keyring, target);
         tokio::spawn(reader::flush(conn.clone(), Arc::clone(&handler)));
         tokio::spawn(reader::sweep(Arc::clone(&conn.inner)));
-        let reader = Reader { conn: conn.clone(), read: shaken.read, decoder: shaken.decoder, handler };
+        let reader = Reader {
+            conn: conn.clone(),
+            read: shaken.read,
+            decoder: shaken.decoder,
+            handler,
+            joiner_frames: 0,
+        };
         tokio::spawn(reader.run());
         conn
     }

@@ -31,10 +31,18 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
+/// Decodes a MessagePack message from a peer. Its nesting is limited, so that it cannot overflow the stack.
+pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde::decode::Error> {
+    const DEPTH_MAX: usize = 32;
+    let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
+    from.set_max_depth(DEPTH_MAX);
+    T::deserialize(&mut from)
+}
+
 impl Frame {
     /// The MessagePack message in the meta part.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, DecodeError> {
-        rmp_serde::from_slice(&self.meta).map_err(|source| DecodeError { op: self.header.op, source })
+        decode_message(&self.meta).map_err(|source| DecodeError { op: self.header.op, source })
     }
 
     /// What an error reply says beyond its status; empty if it says nothing.

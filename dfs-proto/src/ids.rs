@@ -72,6 +72,8 @@ id!(hex /// The kernel's boot id (folded to 128 bits): unchanged by kill -9, cha
     OsBootId(u128), "{:032x}");
 id!(hex /// `generation << 48 | counter`, allocated by the master's log and never reused.
     ChunkId(u64), "{:016x}");
+id!(hex /// The holder of a credential in a secure cluster. Random, so that a restored log never reuses one.
+    PrincipalId(u64), "{:016x}");
 id!(/// An inode number. 1 is the root. Never reused.
     Ino(u64), "{}");
 id!(/// A client's session with the master.

@@ -4,8 +4,9 @@
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher24;
 
-use crate::chunk::Capability;
-use crate::ids::{KeyId, ServerNum};
+use crate::chunk::{CAPABILITY_LEN, Capability};
+use crate::ids::{KeyId, PrincipalId, ServerNum};
+use crate::planted;
 
 /// A secret of the master and one chunk server.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +61,18 @@ impl IssuedKey {
         let bare = Capability { key: self.id, mac: [0; 16], ..*capability };
         let mac = SipHasher24::new_with_key(&self.key.0).hash(&bare.to_bytes()).as_bytes();
         Seal { key: self.id, mac }
+    }
+
+    /// Binds a sealed capability to the principal that will present it, or undoes that: the operation is its own inverse.
+    /// A bound capability verifies only after the server has unbound it for the authenticated caller.
+    #[must_use]
+    pub fn bind(&self, capability: &Capability, holder: PrincipalId) -> Capability {
+        let holder = if planted!(SealIgnoresPrincipal) { 0 } else { holder.0 };
+        let mut input = [0; CAPABILITY_LEN + 8];
+        input[..CAPABILITY_LEN].copy_from_slice(&Capability { mac: [0; 16], ..*capability }.to_bytes());
+        input[CAPABILITY_LEN..].copy_from_slice(&holder.to_le_bytes());
+        let mask = SipHasher24::new_with_key(&self.key.0).hash(&input).as_bytes();
+        Capability { mac: std::array::from_fn(|at| capability.mac[at] ^ mask[at]), ..*capability }
     }
 
     /// Whether the capability was sealed with this key, for whoever holds it.
@@ -127,6 +140,14 @@ mod tests {
         assert!(!key(1, 5).verifies(&sealed));
         assert!(!IssuedKey::derive(&[8; 16], ServerNum(1), KeyId(4)).verifies(&sealed));
         assert!(!format!("{:?}", key(1, 4)).contains("16"), "a key is not for logs");
+    }
+
+    #[test]
+    fn a_bound_capability_verifies_only_for_its_holder() {
+        let key = IssuedKey::derive(&[9; 16], ServerNum(1), KeyId(4));
+        let bound = key.bind(&capability().sealed(key.seal(&capability())), PrincipalId(5));
+        assert!(key.verifies(&key.bind(&bound, PrincipalId(5))));
+        assert!(!key.verifies(&bound) && !key.verifies(&key.bind(&bound, PrincipalId(6))));
     }
 
     #[test]

@@ -9,6 +9,8 @@
 //! | [`chunk`], [`key`], [`note`] | The data path, its capabilities and a chunk's back-reference |
 //! | [`control`] | Messages between the master and a chunk server |
 //! | [`group`] | Finding the leader of a group of masters, and changing its members |
+//! | [`security`] | Identities, tokens, the operations that each role may call, and credential management |
+//! | [`protect`] | Usage, quotas, the trash and snapshots |
 //! | [`locks`], [`acl`] | POSIX rules that the master and the client share |
 //! | [`listing`] | Chunk headers dumped from an offline server |
 //! | [`values`], [`words`] | Parsing of sizes and durations; formatting of names and errors |
@@ -31,6 +33,8 @@ pub mod locks;
 pub mod acl;
 pub mod control;
 pub mod group;
+pub mod security;
+pub mod protect;
 pub mod conn;
 pub mod values;
 pub mod words;

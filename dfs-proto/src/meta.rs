@@ -57,7 +57,7 @@ pub(crate) use request;
 #[must_use]
 pub fn changed_dirs(payload: &[u8]) -> Option<Vec<Attr>> {
     // Two at most: whoever sends more is not understood.
-    rmp_serde::from_slice(payload).ok().filter(|dirs: &Vec<Attr>| (1..=2).contains(&dirs.len()))
+    crate::frame::decode_message(payload).ok().filter(|dirs: &Vec<Attr>| (1..=2).contains(&dirs.len()))
 }
 
 /// A reply with nothing to say.

@@ -148,8 +148,34 @@ mod active {
         ContinueSkipsEvent,
         /// A file is opened for writing, or locked, without a logged claim (G4).
         WriteClaimNotLogged,
+        /// A snapshot is logged while chunks in it are still open for writing (P2).
+        SnapshotSkipsFinalize,
+        /// A snapshot does not pause the clients that buffer writes (P2).
+        SnapshotSkipsPause,
+        /// A chunk that a snapshot holds gets a tombstone when its live file drops it (P3).
+        TombstoneForHeldChunk,
+        /// A chunk that a snapshot holds is written in place (P3).
+        WriteToHeldChunk,
         /// A checkpoint is offered with members that were added after it (G5).
         SnapshotWithLaterConf,
+        /// A peer gets the rights of the role that it announces, not of its certificate (S1).
+        RoleFromHello,
+        /// A joiner sends its token to a master whose CA it has not checked (S2).
+        SecretBeforePin,
+        /// A token admits more machines than it has uses (S2).
+        TokenReused,
+        /// A client resumes the session of another principal (S3).
+        ResumeForeignSession,
+        /// A resumed session's claims are not checked against its export (S4).
+        ClaimOutsideExport,
+        /// A capability is valid for any holder (S3).
+        SealIgnoresPrincipal,
+        /// A revoked principal keeps its connections (S5).
+        RevokedStaysConnected,
+        /// A peer with a credential continues in plaintext when the other end refuses TLS (S6).
+        PlaintextFallback,
+        /// The end of a message stays in the TLS buffer when the socket is full.
+        CiphertextNotFlushed,
     }
 
     /// # Panics

@@ -59,6 +59,10 @@ ops! {
     // Any process to any master, and back.
     FindLeader = 4;
     GroupChanged = 5;
+    Join = 6;
+    Renew = 7;
+    WatchTrust = 8;
+    TrustChanged = 9;
 
     // Client to master: sessions.
     OpenSession = 16;
@@ -88,6 +92,9 @@ ops! {
     CreateUnnamed = 50;
     LinkUnnamed = 51;
     RenameWhiteout = 52;
+    StatfsAt = 53;
+    Reserve = 54;
+    Paused = 55;
     // Client to master: open files and chunks.
     Open = 64;
     Release = 65;
@@ -110,6 +117,8 @@ ops! {
     LockGiven = 83;
     Callback = 84;
     AskSize = 85;
+    Pause = 86;
+    Unpause = 87;
 
     // Client to chunk server (binary metadata, see `chunk`).
     Read = 96;
@@ -182,6 +191,24 @@ ops! {
     RemoveMaster = 223;
     HandOver = 224;
     PromoteMasters = 225;
+    CreateToken = 226;
+    ListCredentials = 227;
+    Revoke = 228;
+    SetSecurity = 229;
+    ExportAuthority = 230;
+    IssueTicket = 231;
+    ShowUsage = 232;
+    SetQuota = 233;
+    ListQuotas = 234;
+    SetTrash = 235;
+    ListTrash = 236;
+    RestoreTrash = 237;
+    PurgeTrash = 238;
+    CreateSnapshot = 239;
+    DeleteSnapshot = 240;
+    ListSnapshots = 241;
+    SetSchedule = 242;
+    CopyTree = 243;
 
     // Tools to chunk servers.
     ListHeaders = 208;

@@ -42,6 +42,14 @@ pub fn printable_bytes(name: &[u8]) -> String {
     name.utf8_chunks().map(escape).collect()
 }
 
+/// Formats a path for a suggested command: [`printable`], and quoted if a shell would split or expand it.
+#[must_use]
+pub fn shell_word(path: &std::path::Path) -> String {
+    let text = printable(&path.to_string_lossy()).into_owned();
+    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "/._-+:,@=".contains(c));
+    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
 /// Converts a path from the master to an absolute one for JSON. Invalid UTF-8 becomes U+FFFD; nothing is escaped.
 #[must_use]
 pub fn path_in_words(path: &[u8]) -> String {

@@ -111,3 +111,41 @@ tests:
           - {labels: '{alertname="DfsMasterFault", master="c"}', value: 1}
           - {labels: '{alertname="DfsFrequentElections"}', value: 1}
           - {labels: '{alertname="DfsSnapshotsFail", instance="b"}', value: 1}
+
+  - name: an open cluster is exposed, converted through a failover, and then stops encrypting data
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x59 0x80}
+      - {series: 'dfs_master_leader_state{instance="b"}', values: 0x60 1x80}
+      - {series: 'dfs_master_beyond_loopback_state{instance="a"}', values: 0x14 1x44 stale}
+      - {series: 'dfs_master_beyond_loopback_state{instance="b"}', values: _x61 1x80}
+      - {series: 'dfs_master_security_mode_state{instance="a", mode="open"}', values: 1x29 0x29 stale}
+      - {series: 'dfs_master_security_mode_state{instance="a", mode="mixed"}', values: 0x29 1x29 stale}
+      - {series: 'dfs_master_security_mode_state{instance="b", mode="mixed"}', values: _x61 1x38 0x40}
+      - {series: 'dfs_master_security_mode_state{instance="b", mode="secure"}', values: _x61 0x38 1x40}
+      - {series: 'dfs_master_authenticate_only_state{instance="b"}', values: _x61 0x58 1x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - {expr: *firing, eval_time: 29m, exp_samples: [{labels: '{alertname="DfsClusterOpen"}', value: 1}]}
+      - {expr: *firing, eval_time: 85m, exp_samples: []}
+      - {expr: *firing, eval_time: 95m, exp_samples: [{labels: '{alertname="DfsConversionUnfinished"}', value: 1}]}
+      - {expr: *firing, eval_time: 115m, exp_samples: []}
+      - {expr: *firing, eval_time: 135m, exp_samples: [{labels: '{alertname="DfsDataPathUnencrypted"}', value: 1}]}
+
+  - name: a quota fills, a schedule fails across a failover, and the trash is purged early once
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x49 0x100}
+      - {series: 'dfs_master_leader_state{instance="b"}', values: 0x49 1x100}
+      - {series: 'dfs_master_full_quotas{instance="a"}', values: 0x9 1x19 0x19 stale}
+      - {series: 'dfs_master_directory_snapshot_failing_schedules{instance="a"}', values: 0x39 1x9 stale}
+      - {series: 'dfs_master_directory_snapshot_failing_schedules{instance="b"}', values: _x50 1x14 0x85}
+      - {series: 'dfs_master_trash_purged_early_entries_total{instance="a"}', values: 0x49 stale}
+      - {series: 'dfs_master_trash_purged_early_entries_total{instance="b"}', values: _x50 0x19 40x80}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - {expr: *firing, eval_time: 27m, exp_samples: [{labels: '{alertname="DfsQuotaFull"}', value: 1}]}
+      - {expr: *firing, eval_time: 50m, exp_samples: []}
+      - {expr: *firing, eval_time: 57m, exp_samples: [{labels: '{alertname="DfsSnapshotScheduleFailing"}', value: 1}]}
+      - {expr: *firing, eval_time: 75m, exp_samples: [{labels: '{alertname="DfsTrashPurgedEarly"}', value: 1}]}
+      - {expr: *firing, eval_time: 135m, exp_samples: []}

@@ -178,3 +178,40 @@ groups:
         labels: {severity: info}
         annotations:
           summary: The client at {{ $labels.instance }} retries more than one request per second
+      - alert: DfsClusterOpen
+        expr: >-
+          max without (instance, mode) (last_over_time(dfs_master_security_mode_state{mode="open"}[3m])) == 1
+          and max without (instance) (last_over_time(dfs_master_beyond_loopback_state[3m])) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The dfs cluster listens beyond loopback and requires no credentials
+      - alert: DfsConversionUnfinished
+        expr: max without (instance, mode) (last_over_time(dfs_master_security_mode_state{mode="mixed"}[3m])) == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The conversion of the dfs cluster has been unfinished for an hour, so it still requires no credentials
+      - alert: DfsDataPathUnencrypted
+        expr: max without (instance) (last_over_time(dfs_master_authenticate_only_state[3m])) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: File data crosses the network unencrypted, because the dfs data path is authenticate-only
+      - alert: DfsQuotaFull
+        expr: max without (instance) (last_over_time(dfs_master_full_quotas[3m])) > 0
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $value }} dfs quotas have reached a limit"
+      - alert: DfsTrashPurgedEarly
+        expr: sum without (instance) (increase(dfs_master_trash_purged_early_entries_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Deleted files were purged from the dfs trash before they expired
+      - alert: DfsSnapshotScheduleFailing
+        expr: max without (instance) (last_over_time(dfs_master_directory_snapshot_failing_schedules[3m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} dfs snapshot schedules have been failing for 15 minutes"

@@ -128,6 +128,18 @@ unpack() {
   tar -xJf "$fixture/cluster.tar.xz" -C "$work/cluster"
 }
 
+# The old data has correct totals, and the trash is off until it is turned on.
+verify_protection() {
+  local expected
+  expected=$(find "$mnt" -printf '%i %y %s %b\n' | sort -u |
+    awk '$2 == "f" { length_ += $3; bytes += $4 * 512 } END { printf "[%d,%d,%d]", NR, length_, bytes }')
+  [ "$(dfs --json du "$mnt" | jq -c '.paths[0] | [.inodes, .length, .bytes]')" = "$expected" ] ||
+    die "dfs du differs from a count of the tree, $expected: $(dfs --json du "$mnt")"
+  echo data >"$mnt/unprotected"
+  rm "$mnt/unprotected"
+  status | jq -e '.protection | .trash_keep_s == 0 and .trash_entries == 0' >/dev/null || die "the upgrade turned the trash on"
+}
+
 check() {
   local dir earlier
   unpack
@@ -136,6 +148,7 @@ check() {
   dev up --mount "$mnt" >/dev/null
   master=$(dev addr)
   verify
+  verify_protection
   dfs --master "$master" scrub now --wait
   dfs --master "$master" damaged
 
@@ -152,7 +165,13 @@ check() {
   verify
   seq 5000 | cmp - "$mnt/new"
 
-  say "writes to old chunks"
+  verify_protection
+
+  say "writes to old chunks, with and without a snapshot"
+  dfs snapshot create "$mnt/log" upgraded
+  dfs trash set "$mnt" --keep 1h
+  rm -r "$mnt/checkpoint/nested"
+  dfs trash restore "$mnt/checkpoint/nested"
   for dir in "$mnt"/{checkpoint,log}; do
     write_at "$dir/clone" 100 modified
     echo 3001 >>"$dir/hard-link"
@@ -164,6 +183,9 @@ check() {
     large_content | cmp - "$dir/original"
     seq 3001 | cmp - "$dir/nested/deeper/file"
   done
+  large_content | cmp - "$mnt/log/.snapshots/upgraded/clone"
+  seq 3000 | cmp - "$mnt/log/.snapshots/upgraded/hard-link"
+  dfs --master "$master" fsck
 }
 
 # Prints a free loopback address.
@@ -238,6 +260,7 @@ grow() {
   mnt=$work/new-mount
   dfs-fuse --master "$master" "$mnt"
   verify
+  verify_protection
   while read -r n; do [ "$(<"$mnt/growing/$n")" = "$n" ] || die "growing/$n has wrong contents"; done <"$work/written"
 }
 

@@ -29,6 +29,8 @@ for i in master c1 c2 c3 c4; do
   mkdir "$work/mnt/$i"
   mount_dfs "$i"
 done
+# Deleted files must not add to the drain.
+ctl trash set "$work/mnt/master" --keep off >/dev/null
 # Where a file goes is the master's affair: the others take nothing for now.
 for i in 3 4 5 6; do ctl server drain "cs$i" >/dev/null; done
 mkdir "$work/mnt/c1/data"

@@ -5,6 +5,7 @@
 //! test fails, it doesn't skip.
 
 mod group;
+mod secure;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -89,13 +90,24 @@ impl Cluster {
         self.dir.path().join(name)
     }
 
+    /// Prepares one of the dfs programs. Its default credentials are in the local directory `state`.
+    #[must_use]
+    pub fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(self.bin.join(program));
+        command
+            .env("DFS_STATE_DIR", self.local("state"))
+            .env_remove("DFS_CREDENTIAL")
+            .env_remove("DFS_MASTER");
+        command
+    }
+
     /// `dfs dev COMMAND --dir ... ARGS`; what it prints.
     ///
     /// # Panics
     /// When it fails.
     pub fn dev(&self, command: &str, args: &[&str]) -> String {
         let state = self.dir.path().join("cluster");
-        let mut run = Command::new(self.bin.join("dfs"));
+        let mut run = self.command("dfs");
         run.arg("dev").arg(command).arg("--dir").arg(state).args(args);
         text(run.output().expect("dfs runs"), command)
     }
@@ -127,7 +139,7 @@ impl Cluster {
     #[must_use]
     pub fn try_dfs(&self, args: &[&str]) -> Output {
         let master = self.dev("addr", &[]);
-        let mut run = Command::new(self.bin.join("dfs"));
+        let mut run = self.command("dfs");
         run.args(args).env("DFS_MASTER", master.trim()).output().expect("dfs runs")
     }
 
@@ -142,13 +154,18 @@ impl Cluster {
         serde_json::from_str(&self.dfs(&all)).expect("JSON")
     }
 
+    /// Turns the trash off, for a test of what a deletion frees.
+    pub fn turn_trash_off(&self) {
+        _ = self.dfs(&["trash", "set", &self.mount().display().to_string(), "--keep", "off"]);
+    }
+
     /// `dfs COMMAND --disk ... ARGS` with these servers' disks.
     ///
     /// # Panics
     /// When there is no `dfs` to run.
     #[must_use]
     pub fn offline(&self, command: &[&str], servers: &[&str], args: &[&str]) -> Output {
-        let mut run = Command::new(self.bin.join("dfs"));
+        let mut run = self.command("dfs");
         run.args(command);
         for server in servers {
             run.arg("--disk").arg(self.local("cluster").join(server).join("disk"));
@@ -174,7 +191,7 @@ impl Cluster {
     /// When it can't be run.
     #[must_use]
     pub fn ask_servers(&self, command: &[&str], addrs: &[String], args: &[&str]) -> Output {
-        let mut run = Command::new(self.bin.join("dfs"));
+        let mut run = self.command("dfs");
         run.args(command);
         for addr in addrs {
             run.args(["--server", addr]);
@@ -197,7 +214,7 @@ impl Cluster {
         self.mount_again_with("defaults")
     }
 
-    /// The same with these mount options.
+    /// Mounts it once more with these options. Without `credential=FILE`, it shares the first mount's credential.
     ///
     /// # Panics
     /// When that fails.
@@ -207,7 +224,9 @@ impl Cluster {
             (2..100).map(|n| self.local(&format!("mount{n}"))).find(|path| std::fs::create_dir(path).is_ok());
         let second = second.expect("a directory to mount at");
         let master = self.dev("addr", &[]);
-        let mount = Command::new(self.bin.join("dfs-fuse"))
+        let mount = self
+            .command("dfs-fuse")
+            .env("DFS_STATE_DIR", self.local("cluster/credentials/mount"))
             .args(["--master", master.trim(), "-o", options])
             .arg(&second)
             .status();

@@ -5,7 +5,8 @@
 //! end, because some outcomes are only known later: a buffered write counts once a flush succeeded.
 //!
 //! Reading order: [`stamp`] (what is written), [`history`] (what is recorded), [`register`] (what a read
-//! may return), [`size`] (where a file may end), [`names`] (what a directory may hold), [`shared`] (one that many change).
+//! may return), [`size`] (where a file may end), [`names`] (what a directory may hold), [`shared`] (one that many change),
+//! [`cut`] (what a snapshot may show).
 
 pub mod stamp;
 pub mod history;
@@ -13,6 +14,7 @@ pub mod register;
 pub mod names;
 pub mod shared;
 pub mod size;
+pub mod cut;
 
 /// A point in the total order of everything recorded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Hash)]

@@ -9,8 +9,8 @@
 //! hash map's order.
 //!
 //! Reading order: [`fabric`] (events, time, network), [`master`], [`masters`], [`server`], [`client`] (the nodes), `kernel`,
-//! [`faults`], [`copies`], [`operator`], `membership`, [`work`] (the programs), [`watch`] (at every moment), [`verify`] (after healing),
-//! [`trace`], [`geometry`] (sizes and timeouts).
+//! [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`work`] (the programs), [`watch`] (at every moment),
+//! [`verify`] (after healing), [`trace`], [`geometry`] (sizes and timeouts).
 
 pub mod trace;
 pub mod copies;
@@ -28,6 +28,8 @@ pub mod geometry;
 pub mod options;
 pub mod operator;
 mod membership;
+mod security;
+pub mod protection;
 pub mod work;
 pub mod verify;
 pub mod watch;
@@ -74,6 +76,9 @@ pub struct Outcome {
     pub calls_after_reopen: u64,
     /// Changes of the serving master.
     pub failovers: u64,
+    /// Calls of revoked clients that had to fail.
+    pub revoked_calls: u64,
+    pub judged: protection::Judged,
     pub simulated_us: u64,
     /// The last events, if text was asked for.
     pub tail: Vec<String>,

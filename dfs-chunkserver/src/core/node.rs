@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use dfs_proto::chunk::{Capability, Member};
 use dfs_proto::control::{HeartbeatReply, Registered};
-use dfs_proto::ids::{BootId, Generation, KeyId, LogIndex, ServerNum, SessionId, Term};
+use dfs_proto::ids::{BootId, Generation, KeyId, LogIndex, PrincipalId, ServerNum, SessionId, Term};
 use dfs_proto::key::IssuedKey;
 use dfs_proto::planted;
 use dfs_proto::status::Status;
@@ -221,6 +221,19 @@ impl Core {
     #[must_use]
     pub fn newest_key(&self) -> KeyId {
         self.node.keys.back().map_or(KeyId(0), |key| key.id)
+    }
+
+    /// Returns the capability in the form that the core verifies. Drivers pass every client's capability through this.
+    ///
+    /// A secure master binds capabilities to their holder, and open and mixed masters do not. A capability that is not
+    /// bound to `holder` is therefore returned unchanged. If it is another principal's, it then fails verification.
+    #[must_use]
+    pub fn unbind(&self, capability: Capability, holder: Option<PrincipalId>) -> Capability {
+        let unbound = holder.and_then(|holder| {
+            let key = self.node.keys.iter().find(|key| key.id == capability.key)?;
+            Some(key.bind(&capability, holder)).filter(|unbound| key.verifies(unbound))
+        });
+        unbound.unwrap_or(capability)
     }
 
     /// Returns the number of the last applied event, for a heartbeat.

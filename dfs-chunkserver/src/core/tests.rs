@@ -5,6 +5,7 @@ mod bench;
 mod clones;
 mod closes;
 mod learners;
+mod holders;
 mod leaves;
 mod limits;
 mod mend;

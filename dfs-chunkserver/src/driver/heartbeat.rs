@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use dfs_daemon::notify;
-use dfs_proto::conn::{CallError, Conn, DialError, Hello, LeaderDial, Masters, PeerAddr, Role};
+use dfs_proto::conn::{CallError, Conn, DialError, Hello, Keyring, LeaderDial, Masters, PeerAddr, Role};
 use dfs_proto::control::{
     DiskReport, GracefulStop, Heartbeat, INVENTORY_PART, Inventory, LearnerReady, Register, Registered,
     ReplicaInfo, ServerLoad,
@@ -50,6 +50,7 @@ pub(crate) struct Link {
     pub(crate) ids: Ids,
     pub(crate) cluster: ClusterId,
     pub(crate) masters: Masters,
+    pub(crate) keyring: Keyring,
     /// Where this server listens.
     pub(crate) addr: PeerAddr,
     /// Turns true once it is registered and leased.
@@ -66,25 +67,27 @@ impl Link {
     /// Serves the master for ever.
     pub(crate) async fn run(self, mut reports: mpsc::Receiver<Report>) {
         let mut pause = RETRY_MIN;
-        let mut told = String::new();
+        let mut logged = String::new();
         loop {
-            match self.connect().await {
+            let status = match self.connect().await {
                 Ok(conn) => {
-                    told.clear();
                     let error = self.serve(&conn, &mut reports, &mut pause).await;
-                    log::warn!("disconnected from the master: {error}; reconnecting");
-                    notify::status(&format!("disconnected from the master: {error}; reconnecting"));
-                    self.conn.send_replace(None);
+                    if self.conn.send_replace(None).is_some() {
+                        logged.clear();
+                    }
                     self.server.input(Input::MasterLost);
                     conn.close();
+                    format!("disconnected from the master: {error}; reconnecting")
                 }
-                // Once, and again when it is for another reason.
-                Err(error) if told == error.to_string() => log::debug!("{error}"),
-                Err(error) => {
-                    told = error.to_string();
-                    log::warn!("no connection to the master: {told}; retrying");
-                    notify::status(&format!("no connection to the master: {told}; retrying"));
-                }
+                Err(error) => format!("no connection to the master: {error}; retrying"),
+            };
+            // A refusal repeats until an operator acts, so each reason is logged once.
+            if status == logged {
+                log::debug!("{status}");
+            } else {
+                log::warn!("{status}");
+                notify::status(&status);
+                logged = status;
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(RETRY_MAX);
@@ -102,7 +105,7 @@ impl Link {
         let mut hello = Hello::new(Role::ChunkServer, self.config.name.clone(), Some(self.cluster));
         hello.server = self.server.with_core(|core| core.server_num());
         hello.boot = Some(self.ids.boot);
-        hello
+        hello.with_keyring(&self.keyring)
     }
 
     /// Until the connection is of no more use.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_proto::chunk::{Capability, Range, ReadRequest, Stamp};
-use dfs_proto::conn::Responder;
+use dfs_proto::conn::{Conn, Responder};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{Header, Load};
 use dfs_proto::request::Op;
@@ -13,7 +13,7 @@ use dfs_proto::units::Micros;
 
 use crate::clock;
 use crate::core::io::Reply;
-use crate::core::{ReadEnd, ReadStart, ReadTicket};
+use crate::core::{ReadEnd, ReadStart, ReadTicket, relay};
 use crate::driver::load::ReadId;
 use crate::driver::server::Server;
 use crate::exec::{fault_of, wire_crcs};
@@ -37,14 +37,15 @@ pub(crate) struct ReadCall {
 
 impl Server {
     /// Takes a READ's frame.
-    pub(crate) fn read(self: &Arc<Self>, conn_id: u64, frame: &Frame, reply: Responder) {
-        let Some(request) = ReadRequest::from_frame(frame) else {
+    pub(crate) fn read(self: &Arc<Self>, conn: &Conn, frame: &Frame, reply: Responder) {
+        let Some(mut request) = ReadRequest::from_frame(frame) else {
             return reply.fail(Status::Malformed, "READ without a capability");
         };
         if frame.header.words.word0 != request.capability.chunk.0 {
             return reply.fail(Status::BadCapability, "");
         }
-        let began = clock::now();
+        self.unbind(&mut request.capability, relay::reader_of(conn.peer().authn, frame));
+        let (conn_id, began) = (conn.id(), clock::now());
         let id = ReadId { conn_id, chunk: request.capability.chunk, offset: request.range.offset };
         if self.load.link.deflects(began, id, || self.with_core(|core| core.is_raised(id.chunk))) {
             return reply.fail(Status::Overloaded, "the link is busy with writes; try another replica");
@@ -62,10 +63,11 @@ impl Server {
     }
 
     /// Answers which blocks of a chunk hold data: bits in the meta bytes, which the header's checksum covers.
-    pub(crate) fn data_map(self: &Arc<Self>, frame: &Frame, reply: Responder) {
-        let Some((cap, _)) = Capability::from_bytes(&frame.meta) else {
+    pub(crate) fn data_map(self: &Arc<Self>, conn: &Conn, frame: &Frame, reply: Responder) {
+        let Some((mut cap, _)) = Capability::from_bytes(&frame.meta) else {
             return reply.fail(Status::Malformed, "DATA_MAP without a capability");
         };
+        self.unbind(&mut cap, conn.peer().authn.principal());
         let header = frame.header;
         let ask = move |server: &Server| server.with_core(|core| core.may_tell_data(clock::now(), &cap));
         let words = move |stamp: Stamp| stamp.to_words(cap.chunk);

@@ -2,6 +2,9 @@
 //!
 //! Client and peer requests are accepted on incoming connections. The master's commands are accepted only on the
 //! connection that this server opened.
+//!
+//! For an authenticated peer, the handshake has matched the announced role with its certificate, and the connection has
+//! checked the operation against that role. The checks of announced roles here only catch mistakes of plaintext peers.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -18,6 +21,7 @@ use dfs_proto::control::{
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{Load, Words};
+use dfs_proto::ids::PrincipalId;
 use dfs_proto::meta::Done;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
@@ -41,18 +45,18 @@ impl Handler for Public {
     fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
         let from_server = match &conn.peer().said {
             PeerSaid::Hello(hello) => hello.role == Role::ChunkServer,
+            // The pool dials only chunk servers, and verifies that role in a certificate.
             PeerSaid::Welcome(_) => true,
         };
+        let caller = conn.peer().authn.principal();
         match frame.header.op {
             Op::ListHeaders | Op::ListCopies | Op::ReadCopy => headers::answer(&self.0, conn, &frame, reply),
             ProbePeers::OP => self.probe_peers(conn, &frame, reply),
-            Op::Read => self.0.read(conn.id(), &frame, reply),
-            Op::DataMap => self.0.data_map(&frame, reply),
-            Op::Write => self.write(frame, reply),
-            Op::CopyRange => self.copy_range(&frame, reply),
-            Op::Sync => {
-                self.message::<Sync>(&frame, reply, |call, body| Input::Sync { call, chunks: body.chunks })
-            }
+            Op::Read => self.0.read(conn, &frame, reply),
+            Op::DataMap => self.0.data_map(conn, &frame, reply),
+            Op::Write => self.write(caller, frame, reply),
+            Op::CopyRange => self.copy_range(caller, &frame, reply),
+            Op::Sync => self.sync(caller, &frame, reply),
             Op::Forward | Op::ForwardSync | Op::Committed | Op::AskMend if !from_server => {
                 reply.fail(Status::WrongRole, "only chunk servers may forward writes");
             }
@@ -99,9 +103,10 @@ impl Handler for Public {
 }
 
 impl Public {
-    fn write(&self, frame: Frame, reply: Responder) {
+    fn write(&self, caller: Option<PrincipalId>, frame: Frame, reply: Responder) {
         match WriteMeta::from_bytes(&frame.meta, frame.payload.len()) {
-            Ok(meta) => {
+            Ok(mut meta) => {
+                self.0.unbind(&mut meta.capability, caller);
                 self.0.load.begin(frame.payload.len());
                 let payload = frame.payload;
                 self.0.request(reply, frame.header, |call| Input::Write { call, meta, payload });
@@ -110,7 +115,18 @@ impl Public {
         }
     }
 
-    fn copy_range(&self, frame: &Frame, reply: Responder) {
+    fn sync(&self, caller: Option<PrincipalId>, frame: &Frame, reply: Responder) {
+        match frame.decode() {
+            Ok(Sync { mut chunks }) => {
+                chunks.iter_mut().for_each(|chunk| self.0.unbind(&mut chunk.capability, caller));
+                self.0.load.begin(frame.meta.len());
+                self.0.request(reply, frame.header, |call| Input::Sync { call, chunks });
+            }
+            Err(error) => reply.fail(Status::Malformed, &error.to_string()),
+        }
+    }
+
+    fn copy_range(&self, caller: Option<PrincipalId>, frame: &Frame, reply: Responder) {
         let copy = match frame.decode::<CopyRange>() {
             Ok(copy) => copy,
             Err(error) => return reply.fail(Status::Malformed, &error.to_string()),
@@ -118,12 +134,13 @@ impl Public {
         let (server, header) = (Arc::clone(&self.0), frame.header);
         self.0.runtime.spawn(trace::carry(async move {
             let answer = match server.peers() {
-                Some(peers) => peers.read(copy.from.server, relay::read_of(&copy)).await,
+                Some(peers) => peers.read(copy.from.server, relay::read_of(&copy, caller)).await,
                 None => None,
             };
-            let Some((meta, payload)) = answer.and_then(|answer| relay::write_of(&copy, &answer)) else {
+            let Some((mut meta, payload)) = answer.and_then(|answer| relay::write_of(&copy, &answer)) else {
                 return reply.fail(Status::NoSource, "");
             };
+            server.unbind(&mut meta.capability, caller);
             server.load.begin(payload.len());
             server.request(reply, header, |call| Input::Write { call, meta, payload });
         }));

@@ -10,10 +10,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use dfs_proto::chunk::Committed;
+use dfs_proto::chunk::{Capability, Committed};
 use dfs_proto::conn::Responder;
 use dfs_proto::control::{LearnerReady, ReportTrouble};
 use dfs_proto::header::Header;
+use dfs_proto::ids::PrincipalId;
 use dfs_proto::status::Status;
 use dfs_proto::trace;
 use dfs_proto::units::Micros;
@@ -112,6 +113,13 @@ impl Server {
     /// Asks the core something.
     pub(crate) fn with_core<T>(&self, ask: impl FnOnce(&mut Core) -> T) -> T {
         ask(&mut self.state().core)
+    }
+
+    /// Applies [`Core::unbind`]. Plaintext peers do not take the core's lock for it.
+    pub(crate) fn unbind(&self, capability: &mut Capability, holder: Option<PrincipalId>) {
+        if holder.is_some() {
+            *capability = self.with_core(|core| core.unbind(*capability, holder));
+        }
     }
 
     /// Takes a request to the core.

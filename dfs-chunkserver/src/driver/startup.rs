@@ -3,6 +3,7 @@
 //! Every startup error is one sentence that says what to do.
 
 mod advertise;
+mod credential;
 mod disks;
 
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use std::time::Duration;
 use dfs_daemon::notify::Startup;
 use dfs_disk::real::RealDisk;
 use dfs_proto::conn::{
-    CallError, Conn, ConnError, DialError, Endpoint, Hello, LeaderDial, Masters, PeerAddr, Role,
+    CallError, Conn, ConnError, DialError, Endpoint, Hello, Keyring, LeaderDial, Masters, PeerAddr, Role,
 };
 use dfs_proto::control::{DiskReport, Register, Registered};
 use dfs_proto::ids::{BootId, ClusterId, DiskId, Generation, LogIndex, OsBootId, ServerId, Term};
@@ -23,10 +24,14 @@ use crate::core::io::DiskIx;
 use crate::driver::disks::DiskHandle;
 use crate::store::{Label, OpenError, Opened, Store, is_ours};
 
+pub(crate) use self::credential::open_keyring;
+use self::credential::{denied, is_denial};
 use self::disks::{DISK_MIN, look_at_all};
 
 /// Pause between tries to reach the master.
 const RETRY: Duration = Duration::from_millis(200);
+/// The additional pause after a denial, which cost the master a TLS handshake.
+const DENIAL_PAUSE: Duration = Duration::from_millis(800);
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 const REGISTER_LIMIT: Duration = Duration::from_secs(10);
 const OS_BOOT_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -59,6 +64,10 @@ pub(crate) enum StartError {
     Disk { path: PathBuf, source: OpenError },
     #[error("cannot register with the master at {master}: {reason}")]
     Refused { master: String, reason: String },
+    #[error("cannot read the credential {0}")]
+    BadCredential(std::io::Error),
+    #[error("cannot register {credential}: {reason}")]
+    Denied { credential: String, reason: String },
     #[error("cannot detect the address to advertise: {0}; set --advertise HOST, and --listen [::] for IPv6")]
     NoAddress(std::io::Error),
     #[error("cannot read {OS_BOOT_FILE}: {0}")]
@@ -83,6 +92,8 @@ impl StartError {
             | StartError::ForeignServer { .. }
             | StartError::NotEmpty { .. }
             | StartError::Refused { .. }
+            | StartError::BadCredential(_)
+            | StartError::Denied { .. }
             | StartError::NoAddress(_)
             | StartError::OsBoot(_)
             | StartError::Random(_) => false,
@@ -137,6 +148,7 @@ fn os_boot() -> Result<OsBootId, StartError> {
 /// Whatever only a person can change.
 pub(crate) async fn open_disks(
     config: &Config,
+    keyring: &Keyring,
     addr: &PeerAddr,
     startup: &Startup,
 ) -> Result<Ready, StartError> {
@@ -146,8 +158,8 @@ pub(crate) async fn open_disks(
     if let Some(saved) = &saved {
         masters.learn(&saved.masters);
     }
-    let (mut conn, cluster) =
-        reach_master(config, &masters, saved.map(|saved| saved.cluster), startup).await?;
+    let search = Search { config, keyring, masters: &masters, startup, is_member: disks.has_label() };
+    let (mut conn, cluster) = search.reach_master(saved.map(|saved| saved.cluster)).await?;
     let advertise = advertise::resolve(&config.advertise, &conn).map_err(StartError::NoAddress)?;
     let config = &Config { advertise: advertise.clone(), ..config.clone() };
     let os_boot = os_boot()?;
@@ -168,7 +180,10 @@ pub(crate) async fn open_disks(
                 Err(CallError::Closed | CallError::Deadline | CallError::Status(Status::NotLeader, _)) => {
                     conn.close();
                     tokio::time::sleep(RETRY).await;
-                    conn = reach_master(config, &masters, Some(cluster), startup).await?.0;
+                    conn = search.reach_master(Some(cluster)).await?.0;
+                }
+                Err(error @ CallError::Status(Status::Access, _)) => {
+                    return Err(denied(config, keyring, &error));
                 }
                 Err(error) => return Err(refused(config, &error)),
             }
@@ -188,47 +203,69 @@ fn refused(config: &Config, error: &dyn std::error::Error) -> StartError {
     StartError::Refused { master: config.master.to_string(), reason: error.to_string() }
 }
 
-/// Connects to the leader, and returns its cluster.
-///
-/// If the cluster is `known`, addresses have been learned from it. One of them may belong to another cluster or program by
-/// now, so a rejection is not final.
-async fn reach_master(
-    config: &Config,
-    masters: &Masters,
-    known: Option<ClusterId>,
-    startup: &Startup,
-) -> Result<(Conn, ClusterId), StartError> {
-    let dial =
-        LeaderDial::calls_only(Hello::new(Role::ChunkServer, config.name.clone(), known), CONNECT_LIMIT);
-    let mut told = false;
-    startup.stage(&format!("waiting for the master at {}", config.master));
-    loop {
-        match masters.connect(&dial).await {
-            Ok((conn, welcome)) => return Ok((conn, welcome.cluster)),
-            // An upgrade of the cluster has got to one of the two only.
-            Err(DialError::Connect(error @ ConnError::Handshake { status: Status::WrongVersion, .. }))
-                if !told =>
-            {
-                log::warn!("{error}; waiting until the master and this server run compatible versions");
-                startup
-                    .stage(&format!("the master at {} runs an incompatible version: {error}", config.master));
-                told = true;
+/// The search for the leader at startup.
+struct Search<'a> {
+    config: &'a Config,
+    keyring: &'a Keyring,
+    masters: &'a Masters,
+    startup: &'a Startup,
+    /// A disk has a label, so the server holds data. It waits for `dfs join` instead of exiting.
+    is_member: bool,
+}
+
+impl Search<'_> {
+    /// Connects to the leader, and returns its cluster.
+    ///
+    /// If the cluster is `known`, addresses have been learned from it. One of them may belong to another cluster or program
+    /// by now, so a rejection is not final.
+    async fn reach_master(&self, known: Option<ClusterId>) -> Result<(Conn, ClusterId), StartError> {
+        let Search { config, keyring, startup, .. } = *self;
+        let hello = Hello::new(Role::ChunkServer, config.name.clone(), known).with_keyring(keyring);
+        let dial = LeaderDial::calls_only(hello, CONNECT_LIMIT);
+        let (mut logged, mut logged_denial) = (false, String::new());
+        startup.stage(&format!("waiting for the master at {}", config.master));
+        loop {
+            match self.masters.connect(&dial).await {
+                Ok((conn, welcome)) => return Ok((conn, welcome.cluster)),
+                Err(error) if is_denial(&error) => {
+                    let denial = denied(config, keyring, &error);
+                    if !self.is_member {
+                        return Err(denial);
+                    }
+                    if logged_denial != denial.to_string() {
+                        logged_denial = denial.to_string();
+                        log::error!("{denial}; retrying");
+                        startup.stage(&logged_denial);
+                    }
+                    tokio::time::sleep(DENIAL_PAUSE).await;
+                }
+                // An upgrade has reached only one of the two.
+                Err(DialError::Connect(
+                    error @ ConnError::Handshake { status: Status::WrongVersion, .. },
+                )) if !logged => {
+                    log::warn!("{error}; waiting until the master and this server run compatible versions");
+                    startup.stage(&format!(
+                        "the master at {} runs an incompatible version: {error}",
+                        config.master
+                    ));
+                    logged = true;
+                }
+                Err(DialError::Connect(ConnError::Handshake { status: Status::WrongVersion, .. })) => {}
+                Err(error @ DialError::Connect(ConnError::Handshake { .. } | ConnError::Frame { .. }))
+                    if known.is_none() =>
+                {
+                    return Err(refused(config, &error));
+                }
+                Err(error) if logged => log::debug!("{error}"),
+                Err(error) => {
+                    log::warn!("cannot reach the master: {error}; retrying");
+                    startup.stage(&format!("waiting for the master at {}: {error}", config.master));
+                    logged = true;
+                }
             }
-            Err(DialError::Connect(ConnError::Handshake { status: Status::WrongVersion, .. })) => {}
-            Err(error @ DialError::Connect(ConnError::Handshake { .. } | ConnError::Frame { .. }))
-                if known.is_none() =>
-            {
-                return Err(refused(config, &error));
-            }
-            Err(error) if told => log::debug!("{error}"),
-            Err(error) => {
-                log::warn!("cannot reach the master: {error}; retrying");
-                startup.stage(&format!("waiting for the master at {}: {error}", config.master));
-                told = true;
-            }
+            startup.step();
+            tokio::time::sleep(RETRY).await;
         }
-        startup.step();
-        tokio::time::sleep(RETRY).await;
     }
 }
 

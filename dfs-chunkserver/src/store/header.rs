@@ -280,6 +280,11 @@ pub(super) fn decode(bytes: &[u8; SECTOR], cluster: ClusterId, chunk: ChunkId) -
     SlotContent::Valid { header, slot_gen: raw.slot_gen.get() }
 }
 
+/// Generations wrap around, so that any value read from a disk has a successor.
+fn is_newer(slot_gen: u64, other: u64) -> bool {
+    slot_gen.wrapping_sub(other).cast_signed() > 0
+}
+
 /// The two slots of a file that is being written, and which of them may be.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slots {
@@ -305,7 +310,7 @@ impl Slots {
                 SlotContent::Empty => {}
                 SlotContent::Damaged => damaged += 1,
                 SlotContent::Valid { header, slot_gen } => {
-                    if best.as_ref().is_none_or(|(_, slots)| slot_gen > slots.slot_gen) {
+                    if best.as_ref().is_none_or(|(_, slots)| is_newer(slot_gen, slots.slot_gen)) {
                         best = Some((header, Slots { slot_gen, current, unsynced: false, fresh: false }));
                     }
                 }
@@ -323,12 +328,12 @@ impl Slots {
 
     /// The next header goes where the newest is.
     pub(super) fn again(self) -> (usize, Slots) {
-        (self.current, Slots { slot_gen: self.slot_gen + 1, unsynced: true, ..self })
+        (self.current, Slots { slot_gen: self.slot_gen.wrapping_add(1), unsynced: true, ..self })
     }
 
     /// Whether what a slot of the file has can't be what was written to it last.
     pub(super) fn is_lost(self, slot: usize, slot_gen: u64) -> bool {
-        if slot == self.current { slot_gen != self.slot_gen } else { slot_gen >= self.slot_gen }
+        if slot == self.current { slot_gen != self.slot_gen } else { !is_newer(self.slot_gen, slot_gen) }
     }
 
     /// A sync covered everything up to `slot_gen`.
@@ -430,6 +435,16 @@ mod tests {
         assert_eq!(slots.next().0, 1, "an older sync covers nothing newer");
         slots.synced(3);
         assert_eq!(slots.next().0, 0);
+    }
+
+    #[test]
+    fn the_slot_generation_wraps_around() {
+        let valid = |slot_gen| SlotContent::Valid { header: sample(), slot_gen };
+        let newest = |slots| Slots::choose(slots).0.unwrap().1;
+        let (slot, next) = newest([valid(u64::MAX), valid(u64::MAX - 1)]).next();
+        assert_eq!((slot, next.slot_gen), (1, 0));
+        assert_eq!(newest([valid(u64::MAX), valid(0)]).current, 1);
+        assert!(!next.is_lost(0, u64::MAX) && next.is_lost(0, 0) && next.is_lost(0, 1));
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub(super) const SECTORS_MAX: usize = (CHUNK_SIZE_MAX as usize / BLOCK).div_ceil
 
 const _: () = assert!(TABLE_AT + (SECTORS_MAX * SECTOR) as u64 <= DATA_AT);
 
-pub(super) const LABEL: &str = "disk.json";
+pub(crate) const LABEL: &str = "disk.json";
 pub(super) const MHWM: &str = "mhwm";
 pub(super) const BOOT: &str = "boot";
 pub(super) const CLEAN: &str = "clean";

@@ -2,15 +2,15 @@
 //!
 //! A command that was given only the leader's address thus still finds the next leader.
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use anyhow::anyhow;
-use dfs_proto::conn::{Conn, DialError, Hello, LeaderDial, MasterList, Masters, Role, Welcome};
+use dfs_proto::conn::{Conn, ConnError, DialError, LeaderDial, Masters, Welcome};
 use dfs_proto::ids::ClusterId;
+use dfs_proto::status::Status;
 
-use super::PATIENCE;
+use super::{PATIENCE, Route};
 
 /// Masters responded, but none of them leads.
 #[derive(Debug)]
@@ -22,21 +22,32 @@ impl fmt::Display for NoLeader {
     }
 }
 
+/// A process responded, but it refused this command's credential, or could not be authenticated with it.
+#[derive(Debug)]
+pub(crate) struct Refused(pub(super) String);
+
+impl fmt::Display for Refused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// The way to one cluster's leader. Clones share what they learn.
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
+    route: Route,
     masters: Masters,
     /// Set once a leader has named other members. Their addresses may lead to another cluster later.
     group_of: Arc<OnceLock<ClusterId>>,
 }
 
 impl Leader {
-    /// Returns this process's entry for `list`.
-    pub(super) fn of(list: MasterList) -> Leader {
-        static KNOWN: LazyLock<Mutex<BTreeMap<String, Leader>>> = LazyLock::new(Mutex::default);
-        let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-        let entry = known.entry(list.to_string());
-        entry.or_insert_with(|| Leader { masters: Masters::new(list), group_of: Arc::default() }).clone()
+    pub(super) fn new(route: Route) -> Leader {
+        Leader { masters: Masters::new(route.masters.clone()), route, group_of: Arc::default() }
+    }
+
+    pub(super) fn route(&self) -> &Route {
+        &self.route
     }
 
     /// Returns whether the cluster has been seen with several masters.
@@ -45,7 +56,7 @@ impl Leader {
     }
 
     pub(super) async fn connect(&self) -> anyhow::Result<(Conn, Welcome)> {
-        let hello = Hello::new(Role::Tool, caller(), self.group_of.get().copied());
+        let hello = self.route.credential.hello(self.group_of.get().copied());
         // Following ends a request to a frozen leader as soon as it is replaced.
         let dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, PATIENCE) };
         match self.masters.connect(&dial).await {
@@ -56,26 +67,25 @@ impl Leader {
                 Ok((conn, welcome))
             }
             Err(DialError::NoLeader(why)) => Err(anyhow!(NoLeader(why))),
-            Err(error) => Err(unreachable(self.masters.configured(), &error)),
+            Err(error) => Err(unreachable(&self.route, &error, is_refusal(&error))),
         }
     }
 }
 
-/// Returns the error for a list at which no master responds.
-pub(super) fn unreachable(list: &MasterList, why: &dyn fmt::Display) -> anyhow::Error {
-    let tried = if list.endpoints().len() > 1 { format!(" (tried {list})") } else { String::new() };
-    anyhow!("cannot connect to the master: {why}{tried}; check that dfs-master is running")
+/// Returns whether authentication failed. Such errors say what to do.
+pub(super) fn is_refusal(error: &DialError) -> bool {
+    matches!(
+        error,
+        DialError::Connect(ConnError::Handshake { status: Status::Access, .. } | ConnError::Untrusted { .. })
+    )
 }
 
-/// Returns `USER@HOST`, which the master's event log records as the caller.
-pub(super) fn caller() -> String {
-    let user = ["SUDO_USER", "USER"]
-        .into_iter()
-        .filter_map(|name| std::env::var(name).ok())
-        .find(|user| !user.is_empty());
-    let user = user.unwrap_or_else(|| match rustix::process::getuid().as_raw() {
-        0 => "root".to_owned(),
-        uid => format!("uid {uid}"),
-    });
-    format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
+/// Returns the error for a route on which no master accepts a connection.
+pub(super) fn unreachable(route: &Route, why: &dyn fmt::Display, is_refusal: bool) -> anyhow::Error {
+    if is_refusal {
+        return anyhow!(Refused(format!("cannot connect to the master: {why}{}", route.credential.note())));
+    }
+    let list = &route.masters;
+    let tried = if list.endpoints().len() > 1 { format!(" (tried {list})") } else { String::new() };
+    anyhow!("cannot connect to the master: {why}{tried}; check that dfs-master is running")
 }

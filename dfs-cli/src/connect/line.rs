@@ -4,12 +4,16 @@ use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::{anyhow, bail, ensure};
 use dfs_proto::conn::{CallError, Conn, GROUPS, PeerAddr, Welcome};
-use dfs_proto::ids::BootId;
+use dfs_proto::ids::{BootId, ClusterId};
+use dfs_proto::protect::SNAPSHOT_DEADLINE_MS;
 use dfs_proto::request::{Op, Request};
+use dfs_proto::security::Authn;
 use dfs_proto::status::Status;
 
+use super::Credential;
+use super::credential::RequestFailed;
 use super::leader::Leader;
 use super::runtime::Runtime;
 use crate::clock::Deadline;
@@ -17,6 +21,10 @@ use crate::clock::Deadline;
 /// How long a request is repeated after its first failure, while the leadership keeps moving.
 const FAILOVER_MAX: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A master closes the connection on an operation that it does not know. This many closes by one process mean that.
+const CLOSES_MAX: usize = 5;
+/// How long a request is repeated while the master defers it.
+const DEFERRED_MAX: Duration = Duration::from_secs(60);
 /// How long chunk servers may take to register with a new leader.
 const REGISTRATION: Duration = Duration::from_secs(3);
 
@@ -37,6 +45,7 @@ pub(crate) struct Line {
     conn: RefCell<Conn>,
     /// The handshake of the first connection.
     welcome: Welcome,
+    credential: Credential,
     /// `None` for a chunk server.
     leader: Option<Leader>,
     timeout: Duration,
@@ -48,6 +57,7 @@ impl Line {
     pub(super) fn new(
         runtime: Runtime,
         (conn, welcome): (Conn, Welcome),
+        credential: Credential,
         leader: Option<Leader>,
         timeout: Duration,
     ) -> Line {
@@ -56,6 +66,7 @@ impl Line {
             runtime,
             conn: RefCell::new(conn),
             welcome,
+            credential,
             leader,
             timeout,
             reconnects: Cell::new(0),
@@ -68,9 +79,18 @@ impl Line {
         self.conn.borrow().peer().addr.clone()
     }
 
+    /// Returns how the peer was authenticated.
+    pub(crate) fn authn(&self) -> Authn {
+        self.conn.borrow().peer().authn
+    }
+
     /// Returns the name that the peer gave in the handshake.
     pub(crate) fn name(&self) -> &str {
         &self.welcome.name
+    }
+
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.welcome.cluster
     }
 
     /// Returns the incarnation of the peer process.
@@ -98,13 +118,39 @@ impl Line {
         Ok(self.ask_for_bytes(request)?.0)
     }
 
+    /// Sends a request of [`dfs_proto::protect`], and repeats it while the master defers it.
+    pub(crate) fn call<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
+        const TOO_OLD: &str =
+            "this master has no usage totals, quotas, trash or snapshots; upgrade dfs-master";
+        ensure!(self.supports_groups(), TOO_OLD);
+        let give_up = Deadline::after(DEFERRED_MAX);
+        loop {
+            let error = match self.ask(request) {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            match status_of(&error) {
+                Some(Status::UnknownOp) => bail!(TOO_OLD),
+                Some(Status::Recovering | Status::Recalling | Status::Overloaded) if !give_up.passed() => {
+                    std::thread::sleep(RETRY_PAUSE);
+                }
+                // The caller says what failed.
+                _ if error.is::<RequestFailed>() => return Err(error.downcast::<CallError>()?.into()),
+                _ => return Err(error),
+            }
+        }
+    }
+
     /// Like [`Line::ask`], and also returns the reply's unverified payload.
     pub(crate) fn ask_for_bytes<R: Request>(&self, request: &R) -> anyhow::Result<(R::Reply, bytes::Bytes)> {
         let mut give_up = None;
         let mut is_in_doubt = false;
+        let mut closed_by = Vec::new();
+        let extra_ms = if R::OP == Op::CreateSnapshot { SNAPSHOT_DEADLINE_MS } else { 0 };
+        let timeout = self.timeout + Duration::from_millis(extra_ms);
         loop {
             let conn = self.connection().map_err(|error| with_doubt(error, is_in_doubt))?;
-            let error = match self.runtime.block_on(conn.call(request, self.timeout)) {
+            let error = match self.runtime.block_on(conn.call(request, timeout)) {
                 Ok(reply) => return Ok((reply.body, reply.payload)),
                 Err(error) => error,
             };
@@ -114,11 +160,17 @@ impl Line {
             let may_be_back = matches!(error, CallError::Closed) && is_idempotent(R::OP);
             let is_failover = was_refused || (was_lost && self.in_group());
             if self.leader().is_none() || !(is_failover || may_be_back) {
-                return Err(error).context("request failed");
+                return Err(self.credential.explain(error));
             }
             conn.close();
             if was_lost && !is_idempotent(R::OP) {
                 return Err(anyhow!(OutcomeUnknown));
+            }
+            if let Some(boot) = conn.peer().boot().filter(|_| may_be_back) {
+                closed_by.push(boot);
+                if closed_by.ends_with(&[boot; CLOSES_MAX]) {
+                    return Err(self.credential.explain(CallError::Status(Status::UnknownOp, String::new())));
+                }
             }
             is_in_doubt |= was_lost && !only_reads(R::OP);
             if give_up.get_or_insert_with(|| Deadline::after(FAILOVER_MAX)).passed() {
@@ -157,6 +209,11 @@ impl Line {
     }
 }
 
+/// Returns the status of the request that caused `error`.
+pub(crate) fn status_of(error: &anyhow::Error) -> Option<Status> {
+    error.chain().find_map(|cause| cause.downcast_ref::<CallError>()).map(CallError::status)
+}
+
 /// A change whose reply was lost may still be committed, even if no leader can be found now.
 fn with_doubt(error: anyhow::Error, is_in_doubt: bool) -> anyhow::Error {
     if is_in_doubt { error.context(OutcomeUnknown) } else { error }
@@ -175,18 +232,39 @@ fn only_reads(op: Op) -> bool {
             | Op::Fsck
             | Op::FsckServer
             | Op::Heat
+            | Op::ListCredentials
             | Op::ListLog
             | Op::ListMasters
+            | Op::ListQuotas
+            | Op::ListSnapshots
+            | Op::ListTrash
             | Op::ListUnknown
             | Op::Ops
             | Op::ScrubStatus
             | Op::ServerList
             | Op::SessionList
             | Op::ShowGoal
+            | Op::ShowUsage
     )
 }
 
 /// Returns whether sending the request twice has the same effect as sending it once.
 fn is_idempotent(op: Op) -> bool {
-    only_reads(op) || matches!(op, Op::DrainServer | Op::Policy | Op::ScrubNow | Op::SetGoal)
+    only_reads(op)
+        || matches!(
+            op,
+            Op::CopyTree
+                | Op::CreateSnapshot
+                | Op::CreateToken
+                | Op::DeleteSnapshot
+                | Op::DrainServer
+                | Op::Policy
+                | Op::PurgeTrash
+                | Op::RestoreTrash
+                | Op::ScrubNow
+                | Op::SetGoal
+                | Op::SetQuota
+                | Op::SetSchedule
+                | Op::SetTrash
+        )
 }

@@ -1,47 +1,44 @@
 //! Selects the cluster when the command line names none.
 
-use std::sync::OnceLock;
-
-use anyhow::{bail, ensure};
+use anyhow::bail;
 use dfs_proto::conn::{Endpoint, MasterList};
 
-use super::parse_masters;
 use super::survey::{Reply, Survey, Until, endpoint_of};
+use super::{Target, parse_masters};
 use crate::discover;
 
-/// Returns the masters of the only cluster that this machine uses.
-pub(super) fn masters() -> anyhow::Result<MasterList> {
-    // A command must not switch clusters between two requests because a mount came or went.
-    static CHOSEN: OnceLock<MasterList> = OnceLock::new();
-    if let Some(list) = CHOSEN.get() {
-        return Ok(list.clone());
-    }
+/// Returns the masters of the only cluster that this machine uses, or else those in the credential.
+pub(super) fn masters(target: &Target) -> anyhow::Result<MasterList> {
     let found = Vec::from_iter(discover::masters()?);
     let lists = found.iter().map(|text| parse_masters(text)).collect::<anyhow::Result<Vec<_>>>()?;
-    let chosen = match &lists[..] {
-        [] => bail!(
+    let addresses: Vec<String> = match &lists[..] {
+        [only] => return Ok(only.clone()),
+        [] => target.own_credential()?.masters(),
+        several if is_one_cluster(target, several)? => {
+            several.iter().flat_map(MasterList::endpoints).map(Endpoint::to_string).collect()
+        }
+        // A default credential does not show which of the clusters is meant.
+        _ if target.credential.is_some() => target.own_credential()?.masters(),
+        _ => Vec::new(),
+    };
+    match (&addresses[..], &found[..]) {
+        ([], []) => bail!(
             "no cluster found: this machine has no dfs mount and no running master; use --master HOST[:PORT] or set DFS_MASTER"
         ),
-        [only] => only.clone(),
-        several => {
-            ensure!(
-                is_one_cluster(several)?,
-                "found several masters ({}); select one with --master or DFS_MASTER",
-                found.join(", ")
-            );
-            let all: Vec<String> =
-                several.iter().flat_map(MasterList::endpoints).map(Endpoint::to_string).collect();
-            MasterList::of(all.iter().map(String::as_str))?
+        ([], _) => {
+            bail!("found several masters ({}); select one with --master or DFS_MASTER", found.join(", "))
         }
-    };
-    Ok(CHOSEN.get_or_init(|| chosen).clone())
+        _ => Ok(MasterList::of(addresses.iter().map(String::as_str))?),
+    }
 }
 
 /// Returns whether all lists lead to the same master or group. Two mounts may name one master differently.
-fn is_one_cluster(lists: &[MasterList]) -> anyhow::Result<bool> {
+fn is_one_cluster(target: &Target, lists: &[MasterList]) -> anyhow::Result<bool> {
     let surveys: Vec<Survey> = std::thread::scope(|scope| {
-        let threads: Vec<_> =
-            lists.iter().map(|list| scope.spawn(|| Survey::run(list, Until::Leader))).collect();
+        let threads: Vec<_> = lists
+            .iter()
+            .map(|list| scope.spawn(|| Survey::run(&target.route(list.clone(), None)?, Until::Leader)))
+            .collect();
         threads
             .into_iter()
             .map(|thread| thread.join().expect("a survey does not panic"))

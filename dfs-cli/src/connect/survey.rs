@@ -1,14 +1,15 @@
 //! Asks each master of a group for its own view. Unlike other requests, this works without a leader.
 
+use std::fmt;
 use std::time::Duration;
 
-use dfs_proto::conn::{Conn, Endpoint, GROUPS, Hello, MasterList, PeerAddr, Role, port};
+use dfs_proto::conn::{Conn, Endpoint, GROUPS, PeerAddr, port};
 use dfs_proto::group::{GroupReport, ListMasters, MasterReport, MasterRole};
 use dfs_proto::ids::{BootId, ClusterId};
 use tokio::task::JoinSet;
 
-use super::leader::{caller, unreachable};
-use super::runtime::Runtime;
+use super::leader::{is_refusal, unreachable};
+use super::{Credential, Route, Runtime};
 
 /// The limit for connecting to one master, and for its reply. The leader declares a member down after the same time.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -32,22 +33,42 @@ pub(crate) struct Reply {
     pub(crate) report: Option<GroupReport>,
 }
 
+/// Why a master gave no reply.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    text: String,
+    /// Authentication failed.
+    pub(crate) is_refusal: bool,
+}
+
+impl Failure {
+    fn other(error: impl fmt::Display) -> Failure {
+        Failure { text: error.to_string(), is_refusal: false }
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
 /// The outcome for each address that was given, or named by a master.
 #[derive(Debug)]
 pub(crate) struct Survey {
-    list: MasterList,
-    outcomes: Vec<(Endpoint, Result<Reply, String>)>,
+    route: Route,
+    outcomes: Vec<(Endpoint, Result<Reply, Failure>)>,
 }
 
 enum Step {
     Resolved(Vec<PeerAddr>),
-    Asked(Endpoint, Box<Result<Reply, String>>),
+    Asked(Endpoint, Box<Result<Reply, Failure>>),
 }
 
 impl Survey {
-    /// Asks all addresses of `list` concurrently, and the members that the replies name.
-    pub(crate) fn run(list: &MasterList, until: Until) -> anyhow::Result<Survey> {
-        Ok(Survey { list: list.clone(), outcomes: Runtime::new()?.block_on(ask_all(list, until)) })
+    /// Asks all addresses of the route concurrently, and the members that the replies name.
+    pub(super) fn run(route: &Route, until: Until) -> anyhow::Result<Survey> {
+        Ok(Survey { route: route.clone(), outcomes: Runtime::new()?.block_on(ask_all(route, until)) })
     }
 
     pub(crate) fn replies(&self) -> impl Iterator<Item = &Reply> {
@@ -59,12 +80,19 @@ impl Survey {
         if self.replies().next().is_some() {
             return Ok(());
         }
-        let errors = self.outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().err().cloned());
-        Err(unreachable(&self.list, &errors.collect::<Vec<_>>().join("; ")))
+        let failures = || self.outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().err());
+        if let Some(refusal) = failures().find(|failure| failure.is_refusal) {
+            return Err(unreachable(&self.route, refusal, true));
+        }
+        Err(unreachable(
+            &self.route,
+            &failures().map(Failure::to_string).collect::<Vec<_>>().join("; "),
+            false,
+        ))
     }
 
     /// Returns the outcome at a member's advertised address.
-    pub(crate) fn at(&self, member: &MasterReport) -> Option<&Result<Reply, String>> {
+    pub(crate) fn at(&self, member: &MasterReport) -> Option<&Result<Reply, Failure>> {
         let endpoint = endpoint_of(member)?;
         self.outcomes.iter().find(|(asked, _)| *asked == endpoint).map(|(_, outcome)| outcome)
     }
@@ -106,14 +134,14 @@ pub(crate) fn endpoint_of(member: &MasterReport) -> Option<Endpoint> {
     Endpoint::parse(&member.address, port::MASTER).ok()
 }
 
-async fn ask_all(list: &MasterList, until: Until) -> Vec<(Endpoint, Result<Reply, String>)> {
+async fn ask_all(route: &Route, until: Until) -> Vec<(Endpoint, Result<Reply, Failure>)> {
     let mut steps = JoinSet::new();
     // Each address of a configured name may be another master.
-    for endpoint in list.endpoints().iter().cloned() {
+    for endpoint in route.masters.endpoints().iter().cloned() {
         steps.spawn(async move {
             match endpoint.resolve().await {
                 Ok(addrs) => Step::Resolved(addrs),
-                Err(error) => Step::Asked(endpoint, Box::new(Err(error.to_string()))),
+                Err(error) => Step::Asked(endpoint, Box::new(Err(Failure::other(error)))),
             }
         });
     }
@@ -134,8 +162,9 @@ async fn ask_all(list: &MasterList, until: Until) -> Vec<(Endpoint, Result<Reply
         for endpoint in named {
             if !asked.contains(&endpoint) {
                 asked.push(endpoint.clone());
+                let credential = route.credential.clone();
                 steps.spawn(async move {
-                    let outcome = ask(&endpoint, cluster).await;
+                    let outcome = ask(&endpoint, &credential, cluster).await;
                     Step::Asked(endpoint, Box::new(outcome))
                 });
             }
@@ -144,14 +173,20 @@ async fn ask_all(list: &MasterList, until: Until) -> Vec<(Endpoint, Result<Reply
     outcomes
 }
 
-async fn ask(endpoint: &Endpoint, cluster: Option<ClusterId>) -> Result<Reply, String> {
-    let mut hello = Hello::new(Role::Tool, caller(), cluster);
+async fn ask(
+    endpoint: &Endpoint,
+    credential: &Credential,
+    cluster: Option<ClusterId>,
+) -> Result<Reply, Failure> {
+    let mut hello = credential.hello(cluster);
     hello.features |= GROUPS;
-    let (conn, welcome) = Conn::dial(endpoint, &hello, LIMIT).await.map_err(|error| error.to_string())?;
+    let dialled = Conn::dial(endpoint, &hello, LIMIT).await;
+    let (conn, welcome) =
+        dialled.map_err(|error| Failure { is_refusal: is_refusal(&error), text: error.to_string() })?;
     let mut report = None;
     if welcome.features & GROUPS != 0 {
         let reply = conn.call(&ListMasters {}, LIMIT).await;
-        report = Some(reply.map_err(|error| format!("{endpoint}: {error}"))?.body);
+        report = Some(reply.map_err(|error| Failure::other(format!("{endpoint}: {error}")))?.body);
     }
     Ok(Reply { addr: conn.peer().addr.clone(), cluster: welcome.cluster, boot: conn.peer().boot(), report })
 }

@@ -4,10 +4,12 @@
 //! DIR/dev.json   what it is (Spec) and where its processes listen
 //! DIR/master     the master's log and snapshots        DIR/csN/disk, disk2, ...  a chunk server's disks
 //! DIR/run        pid files, port files, Unix sockets   DIR/log       what the processes say
+//! DIR/admin.credential   with --secure                 DIR/credentials/NAME      a chunk server's or the mount's credential
 //! ```
 //!
 //! A group has `DIR/master1` to `DIR/masterN` in place of `DIR/master`.
 
+mod credentials;
 mod masters;
 
 use std::collections::hash_map::RandomState;
@@ -22,11 +24,13 @@ use anyhow::{Context, anyhow, bail};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::credentials::admin_credential;
 use self::masters::is_made;
 use crate::dev::member::{Member, Selector};
 use crate::dev::process::{Daemon, dfs_write};
 use dfs_proto::words::in_words;
 
+const SPEC: &str = "dev.json";
 /// How long a process may take until it serves: a master replays its log, a server reads its headers.
 const READY: Duration = Duration::from_secs(60);
 /// How long a process may take to stop after SIGTERM; each daemon's own bound is 10 s.
@@ -46,6 +50,9 @@ pub(crate) struct Spec {
     pub(crate) base_port: Option<u16>,
     pub(crate) chunk_size: Option<u32>,
     pub(crate) mount_options: Option<String>,
+    /// Whether it was created secure. An open cluster can also be converted.
+    #[serde(default)]
+    pub(crate) secure: bool,
     pub(crate) tcp: bool,
     pub(crate) master_options: Vec<String>,
     pub(crate) cs_options: Vec<String>,
@@ -87,7 +94,7 @@ impl Cluster {
     /// The cluster that is under `dir`.
     pub(crate) fn load(dir: &Path) -> anyhow::Result<Cluster> {
         let dir = std::path::absolute(dir)?;
-        let file = dir.join("dev.json");
+        let file = dir.join(SPEC);
         let text = std::fs::read(&file).with_context(|| {
             format!("no dev cluster in {} (start one with `dfs dev up --dir ...`)", dir.display())
         })?;
@@ -124,7 +131,7 @@ impl Cluster {
                 cluster.dir.display()
             );
         }
-        dfs_write(&cluster.dir.join("dev.json"), &serde_json::to_vec_pretty(&cluster.spec)?)?;
+        dfs_write(&cluster.dir.join(SPEC), &serde_json::to_vec_pretty(&cluster.spec)?)?;
         cluster.number_first_master()?;
         Ok(cluster)
     }
@@ -196,8 +203,8 @@ impl Cluster {
         }
         match member {
             Member::Master | Member::GroupMaster(_) => self.start_master(&daemon, member),
-            Member::Server(n) => self.start_server(&daemon, n),
-            Member::Mount => self.start_mount(&daemon),
+            Member::Server(n) => self.enrol(member).and_then(|()| self.start_server(&daemon, n)),
+            Member::Mount => self.enrol(member).and_then(|()| self.start_mount(&daemon)),
         }
     }
 
@@ -254,6 +261,7 @@ impl Cluster {
             },
             pid_file: self.dir.join(format!("run/{name}.pid")),
             log_file: self.dir.join(format!("log/{name}.log")),
+            state_dir: self.state_dir(member),
             name,
         }
     }

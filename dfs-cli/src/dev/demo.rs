@@ -7,7 +7,6 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -16,7 +15,6 @@ use dfs_proto::admin::{ChunkExplained, ExplainChunk, Goal, Policy, SetGoal, Show
 use dfs_proto::ids::Ino;
 use dfs_proto::units::ChunkIndex;
 use dfs_proto::words::printable;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::cluster::Cluster;
 use crate::clock::{Deadline, Stopwatch};
@@ -54,7 +52,7 @@ pub(super) fn run(cluster: &Cluster, dir: &Path) -> anyhow::Result<()> {
     let mount =
         cluster.mount().with_context(|| format!("the demo needs a mount; run `{up} --mount PATH`"))?;
     let not_running = || format!("the cluster is not running or not mounted; run `{up}`");
-    let target = Target { master: Some(cluster.master_addr().with_context(not_running)?), json: false };
+    let target = cluster.target().with_context(not_running)?;
     let servers = target.ask(&ShowGoal { ino: Ino::ROOT }, None).with_context(not_running)?.servers;
     target.inode_of(mount).with_context(not_running)?;
     ensure!(
@@ -64,7 +62,7 @@ pub(super) fn run(cluster: &Cluster, dir: &Path) -> anyhow::Result<()> {
 
     let lock = File::open(dir)?;
     lock.try_lock().ok().context("another demo is running on this cluster")?;
-    let interrupted = catch_signals()?;
+    let interrupted = crate::signals::catch()?;
     let saved = dir.join(SAVED_POLICY);
     let previous = save_policy(&target, &saved, dir)?;
     let outcome = set_policy(&target, &demo_policy()).and_then(|()| {
@@ -82,18 +80,6 @@ pub(super) fn run(cluster: &Cluster, dir: &Path) -> anyhow::Result<()> {
 /// Prints a line. Unlike `println!`, it fails without a panic if the reader has closed the pipe.
 fn say(line: &str) -> anyhow::Result<()> {
     Ok(writeln!(std::io::stdout(), "{line}")?)
-}
-
-/// Returns a flag that is set by the signals that would end the process.
-fn catch_signals() -> anyhow::Result<Arc<AtomicBool>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let caught = Arc::new(AtomicBool::new(false));
-    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup(), SignalKind::pipe()] {
-        let (mut signals, caught) = (runtime.block_on(async { signal(kind) })?, Arc::clone(&caught));
-        runtime.spawn(async move { caught.store(signals.recv().await.is_some(), Ordering::Relaxed) });
-    }
-    std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
-    Ok(caught)
 }
 
 /// Saves and returns the policy to restore. That is the current one, unless a killed demo left its own in force.

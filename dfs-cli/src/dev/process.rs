@@ -23,6 +23,8 @@ pub(crate) struct Daemon {
     pub(crate) binary: &'static str,
     pub(crate) pid_file: PathBuf,
     pub(crate) log_file: PathBuf,
+    /// The directory of its default credential.
+    pub(crate) state_dir: PathBuf,
 }
 
 impl Daemon {
@@ -45,6 +47,8 @@ impl Daemon {
         let log = log.with_context(|| self.log_file.display().to_string())?;
         let child = Command::new(&binary)
             .args(args)
+            // Not an option, which the binaries of older releases would refuse.
+            .env("DFS_STATE_DIR", &self.state_dir)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

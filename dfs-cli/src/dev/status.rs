@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::cluster::Cluster;
-use crate::connect::{Survey, Until};
+use crate::connect::Until;
 use crate::output::{Table, Tone, print_json};
 
 #[derive(Serialize)]
@@ -14,6 +14,8 @@ struct Process {
     pid: Option<i32>,
     address: Option<String>,
     leader: bool,
+    /// The file need not exist.
+    credential: String,
 }
 
 pub(super) fn run(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
@@ -28,13 +30,14 @@ pub(super) fn run(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
             None => "stopped",
         };
         let leader = member.is_master() && address.is_some() && address == leader;
-        processes.push(Process { name: daemon.name, state, pid, address, leader });
+        let credential = cluster.credential(member).to_string_lossy().into_owned();
+        processes.push(Process { name: daemon.name, state, pid, address, leader, credential });
     }
     if json {
         return print_json(&processes);
     }
     let mut table = Table::new(&["NAME", "STATE", "PID", "ADDRESS"]);
-    for Process { name, state, pid, address, leader } in processes {
+    for Process { name, state, pid, address, leader, .. } in processes {
         let tone = if state == "running" { Tone::Good } else { Tone::Bad };
         table.row(vec![
             (name, Tone::Plain),
@@ -49,7 +52,7 @@ pub(super) fn run(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
 
 /// Returns the address of the master that serves now, without waiting for an election.
 fn leader_addr(cluster: &Cluster) -> Option<String> {
-    let survey = Survey::run(&cluster.target().ok()?.addr(None).ok()?, Until::Leader).ok()?;
+    let survey = cluster.target().ok()?.survey(Until::Leader).ok()?;
     let leader = survey.replies().find(|reply| reply.report.as_ref().is_none_or(|report| report.serving));
     leader.map(|reply| reply.addr.to_string())
 }

@@ -1,18 +1,24 @@
 //! What the master says of itself and of its servers.
 
 use dfs_proto::admin::{ClusterReport, ClusterStatus, ServerList, ServerReports};
-use dfs_proto::ids::ClusterId;
+use dfs_proto::conn::CallError;
+use dfs_proto::status::Status;
 
-use super::{Findings, masters, network};
-use crate::connect::{NoLeader, Target};
+use super::{Findings, NEEDS_CREDENTIAL, masters, network};
+use crate::connect::{NoLeader, Refused, Target};
 use crate::master::health::is_up;
+use crate::secure::summary::{Statement, statements};
+use crate::status::protection;
 
-/// The cluster that was asked, if one was.
-pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterId> {
-    if let Err(error) = target.addr(None) {
-        findings.advice("cluster", error.to_string(), "the cluster checks were skipped");
-        return None;
-    }
+/// Checks the cluster, and returns its status if the master provided it.
+pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterReport> {
+    let keyring = match target.addr(None).and_then(|_| target.credential()) {
+        Ok(credential) => credential.keyring,
+        Err(error) => {
+            findings.advice("cluster", format!("{error:#}"), "the cluster checks were skipped");
+            return None;
+        }
+    };
     let asked = target.ask(&ClusterStatus {}, None).and_then(|status| {
         let servers = target.ask(&ServerList {}, None)?;
         Ok((status, servers))
@@ -20,25 +26,57 @@ pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterId
     match asked {
         Ok((status, servers)) => {
             judge(&status, &servers, env!("CARGO_PKG_VERSION"), findings);
+            record(status.protection.iter().flat_map(protection::statements), "protection", findings);
+            record(status.security.iter().flat_map(statements), "security", findings);
             if let Some(group) = &status.group {
                 masters::check(target, Some(group), findings);
             }
             network::check(
+                &keyring,
                 status.cluster,
                 servers.servers.iter().filter(|server| server.up).collect(),
                 findings,
             );
-            Some(status.cluster)
+            Some(status)
         }
         Err(error) if error.is::<NoLeader>() => {
             findings.wrong("master", format!("{error:#}"), "the checks of the chunk servers were skipped");
             masters::check(target, None, findings);
             None
         }
+        // A client's machine is healthy, although its credential cannot read the cluster's status.
+        Err(error) if matches!(error.downcast_ref(), Some(CallError::Status(Status::WrongRole, _))) => {
+            findings.good("master", "accepts this machine's credential");
+            findings.advice("cluster", "not checked", NEEDS_CREDENTIAL);
+            None
+        }
+        // The same for a chunk server's machine, whose credential commands cannot use.
+        Err(error) if error.is::<Refused>() && keyring.identity().is_none() => {
+            findings.advice(
+                "cluster",
+                "not checked: it is secure, and this user has no credential",
+                NEEDS_CREDENTIAL,
+            );
+            None
+        }
+        Err(error) if error.is::<Refused>() => {
+            findings.wrong("credential", error.to_string(), "see docs/guide/security.md");
+            None
+        }
         Err(error) => {
             let todo = "check the master's address and the firewall";
             findings.wrong("master", format!("{error:#}"), todo);
             None
+        }
+    }
+}
+
+/// Adds a finding for each statement. Warnings refer to `page` of the guide.
+fn record(statements: impl Iterator<Item = Statement>, page: &str, findings: &mut Findings) {
+    for Statement { label, text, remedy } in statements {
+        match remedy {
+            Some(remedy) => findings.advice(label, text, &format!("{remedy} (docs/guide/{page}.md)")),
+            None => findings.good(label, text),
         }
     }
 }

@@ -4,13 +4,17 @@ use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dfs_proto::admin::ClusterReport;
 use dfs_proto::conn::port;
 use dfs_proto::ids::ClusterId;
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::{Findings, processes};
 use crate::dev::print_config;
+use crate::output::bytes;
 
 /// Where the unit may write without being told.
 const USUAL: &str = "/srv/dfs";
@@ -20,6 +24,9 @@ const USER: &str = "dfs-chunkserver";
 /// File systems that lack what the chunk store asks for, by their magic numbers.
 const UNFIT: [(u64, &str); 4] =
     [(0x0102_1994, "tmpfs"), (0x794c_7630, "overlayfs"), (0x6969, "NFS"), (0x6573_5546, "FUSE")];
+
+/// The magic number of ext4, which has no reflinks.
+const EXT4: u64 = 0xEF53;
 
 /// What is looked at of the options that hold.
 #[derive(Deserialize)]
@@ -35,7 +42,8 @@ struct Label {
     cluster: ClusterId,
 }
 
-pub(super) fn look(etc: &Path, cluster: Option<ClusterId>, findings: &mut Findings) {
+pub(super) fn look(etc: &Path, status: Option<&ClusterReport>, findings: &mut Findings) {
+    let cluster = status.map(|status| status.cluster);
     let user = user(etc);
     for (name, file) in files(&etc.join("dfs")) {
         let what = file.display().to_string();
@@ -51,6 +59,9 @@ pub(super) fn look(etc: &Path, cluster: Option<ClusterId>, findings: &mut Findin
         let writable = writable(etc, &name);
         for disk in disks {
             of_disk(&name, &disk, user, &writable, cluster, findings);
+            if let Some(status) = status {
+                check_reflinks(&disk, status, findings);
+            }
         }
     }
 }
@@ -129,8 +140,35 @@ fn of_disk(
     findings.good(&what, "is usable");
 }
 
+/// Warns about a disk without reflinks if the cluster uses snapshots.
+fn check_reflinks(disk: &Path, status: &ClusterReport, findings: &mut Findings) {
+    let uses_snapshots =
+        status.protection.is_some_and(|report| report.snapshots > 0 || report.snapshot_schedules > 0);
+    if uses_snapshots && lacks_reflinks(disk) {
+        let found = format!(
+            "not supported, so the first write to each chunk after a snapshot copies up to {}",
+            bytes(u64::from(status.chunk_size.bytes()))
+        );
+        let todo = "use XFS if databases or disk images are overwritten between snapshots";
+        findings.advice(&format!("reflinks on {}", disk.display()), found, todo);
+    }
+}
+
+/// Tries a reflink between two empty, unnamed files. Without write access, the filesystem's type decides.
+fn lacks_reflinks(disk: &Path) -> bool {
+    let unnamed = || rustix::fs::open(disk, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR);
+    match (unnamed(), unnamed()) {
+        (Ok(to), Ok(from)) => rustix::fs::ioctl_ficlone(to, from) == Err(Errno::OPNOTSUPP),
+        _ => magic(disk) == Some(EXT4),
+    }
+}
+
+fn magic(disk: &Path) -> Option<u64> {
+    u64::try_from(rustix::fs::statfs(disk).ok()?.f_type).ok()
+}
+
 fn unfit(disk: &Path) -> Option<&'static str> {
-    let kind = u64::try_from(rustix::fs::statfs(disk).ok()?.f_type).ok()?;
+    let kind = magic(disk)?;
     UNFIT.iter().find(|(magic, _)| *magic == kind).map(|(_, name)| *name)
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use dfs_proto::conn::{Endpoint, PeerAddr};
 use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
 
-use super::Findings;
+use super::{Findings, NEEDS_CREDENTIAL};
 use crate::connect::{Survey, Target, Until, endpoint_of};
 use crate::master::health::{even_voters, fault, has_quorum, is_up, label, summary};
 
@@ -13,7 +13,7 @@ const GUIDE: &str = "see docs/guide/masters.md";
 
 /// Checks the group. Without the leader's `report`, uses the replies of the other masters.
 pub(super) fn check(target: &Target, report: Option<&GroupReport>, findings: &mut Findings) {
-    let survey = match target.addr(None).and_then(|list| Survey::run(&list, Until::All)) {
+    let survey = match target.survey(Until::All) {
         Ok(survey) => survey,
         Err(error) => {
             return findings.wrong("masters", format!("not checked: {error:#}"), "run the command again");
@@ -86,7 +86,10 @@ fn reachability(member: &MasterReport, survey: &Survey, findings: &mut Findings)
             findings.good(&what, format!("{at} is reachable from this machine"));
         }
         Some(Ok(_)) => findings.wrong(&what, format!("{at} leads to another process"), todo),
-        Some(Err(why)) => findings.wrong(&what, why, todo),
+        Some(Err(why)) if why.is_refusal => {
+            findings.advice(&what, format!("not checked: {why}"), NEEDS_CREDENTIAL)
+        }
+        Some(Err(why)) => findings.wrong(&what, why.to_string(), todo),
         None => findings.advice(&what, "not checked: the members changed meanwhile", "run the command again"),
     }
 }

@@ -3,13 +3,13 @@
 use std::thread;
 
 use dfs_proto::admin::ServerReport;
-use dfs_proto::conn::CallError;
+use dfs_proto::conn::{CallError, Keyring};
 use dfs_proto::control::{PROBES_MAX, ProbePeers};
 use dfs_proto::ids::{BootId, ClusterId};
 use dfs_proto::status::Status;
 
-use super::Findings;
-use crate::connect::{Line, chunk_server};
+use super::{Findings, NEEDS_CREDENTIAL};
+use crate::connect::{Line, Refused, chunk_server};
 
 const REMEDY: &str =
     "check the firewall, and that the server's `advertise` leads to that server from every machine";
@@ -22,10 +22,15 @@ struct Reached {
 }
 
 /// Checks all connections among `servers`, which the master reports as up.
-pub(super) fn check(cluster: ClusterId, mut servers: Vec<&ServerReport>, findings: &mut Findings) {
+pub(super) fn check(
+    keyring: &Keyring,
+    cluster: ClusterId,
+    mut servers: Vec<&ServerReport>,
+    findings: &mut Findings,
+) {
     servers.sort_by(|one, other| one.name.cmp(&other.name));
     let reach = |server: &ServerReport| {
-        let (line, _) = chunk_server(&server.addr.tcp, Some(cluster))?;
+        let (line, _) = chunk_server(&server.addr.tcp, Some(cluster), keyring)?;
         anyhow::ensure!(
             line.name() == server.name,
             "{} leads to the server {}",
@@ -42,6 +47,10 @@ pub(super) fn check(cluster: ClusterId, mut servers: Vec<&ServerReport>, finding
     for (server, reply) in servers.iter().zip(replies) {
         let (what, at) = (format!("port of {}", server.name), &server.addr.tcp);
         match reply {
+            // The admin of the leader's Unix socket is unknown to chunk servers.
+            Err(error) if error.is::<Refused>() && keyring.identity().is_none() => {
+                findings.advice(&what, "not checked: this command has no credential", NEEDS_CREDENTIAL);
+            }
             Err(error) => findings.wrong(&what, format!("{error:#}"), REMEDY),
             Ok(Reached { boot, .. }) if boots.iter().filter(|other| **other == boot).count() > 1 => {
                 findings.wrong(

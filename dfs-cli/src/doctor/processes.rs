@@ -1,5 +1,6 @@
 //! What daemons need of this machine besides disks: ports that are theirs, and enough descriptors.
 
+use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
@@ -83,8 +84,17 @@ fn local_addr(listen: &str, default_port: u16) -> anyhow::Result<SocketAddr> {
 
 /// Returns the inode of a socket that listens on `port`.
 pub(crate) fn listening_socket(port: u16) -> Option<u64> {
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(std::fs::read_to_string);
-    tables.iter().flatten().find_map(|table| listener(table, port))
+    socket_tables().find_map(|table| listener(&table, port))
+}
+
+/// Returns the users whose sockets listen on `port`.
+pub(crate) fn listening_users(port: u16) -> BTreeSet<u32> {
+    let users = |table: String| listeners(&table, port).map(|(uid, _)| uid).collect::<Vec<_>>();
+    socket_tables().flat_map(users).collect()
+}
+
+fn socket_tables() -> impl Iterator<Item = String> {
+    ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().filter_map(|path| std::fs::read_to_string(path).ok())
 }
 
 /// The process that has a socket.
@@ -97,13 +107,18 @@ fn owner(socket: u64) -> Option<(u32, String)> {
     processes().find(|(pid, _)| has_it(*pid))
 }
 
-/// The socket's inode, of a line `N: ADDRESS:PORT REMOTE STATE ...` with state 0A, which listens; the tenth field.
+/// Returns the inode of the table's first socket that listens on `port`.
 fn listener(table: &str, port: u16) -> Option<u64> {
+    listeners(table, port).next().map(|(_, inode)| inode)
+}
+
+/// Returns the user and inode of each line `N: ADDRESS:PORT REMOTE STATE ...` with state 0A (listening).
+fn listeners(table: &str, port: u16) -> impl Iterator<Item = (u32, u64)> {
     let wanted = format!(":{port:04X}");
-    table.lines().find_map(|line| {
+    table.lines().filter_map(move |line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let is_it = fields.get(1)?.ends_with(&wanted) && *fields.get(3)? == "0A";
-        is_it.then(|| fields.get(9)?.parse().ok()).flatten()
+        is_it.then(|| fields.get(7)?.parse().ok().zip(fields.get(9)?.parse().ok())).flatten()
     })
 }
 

@@ -31,6 +31,12 @@ pub(crate) fn is_settled(report: &GroupReport) -> bool {
     report.voters().all(|voter| !is_up(voter) || voter.behind.is_some())
 }
 
+/// Returns whether every voter that was up `before` is up `now`. Followers exchange no messages, so a new leader counts
+/// the others as down until they reply.
+pub(crate) fn hears_same_voters(before: &GroupReport, now: &GroupReport) -> bool {
+    now.voters().all(|voter| is_up(voter) || !before.voters().any(|old| old.id == voter.id && is_up(old)))
+}
+
 /// Returns the number of voters that are up, and what follows from it.
 pub(crate) fn summary(report: &GroupReport) -> String {
     let (voters, up) = (report.voters().count(), report.voters().filter(|voter| is_up(voter)).count());
@@ -104,6 +110,13 @@ pub(crate) mod tests {
             promotion_waits: None,
             masters,
         }
+    }
+
+    #[test]
+    fn a_hand_over_waits_only_for_voters_that_were_up() {
+        assert!(!hears_same_voters(&group("FFL"), &group("fLF")));
+        assert!(hears_same_voters(&group("FFL"), &group("FLF")));
+        assert!(hears_same_voters(&group("fFLN"), &group("fLFn")));
     }
 
     #[test]

@@ -16,9 +16,9 @@ const ELECTION: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn run(target: &Target) -> anyhow::Result<()> {
-    let (list, deadline) = (target.addr(None)?, Deadline::after(ELECTION));
+    let deadline = Deadline::after(ELECTION);
     let (survey, report) = loop {
-        let survey = Survey::run(&list, Until::Leader)?;
+        let survey = target.survey(Until::Leader)?;
         survey.require_reply()?;
         let report = survey.report().context(TOO_OLD)?;
         // Followers still name a failed leader until their election timeout.

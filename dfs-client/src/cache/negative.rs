@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::Ino;
+use dfs_proto::protect::SNAPSHOTS_DIR;
 use dfs_proto::units::NAME_MAX;
 
 use crate::lease::Told;
@@ -119,8 +120,8 @@ impl<N: Net> Shared<N> {
 
     /// Returns the directory's lease if the name is known not to exist.
     pub(crate) fn told_absent(&self, parent: Ino, name: &[u8]) -> Option<Told> {
-        // Names that can't be have an error of their own.
-        if name.len() > NAME_MAX {
+        // An overlong name has its own error, and `.snapshots` appears without being created.
+        if name.len() > NAME_MAX || name == SNAPSHOTS_DIR {
             return None;
         }
         let absent = lock(&self.cache.absent);

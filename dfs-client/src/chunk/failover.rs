@@ -6,8 +6,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::meta::{ChunkPlace, MapWrite};
+use dfs_proto::meta::ChunkPlace;
 
+use crate::chunk::locate::map_write;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped};
@@ -108,8 +109,7 @@ impl<N: Net> Shared<N> {
         {
             return Ok(Whereabouts::Moved);
         }
-        let only = Some(old.chunk());
-        let request = MapWrite { ino: inode.ino, index: old.index, failed: None, only, acked: None };
+        let request = map_write(inode, old.index, None, Some(old.chunk()));
         let answer = match self.ask_once(&request, Scope::Session(inode.incarnation), until).await {
             Err(Refused::Final(Error::Stale)) => {
                 inode.forget_place(old);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dfs_proto::ids::{ChunkId, SizeEpoch};
+use dfs_proto::ids::{ChunkId, ChunkVersion, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, FailedPlace, Getattr, MAP_MAX, MapRead, MapWrite, ReadMap};
 use dfs_proto::units::ChunkIndex;
 
@@ -48,6 +48,30 @@ impl<N: Net> Shared<N> {
         only: Option<ChunkId>,
         until: Until,
     ) -> Result<Arc<ChunkPlace>, Refused> {
+        self.locate(inode, map_write(inode, index, failed, only), until).await
+    }
+
+    /// Returns a write location of `chunk`, in order to sync writes that were acknowledged from version `since` on. See
+    /// [`MapWrite::since`] for the errors.
+    pub(crate) async fn place_to_sync(
+        &self,
+        inode: &Inode,
+        (index, chunk): (ChunkIndex, ChunkId),
+        since: ChunkVersion,
+        failed: Option<FailedPlace>,
+        until: Until,
+    ) -> Result<Arc<ChunkPlace>, Refused> {
+        let request = MapWrite { since: Some(since), ..map_write(inode, index, failed, Some(chunk)) };
+        self.locate(inode, request, until).await
+    }
+
+    async fn locate(
+        &self,
+        inode: &Inode,
+        mut request: MapWrite,
+        until: Until,
+    ) -> Result<Arc<ChunkPlace>, Refused> {
+        let MapWrite { index, failed, only, .. } = request;
         // One that is known can be of before a truncation by another mount.
         let known = |state: &State| {
             let place = self.known_write_place(state, index, failed);
@@ -60,8 +84,6 @@ impl<N: Net> Shared<N> {
             // Under a lower size epoch than the one that is known, a write would be taken for one that was cut.
             self.take_epoch(inode, until).await?;
         }
-        // An index has one chunk, however often it is asked for.
-        let mut request = MapWrite { ino: inode.ino, index, failed, only, acked: None };
         let (mut backoff, mut waited) = (Backoff::default(), false);
         loop {
             // Held for one question: another chunk's recovery is no reason to wait.
@@ -184,6 +206,16 @@ impl<N: Net> Shared<N> {
         inode.lock().take_epoch(&answer, known);
         Ok(())
     }
+}
+
+/// Builds the request for a write location.
+pub(super) fn map_write(
+    inode: &Inode,
+    index: ChunkIndex,
+    failed: Option<FailedPlace>,
+    only: Option<ChunkId>,
+) -> MapWrite {
+    MapWrite { ino: inode.ino, index, failed, only, acked: None, since: None }
 }
 
 impl MapView {

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dfs_proto::chunk::{self, Member, ReadRequest, bytes_read, zeros};
 use dfs_proto::frame::Frame;
-use dfs_proto::ids::{ChunkId, GrantId, ServerNum, SizeEpoch};
+use dfs_proto::ids::{GrantId, ServerNum, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, Suspicion};
 use dfs_proto::planted;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
 
 use crate::chunk::locate::MapView;
 use crate::deadline::Until;
@@ -196,7 +197,7 @@ impl<N: Net> Shared<N> {
         wanted: Wanted,
         until: Until,
     ) -> Result<Result<Bytes, (Member, ChunkNext)>, Refused> {
-        let (range, grant) = (wanted.piece.range, self.at_rest(inode, place.chunk()));
+        let (range, grant) = (wanted.piece.range, self.at_rest(inode, place.index));
         let ask = |server| {
             let (capability, at_rest) = (place.capability_for(server), grant.is_some());
             ReadRequest { capability, range, at_rest }.to_message(wanted.op)
@@ -212,7 +213,7 @@ impl<N: Net> Shared<N> {
         }
         let on_our_word = |frame: &Frame| chunk::Stamp::from_words(&frame.header.words).pending;
         Ok(match answer {
-            Ok(frame) if on_our_word(&frame) && self.at_rest(inode, place.chunk()) != grant => {
+            Ok(frame) if on_our_word(&frame) && self.at_rest(inode, place.index) != grant => {
                 Err((from, ChunkNext::Again))
             }
             Ok(frame) => self.accept(&frame, wanted, until).await?.ok_or((from, ChunkNext::Elsewhere)),
@@ -228,10 +229,10 @@ impl<N: Net> Shared<N> {
     /// The grant by which every write to the chunk so far was acknowledged, if there is one: others' were before it was given,
     /// or the master would have had the chunk closed first. What a secondary has pending is then on all members, and is read
     /// there although the primary died before it said so. That holds for a read if it is the same grant before and after.
-    fn at_rest(&self, inode: &Inode, chunk: ChunkId) -> Option<GrantId> {
+    fn at_rest(&self, inode: &Inode, index: ChunkIndex) -> Option<GrantId> {
         let lease_stands = self.lease_stands();
         let state = inode.lock();
-        let answered = !state.ops.has_abandoned() && state.ops.is_idle(chunk);
+        let answered = !state.ops.has_abandoned() && state.ops.is_idle(index);
         (lease_stands && state.may_cache() && answered).then_some(state.grant.id())
     }
 

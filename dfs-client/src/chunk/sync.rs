@@ -43,11 +43,6 @@ impl<N: Net> Shared<N> {
             let mut groups: BTreeMap<ServerNum, Vec<(Unsynced, Arc<ChunkPlace>)>> = BTreeMap::new();
             let asked = std::mem::take(&mut left);
             for (unsynced, place) in self.sync_places(inode, asked, &mut failed, until).await? {
-                if place.chunk() != unsynced.chunk {
-                    // Truncated away since: there is nothing left to keep.
-                    inode.lock().sync.forget_chunk(unsynced.chunk);
-                    continue;
-                }
                 let primary = place.members.first().ok_or(Error::Io)?.server;
                 groups.entry(primary).or_default().push((unsynced, place));
             }
@@ -97,44 +92,15 @@ impl<N: Net> Shared<N> {
         let mut tasks = JoinSet::new();
         for unsynced in chunks {
             let was = failed.remove(&unsynced.chunk);
-            let (known, writes) = {
-                let state = inode.lock();
-                let writes = state.may_buffer() || state.handles.has_writer();
-                (self.known_write_place(&state, unsynced.index, was), writes)
-            };
-            if let Some(place) = known {
+            let known = self.known_write_place(&inode.lock(), unsynced.index, was);
+            if let Some(place) = known.filter(|place| place.chunk() == unsynced.chunk) {
                 found.push((unsynced, place));
                 continue;
             }
             let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
             let ask = async move {
-                if writes {
-                    let only = Some(unsynced.chunk);
-                    match shared.write_place(&inode, unsynced.index, was, only, until).await {
-                        // Truncated away since: there is nothing left to keep.
-                        Err(Refused::Final(Error::Stale)) if !inode.lock().is_dead() => {
-                            inode.lock().sync.forget_chunk(unsynced.chunk);
-                            return Ok(None);
-                        }
-                        // This mount's last writer has closed the file meanwhile.
-                        Err(Refused::Final(Error::BadHandle)) => {}
-                        place => return Ok(Some((unsynced, place?))),
-                    }
-                }
-                if was.is_some() {
-                    // The question makes the master look at the chunk's members.
-                    let request = OpenChunks { ino: inode.ino, first: unsynced.index };
-                    shared.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
-                }
-                let (mapped, _) = shared.read_place(&inode, unsynced.index, until).await?;
-                Ok::<_, Error>(match mapped {
-                    Mapped::Place(place) => Some((unsynced, place)),
-                    Mapped::Hole => {
-                        // Truncated away, too.
-                        inode.lock().sync.forget_chunk(unsynced.chunk);
-                        None
-                    }
-                })
+                let place = shared.sync_place(&inode, &unsynced, was, until).await?;
+                Ok::<_, Error>(place.map(|place| (unsynced, place)))
             };
             tasks.spawn_on(trace::carry(ask), &self.runtime);
         }
@@ -142,6 +108,51 @@ impl<N: Net> Shared<N> {
             found.extend(place.map_err(|_| Error::Io)??);
         }
         Ok(found)
+    }
+
+    /// Asks the master for a chunk's location. Returns `None`, and drops the chunk's unsynced state, if nothing is left to
+    /// sync: the chunk was truncated away, or was finalized for a snapshot or a clone.
+    async fn sync_place(
+        &self,
+        inode: &Inode,
+        unsynced: &Unsynced,
+        was: Option<FailedPlace>,
+        until: Until,
+    ) -> Result<Option<Arc<ChunkPlace>>> {
+        let Unsynced { chunk, index, since, .. } = *unsynced;
+        let writes = {
+            let state = inode.lock();
+            state.may_buffer() || state.handles.has_writer()
+        };
+        let no_writer = || Err(Refused::Final(Error::BadHandle));
+        let mut located = if writes {
+            self.place_to_sync(inode, (index, chunk), since, was, until).await
+        } else {
+            no_writer()
+        };
+        if located == no_writer() {
+            if was.is_some() {
+                // The request makes the master check the chunk's members.
+                let request = OpenChunks { ino: inode.ino, first: index };
+                self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+            }
+            match self.read_place(inode, index, until).await?.0 {
+                Mapped::Place(place) if place.chunk() == chunk => return Ok(Some(place)),
+                // A loss before the chunk was replaced must still be reported.
+                _ if !writes && unsynced.last > 0 => {
+                    located = self.place_to_sync(inode, (index, chunk), since, None, until).await;
+                }
+                Mapped::Place(_) | Mapped::Hole => {}
+            }
+        }
+        let mut state = inode.lock();
+        match located {
+            Err(Refused::Final(Error::Stale | Error::Exists | Error::BadHandle)) if !state.is_dead() => {}
+            Err(Refused::WritesLost) => state.errors.set(Error::Io),
+            place => return Ok(Some(place?)),
+        }
+        state.sync.forget_chunk(chunk);
+        Ok(None)
     }
 
     async fn sync_group(

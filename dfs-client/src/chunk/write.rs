@@ -10,6 +10,7 @@ use dfs_proto::header::Words;
 use dfs_proto::ids::{ChunkId, OpId, ServerNum, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, FailedPlace, Suspicion};
 use dfs_proto::request::Op;
+use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 use crate::deadline::Until;
@@ -87,6 +88,8 @@ impl Full {
 /// copy that is still under way once they hear from this mount.
 pub(crate) struct Taken<'a> {
     inode: &'a Inode,
+    index: ChunkIndex,
+    /// The chunk of the latest attempt.
     chunk: ChunkId,
     pub(crate) op: OpId,
     /// It was sent, and not acknowledged.
@@ -96,13 +99,25 @@ pub(crate) struct Taken<'a> {
 impl Taken<'_> {
     /// See [`WriteMeta::done`].
     pub(crate) fn done(&self) -> OpId {
-        self.inode.lock().ops.done(self.chunk).unwrap_or(self.op)
+        self.inode.lock().ops.done(self.index).unwrap_or(self.op)
+    }
+
+    /// Records an attempt on `chunk`. Returns whether an earlier attempt on it has an unknown outcome.
+    ///
+    /// The id stays when the slot gets another chunk, because a copy-on-write clone knows its source's operations.
+    fn begin_attempt(&mut self, chunk: ChunkId) -> bool {
+        let is_same = std::mem::replace(&mut self.chunk, chunk) == chunk;
+        let was_sent = std::mem::replace(&mut self.sent, true);
+        if was_sent && !is_same {
+            self.inode.lock().ops.note_abandoned();
+        }
+        was_sent && is_same
     }
 }
 
 impl Drop for Taken<'_> {
     fn drop(&mut self) {
-        self.inode.op_is_over(self.chunk, self.op, !self.sent);
+        self.inode.op_is_over(self.index, self.op, !self.sent);
     }
 }
 
@@ -115,26 +130,27 @@ impl<N: Net> Shared<N> {
         put: &Put,
         until: Until,
     ) -> Result<Arc<ChunkPlace>, Refused> {
-        self.put_as(inode, put, None, until).await
+        self.put_as(inode, put, &mut None, until).await
     }
 
-    /// An id for the next operation on the chunk.
+    /// Takes an id for the next operation on the slot of `place`.
     pub(crate) async fn take_op<'a>(
         &self,
         inode: &'a Inode,
-        chunk: ChunkId,
+        place: &ChunkPlace,
         until: Until,
     ) -> Result<Taken<'a>, Refused> {
-        let op = until.bound(inode.take_op(chunk, self.session.op_floor())).await?;
-        Ok(Taken { inode, chunk, op: op.ok_or(Refused::SessionLost)?, sent: false })
+        let (index, chunk) = (place.index, place.chunk());
+        let op = until.bound(inode.take_op(index, self.session.op_floor())).await?;
+        Ok(Taken { inode, index, chunk, op: op.ok_or(Refused::SessionLost)?, sent: false })
     }
 
-    /// [`Shared::put`], of an operation that may have been tried before.
+    /// Writes like [`Shared::put`], under the id in `taken` if the operation was tried before.
     pub(crate) async fn put_as<'a>(
         self: &Arc<Self>,
         inode: &'a Inode,
         put: &Put,
-        mut taken: Option<Taken<'a>>,
+        taken: &mut Option<Taken<'a>>,
         until: Until,
     ) -> Result<Arc<ChunkPlace>, Refused> {
         let mut failed = None;
@@ -147,15 +163,14 @@ impl<N: Net> Shared<N> {
                 return Err(Refused::OldEpoch);
             }
             let chunk = place.chunk();
-            // Another chunk took the index's place: the old one is not written any more.
-            let op = match taken.take().filter(|taken| taken.chunk == chunk) {
+            let op = match taken.take() {
                 Some(op) => op,
-                None => self.take_op(inode, chunk, until).await?,
+                None => self.take_op(inode, &place, until).await?,
             };
             let op = taken.insert(op);
             let Some(primary) = place.members.first().copied() else { return Err(Error::Io.into()) };
             let deadline = until.cap(self.config.chunk_deadline);
-            op.sent = true;
+            let in_doubt = op.begin_attempt(chunk);
             let call = self.call_server(primary.server, message(&place, primary.server, put, op), deadline);
             let error = match self.unless_moved(inode, std::slice::from_ref(&place), call, until).await {
                 Some(Ok(_)) if !inode.acknowledged(&place) => {
@@ -170,23 +185,20 @@ impl<N: Net> Shared<N> {
                 // The new members know the operation if one of the old ones took it.
                 None => continue,
             };
+            // A finalized chunk refuses the capability, and has not applied this attempt.
+            op.sent = in_doubt || !matches!(error, NetError::Status(Status::BadCapability, _));
             log::debug!("cannot write chunk {chunk} on server {}: {error}", primary.server);
             let (next, this) = full.look(self.after_write(inode, &place, &error), &place, primary.server);
             match next {
                 ChunkNext::Again => {}
-                ChunkNext::OldEpoch => {
-                    // A chunk that says so has been cut since; what is to be written is not what was cut.
-                    inode.forget_place(&place);
-                }
+                // The chunk was truncated after the location was issued.
+                ChunkNext::OldEpoch => inode.forget_place(&place),
                 ChunkNext::Fail(error) => return Err(error.into()),
                 // It is to be merged with bytes that no member has; where one had them, the primary would have waited.
                 ChunkNext::Corrupt => {
                     rotten += 1;
                     if rotten >= ROTTEN_TRIES {
-                        log::error!(
-                            chunk:%;
-                            "write failed: it overlaps an unrecoverable block; see `dfs damaged`"
-                        );
+                        log::error!(chunk:%; "write failed: it overlaps an unrecoverable block; see `dfs damaged`");
                         return Err(Error::Io.into());
                     }
                     inode.forget_place(&place);

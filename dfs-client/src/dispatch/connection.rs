@@ -3,6 +3,10 @@
 //!
 //! This task owns the link, and requests wait for it. When a session ends, all its inodes die, and their buffered
 //! writes are lost and reported. The `file` folder moves their handles to the next session.
+//!
+//! If the master refuses the credential, requests fail with `Access` instead of waiting. The task keeps dialling, and opens
+//! a new session once `dfs join` has replaced the credential. A peer that cannot be authenticated counts as an outage,
+//! because anybody could have taken the master's address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +17,7 @@ use dfs_proto::meta::{CloseSession, GetServers, KeepAlive, OpenSession, ResumeSe
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
+use dfs_proto::words::printable;
 
 use crate::error::Result;
 use crate::mutex::lock;
@@ -104,27 +109,48 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Dials until a master took the session up, or opened a new one.
+    /// Dials until a master has resumed the session or opened a new one.
     async fn new_link(self: &Arc<Self>, notices: &Notices) {
         let mut backoff = Backoff::default();
-        let mut told = false;
+        let (mut logged, mut denial) = (None, None);
         while !self.session.view().closed {
-            match self.net.dial_master(notices.clone()).await {
+            let (error, reached) = match self.net.dial_master(notices.clone()).await {
                 Ok(link) => match self.resume_session(link).await {
                     Ok(()) => return,
                     Err(error) => {
-                        log::info!("cannot resume the session: {error}");
                         self.net.hang_up(link);
+                        (error, true)
                     }
                 },
+                Err(error) => (error, false),
+            };
+            match &error {
+                NetError::Status(Status::Access, why) => {
+                    if denial.replace(why.clone()).as_ref() != Some(why) {
+                        log::error!(
+                            "the master refuses this client, so calls fail with EACCES: {}",
+                            printable(why)
+                        );
+                    }
+                    self.deny();
+                }
+                _ if reached => log::info!("cannot resume the session: {error}"),
                 // The refusal lasts until an operator acts.
-                Err(error @ NetError::Status(..)) if !std::mem::replace(&mut told, true) => {
+                NetError::Status(status, _) if logged.replace(*status) != Some(*status) => {
                     log::error!("cannot reconnect to the master: {error}");
                 }
-                Err(error) => log::debug!("cannot reconnect to the master: {error}"),
+                _ => log::debug!("cannot reconnect to the master: {error}"),
             }
             let wait = backoff.next(&mut lock(&self.rng));
             tokio::time::sleep(wait).await;
+        }
+    }
+
+    /// Makes requests fail until a new session is open, and invalidates the kernel's caches.
+    fn deny(&self) {
+        if !self.session.view().denied {
+            self.session.deny();
+            self.doubt_all();
         }
     }
 
@@ -169,6 +195,10 @@ impl<N: Net> Shared<N> {
     async fn resume_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
         self.disbelieve().await;
         let Some(session) = self.session.resumable() else { return self.open_session(link).await };
+        if self.session.view().denied {
+            // Releases, unlocks and grant returns have failed meanwhile, and nothing repeats them.
+            return self.replace_session(link).await;
+        }
         let (seen_term, seen_index, durable) = self.session.last_seen();
         let (opens, locks) = self.claims();
         let crate::Config { name, os_boot, recover, .. } = &self.config;
@@ -198,17 +228,22 @@ impl<N: Net> Shared<N> {
                 self.session.publish(link);
                 Ok(())
             }
-            Err(NetError::Status(Status::NoSession, _)) => {
-                log::warn!(
-                    "the master ended the session: unflushed writes and locks are lost, open files are reopened"
-                );
-                self.session.ended();
-                self.lose_everything();
-                self.spawn(Arc::clone(self).reopen_suspended());
-                self.open_session(link).await
-            }
+            // `Access`: the session belongs to the previous credential.
+            Err(NetError::Status(Status::NoSession | Status::Access, _)) => self.replace_session(link).await,
             Err(error) => Err(error),
         }
+    }
+
+    async fn replace_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
+        log::warn!(
+            "the master ended the session: unflushed writes and locks are lost, open files are reopened"
+        );
+        self.session.ended();
+        self.lose_everything();
+        // The reopens must wait for the new session.
+        self.session.admit();
+        self.spawn(Arc::clone(self).reopen_suspended());
+        self.open_session(link).await
     }
 
     /// Marks the changes after `kept` to directories and evicted files as lost.

@@ -131,7 +131,7 @@ impl<N: Net> Shared<N> {
     /// Applies the reply to an open to the inode, and creates the handle.
     pub(crate) fn install(self: &Arc<Self>, new: Opening, answer: Answer<Opened>) -> Installed {
         let Opening { handle, access, truncate } = new;
-        let Opened { attr, grant, first } = answer.body;
+        let Opened { attr, grant, first, allowance } = answer.body;
         let told = answer.told;
         if truncate.is_some() {
             self.note_written(attr.ino);
@@ -179,6 +179,9 @@ impl<N: Net> Shared<N> {
         state.sync.note_change(answer.index);
         state.attrs.note_change();
         state.take_attr(&ToldAttr { attr, told }, answer.index);
+        if access.write {
+            state.budget.start(allowance, answer.sent);
+        }
         if let Some(place) = first
             && !state.locations.may_be_gone(&place)
         {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::meta::Getattr;
 use dfs_proto::planted;
 use tokio::task::JoinSet;
 
@@ -20,14 +21,14 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::file::open::{OpenMode, OpenTurn};
 use crate::inode::{FileHandle, Inode, OpenFile, Phase, State};
+use crate::lease::ToldAttr;
 use crate::mutex::lock;
 use crate::net::Net;
+use crate::rpc::Scope;
 use crate::shared::Shared;
 
 /// Background reopens in flight at once.
 const REOPENS_MAX: usize = 32;
-/// Permissions were checked at the original open, and later changes do not affect an open file.
-const ROOT: Caller = Caller { uid: 0, gid: 0, pid: 0 };
 
 /// Handles that are suspended or being reopened.
 #[derive(Debug, Default)]
@@ -186,7 +187,7 @@ impl<N: Net> Shared<N> {
         }
         while file.binding().phase == Phase::Reopening {
             let _turn = OpenTurn::begin(&self);
-            match self.open_file(ino, old.access, OpenMode::Reopen, ROOT, Until::NEVER).await {
+            match self.open_again(ino, &old).await {
                 Ok((attr, new)) if attr.btime != file.0.btime => {
                     self.release(new);
                     self.reopen_failed(&file, Error::Stale);
@@ -207,6 +208,17 @@ impl<N: Net> Shared<N> {
             }
         }
         old.inode.changed.notify_waiters();
+    }
+
+    /// Opens the file with as many rights as the export gives. Permissions were checked at the original open, and later
+    /// changes should not affect an open file.
+    async fn open_again(self: &Arc<Self>, ino: Ino, old: &OpenFile) -> Result<(ToldAttr, FileHandle)> {
+        let caller = if self.squashes() {
+            self.privileged(&self.ask_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?.body)
+        } else {
+            Caller::default()
+        };
+        self.open_file(ino, old.access, OpenMode::Reopen, caller, Until::NEVER).await
     }
 
     /// Waits until chunk servers reject the old session's unanswered writes, which could otherwise overwrite later ones. After an

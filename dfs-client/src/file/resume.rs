@@ -48,7 +48,13 @@ impl<N: Net> Shared<N> {
             }
             // The master answered before it had heard that a grant is given back.
             match grants.get(&inode.ino).filter(|grant| !self.is_on_its_way_back(inode.ino, grant.id)) {
-                Some(grant) if grant.kind >= state.grant.kind() => state.grant.take(*grant),
+                Some(grant) if grant.kind >= state.grant.kind() => {
+                    if !state.may_cache() {
+                        // Without a grant, other clients' writes may have replaced the chunks.
+                        state.locations.clear();
+                    }
+                    state.grant.take(*grant);
+                }
                 Some(_) | None if state.grant.kind() == GrantKind::None => {}
                 Some(_) | None => {
                     state.grant.lapse();

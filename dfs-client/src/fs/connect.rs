@@ -1,10 +1,10 @@
 //! Connection settings, and the opening of a session.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::conn::{Endpoint, port};
-use dfs_proto::ids::Ino;
+use dfs_proto::conn::{Endpoint, Keyring, port};
 use dfs_proto::status::Status;
 
 use super::common::{client_setup, explain, lookup_failure};
@@ -15,6 +15,7 @@ use super::session::{Session, joined};
 use super::view::View;
 use crate::client::ConnectError;
 use crate::net::NetError;
+use crate::net::tcp::open_keyring;
 use crate::{Client, Patience};
 
 /// Longer timeouts are reduced to this, so that adding one to the current time cannot overflow.
@@ -30,6 +31,7 @@ pub struct ConnectOptions {
     connect_timeout: Duration,
     timeout: Option<Duration>,
     cache_size: Option<usize>,
+    credential: Option<PathBuf>,
 }
 
 impl Default for ConnectOptions {
@@ -38,6 +40,7 @@ impl Default for ConnectOptions {
             connect_timeout: Duration::from_secs(10),
             timeout: Some(Duration::from_secs(60)),
             cache_size: None,
+            credential: None,
         }
     }
 }
@@ -71,6 +74,15 @@ impl ConnectOptions {
         self
     }
 
+    /// Sets the credential file for a secure cluster. The path `none` connects without a credential.
+    ///
+    /// The default is the client credential that `dfs join` stored for this user, if there is one. Key renewals rewrite the
+    /// file, so its directory should be writable.
+    pub fn credential(&mut self, file: impl AsRef<Path>) -> &mut ConnectOptions {
+        self.credential = Some(file.as_ref().to_owned());
+        self
+    }
+
     /// Opens a session with the master at `HOST[:PORT]`, `[IPV6][:PORT]` or `unix:PATH`. The default port is 9400.
     /// Commas separate alternative addresses.
     ///
@@ -80,6 +92,7 @@ impl ConnectOptions {
     /// - `EINVAL`: the address is malformed.
     /// - `EHOSTUNREACH`: the host name does not resolve.
     /// - `ETIMEDOUT`: no master replied within the [connect timeout](ConnectOptions::connect_timeout).
+    /// - `EACCES`: the credential is missing, unreadable, revoked or of another cluster. The message says which.
     /// - `ECONNREFUSED`: the peer refused the session, for example because of its version.
     ///
     /// # Panics
@@ -106,7 +119,7 @@ impl ConnectOptions {
         };
         let credentials =
             Credentials::of_process().map_err(|error| local("the groups of this process", error))?;
-        let (mut config, net) = client_setup(masters.to_vec(), &process_label(), true)
+        let (mut config, net) = client_setup(masters.to_vec(), &process_label(), true, self.keyring()?)
             .map_err(|error| local("the kernel's boot id", error))?;
         config.connect_timeout = self.connect_timeout;
         config.patience = self.timeout.map_or(Patience::Hard, Patience::Soft);
@@ -115,9 +128,14 @@ impl ConnectOptions {
         let user = Arc::new(groups.register(credentials));
         let client =
             Client::connect(config, net, groups.clone()).await.map_err(|error| no_master(masters, &error))?;
+        let root = client.export().root;
         let session = Arc::new(Session::new(client, groups, self.timeout.unwrap_or(TIMEOUT_MAX)));
         let umask = process_umask().unwrap_or(DEFAULT_UMASK);
-        Ok(Filesystem { view: View { session, user, root: Ino::ROOT, umask } })
+        Ok(Filesystem { view: View { session, user, root, umask } })
+    }
+
+    fn keyring(&self) -> Result<Keyring> {
+        open_keyring(self.credential.as_deref()).map_err(|error| cannot_connect(libc::EACCES, error))
     }
 }
 
@@ -135,6 +153,7 @@ fn cannot_connect(errno: i32, reason: impl std::fmt::Display) -> Error {
 
 fn no_master(masters: &[String], error: &ConnectError) -> Error {
     let errno = match error {
+        ConnectError::NoMaster(error) if error.is_denial() => libc::EACCES,
         ConnectError::NoMaster(NetError::Status(Status::NotLeader, _)) => libc::ETIMEDOUT,
         ConnectError::NoMaster(NetError::Status(..) | NetError::Malformed) => libc::ECONNREFUSED,
         ConnectError::NoMaster(NetError::Deadline | NetError::Closed | NetError::Unreachable { .. }) => {

@@ -4,13 +4,16 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use dfs_proto::ids::Ino;
+use dfs_proto::meta::Creds;
+use dfs_proto::security::Squash;
 use rustix::process::{getegid, geteuid, getgroups};
 
 use crate::{Ack, Caller, Changed, Upcalls};
 
 /// A user and its groups. User 0 has the privileges of root.
 ///
-/// The master trusts these numbers. A program that acts for other users must authenticate them itself.
+/// The master trusts these numbers, unless the connection's export maps users. A program that acts for other users must
+/// authenticate them itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Credentials {
     pub(super) uid: u32,
@@ -35,6 +38,13 @@ impl Credentials {
     pub(super) fn of_process() -> std::io::Result<Credentials> {
         let groups = getgroups()?.into_iter().map(|group| group.as_raw());
         Ok(Credentials::new(geteuid().as_raw(), getegid().as_raw()).groups(groups))
+    }
+
+    /// Returns the user as the master sees it.
+    pub(super) fn mapped(&self, squash: Squash) -> Credentials {
+        let mut creds = Creds { uid: self.uid, gid: self.gid, groups: Some(self.groups.clone()) };
+        squash.apply(&mut creds);
+        Credentials::new(creds.uid, creds.gid).groups(creds.groups.unwrap_or_default())
     }
 
     pub(super) fn is_root(&self) -> bool {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{self, Attr, FileKind};
 
-use super::access::{READ, SEARCH};
+use super::common::{READ, SEARCH};
 use super::error::Result;
 use super::filesystem::Filesystem;
 use super::metadata::{FileType, Metadata};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use dfs_proto::words::printable_bytes;
 
-use super::common::errno;
+use super::common::{errno, link_errno};
 
 /// The result of an operation of the path API.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -20,7 +20,9 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// | `ETIMEDOUT` | The cluster did not respond in time. A change may still take effect. |
 /// | `EIO` | Data or buffered writes were lost, or the session expired while a change was in flight. |
 /// | `ESTALE` | The session expired, and this open file lost buffered writes or was deleted. |
-/// | `EROFS` | The master is on hold. |
+/// | `EROFS` | The master is on hold, or the export is read-only. |
+/// | `EACCES` | The connection's credential was revoked. |
+/// | `EXDEV` | A rename or link would cross the boundary of an export. |
 /// | `ENOTCONN` | The [`Filesystem`](super::Filesystem) was closed, or its runtime has shut down. |
 ///
 /// [`ConnectOptions::connect`](super::ConnectOptions::connect) lists the errors of connecting.
@@ -103,10 +105,16 @@ impl Cause {
         Error { errno: self.errno(), path: Some(path.to_owned()), message }
     }
 
-    /// Names an operation on two paths.
+    /// Names a rename, link or symlink and its two paths.
     pub(super) fn between(self, operation: &str, first: &Path, second: &Path) -> Error {
-        let message = format!("cannot {operation} {} to {}: {self}", quoted(first), quoted(second));
-        Error { errno: self.errno(), path: Some(first.to_owned()), message }
+        let cause = match link_errno(self.errno()) {
+            libc::EXDEV => {
+                Cause::Other(libc::EXDEV, "the paths are in different exports; copy the file instead")
+            }
+            _ => self,
+        };
+        let message = format!("cannot {operation} {} to {}: {cause}", quoted(first), quoted(second));
+        Error { errno: cause.errno(), path: Some(first.to_owned()), message }
     }
 }
 

@@ -16,6 +16,7 @@ use super::error::{Cause, Result};
 use super::file::File;
 use super::metadata::Metadata;
 use super::open::OpenOptions;
+use super::space::Space;
 use super::view::{Kind, View, permission_bits};
 use crate::SetAttrs;
 
@@ -28,7 +29,7 @@ use crate::SetAttrs;
 ///
 /// # Paths
 /// A path is any bytes except NUL, and resolves as on Linux. There is no working directory: a relative path starts at
-/// the root. Neither `..` nor a symlink leads above the root.
+/// the root, which is the directory of the credential's export. Neither `..` nor a symlink leads above the root.
 ///
 /// # Errors
 /// Each method fails as the corresponding system call does. [`Error`](super::Error) lists the additional causes.
@@ -158,6 +159,14 @@ impl Filesystem {
             Err(error) if error.errno() == libc::ENOENT => Ok(false),
             found => found.map(|_| true),
         }
+    }
+
+    /// Returns the capacity and free space at a path, as statvfs(3) does. Follows symlinks.
+    pub async fn space(&self, path: impl AsRef<Path>) -> Result<Space> {
+        self.run(Kind::Query, "get the free space of", path.as_ref(), |view, path| async move {
+            view.client().statfs_at(view.stat(&path).await?.ino).await.map(Space)
+        })
+        .await
     }
 
     /// Lists a directory.

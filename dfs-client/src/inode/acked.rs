@@ -38,11 +38,10 @@ impl Acked {
         at.newest
     }
 
-    /// The master's answer to the last question.
+    /// Records the chunk in the master's latest reply. An earlier chunk may live on in a snapshot, with old data.
     pub(crate) fn named(&mut self, index: ChunkIndex, chunk: ChunkId) {
-        if let Some(at) = self.0.get_mut(&index) {
-            (at.named, at.disowned) = (chunk, false);
-        }
+        let at = self.0.entry(index).or_default();
+        (at.named, at.disowned) = (chunk, false);
     }
 
     /// Whether the chunk may have been given up: an answer that names it can be older than the last question.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, SizeEpoch};
 use dfs_proto::meta::ChunkPlace;
-use dfs_proto::units::ChunkIndex;
+use dfs_proto::units::{ChunkIndex, MasterMs};
 
 use crate::inode::acked::Acked;
 
@@ -73,11 +73,15 @@ impl Locations {
         }
     }
 
-    /// Drops the locations of chunks that have moved, except for chunks that are not yet written.
+    /// Drops the locations of chunks that have moved. That of an unwritten chunk only expires, so that the chunk can still
+    /// be returned as unused.
     pub(crate) fn invalidate_moved(&mut self, chunks: &[ChunkId]) {
         self.places.retain(|_, mapped| match mapped {
-            Mapped::Place(place) => place.new || !chunks.contains(&place.chunk()),
-            Mapped::Hole => true,
+            Mapped::Place(place) if chunks.contains(&place.chunk()) => {
+                Arc::make_mut(place).capability.expires = MasterMs(0);
+                place.new
+            }
+            Mapped::Place(_) | Mapped::Hole => true,
         });
     }
 

@@ -1,4 +1,4 @@
-//! The operation ids of one chunk. Each takes effect once. At most [`WINDOW`] are above the lowest unanswered id,
+//! The operation ids of one chunk slot. Each takes effect once. At most [`WINDOW`] are above the lowest unanswered id,
 //! because each replica remembers that many.
 
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use dfs_proto::ids::OpId;
 /// Ids in flight above the lowest unanswered one.
 pub(crate) const WINDOW: u64 = 64;
 
-/// The ids that a session uses on one chunk.
+/// The ids that a session uses on one chunk slot.
 #[derive(Clone, Debug)]
 pub(crate) struct OpIds {
     next: u64,
@@ -16,7 +16,7 @@ pub(crate) struct OpIds {
 }
 
 impl OpIds {
-    /// Starts above `floor`: ids that this session may have used on the chunk before.
+    /// Starts above `floor`: ids that this session may have used on the slot before.
     pub(crate) fn above(floor: u64) -> OpIds {
         OpIds { next: floor + 1, unanswered: BTreeSet::new() }
     }

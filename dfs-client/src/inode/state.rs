@@ -12,6 +12,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, Micros};
 
 use crate::error::Error;
 use crate::inode::attrs::{AttrState, Pending};
+use crate::inode::budget::Budget;
 use crate::inode::crowd::Crowd;
 use crate::inode::errseq::ErrSeq;
 use crate::inode::grant::{Gate, GrantState};
@@ -37,6 +38,7 @@ pub(crate) struct State {
     pub(crate) handles: Handles,
     pub(crate) attrs: AttrState,
     pub(crate) size: SizeState,
+    pub(crate) budget: Budget,
     pub(crate) locations: Locations,
     pub(crate) ops: WriteOps,
     pub(crate) buffer: WriteBuffer,
@@ -62,6 +64,7 @@ impl State {
             handles: Handles::default(),
             attrs: AttrState::default(),
             size: SizeState::default(),
+            budget: Budget::default(),
             locations: Locations::default(),
             ops: WriteOps::default(),
             buffer: WriteBuffer::new(chunk),
@@ -138,6 +141,7 @@ impl State {
         }
         let buffered_end = self.may_buffer().then(|| self.buffer.end().unwrap_or(0));
         self.size.take_attr(attr, buffered_end);
+        self.budget.take_attr(attr);
     }
 
     /// Adopts the master's size epoch. `known` is the local epoch from before the request.
@@ -174,11 +178,15 @@ impl State {
         if holds {
             self.locations.assign(place);
         }
+        if place.under_quota {
+            self.budget.limit();
+        }
         holds
     }
 
     /// Applies a truncation or extension that the master has carried out for this client.
     pub(crate) fn cut_at(&mut self, size: u64, chunk: ChunkSize) {
+        self.budget.resize(self.size.visible(), size);
         self.size.cut_at(size);
         let chunks = chunk.chunks_for(size);
         self.replace_chunks(|index| index.0 >= chunks);
@@ -187,6 +195,7 @@ impl State {
     /// Records that the selected chunk slots now hold other chunks, or none.
     pub(crate) fn replace_chunks(&mut self, replaced: impl Fn(ChunkIndex) -> bool) {
         self.locations.clear();
+        self.budget.forget_dense();
         self.sync.forget_slots(replaced);
         self.size.count_cut();
         self.writeback.count_write();
@@ -217,6 +226,7 @@ impl State {
     /// Drops the buffered data in `offset..end` without changing the size. Returns the bytes freed.
     #[must_use]
     pub(crate) fn punch_buffer(&mut self, offset: u64, end: u64) -> u64 {
+        self.budget.note_holes();
         let reach = self.buffer.end();
         let freed = self.buffer.punch(offset, end);
         if reach > self.buffer.end() {
@@ -300,13 +310,15 @@ impl State {
     #[must_use]
     pub(crate) fn end_drain(&mut self, recalled: Option<GrantId>) -> u64 {
         self.grant.end_drain(recalled);
+        self.budget.forget_dense();
         self.locations.clear();
         self.attrs.invalidate();
         self.drop_ahead()
     }
 
-    /// Drops the locations and attributes from an earlier master. Its capabilities expire on another clock.
+    /// Drops the locations, attributes and allowance from an earlier master. Its capabilities expire on another clock.
     pub(crate) fn change_master(&mut self) {
+        self.budget.revoke();
         self.locations.clear();
         self.attrs.drop_cached();
     }

@@ -1,16 +1,18 @@
 //! The file's chunk operations: their ids, and the writes that were abandoned and may still take effect.
 //!
-//! Invariant: an operation id is never used twice on one chunk, even after the chunk's counter was dropped.
+//! Invariant: an operation id is never used twice on one chunk slot, even after the slot's counter was dropped. A retry
+//! therefore keeps its id when copy-on-write replaces the chunk (I23).
 
 use std::collections::BTreeMap;
 
-use dfs_proto::ids::{ChunkId, OpId};
+use dfs_proto::ids::OpId;
+use dfs_proto::units::ChunkIndex;
 
 use crate::inode::op_ids::OpIds;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteOps {
-    by_chunk: BTreeMap<ChunkId, OpIds>,
+    by_slot: BTreeMap<ChunkIndex, OpIds>,
     /// The ids of dropped counters are at or below this.
     floor: u64,
     /// Counts abandoned writes.
@@ -20,29 +22,29 @@ pub(crate) struct WriteOps {
 }
 
 impl WriteOps {
-    /// Returns a new id above the session's floor, or `None` while the chunk's window is full.
-    pub(super) fn take(&mut self, chunk: ChunkId, session_floor: u64) -> Option<OpId> {
+    /// Returns a new id above the session's floor, or `None` while the slot's window is full.
+    pub(super) fn take(&mut self, index: ChunkIndex, session_floor: u64) -> Option<OpId> {
         // The caller read the session's floor before it waited.
-        let floor = session_floor.max(self.floor);
-        self.by_chunk.entry(chunk).or_insert_with(|| OpIds::above(floor)).take()
+        let floor = session_floor.max(self.floor).max(OpId::PER_SLOT.0);
+        self.by_slot.entry(index).or_insert_with(|| OpIds::above(floor)).take()
     }
 
     /// Retires an id. An operation whose outcome is not `known` counts as abandoned.
-    pub(super) fn finish(&mut self, chunk: ChunkId, op: OpId, known: bool) {
-        if let Some(ops) = self.by_chunk.get_mut(&chunk) {
+    pub(super) fn finish(&mut self, index: ChunkIndex, op: OpId, known: bool) {
+        if let Some(ops) = self.by_slot.get_mut(&index) {
             ops.answered(op);
         }
         self.abandoned += u64::from(!known);
     }
 
     /// See [`OpIds::done`].
-    pub(crate) fn done(&self, chunk: ChunkId) -> Option<OpId> {
-        self.by_chunk.get(&chunk).map(OpIds::done)
+    pub(crate) fn done(&self, index: ChunkIndex) -> Option<OpId> {
+        self.by_slot.get(&index).map(OpIds::done)
     }
 
-    /// Returns whether no operation on `chunk` is in flight.
-    pub(crate) fn is_idle(&self, chunk: ChunkId) -> bool {
-        self.by_chunk.get(&chunk).is_none_or(OpIds::are_answered)
+    /// Returns whether no operation on the slot is in flight.
+    pub(crate) fn is_idle(&self, index: ChunkIndex) -> bool {
+        self.by_slot.get(&index).is_none_or(OpIds::are_answered)
     }
 
     pub(crate) fn has_abandoned(&self) -> bool {
@@ -51,7 +53,7 @@ impl WriteOps {
 
     /// Returns whether any write is in flight or was abandoned.
     pub(crate) fn any_in_doubt(&self) -> bool {
-        self.has_abandoned() || !self.by_chunk.values().all(OpIds::are_answered)
+        self.has_abandoned() || !self.by_slot.values().all(OpIds::are_answered)
     }
 
     pub(crate) fn note_abandoned(&mut self) {
@@ -69,17 +71,17 @@ impl WriteOps {
 
     /// Drops all counters. Returns an upper bound of the ids that were used.
     pub(crate) fn forget_all(&mut self) -> u64 {
-        std::mem::take(&mut self.by_chunk).values().map(OpIds::used).fold(self.floor, u64::max)
+        std::mem::take(&mut self.by_slot).values().map(OpIds::used).fold(self.floor, u64::max)
     }
 
-    /// Drops the counters of idle chunks. A file that is truncated and rewritten for months would otherwise accumulate them.
+    /// Drops the counters of idle slots, which a truncation or a hole may have emptied.
     pub(crate) fn forget_idle(&mut self) {
-        let idle = self.by_chunk.extract_if(.., |_, ops| ops.are_answered());
+        let idle = self.by_slot.extract_if(.., |_, ops| ops.are_answered());
         self.floor = idle.map(|(_, ops)| ops.used()).fold(self.floor, u64::max);
     }
 
     #[cfg(test)]
-    pub(super) fn chunks(&self) -> Vec<&ChunkId> {
-        self.by_chunk.keys().collect()
+    pub(super) fn slots(&self) -> Vec<&ChunkIndex> {
+        self.by_slot.keys().collect()
     }
 }

@@ -15,6 +15,13 @@ pub(crate) struct Cut<N: Net> {
     inode: Arc<Inode>,
 }
 
+impl<N: Net> Cut<N> {
+    /// Returns whether dirty data waits behind the gate.
+    pub(crate) fn holds_data(&self) -> bool {
+        !self.inode.lock().buffer.is_clean()
+    }
+}
+
 impl<N: Net> Drop for Cut<N> {
     fn drop(&mut self) {
         let mut state = self.inode.lock();

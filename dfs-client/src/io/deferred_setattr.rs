@@ -80,8 +80,11 @@ impl<N: Net> Shared<N> {
         if set.size.is_some() || !self.lease_stands() {
             return None;
         }
+        let caller = self.mapped(caller);
         let mut state = inode.lock();
-        if !state.attrs.is_newly_created() || !state.may_buffer() || state.grant.gate() != Gate::Open {
+        let may_defer =
+            state.attrs.is_newly_created() && state.may_buffer() && state.grant.gate() == Gate::Open;
+        if !may_defer || self.is_paused(inode, &state) {
             return None;
         }
         let attr = state.attrs.cached()?.attr;

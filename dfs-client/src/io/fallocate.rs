@@ -98,12 +98,13 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Result<Option<Arc<ChunkPlace>>, Refused> {
         let mut backoff = Backoff::default();
+        let mut taken = None;
         let place = loop {
-            match self.put(inode, &put, until).await {
+            match self.put_as(inode, &put, &mut taken, until).await {
                 Err(Refused::Final(Error::Stale)) if !inode.lock().is_dead() => {}
                 place => break Some(place?),
             }
-            // The chunk has left the file. If it was shared with a copy, a private clone now holds the same data.
+            // The chunk has left the file. If a copy or a snapshot shared it, a private clone now holds the same data.
             let map = self.ask_map(inode, put.index, 1, until).await?;
             let Some(successor) = map.places.iter().find(|place| place.index == put.index) else {
                 break None;
@@ -111,6 +112,7 @@ impl<N: Net> Shared<N> {
             put.zeros_in = Some(successor.chunk());
             self.pause(&mut backoff, until).await?;
         };
+        drop(taken);
         let mut state = inode.lock();
         if let Some(place) = &place {
             state.sync.note_write(place);
@@ -124,7 +126,7 @@ impl<N: Net> Shared<N> {
         {
             // With a chunk goes the answer to a write that is still being repeated: it would take effect once more.
             let state = inode.lock();
-            emptied.retain(|hole| state.ops.is_idle(hole.chunk));
+            emptied.retain(|hole| state.ops.is_idle(hole.index));
         }
         for part in emptied.chunks(DROP_MAX) {
             let request = DropHoles { ino: inode.ino, chunks: part.to_vec() };
@@ -190,6 +192,7 @@ impl<N: Net> Shared<N> {
         };
         if buffers {
             self.drop_holes(inode, emptied, until).await;
+            self.commit_if_paused(inode, until).await?;
         } else {
             self.commit_size(inode, None, until).await?;
         }
@@ -207,7 +210,13 @@ impl<N: Net> Shared<N> {
         let inode = &open.inode;
         self.check_writer(&open, 0, size, false)?;
         let cut = self.close_gate(inode, until).await?;
-        inode.lock().attrs.drop_pending_mtime();
+        {
+            let mut state = inode.lock();
+            state.attrs.drop_pending_mtime();
+            if size > state.size.visible() {
+                state.budget.note_holes();
+            }
+        }
         self.commit_size(inode, Some(size), until).await?;
         drop(cut);
         Ok(())

@@ -58,8 +58,10 @@ impl<N: Net> Shared<N> {
         };
         let answer = match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
             Ok(answer) => answer,
-            // It is not so simple now, or the master is of a time before this.
-            Err(Refused::OldEpoch | Refused::Final(Error::Busy | Error::NotSupported)) => return Ok(0),
+            // An ordinary copy may still work, and under a quota a part of it may fit.
+            Err(Refused::OldEpoch | Refused::Final(Error::Busy | Error::NotSupported | Error::Quota)) => {
+                return Ok(0);
+            }
             Err(refused) => return Err(refused.into()),
         };
         let mut state = inode.lock();

@@ -40,14 +40,15 @@ impl<N: Net> Shared<N> {
             .then_some(state.size.visible())
     }
 
-    async fn seek(
+    /// Searches the replicas from the start of `range`. If the chunks of the range have no match, returns their end.
+    pub(super) async fn seek(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
-        offset: u64,
+        range: std::ops::Range<u64>,
         what: Seek,
         until: Until,
     ) -> Result<Option<u64>, Refused> {
-        let chunk = self.session.facts().chunk_size;
+        let (chunk, offset) = (self.session.facts().chunk_size, range.start);
         let (mut index, _) = chunk.locate(offset);
         loop {
             let map = self.ask_map(inode, index, MAP_MAX, until).await?;
@@ -58,6 +59,9 @@ impl<N: Net> Shared<N> {
             let end = ChunkIndex(chunk.chunks_for(map.size).min(index.0 + u64::from(MAP_MAX)));
             while index < end {
                 let start = index.0 * u64::from(chunk.bytes());
+                if start >= range.end {
+                    return Ok(Some(start));
+                }
                 let from = offset.max(start);
                 let found = match view.at(index) {
                     Mapped::Hole => (what == Seek::Hole).then_some(from),
@@ -98,7 +102,7 @@ impl<N: Net> Shared<N> {
             }
             // What is buffered is data that no replica has yet, and a size that the master does not know.
             self.settle(inode, until).await?;
-            match self.seek(inode, offset, what, until).await {
+            match self.seek(inode, offset..u64::MAX, what, until).await {
                 Err(Refused::OldEpoch) => until.check()?,
                 found => return Ok(found?),
             }

@@ -17,8 +17,9 @@ use tokio::task::JoinSet;
 use crate::chunk::{Put, Source, Taken, written_at};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{FLIGHTS_MAX, Inode, OpenFile};
+use crate::inode::{FLIGHTS_MAX, Inode, OpenFile, Span};
 use crate::io::barrier::Cut;
+use crate::io::quota::Debit;
 use crate::io::reflink::{OpenPlace, PARTS};
 use crate::io::writeback::Extra;
 use crate::net::{Net, NetError};
@@ -42,6 +43,7 @@ pub(crate) struct Relay<N: Net> {
     /// Where the first goes, in the file.
     to_at: u64,
     _cut: Cut<N>,
+    _debit: Debit,
 }
 
 struct Ends {
@@ -107,6 +109,11 @@ impl<N: Net> Shared<N> {
                 Ok(None) | Err(Refused::OldEpoch) => return Ok(Prepared::No),
                 Err(refused) => return Err(refused.into()),
             };
+        let debit = match self.admit(&to, Span { offset: to_at, len, append: false }, until).await {
+            // A shorter write may still fit.
+            Err(Error::Quota) => return Ok(Prepared::No),
+            debit => debit?,
+        };
         self.pump_all(&to, &mut to.lock());
         let cut = self.close_gate(&to, until).await?;
         let target = {
@@ -121,7 +128,7 @@ impl<N: Net> Shared<N> {
             return Ok(Prepared::No);
         }
         let ends = Arc::new(Ends { from, size_epoch, source, to, writer, target, until });
-        Ok(Prepared::Ready(Relay { ends, pieces, to_at, _cut: cut }))
+        Ok(Prepared::Ready(Relay { ends, pieces, to_at, _cut: cut, _debit: debit }))
     }
 
     /// Brings all pieces to their end. Must not be dropped before.
@@ -129,7 +136,7 @@ impl<N: Net> Shared<N> {
     /// # Errors
     /// That of the first piece.
     pub(crate) async fn relay(self: &Arc<Self>, relay: Relay<N>) -> Result<Relayed> {
-        let Relay { ends, pieces, to_at, _cut } = relay;
+        let Relay { ends, pieces, to_at, _cut, _debit } = relay;
         let mut tasks = JoinSet::new();
         for &piece in &pieces {
             let (shared, ends) = (Arc::clone(self), Arc::clone(&ends));
@@ -153,7 +160,9 @@ impl<N: Net> Shared<N> {
         if ends.to.lock().is_dead() {
             return Err(Error::Io);
         }
-        if !ends.to.lock().may_buffer() {
+        if ends.to.lock().may_buffer() {
+            self.commit_if_paused(&ends.to, ends.until).await?;
+        } else {
             self.commit(&ends.to, Extra::default(), ends.until).await?;
         }
         done.sort_by_key(|(end, _)| *end);
@@ -195,7 +204,7 @@ impl<N: Net> Shared<N> {
         let (index, offset) = self.session.facts().chunk_size.locate(to_at);
         let range = Range { offset, len: piece.range.len };
         let Some(primary) = target.members.first().map(|member| member.server) else { return Ok(None) };
-        let mut taken = self.take_op(to, target.chunk(), *until).await?;
+        let mut taken = self.take_op(to, target, *until).await?;
         let Some(out) = self.copy_message(ends, &taken, piece, range) else { return Ok(None) };
         taken.sent = true;
         let call = self.call_server(primary, out, until.cap(self.config.chunk_deadline));
@@ -215,7 +224,7 @@ impl<N: Net> Shared<N> {
             Some(Ok(_)) | None => {}
         }
         let bytes = self.get(&ends.from, piece, Source::Grant(ends.size_epoch), *until).await?;
-        let place = self.put_as(to, &Put::of(index, range, bytes), Some(taken), *until).await?;
+        let place = self.put_as(to, &Put::of(index, range, bytes), &mut Some(taken), *until).await?;
         Ok(Some(Landed { place, smoothly: false }))
     }
 

@@ -23,6 +23,10 @@ impl<N: Net> Shared<N> {
         datasync: bool,
         until: Until,
     ) -> Result<()> {
+        if inode.ino.is_in_snapshot() {
+            // A snapshot is durable from its creation.
+            return Ok(());
+        }
         let writes = inode.lock().writeback.writes();
         let synced = self
             .sync_open(inode, datasync, until)

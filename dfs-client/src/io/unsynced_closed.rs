@@ -140,11 +140,6 @@ impl Owed {
         Debt { chunks, lost }
     }
 
-    /// Its last name is gone.
-    pub(super) fn forget(&mut self, ino: Ino) {
-        self.take(ino);
-    }
-
     /// Whether a task has to begin to pay.
     fn begins_to_pay(&mut self, most: usize) -> bool {
         let begins = !self.paying && self.chunks.len() > most;

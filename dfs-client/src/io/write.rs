@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_proto::ids::{ChunkId, SizeEpoch};
-use dfs_proto::meta::{Commit, ReadMap, SetTime};
+use dfs_proto::chunk::Capability;
+use dfs_proto::ids::{ChunkId, ChunkVersion, SizeEpoch};
+use dfs_proto::meta::{ChunkPlace, Commit, ReadMap, SetTime};
 use dfs_proto::planted;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
 
 use crate::chunk::Put;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, Gate, Inode, OpenFile};
+use crate::inode::{FileHandle, Gate, Inode, OpenFile, Span};
 use crate::io::writeback::SCATTERED_MAX;
 use crate::mutex::lock;
 use crate::net::Net;
@@ -23,8 +24,10 @@ use crate::split::pieces;
 /// What became of a write that may not wait.
 enum Buffered {
     Done,
-    /// No room, or a gate is closed.
+    /// Memory is short, the gate is closed, or the file is paused.
     Wait,
+    /// The file is under a quota, and the write needs an allowance or a chunk first.
+    Admit,
     /// The session's lease may be over: the grant counts only once it was renewed.
     Renew,
     /// There is no write grant.
@@ -45,6 +48,7 @@ pub(crate) struct Placed {
 #[derive(Clone, Copy, Debug)]
 struct PutPiece {
     chunk: ChunkId,
+    version: ChunkVersion,
     /// A cut of a later epoch came after it.
     epoch: SizeEpoch,
     end: u64,
@@ -94,10 +98,16 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    fn buffer(self: &Arc<Self>, open: &OpenFile, offset: u64, data: &[u8], append: bool) -> Result<Buffered> {
+    /// Buffers a write if that needs no waiting. `is_admitted` says that its cost under a quota is debited already.
+    fn buffer(
+        self: &Arc<Self>,
+        open: &OpenFile,
+        span: Span,
+        data: &[u8],
+        is_admitted: bool,
+    ) -> Result<Buffered> {
         let inode = &open.inode;
         let lease_stands = self.lease_stands();
-        let len = len_of(data.len())?;
         let mut state = inode.lock();
         if state.is_dead() {
             return Err(Error::Stale);
@@ -108,19 +118,26 @@ impl<N: Net> Shared<N> {
         if state.grant.gate() != Gate::Open {
             return Ok(Buffered::Wait);
         }
+        let must_admit = state.budget.is_limited() && !is_admitted;
         if !state.may_buffer() {
-            return Ok(Buffered::Through);
+            return Ok(if must_admit { Buffered::Admit } else { Buffered::Through });
+        }
+        if self.is_paused(inode, &state) {
+            return Ok(Buffered::Wait);
         }
         if !lease_stands {
             return Ok(Buffered::Renew);
         }
         // Prefetched data may keep half of the budget, so a call larger than the other half might never find room.
-        let admitted = self.memory.has_room(len) || self.memory.has_spare(0);
-        if state.writeback.blocks_writers() || !admitted {
+        let fits = self.memory.has_room(span.len) || self.memory.has_spare(0);
+        if state.writeback.blocks_writers() || !fits {
             self.pump(inode, &mut state);
             return Ok(Buffered::Wait);
         }
-        let at = if append { state.size.visible() } else { offset };
+        if must_admit && !self.try_admit(inode, &mut state, span) {
+            return Ok(Buffered::Admit);
+        }
+        let at = span.range(state.size.visible()).start;
         self.memory.add(state.buffer_write(at, data));
         self.memory.free(state.note_write());
         open.note_write(&state);
@@ -209,7 +226,8 @@ impl<N: Net> Shared<N> {
             let place = match done.pieces.get(&key) {
                 Some(put) => {
                     let place = self.write_place(inode, piece.index, None, None, until).await?;
-                    let kept = place.chunk() == put.chunk;
+                    let kept = place.chunk() == put.chunk
+                        || Box::pin(self.was_cloned(inode, put, &place, until)).await?;
                     if append && !kept {
                         // The chunk is gone, so the append starts again at the current end.
                         *done = Placed::default();
@@ -228,8 +246,8 @@ impl<N: Net> Shared<N> {
                         place => place?,
                     };
                     let end = piece.offset + u64::from(piece.range.len);
-                    let put = PutPiece { chunk: place.chunk(), epoch: place.capability.size_epoch, end };
-                    done.pieces.insert(key, put);
+                    let Capability { chunk, version, size_epoch, .. } = place.capability;
+                    done.pieces.insert(key, PutPiece { chunk, version, epoch: size_epoch, end });
                     place
                 }
             };
@@ -245,6 +263,24 @@ impl<N: Net> Shared<N> {
             epoch = Some(under);
         }
         Ok(Some(epoch.unwrap_or(inode.size_epoch())))
+    }
+
+    /// Returns whether a snapshot finalized a piece's chunk before `place` replaced it. The piece has then taken effect.
+    async fn was_cloned(
+        &self,
+        inode: &Inode,
+        put: &PutPiece,
+        place: &ChunkPlace,
+        until: Until,
+    ) -> Result<bool> {
+        if place.new {
+            return Ok(false);
+        }
+        match self.place_to_sync(inode, (place.index, put.chunk), put.version, None, until).await {
+            Err(Refused::Final(Error::Exists)) => Ok(true),
+            Ok(_) | Err(Refused::Final(Error::Stale) | Refused::WritesLost) => Ok(false),
+            Err(refused) => Err(refused.into()),
+        }
     }
 
     /// `hole`: up to `end` nothing was written.
@@ -281,7 +317,9 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Result<usize> {
         let inode = &open.inode;
-        self.check_writer(open, offset, len_of(data.len())?, append)?;
+        let span = Span { offset, len: len_of(data.len())?, append };
+        self.check_writer(open, offset, span.len, append)?;
+        let mut debit = None;
         loop {
             let mut changed = std::pin::pin!(inode.changed.notified());
             changed.as_mut().enable();
@@ -289,11 +327,17 @@ impl<N: Net> Shared<N> {
             freed.as_mut().enable();
             // A write grant can arrive during a write-through append. The cached size is behind until that append commits.
             let turn = if append { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
-            let buffered = self.buffer(open, offset, data, append)?;
+            let buffered = self.buffer(open, span, data, debit.is_some())?;
             drop(turn);
             match buffered {
                 Buffered::Done => return Ok(data.len()),
                 Buffered::Renew => self.renew(until).await?,
+                Buffered::Admit => {
+                    let admitted = debit.insert(Box::pin(self.admit(inode, span, until)).await?);
+                    if inode.lock().may_buffer() {
+                        Box::pin(self.allocate_for(admitted, span, until)).await?;
+                    }
+                }
                 Buffered::Through => {
                     if self.write_through(open, offset, data, append, done, until).await? {
                         return Ok(data.len());
@@ -325,10 +369,11 @@ impl<N: Net> Shared<N> {
     ) -> Option<Result<usize>> {
         let open = handle.open();
         let _turn = if append { Some(open.inode.append_turn.try_lock().ok()?) } else { None };
-        let checked = len_of(data.len()).and_then(|len| self.check_writer(&open, offset, len, append));
-        match checked.and_then(|()| self.buffer(&open, offset, data, append)) {
+        let span = Span { offset, len: data.len() as u64, append };
+        let checked = self.check_writer(&open, offset, span.len, append);
+        match checked.and_then(|()| self.buffer(&open, span, data, false)) {
             Ok(Buffered::Done) => Some(Ok(data.len())),
-            Ok(Buffered::Wait | Buffered::Renew | Buffered::Through) => None,
+            Ok(Buffered::Wait | Buffered::Admit | Buffered::Renew | Buffered::Through) => None,
             Err(error) if open.inode.ended_with(error) && !handle.is_stale() => None,
             Err(error) => Some(Err(error)),
         }

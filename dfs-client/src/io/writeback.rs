@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dfs_proto::meta::{AskSize, TellSize};
-use dfs_proto::planted;
+use dfs_proto::{planted, trace};
 
 use crate::chunk::Put;
 use crate::deadline::Until;
@@ -109,6 +109,9 @@ impl<N: Net> Shared<N> {
                 if !state.is_dead() && !planted!(LossNotLatched) {
                     state.errors.set(error);
                 }
+                if error == Error::Quota {
+                    state.budget.limit();
+                }
             }
         }
         self.pump(inode, &mut state);
@@ -139,11 +142,29 @@ impl<N: Net> Shared<N> {
 
     /// Flushes the file: drains the write buffer, then commits.
     pub(crate) async fn settle(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
-        let writes = inode.lock().writeback.writes();
+        let (writes, accepted) = {
+            let state = inode.lock();
+            (state.writeback.writes(), state.budget.accepted())
+        };
         self.drain(inode, until).await?;
         self.commit(inode, Extra::default(), until).await?;
-        inode.lock().writeback.note_flushed(writes);
+        let mut state = inode.lock();
+        state.writeback.note_flushed(writes);
+        state.budget.note_committed(accepted);
         Ok(())
+    }
+
+    /// Flushes the file in a task of its own, for a caller that may be cancelled.
+    pub(crate) async fn settle_detached(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+        let flush = trace::carry(async move { shared.settle(&inode, until).await });
+        self.runtime.spawn(flush).await.map_err(|_| Error::Io)?
+    }
+
+    /// Commits a change that bypassed the write buffer, if a pause does not allow it to stay uncommitted.
+    pub(super) async fn commit_if_paused(&self, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        let is_paused = self.is_paused(inode, &inode.lock());
+        if is_paused { Box::pin(self.commit(inode, Extra::default(), until)).await } else { Ok(()) }
     }
 
     /// Commits the acknowledged size, the mtime and any deferred attribute change.
@@ -204,6 +225,8 @@ impl<N: Net> Shared<N> {
                 match shared.settle(&inode, shared.patience()).await {
                     // Of a file that is gone nothing is left to write.
                     Ok(()) | Err(Error::Stale) => {}
+                    // The connection task has logged the reason.
+                    Err(Error::Access) if shared.session.view().denied => {}
                     // What stays unsettled is tried again, and close tells the program.
                     Err(error) => {
                         log::warn!(ino:% = inode.ino; "writeback failed: {error}; retrying");

@@ -7,7 +7,7 @@ use dfs_proto::meta::{Attr, Commit, FileKind, Getattr, SetTime};
 
 use crate::client::Client;
 use crate::config::Caller;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, check_live};
 use crate::inode::{FileHandle, Gate, SetAttrs};
 use crate::lease::ToldAttr;
 use crate::mutex::lock;
@@ -67,6 +67,7 @@ impl<N: Net> Client<N> {
         set: SetAttrs,
         caller: Caller,
     ) -> Result<Attr> {
+        check_live(ino)?;
         let shared = &self.shared;
         let until = shared.patience();
         loop {
@@ -109,8 +110,12 @@ impl<N: Net> Client<N> {
         self.shared.set_while_making(&inode, set, caller)
     }
 
-    /// Sets an inode's atime to the current time, and changes no other timestamp. Requires no permission.
+    /// Sets an inode's atime to the current time, and changes no other timestamp. Requires no permission. Does nothing in a
+    /// snapshot.
     pub async fn accessed(&self, ino: Ino) -> Result<()> {
+        if ino.is_in_snapshot() {
+            return Ok(());
+        }
         let request = Commit { atime: Some(SetTime::Now), ..Commit::nothing(ino, SizeEpoch(0)) };
         let done = self.shared.ask(&request).await;
         self.shared.changed_attrs(ino);

@@ -2,9 +2,8 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
-    Attr, Creds, FileKind, FsStats, Getxattr, InodeFlags, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name,
-    NewMode, Readdir, Readlink, Removed, Rename, RenameMode, RenameWhiteout, Renamed, Rmdir, Statfs, Symlink,
-    Unlink,
+    Attr, Creds, FileKind, Getxattr, InodeFlags, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name, NewMode,
+    Readdir, Readlink, Removed, Rename, RenameMode, RenameWhiteout, Renamed, Rmdir, Symlink, Unlink,
 };
 use dfs_proto::request::Request;
 
@@ -49,7 +48,7 @@ impl<N: Net> Shared<N> {
     /// on an unknown operation, so the client probes for the inode flags, which arrived in the same version.
     pub(crate) async fn require_format_2(&self) -> Result<()> {
         match self
-            .ask(&Getxattr { ino: Ino::ROOT, name: Name::from(InodeFlags::XATTR) })
+            .ask(&Getxattr { ino: self.net.export().root, name: Name::from(InodeFlags::XATTR) })
             .await
             .map_err(Error::from)
         {
@@ -221,7 +220,7 @@ impl<N: Net> Client<N> {
             .body;
         shared.changed_attrs(removed.ino);
         if removed.nlink == 0 {
-            shared.io.forget_unsynced(removed.ino);
+            // Its unsynced state stays, because the file can come back from the trash.
             shared.was_removed(removed.ino);
         }
         Ok(removed)
@@ -235,6 +234,7 @@ impl<N: Net> Client<N> {
             .change_names(caller, &[parent], |creds| Rmdir { parent, name: name.clone(), creds })
             .await?
             .body;
+        shared.changed_attrs(removed.ino);
         shared.dir_gone(removed.ino);
         Ok(removed)
     }
@@ -283,17 +283,16 @@ impl<N: Net> Client<N> {
         shared.changed_attrs(renamed.ino);
         if mode == RenameMode::Exchange {
             // The answer does not name the other one, whose ctime has moved as well. It has our name now.
-            let other = self.lookup(from.0, from.1, Caller::default()).await.ok();
+            let other = self.lookup(from.0, from.1, caller).await.ok();
             renamed.replaced = other.map(|other| Removed { ino: other.attr.ino, nlink: other.attr.nlink });
         }
         if let Some(replaced) = renamed.replaced {
             shared.changed_attrs(replaced.ino);
+            if mode != RenameMode::Exchange {
+                // A replaced directory can come back from the trash, and the master then no longer reports its changes.
+                shared.dir_gone(replaced.ino);
+            }
         }
         Ok(renamed)
-    }
-
-    /// Returns the filesystem's capacity and usage.
-    pub async fn statfs(&self) -> Result<FsStats> {
-        Ok(self.shared.ask(&Statfs {}).await?)
     }
 }

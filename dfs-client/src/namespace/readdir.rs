@@ -132,6 +132,9 @@ impl<N: Net> Client<N> {
 
     /// Makes the changes to the directory's entries durable.
     pub async fn fsyncdir(&self, dir: &DirHandle) -> Result<()> {
+        if dir.inner.ino.is_in_snapshot() {
+            return Ok(());
+        }
         let shared = &self.shared;
         let synced = self.sync_dir(dir.inner.ino).await;
         if lock(&shared.namespace.dir_changes).report(dir.inner.ino) {
@@ -146,14 +149,15 @@ impl<N: Net> Client<N> {
     /// If the master cannot be reached in time or refuses a deferred change.
     pub async fn sync_attrs(&self, ino: Ino) -> Result<()> {
         self.shared.settle_pending(ino, self.shared.patience()).await?;
-        self.sync_dir(Ino::ROOT).await
+        self.sync_dir(self.export().root).await
     }
 
     async fn sync_dir(&self, dir: Ino) -> Result<()> {
         let shared = &self.shared;
         let incarnation = shared.session.incarnation();
         let (seen, durable) = shared.session.log_seen();
-        if seen <= durable {
+        // A read-only client has changed nothing, and may not commit.
+        if seen <= durable || self.export().read_only {
             return Ok(());
         }
         let until = shared.patience();

@@ -3,10 +3,11 @@
 use dfs_proto::acl::{self, Acl};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Getattr, Getxattr, InodeFlags, Listxattr, Name, Removexattr, Setxattr, SetxattrMode};
+use dfs_proto::protect::USAGE_XATTR;
 
 use crate::client::Client;
 use crate::config::Caller;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, check_live};
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 
@@ -29,6 +30,12 @@ impl<N: Net> Client<N> {
             if !answer.body.xattrs {
                 return Err(Error::NoData);
             }
+        }
+        if name == USAGE_XATTR
+            && let Some(inode) = shared.inode(ino)
+        {
+            // A file's usage includes its buffered writes, as its size does.
+            Box::pin(shared.settle_detached(&inode, shared.patience())).await?;
         }
         if is_acl(name) {
             // A mode that was set while the file is being made has changed its ACL.
@@ -64,6 +71,7 @@ impl<N: Net> Client<N> {
         mode: SetxattrMode,
         caller: Caller,
     ) -> Result<()> {
+        check_live(ino)?;
         let shared = &self.shared;
         if self.try_setxattr(ino, name, value, caller) {
             return Ok(());
@@ -98,6 +106,7 @@ impl<N: Net> Client<N> {
 
     /// Removes an extended attribute.
     pub async fn removexattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Result<()> {
+        check_live(ino)?;
         let shared = &self.shared;
         if is_acl(name) && self.is_bare(ino) {
             // Programs that copy directories take the ACL away that they may have inherited.

@@ -3,22 +3,29 @@
 //! A server under the same kernel is reached over its Unix socket when its path can be opened: it is faster, and a chunk
 //! server's refusal there proves that the process is dead, which TCP never does.
 
+mod holder;
+
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::path::Path;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use dfs_proto::conn::{
-    BadEndpoint, CallError, CallsOnly, Conn, ConnError, DialError, Endpoint, Handler, Hello, LeaderDial,
-    MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, port,
+    BadEndpoint, CallError, CallsOnly, Conn, ConnError, DialError, Endpoint, Handler, Hello, Keyring,
+    LeaderDial, MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, port,
 };
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::ids::{ClusterId, OsBootId};
+use dfs_proto::ids::{ClusterId, OsBootId, ServerNum};
 use dfs_proto::meta::ServerAddr;
+use dfs_proto::security::{Export, PrincipalRole};
+use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use rustix::time::{ClockId, clock_gettime};
 
+use self::holder::Holder;
 use crate::client::Client;
+use crate::mutex::lock;
 use crate::net::{LinkId, Net, NetError, Notice, Notices, Peer};
 
 /// How the network is set up.
@@ -55,13 +62,33 @@ struct Inner {
     found: OnceLock<ClusterId>,
     servers: Pool,
     resolver: Resolver,
+    keyring: Keyring,
+    /// Why the default credential cannot be used. Nothing is dialled then.
+    bad_credential: Option<String>,
+    holder: Holder,
+    /// The last logged reason for which each chunk server's handshake failed.
+    denials: Mutex<BTreeMap<ServerNum, String>>,
 }
 
 impl TcpNet {
-    /// Creates the network. Connections are made on demand.
+    /// Creates the network, with the client credential that `dfs join` stored for this user, if there is one. Connections
+    /// are made on demand, and fail if that file is damaged.
     #[must_use]
     pub fn new(config: TcpConfig) -> TcpNet {
-        let hello = Hello::new(Role::Client, config.name.clone(), config.cluster);
+        match open_keyring(None) {
+            Ok(keyring) => TcpNet::with_keyring(config, keyring),
+            Err(error) => TcpNet::build(config, Keyring::default(), Some(error.to_string())),
+        }
+    }
+
+    /// Creates the network with the credential of `keyring`; see [`open_keyring`].
+    #[must_use]
+    pub fn with_keyring(config: TcpConfig, keyring: Keyring) -> TcpNet {
+        TcpNet::build(config, keyring, None)
+    }
+
+    fn build(config: TcpConfig, keyring: Keyring, bad_credential: Option<String>) -> TcpNet {
+        let hello = Hello::new(Role::Client, config.name.clone(), config.cluster).with_keyring(&keyring);
         let servers = Pool::new(hello, Arc::new(CallsOnly), config.dial_timeout);
         // One malformed address does not disable the others.
         let (valid, invalid): (Vec<_>, Vec<_>) =
@@ -76,12 +103,32 @@ impl TcpNet {
                 found: OnceLock::new(),
                 servers,
                 resolver: Resolver::default(),
+                keyring,
+                bad_credential,
+                holder: Holder::default(),
+                denials: Mutex::default(),
             }),
         }
     }
 }
 
+/// Opens the credential in `file`, or else this user's default client credential. The path `none` selects plaintext. A
+/// default credential that does not exist yet is used as soon as it appears.
+///
+/// # Errors
+/// If the file cannot be read or is damaged, or `file` does not exist.
+pub fn open_keyring(file: Option<&Path>) -> io::Result<Keyring> {
+    dfs_auth::keyring(file, &dfs_auth::paths::default_credential(PrincipalRole::Client))
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot read the credential {error}")))
+}
+
 impl Client<TcpNet> {
+    /// Returns whether the client has authenticated itself with a credential.
+    #[must_use]
+    pub fn is_authenticated(&self) -> bool {
+        self.shared.net.inner.holder.is_set()
+    }
+
     /// Returns the configured addresses of the masters, followed by those learned from the leader.
     #[must_use]
     pub fn masters(&self) -> Vec<String> {
@@ -107,13 +154,15 @@ impl Net for TcpNet {
 
     async fn dial_master(&self, notices: Notices) -> Result<LinkId, NetError> {
         let inner = &self.inner;
+        if let Some(why) = &inner.bad_credential {
+            return Err(NetError::Status(Status::NotPermitted, why.clone()));
+        }
         let masters = inner.masters.as_ref().map_err(|error| {
             log::warn!("cannot connect to the master: {error}");
             NetError::Unreachable { dead: false }
         })?;
-        let cluster = inner.config.cluster.or_else(|| inner.found.get().copied());
         let dial = LeaderDial {
-            hello: Hello::new(Role::Client, inner.config.name.clone(), cluster),
+            hello: inner.hello(),
             handler: Arc::new(MasterHandler { notices }),
             limit: inner.config.dial_timeout,
             near: inner.config.unix,
@@ -127,9 +176,22 @@ impl Net for TcpNet {
         })?;
         // The first cluster that replies is the only one accepted afterwards.
         let _ = inner.found.set(welcome.cluster);
+        inner.servers.set_hello(inner.hello());
+        match inner.holder.adopt(&conn, &inner.keyring) {
+            Ok(true) => inner.servers.close_all(),
+            Ok(false) => {}
+            Err(changed) => {
+                conn.close();
+                return Err(NetError::Status(Status::Access, changed.to_string()));
+            }
+        }
         let link = LinkId(conn.id());
         lock(&inner.links).insert(link, conn);
         Ok(link)
+    }
+
+    fn export(&self) -> Export {
+        self.inner.holder.export()
     }
 
     fn hang_up(&self, link: LinkId) {
@@ -150,6 +212,7 @@ impl Net for TcpNet {
         conn.call_frame(out, deadline).await.map_err(|error| {
             if let Peer::Server(addr) = to {
                 self.inner.resolver.refresh(&addr.tcp);
+                self.inner.follow_credential();
             }
             call_error(error)
         })
@@ -157,6 +220,40 @@ impl Net for TcpNet {
 }
 
 impl Inner {
+    fn hello(&self) -> Hello {
+        let cluster = self.config.cluster.or_else(|| self.found.get().copied());
+        Hello::new(Role::Client, self.config.name.clone(), cluster).with_keyring(&self.keyring)
+    }
+
+    /// Closes the master link if its credential was replaced. New connections to chunk servers already use the new one,
+    /// for which the link's capabilities are not valid.
+    fn follow_credential(&self) {
+        if self.holder.is_replaced(&self.keyring) {
+            lock(&self.links).values().for_each(Conn::close);
+        }
+    }
+
+    /// Converts a failed dial of a chunk server. A failed authentication says nothing about the file: the client tries other
+    /// replicas and probes the master, which alone decides whether the credential is valid.
+    fn server_error(&self, server: ServerNum, error: &DialError) -> NetError {
+        log::debug!("cannot connect to chunk server {server}: {error}");
+        let DialError::Connect(error) = error else { return endpoint_error(error) };
+        let cause = if let ConnError::BackedOff { last, .. } = error { last } else { error };
+        if !matches!(
+            cause,
+            ConnError::Untrusted { .. }
+                | ConnError::WrongCluster { .. }
+                | ConnError::Handshake { status: Status::Access | Status::WrongCluster, .. }
+        ) {
+            return dial_error(error);
+        }
+        let why = cause.to_string();
+        if lock(&self.denials).insert(server, why.clone()).as_ref() != Some(&why) {
+            log::warn!("cannot use chunk server {server}: {why}");
+        }
+        NetError::Status(Status::NotServing, why)
+    }
+
     async fn server(&self, addr: &ServerAddr) -> Result<Conn, NetError> {
         if let Some(path) = &addr.unix
             && self.config.unix
@@ -172,10 +269,7 @@ impl Inner {
                 Err(error) => log::debug!("cannot connect to chunk server {}: {error}", addr.num),
             }
         }
-        self.resolver.get(&self.servers, &addr.tcp).await.map_err(|error| {
-            log::debug!("cannot connect to chunk server {}: {error}", addr.num);
-            endpoint_error(&error)
-        })
+        self.resolver.get(&self.servers, &addr.tcp).await.map_err(|error| self.server_error(addr.num, &error))
     }
 }
 
@@ -221,16 +315,15 @@ fn endpoint_error(error: &DialError) -> NetError {
     match error {
         DialError::Lookup(_) => NetError::Unreachable { dead: false },
         DialError::Connect(error) => dial_error(error),
-        DialError::NoLeader(why) => NetError::Status(dfs_proto::status::Status::NotLeader, why.clone()),
+        DialError::NoLeader(why) => NetError::Status(Status::NotLeader, why.clone()),
     }
 }
 
 fn dial_error(error: &ConnError) -> NetError {
     match error {
         ConnError::Handshake { status, detail, .. } => NetError::Status(*status, detail.clone()),
-        ConnError::WrongCluster { .. } => {
-            NetError::Status(dfs_proto::status::Status::WrongCluster, error.to_string())
-        }
+        ConnError::WrongCluster { .. } => NetError::Status(Status::WrongCluster, error.to_string()),
+        ConnError::Untrusted { .. } => NetError::Status(Status::NotPermitted, error.to_string()),
         other => NetError::Unreachable { dead: other.proves_death() },
     }
 }
@@ -243,8 +336,4 @@ fn call_error(error: CallError) -> NetError {
         CallError::Connect(error) => dial_error(&error),
         CallError::Decode(_) | CallError::Encode(_) | CallError::TooLong(_) => NetError::Malformed,
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dfs_proto::units::BLOCK_SIZE;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -27,6 +28,9 @@ impl<N: Net> Client<N> {
 
     /// Writes all of `data` at `offset`, or at the end of the file if `append`. Under a write grant the data is
     /// buffered. Otherwise it is on all replicas, and the size is committed, when this returns.
+    ///
+    /// # Errors
+    /// [`Error::Quota`] if the data does not fit under a quota. Earlier writes are not affected.
     pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
         let until = self.shared.patience();
         loop {
@@ -111,17 +115,24 @@ impl<N: Net> Client<N> {
             .await
     }
 
-    /// Checks that the cluster has free space for the part of `len` bytes at `offset` that is beyond the end of the
-    /// file. No space is reserved: replicas are as sparse as the file.
+    /// Checks that the quotas and the cluster have space for the part of `len` bytes at `offset` that is not allocated
+    /// yet. No space is allocated: replicas are as sparse as the file.
     ///
     /// # Errors
-    /// [`Error::NoSpace`] if it has not.
+    /// [`Error::Quota`] or [`Error::NoSpace`] if they have not.
     pub async fn check_room(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
-        let check =
-            |open: Arc<OpenFile>| std::future::ready(self.shared.check_writer(&open, offset, len, false));
-        self.shared.across_sessions(handle, self.shared.patience(), check).await?;
-        let size = self.getattr(handle.ino()).await?.size;
-        let more = offset.saturating_add(len).saturating_sub(size.max(offset));
+        let (shared, until) = (&self.shared, self.shared.patience());
+        let check = |open: Arc<OpenFile>| std::future::ready(shared.check_writer(&open, offset, len, false));
+        shared.across_sessions(handle, until, check).await?;
+        let attr = self.getattr(handle.ino()).await?;
+        let beyond = |size: u64| offset.saturating_add(len).saturating_sub(size.max(offset));
+        // The positions of holes are unknown, so every allocated block is assumed to lie in the range.
+        let buffered = attr.size.saturating_sub(handle.open().inode.lock().size.committed());
+        let holes = len.saturating_sub(attr.blocks.saturating_mul(512).saturating_add(buffered));
+        let needed = holes.max(beyond(attr.size.next_multiple_of(BLOCK_SIZE.into())));
+        let check = |open: Arc<OpenFile>| async move { shared.check_quota(&open.inode, needed, until).await };
+        shared.across_sessions(handle, until, check).await?;
+        let more = beyond(attr.size);
         if more > 0 && more > self.statfs().await?.free_bytes { Err(Error::NoSpace) } else { Ok(()) }
     }
 

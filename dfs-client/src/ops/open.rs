@@ -5,9 +5,10 @@ use dfs_proto::meta::{Access, Create, CreateUnnamed, Created, Name, NewMode};
 
 use crate::client::Client;
 use crate::config::Caller;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, check_live};
 use crate::file::{Installed, OpenMode, OpenTurn, Opening, Truncate};
 use crate::inode::FileHandle;
+use crate::io::Cut;
 use crate::lease::{Told, ToldAttr};
 use crate::net::Net;
 use crate::rpc::{Answer, Scope};
@@ -78,7 +79,7 @@ impl<N: Net> Client<N> {
         } else {
             Told::default()
         };
-        let Answer { body: Created { opened, .. }, index, link, .. } = answer;
+        let Answer { body: Created { opened, .. }, index, link, sent, .. } = answer;
         if made {
             shared.dir_was_changed(parent, index);
         }
@@ -89,7 +90,7 @@ impl<N: Net> Client<N> {
         shared.note_attr(&opened.attr, told);
         let truncate = truncate.then_some(Truncate::Blind);
         let new = Opening { handle, access, truncate };
-        let cut = match shared.install(new, Answer { body: opened, index, link, dirs: None, told }) {
+        let cut = match shared.install(new, Answer { body: opened, index, link, sent, dirs: None, told }) {
             Installed::Open(attr, file) => {
                 let open = file.open();
                 let mut state = open.inode.lock();
@@ -117,8 +118,11 @@ impl<N: Net> Client<N> {
     /// Opens a regular file. `truncate` is O_TRUNC. The caller must pass the handle to [`Client::release`] when it is
     /// done.
     pub async fn open(&self, ino: Ino, access: Access, truncate: bool, caller: Caller) -> Result<FileHandle> {
+        if access.write || truncate {
+            check_live(ino)?;
+        }
         let shared = &self.shared;
-        let until = shared.patience();
+        let (until, caller) = (shared.patience(), shared.mapped(caller));
         shared.settle_pending(ino, until).await?;
         if !access.write
             && !truncate
@@ -129,6 +133,15 @@ impl<N: Net> Client<N> {
         }
         let cut = if truncate { shared.cut_for_open(ino, until).await? } else { None };
         let _turn = OpenTurn::begin(shared);
+        if access.write && cut.as_ref().is_some_and(Cut::holds_data) {
+            // A snapshot delays write opens until the buffered data is flushed, which the closed gate would prevent.
+            drop(cut);
+            let in_two_steps = async {
+                let (_, file) = shared.open_file(ino, access, OpenMode::Plain, caller, until).await?;
+                shared.cut_again(file, caller, until).await
+            };
+            return Ok(Box::pin(in_two_steps).await?.1);
+        }
         let how = if cut.is_some() { Truncate::Gated } else { Truncate::Blind };
         let mode = if truncate { OpenMode::Truncate(how) } else { OpenMode::Plain };
         let (_, file) = shared.open_file(ino, access, mode, caller, until).await?;

@@ -9,6 +9,7 @@ use dfs_proto::header::Words;
 use dfs_proto::ids::{LogIndex, RequestId};
 use dfs_proto::meta::{Attr, Creds, PROMISED, changed_dirs};
 use dfs_proto::request::Request;
+use dfs_proto::units::Micros;
 
 use crate::config::Caller;
 use crate::deadline::Until;
@@ -39,6 +40,8 @@ pub(crate) enum Refused {
     Groups,
     #[error("the session ended")]
     SessionLost,
+    #[error("a recovery lost unsynced writes")]
+    WritesLost,
 }
 
 impl From<Refused> for Error {
@@ -46,7 +49,7 @@ impl From<Refused> for Error {
         match refused {
             Refused::Final(error) => error,
             Refused::Groups => Error::Access,
-            Refused::OldEpoch | Refused::SessionLost => Error::Io,
+            Refused::OldEpoch | Refused::SessionLost | Refused::WritesLost => Error::Io,
         }
     }
 }
@@ -63,6 +66,8 @@ pub(crate) struct Answer<T> {
     pub(crate) body: T,
     pub(crate) index: LogIndex,
     pub(crate) link: LinkId,
+    /// When the request was sent.
+    pub(crate) sent: Micros,
     /// The attributes of the directories that the request changed. The caller passes them to the cache.
     pub(crate) dirs: Option<Vec<Attr>>,
     /// Whether what it tells may be believed.
@@ -122,7 +127,7 @@ impl<N: Net> Shared<N> {
                     let index = LogIndex(frame.header.words.word0);
                     let promised = frame.header.flags.contains(PROMISED);
                     let told = lock(&self.leases).told(count, sent, promised);
-                    return Ok(Answer { body, index, link, dirs: changed_dirs(&frame.payload), told });
+                    return Ok(Answer { body, index, link, sent, dirs: changed_dirs(&frame.payload), told });
                 }
                 Err(error) => error,
             };
@@ -192,16 +197,17 @@ impl<N: Net> Shared<N> {
             }
             MasterNext::Groups => Err(Refused::Groups),
             MasterNext::OldEpoch => Err(Refused::OldEpoch),
+            MasterNext::WritesLost => Err(Refused::WritesLost),
             MasterNext::Fail(error) => Err(Refused::Final(error)),
         }
     }
 
-    /// The link, as soon as there is one.
+    /// Waits for the link. Fails with `Access` while the master refuses this client's credential.
     pub(crate) async fn link(&self, until: Until) -> Result<(LinkId, u64)> {
         let found = self.session.wait_for(|view| match view.link {
             _ if view.closed => Some(Err(Error::Io)),
             Some(link) => Some(Ok((link, view.incarnation))),
-            None => None,
+            None => view.denied.then_some(Err(Error::Access)),
         });
         until.bound(found).await?
     }
@@ -222,7 +228,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Sends a request as the caller. Repeats it with the caller's groups if the master needs them, or if it refused
-    /// a call that a kernel has authorized.
+    /// a call that a kernel has authorized. The master ignores a kernel's authorization if it maps users.
     pub(crate) async fn ask_as<R: Request>(
         &self,
         caller: Caller,
@@ -231,7 +237,7 @@ impl<N: Net> Shared<N> {
         make: impl Fn(Creds) -> R + Send,
     ) -> Result<Answer<R::Reply>> {
         let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
-        let checked = self.upcalls.kernel_checks_permissions();
+        let checked = self.upcalls.kernel_checks_permissions() && !self.squashes();
         {
             // Gone before the second question: the future of every request would have room for both.
             let request = make(creds.clone());

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dfs_proto::security::CROSS_EXPORT;
 use dfs_proto::status::Status;
 
 use crate::error::Error;
@@ -50,6 +51,8 @@ pub(crate) enum MasterNext {
     Fail(Error),
     /// The writes were made under an older truncation epoch.
     OldEpoch,
+    /// A recovery lost the writes that are to be synced.
+    WritesLost,
 }
 
 /// After a try at the master.
@@ -65,6 +68,8 @@ pub(crate) fn after_master(error: &NetError) -> MasterNext {
         Status::NoSession => MasterNext::NoSession,
         Status::NeedGroups => MasterNext::Groups,
         Status::OldEpoch => MasterNext::OldEpoch,
+        Status::Lost => MasterNext::WritesLost,
+        CROSS_EXPORT => MasterNext::Fail(Error::CROSS_EXPORT),
         other => MasterNext::Fail(Error::from_status(other)),
     }
 }

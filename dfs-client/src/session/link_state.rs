@@ -14,6 +14,8 @@ pub(crate) struct View {
     pub(crate) link: Option<LinkId>,
     pub(crate) incarnation: u64,
     pub(crate) closed: bool,
+    /// The master refuses the credential.
+    pub(crate) denied: bool,
 }
 
 /// A [`View`] that can be waited for.

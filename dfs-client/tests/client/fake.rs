@@ -2,6 +2,7 @@
 //! (replication is not what is tested here), and faults on demand. Time is tokio's paused clock.
 
 mod master;
+mod protection;
 mod servers;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -20,6 +21,7 @@ use dfs_proto::units::Micros;
 use tokio::time::Instant;
 
 pub(crate) use master::{File, Master};
+pub(crate) use protection::ALLOWANCE;
 pub(crate) use servers::Servers;
 
 pub(crate) const CHUNK: u32 = 64 << 10;
@@ -271,7 +273,10 @@ impl FakeNet {
                     return Err(NetError::Closed);
                 }
                 world.log.push(frame.header.op);
-                let reply = world.master.serve(*link, frame, now);
+                let reply = match world.protect(frame).transpose() {
+                    Some(reply) => reply.map(|reply| world.master.stamped(reply, now)),
+                    None => world.master.serve(*link, frame, now),
+                };
                 for (chunk, offset, epoch) in std::mem::take(&mut world.master.zeros) {
                     world.servers.zero(chunk, offset, epoch);
                 }

@@ -18,8 +18,10 @@ mod kept;
 mod locks;
 mod model;
 mod promises;
+mod quotas;
 mod rare_paths;
 mod sessions;
+mod snapshots;
 mod zeros;
 
 use bytes::Bytes;

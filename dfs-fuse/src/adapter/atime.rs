@@ -29,11 +29,12 @@ impl Shared {
         self.mount_flags.get().atime == Atime::Strict
     }
 
-    /// Whether reading through a descriptor with these flags of open(2) is an access.
-    pub(super) fn notes_access(&self, flags: i32) -> bool {
+    /// Returns whether a read through a descriptor with these flags of open(2) can update the inode's atime.
+    pub(super) fn notes_access(&self, ino: Ino, flags: i32) -> bool {
         let mount = self.mount_flags.get();
         mount.atime != Atime::Never
             && !mount.read_only
+            && !ino.is_in_snapshot()
             && flags & libc::O_NOATIME == 0
             && flags & libc::O_ACCMODE != libc::O_WRONLY
     }
@@ -45,7 +46,7 @@ impl Shared {
 
     /// Before a read is answered, after which the kernel asks for the time anew. No read fails for it.
     pub(super) async fn access(self: &Arc<Self>, ino: Ino) {
-        if self.notes_access(libc::O_RDONLY) && self.atime_may_be_due(ino) {
+        if self.notes_access(ino, libc::O_RDONLY) && self.atime_may_be_due(ino) {
             drop(tokio::time::timeout(WAIT, tokio::spawn(Arc::clone(self).move_atime(ino))).await);
         }
     }

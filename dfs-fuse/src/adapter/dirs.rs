@@ -6,10 +6,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dfs_client::{Error, Told, ToldAttr};
+use dfs_client::fs::common::READ;
+use dfs_client::{Caller, Error, Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
-use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
+use fuser::{Errno, FileHandle, FopenFlags, Generation, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
 
 use super::listed::Cache;
 use super::listing::{Fill, Line, Listing, OpenDir, Sink};
@@ -17,8 +18,20 @@ use super::{GENERATION, Shared, empty};
 use crate::clock;
 use crate::inodes::{CHANGE_MEMORY, NameHash};
 
-pub(crate) fn opendir(shared: &Arc<Shared>, ino: Ino, flags: i32, reply: ReplyOpen) {
-    let notes_access = !shared.mount_flags.get().nodiratime && shared.notes_access(flags);
+pub(crate) fn opendir(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, reply: ReplyOpen) {
+    if !shared.is_mapped(caller) {
+        return open_permitted(shared, ino, flags, reply);
+    }
+    let (checker, then) = (Arc::clone(shared), Arc::clone(shared));
+    let check = async move { checker.check_mapped(caller, ino, READ).await };
+    shared.tasks.run(caller.pid, check, move |result| match result {
+        Ok(()) => open_permitted(&then, ino, flags, reply),
+        Err(code) => reply.error(code),
+    });
+}
+
+fn open_permitted(shared: &Shared, ino: Ino, flags: i32, reply: ReplyOpen) {
+    let notes_access = !shared.mount_flags.get().nodiratime && shared.notes_access(ino, flags);
     let cache = if notes_access && shared.is_strictatime() {
         Cache::Passed
     } else {
@@ -52,6 +65,7 @@ struct Filling<'a> {
     shared: &'a Shared,
     reply: &'a mut ReplyDirectoryPlus,
     dir: Ino,
+    viewer: u32,
     /// How long names may be believed that are shown with the attributes of their listing. Looked up once, for all are of one page: a
     /// callback that comes while the reply is being filled has the kernel drop names that went in before it, and so those that go in
     /// after it.
@@ -77,17 +91,17 @@ impl Sink for Filling<'_> {
                 return self.add_special(ino, "..", next);
             }
         };
-        let Filling { shared, reply, dir, name_ttl } = self;
+        let Filling { shared, reply, dir, viewer, name_ttl } = self;
         // Noted first, see [`Shared::attr_ttl`].
-        shared.inodes.entry(attr, NameHash::of(*dir, &entry.name));
+        let generation = Generation(shared.inodes.entry(attr, NameHash::of(*dir, &entry.name)));
         let name_ttl = if entry.attr.is_some() && attr.told == told {
             *name_ttl.get_or_insert_with(|| shared.callbacks.name_ttl(shared.client.trust_listed(*dir, told)))
         } else {
             shared.name_ttl(*dir, told)
         };
         let ttl = shared.attr_ttl(entry.ino, attr.told).min(name_ttl);
-        let (shown, name) = (shared.shown(attr), OsStr::from_bytes(&entry.name));
-        let full = reply.add(shown.ino, next, name, &ttl, &shown, GENERATION);
+        let (shown, name) = (shared.shown_to(attr, *viewer), OsStr::from_bytes(&entry.name));
+        let full = reply.add(shown.ino, next, name, &ttl, &shown, generation);
         if full {
             shared.inodes.forget(entry.ino, 1);
         }
@@ -115,20 +129,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 pub(crate) fn readdir(
     shared: &Arc<Shared>,
-    pid: u32,
+    caller: Caller,
     fh: FileHandle,
     offset: u64,
     mut reply: ReplyDirectoryPlus,
 ) {
     let Some(dir) = shared.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
     shared.callbacks.lists(dir.dir.ino());
-    let at = At { offset, began: clock::now() };
+    let at = At { offset, began: clock::now(), viewer: caller.uid };
     if fill_at_once(shared, &dir, at, &mut reply) {
         return reply.ok();
     }
     let slot: Slot = Arc::new(Mutex::new(Some(reply)));
     let (lister, other) = (Arc::clone(shared), Arc::clone(&slot));
-    shared.tasks.run(pid, async move { list(&lister, &dir, at, &slot).await }, move |result| {
+    shared.tasks.run(caller.pid, async move { list(&lister, &dir, at, &slot).await }, move |result| {
         if let (Err(code), Some(reply)) = (result, lock(&other).take()) {
             reply.error(code);
         }
@@ -140,10 +154,12 @@ pub(crate) fn readdir(
 struct At {
     offset: u64,
     began: Instant,
+    /// The caller's uid.
+    viewer: u32,
 }
 
 fn fill(shared: &Shared, dir: &OpenDir, at: At, restart: bool, reply: &mut ReplyDirectoryPlus) -> Fill {
-    let mut filling = Filling { shared, reply, dir: dir.dir.ino(), name_ttl: None };
+    let mut filling = Filling { shared, reply, dir: dir.dir.ino(), viewer: at.viewer, name_ttl: None };
     lock(&dir.listing).fill(at.offset, restart, at.began, &mut filling)
 }
 

@@ -7,15 +7,15 @@ use std::time::SystemTime;
 
 use dfs_client::Caller;
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx,
-    ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags,
+    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
+    ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
 };
 
 use super::attr::{self, new_mode};
 use super::entries::{self, AttrReply};
-use super::{Adapter, copy, dirs, files, flags, init, locks, space, xattrs};
+use super::{Adapter, copy, dirs, files, flags, init, locks, space, squash, xattrs};
 use crate::stats::Kind;
 
 /// Returns the request's credentials. The mount is never idmapped, so they are also a new inode's [`Owner`].
@@ -26,7 +26,8 @@ fn caller(req: &Request) -> Caller {
 
 impl Filesystem for Adapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        self.acls = init::negotiate(config, self.shared.max_background, self.shared.locks);
+        let shared = &self.shared;
+        self.acls = init::negotiate(config, shared.max_background, shared.locks, shared.default_permissions);
         Ok(())
     }
 
@@ -395,7 +396,7 @@ impl Filesystem for Adapter {
 
     fn opendir(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         self.guarded(req, Kind::Opendir, ino, || {
-            dirs::opendir(&self.shared, self.inode(ino), flags.0, reply)
+            dirs::opendir(&self.shared, caller(req), self.inode(ino), flags.0, reply)
         });
     }
 
@@ -407,7 +408,7 @@ impl Filesystem for Adapter {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        self.guarded(req, Kind::Readdir, ino, || dirs::readdir(&self.shared, req.pid(), fh, offset, reply));
+        self.guarded(req, Kind::Readdir, ino, || dirs::readdir(&self.shared, caller(req), fh, offset, reply));
     }
 
     fn releasedir(&self, req: &Request, ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
@@ -418,8 +419,16 @@ impl Filesystem for Adapter {
         self.guarded(req, Kind::Fsyncdir, ino, || dirs::fsyncdir(&self.shared, req.pid(), fh, reply));
     }
 
+    fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
+        self.guarded(req, Kind::Access, ino, || {
+            squash::access(&self.shared, caller(req), self.inode(ino), mask.bits(), reply)
+        });
+    }
+
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        self.guarded(req, Kind::Statfs, ino, || entries::statfs(&self.shared, req.pid(), reply));
+        self.guarded(req, Kind::Statfs, ino, || {
+            entries::statfs(&self.shared, req.pid(), self.inode(ino), reply)
+        });
     }
 
     fn setxattr(
@@ -445,7 +454,7 @@ impl Filesystem for Adapter {
             if !self.acls && xattrs::is_acl(name) {
                 return reply.error(Errno::EOPNOTSUPP);
             }
-            xattrs::get(&self.shared, req.pid(), self.inode(ino), name, size, reply)
+            xattrs::get(&self.shared, caller(req), self.inode(ino), name, size, reply)
         });
     }
 

@@ -12,14 +12,14 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, FsStats, NewMode, RenameMode, SetTime};
 use dfs_proto::units::{NAME_MAX, Timespec};
 use fuser::{
-    Errno, FileAttr, FileHandle, INodeNo, RenameFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
-    ReplyStatfs, ReplyStatx, StatxAttr, TimeOrNow,
+    Errno, FileAttr, FileHandle, Generation, INodeNo, RenameFlags, ReplyAttr, ReplyData, ReplyEmpty,
+    ReplyEntry, ReplyStatfs, ReplyStatx, StatxAttr, TimeOrNow,
 };
 
 use super::attr::permissions;
 use super::retries::Cause;
 use super::tasks::code;
-use super::{GENERATION, Shared, empty};
+use super::{GENERATION, Shared, empty, link_code};
 use crate::inodes::{Lag, Mark, NameHash};
 
 /// The unit of sizes in statfs, in bytes.
@@ -55,6 +55,10 @@ impl Shared {
     ///
     /// To be asked once the inode is noted: a callback that comes later waits until the kernel has taken the answer in.
     pub(super) fn attr_ttl(&self, ino: Ino, told: Told) -> Duration {
+        if !self.default_permissions {
+            // The owner depends on the caller; see `Shared::shown_to`.
+            return Duration::ZERO;
+        }
         match self.client.cache_state(ino) {
             CacheState::Granted(left) => left.min(self.client.trust(ino, told)),
             CacheState::Unopened => self.client.trust(ino, told),
@@ -79,11 +83,18 @@ impl Shared {
         move |_| callbacks.doubt(vec![(parent, name)])
     }
 
-    pub(super) fn answer_entry(&self, parent: Ino, name: NameHash, attr: &ToldAttr, reply: ReplyEntry) {
+    pub(super) fn answer_entry(
+        &self,
+        parent: Ino,
+        name: NameHash,
+        attr: &ToldAttr,
+        viewer: u32,
+        reply: ReplyEntry,
+    ) {
         // Noted first: a forget can come as soon as the kernel has the answer.
-        self.inodes.entry(attr, name);
+        let generation = Generation(self.inodes.entry(attr, name));
         let (attr_ttl, name_ttl) = (self.attr_ttl(attr.ino, attr.told), self.entry_ttl(parent, attr.told));
-        reply.entry_with_ttls(&attr_ttl, &name_ttl, &self.shown(attr), GENERATION);
+        reply.entry_with_ttls(&attr_ttl, &name_ttl, &self.shown_to(attr, viewer), generation);
     }
 
     /// There is no such name.
@@ -98,9 +109,9 @@ impl Shared {
         reply.entry_with_ttls(&Duration::ZERO, &ttl, &nothing, GENERATION);
     }
 
-    fn answer_attr(&self, attr: &ToldAttr, reply: AttrReply) {
+    fn answer_attr(&self, attr: &ToldAttr, viewer: u32, reply: AttrReply) {
         self.inodes.attributes(attr);
-        reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.shown(attr));
+        reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.shown_to(attr, viewer));
     }
 
     /// Brings the kernel up to `attr` whether or not it takes the answer in, if other mounts may have changed the file.
@@ -132,17 +143,17 @@ impl Shared {
     }
 
     /// They were changed.
-    fn answer_setattr(&self, mut attr: Attr, truncates: bool, pid: u32, reply: ReplyAttr) {
+    fn answer_setattr(&self, mut attr: Attr, truncates: bool, caller: Caller, reply: ReplyAttr) {
         if self.client.cache_state(attr.ino) == CacheState::Shared {
             // Of no other answer does the kernel take a new mtime in and keep its pages, which may be of before another mount's
             // write. Told a wrong one, it drops them when it asks for the right one, which it does before it uses either.
             attr.mtime.nsec ^= 1;
         }
-        self.force(&attr, truncates, pid, |size| {
+        self.force(&attr, truncates, caller.pid, |size| {
             let attr = Attr { size, ..attr };
             self.inodes.attributes_set(&attr);
             // The kernel takes this answer in whatever it has learned since it asked: it may not believe it long.
-            reply.attr(&Duration::ZERO, &self.shown(&attr));
+            reply.attr(&Duration::ZERO, &self.shown_to(&attr, caller.uid));
         });
     }
 }
@@ -150,17 +161,17 @@ impl Shared {
 /// Runs an operation whose outcome is an entry of the directory.
 fn entry(
     shared: &Arc<Shared>,
-    pid: u32,
+    caller: Caller,
     (parent, name): (Ino, &OsStr),
     operation: impl Future<Output = Result<ToldAttr, Error>> + Send + 'static,
     reply: ReplyEntry,
 ) {
     let (then, hash) = (Arc::clone(shared), NameHash::of(parent, name.as_bytes()));
     let answer = move |result| match result {
-        Ok(attr) => then.answer_entry(parent, hash, &attr, reply),
+        Ok(attr) => then.answer_entry(parent, hash, &attr, caller.uid, reply),
         Err(code) => reply.error(code),
     };
-    shared.tasks.run_or_undo(pid, operation, answer, shared.late_entry(parent, name));
+    shared.tasks.run_or_undo(caller.pid, operation, answer, shared.late_entry(parent, name));
 }
 
 /// A name as it outlives the request.
@@ -170,7 +181,7 @@ fn owned(name: &OsStr) -> Vec<u8> {
 
 pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEntry) {
     if name == "." || name == ".." {
-        return super::export::lookup(shared, caller.pid, parent, name == "..", reply);
+        return super::export::lookup(shared, caller, parent, name == "..", reply);
     }
     if let Some(told) = shared.client.told_absent(parent, name.as_bytes()) {
         return shared.answer_nothing(parent, told, caller.pid, reply);
@@ -179,7 +190,7 @@ pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
     let (finder, then, name) = (Arc::clone(shared), Arc::clone(shared), owned(name));
     let operation = async move { finder.look_up(parent, &name, hash, caller).await };
     shared.tasks.run(caller.pid, operation, move |result| match result {
-        Ok(Some(Found::Inode(attr))) => then.answer_entry(parent, hash, &attr, reply),
+        Ok(Some(Found::Inode(attr))) => then.answer_entry(parent, hash, &attr, caller.uid, reply),
         Ok(Some(Found::Nothing(told))) => then.answer_nothing(parent, told, caller.pid, reply),
         Ok(None) => reply.error(code(Error::Stale)),
         Err(code) => reply.error(code),
@@ -198,10 +209,10 @@ pub(crate) fn getattr(
     if !(for_pages && shared.inodes.lag(ino, |lag| lag.may_be_behind()))
         && let Some(attr) = shared.client.try_getattr(ino)
     {
-        return shared.answer_attr(&attr, reply);
+        return shared.answer_attr(&attr, caller.uid, reply);
     }
     if let Some(attr) = shared.client.try_dir_attr(ino) {
-        return shared.answer_attr(&attr, reply);
+        return shared.answer_attr(&attr, caller.uid, reply);
     }
     let through = fh
         .and_then(|fh| shared.files.get(fh.0))
@@ -228,7 +239,7 @@ pub(crate) fn getattr(
             if for_pages && then.client.cache_state(ino) == CacheState::Shared {
                 attr.attr.mtime = moved_by_any_change(&attr);
             }
-            then.answer_attr(&attr, reply);
+            then.answer_attr(&attr, caller.uid, reply);
         }
         Err(code) => reply.error(code),
     });
@@ -271,11 +282,12 @@ pub(crate) fn setattr(
 ) {
     shared.inodes.lag(ino, Lag::change_asked);
     let truncates = set.size.is_some();
+    let set = SetAttrs { uid: set.uid.map(|uid| shared.meant_owner(uid, caller)), ..set };
     if !shared.is_sync()
         && let Some((attr, flight)) = shared.client.try_setattr(ino, &set, caller)
     {
         shared.inodes.changed(ino);
-        shared.answer_setattr(attr, truncates, caller.pid, reply);
+        shared.answer_setattr(attr, truncates, caller, reply);
         if let Some(flight) = flight {
             shared.tasks.run_on(flight);
         }
@@ -294,7 +306,7 @@ pub(crate) fn setattr(
         Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
-        Ok(attr) => then.answer_setattr(attr, truncates, caller.pid, reply),
+        Ok(attr) => then.answer_setattr(attr, truncates, caller, reply),
         Err(code) => reply.error(code),
     });
 }
@@ -322,7 +334,7 @@ pub(crate) fn mknod(
         maker.sync_entries(&[(parent, &name)]).await?;
         Ok(attr)
     };
-    entry(shared, caller.pid, at, operation, reply);
+    entry(shared, caller, at, operation, reply);
 }
 
 pub(crate) fn mkdir(
@@ -339,7 +351,7 @@ pub(crate) fn mkdir(
         maker.sync_entries(&[(parent, &name)]).await?;
         Ok(attr)
     };
-    entry(shared, caller.pid, at, operation, reply);
+    entry(shared, caller, at, operation, reply);
 }
 
 pub(crate) fn symlink(
@@ -357,7 +369,7 @@ pub(crate) fn symlink(
         maker.sync_entries(&[(parent, &name)]).await?;
         Ok(attr)
     };
-    entry(shared, caller.pid, at, operation, reply);
+    entry(shared, caller, at, operation, reply);
 }
 
 pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &OsStr), reply: ReplyEntry) {
@@ -386,11 +398,12 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
                     parent,
                     hash,
                     &ToldAttr { attr: Attr { size, ..linked.attr }, told },
+                    caller.uid,
                     reply,
                 );
             });
         }
-        Err(code) => reply.error(code),
+        Err(code) => reply.error(link_code(code)),
     });
 }
 
@@ -408,7 +421,9 @@ pub(crate) fn unlink(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
 pub(crate) fn rmdir(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEmpty) {
     let (then, name) = (Arc::clone(shared), owned(name));
     let operation = async move {
-        then.as_remover(&[(parent, &name)], caller, |by| then.client.rmdir(parent, &name, by)).await?;
+        let removed =
+            then.as_remover(&[(parent, &name)], caller, |by| then.client.rmdir(parent, &name, by)).await?;
+        then.inodes.removed(removed.ino);
         then.sync_entries(&[(parent, &name)]).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
@@ -441,6 +456,9 @@ pub(crate) fn rename(
         then.inodes.changed(renamed.ino);
         if let Some(replaced) = renamed.replaced {
             then.inodes.changed(replaced.ino);
+            if mode != RenameMode::Exchange {
+                then.inodes.removed(replaced.ino);
+            }
         }
         then.sync_entries(&[source, target]).await?;
         // The kernel moves what it has found, which another mount may have replaced since. That one's callback waits for the
@@ -456,7 +474,7 @@ pub(crate) fn rename(
         }
         Ok(())
     };
-    shared.tasks.run(caller.pid, operation, empty(reply));
+    shared.tasks.run(caller.pid, operation, |result| empty(reply)(result.map_err(link_code)));
 }
 
 fn rename_mode(flags: RenameFlags) -> Option<RenameMode> {
@@ -471,9 +489,9 @@ fn rename_mode(flags: RenameFlags) -> Option<RenameMode> {
     }
 }
 
-pub(crate) fn statfs(shared: &Arc<Shared>, pid: u32, reply: ReplyStatfs) {
+pub(crate) fn statfs(shared: &Arc<Shared>, pid: u32, ino: Ino, reply: ReplyStatfs) {
     let client = shared.client.clone();
-    shared.tasks.run(pid, async move { client.statfs().await }, |result| match result {
+    shared.tasks.run(pid, async move { client.statfs_at(ino).await }, |result| match result {
         Ok(stats) => answer_statfs(stats, reply),
         Err(code) => reply.error(code),
     });

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use dfs_client::{Error, ToldAttr};
+use dfs_client::{Caller, Error, ToldAttr};
 use dfs_proto::ids::Ino;
 use fuser::ReplyEntry;
 
 use super::Shared;
 
 /// Replies with the inode itself, or with its parent directory.
-pub(super) fn lookup(shared: &Arc<Shared>, pid: u32, ino: Ino, parent: bool, reply: ReplyEntry) {
+pub(super) fn lookup(shared: &Arc<Shared>, caller: Caller, ino: Ino, parent: bool, reply: ReplyEntry) {
     let (client, root, then) = (shared.client.clone(), shared.numbers.root, Arc::clone(shared));
     let operation = async move {
         let ino = if parent && ino != root { client.parent(ino).await? } else { ino };
@@ -21,8 +21,10 @@ pub(super) fn lookup(shared: &Arc<Shared>, pid: u32, ino: Ino, parent: bool, rep
         // The kernel reports ENOENT as a stale handle.
         if attr.nlink == 0 || outside_mount { Err(Error::NotFound) } else { Ok(attr) }
     };
-    shared.tasks.run(pid, operation, move |result: Result<ToldAttr, _>| match result {
-        Ok(attr) => then.answer_entry(ino, then.inodes.name(attr.ino).unwrap_or_default(), &attr, reply),
+    shared.tasks.run(caller.pid, operation, move |result: Result<ToldAttr, _>| match result {
+        Ok(attr) => {
+            then.answer_entry(ino, then.inodes.name(attr.ino).unwrap_or_default(), &attr, caller.uid, reply)
+        }
         Err(code) => reply.error(code),
     });
 }

@@ -55,9 +55,8 @@ pub(crate) fn open(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, r
     shared.listed.opened();
     let (then, undo) = (Arc::clone(shared), Arc::clone(shared));
     let opener = Arc::clone(shared);
-    // To execute a file takes no right to read it, and the kernel has checked the right to execute, which
-    // the cluster's open cannot name.
-    let caller = if flags & FMODE_EXEC == 0 { caller } else { Caller { uid: 0, gid: 0, ..caller } };
+    // Executing needs no read permission. The kernel has checked execute permission, which an open request cannot express.
+    let caller = if flags & FMODE_EXEC == 0 { caller } else { shared.as_root(caller) };
     let operation = async move {
         // O_TRUNC comes as a request of its own, see [`super::init`].
         let file = opener.client.open(ino, access(flags), false, caller).await?;
@@ -106,7 +105,7 @@ impl Shared {
 
     /// The kernel is about to hear of the open.
     fn note_open(&self, file: OpenFile, flags: i32, append_only: bool) -> (FileHandle, FopenFlags) {
-        let unread = self.notes_access(flags).then(|| Arc::new(AtomicBool::new(true)));
+        let unread = self.notes_access(file.ino(), flags).then(|| Arc::new(AtomicBool::new(true)));
         let mut flags = open_flags(&file, flags);
         // Closing any descriptor ends its process's fcntl locks, and only FLUSH reports that.
         flags.set(FopenFlags::FOPEN_NOFLUSH, !file.access().write && !self.locks);
@@ -178,7 +177,14 @@ pub(crate) fn create(
             let (handle, flags) = then.note_open(file, flags | libc::O_CREAT, append_only);
             let (attr_ttl, name_ttl) =
                 (then.attr_ttl(attr.ino, attr.told), then.entry_ttl(parent, attr.told));
-            reply.created_with_ttls(&attr_ttl, &name_ttl, &then.shown(&attr), GENERATION, handle, flags);
+            reply.created_with_ttls(
+                &attr_ttl,
+                &name_ttl,
+                &then.shown_to(&attr, caller.uid),
+                GENERATION,
+                handle,
+                flags,
+            );
         }
         Err(code) => reply.error(code),
     };
@@ -204,7 +210,7 @@ pub(crate) fn create_unnamed(
             then.inodes.set_unnamed(attr.ino, true);
             let (handle, flags) = then.note_open(file, flags | libc::O_CREAT, false);
             // The kernel subtracts one link itself.
-            let shown = then.shown(&Attr { nlink: 1, ..attr.attr });
+            let shown = then.shown_to(&Attr { nlink: 1, ..attr.attr }, caller.uid);
             reply.created(&Duration::ZERO, &shown, GENERATION, handle, flags);
         }
         Err(code) => reply.error(code),

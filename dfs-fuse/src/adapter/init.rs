@@ -44,8 +44,13 @@ const LOCKS: &[InitFlags] = &[InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK
 /// is the cluster's to find, and its umask counts only where it inherits nothing: so DONT_MASK has the kernel send both.
 const ACLS: InitFlags = InitFlags::FUSE_POSIX_ACL.union(InitFlags::FUSE_DONT_MASK);
 
-/// Asks. Whether the kernel obeys access control lists.
-pub(crate) fn negotiate(config: &mut KernelConfig, max_background: u16, locks: bool) -> bool {
+/// Requests the capabilities, and returns whether the kernel enforces ACLs. ACLs would imply `default_permissions`.
+pub(crate) fn negotiate(
+    config: &mut KernelConfig,
+    max_background: u16,
+    locks: bool,
+    default_permissions: bool,
+) -> bool {
     for &flag in WANTED.iter().chain(LOCKS.iter().filter(|_| locks)) {
         if config.add_capabilities(flag).is_err() {
             log::debug!("the kernel does not support {flag:?}");
@@ -57,7 +62,7 @@ pub(crate) fn negotiate(config: &mut KernelConfig, max_background: u16, locks: b
     if let Err(least) = config.set_max_background(max_background) {
         log::warn!("cannot set max_background: the minimum is {least}");
     }
-    config.add_capabilities(ACLS).is_ok()
+    default_permissions && config.add_capabilities(ACLS).is_ok()
 }
 
 /// Whether this process may open the device once more, so that each thread can have a queue of its own.

@@ -13,10 +13,6 @@ use crate::procfs::{self, Capability};
 
 const STICKY: u16 = 0o1000;
 
-pub(super) fn as_root(caller: Caller) -> Caller {
-    Caller { uid: 0, ..caller }
-}
-
 impl Shared {
     /// Makes a call that the kernel allows to the inode's owner and to holders of `capability`.
     pub(super) async fn as_owner<T, F: Future<Output = Result<T, Error>>>(
@@ -34,7 +30,7 @@ impl Shared {
         if !self.inodes.knows_owner(&attr) && !procfs::capable_for(caller, capability, &attr) {
             return Err(Error::NotPermitted);
         }
-        Box::pin(call(as_root(caller))).await
+        Box::pin(call(self.as_root(caller))).await
     }
 
     /// Makes a call that removes or replaces directory entries, which a sticky directory reserves for owners.
@@ -52,7 +48,7 @@ impl Shared {
         for &(parent, name) in entries {
             overrides |= Box::pin(self.overrides_sticky(parent, name, caller)).await?;
         }
-        if overrides { Box::pin(call(as_root(caller))).await } else { Err(Error::NotPermitted) }
+        if overrides { Box::pin(call(self.as_root(caller))).await } else { Err(Error::NotPermitted) }
     }
 
     /// Returns whether removing the entry requires CAP_FOWNER. Fails if it does and the caller may lack it.

@@ -9,7 +9,6 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 
 use super::Shared;
-use super::ownership::as_root;
 use crate::procfs::{self, Capability};
 
 /// A change of a file's data.
@@ -36,7 +35,7 @@ impl Shared {
         if set.size.is_some() && !chowns && set.mode.is_none() {
             // The master clears the bits for every user but root, which is wrong where uid and CAP_FSETID disagree.
             if !kill_suid_gid {
-                by = as_root(caller);
+                by = self.as_root(caller);
             } else if caller.uid == 0 {
                 let change = DataChange { appends: false, unprivileged: Some(true) };
                 Box::pin(self.before_data_change(ino, caller, change)).await?;
@@ -107,7 +106,8 @@ impl Shared {
     async fn reduce_mode(&self, attr: &Attr, mode: u16) -> Result<(), Error> {
         if mode != attr.mode {
             let set = SetAttrs { mode: Some(mode), ..SetAttrs::default() };
-            self.inodes.attributes(&self.client.setattr(attr.ino, None, set, Caller::default()).await?);
+            let by = self.client.privileged_caller(attr);
+            self.inodes.attributes(&self.client.setattr(attr.ino, None, set, by).await?);
             // The kernel did not request this change and would show the old mode.
             self.callbacks.attributes(attr.ino).await;
         }

@@ -53,7 +53,7 @@ impl Upcalls for Recalls {
     }
 
     fn kernel_checks_permissions(&self) -> bool {
-        // Every mount uses `default_permissions`.
+        // Only a mount of an export that maps users lacks `default_permissions`, and the client then ignores this.
         true
     }
 }

@@ -155,13 +155,13 @@ impl Shared {
     async fn find_and_hold(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Found, Error> {
         for _ in 0..TRIES {
             let found = self.client.find(parent, name, caller).await?;
-            let ino = match &found {
-                Found::Inode(attr) if attr.kind == FileKind::File => attr.ino,
+            let attr = match &found {
+                Found::Inode(attr) if attr.kind == FileKind::File => attr,
                 Found::Inode(_) | Found::Nothing(_) => return Ok(found),
             };
             // No program gets this handle, and its call may be one that takes no right to read.
-            let root = Caller { uid: 0, gid: 0, ..caller };
-            match self.client.open(ino, Access { read: true, write: false }, false, root).await {
+            let holder = self.client.privileged_caller(attr);
+            match self.client.open(attr.ino, Access { read: true, write: false }, false, holder).await {
                 Err(Error::Stale) => continue,
                 // The call meets it, if it matters to it.
                 Err(_) => {}

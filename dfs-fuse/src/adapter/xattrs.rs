@@ -4,11 +4,12 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use dfs_client::fs::common::current_attr;
+use dfs_client::fs::common::{READ, current_attr};
 use dfs_client::{Caller, Error};
 use dfs_proto::acl;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, InodeFlags, SetxattrMode};
+use dfs_proto::protect::USAGE_XATTR;
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
 use super::{Shared, empty};
@@ -23,6 +24,12 @@ pub(crate) const OPTIONS_XATTR: &str = "security.dfs-options";
 /// The master addresses, for `dfs` commands: `fsname=` hides them from the mount table.
 const MASTER: &[u8] = b"system.dfs.master";
 
+/// The path of the mount's credential, or `none`, for `dfs` commands on a path in the mount.
+const CREDENTIAL: &[u8] = b"system.dfs.credential";
+
+/// The cluster's inode number of the mount's root, for `dfs` commands: stat(2) shows 1 there, also for a subdirectory.
+const ROOT: &[u8] = b"system.dfs.root";
+
 /// The birth time as `seconds.nanoseconds`, for kernels before 6.6, which do not pass statx to FUSE. It is read-only,
 /// and unlisted so that copies omit it.
 const BIRTH: &[u8] = b"dfs.btime";
@@ -32,8 +39,15 @@ pub(crate) fn is_acl(name: &OsStr) -> bool {
     matches!(name.as_bytes(), acl::ACCESS | acl::DEFAULT)
 }
 
-pub(crate) fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, name: &OsStr, size: u32, reply: ReplyXattr) {
-    let name = name.as_bytes();
+pub(crate) fn get(
+    shared: &Arc<Shared>,
+    caller: Caller,
+    ino: Ino,
+    name: &OsStr,
+    size: u32,
+    reply: ReplyXattr,
+) {
+    let (pid, name) = (caller.pid, name.as_bytes());
     if name == PROBE.as_bytes() {
         return reply.error(Errno::ENODATA);
     }
@@ -43,6 +57,17 @@ pub(crate) fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, name: &OsStr, size: 
     }
     if name == MASTER {
         return answer(Ok(shared.client.masters().join(",").into_bytes()), size, reply);
+    }
+    if name == CREDENTIAL {
+        let path = if shared.client.is_authenticated() {
+            shared.credential.as_os_str()
+        } else {
+            dfs_auth::NONE.as_ref()
+        };
+        return answer(Ok(path.as_bytes().to_vec()), size, reply);
+    }
+    if name == ROOT {
+        return answer(Ok(shared.numbers.root.0.to_string().into_bytes()), size, reply);
     }
     if name == BIRTH {
         let client = shared.client.clone();
@@ -54,11 +79,14 @@ pub(crate) fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, name: &OsStr, size: 
     }
     // The kernel asks for security.capability before a first write, and for the ACL of whatever somebody else than its owner
     // uses; almost no file has any attribute.
-    if shared.client.is_bare(ino) {
+    if name != USAGE_XATTR && shared.client.is_bare(ino) {
         return reply.error(Errno::ENODATA);
     }
     let (asker, name) = (Arc::clone(shared), name.to_vec());
     let operation = async move {
+        if name.starts_with(b"user.") && asker.is_mapped(caller) {
+            Box::pin(asker.check_mapped(caller, ino, READ)).await?;
+        }
         match asker.client.getxattr(ino, &name).await {
             // Programs may still be in it, and the kernel asks for its ACL before all that they do there.
             Err(Error::Stale)

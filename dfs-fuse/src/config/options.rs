@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
 use std::time::Duration;
 
+use dfs_proto::security::{Export, Squash};
 use dfs_proto::values::{self, BadValue};
 
 use super::{Flags, Spec};
@@ -49,6 +51,10 @@ pub(crate) struct Options {
     pub(crate) tcp_only: bool,
     /// Mount only this directory of what is named.
     pub(crate) sub: Option<Vec<u8>>,
+    /// The credential file, or `none`.
+    pub(crate) credential: Option<PathBuf>,
+    /// The kernel checks permissions. This is not an option: see [`Options::limited_to`].
+    pub(crate) default_permissions: bool,
     /// Mount over a directory that has entries.
     pub(crate) non_empty: bool,
     /// Mount again when the daemon crashed.
@@ -100,6 +106,8 @@ const RECOVER_DECISECONDS: u64 = 100;
 /// being filled.
 const CACHE_MIN: u64 = 8 << 20;
 
+const CREDENTIAL_EXAMPLE: &str = "/var/lib/dfs/projects.credential";
+
 /// SELinux options, which the kernel interprets.
 const CONTEXTS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
 
@@ -134,6 +142,13 @@ impl Options {
         for item in split(lists) {
             if let Some(dir) = item.as_bytes().strip_prefix(b"subdir=") {
                 options.sub = Some(dir.to_vec());
+                continue;
+            }
+            if let Some(file) = item.as_bytes().strip_prefix(b"credential=") {
+                if file.is_empty() {
+                    return Err(OptionsError::NeedsValue("credential".to_owned(), CREDENTIAL_EXAMPLE));
+                }
+                options.credential = Some(OsString::from_vec(file.to_vec()).into());
                 continue;
             }
             let item = item.to_str().ok_or_else(|| OptionsError::NotText(item.display().to_string()))?;
@@ -173,11 +188,27 @@ impl Options {
             submounts: false,
             tcp_only: false,
             sub: None,
+            credential: None,
+            default_permissions: true,
             non_empty: false,
             supervise: false,
             fs_name: spec.source(),
             subtype: "dfs".to_owned(),
         }
+    }
+
+    /// Returns the options with which an export is mounted.
+    ///
+    /// If the export maps all users to one, the kernel would compare the local user with the mapped owner, and refuse users
+    /// their own files. The master and the client then check permissions instead. They never see the open of a device.
+    pub(crate) fn limited_to(&self, export: Export) -> Options {
+        let default_permissions = !matches!(export.squash, Squash::All { .. });
+        let flags = Flags {
+            read_only: self.flags.read_only || export.read_only,
+            dev: self.flags.dev && default_permissions,
+            ..self.flags
+        };
+        Options { flags, default_permissions, ..self.clone() }
     }
 
     /// Returns whether users other than the mount's owner have access.
@@ -250,6 +281,7 @@ fn refuse(name: &str, unknown: Unknown) -> Result<(), OptionsError> {
         "cache" => needs("64MiB"),
         "max_background" => needs("64"),
         "subdir" => needs("/home"),
+        "credential" => needs(CREDENTIAL_EXAMPLE),
         "fsname" | "subtype" => needs("dfs"),
         name if CONTEXTS.contains(&name) => needs("system_u:object_r:nfs_t:s0"),
         name => OptionsError::Unknown(name.to_owned()),

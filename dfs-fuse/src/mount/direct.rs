@@ -21,12 +21,15 @@ pub(crate) fn mount(
         Err(error) => return Err(MountError::Device(error)),
     };
     let mut data = format!(
-        "fd={},rootmode={:o},user_id={},group_id={},default_permissions",
+        "fd={},rootmode={:o},user_id={},group_id={}",
         device.as_raw_fd(),
         point.mode() & libc::S_IFMT,
         rustix::process::getuid().as_raw(),
         rustix::process::getgid().as_raw(),
     );
+    if options.default_permissions {
+        data.push_str(",default_permissions");
+    }
     if allow_other {
         data.push_str(",allow_other");
     }

@@ -78,8 +78,8 @@ fn complaint(output: &Output) -> String {
 fn option_list(options: &Options, allow_other: bool) -> OsString {
     let flags = options.flags;
     let access = if flags.read_only { "ro" } else { "rw" };
-    let mut list =
-        OsString::from(format!("{access},default_permissions,subtype={},fsname=", options.subtype));
+    let checks = if options.default_permissions { ",default_permissions" } else { "" };
+    let mut list = OsString::from(format!("{access}{checks},subtype={},fsname=", options.subtype));
     list.push(escape(&options.fs_name));
     // The client implements strictatime and nodiratime itself, and fusermount3 3.14 rejects them.
     let words = [

@@ -13,8 +13,9 @@ use dfs_disk::real::RealDisk;
 use dfs_master::core::{ConnId, Core, Effect, Input, Now, Peer, ReqId};
 use dfs_master::wal::{CheckpointError, CheckpointStore, EntryId, Identity, LogWriter};
 use dfs_proto::conn::Role;
-use dfs_proto::ids::{ChunkId, LogIndex, OsBootId, RequestId, SessionId};
+use dfs_proto::ids::{ChunkId, Ino, LogIndex, OsBootId, RequestId, SessionId};
 use dfs_proto::meta::{KeepAlive, OpenSession};
+use dfs_proto::protect::SetTrash;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use rustix::time::{ClockId, clock_gettime};
@@ -80,7 +81,7 @@ pub(crate) struct Live {
 impl Live {
     /// Takes up what was started, until it leads.
     pub(crate) fn new(started: Started) -> Live {
-        let Started { core, log, disk, identity } = started;
+        let Started { core, log, disk, identity, .. } = started;
         let mut live = Live {
             core,
             log,
@@ -111,7 +112,7 @@ impl Live {
         live
     }
 
-    /// Connects three servers and a client.
+    /// Connects three servers and a client. The trash is turned off, so that deleted files do not count as memory of live ones.
     pub(crate) fn populate(&mut self) {
         for id in 1..=3 {
             let conn = self.connect(Role::ChunkServer);
@@ -120,6 +121,8 @@ impl Live {
             self.ask(conn, &Servers::inventory(id));
         }
         self.beat();
+        let tool = self.connect(Role::Tool);
+        self.ask(tool, &SetTrash { dir: Ino::ROOT, keep_s: Some(0) });
         self.client = self.connect(Role::Client);
         let open = OpenSession {
             name: "host:/mnt".into(),
@@ -154,7 +157,14 @@ impl Live {
 
     fn connect(&mut self, role: Role) -> ConnId {
         let conn = ConnId(self.number());
-        let peer = Peer { role, name: "peer".into(), server: None, boot: None };
+        let peer = Peer {
+            role,
+            name: "peer".into(),
+            server: None,
+            boot: None,
+            authn: Default::default(),
+            user: None,
+        };
         self.input(Input::Connected { conn, peer });
         conn
     }
@@ -184,6 +194,10 @@ impl Live {
         let req = ReqId(self.number());
         self.wall_steps += 1;
         self.input(Input::Request { conn, req, op: R::OP, rid: RequestId(rid), done: RequestId(done), body });
+        if R::OP == Op::SetTrash {
+            // Its reply waits for a sync of the log.
+            self.tick();
+        }
         match self.reply.take() {
             Some((to, Status::Ok, body)) if to == req => {
                 rmp_serde::from_slice(&body).expect("a reply of its kind")

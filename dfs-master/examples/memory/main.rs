@@ -31,6 +31,8 @@ use anyhow::bail;
 use clap::Parser;
 use dfs_daemon::notify::Startup;
 use dfs_master::core::state::sessions::KEPT_MAX;
+use dfs_master::wal::{self, EntryId, Identity, LogConfig};
+use dfs_proto::ids::{ClusterId, Generation};
 
 use crate::config::{Cli, Command, Run};
 use crate::live::{Checkpoints, Live, Pause};
@@ -60,11 +62,15 @@ fn init(dir: &Path) -> anyhow::Result<Run> {
     let Command::Init(init) = Cli::parse_from(["dfs-master", "init", "--data", &data]).command else {
         bail!("init is init");
     };
-    start::init(&init)?;
+    let (cluster, generation) = (ClusterId(1), Generation(1));
+    let identity =
+        Identity { cluster, generation, chunk_size: init.chunk_size, created: 0, goal: init.replicas };
+    wal::complete(&start::prepare(dir)?, &identity, LogConfig::default(), EntryId::default())?;
     match Cli::parse_from(["dfs-master", "run", "--data", &data]).command {
         Command::Run(run) => Ok(*run),
         Command::Init(_)
         | Command::Join(_)
+        | Command::Secure(_)
         | Command::ForceNewCluster(_)
         | Command::Replay(_)
         | Command::Check(_)
@@ -228,7 +234,7 @@ fn restart(run: &Run, hash: u64) -> anyhow::Result<bool> {
     meter::reset_peak();
     let before = allocated();
     let start = Instant::now();
-    let started = start::recover(run, 0, &Startup::silent())?;
+    let started = start::recover(run, (0, false), &Startup::silent())?;
     let recovered = start.elapsed().as_secs_f64();
     let (peak, held) = ((meter::peak() - before) >> 20, (allocated() - before) >> 20);
     assert_eq!(started.core.state().hash(), hash, "a restart changes nothing");
@@ -261,7 +267,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let run = init(dir.path())?;
     let mut work = Work::new(files, per_dir);
     let before = allocated();
-    let mut live = Live::new(start::recover(&run, 0, &Startup::silent())?);
+    let mut live = Live::new(start::recover(&run, (0, false), &Startup::silent())?);
     live.populate();
     println!("| what | figure |\n|---|---|");
     let costs = fill(&mut live, &mut work, files, (before, resident()));

@@ -1,6 +1,8 @@
 //! Builds alert messages for conditions that need an operator, from the same reports as the rest of the admin port.
 
 mod group;
+mod protection;
+mod security;
 
 use dfs_proto::admin::{ClusterReport, ServerReport, ServerReports, SessionReports};
 use dfs_proto::group::GroupReport;
@@ -55,6 +57,12 @@ pub(super) fn alerts(
     // A master on hold refuses servers and clients, so their absence does not mean that they failed.
     let on_hold = status.hold.is_some();
     cluster(status, &mut say);
+    if let Some(report) = &status.security {
+        security::check(report, &mut say);
+    }
+    if let Some(report) = &status.protection {
+        protection::check(report, &mut say);
+    }
     if let Some(masters) = &status.group {
         group::check(masters, elections, &mut say);
     }
@@ -141,7 +149,7 @@ fn cluster(status: &ClusterReport, say: &mut impl FnMut(Level, String, &str)) {
         say(
             Level::Warning,
             format!("Only {percent}% of the disk space is free"),
-            "Add disks or servers, or delete files.",
+            "Add disks or servers, or delete files and snapshots.",
         );
     }
 }
@@ -230,6 +238,8 @@ mod tests {
             servers_waiting: 0,
             data: None,
             group: None,
+            security: None,
+            protection: None,
         }
     }
 

@@ -1,6 +1,8 @@
 //! Prometheus metrics: this process's counters and, while it leads, the state of the cluster.
 
 mod group;
+mod protection;
+mod security;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -47,6 +49,8 @@ pub(super) async fn of(driver: Arc<Driver>, uptime_ms: u64) -> Figures {
         let Some(known) = &known else { return Ok(()) };
         group::members(page, known.status.group.as_ref().unwrap_or(masters))?;
         cluster(page, &known.status)?;
+        known.status.security.iter().try_for_each(|report| security::write(page, report))?;
+        known.status.protection.iter().try_for_each(|report| protection::write(page, report))?;
         chunks(page, &known.status)?;
         load(page, known)?;
         servers(page, &known.servers.servers)?;

@@ -1,24 +1,43 @@
-//! Serves the status page from files embedded in the binary.
+//! Serves the status page from files embedded in the binary. They hold no cluster data.
 
-use axum::Router;
 use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
+use dfs_admin::{Caller, Denied};
 
 const HTML: &str = include_str!("page/page.html");
+const LOGIN: &str = include_str!("page/login.html");
 const STYLE: &str = include_str!("page/page.css");
 const SCRIPT: &str = include_str!("page/page.js");
 const ICON: &str = include_str!("page/page.svg");
+const HTML_TYPE: &str = "text/html; charset=utf-8";
 
 pub(super) fn routes() -> Router {
     let file = |kind: &'static str, text: &'static str| {
         get(move || async move { ([(CONTENT_TYPE, kind)], text).into_response() })
     };
     Router::new()
-        .route("/", file("text/html; charset=utf-8", HTML))
+        .route("/", get(page))
         .route("/page.css", file("text/css; charset=utf-8", STYLE))
         .route("/page.js", file("text/javascript; charset=utf-8", SCRIPT))
         .route("/page.svg", file("image/svg+xml", ICON))
+}
+
+async fn page(Extension(caller): Extension<Caller>) -> Response {
+    caller.check_reports().map_or_else(refusal, |()| ([(CONTENT_TYPE, HTML_TYPE)], HTML).into_response())
+}
+
+/// Returns the page that tells a browser's user how to log in.
+pub(super) fn refusal(denied: Denied) -> Response {
+    let mut message = denied.to_string();
+    message[..1].make_ascii_uppercase();
+    let marked = |(index, part): (usize, &str)| match index % 2 {
+        0 => part.to_owned(),
+        _ => format!("<code>{part}</code>"),
+    };
+    let message: String = message.split('`').enumerate().map(marked).collect();
+    denied.respond(HTML_TYPE, LOGIN.replace("{message}", &message))
 }
 
 #[cfg(test)]
@@ -29,8 +48,7 @@ mod tests {
     #[test]
     fn the_page_keeps_to_what_the_policy_allows() {
         for banned in [" style=", "<style", "onclick", "onload", "javascript:", "http://", "https://"] {
-            let place = HTML.find(banned);
-            assert_eq!(place, None, "{banned}");
+            assert!(!HTML.contains(banned) && !LOGIN.contains(banned), "{banned}");
         }
         assert_eq!(HTML.matches("<script").count(), 1);
         for banned in [

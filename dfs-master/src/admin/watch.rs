@@ -8,13 +8,13 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use dfs_admin::Tally;
+use axum::{Extension, Router};
+use dfs_admin::{Caller, Tally};
 use dfs_proto::admin::{
     ChangeReport, ChunkChanges, ChunkHeatShown, ClusterReport, ClusterStatus, EventList, Events, Heat,
     HeatShown, Policy, PolicyReport, ServerList, ServerReports, SessionList, SessionReports,
@@ -138,13 +138,25 @@ pub(super) fn routes(watch: &Arc<Watch>, asker: Asker) -> Router {
         .with_state(Arc::clone(watch))
 }
 
-async fn events(State(watch): State<Arc<Watch>>) -> Response {
+/// Streams the updates. When the caller's login ends, sends the reason as a `login` event and ends the stream.
+async fn events(State(watch): State<Arc<Watch>>, Extension(caller): Extension<Caller>) -> Response {
     if watch.told.receiver_count() >= WATCHERS_MAX {
         return (StatusCode::SERVICE_UNAVAILABLE, "too many open event streams").into_response();
     }
     // The stored view is not updated without subscribers, so it can be hours old.
     let told = WatchStream::from_changes(watch.told.subscribe());
-    let events = told.map(|told| Ok::<Event, Infallible>(Event::default().event(told.0).data(&told.1)));
+    let mut is_denied = false;
+    let events = told.map_while(move |told| {
+        let event = match caller.check_reports() {
+            _ if is_denied => return None,
+            Ok(()) => Event::default().event(told.0).data(&told.1),
+            Err(denied) => {
+                is_denied = true;
+                Event::default().event("login").data(serde_json::Value::from(denied.to_string()).to_string())
+            }
+        };
+        Some(Ok::<Event, Infallible>(event))
+    });
     Sse::new(events).keep_alive(KeepAlive::default()).into_response()
 }
 

@@ -3,21 +3,26 @@
 //! master.
 //!
 //! In a group, the source is the leader. The members' files differ, so a failover restarts the copy.
+//!
+//! The log contains no secrets, so the CA of a secure cluster is requested separately, and stored as `security/ca.key`.
 
 use std::io::IoSlice;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use dfs_auth::paths::default_credential;
+use dfs_auth::{Authority, MasterFiles};
 use dfs_disk::real::RealDisk;
 use dfs_disk::{Disk, DiskFile, Open, replace_file};
 use dfs_master::wal::{self, RecordNum, checkpoint, segment};
 use dfs_proto::checksum::crc32c;
-use dfs_proto::conn::{CallError, Conn, Hello, LeaderDial, Masters, Reply, Role};
+use dfs_proto::conn::{CallError, Conn, GROUPS, Hello, LeaderDial, Masters, PeerAddr, Reply, Role, Welcome};
 use dfs_proto::control::{LOG_READ_MAX, ListLog, LogBytes, LogFile, LogListing, ReadLog};
-use dfs_proto::ids::{ClusterId, LogIndex};
+use dfs_proto::ids::LogIndex;
 use dfs_proto::listing::{BACKUP, Backup, CopyAbout, ListedCopy};
 use dfs_proto::request::Request;
+use dfs_proto::security::{Authn, ExportAuthority, PrincipalRole};
 use dfs_proto::status::Status;
 use serde::Serialize;
 
@@ -28,6 +33,7 @@ use crate::config::Backup as Args;
 use crate::driver::clock;
 
 const FORMAT: u32 = 1;
+const UNVERIFIED: &str = "the backup failed verification";
 /// For a master that reads its disk beside other work.
 const PATIENCE: Duration = Duration::from_secs(15);
 /// The master gives so many bytes a second to all who copy its log, chunk servers first of all.
@@ -63,13 +69,22 @@ impl From<CallError> for Failed {
     }
 }
 
-/// What was made.
+/// The result of one successful attempt.
+struct Copied {
+    about: Backup,
+    bytes: u64,
+    authority: Option<Authority>,
+}
+
+/// The report of a finished backup.
 #[derive(Debug, Serialize)]
 struct Made {
     path: String,
     /// The last record that is in it.
     index: LogIndex,
     bytes: u64,
+    /// Whether it contains the CA's private key.
+    ca: bool,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
@@ -77,22 +92,38 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     std::fs::create_dir_all(&args.to).with_context(|| args.to.display().to_string())?;
     let disk = RealDisk::new(&args.to)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (about, bytes) = runtime
+    let Copied { about, bytes, authority } = runtime
         .block_on(copy(args, &disk))
         .with_context(|| format!("backup failed (remove the incomplete directory {})", args.to.display()))?;
-    // Without its name it is no backup to anybody.
-    let index = checked(&args.to, listed(&args.to, &about)).context("the backup failed verification")?;
+    let files = MasterFiles::new(&args.to);
+    if let Some(authority) = &authority {
+        files.save_authority(authority).context("cannot store the CA")?;
+    }
+    let (index, logged) = checked(&args.to, listed(&args.to, &about)).context(UNVERIFIED)?;
+    let ca = logged.load_authority(&files.authority()).context(UNVERIFIED)?.is_some();
     if index < about.index {
-        bail!("the backup failed verification: it ends at record {index}, expected {}", about.index);
+        bail!("{UNVERIFIED}: it ends at record {index}, expected {}", about.index);
     }
     let mut text = serde_json::to_vec_pretty(&about)?;
     text.push(b'\n');
     replace_file(&disk, BACKUP, &text)?;
-    let made = Made { path: args.to.display().to_string(), index, bytes };
+    let made = Made { path: args.to.display().to_string(), index, bytes, ca };
     if args.json {
         println!("{}", serde_json::to_string_pretty(&made)?);
     } else {
         print_escaped!("{}: backup verified, {bytes} bytes, up to log record {index}", args.to.display());
+        if ca {
+            print_escaped!(
+                "keep this backup secret: {} is the key to the whole cluster",
+                files.authority().display()
+            );
+        }
+    }
+    if !ca && logged.authority.is_some() {
+        eprintln!(
+            "dfs-master: warning: this backup lacks the cluster's CA; use an admin credential, and check that \
+             security/ca.key is in the master's data directory"
+        );
     }
     Ok(())
 }
@@ -121,8 +152,9 @@ fn listed(dir: &Path, backup: &Backup) -> ListedCopy {
     ListedCopy { path: dir.display().to_string(), about: backup.copy, written: backup.made }
 }
 
-async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<(Backup, u64)> {
-    let hello = Hello::new(Role::Tool, "dfs-master backup", None);
+async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<Copied> {
+    let keyring = dfs_auth::keyring(args.credential.as_deref(), &default_credential(PrincipalRole::Admin))?;
+    let hello = Hello::new(Role::Tool, "dfs-master backup", None).with_keyring(&keyring);
     let mut dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, PATIENCE) };
     let masters = Masters::new(args.from.clone());
     let mut last = String::new();
@@ -131,7 +163,7 @@ async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<(Backup, u64)> {
         let (conn, welcome) = dialled.map_err(|error| anyhow!("cannot reach the master: {error}"))?;
         dial.hello.cluster = Some(welcome.cluster);
         wal::prepare(disk)?;
-        let copied = copy_once(&conn, welcome.cluster, disk).await;
+        let copied = copy_once(&conn, &welcome, disk).await;
         conn.close();
         match copied {
             Ok(copied) => return Ok(copied),
@@ -143,18 +175,33 @@ async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<(Backup, u64)> {
     bail!("all {TIMES} attempts were interrupted; in the last one, {last}")
 }
 
-async fn copy_once(conn: &Conn, cluster: ClusterId, disk: &RealDisk) -> Result<(Backup, u64), Failed> {
+async fn copy_once(conn: &Conn, welcome: &Welcome, disk: &RealDisk) -> Result<Copied, Failed> {
     let listing = ask(conn, &ListLog {}).await?.body;
     let bytes = fetch_all(conn, disk, &listing).await?;
     let copy = CopyAbout {
-        cluster,
+        cluster: welcome.cluster,
         generation: listing.generation,
         facts: listing.about,
         serial: 0,
         began: listing.durable,
         whole: true,
     };
-    Ok((Backup { format: FORMAT, index: listing.durable, made: clock::now().wall.sec, copy }, bytes))
+    let about = Backup { format: FORMAT, index: listing.durable, made: clock::now().wall.sec, copy };
+    Ok(Copied { about, bytes, authority: fetch_authority(conn, welcome).await? })
+}
+
+/// Returns the CA, or `None` if the cluster has none, the caller is not an admin, or the master has lost the key. The
+/// metadata is worth a backup in each case.
+async fn fetch_authority(conn: &Conn, welcome: &Welcome) -> Result<Option<Authority>, CallError> {
+    // In plaintext, only a local process can be an admin. A 0.2.0 master would close the connection on this request.
+    let is_local = matches!(conn.peer().addr, PeerAddr::Unix(_)) && welcome.features & GROUPS != 0;
+    if conn.peer().authn == Authn::Plaintext && !is_local {
+        return Ok(None);
+    }
+    match ask(conn, &ExportAuthority {}).await {
+        Err(CallError::Status(Status::Access | Status::Io, _)) => Ok(None),
+        reply => Ok(reply?.body.map(Authority)),
+    }
 }
 
 /// Copies the listed files, and returns their total size.

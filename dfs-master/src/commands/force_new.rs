@@ -17,6 +17,7 @@ use dfs_master::wal::member::{self, Member};
 use dfs_master::wal::{self, CheckpointStore};
 
 use super::output::print_escaped;
+use super::owner;
 use crate::config::ForceNew;
 use crate::driver::start::{self, Read};
 
@@ -40,7 +41,7 @@ pub(crate) fn run(args: &ForceNew) -> anyhow::Result<()> {
         show_risk();
         return Ok(());
     }
-    if !detach(&disk, read).with_context(|| format!("{at}"))? {
+    if !owner::preserve(&args.data, || detach(&disk, read)).with_context(|| format!("{at}"))? {
         return already_single(&args.data, member.is_some());
     }
     print_escaped!("{at} now belongs to a single master; start it with `dfs-master run --data {at}`");
@@ -85,7 +86,7 @@ pub(super) fn show_next_steps() {
         "The master starts on hold, because its log came from a group. Next:\n\
          1. Make sure that no former master can start again.\n\
          2. Run `dfs recover`, and end the hold with the command that it prints.\n\
-         3. Add masters with `dfs-master join`, each with an empty directory."
+         3. Add masters with `dfs join` (in an open cluster, `dfs-master join`), each with an empty directory."
     );
 }
 

@@ -11,6 +11,7 @@ use dfs_disk::Disk;
 use dfs_disk::read_only::ReadOnly;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::offline;
+use dfs_master::core::state::State;
 use dfs_master::core::state::check::Checker;
 use dfs_proto::admin::{Finding, FindingKind};
 use dfs_proto::words::in_words;
@@ -54,11 +55,16 @@ fn checked(dir: &Path, disk: &RealDisk) -> anyhow::Result<Checker> {
     check_all(read(dir, &ReadOnly(disk.clone()), &Startup::silent())?)
 }
 
-/// The check of what a log comes to.
-pub(crate) fn check_all<D: Disk>(read: Read<D>) -> anyhow::Result<Checker> {
-    let mut checker = Checker::new(offline::replay(read.state)?);
+/// Replays a log, and checks the resulting state.
+fn check_all<D: Disk>(read: Read<D>) -> anyhow::Result<Checker> {
+    Ok(check_state(offline::replay(read.state)?))
+}
+
+/// Runs a complete check of `state`.
+pub(crate) fn check_state(state: State) -> Checker {
+    let mut checker = Checker::new(state);
     while !checker.step(SLICE) {}
-    Ok(checker)
+    checker
 }
 
 /// How many findings there are in a directory, chunks below their goal left out.

@@ -1,11 +1,13 @@
 //! `dfs-master join`: registers a new master with the leader, and creates its directory. The master receives the
-//! metadata when it runs.
+//! metadata when it runs. In a secure cluster, `dfs join` has stored the master's credential in the directory.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use dfs_auth::MasterFiles;
 use dfs_disk::Disk;
+use dfs_disk::real::RealDisk;
 use dfs_master::core::state::command::VERSION;
 use dfs_master::wal::member::Member;
 use dfs_master::wal::{self, EntryId, Identity, LogConfig};
@@ -15,8 +17,10 @@ use dfs_proto::conn::{
 use dfs_proto::group::{JoinMaster, JoinReport, Joined};
 use dfs_proto::ids::ClusterId;
 use dfs_proto::status::Status;
+use dfs_proto::words::shell_word;
 
 use super::output::print_escaped;
+use super::owner;
 use crate::config::Join;
 use crate::driver::start;
 
@@ -25,8 +29,12 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const ATTEMPTS: usize = 5;
 
 pub(crate) fn run(args: &Join) -> anyhow::Result<()> {
-    let at = args.data.display();
     let disk = start::prepare(&args.data)?;
+    owner::preserve(&args.data, || join(args, &disk))
+}
+
+fn join(args: &Join, disk: &RealDisk) -> anyhow::Result<()> {
+    let at = shell_word(&args.data);
     // A member whose directory cannot be created would have to be removed again.
     let needed = 2 * LogConfig::default().segment_bytes;
     if disk.space().is_ok_and(|space| space.free < needed) {
@@ -43,8 +51,8 @@ pub(crate) fn run(args: &Join) -> anyhow::Result<()> {
     };
     let JoinMaster { name, address, .. } = request;
     let create = || {
-        Member::joined(id, group, name, address.clone(), masters).store(&disk)?;
-        anyhow::Ok(wal::complete(&disk, &identity, LogConfig::default(), EntryId::default())?)
+        Member::joined(id, group, name, address.clone(), masters).store(disk)?;
+        anyhow::Ok(wal::complete(disk, &identity, LogConfig::default(), EntryId::default())?)
     };
     create().with_context(|| format!("cannot create {at}; undo the join with `dfs master remove {id}`"))?;
     let listen = match Endpoint::parse(&address, port::MASTER)?.port() {
@@ -59,7 +67,9 @@ pub(crate) fn run(args: &Join) -> anyhow::Result<()> {
 
 async fn register(args: &Join) -> anyhow::Result<(ClusterId, JoinMaster, Joined)> {
     let name = args.name.clone().unwrap_or_else(start::host_name);
-    let mut dial = LeaderDial::calls_only(Hello::new(Role::Tool, "dfs-master join", None), TIMEOUT);
+    let keyring = MasterFiles::new(&args.data).keyring()?;
+    let hello = Hello::new(Role::Tool, "dfs-master join", None).with_keyring(&keyring);
+    let mut dial = LeaderDial::calls_only(hello, TIMEOUT);
     dial.follow = true;
     let (masters, token) = (Masters::new(args.master.clone()), start::random()? | 1);
     let mut address = args.advertise.as_ref().map(Endpoint::to_string);

@@ -2,19 +2,25 @@
 //! output of `dfs-chunkserver headers` from standard input.
 //!
 //! `cluster.json` is written only once the directory is complete and verified, so no master can use an unfinished one.
+//!
+//! Headers record neither credentials nor the security mode. A saved CA would therefore keep no machine joined, and
+//! `--secure` creates a new one.
 
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use dfs_auth::Authority;
 use dfs_disk::Disk as _;
 use dfs_disk::real::RealDisk;
 use dfs_master::core::rebuild::{Disk, Options, Rebuilt, RemarkKind, Report, rebuild};
 use dfs_master::wal::{self, CheckpointStore, Identity, LogConfig};
 use dfs_proto::listing::{Line, ListedDisk};
+use dfs_proto::words::printable;
 
-use super::fsck;
 use super::header_dump::{self, OfDisk};
 use super::output::print_escaped;
+use super::secure::{self, Provisioned};
+use super::{fsck, owner};
 use crate::config::Rebuild;
 use crate::driver::clock;
 
@@ -37,12 +43,31 @@ pub(crate) fn run(args: &Rebuild) -> anyhow::Result<()> {
              all disks of all servers, or pass --accept-missing-replicas if the others are lost"
         );
     }
-    write(dir, &rebuilt).with_context(|| format!("{}", dir.display()))?;
+    let written = owner::preserve(dir, || write(dir, &rebuilt, args.secure));
+    let provisioned = written.with_context(|| format!("{}", dir.display()))?;
     if !args.json {
         print_escaped!(
             "metadata rebuilt in {}; start the master with `dfs-master run --data {0}`",
             dir.display()
         );
+        println!(
+            "Snapshots and quotas cannot be rebuilt, and the trash is off; turn it on with `dfs trash set`."
+        );
+    }
+    match provisioned {
+        Some(_) if args.json => {}
+        Some(provisioned) => {
+            provisioned.show_files();
+            println!(
+                "Credentials cannot be rebuilt, so the cluster has a new CA and all machines must join again."
+            );
+            println!("{}", secure::REJOIN);
+        }
+        None => eprintln!(
+            "dfs-master: warning: the rebuilt cluster is open; if it was secure, run `dfs secure reset --data {} --yes` \
+             before you start the master",
+            printable(&dir.to_string_lossy())
+        ),
     }
     Ok(())
 }
@@ -112,7 +137,7 @@ fn show(args: &Rebuild, report: &Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn write(dir: &Path, rebuilt: &Rebuilt) -> anyhow::Result<()> {
+fn write(dir: &Path, rebuilt: &Rebuilt, is_secure: bool) -> anyhow::Result<Option<Provisioned>> {
     let Rebuilt { at, image, report } = rebuilt;
     let Report { cluster, generation, chunk_size, goal, .. } = report;
     let identity = Identity {
@@ -129,6 +154,8 @@ fn write(dir: &Path, rebuilt: &Rebuilt) -> anyhow::Result<()> {
     let mut writer = store.begin(*at, image.conf(), image.sections())?;
     image.write(&mut |section, block| writer.block(section, block))?;
     writer.finish()?;
+    let provision = || secure::provision(dir, &Authority::create(*cluster)?, secure::options());
+    let provisioned = is_secure.then(provision).transpose()?;
     wal::complete(&disk, &identity, LogConfig::default(), *at)?;
     // As a start reads it, and as `dfs fsck --master-dir` does.
     let whole = fsck::findings(dir, &disk);
@@ -137,7 +164,7 @@ fn write(dir: &Path, rebuilt: &Rebuilt) -> anyhow::Result<()> {
         disk.sync_dir("")?;
     }
     match whole? {
-        0 => Ok(()),
+        0 => Ok(provisioned),
         count => bail!("the rebuilt metadata has {count} inconsistencies; please report this bug"),
     }
 }

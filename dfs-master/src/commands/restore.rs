@@ -4,6 +4,9 @@
 //!
 //! The source is read as at startup and is never modified. `cluster.json` is written only once the new directory is
 //! complete and verified. A copy of a group's log becomes a single master's, as with `force-new-cluster`.
+//!
+//! The backup of a secure cluster includes its CA, which is installed too. Log mirrors contain no secrets, and need
+//! `--ca`.
 
 mod show;
 mod target;
@@ -11,20 +14,24 @@ mod target;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use dfs_auth::{Authority, MasterFiles};
 use dfs_daemon::notify::Startup;
 use dfs_disk::Disk as _;
 use dfs_disk::read_only::ReadOnly;
 use dfs_disk::real::RealDisk;
+use dfs_master::core::offline;
 use dfs_master::wal::{self, EntryId, Identity, Options};
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, ServerId};
 use dfs_proto::listing::{Line, ListedCopy, ListedDisk};
 use dfs_proto::words::in_words;
+use dfs_proto::words::shell_word;
 use serde::Serialize;
 
-use super::fsck::{check_all, defects};
+use super::fsck::{check_state, defects};
 use super::header_dump::{self, OfDisk};
 use super::output::print_escaped;
-use super::{backup, force_new};
+use super::secure::Logged;
+use super::{backup, force_new, owner};
 use crate::config::Restore;
 use crate::driver::start::{self, read_from};
 
@@ -43,6 +50,18 @@ struct Report {
     /// Records that a server heard of and the best copy lacks; `None` where the best is of an older generation, or no disk was
     /// looked at.
     missing: Option<u64>,
+    /// `None` without a usable copy.
+    ca: Option<CaState>,
+}
+
+/// Whether the restored master has the CA that it needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum CaState {
+    /// The cluster is open.
+    Unneeded,
+    Included,
+    Missing,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize)]
@@ -170,10 +189,16 @@ fn restore(
     mut copies: Vec<Found>,
     remembered: Option<Remembered>,
 ) -> anyhow::Result<()> {
-    let best = best(&mut copies);
+    let (best, logged) = best(&mut copies).unzip();
+    let authority = saved_authority(args, logged)?;
+    let ca = logged.map(|logged| match (&authority, logged.authority) {
+        (Some(_), _) => CaState::Included,
+        (None, Some(_)) => CaState::Missing,
+        (None, None) => CaState::Unneeded,
+    });
     let missing = best.and_then(|at| missing(&copies[at], remembered?));
     let path = best.map(|at| copies[at].copy.path.clone());
-    let report = Report { cluster, copies, best: path, remembered, missing };
+    let report = Report { cluster, copies, best: path, remembered, missing, ca };
     show::show(args, &report)?;
     let Some(best) = best.map(|at| &report.copies[at]) else {
         if args.backup.is_some() {
@@ -185,17 +210,34 @@ fn restore(
         );
     };
     let Some(dir) = &args.data else { return Ok(()) };
-    let is_detached = target::write(dir, best).with_context(|| format!("{}", dir.display()))?;
-    if !args.json {
-        print_escaped!(
-            "metadata restored to {}; start the master with `dfs-master run --data {0}`",
-            dir.display()
-        );
-        if is_detached {
-            force_new::show_next_steps();
-        }
+    let written = owner::preserve(dir, || target::write(dir, best, authority.as_ref()));
+    let is_detached = written.with_context(|| format!("{}", dir.display()))?;
+    if args.json {
+        return Ok(());
+    }
+    let at = shell_word(dir);
+    if ca == Some(CaState::Missing) {
+        print_escaped!("metadata restored to {at}; before you start the master, give it a CA:");
+        print_escaped!("- with the saved key: `dfs secure restore --data {at} --ca FILE`");
+        print_escaped!("- otherwise: `dfs secure reset --data {at} --yes`, and join all machines again");
+    } else {
+        print_escaped!("metadata restored to {at}; start the master with `dfs-master run --data {at}`");
+    }
+    if is_detached {
+        force_new::show_next_steps();
     }
     Ok(())
+}
+
+/// Returns the verified CA from `--ca` or the backup, if there is one.
+fn saved_authority(args: &Restore, logged: Option<Logged>) -> anyhow::Result<Option<Authority>> {
+    let Some(logged) = logged else { return Ok(None) };
+    let Some(backup) = &args.backup else {
+        return args.ca.as_ref().map(|file| logged.require_authority(file)).transpose();
+    };
+    logged.load_authority(&MasterFiles::new(backup).authority()).context(
+        "the backup's CA is unusable (replace the file, or move it away to restore only the metadata)",
+    )
 }
 
 fn one_cluster(listed: &[Copies]) -> anyhow::Result<ClusterId> {
@@ -249,33 +291,36 @@ fn recovered(found: &Found) -> anyhow::Result<wal::Recovered<ReadOnly<RealDisk>>
     Ok(wal::recover_as(&ReadOnly(disk), found.identity(), Options::default())?)
 }
 
-/// The last record of a copy that holds a state that is whole.
-pub(crate) fn checked(dir: &Path, copy: ListedCopy) -> anyhow::Result<LogIndex> {
+/// Verifies a copy, and returns its last record and security state.
+pub(super) fn checked(dir: &Path, copy: ListedCopy) -> anyhow::Result<(LogIndex, Logged)> {
     let found =
         Found { copy, dir: dir.to_owned(), server: None, state: State::Unusable { why: String::new() } };
     let log = recovered(&found)?;
     let index = log.last().entry.index;
-    is_whole(log, index)?;
-    Ok(index)
+    Ok((index, verify(log, index)?))
 }
 
-/// The best that also holds a state that is whole. Those that turn out to hold none are marked.
-fn best(copies: &mut [Found]) -> Option<usize> {
+/// Selects the newest copy whose state is consistent. Newer ones are marked as unusable.
+fn best(copies: &mut [Found]) -> Option<(usize, Logged)> {
     loop {
         let ranked = copies.iter().enumerate().filter_map(|(at, found)| Some((found.rank(copies)?, at)));
         let (_, at) = ranked.max()?;
         let index = copies[at].last()?.index;
-        let Err(error) = recovered(&copies[at]).and_then(|log| is_whole(log, index)) else { return Some(at) };
-        copies[at].state = State::Unusable { why: in_words(error.as_ref()) };
+        match recovered(&copies[at]).and_then(|log| verify(log, index)) {
+            Ok(logged) => return Some((at, logged)),
+            Err(error) => copies[at].state = State::Unusable { why: in_words(error.as_ref()) },
+        }
     }
 }
 
-/// As a start reads it, and as `dfs fsck --master-dir` checks it.
-fn is_whole<D: dfs_disk::Disk>(log: wal::Recovered<D>, index: LogIndex) -> anyhow::Result<()> {
+/// Replays a log that must end at `index`, and checks its state as `dfs fsck --master-dir` does.
+fn verify<D: dfs_disk::Disk>(log: wal::Recovered<D>, index: LogIndex) -> anyhow::Result<Logged> {
     let read = read_from(log, &Startup::silent())?;
     let last = read.log.last().entry.index;
-    match defects(&mut check_all(read)?) {
-        0 if last == index => Ok(()),
+    let state = offline::replay(read.state)?;
+    let logged = Logged::of(read.log.identity().cluster, &state);
+    match defects(&mut check_state(state)) {
+        0 if last == index => Ok(logged),
         0 => bail!("the log ends at record {last}, expected {index}"),
         count => bail!("the metadata has {count} inconsistencies"),
     }

@@ -20,6 +20,12 @@ pub(super) fn delay_ms(text: &str) -> Result<u64> {
     milliseconds(text, Duration::from_secs(1))
 }
 
+pub(super) fn renew_after_ms(text: &str) -> Result<u64> {
+    let ms = delay_ms(text)?;
+    ensure!(ms >= 1000, "use at least 1s, such as 30d");
+    Ok(ms)
+}
+
 pub(super) fn server_lease_ms(text: &str) -> Result<u64> {
     let ms = milliseconds(text, Duration::from_millis(1))?;
     ensure!((500..=60_000).contains(&ms), "{ms}ms is out of range; use 500ms to 60s, such as 6s");

@@ -4,10 +4,11 @@
 //! May use `cluster` and `engine`. Knows nothing of replicas.
 
 mod session_table;
-mod grants;
+pub(crate) mod grants;
 mod metadata_leases;
 mod complete_dirs;
 mod reader_callbacks;
+mod restore_callbacks;
 pub(crate) mod abandoned_writes;
 mod locks;
 mod sessions;
@@ -137,6 +138,13 @@ impl Coherence {
     /// Records the session's last page cache invalidation for the inode. `None` means that it has read since.
     pub(crate) fn note_refresh(&mut self, ino: Ino, session: SessionId, refresh: Option<Refresh>) {
         self.grants.note_refresh(ino, session, refresh);
+    }
+
+    /// Stops answering a session, so that its lease runs out.
+    pub(crate) fn evict(&mut self, session: SessionId) {
+        if let Some(live) = self.sessions.get_mut(session) {
+            live.evicted = true;
+        }
     }
 
     /// Records that no abandoned write can reach the chunk any more.

@@ -37,6 +37,8 @@ pub struct CoreConfig {
     pub chunk_size: ChunkSize,
     /// Replicas of new files when the log is empty; afterwards the log says it.
     pub goal: u8,
+    /// The trash's retention in a new cluster, in seconds; 0 for none.
+    pub trash_keep_s: u64,
     /// When the cluster was created, in seconds since 1970.
     pub created: i64,
     /// How long a leader serves after a majority last confirmed it. Elections begin after 1.25 to 2.1 times as long.
@@ -77,6 +79,10 @@ pub struct CoreConfig {
     pub secret: [u8; 16],
     /// How long a key seals capabilities before the next one does.
     pub key_life_ms: u64,
+    /// The age at which a principal's key is due for renewal.
+    pub renew_after_ms: u64,
+    /// Whether this master listens on an address other than loopback.
+    pub beyond_loopback: bool,
     /// Whether each second of the policy comes out, as [`crate::core::io::Effect::LogLoad`].
     pub load_log: bool,
     /// This build, for people.
@@ -98,6 +104,7 @@ impl CoreConfig {
             generation: Generation(1),
             chunk_size: ChunkSize::DEFAULT,
             goal: 3,
+            trash_keep_s: dfs_proto::protect::TRASH_KEEP_DEFAULT_S,
             created: 0,
             leader_lease_ms: 600,
             cache_lease_ms: 1_500,
@@ -120,6 +127,8 @@ impl CoreConfig {
             term_skip: 0,
             secret: [0; 16],
             key_life_ms: 3_600_000,
+            renew_after_ms: 30 * 86_400_000,
+            beyond_loopback: false,
             load_log: false,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }

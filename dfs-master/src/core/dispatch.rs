@@ -61,6 +61,11 @@ impl Core {
                     self.install(id, image);
                 }
             }
+            Input::Bootstrap(bootstrap) => self.guard.set_bootstrap(*bootstrap),
+            Input::OwnIdentity(identity) => {
+                self.guard.set_own(identity);
+                self.group.note_credential();
+            }
             Input::Resign => self.resign(),
             Input::Tick => self.tick(),
         }
@@ -131,9 +136,13 @@ impl Core {
         self.leave_tick();
         self.close_tick();
         self.truncate_tick();
+        self.allowances_tick();
+        self.recounts_tick();
         self.scrub_tick();
+        self.protect_tick();
         self.gc_tick(&self.balancing.load().raising());
         self.reconcile_group();
+        self.security_tick();
         self.flush_events();
         self.checkpoint_tick(self.replication.gc().is_urgent(self.now.mono));
     }

@@ -12,12 +12,18 @@ pub(crate) mod truncate;
 mod reflink;
 mod holes;
 mod allocation;
+mod allowances;
+mod recount;
+pub(crate) mod freeze;
 
 use std::collections::BTreeSet;
 
 use dfs_proto::ids::ChunkId;
 
+use self::allowances::Allowances;
+use self::freeze::Freeze;
 use self::holes::Drops;
+use self::recount::Recounts;
 use self::reflink::Unsharing;
 use self::size_query::Writers;
 use self::truncate::Truncates;
@@ -33,6 +39,9 @@ pub(crate) struct Fs {
     unsharing: Unsharing,
     hole_waiters: Drops,
     size_queries: Writers,
+    allowances: Allowances,
+    recounts: Recounts,
+    freeze: Option<Freeze>,
 }
 
 impl Fs {

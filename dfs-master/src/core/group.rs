@@ -18,6 +18,7 @@ mod report;
 use dfs_proto::ids::{LogIndex, NodeId, Term};
 use dfs_proto::units::Micros;
 
+pub(crate) use self::orders::is_loopback;
 pub use self::report::Copyable;
 
 use self::discovery::Published;
@@ -45,6 +46,7 @@ pub(crate) struct Group {
     trouble: Option<String>,
     /// The process is stopping, and must not become the leader.
     resigned: bool,
+    has_credential: bool,
     published: Published,
     term: TermState,
 }
@@ -76,9 +78,14 @@ impl Group {
             fetching: None,
             trouble: None,
             resigned: false,
+            has_credential: false,
             published: Published::default(),
             term: TermState::default(),
         }
+    }
+
+    pub(super) fn note_credential(&mut self) {
+        self.has_credential = true;
     }
 
     /// Resets the leader's part, when an election is won or leadership is lost.

@@ -9,7 +9,9 @@ use bytes::Bytes;
 use dfs_proto::conn::Role;
 use dfs_proto::header::Words;
 use dfs_proto::ids::{BootId, LogIndex, RequestId, ServerNum, Term};
+use dfs_proto::meta::Creds;
 use dfs_proto::request::Op;
+use dfs_proto::security::{Authn, Bootstrap, Identity};
 use dfs_proto::status::Status;
 use dfs_proto::units::{Micros, Timespec};
 
@@ -39,13 +41,16 @@ pub struct ReqId(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct CallNum(pub u64);
 
-/// What the peer of a new connection said in its HELLO.
+/// What the peer of a new connection said in its HELLO, and what was verified about it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
     pub role: Role,
     pub name: String,
     pub server: Option<ServerNum>,
     pub boot: Option<BootId>,
+    pub authn: Authn,
+    /// The user who runs a tool.
+    pub user: Option<Creds>,
 }
 
 /// What the driver tells the core.
@@ -98,6 +103,10 @@ pub enum Input {
     CheckpointFetched {
         result: Result<StateImage, String>,
     },
+    /// This master's directory has credentials that the log may lack.
+    Bootstrap(Box<Bootstrap>),
+    /// This master has a new credential or key.
+    OwnIdentity(Identity),
     /// The process is about to stop. A leader hands over.
     Resign,
     /// Time passed; every 50 to 100 ms.

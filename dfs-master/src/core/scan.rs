@@ -195,11 +195,10 @@ impl Core {
         overdue |= kept && meta.members.len() - gone < self.state.min_write(meta);
         let bytes = self.chunk_bytes(meta);
         self.note_stakes(meta, bytes, &serve, scan);
+        self.count_chunk(chunk, meta, bytes, &mut scan.counting);
         self.note_space(chunk, meta, bytes, &mut scan.offers);
         let serving = serve.len();
         scan.counting.below_goal += u64::from(meta.members.len() - gone < goal);
-        scan.counting.open += u64::from(meta.open && self.may_hold_bytes(meta));
-        scan.counting.recovering += u64::from(!meta.is_active());
         scan.counting.unavailable += u64::from(serving == 0);
         self.look_at_goal(chunk, meta, scan);
         if !meta.is_active() || unconfirmed || overdue {
@@ -248,14 +247,31 @@ impl Core {
         }
     }
 
-    /// Adds the chunk to all, and what of it hangs on each of its members.
-    fn note_stakes(&self, meta: &ChunkMeta, bytes: u64, serve: &[ServerNum], scan: &mut Scan) {
-        scan.counting.all.chunks += 1;
-        scan.counting.all.bytes += bytes;
-        let blocks = self.state.ns.filled.get(meta.ino, meta.index);
+    /// Adds the chunk to the cluster's totals.
+    fn count_chunk(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, counts: &mut Counts) {
+        let (ns, replicas) = (&self.state.ns, meta.members.len() as u64);
+        counts.open += u64::from(meta.open && self.may_hold_bytes(chunk, meta));
+        counts.recovering += u64::from(!meta.is_active());
+        counts.all.chunks += 1;
+        counts.all.bytes += bytes;
+        let blocks = ns.filled.get(meta.ino, meta.index);
         let stored = blocks.map_or(bytes, |blocks| bytes.min(u64::from(blocks) * u64::from(BLOCK_SIZE)));
-        scan.counting.stored_bytes += stored;
-        scan.counting.replica_bytes += stored * meta.members.len() as u64;
+        counts.stored_bytes += stored;
+        counts.replica_bytes += stored * replicas;
+        let is_live = |slot: &Pointer| ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk));
+        let in_trash = meta.pointers().filter(|slot| ns.is_trashed(slot.ino) && is_live(slot)).count() as u64;
+        let allocated = stored.next_multiple_of(u64::from(BLOCK_SIZE));
+        counts.trash_bytes += allocated * in_trash;
+        if in_trash > 0 && self.is_only_in_trash(chunk, meta) {
+            counts.trash_replica_bytes += allocated * replicas;
+        }
+        if !ns.versions(meta.ino).is_empty() && !meta.pointers().any(|slot| is_live(&slot)) {
+            counts.snapshot_bytes += stored;
+        }
+    }
+
+    /// Records how much depends on each of the chunk's members.
+    fn note_stakes(&self, meta: &ChunkMeta, bytes: u64, serve: &[ServerNum], scan: &mut Scan) {
         for server in meta.members.iter() {
             // What is away itself is no help.
             let others =

@@ -17,6 +17,8 @@ pub mod sessions;
 pub mod servers;
 pub mod group;
 pub mod claims;
+pub mod security;
+pub mod protect;
 mod sparse;
 pub mod check;
 pub(crate) mod events;
@@ -25,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use dfs_proto::admin::ClusterEvent;
-use dfs_proto::ids::{ChunkId, ClusterId, Generation, Ino, LogIndex, ServerNum};
+use dfs_proto::ids::{ChunkId, ClusterId, Generation, Ino, LogIndex, PrincipalId, ServerNum, SessionId};
 use dfs_proto::units::{ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +36,7 @@ use self::claims::Claims;
 use self::command::Origin;
 use self::group::Group;
 use self::namespace::{Namespace, RootSpec};
+use self::security::Security;
 use self::servers::Registry;
 use self::sessions::Sessions;
 use self::tombstones::Tombstones;
@@ -66,6 +69,9 @@ pub struct State {
     pub servers: Registry,
     pub group: Group,
     pub claims: Claims,
+    pub security: Arc<Security>,
+    /// The principal of each session that was not opened in plaintext.
+    pub session_owners: Arc<BTreeMap<SessionId, PrincipalId>>,
     /// Whose request a truncation is that is between its records.
     pub cuts: Arc<BTreeMap<Ino, Origin>>,
     /// Chunks whose members an operator gave up, and those members. No replica that is left of such a chunk is
@@ -97,6 +103,8 @@ impl State {
             servers: Registry::default(),
             group: Group::default(),
             claims: Claims::default(),
+            security: Arc::default(),
+            session_owners: Arc::default(),
             cuts: Arc::default(),
             policy: Thresholds::default(),
             for_load: Arc::default(),
@@ -123,13 +131,13 @@ impl State {
     /// Replicas that the file's chunks should have; of a directory, those of files made in it.
     #[must_use]
     pub fn goal_at(&self, ino: Ino) -> usize {
-        self.ns.goals.get(ino).goal.map_or_else(|| self.goal(), usize::from)
+        self.ns.goal_of(ino).goal.map_or_else(|| self.goal(), usize::from)
     }
 
     /// The bound of the file's own, if it has one, of the replicas that load brings about.
     #[must_use]
     pub fn max_at(&self, ino: Ino) -> Option<usize> {
-        self.ns.goals.get(ino).max.map(usize::from)
+        self.ns.goal_of(ino).max.map(usize::from)
     }
 
     /// The highest goal of any chunk, or of the next.

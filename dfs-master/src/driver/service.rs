@@ -19,6 +19,13 @@ pub(crate) struct Service {
 
 impl Handler for Service {
     fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
+        if matches!(
+            frame.header.op,
+            Op::Ops | Op::ListLog | Op::ReadLog | Op::ExportAuthority | Op::IssueTicket | Op::JoinMaster
+        ) && let Err((status, why)) = self.driver.lock().core.admit_driver_request(ConnId(conn.id()))
+        {
+            return reply.fail(status, &why);
+        }
         if frame.header.op == Op::Ops {
             // Before the log's failure: what hangs then is worth knowing.
             self.driver.ops_request(&frame, reply);
@@ -33,6 +40,11 @@ impl Handler for Service {
                 return conn.close();
             }
             return reply.fail(Status::Io, "the master cannot write its metadata log");
+        }
+        match frame.header.op {
+            Op::Join | Op::Renew | Op::ExportAuthority => return self.driver.key_request(conn, frame, reply),
+            Op::IssueTicket => return self.driver.ticket_request(conn, &frame, reply),
+            _ => {}
         }
         if frame.header.op == Op::JoinMaster
             && let Err(error) = self.driver.become_member()
@@ -59,12 +71,25 @@ impl Handler for Service {
     fn opened(&self, conn: &Conn) {
         let PeerSaid::Hello(hello) = &conn.peer().said else { return };
         // A tool's name appears in the event log as the caller.
+        let authn = conn.peer().authn;
+        let credential = authn.principal().map(|id| format!(", credential {id}")).unwrap_or_default();
         let name = match (hello.role, &conn.peer().addr) {
-            (Role::Tool, PeerAddr::Tcp(addr)) => format!("{} ({})", hello.name, addr.ip().to_canonical()),
-            (Role::Tool, PeerAddr::Unix(_)) => format!("{} (local)", hello.name),
+            (Role::Tool, PeerAddr::Tcp(addr)) => {
+                format!("{} ({}{credential})", hello.name, addr.ip().to_canonical())
+            }
+            (Role::Tool, PeerAddr::Unix(_)) => format!("{} (local{credential})", hello.name),
             _ => hello.name.clone(),
         };
-        let peer = Peer { role: hello.role, name, server: hello.server, boot: hello.boot };
+        let peer = Peer {
+            role: hello.role,
+            name,
+            server: hello.server,
+            boot: hello.boot,
+            authn,
+            user: hello.user.clone(),
+        };
+        // The handshake may have found a new credential. The periodic check reports a failure.
+        let _ = self.driver.follow_credential();
         let id = ConnId(conn.id());
         self.driver.lock().conns.insert(id, conn.clone());
         self.driver.input(Input::Connected { conn: id, peer });

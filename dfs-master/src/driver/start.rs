@@ -1,8 +1,9 @@
-//! Initializes a master's directory, and recovers a core from it.
+//! Prepares a master's directory, and recovers a core from it.
 
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
+use dfs_auth::MasterFiles;
 use dfs_daemon::notify::Startup;
 use dfs_disk::Disk;
 use dfs_disk::real::RealDisk;
@@ -10,13 +11,15 @@ use dfs_master::core::state::checkpoint::{ReadError, StateImage};
 use dfs_master::core::{Core, CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint};
 use dfs_master::wal::member::{self, Member};
 use dfs_master::wal::{
-    self, ConfState, EntryId, EntryKind, Identity, IdentityError, LogConfig, LogWriter, NodeId, Options,
+    self, ConfState, EntryKind, Identity, IdentityError, LogConfig, LogWriter, NodeId, Options,
 };
-use dfs_proto::ids::{ClusterId, Generation, LogIndex};
-use dfs_proto::words::printable;
+use dfs_proto::conn::Keyring;
+use dfs_proto::ids::LogIndex;
+use dfs_proto::security::Mode;
+use dfs_proto::words::{printable, shell_word};
 
 use super::clock;
-use crate::config::{Init, Run, Sync};
+use crate::config::{Run, Sync};
 
 /// Fewer terms are passed over at a start. So many that two starts from copies of one directory hardly choose the same,
 /// and not more: the numbers of grants have 24 bits of the term, which are to last for tens of thousands of starts.
@@ -28,6 +31,14 @@ pub(crate) struct Started {
     pub(crate) log: LogWriter<RealDisk>,
     pub(crate) disk: RealDisk,
     pub(crate) identity: Identity,
+    pub(crate) keys: Keys,
+}
+
+/// The `security` folder, and the credential in it.
+#[derive(Debug)]
+pub(crate) struct Keys {
+    pub(crate) files: MasterFiles,
+    pub(crate) keyring: Keyring,
 }
 
 /// A directory that can never start as it is. The exit code tells systemd not to retry.
@@ -64,28 +75,10 @@ pub(crate) fn prepare(data: &Path) -> anyhow::Result<RealDisk> {
     Ok(disk)
 }
 
-/// Creates a cluster.
-pub(crate) fn init(init: &Init) -> anyhow::Result<()> {
-    let at = printable(&init.data.to_string_lossy()).into_owned();
-    let disk = prepare(&init.data)?;
-    let identity = Identity {
-        cluster: ClusterId(random_wide()?),
-        generation: Generation(1),
-        chunk_size: init.chunk_size,
-        created: clock::now().wall.sec,
-        goal: init.replicas,
-    };
-    wal::complete(&disk, &identity, LogConfig::default(), EntryId::default()).with_context(|| at.clone())?;
-    println!(
-        "cluster {} created in {at}; start the master with `dfs-master run --data {at}`",
-        identity.cluster
-    );
-    Ok(())
-}
-
 /// Something in the directory that an init, also one that was cut short, would not have left there.
 fn stranger(dir: &std::path::Path) -> std::io::Result<Option<String>> {
-    const OURS: [&str; 6] = [".lock", "cluster.json", member::PATH, "log", "snapshot", "lost+found"];
+    const OURS: [&str; 7] =
+        [".lock", MasterFiles::DIR, "cluster.json", member::PATH, "log", "snapshot", "lost+found"];
     for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if !OURS.contains(&name.as_str()) && !name.ends_with(".tmp") {
@@ -133,11 +126,15 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
 }
 
 /// Recovers the log and builds the core from it. `port` is the listening port.
-pub(crate) fn recover(run: &Run, port: u16, startup: &Startup) -> anyhow::Result<Started> {
+pub(crate) fn recover(
+    run: &Run,
+    (port, beyond_loopback): (u16, bool),
+    startup: &Startup,
+) -> anyhow::Result<Started> {
     let at = run.data.display();
     if !run.data.is_dir() {
         bail!(
-            "{at} is not a directory; create a cluster with `dfs-master init --data {at}`, \
+            "{at} is not a directory; create a cluster with `dfs cluster create --data {at}`, \
             or add a master to one with `dfs-master join`"
         );
     }
@@ -173,9 +170,27 @@ pub(crate) fn recover(run: &Run, port: u16, startup: &Startup) -> anyhow::Result
     let identity = *log.identity();
     let log = log.into_writer(LogConfig::default())?;
     startup.stage(&format!("replaying {} log records", state.entries.len()));
-    let core =
-        Core::new(config(run, &identity, member.unwrap_or_else(Member::first), port)?, state, clock::now())?;
-    Ok(Started { core, log, disk, identity })
+    let config =
+        CoreConfig { beyond_loopback, ..config(run, &identity, member.unwrap_or_else(Member::first), port)? };
+    let core = Core::new(config, state, clock::now())?;
+    let keys = open_keys(&run.data, &core)?;
+    Ok(Started { core, log, disk, identity, keys })
+}
+
+fn open_keys(data: &Path, core: &Core) -> Result<Keys, Unusable> {
+    let (files, at) = (MasterFiles::new(data), shell_word(data));
+    let advice = format!(
+        "restore it with `dfs secure restore --data {at} --ca FILE` and the ca.key of a backup, join a running group with \
+         `dfs join --force --data {at}`, or create a new CA with `dfs secure reset --data {at} --yes`"
+    );
+    let keyring = files.keyring().map_err(|error| Unusable(format!("{error}; {advice}")))?;
+    if keyring.identity().is_none() && core.state().security.settings.mode == Mode::Secure {
+        return Err(Unusable(format!(
+            "the cluster is secure, but {} is missing; {advice}",
+            files.credential().display()
+        )));
+    }
+    Ok(Keys { files, keyring })
 }
 
 fn load<D: Disk>(
@@ -227,6 +242,7 @@ fn config(run: &Run, identity: &Identity, member: Member, port: u16) -> anyhow::
         },
         checkpoint_bytes: run.snapshot_bytes,
         checkpoint_records: run.snapshot_records,
+        renew_after_ms: run.renew_after_ms,
         load_log: run.load_log_bytes > 0,
         seed: random()?,
         term_skip: term_skip()?,
@@ -249,8 +265,4 @@ fn secret() -> anyhow::Result<[u8; 16]> {
 /// 64 random bits.
 pub(crate) fn random() -> anyhow::Result<u64> {
     getrandom::u64().map_err(|error| anyhow!("cannot get random bytes: {error}"))
-}
-
-fn random_wide() -> anyhow::Result<u128> {
-    Ok(u128::from(random()?) << 64 | u128::from(random()?))
 }

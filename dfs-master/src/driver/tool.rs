@@ -9,6 +9,7 @@ use dfs_proto::conn::Role;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::ids::RequestId;
 use dfs_proto::request::Request;
+use dfs_proto::security::Authn;
 use dfs_proto::status::Status;
 use tokio::sync::oneshot;
 
@@ -33,7 +34,14 @@ impl Tool {
 }
 
 fn connected() -> Input {
-    let peer = Peer { role: Role::Tool, name: "admin port".to_owned(), server: None, boot: None };
+    let peer = Peer {
+        role: Role::Tool,
+        name: "admin port".to_owned(),
+        server: None,
+        boot: None,
+        authn: Authn::LocalAdmin,
+        user: None,
+    };
     Input::Connected { conn: CONN, peer }
 }
 
@@ -59,7 +67,18 @@ impl Driver {
         if let Some(why) = self.failure() {
             return Err(why);
         }
-        let body = Outgoing::request(request).map_err(|error| error.to_string())?.meta;
+        self.ask_core(request).await.map_err(|(status, detail)| match status {
+            Status::NotLeader => detail,
+            other => other.describe(&detail),
+        })
+    }
+
+    /// Like [`Driver::ask`], but keeps the status of a failure.
+    pub(super) async fn ask_core<R: Request>(
+        self: &Arc<Driver>,
+        request: &R,
+    ) -> Result<R::Reply, (Status, String)> {
+        let body = Outgoing::request(request).map_err(|error| (Status::Malformed, error.to_string()))?.meta;
         let (tell, told) = oneshot::channel();
         {
             let mut inner = self.lock();
@@ -70,10 +89,12 @@ impl Driver {
             self.drive(&mut inner);
         }
         match told.await {
-            Ok(Ok(body)) => rmp_serde::from_slice(&body).map_err(|error| error.to_string()),
-            Ok(Err((Status::NotLeader, detail))) => Err(detail),
-            Ok(Err((status, detail))) => Err(status.describe(&detail)),
-            Err(_dropped) => Err("the master is no longer the leader, or is shutting down".to_owned()),
+            Ok(answer) => {
+                rmp_serde::from_slice(&answer?).map_err(|error| (Status::Malformed, error.to_string()))
+            }
+            Err(_dropped) => {
+                Err((Status::NotLeader, "the master is no longer the leader, or is shutting down".to_owned()))
+            }
         }
     }
 

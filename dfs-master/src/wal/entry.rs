@@ -13,6 +13,13 @@ pub struct EntryId {
     pub term: Term,
 }
 
+impl EntryId {
+    /// Returns whether a log could have reached this entry. Arithmetic on a larger index from a disk might overflow.
+    pub(super) fn is_plausible(self) -> bool {
+        self.index.0 < 1 << 62
+    }
+}
+
 /// What an entry is to those who apply it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum EntryKind {

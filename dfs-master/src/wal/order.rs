@@ -28,6 +28,8 @@ pub enum Disorder {
     Election(LogIndex),
     #[error("the checkpoint installed at {found} is older than entry {last}")]
     Installed { found: LogIndex, last: LogIndex },
+    #[error("the checkpoint installed at {0} is beyond any possible log")]
+    Implausible(LogIndex),
 }
 
 /// What the records so far add up to.
@@ -103,6 +105,9 @@ impl Shape {
     fn installed(&mut self, id: EntryId) -> Result<Option<LogIndex>, Disorder> {
         if id.index < self.hard.commit.min(self.last.index).max(self.installed) {
             return Err(Disorder::Installed { found: id.index, last: self.last.index });
+        }
+        if !id.is_plausible() {
+            return Err(Disorder::Implausible(id.index));
         }
         self.last = id;
         (self.floor, self.installed) = (id.index, id.index);

@@ -98,7 +98,9 @@ impl Header {
         };
         match header {
             Header { first: found, .. } if found != first => Err(BadHeader::Misnamed(found)),
-            Header { durable, .. } if durable >= first => Err(BadHeader::Damaged),
+            Header { durable, before, .. } if durable >= first || !before.is_plausible() => {
+                Err(BadHeader::Damaged)
+            }
             header => Ok(header),
         }
     }

@@ -149,6 +149,8 @@ impl Cluster {
         config.gc_delay_ms = 5_000;
         // Who tests something else does not want to wait for mounts that are gone.
         config.promise_ms = 0;
+        // Most flows expect a removed file to be deleted.
+        config.trash_keep_s = 0;
         change(&mut config);
         let core = Core::new(config.clone(), Recovered::default(), now_at(1000)).unwrap();
         let mut cluster = Cluster {
@@ -330,7 +332,14 @@ impl Cluster {
 
     pub(crate) fn connect(&mut self, role: Role) -> ConnId {
         let conn = ConnId(self.number());
-        let peer = Peer { role, name: "peer".into(), server: None, boot: None };
+        let peer = Peer {
+            role,
+            name: "peer".into(),
+            server: None,
+            boot: None,
+            authn: Default::default(),
+            user: None,
+        };
         self.input(Input::Connected { conn, peer });
         conn
     }
@@ -442,7 +451,7 @@ impl Cluster {
     pub(crate) fn map_write(&mut self, client: Client, ino: Ino, index: u64) -> Result<ChunkPlace, Status> {
         self.ask(
             client.conn,
-            &MapWrite { ino, index: ChunkIndex(index), failed: None, only: None, acked: None },
+            &MapWrite { ino, index: ChunkIndex(index), failed: None, only: None, acked: None, since: None },
         )
     }
 

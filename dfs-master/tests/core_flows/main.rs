@@ -31,6 +31,13 @@ mod fs {
     mod writers;
 }
 
+mod protect {
+    mod allowances;
+    mod snapshots;
+    mod support;
+    mod trash;
+}
+
 mod balancing {
     mod balance;
     mod cost;
@@ -72,4 +79,5 @@ mod group {
     mod failover;
     mod harness;
     mod members;
+    mod versions;
 }

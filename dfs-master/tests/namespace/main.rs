@@ -6,6 +6,7 @@ mod acl;
 mod aim;
 mod listing;
 mod model;
+mod protection;
 mod rules;
 mod sequences;
 mod checkpoint;

@@ -86,6 +86,12 @@ pub struct ClusterReport {
     /// The masters, if there is more than one.
     #[serde(default)]
     pub group: Option<crate::group::GroupReport>,
+    /// `None` from a master that predates secure clusters.
+    #[serde(default)]
+    pub security: Option<crate::security::SecurityReport>,
+    /// `None` from a master that predates quotas, the trash and snapshots.
+    #[serde(default)]
+    pub protection: Option<crate::protect::ProtectionReport>,
 }
 
 /// Estimates of the data in the cluster. The stored figures come from the last chunk scan.

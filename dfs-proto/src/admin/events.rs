@@ -9,8 +9,10 @@ use crate::request::{Op, Request};
 pub const EVENTS_MAX: u32 = 1_000;
 
 /// Every value of [`ClusterEvent::kind`] that this build logs.
-pub const EVENT_KINDS: [&str; 21] = [
+pub const EVENT_KINDS: [&str; 29] = [
     "command",
+    "credential-joined",
+    "credential-revoked",
     "disk-failed",
     "hold",
     "leader-elected",
@@ -21,15 +23,21 @@ pub const EVENT_KINDS: [&str; 21] = [
     "master-removed",
     "master-started",
     "master-up",
+    "quota-reached",
     "repair-finished",
     "repair-stalled",
     "repair-started",
+    "security-mode",
     "server-down",
     "server-joined",
     "server-readmitted",
     "server-replaced",
     "server-stopped",
     "server-up",
+    "snapshot-created",
+    "snapshot-expired",
+    "snapshot-failed",
+    "trash-purged",
     "unknown-replicas",
 ];
 

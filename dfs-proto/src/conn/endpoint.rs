@@ -227,7 +227,12 @@ where
 
 /// Returns whether a dfs process replied, which tells the operator more than an unreachable address does.
 pub(super) fn is_rejection(error: &DialError) -> bool {
-    matches!(error, DialError::Connect(ConnError::Handshake { .. } | ConnError::WrongCluster { .. }))
+    matches!(
+        error,
+        DialError::Connect(
+            ConnError::Handshake { .. } | ConnError::WrongCluster { .. } | ConnError::Untrusted { .. }
+        )
+    )
 }
 
 #[cfg(test)]

@@ -87,6 +87,13 @@ pub enum ConnError {
         /// Why, for people.
         detail: String,
     },
+    /// The peer could not be authenticated.
+    #[error("cannot authenticate {addr}: {why}")]
+    Untrusted {
+        addr: PeerAddr,
+        /// The reason, and what to do.
+        why: String,
+    },
     /// We refused the peer's handshake.
     #[error("refused {addr}: {status}: {detail}")]
     Stranger {

@@ -278,7 +278,7 @@ pub fn in_flight(asked: &InFlight) -> Flights {
 
 /// A peer as people know it.
 fn name_of(peer: &PeerInfo) -> String {
-    let PeerInfo { addr, said } = peer;
+    let PeerInfo { addr, said, .. } = peer;
     let name = match said {
         PeerSaid::Hello(hello) => format!("{} {}", hello.role.word(), hello.name),
         // Whoever was dialled says no role.

@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::conn::Keyring;
 use crate::header::PROTOCOL_VERSION;
 use crate::ids::{BootId, ClusterId, ServerNum};
+use crate::meta::Creds;
 use crate::request::{Op, Request};
 
 /// The optional parts of the protocol, one bit each, that every connection of this build offers.
@@ -73,7 +75,18 @@ impl RoleSet {
     }
 }
 
-/// What the dialling end says about itself.
+/// The kind of peer that a dialler expects. In a secure cluster, the peer's certificate must match it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Target {
+    #[default]
+    Master,
+    /// A chunk server, for a tool. The connection is always encrypted, because it can carry metadata.
+    ChunkServer,
+    /// A chunk server, for file data.
+    DataPath,
+}
+
+/// What the dialling end says about itself, and how it authenticates.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
     /// The protocol it speaks.
@@ -93,6 +106,18 @@ pub struct Hello {
     /// Which incarnation of its process it is.
     #[serde(default)]
     pub boot: Option<BootId>,
+    /// The user who runs a tool. Commands on a path are checked against it, unless the tool is an admin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<Creds>,
+    /// It offers to drop TLS after the handshake. The handshake sets this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub plain: bool,
+    /// Its credential. Not sent.
+    #[serde(skip)]
+    pub keyring: Keyring,
+    /// Not sent.
+    #[serde(skip)]
+    pub target: Target,
 }
 
 impl Hello {
@@ -107,7 +132,22 @@ impl Hello {
             name: name.into(),
             server: None,
             boot: None,
+            user: None,
+            plain: false,
+            keyring: Keyring::default(),
+            target: Target::Master,
         }
+    }
+
+    /// Authenticates with the keyring's credential, once it has one.
+    #[must_use]
+    pub fn with_keyring(self, keyring: &Keyring) -> Hello {
+        Hello { keyring: keyring.clone(), ..self }
+    }
+
+    #[must_use]
+    pub fn with_target(self, target: Target) -> Hello {
+        Hello { target, ..self }
     }
 }
 
@@ -130,6 +170,12 @@ pub struct Welcome {
     /// The path of a Unix socket at which it listens too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unix: Option<String>,
+    /// It accepts [`Hello::plain`]. The handshake sets this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub plain: bool,
+    /// Its credential, and the settings by which it admits peers. Not sent.
+    #[serde(skip)]
+    pub keyring: Keyring,
 }
 
 impl Welcome {
@@ -144,6 +190,8 @@ impl Welcome {
             server: None,
             boot,
             unix: None,
+            plain: false,
+            keyring: Keyring::default(),
         }
     }
 }

@@ -5,6 +5,7 @@
 //! is thus abandoned as soon as it is replaced, without waiting for a timeout.
 
 mod probe;
+mod renewal;
 mod search;
 
 use std::fmt;
@@ -69,7 +70,7 @@ pub struct LeaderDial {
     pub limit: Duration,
     /// Prefer the leader's Unix socket if it runs on this machine.
     pub near: bool,
-    /// Close the connection once another master has become the leader.
+    /// Close the connection once another master has become the leader, and keep the credential current meanwhile.
     pub follow: bool,
 }
 
@@ -128,11 +129,16 @@ impl Masters {
         let mut endpoints = self.configured.0.clone();
         endpoints.extend(self.learned.borrow().iter().filter_map(|master| endpoint_of(&master.address)));
         let mut leader = search::find_leader(endpoints, dial).await?;
+        let hello = Hello { cluster: Some(leader.welcome().cluster), ..dial.hello.clone() };
+        let pause =
+            renewal::check(leader.conn(), &hello, dial.limit).await.map_err(|error| leader.failed(error))?;
         let connected = leader.keep();
+        if dial.follow && hello.keyring.store().is_some() {
+            tokio::spawn(renewal::keep_current(connected.0.clone(), hello.clone(), dial.limit, pause));
+        }
         if let Some(view) = leader.view() {
             self.learn(&view.masters);
             if dial.follow {
-                let hello = Hello { cluster: Some(connected.1.cluster), ..dial.hello.clone() };
                 tokio::spawn(self.clone().follow(leader, view, LeaderDial::calls_only(hello, dial.limit)));
             }
         }

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 
 use crate::conn::stream::WriteHalf;
 use crate::frame::wire::WireFrame;
+use crate::planted;
 
 /// Queued bytes from which on new calls wait.
 const CALLS_WAIT_AT: usize = 32 << 20;
@@ -264,7 +265,8 @@ impl Outbox {
         if state.phase == Phase::Closed {
             return Left::Closed;
         }
-        if batch.frames.is_empty() && state.queue.frames.is_empty() {
+        // An empty batch can still have ciphertext that waits for the socket.
+        if batch.frames.is_empty() && state.queue.frames.is_empty() && planted!(CiphertextNotFlushed) {
             return self.stop_writing(state, batch);
         }
         batch.frames.append(&mut state.queue.frames);
@@ -299,7 +301,7 @@ impl Outbox {
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        self.write.try_flush()
     }
 
     fn written(&self, batch: &mut Batch, written: usize) {

@@ -1,4 +1,4 @@
-//! One live connection per address.
+//! One live connection per chunk server address.
 //!
 //! Who asks for an address at the same time shares one dial. After a failed dial the address rests for a
 //! while, longer each time, and who asks meanwhile is told so at once instead of waiting: it may have
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use crate::conn::{Conn, ConnError, Handler, Hello, PeerAddr};
+use crate::conn::{Conn, ConnError, Handler, Hello, PeerAddr, Target};
 
 /// Rest after the first failed dial.
 const REST_MIN: Duration = Duration::from_millis(20);
@@ -88,7 +88,7 @@ impl Pool {
     }
 
     fn introduction(&self) -> (Hello, Arc<dyn Handler>) {
-        (lock(&self.hello).clone(), Arc::clone(&self.handler))
+        (lock(&self.hello).clone().with_target(Target::DataPath), Arc::clone(&self.handler))
     }
 
     /// The live connection to `addr`, without dialling.

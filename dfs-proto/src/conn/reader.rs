@@ -15,6 +15,7 @@ use crate::conn::{Conn, Handler, Inner, Responder};
 use crate::frame::{Decoder, Frame, Outgoing};
 use crate::header::{CallId, Flags, FrameError};
 use crate::request::Op;
+use crate::security::{self, Authn};
 use crate::status::Status;
 use crate::trace;
 
@@ -26,12 +27,17 @@ pub(super) const LINGER: Duration = Duration::from_secs(1);
 /// before the peer has read why.
 const LINGER_BYTES: usize = 4 << 20;
 
+/// Frames that a peer without a credential may send. A join takes two.
+const JOINER_FRAMES_MAX: u32 = 8;
+
 /// The reading task's own state.
 pub(crate) struct Reader {
     pub(crate) conn: Conn,
     pub(crate) read: ReadHalf,
     pub(crate) decoder: Decoder,
     pub(crate) handler: Arc<dyn Handler>,
+    /// Frames received from a joiner.
+    pub(crate) joiner_frames: u32,
 }
 
 /// How far the reader got with what it had read.
@@ -104,9 +110,12 @@ impl Reader {
         result
     }
 
-    fn take(&self, frame: Frame) {
+    fn take(&mut self, frame: Frame) {
         let header = &frame.header;
-        if header.flags.contains(Flags::CLOSING) {
+        self.joiner_frames += u32::from(self.conn.peer().authn == Authn::Joiner);
+        if self.joiner_frames > JOINER_FRAMES_MAX {
+            self.conn.close();
+        } else if header.flags.contains(Flags::CLOSING) {
             log::info!(
                 "{} closed the connection: {}: {:?}",
                 self.conn.peer().addr,
@@ -128,6 +137,8 @@ impl Reader {
         let reply = Responder::new(self.conn.clone(), &frame, bytes);
         if !admitted {
             reply.fail(Status::Overloaded, "too many requests in flight on this connection");
+        } else if !security::allows(self.conn.peer().authn, header.op) {
+            reply.fail(Status::WrongRole, &denial(self.conn.peer().authn, header.op));
         } else if header.op == Op::Hello {
             reply.fail(Status::Malformed, "duplicate HELLO");
         } else if header.op == Op::Ping {
@@ -150,6 +161,22 @@ impl Reader {
         self.conn.inner.send_reply(Op::Hello, CallId::default(), out);
         self.conn.inner.after(self.conn.inner.outbox.end());
         linger(&mut self.read).await;
+    }
+}
+
+/// Explains why the table of operations denies a request.
+fn denial(peer: Authn, op: Op) -> String {
+    match peer.role() {
+        Some(role) => {
+            let needed =
+                if security::allows(Authn::LocalAdmin, op) { "an admin credential" } else { "another role" };
+            format!(
+                "a {role} credential lacks the right for this request ({op:?}); it needs {needed}, named with --credential"
+            )
+        }
+        None => format!(
+            "{op:?} needs a credential; name one with --credential, or secure an open cluster with `dfs secure begin`"
+        ),
     }
 }
 

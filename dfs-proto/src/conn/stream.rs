@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, tcp};
 
 use crate::conn::PeerAddr;
+use crate::conn::tls::session::{TlsReader, TlsWriter};
 
 /// A silent TCP peer is probed after this long, and then as often.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
@@ -90,6 +91,12 @@ impl Stream {
         }
     }
 
+    /// Returns whether the peer is on a Unix socket, and runs as root or as this process's user.
+    pub(crate) fn is_from_owner(&self) -> bool {
+        let owners = [0, rustix::process::geteuid().as_raw()];
+        matches!(self, Stream::Unix(stream) if stream.peer_cred().is_ok_and(|peer| owners.contains(&peer.uid())))
+    }
+
     pub(crate) fn split(self) -> io::Result<(ReadHalf, WriteHalf)> {
         Ok(match self {
             Stream::Tcp(stream) => {
@@ -130,6 +137,7 @@ fn register(socket: StdUnixStream, interest: Interest) -> io::Result<AsyncFd<Std
 pub(crate) enum ReadHalf {
     Tcp(tcp::OwnedReadHalf),
     Unix(Near),
+    Tls(Box<TlsReader>),
 }
 
 impl AsyncRead for ReadHalf {
@@ -137,6 +145,7 @@ impl AsyncRead for ReadHalf {
         match self.get_mut() {
             ReadHalf::Tcp(half) => Pin::new(half).poll_read(cx, buf),
             ReadHalf::Unix(socket) => poll_read_near(socket, cx, buf),
+            ReadHalf::Tls(tls) => tls.poll_read(cx, buf),
         }
     }
 }
@@ -175,6 +184,7 @@ fn poll_read_near(
 pub(crate) enum WriteHalf {
     Tcp(tcp::OwnedWriteHalf),
     Unix(Near),
+    Tls(Box<TlsWriter>),
 }
 
 impl WriteHalf {
@@ -182,14 +192,24 @@ impl WriteHalf {
         match self {
             WriteHalf::Tcp(half) => half.as_ref().as_fd(),
             WriteHalf::Unix(socket) => socket.get_ref().as_fd(),
+            WriteHalf::Tls(tls) => tls.socket.socket(),
         }
     }
 
-    /// Writes what the socket takes now.
+    /// Writes what the socket takes now. With TLS, some may stay buffered until [`WriteHalf::try_flush`] succeeds.
     pub(crate) fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
             WriteHalf::Tcp(half) => half.try_write_vectored(slices),
             WriteHalf::Unix(socket) => socket.get_ref().write_vectored(slices),
+            WriteHalf::Tls(tls) => tls.try_write_vectored(slices),
+        }
+    }
+
+    /// Sends buffered ciphertext. Fails with `WouldBlock` while some remains.
+    pub(crate) fn try_flush(&self) -> io::Result<()> {
+        match self {
+            WriteHalf::Tls(tls) => tls.try_flush(),
+            WriteHalf::Tcp(_) | WriteHalf::Unix(_) => Ok(()),
         }
     }
 
@@ -197,6 +217,7 @@ impl WriteHalf {
     pub(crate) async fn writable(&self) -> io::Result<()> {
         match self {
             WriteHalf::Tcp(half) => half.writable().await,
+            WriteHalf::Tls(tls) => Box::pin(tls.socket.writable()).await,
             WriteHalf::Unix(socket) => {
                 // Under a number of its own, which is known to the runtime for this wait alone.
                 match socket.get_ref().try_clone() {

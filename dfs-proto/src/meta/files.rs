@@ -7,6 +7,7 @@ use crate::ids::{BootId, ChunkId, ChunkVersion, GrantId, Handle, Ino, ServerNum,
 use crate::key::Seal;
 use crate::meta::{Attr, Creds, Done, SetTime, request};
 use crate::note::FileNote;
+use crate::protect::Allowance;
 use crate::request::{Op, Request};
 use crate::units::ChunkIndex;
 
@@ -53,6 +54,9 @@ pub struct Opened {
     pub grant: Grant,
     /// Index 0's place, if it has one or the file was opened for writing.
     pub first: Option<ChunkPlace>,
+    /// Present if the file was opened for writing and is under a byte quota.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowance: Option<Allowance>,
 }
 
 /// Closes handles; the grant stays with the session until it is recalled or given back. The answer is not waited for.
@@ -79,6 +83,9 @@ pub struct ChunkPlace {
     /// With `new`, what that WRITE brings the replicas of the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<FileNote>,
+    /// The file is under a byte quota, so writers need an [`Allowance`]. Set only with the right to write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub under_quota: bool,
 }
 
 impl ChunkPlace {
@@ -132,6 +139,12 @@ pub struct MapWrite {
     /// servers of a new chunk are gone, another may take its place.
     #[serde(default)]
     pub acked: Option<ChunkId>,
+    /// The place is needed only to sync writes to `only` that were acknowledged from this version on. If that chunk is shared
+    /// or has been replaced, it is not copied, and the request fails with:
+    /// - `Lost` if a later recovery lost unsynced writes;
+    /// - otherwise `Exists` if it is shared, which implies that it was finalized after the writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<ChunkVersion>,
 }
 request!(mut MapWrite => ChunkPlace);
 

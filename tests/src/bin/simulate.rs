@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use dfs_tests::record;
+use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options, Outcome};
 use serde_json::json;
 
@@ -35,6 +36,12 @@ struct Cli {
     /// Number of masters; the seed chooses among 1, 3 and 5 when it is not given
     #[arg(long, value_parser = masters)]
     masters: Option<u16>,
+    /// Run secure clusters only; about a quarter of the seeds do when it is not given
+    #[arg(long)]
+    secure: bool,
+    /// Take snapshots in nearly all seeds; three in ten do when it is not given
+    #[arg(long)]
+    snapshots: bool,
     /// Run each seed twice, and compare
     #[arg(long)]
     twice: bool,
@@ -62,6 +69,8 @@ struct Sums {
     copies: u64,
     copies_met: u64,
     failovers: u64,
+    revoked_calls: u64,
+    judged: Judged,
     /// Combines the traces of all seeds. A change that keeps behaviour keeps it.
     hash: u64,
     failed: Vec<u64>,
@@ -76,6 +85,8 @@ impl Sums {
         self.events += outcome.events;
         self.simulated_us += outcome.simulated_us;
         self.failovers += outcome.failovers;
+        self.revoked_calls += outcome.revoked_calls;
+        self.judged += outcome.judged;
         self.copies += outcome.copies;
         self.copies_met += outcome.copies_met;
         self.hash = self.hash.rotate_left(1) ^ outcome.hash;
@@ -90,6 +101,8 @@ impl Sums {
             "seeds": self.seeds,
             "faults": self.faults,
             "failovers": self.failovers,
+            "revoked_calls": self.revoked_calls,
+            "snapshots": self.judged.snapshots,
             "power_cuts": self.power_cuts,
             "operations": self.operations,
             "simulated_s": self.simulated_us / 1_000_000,
@@ -110,6 +123,8 @@ fn main() -> ExitCode {
         echo: cli.verbose,
         chaos_ms: cli.chaos_ms,
         masters: cli.masters,
+        secure: cli.secure,
+        snapshots: cli.snapshots,
     };
     let started = tokio::time::Instant::now();
     let mut sums = Sums::default();
@@ -129,7 +144,7 @@ fn main() -> ExitCode {
     let took = started.elapsed().as_secs_f64().max(0.001);
     println!(
         "seeds {} faults {} power-cuts {} operations {} events {} simulated-s {} raises {} reads-meanwhile {} \
-         failovers {} hash {:016x} violations {} seeds/s {:.1}",
+         failovers {} revoked-calls {} snapshots {} clones {} restores {} hash {:016x} violations {} seeds/s {:.1}",
         sums.seeds,
         sums.faults.values().sum::<u64>(),
         sums.power_cuts,
@@ -139,6 +154,10 @@ fn main() -> ExitCode {
         sums.copies,
         sums.copies_met,
         sums.failovers,
+        sums.revoked_calls,
+        sums.judged.snapshots,
+        sums.judged.clones,
+        sums.judged.restores,
         sums.hash,
         sums.failed.len(),
         std::time::Duration::from_secs(sums.seeds).as_secs_f64() / took,
@@ -196,5 +215,7 @@ fn flags(cli: &Cli) -> String {
     let calm = if cli.calm { " --calm" } else { "" };
     let chaos = cli.chaos_ms.map(|ms| format!(" --chaos-ms {ms}")).unwrap_or_default();
     let masters = cli.masters.map(|count| format!(" --masters {count}")).unwrap_or_default();
-    format!("{calm}{chaos}{masters}")
+    let secure = if cli.secure { " --secure" } else { "" };
+    let snapshots = if cli.snapshots { " --snapshots" } else { "" };
+    format!("{calm}{chaos}{masters}{secure}{snapshots}")
 }

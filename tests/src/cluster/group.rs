@@ -3,7 +3,7 @@
 //! Every method panics on failure. Waits last at most a minute.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::Duration;
 
 use dfs_proto::group::{GroupReport, MasterRole};
@@ -96,11 +96,7 @@ impl Cluster {
     /// Runs `dfs --master ADDRESSES ARGS`, which may fail.
     #[must_use]
     pub fn try_dfs_at(&self, addresses: &str, args: &[&str]) -> Output {
-        Command::new(self.bin.join("dfs"))
-            .args(["--master", addresses])
-            .args(args)
-            .output()
-            .expect("dfs runs")
+        self.command("dfs").args(["--master", addresses]).args(args).output().expect("dfs runs")
     }
 
     /// Mounts the cluster on the local directory `name`, with a client that is given only `addresses`.
@@ -109,8 +105,13 @@ impl Cluster {
         let at = self.local(name);
         std::fs::create_dir(&at).expect("a new mount point");
         let mut daemon = Daemon::new(name, self.local(&format!("cluster/log/{name}.log")));
-        let args =
-            ["--foreground", "--master", addresses.trim(), &at.display().to_string()].map(str::to_owned);
+        let mut args = ["--foreground", "--master", addresses.trim(), &at.display().to_string()]
+            .map(str::to_owned)
+            .to_vec();
+        let credential = self.credential_of("mount");
+        if credential.exists() {
+            args.extend(["--credential".to_owned(), credential.display().to_string()]);
+        }
         daemon.spawn(&Host::default(), &self.bin.join("dfs-fuse"), &args).expect("dfs-fuse runs");
         daemon.wait_ready(|| is_mounted(&at).then_some(())).expect("the mount appears");
         MountProcess { daemon, at }

@@ -1,5 +1,7 @@
 //! What programs asked of files and were answered, in order. It records and judges nothing.
 
+use std::collections::BTreeSet;
+
 use super::stamp::{Found, Stamp};
 use super::{Actor, FileNum, Tick};
 
@@ -292,6 +294,17 @@ impl History {
         lines.extend(self.losses.iter().map(|loss| (loss.at(), format!("{loss:?}"))));
         lines.sort();
         lines.into_iter().map(|(at, line)| format!("{} {line}\n", at.0)).collect()
+    }
+
+    /// Returns whether a fault after `since` may have lost unsynced changes. `min_write` servers have every acknowledged write.
+    #[must_use]
+    pub fn may_have_lost_since(&self, since: Tick, min_write: usize) -> bool {
+        let mut servers = BTreeSet::new();
+        self.losses.iter().filter(|loss| loss.at() > since).any(|loss| match loss {
+            Loss::Server { server, .. } => servers.insert(*server) && servers.len() >= min_write,
+            Loss::Process { .. } => false,
+            Loss::Tail { .. } => true,
+        })
     }
 
     pub fn server_lost_power(&mut self, server: u16) {

@@ -21,6 +21,8 @@ use tokio::sync::oneshot;
 use super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Happening, Links, Node, Who};
 use super::{Shared, node_of_address};
 
+pub(super) const TOOL_DEADLINE: Duration = Duration::from_secs(2);
+
 type CallResult = Result<Frame, NetError>;
 
 /// What the simulation keeps of a client.
@@ -176,8 +178,17 @@ impl SimNet {
     /// # Errors
     /// As the call failed.
     pub async fn ask<R: Request>(&self, link: LinkId, request: &R) -> Result<R::Reply, NetError> {
+        self.ask_within(link, request, TOOL_DEADLINE).await
+    }
+
+    pub(super) async fn ask_within<R: Request>(
+        &self,
+        link: LinkId,
+        request: &R,
+        deadline: Duration,
+    ) -> Result<R::Reply, NetError> {
         let out = Outgoing::request(request).map_err(|_| NetError::Malformed)?;
-        let frame = self.call(&Peer::Master(link), out, Duration::from_secs(2)).await?;
+        let frame = self.call(&Peer::Master(link), out, deadline).await?;
         frame.decode().map_err(|_| NetError::Malformed)
     }
 }

@@ -12,6 +12,7 @@ use dfs_proto::meta::{
     MapWrite, Open, OpenChunks, Opened, ReadMap, Recall, Release, ResumeSession, SessionResumed, Setattr,
     ShareChunk, Suspect, TellSize,
 };
+use dfs_proto::protect::{CopyTree, Pause, Paused, Reserve};
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use serde::de::DeserializeOwned;
@@ -68,8 +69,9 @@ fn attr(attr: &Attr) -> String {
 }
 
 fn opened(opened: &Opened) -> String {
-    let Opened { attr: now, grant, first } = opened;
-    format!("{} grant {:?} {} first {:?}", attr(now), grant.kind, grant.id, first.as_ref().map(place))
+    let Opened { attr: now, grant, first, allowance } = opened;
+    let first = first.as_ref().map(place);
+    format!("{} grant {:?} {} first {first:?} allowance {allowance:?}", attr(now), grant.kind, grant.id)
 }
 
 fn place(place: &ChunkPlace) -> String {
@@ -95,6 +97,10 @@ fn request(frame: &Frame) -> String {
         Op::CloneChunk => of::<CloneChunk>(frame),
         Op::Recall => of::<Recall>(frame),
         Op::Callback => of::<Callback>(frame),
+        Op::Pause => of::<Pause>(frame),
+        Op::Paused => of::<Paused>(frame),
+        Op::Reserve => of::<Reserve>(frame),
+        Op::CopyTree => of::<CopyTree>(frame),
         Op::AskSize => of::<AskSize>(frame),
         Op::TellSize => of::<TellSize>(frame),
         Op::CalledBack => of::<CalledBack>(frame),

@@ -19,6 +19,7 @@ use std::collections::btree_map::Entry;
 use dfs_disk::sim::Rng;
 use dfs_proto::frame::Frame;
 use dfs_proto::ids::ServerNum;
+use dfs_proto::security::Authn;
 use dfs_proto::units::Micros;
 
 use super::trace::Trace;
@@ -144,6 +145,8 @@ pub struct Fabric {
     hosts: BTreeMap<Node, u16>,
     /// The numbers that the master gave to servers: every node can look them up.
     numbers: BTreeMap<ServerNum, Node>,
+    /// The credentials that nodes present on new connections. A node without an entry uses plaintext.
+    pub identities: BTreeMap<Node, Authn>,
     /// The masters that consider themselves the leader.
     pub leaders: Vec<Node>,
     /// A client was told that the log has lost its tail.
@@ -170,6 +173,7 @@ impl Fabric {
             cuts: Cuts::default(),
             hosts: BTreeMap::new(),
             numbers: BTreeMap::new(),
+            identities: BTreeMap::new(),
             leaders: Vec::new(),
             reported_tail_loss: false,
             heat: false,

@@ -1,6 +1,7 @@
 //! The master's process: the production core over the production log on a simulated disk. It does what the
 //! binary's driver does, with each delay drawn by chance.
 
+mod checkpoint;
 mod peers;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -20,10 +21,11 @@ use dfs_proto::header::{CallId, Flags};
 use dfs_proto::ids::{LogIndex, RequestId, Term};
 use dfs_proto::meta::PROMISED;
 use dfs_proto::request::Op;
+use dfs_proto::security::Bootstrap;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
-use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Happening, Links, Node};
+use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Happening, Links, Node, Who};
 use super::ledger::Ledger;
 use crate::model::Tick;
 
@@ -32,6 +34,9 @@ const SEGMENT_BYTES: u64 = 128 << 10;
 const TICK_US: u64 = 100_000;
 /// How long an answer given after write(2) may run ahead of the disk.
 const INTERVAL_US: u64 = 10_000;
+
+const WALL_ZERO_S: i64 = 1_700_000_000;
+const YEAR_S: i64 = 365 * 86_400;
 
 const TIMER_TICK: u64 = 0;
 const TIMER_SYNC: u64 = 1;
@@ -56,6 +61,8 @@ pub struct Master {
     unsynced_since: Option<Tick>,
     /// Wall-clock seconds at the start of the run.
     wall_zero: i64,
+    /// The record in the directory of a secure cluster's first master. The core ignores it once it is logged.
+    pub(super) bootstrap: Option<Bootstrap>,
 }
 
 #[derive(Debug)]
@@ -140,7 +147,15 @@ impl Master {
         wal::init(&disk, &identity, log_config()).map_err(|error| MasterError::Log(error.to_string()))?;
         // The process that made it is gone, and its lock with it.
         disk.crash_process();
-        Ok(Master { node, disk, config, running: None, unsynced_since: None, wall_zero: 1_700_000_000 })
+        Ok(Master {
+            node,
+            disk,
+            config,
+            running: None,
+            unsynced_since: None,
+            wall_zero: WALL_ZERO_S,
+            bootstrap: None,
+        })
     }
 
     #[must_use]
@@ -173,6 +188,11 @@ impl Master {
         if let Some(running) = &mut self.running {
             running.hangs_until = until_us;
         }
+    }
+
+    /// Sets the wall clock up to 40 years wrong in either direction.
+    pub(super) fn misset_clock(&mut self, fabric: &mut Fabric) {
+        self.wall_zero = WALL_ZERO_S + (fabric.rng.below(81).cast_signed() - 40) * YEAR_S;
     }
 
     /// Delivers SIGTERM.
@@ -236,7 +256,7 @@ impl Master {
             held: Vec::new(),
             sync: Sync::Idle,
             checkpoint: None,
-            inputs: VecDeque::new(),
+            inputs: self.bootstrap.iter().map(|record| Input::Bootstrap(Box::new(record.clone()))).collect(),
             written: VecDeque::new(),
             unapplied,
             installed: LogIndex(0),
@@ -298,7 +318,9 @@ impl Master {
         let Some(running) = &mut self.running else { return };
         match what {
             Happening::Opened { conn, who } => {
-                let peer = Peer { role: who.role, name: who.name, server: who.server, boot: who.boot };
+                let Who { role, name, server, boot, .. } = who;
+                let authn = fabric.peer_authn(self.node, conn).unwrap_or_default();
+                let peer = Peer { role, name, server, boot, authn, user: None };
                 fabric.welcome(self.node, conn);
                 running.inputs.push_back(Input::Connected { conn: ConnId(conn.0), peer });
             }
@@ -410,6 +432,9 @@ impl Running {
                 if self.checkpoint.is_some() {
                     self.inputs.push_back(Input::CheckpointFailed { index });
                     return;
+                }
+                if let Some(wrong) = checkpoint::round_trip(&image) {
+                    fabric.broken = Some(("checkpoint", wrong));
                 }
                 self.checkpoint = Some((index, term, image));
                 let delay = fabric.between(100, 100_000);

@@ -1,8 +1,9 @@
 //! An operator who drains and removes servers, deletes unknown replicas,
-//! has servers away on purpose and stops them, evicts mounts, sets goals and how replicas follow the load, and
+//! has servers away on purpose and stops them, evicts mounts, revokes clients, sets goals and how replicas follow the load, and
 //! changes their mind, while faults strike.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use dfs_client::net::{LinkId, Net, NetError};
 use dfs_disk::sim::Rng;
@@ -16,8 +17,9 @@ use dfs_proto::request::Request;
 use tokio::sync::mpsc;
 
 use super::Shared;
-use super::client::SimNet;
+use super::client::{SimNet, TOOL_DEADLINE};
 use super::faults::Fault;
+use super::security;
 use super::world::NewClient;
 
 /// Once the faults are over, an order gets through within this time.
@@ -55,8 +57,16 @@ impl Operator {
     }
 
     pub(super) async fn ask<R: Request>(&mut self, question: &R) -> Result<R::Reply, NetError> {
+        self.ask_within(question, TOOL_DEADLINE).await
+    }
+
+    pub(super) async fn ask_within<R: Request>(
+        &mut self,
+        question: &R,
+        deadline: Duration,
+    ) -> Result<R::Reply, NetError> {
         let link = self.link().await?;
-        let answer = self.net.ask(link, question).await;
+        let answer = self.net.ask_within(link, question, deadline).await;
         if answer.is_err() {
             self.link = None;
         }
@@ -72,6 +82,7 @@ pub(super) struct Duties {
     pub maintains: bool,
     pub goals: bool,
     pub evicts: bool,
+    pub secure: bool,
 }
 
 /// Gives orders until the faults are over; a tool that was killed is started again.
@@ -102,6 +113,13 @@ async fn give_orders(shared: &Arc<Shared>, mut operator: Operator, duties: Dutie
         }
         if duties.drains && rng.coin() {
             remove_server(shared, &mut operator, &mut rng).await;
+        }
+        if duties.secure && !sets {
+            match rng.below(4) {
+                0 | 1 => security::revoke_client(shared, &mut operator, &mut rng).await,
+                2 => security::export_shared(shared, &mut operator, &mut rng).await,
+                _ => {}
+            }
         }
         if duties.evicts && rng.coin() {
             evict(shared, &mut operator, &mut rng).await;

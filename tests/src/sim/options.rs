@@ -13,10 +13,22 @@ pub struct Options {
     pub chaos_ms: Option<u64>,
     /// The number of masters; `None` leaves it to the seed.
     pub masters: Option<u16>,
+    /// Run a secure cluster, whatever the seed.
+    pub secure: bool,
+    /// Take snapshots in every seed whose chunks are small enough.
+    pub snapshots: bool,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { faults: true, text: false, echo: false, chaos_ms: None, masters: None }
+        Options {
+            faults: true,
+            text: false,
+            echo: false,
+            chaos_ms: None,
+            masters: None,
+            secure: false,
+            snapshots: false,
+        }
     }
 }

@@ -25,9 +25,10 @@ use dfs_proto::conn::Role;
 use dfs_proto::frame::Outgoing;
 use dfs_proto::header::{Header, Words};
 use dfs_proto::ids::{
-    BootId, ChunkId, ChunkVersion, ClusterId, DiskId, Generation, OsBootId, ServerId, ServerNum,
+    BootId, ChunkId, ChunkVersion, ClusterId, DiskId, Generation, OsBootId, PrincipalId, ServerId, ServerNum,
 };
 use dfs_proto::request::{Op, Request};
+use dfs_proto::security::Trust;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkSize, Micros};
 
@@ -77,10 +78,12 @@ struct Running {
     cluster: ClusterId,
     boot: BootId,
     master: MasterLink,
+    /// The security settings that the leader last sent to this process.
+    trust: Trust,
     peers: Links,
     peer_calls: BTreeMap<CallRef, PeerCall>,
-    /// Copies whose sources are being read.
-    copies: BTreeMap<CallRef, (CallToken, CopyRange)>,
+    /// Copies whose sources are being read, with the client that asked.
+    copies: BTreeMap<CallRef, (CallToken, CopyRange, Option<PrincipalId>)>,
     /// Requests that are owed a reply.
     calls: BTreeMap<CallToken, (ConnRef, Header)>,
     next: u64,
@@ -282,6 +285,7 @@ impl Server {
             cluster: self.setup.cluster,
             boot,
             master: MasterLink::default(),
+            trust: Trust::default(),
             peers: Links::default(),
             peer_calls: BTreeMap::new(),
             copies: BTreeMap::new(),
@@ -472,8 +476,8 @@ impl Running {
     }
 
     fn answered(&mut self, fabric: &mut Fabric, call: CallRef, end: CallEnd) {
-        if let Some((asked, copy)) = self.copies.remove(&call) {
-            return self.source_answered(fabric, asked, &copy, end);
+        if let Some((asked, copy, holder)) = self.copies.remove(&call) {
+            return self.source_answered(fabric, asked, (&copy, holder), end);
         }
         let Some(what) = self.peer_calls.remove(&call) else {
             self.master_answered(fabric, call, end);

@@ -118,8 +118,9 @@ async fn fsck(shared: &Arc<Shared>, net: &SimNet, link: LinkId) {
     let checked = work::within(shared, READ_LIMIT_US, find(shared, net, link)).await;
     shared.act(|world| match checked {
         Ok(Ok(found)) => {
-            // What a power cut took back of the master's log, servers may have been told.
-            let explained = |finding: &&Finding| finding.kind == FindingKind::Unknown && world.tails_lost > 0;
+            // Replicas outlive their records if the log loses its tail, or a clock that jumps ahead expires tombstones.
+            let may_be_unknown = world.tails_lost > 0 || world.shape.wrong_clocks;
+            let explained = |finding: &&Finding| finding.kind == FindingKind::Unknown && may_be_unknown;
             let wrong: Vec<String> =
                 found.iter().filter(|finding| !explained(finding)).map(ToString::to_string).collect();
             wrong.into_iter().for_each(|finding| world.violate("whole", format!("fsck: {finding}")));
@@ -416,8 +417,10 @@ fn check_closed(world: &mut World) {
                 world.violate("closed", what);
             }
         }
-        // One that may have lost what it had tells its writers so for as long as it is there.
-        if meta.digest == digest_of(&[]).0 && meta.lossy.0 == 0 {
+        // One that may have lost what it had tells its writers so for as long as it is there, and is kept.
+        // So is one that was immutable when it was finalized, because a snapshot or the trash had it.
+        let may_stay = meta.lossy.0 > 0 || meta.made_for.is_some() || world.shape.protection.snapshots;
+        if meta.digest == digest_of(&[]).0 && !may_stay {
             world.violate("holes", format!("chunk {chunk} has nothing but holes, and is kept as {meta:?}"));
         }
     }

@@ -13,7 +13,8 @@ impl World {
             Node::Master(_) => {
                 self.follow_copies();
                 self.note_who_is_alone();
-                self.watch_group(node).or_else(|| self.outlived()).or_else(|| self.taken_for_gone(node))
+                let broken = self.watch_group(node).or_else(|| self.outlived());
+                broken.or_else(|| self.taken_for_gone(node)).or_else(|| self.check_state())
             }
             Node::Server(num) => {
                 if self.servers[usize::from(num)].lost_replicas() {
@@ -83,7 +84,8 @@ impl World {
         let state = self.masters.state()?;
         let wrong = |chunk: &ChunkId| match state.chunks.get(*chunk) {
             Some(meta) => meta.members.contains(server),
-            None => state.tombstones.get(*chunk).is_none(),
+            // A clock that jumps ahead can expire the tombstone while its deletion is in flight.
+            None => state.tombstones.get(*chunk).is_none() && !self.shape.wrong_clocks,
         };
         let chunk = trashed.into_iter().find(wrong)?;
         Some(("I17", deleted(server, chunk)))

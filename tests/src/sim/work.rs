@@ -6,6 +6,8 @@
 pub(super) mod appends;
 mod copies;
 pub(super) mod data;
+mod inspect;
+mod journal;
 pub(in crate::sim) mod locks;
 pub(super) mod names;
 mod shared;
@@ -19,6 +21,7 @@ use dfs_disk::sim::Rng;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{Ino, ServerNum, SessionId};
 use dfs_proto::meta::Access;
+use dfs_proto::security::PrincipalRole;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
@@ -30,6 +33,8 @@ use super::geometry::Geometry;
 use super::kernel::Kernel;
 use super::membership::Membership;
 use super::operator;
+use super::protection::{self, JOURNALS, Quotas};
+use super::security;
 use super::verify;
 use super::world::NewClient;
 use crate::model::{Actor, FileNum};
@@ -80,6 +85,7 @@ impl Program {
         let ended = session.is_some_and(|session| session != self.client.session());
         self.shared.act(|world| {
             let has_cause = match error {
+                _ if world.revocations.has_begun(Node::Client(self.actor.client)) => true,
                 Error::TimedOut => self.soft,
                 Error::NoSpace => world.may_lack_room(),
                 // What it could not write by the time of a recall it has given up.
@@ -163,6 +169,12 @@ fn config_of(new: &NewClient, soft: bool, geometry: Geometry) -> Config {
 /// The whole run: files, chaos, healing, verdicts.
 pub(super) async fn script(shared: Arc<Shared>) {
     let shape = shared.act(|world| world.shape);
+    if shape.secure
+        && let Err(late) = within(&shared, SETUP_LIMIT_US, security::join_servers(&shared)).await
+    {
+        return shared
+            .act(|world| world.violate("alive", format!("the servers do not join within {late} us")));
+    }
     let mut membership = (shape.masters > 1).then(|| Membership::new(&shared));
     if let Some(membership) = membership.as_mut().filter(|_| !shape.grows_late)
         && let Err(late) = within(&shared, SETUP_LIMIT_US, membership.tend(&shared, false)).await
@@ -186,10 +198,13 @@ pub(super) async fn script(shared: Arc<Shared>) {
         slots.spawn(run_slot(Arc::clone(&shared), slot));
     }
     let drains = shared.act(|world| world.fabric.one_in(3));
-    let super::world::Shape { heat, maintains, goals, evicts, .. } = shape;
-    let duties = operator::Duties { drains, heat, maintains, goals, evicts };
-    if drains || heat || maintains || goals || evicts {
+    let super::world::Shape { heat, maintains, goals, evicts, secure, .. } = shape;
+    let duties = operator::Duties { drains, heat, maintains, goals, evicts, secure };
+    if drains || heat || maintains || goals || evicts || secure {
         slots.spawn(operator::run(Arc::clone(&shared), duties));
+    }
+    if shape.protection.snapshots || shape.protection.quotas != Quotas::None {
+        slots.spawn(protection::operator::run(Arc::clone(&shared)));
     }
     let now_us = shared.act(|world| world.fabric.now_us());
     shared.sleep_us(chaos_ends_us.saturating_sub(now_us)).await;
@@ -203,17 +218,30 @@ pub(super) async fn script(shared: Arc<Shared>) {
         shared.act(|world| world.violate("alive", format!("programs hang {late} us after healing: {open}")));
         return;
     }
+    judge_healed(&shared, drains).await;
+}
+
+/// Ends the operator's measures and runs the oracles of the healed cluster.
+async fn judge_healed(shared: &Arc<Shared>, drains: bool) {
+    // Files in the trash or in a snapshot keep a raised goal, which can make a drain impossible.
+    let purges_first = shared.act(|world| world.shape.goals);
+    if purges_first {
+        protection::finish::run(shared).await;
+    }
     // The others have to be as many as the goal, for what it has.
     let drained = shared.act(|world| {
         let (servers, goal) = (world.shape.servers, u16::from(world.shape.goal));
         let which = u16::try_from(world.fabric.rng.below(u64::from(servers))).unwrap_or(0);
         (drains && servers > goal && world.fabric.rng.coin()).then_some(ServerNum(1 + which))
     });
-    if let Err(late) = within(&shared, END_LIMIT_US, operator::settle(&shared, drained)).await {
+    if let Err(late) = within(shared, END_LIMIT_US, operator::settle(shared, drained)).await {
         shared.act(|world| world.violate("alive", format!("no order gets through for {late} us")));
         return;
     }
-    verify::verify(&shared).await;
+    verify::verify(shared).await;
+    if !purges_first {
+        protection::finish::run(shared).await;
+    }
     shared.act(super::world::World::end);
 }
 
@@ -242,6 +270,7 @@ async fn mount(
     soft: bool,
     kernel: Arc<dyn Upcalls>,
 ) -> Option<Client<SimNet>> {
+    security::join(shared, new.node, new.node, PrincipalRole::Client).await;
     let config = config_of(new, soft, shared.act(|world| world.shape.geometry));
     let net = SimNet::new(Arc::clone(shared), new.node);
     match Client::connect(config, net, kernel).await {
@@ -256,7 +285,7 @@ async fn mount(
 
 /// Makes the shared files, durably.
 async fn setup(shared: Arc<Shared>) {
-    let files = shared.act(|world| world.shape.files);
+    let (files, snapshots) = shared.act(|world| (world.shape.files, world.shape.protection.snapshots));
     loop {
         let new = shared.act(|world| world.new_client(Role::Client, None));
         let (_alive, never) = tokio::sync::oneshot::channel();
@@ -265,15 +294,17 @@ async fn setup(shared: Arc<Shared>) {
         let make = async {
             let client = connect(&shared, &new, false).await?;
             let made = make_files(&client, files).await?;
-            let dir = make_shared(&client).await?;
-            Some((client, made, dir))
+            let dir = make_directory(&client, b"shared").await?;
+            let journals =
+                if snapshots { Some(make_directory(&client, JOURNALS.as_bytes()).await?) } else { None };
+            Some((client, made, dir, journals))
         };
         let made = tokio::select! {
             biased;
             _ = &mut killed => None,
             made = make => made,
         };
-        if let Some((client, made, dir)) = made {
+        if let Some((client, made, dir, journals)) = made {
             // Its session may end as it likes: nothing is buffered.
             tokio::select! {
                 biased;
@@ -283,6 +314,7 @@ async fn setup(shared: Arc<Shared>) {
             shared.act(|world| {
                 world.files = made;
                 world.shared_dir = Some(dir);
+                world.protection.journals_dir = journals;
                 world.stop(node, false);
             });
             return;
@@ -305,10 +337,10 @@ async fn make_files(client: &Client<SimNet>, count: u32) -> Option<Vec<(FileNum,
     Some(files)
 }
 
-/// The directory that all change.
-async fn make_shared(client: &Client<SimNet>) -> Option<Ino> {
-    let ino = match client.mkdir(Ino::ROOT, b"shared", 0o755, ROOT).await {
-        Err(Error::Exists) => client.lookup(Ino::ROOT, b"shared", ROOT).await.ok()?.ino,
+/// Makes a directory in the root, durably.
+async fn make_directory(client: &Client<SimNet>, name: &[u8]) -> Option<Ino> {
+    let ino = match client.mkdir(Ino::ROOT, name, 0o755, ROOT).await {
+        Err(Error::Exists) => client.lookup(Ino::ROOT, name, ROOT).await.ok()?.ino,
         made => made.ok()?.ino,
     };
     client.fsyncdir(&client.opendir(Ino::ROOT)).await.ok()?;
@@ -367,8 +399,16 @@ async fn run_programs(shared: &Arc<Shared>, slot: u16, new: &NewClient) {
     for stream in 0..=u8::from(rng.coin()) + more {
         programs.spawn(data::run(program(stream, &mut rng)));
     }
-    for stream in 10..10 + u8::try_from(rng.below(3)).unwrap_or(0) {
-        programs.spawn(locks::run(program(stream, &mut rng), new.node));
+    if shared.act(|world| world.shape.protection.snapshots) {
+        // These run instead of the lock programs, which keeps the cost of a seed about the same.
+        for stream in 30..=30 + u8::from(rng.coin()) {
+            programs.spawn(journal::run(program(stream, &mut rng)));
+        }
+        programs.spawn(inspect::run(program(32, &mut rng)));
+    } else {
+        for stream in 10..10 + u8::try_from(rng.below(3)).unwrap_or(0) {
+            programs.spawn(locks::run(program(stream, &mut rng), new.node));
+        }
     }
     if rng.coin() {
         programs.spawn(names::run(program(9, &mut rng)));

@@ -8,6 +8,7 @@ use dfs_master::core::{CoreConfig, MetadataSync};
 use dfs_proto::admin::ClusterReport;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ClusterId, Ino, LogIndex, NodeId, OsBootId, ServerNum};
+use dfs_proto::security::PrincipalRole;
 use tokio::sync::oneshot;
 
 use super::client::ClientNode;
@@ -18,6 +19,8 @@ use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, OUTAGE_US, Plan, Strike};
 use super::geometry::Geometry;
 use super::master::Master;
 use super::masters::Masters;
+use super::protection::{Protection, Settings};
+use super::security::{self, Revocations};
 use super::server::{Server, Setup};
 use super::trace::Trace;
 use super::work::appends::AppendLog;
@@ -68,6 +71,11 @@ pub struct Shape {
     pub outage: bool,
     /// All clients append to one log and truncate it.
     pub appends: bool,
+    /// Connections carry identities, and the operator revokes clients.
+    pub secure: bool,
+    /// Each start of a master finds its wall clock wrong by years.
+    pub wrong_clocks: bool,
+    pub protection: Settings,
 }
 
 /// A client that was just made.
@@ -112,6 +120,8 @@ pub struct World {
     /// What programs have locked.
     pub(super) locks: Vec<Holder>,
     pub(super) appends: AppendLog,
+    pub(super) revocations: Revocations,
+    pub(super) protection: Protection,
     pub violations: Vec<Violation>,
     pub plan: Plan,
     /// What to do when a disk stops in the middle of something.
@@ -151,14 +161,17 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
     let masters = options
         .masters
         .unwrap_or([1, 1, 3, 1, 1, 3, 1, 5, 1, 1, 3, 1, 3][usize::try_from(seed % 13).unwrap_or(0)]);
+    let secure = options.secure || seed % 17 % 4 == 1;
+    let geometry = Geometry::draw(seed);
+    let protection = Settings::draw(seed, geometry, options);
     Shape {
-        geometry: Geometry::draw(seed),
+        geometry,
         masters,
         grows_late: masters > 1 && fabric.one_in(3),
         reshapes: masters > 1 && fabric.rng.coin(),
         servers,
         goal,
-        clients,
+        clients: if protection.snapshots { clients.max(2) } else { clients },
         files: if crowded { 1 } else { files },
         chaos_us: outage_us + if crowded { chaos_ms * 500 } else { chaos_ms * 1000 },
         metadata_sync: if fabric.rng.coin() { MetadataSync::Always } else { MetadataSync::Interval },
@@ -173,6 +186,9 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         evicts: seed % 7 == 4,
         outage,
         appends: seed % 9 == 2,
+        secure,
+        wrong_clocks: secure && seed % 19 < 6,
+        protection,
     }
 }
 
@@ -194,6 +210,7 @@ fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
         gc_delay_ms: 1_000 + fabric.rng.below(3_000),
         metadata_sync: shape.metadata_sync,
         checkpoint_records: 20 + fabric.rng.below(300),
+        trash_keep_s: shape.protection.trash_keep_s,
         ..CoreConfig::new(ClusterId(0x0df5))
     }
 }
@@ -243,6 +260,8 @@ impl World {
             shared_names: SharedDirectory::default(),
             locks: Vec::new(),
             appends: AppendLog::default(),
+            revocations: Revocations::default(),
+            protection: Protection::default(),
             violations,
             plan,
             strikes: BTreeMap::new(),
@@ -258,8 +277,20 @@ impl World {
             watched: LogIndex(0),
         };
         world.note([0, 0, 0], || format!("{shape:?}"));
+        if shape.secure {
+            world.provision();
+        }
         world.start_all();
         world
+    }
+
+    /// Gives the masters their credential, and the first one its bootstrap record.
+    fn provision(&mut self) {
+        let identity = security::first_identity(self.master_config.cluster, PrincipalRole::Master);
+        self.fabric.identities.extend((0..self.shape.masters).map(|num| (Node::Master(num), identity)));
+        if let Some(first) = self.masters.get_mut(Node::Master(0)) {
+            first.bootstrap = Some(security::bootstrap());
+        }
     }
 
     /// How many servers have every write that was acknowledged.
@@ -321,6 +352,9 @@ impl World {
             Event::To { node, life, what } => {
                 if let Some(what) = self.fabric.admit(node, life, what) {
                     self.note_happening(node, &what);
+                    if self.shape.secure {
+                        self.watch_security(node, &what);
+                    }
                     self.happening(node, what);
                     self.watch(node);
                 }
@@ -385,6 +419,9 @@ impl World {
 
     fn start_master(&mut self, node: Node) {
         let Some(master) = self.masters.get_mut(node).filter(|master| !master.is_running()) else { return };
+        if self.shape.wrong_clocks {
+            master.misset_clock(&mut self.fabric);
+        }
         let (started, is_struck) = (master.start(&mut self.fabric), master.disk().stopped());
         self.note([20, 0, 0], || format!("{node:?} starts"));
         match started {
@@ -571,6 +608,10 @@ impl World {
         if let Some(num) = host {
             self.fabric.place(node, num);
         }
+        if self.shape.secure && role == Role::Tool {
+            let admin = security::first_identity(self.master_config.cluster, PrincipalRole::Admin);
+            self.fabric.identities.insert(node, admin);
+        }
         let (client, killed) = ClientNode::new(node, role);
         self.clients.insert(node, client);
         let os_boot = match host {
@@ -616,6 +657,8 @@ impl World {
             parallel_copies: self.copies.parallel,
             calls_after_reopen: self.calls_after_reopen,
             failovers: self.masters.failovers,
+            revoked_calls: self.revocations.late_calls,
+            judged: self.protection.judged,
             simulated_us: self.fabric.now_us(),
             tail: self.fabric.trace.tail(usize::MAX),
         }

@@ -116,13 +116,13 @@ fn who_is_in_a_directory_that_another_mount_has_removed_finds_nothing_there() {
     let local = cluster.local("here");
     fs::create_dir(&local).unwrap();
     let inodes = || rustix::fs::statvfs(&second.0).map(|fs| fs.f_files - fs.f_ffree).unwrap();
-    let answers = [(&cluster.mount(), &second.0), (&local, &local)].map(|(here, there)| {
+    let answers = |here: &Path, there: &Path, is_trashed: bool| {
         fs::write(there.join("f"), "").unwrap();
         let before = inodes();
         fs::create_dir(there.join("d")).unwrap();
         let (dir, file, mode) = (File::open(here.join("d")).unwrap(), here.join("f"), Mode::RWXU);
         fs::remove_dir(there.join("d")).unwrap();
-        cluster.wait_for("an end of the directory", |_| inodes() == before);
+        cluster.wait_for("an end of the directory", |_| is_trashed || inodes() == before);
         [
             rustix::fs::statat(&dir, "x", AtFlags::empty()).map(drop),
             rustix::fs::openat(&dir, "x", OFlags::CREATE | OFlags::WRONLY, mode).map(drop),
@@ -135,8 +135,11 @@ fn who_is_in_a_directory_that_another_mount_has_removed_finds_nothing_there() {
             rustix::fs::fsync(&dir),
             Dir::read_from(&dir).and_then(|mut names| names.try_for_each(|name| name.map(drop))),
         ]
-    });
-    assert_eq!(answers[0], answers[1]);
+    };
+    let expected = answers(&local, &local, false);
+    assert_eq!(answers(&cluster.mount(), &second.0, true), expected, "in the trash");
+    cluster.turn_trash_off();
+    assert_eq!(answers(&cluster.mount(), &second.0, false), expected, "freed");
 }
 
 /// As workers take jobs from a queue, and readers their mail.

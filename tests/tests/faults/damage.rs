@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+use std::fmt::Debug;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
@@ -11,10 +12,12 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use dfs_tests::cluster::{Cluster, binaries, sh};
+use dfs_tests::real::clock;
 use serde_json::Value;
 
 const CHUNK: usize = 65_536;
 const BLOCK: usize = 4096;
+const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
 /// `dfs ARGS`, told `answer` on its standard input: its exit code and what it says.
 fn dfs(cluster: &Cluster, args: &[&str], answer: &str) -> (i32, String) {
@@ -47,11 +50,14 @@ fn remount(cluster: &Cluster) {
     cluster.dev("start", &["mount"]);
 }
 
-/// The servers lose all that they have, and come back as new ones; the mount comes back with nothing in memory.
+/// Replaces the servers' disks with empty ones, and restarts the mount to drop its caches.
 fn wipe(cluster: &Cluster, servers: &[&str]) {
     cluster.dev("stop", &["mount"]);
+    // Repair starts as soon as the first server returns, and would copy from any that is still running.
     for server in servers {
         cluster.dev("kill", &[server]);
+    }
+    for server in servers {
         sh(&cluster.local(""), &format!("rm -r cluster/{server}/disk"));
         cluster.dev("start", &[server]);
     }
@@ -74,30 +80,30 @@ fn damaged(cluster: &Cluster, args: &[&str]) -> (i32, Vec<Value>) {
     (code, serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}")))
 }
 
-/// Waits until a whole look at the damage is as it should be.
-fn until_damaged(cluster: &Cluster, ready: impl Fn(&[Value]) -> bool) -> Vec<Value> {
-    for _ in 0..300 {
-        let (_, found) = damaged(cluster, &[]);
+/// Repeats `check` until `ready` accepts its result, which it returns.
+#[track_caller]
+fn until<T: Debug>(what: &str, check: impl Fn() -> T, ready: impl Fn(&T) -> bool) -> T {
+    let deadline = clock::now() + WAIT_LIMIT;
+    loop {
+        let found = check();
         if ready(&found) {
             return found;
         }
+        assert!(clock::now() < deadline, "not within {WAIT_LIMIT:?}: {what}; last result: {found:?}");
         std::thread::sleep(Duration::from_millis(100));
     }
-    panic!("not within 30 s: {:?}", damaged(cluster, &[]));
 }
 
-/// Waits until fsck finds nothing wrong, but perhaps that servers with replicas are not there to be asked.
+/// Waits until `ready` accepts the list from `dfs damaged`.
+#[track_caller]
+fn until_damaged(cluster: &Cluster, what: &str, ready: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+    until(what, || damaged(cluster, &[]).1, |found| ready(found))
+}
+
+/// Waits until fsck has no findings. It may be unable to check servers that were replaced.
+#[track_caller]
 fn until_repaired(cluster: &Cluster) {
-    let mut told = (0, String::new());
-    for _ in 0..300 {
-        told = dfs(cluster, &["fsck"], "");
-        if told.0 != 1 {
-            return;
-        }
-        // A chunk is below its goal until it is repaired.
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    panic!("not within a minute: {told:?}");
+    until("fsck has no findings", || dfs(cluster, &["fsck"], ""), |(code, _)| *code != 1);
 }
 
 /// A read that does not hang; what it gave.
@@ -159,7 +165,7 @@ fn what_lost_servers_held_is_named_and_given_up_by_name_only() {
     let is_lost = |chunk: &Vec<String>| chunk.iter().all(|name| *name == a || *name == b);
     let lost: Vec<usize> = (0..holders.len()).filter(|at| is_lost(&holders[*at])).collect();
     wipe(&cluster, &[&a, &b]);
-    let found = until_damaged(&cluster, |found| {
+    let found = until_damaged(&cluster, &format!("chunks {lost:?} of {holders:?} are lost"), |found| {
         found.len() == 1 && found[0]["damage"].as_array().unwrap().len() == lost.len()
     });
     assert_eq!((&found[0]["path"], &found[0]["size"]), (&"/precious".into(), &content.len().into()));
@@ -231,7 +237,7 @@ fn a_rotten_block_of_the_only_replica_costs_that_block() {
         &holder,
         &["does not match its checksum", &format!("chunk={chunk} block=5"), request],
     );
-    let found = until_damaged(&cluster, |found| !found.is_empty());
+    let found = until_damaged(&cluster, "the corruption is reported", |found| !found.is_empty());
     let from = CHUNK + 5 * BLOCK;
     let first = &found[0]["damage"][0]["ranges"][0];
     assert_eq!(first["from"], from, "{found:?}");

@@ -79,7 +79,10 @@ fn applications_survive_a_hand_over() {
 fn minority_accepts_no_change_and_work_continues_with_a_majority() {
     let cluster = Cluster::group(3, &[]);
     let workload = Workload::start(&[&cluster.mount()]);
-    let (policy, followers) = (cluster.json(&["policy", "show"]), cluster.followers());
+    // The rest of the report depends on which servers have registered with the leader.
+    let settings = || cluster.json(&["policy", "show"])["set"].clone();
+    let (policy, followers) = (settings(), cluster.followers());
+    assert_eq!(policy["max_replicas"], 16);
     followers.iter().for_each(|follower| kill(&cluster, follower));
 
     // The leader's lease may still be valid, but it cannot commit.
@@ -92,7 +95,7 @@ fn minority_accepts_no_change_and_work_continues_with_a_majority() {
 
     start(&cluster, &followers[0]);
     mkdir.finish().unwrap();
-    assert_eq!(cluster.json(&["policy", "show"]), policy);
+    assert_eq!(settings(), policy);
     finish(&cluster, workload);
 }
 

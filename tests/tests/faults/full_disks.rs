@@ -47,7 +47,7 @@ fn space_freed_by_rm_or_truncation_is_usable_at_once() {
     assert!(stored >> 20 >= empty * 7 / 10, "{stored} bytes of {empty} MiB");
     assert_within(20, || assert_enospc(&sandbox, &write("more", 40)));
 
-    sandbox.sh("rm mnt/big mnt/more");
+    sandbox.sh("rm mnt/big mnt/more; dfs trash list mnt | grep big");
     let freed = available_mib(&sandbox);
     assert!(freed.abs_diff(empty) < empty / 5, "{freed} MiB of {empty}");
     // Without a writer's demand, the deletion would start after 60 s.
@@ -56,6 +56,8 @@ fn space_freed_by_rm_or_truncation_is_usable_at_once() {
         sandbox.sh(&write("next", 150));
     }
     sandbox.sh("cmp -n 150M mnt/next /dev/zero; grep keep mnt/keep");
+    sandbox.sh("export DFS_MASTER=localhost
+        dfs status | grep 'purged early'; dfs events --kind trash-purged | grep .");
     sandbox.wait_for("dfs --master localhost fsck");
 }
 
@@ -63,7 +65,10 @@ fn space_freed_by_rm_or_truncation_is_usable_at_once() {
 fn space_freed_before_a_master_restart_is_counted_and_usable() {
     let mut sandbox = cluster(&[320]);
     let empty = available_mib(&sandbox);
-    sandbox.sh(&format!("{}; rm mnt/old; sleep 4", write("old", 200)));
+    sandbox.sh("mkdir mnt/scratch; dfs trash set mnt/scratch --keep off");
+    // The new file needs the space of both: one is in the trash, and the other awaits deletion.
+    sandbox.sh(&format!("{}; {}", write("old", 100), write("scratch/old", 100)));
+    sandbox.sh("rm mnt/old mnt/scratch/old; sleep 4");
     sandbox.stop("master");
     sandbox.master(1, "");
     sandbox.wait_for(&format!("[ $(df -m --output=avail mnt | tail -1) -ge {} ]", empty * 9 / 10));

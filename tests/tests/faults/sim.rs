@@ -1,5 +1,6 @@
 //! The simulator itself: seeds that must hold on every commit, and that a seed is one run.
 
+use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options};
 
 /// Seeds of an unoptimised build; `scripts/test.sh` runs a thousand more with `simulate`.
@@ -16,16 +17,24 @@ fn a_seed_is_one_run() {
 
 #[test]
 fn seeds_keep_every_promise() {
-    let (mut calls_after_reopen, mut parallel_copies, mut failovers) = (0, 0, 0);
+    let (mut calls_after_reopen, mut parallel_copies, mut failovers, mut revoked_calls) = (0, 0, 0, 0);
+    let mut judged = Judged::default();
     for seed in 1..=SEEDS {
         let outcome = sim::run(seed, &Options::default());
         let replay = format!("cargo run --release -p dfs-tests --bin simulate -- --seed {seed}");
         assert!(outcome.violations.is_empty(), "{replay}\n{:#?}", outcome.violations);
         calls_after_reopen += outcome.calls_after_reopen;
+        judged += outcome.judged;
         failovers += outcome.failovers;
+        revoked_calls += outcome.revoked_calls;
         parallel_copies += outcome.parallel_copies;
     }
     assert!(calls_after_reopen > 0, "no seed used a reopened file");
+    assert!(
+        judged.snapshots > 0 && judged.clones > 0 && judged.restores > 0,
+        "an oracle was idle: {judged:?}"
+    );
     assert!(failovers > 0, "no seed changed its leader");
+    assert!(revoked_calls > 0, "no seed had a request from a revoked client");
     assert!(parallel_copies > 0, "no seed had several learners of one chunk");
 }

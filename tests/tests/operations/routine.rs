@@ -115,6 +115,7 @@ fn unknown_replicas_are_deleted_after_a_restore() {
 #[test]
 fn status_shows_bytes_and_counts_a_shared_filesystem_once() {
     let cluster = with_files(&[]);
+    cluster.turn_trash_off();
     sh(&cluster.mount(), "rm f4");
     cluster.wait_for("the scan", |status| {
         status["data"]["stored_bytes"] == 3 * MIB && status["data"]["deleting_chunks"] == 1

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use dfs_tests::admin::get;
 use dfs_tests::browser::{Browser, Size};
-use dfs_tests::cluster::Cluster;
+use dfs_tests::cluster::{Cluster, sh};
 
 const SCREEN: Size = Size { width: 1280, height: 900 };
 const PHONE: Size = Size { width: 390, height: 844 };
@@ -125,6 +125,22 @@ fn long_names_leave_the_figures_visible_and_charts_have_units() {
         assert!(labels.contains(unit) && labels.contains(" min") && labels.contains("now"), "{labels}");
     }
     browser.wait(SOON * 6, "document.querySelector('#tiles').textContent.includes('Stored3.0 MiB')").unwrap();
+    assert_eq!(browser.errors().unwrap(), Vec::<String>::new());
+}
+
+#[test]
+fn it_shows_quotas_trash_and_snapshots() {
+    let cluster = Cluster::up(&[]);
+    sh(&cluster.mount(), "mkdir dir; head -c 1M /dev/zero >gone; rm gone; touch dir/file");
+    let dir = cluster.path("dir").display().to_string();
+    _ = cluster.dfs(&["quota", "set", &dir, "--inodes", "1"]);
+    _ = cluster.dfs(&["snapshot", "create", &dir, "first"]);
+    let mut browser = open(&cluster);
+    let tiles = text(&mut browser, "#protection-tiles");
+    for tile in ["Quotas11 full", "Trash1.0 MiB1 entries", "Trash retention1 d 0 h", "Snapshots1"] {
+        assert!(tiles.contains(tile), "{tile}: {tiles}");
+    }
+    assert!(text(&mut browser, "#alerts").contains("Quotas that have reached a limit: 1"));
     assert_eq!(browser.errors().unwrap(), Vec::<String>::new());
 }
 

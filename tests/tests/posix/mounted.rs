@@ -356,7 +356,7 @@ fn errors_say_what_to_do() {
     let missing = format!("{path}/missing");
     fails("dfs-fuse", &["--master", "127.0.0.1:1", &missing], "missing");
     fails("dfs-fuse", &["--master", "127.0.0.1:1", &path, "-o", "nonsense"], "nonsense");
-    fails("dfs-master", &["run", "--data", &missing, "--listen", "127.0.0.1:0"], "init");
+    fails("dfs-master", &["run", "--data", &missing, "--listen", "127.0.0.1:0"], "cluster create");
     fails("dfs", &["dev", "down", "--dir", &missing], "no dev cluster");
     fails("dfs", &["--master", "127.0.0.1:1", "status"], "cannot connect to the master");
     for binary in ["dfs-fuse", "dfs-master", "dfs-chunkserver", "dfs"] {

@@ -2,13 +2,17 @@
 //!
 //! The driver reads the source as a client would. The core sees only the write, so a copy whose read fails leaves no
 //! state.
+//!
+//! The source's capability is bound to the client, so the read's payload names the client's principal.
 
 use bytes::Bytes;
 use dfs_proto::checksum::part_crcs;
 use dfs_proto::chunk::{CopyRange, Range, ReadRequest, Stamp, WriteMeta, bytes_read};
 use dfs_proto::frame::{Frame, Outgoing};
+use dfs_proto::ids::PrincipalId;
 use dfs_proto::planted;
 use dfs_proto::request::Op;
+use dfs_proto::security::{Authn, PrincipalRole};
 use dfs_proto::status::Status;
 use dfs_proto::units::IO_MAX;
 
@@ -20,10 +24,20 @@ fn source(copy: &CopyRange) -> ReadRequest {
     ReadRequest { capability: copy.from.capability, range, at_rest: false }
 }
 
-/// What the source's server is asked.
+/// Builds the read of the source. `client` is the verified principal of the connection that sent `copy`.
 #[must_use]
-pub fn read_of(copy: &CopyRange) -> Outgoing {
-    source(copy).to_message(Op::Read)
+pub fn read_of(copy: &CopyRange, client: Option<PrincipalId>) -> Outgoing {
+    let stated = client.map_or_else(Bytes::new, |client| Bytes::copy_from_slice(&client.0.to_le_bytes()));
+    source(copy).to_message(Op::Read).with_payload(stated)
+}
+
+/// Returns the principal on whose behalf a READ is sent. Only an authenticated chunk server may name another one.
+#[must_use]
+pub fn reader_of(peer: Authn, read: &Frame) -> Option<PrincipalId> {
+    if peer.role() != Some(PrincipalRole::ChunkServer) {
+        return peer.principal();
+    }
+    Some(PrincipalId(u64::from_le_bytes(read.payload[..].try_into().ok()?)))
 }
 
 /// The write, if the source's answer is whole and provably not older than the copy.

@@ -10,6 +10,7 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, answer, refuse};
+use crate::core::replica::dedup::Done;
 use crate::core::replica::{Replica, Standing, check_standing};
 use crate::core::work::DiskWork;
 
@@ -32,8 +33,16 @@ impl Core {
         replica.standing = Standing::Unconfirmed;
         replica.disk_ops = 1;
         replica.note = note.map(Box::new);
+        // Operation ids are unique only within one slot of one file.
+        if let Some(source) =
+            self.replicas.get(&from).filter(|source| (source.ino, source.index) == (to.ino, to.index))
+        {
+            replica.ops =
+                source.ops.for_clone(source.size_epoch, Done { seq: to.seq, size_epoch: to.size_epoch });
+        }
         let op = DiskOp::Clone { from, header: replica.header(), seq: to.seq };
         self.replicas.insert(replica);
+        self.replicas.index_sessions(to.chunk);
         self.work.disk(disk, DiskWork::Clone { call, from, digest, to: to.chunk }, op, out);
     }
 

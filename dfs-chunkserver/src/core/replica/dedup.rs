@@ -1,7 +1,8 @@
 //! A chunk's op table (I23): the applied writes of each session, so that a retry is answered without being applied
 //! again.
 //!
-//! A recovery transfers the whole table. Writes in flight are not in it; the primary's state has them.
+//! A recovery transfers the whole table, and a copy-on-write clone inherits it. Writes in flight are not in it; the
+//! primary's state has them.
 
 use std::collections::BTreeMap;
 
@@ -57,6 +58,21 @@ impl OpTable {
             records.extend(ops.applied.iter().map(record));
         }
         records
+    }
+
+    /// Returns the table of a clone that replaces this chunk in its slot, so that a retry is not applied to both.
+    ///
+    /// `size_epoch` is this replica's. `start` is the clone's first sequence number and its size epoch, which can be
+    /// higher without a truncation of the chunk.
+    pub(crate) fn for_clone(&self, size_epoch: SizeEpoch, start: Done) -> OpTable {
+        let mut table = self.clone();
+        // Older clients number their operations per chunk, and would reuse these ids.
+        table.sessions.retain(|_, ops| ops.applied.first().is_some_and(|(op, _)| *op >= OpId::PER_SLOT));
+        for (_, done) in table.sessions.values_mut().flat_map(|ops| &mut ops.applied) {
+            let was_truncated = done.size_epoch < size_epoch;
+            *done = if was_truncated { Done { seq: start.seq, ..*done } } else { start };
+        }
+        table
     }
 
     /// What is known of `op`, which came with `done`.

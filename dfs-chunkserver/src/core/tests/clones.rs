@@ -1,9 +1,9 @@
 //! Chunks made out of others: what they hold, who refuses, and what a restart finds.
 
 use dfs_disk::sim::Call;
-use dfs_proto::chunk::Range;
+use dfs_proto::chunk::{Capability, Range};
 use dfs_proto::control::{ActiveConfig, CloneChunk, Close, CloseAnswer, CloseChunk};
-use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, OpenNum, Seq};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, OpId, OpenNum, Seq, SessionId, SizeEpoch};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
@@ -80,6 +80,31 @@ fn a_closed_replica_becomes_another_chunks_and_stays_what_it_is() {
     }
     bench.restart(num(2));
     assert_eq!((first_byte(&bench, 2, CHUNK), first_byte(&bench, 2, OWN)), (1, 9));
+}
+
+#[test]
+fn retry_on_a_clone_takes_effect_once() {
+    let per_slot = OpId::PER_SLOT.0 + 100;
+    // An older client reuses its ids on the clone, and so does any client in another file.
+    for (op, ino, is_known) in [(per_slot, Ino(2), true), (2, Ino(2), false), (per_slot, Ino(3), false)] {
+        let mut bench = Bench::new(2);
+        bench.create(&[1, 2]);
+        let (mut cap, block) = (bench.cap(1, 1), Range { offset: 0, len: 4096 });
+        bench.write(1, cap, op, block, 7);
+        bench.pass(5, &[1, 2]);
+        let digest = closed(&mut bench);
+        let mut body = clone_of(&bench, digest);
+        // A truncation behind this chunk has raised the file's epoch.
+        (body.to.ino, body.to.index, body.to.size_epoch) = (ino, ChunkIndex(0), SizeEpoch(1));
+        for at in [1, 2] {
+            assert_eq!(ask(&mut bench, at, body.clone()), Reply::Done);
+        }
+        (cap.chunk, cap.ino, cap.open_num, cap.size_epoch) = (OWN, ino, OpenNum(2), SizeEpoch(1));
+        bench.write(1, Capability { session: SessionId(2), ..cap }, 1, block, 8);
+        let retry = bench.write(1, cap, op, block, 7);
+        assert!(matches!(bench.replies[&retry], Reply::Written { chunk: OWN, cut: None, .. }));
+        assert_eq!([1, 2].map(|at| first_byte(&bench, at, OWN)), [if is_known { 8 } else { 7 }; 2]);
+    }
 }
 
 #[test]

@@ -5,13 +5,14 @@ use dfs_proto::checksum::crc32c;
 use dfs_proto::chunk::{CopyRange, CopySource, FreshLease, Range, Stamp};
 use dfs_proto::frame::Frame;
 use dfs_proto::header::{CallId, Flags, Header, Load};
-use dfs_proto::ids::{OpId, Term};
+use dfs_proto::ids::{ClusterId, OpId, PrincipalId, Term};
 use dfs_proto::request::Op;
+use dfs_proto::security::{Authn, Identity, PrincipalRole};
 use dfs_proto::status::Status;
 use dfs_proto::units::MasterMs;
 
 use super::bench::{Bench, CHUNK, num};
-use crate::core::data::copy_range::write_of;
+use crate::core::data::copy_range::{reader_of, write_of};
 
 fn answer(term: u64, granted: u64, crc: u32) -> Frame {
     let header = Header {
@@ -30,6 +31,20 @@ fn answer(term: u64, granted: u64, crc: u32) -> Frame {
         meta: Bytes::copy_from_slice(&crc.to_le_bytes()),
         payload: Bytes::from_static(&[7; 4096]),
     }
+}
+
+#[test]
+fn only_a_chunk_server_may_read_for_another_principal() {
+    let peer = |role| {
+        Authn::Principal(Identity { cluster: ClusterId(1), role, principal: PrincipalId(5), generation: 1 })
+    };
+    let stating = |payload: &[u8]| Frame { payload: Bytes::copy_from_slice(payload), ..answer(1, 1, 0) };
+    let read = stating(&6_u64.to_le_bytes());
+    assert_eq!(reader_of(peer(PrincipalRole::ChunkServer), &read), Some(PrincipalId(6)));
+    assert_eq!(reader_of(peer(PrincipalRole::Client), &read), Some(PrincipalId(5)));
+    assert_eq!(reader_of(peer(PrincipalRole::Admin), &read), Some(PrincipalId(5)));
+    assert_eq!(reader_of(Authn::Plaintext, &read), None);
+    assert_eq!(reader_of(peer(PrincipalRole::ChunkServer), &stating(&[6])), None);
 }
 
 #[test]

@@ -20,7 +20,7 @@ use super::{RETRY, StartError, Taken, random};
 use crate::clock;
 use crate::config::Config;
 use crate::driver::saved_masters::{self, Saved};
-use crate::store::{Expect, Fleet, Label, OpenError, Opened, Pace, Store, StoreConfig, load_all};
+use crate::store::{Expect, Fleet, LABEL, Label, OpenError, Opened, Pace, Store, StoreConfig, load_all};
 
 /// A disk that the server goes on without, and why.
 type Missing = (PathBuf, StartError);
@@ -81,6 +81,11 @@ impl Disks<'_> {
     /// Returns the masters that an earlier run of this server saved.
     pub(super) fn saved_masters(&self) -> Option<Saved> {
         saved_masters::load(self.paths.iter().zip(&self.disks))
+    }
+
+    /// Returns whether a disk already belongs to a server.
+    pub(super) fn has_label(&self) -> bool {
+        self.paths.iter().any(|path| path.join(LABEL).exists())
     }
 
     /// Looks through all disks. Those without a label are empty.

@@ -1,6 +1,6 @@
 //! The masters of a dev cluster: creating the cluster, joining further masters, and finding the leader.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, ensure};
 use dfs_proto::group::{GroupReport, MasterReport};
@@ -13,16 +13,22 @@ use crate::dev::member::Member;
 use crate::dev::process::{Daemon, dfs_write};
 use crate::master::health::fault;
 use crate::master::leader_report;
+use crate::master_dir::MasterDir;
 use crate::progress::Progress;
+
+/// Returns all directories under `dir` that a master may have.
+pub(super) fn master_dirs(dir: &Path) -> impl Iterator<Item = MasterDir> {
+    let numbered = (1..=dfs_proto::group::VOTERS_MAX).map(|n| format!("master{n}"));
+    numbered.chain(["master".to_owned()]).map(|name| MasterDir(dir.join(name)))
+}
 
 /// Returns whether any master under `dir` has metadata.
 pub(super) fn is_made(dir: &Path) -> bool {
-    let numbered = (1..=dfs_proto::group::VOTERS_MAX).map(|n| format!("master{n}"));
-    numbered.chain(["master".to_owned()]).any(|name| has_metadata(&dir.join(name)))
+    master_dirs(dir).any(|data| has_metadata(&data))
 }
 
-fn has_metadata(data: &Path) -> bool {
-    data.join("cluster.json").exists()
+fn has_metadata(data: &MasterDir) -> bool {
+    data.0.join("cluster.json").exists()
 }
 
 impl Cluster {
@@ -41,7 +47,8 @@ impl Cluster {
     }
 
     pub(crate) fn target(&self) -> anyhow::Result<Target> {
-        Ok(Target { master: Some(self.master_addr()?), json: false })
+        let credential = self.admin_credential().unwrap_or_else(|| dfs_auth::NONE.into());
+        Ok(Target::at(&self.master_addr()?, &credential))
     }
 
     /// Returns the master that leads. During an election, waits for its result.
@@ -91,9 +98,9 @@ impl Cluster {
         };
         let (data, listen) = (self.data(master), self.listen(&daemon.name, port_offset)?);
         if !has_metadata(&data) {
-            self.create_master(daemon, &data, &listen)?;
+            self.create_master(daemon, master, &listen)?;
         }
-        let mut args = words(&[&"run", &"--data", &data, &"--listen", &listen]);
+        let mut args = words(&[&"run", &"--data", &data.0, &"--listen", &listen]);
         if master != Member::Master {
             args.extend(words(&[&"--name", &daemon.name]));
         }
@@ -102,15 +109,22 @@ impl Cluster {
     }
 
     /// Creates a master's directory: by joining the cluster if another master has one, or else as a new cluster.
-    fn create_master(&self, daemon: &Daemon, data: &Path, listen: &str) -> anyhow::Result<()> {
-        std::fs::create_dir_all(data).with_context(|| data.display().to_string())?;
+    fn create_master(&self, daemon: &Daemon, master: Member, listen: &str) -> anyhow::Result<()> {
+        let data = self.data(master);
+        std::fs::create_dir_all(&data.0).with_context(|| data.0.display().to_string())?;
         let joins = is_made(&self.dir);
-        let mut args = words(&[if joins { &"join" } else { &"init" }, &"--data", &data]);
+        let mut args = words(&[if joins { &"join" } else { &"init" }, &"--data", &data.0]);
         if joins {
+            self.enrol(master)?;
             let others = self.master_addr()?;
             args.extend(words(&[&"--master", &others, &"--advertise", &listen, &"--name", &daemon.name]));
         } else {
             args.extend(words(&[&"--replicas", &self.spec.replicas.to_string()]));
+            if self.spec.secure {
+                args.push("--secure".into());
+                // Port 0 is left if no free one was found.
+                args.extend((!listen.ends_with(":0")).then(|| format!("--advertise={listen}").into()));
+            }
             if let Some(size) = self.spec.chunk_size {
                 args.extend(words(&[&"--chunk-size", &size.to_string()]));
             }
@@ -119,6 +133,9 @@ impl Cluster {
         if !status.success() {
             let verb = if joins { "join" } else { "create" };
             return Err(daemon.failure(&format!("could not {verb} the cluster ({status})")));
+        }
+        if self.spec.secure && !joins {
+            self.adopt_admin_credential(&data)?;
         }
         // The group knows this address from now on.
         if joins { dfs_write(&self.port_file(&daemon.name), listen.as_bytes()) } else { Ok(()) }
@@ -145,12 +162,12 @@ impl Cluster {
 
     /// Returns whether this master's directory was removed from the group or rolled back.
     fn is_retired(&self, master: Member) -> bool {
-        let text = std::fs::read(self.data(master).join("member.json")).unwrap_or_default();
+        let text = std::fs::read(self.data(master).0.join("member.json")).unwrap_or_default();
         serde_json::from_slice::<serde_json::Value>(&text).is_ok_and(|member| member["retired"].is_string())
     }
 
-    fn data(&self, master: Member) -> PathBuf {
-        self.dir.join(master.to_string())
+    pub(super) fn data(&self, master: Member) -> MasterDir {
+        MasterDir(self.dir.join(master.to_string()))
     }
 }
 

@@ -3,6 +3,14 @@
 use dfs_proto::status::Status;
 use libc::c_int;
 
+use crate::Error;
+
+/// Corrects the errno of a failed rename or link, for which [`Error::CROSS_EXPORT`] means EXDEV.
+#[must_use]
+pub fn link_errno(code: c_int) -> c_int {
+    if code == errno(Error::CROSS_EXPORT.status()) { libc::EXDEV } else { code }
+}
+
 /// Returns the errno for `status`, or 0 for [`Status::Ok`].
 #[must_use]
 pub fn errno(status: Status) -> c_int {

@@ -1,10 +1,11 @@
 //! Decides which privileges a file loses when its data changes: capabilities, and setuid and setgid bits.
 
 use dfs_proto::ids::Ino;
+use dfs_proto::meta::Attr;
 
 use super::flags::{FlagCache, check_write};
 use crate::net::Net;
-use crate::{CAPABILITY, Caller, Client, Error, Result, ToldAttr};
+use crate::{CAPABILITY, Client, Error, Result, ToldAttr};
 
 pub const SETUID: u16 = 0o4000;
 pub const SETGID: u16 = 0o2000;
@@ -27,14 +28,14 @@ pub async fn prepare_write<N: Net>(
     let attr = client.getattr(ino).await?;
     check_write(flags.of(client, &attr).await?, appends)?;
     if attr.xattrs {
-        drop_capability(client, ino).await?;
+        drop_capability(client, &attr).await?;
     }
     Ok(Some(attr))
 }
 
-async fn drop_capability<N: Net>(client: &Client<N>, ino: Ino) -> Result<()> {
-    let dropped = match client.getxattr(ino, CAPABILITY).await {
-        Ok(_) => client.removexattr(ino, CAPABILITY, Caller::default()).await,
+async fn drop_capability<N: Net>(client: &Client<N>, attr: &Attr) -> Result<()> {
+    let dropped = match client.getxattr(attr.ino, CAPABILITY).await {
+        Ok(_) => client.removexattr(attr.ino, CAPABILITY, client.privileged_caller(attr)).await,
         Err(error) => Err(error),
     };
     // A concurrent write may have removed it first.

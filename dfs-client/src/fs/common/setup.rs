@@ -4,6 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::time::Duration;
 
+use dfs_proto::conn::Keyring;
 use dfs_proto::ids::OsBootId;
 use dfs_proto::status::Status;
 use dfs_proto::words::printable;
@@ -22,7 +23,12 @@ const DIAL_LIMIT: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// If the kernel's boot id cannot be read.
-pub fn client_setup(masters: Vec<String>, label: &str, unix: bool) -> io::Result<(Config, TcpNet)> {
+pub fn client_setup(
+    masters: Vec<String>,
+    label: &str,
+    unix: bool,
+    keyring: Keyring,
+) -> io::Result<(Config, TcpNet)> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let name = printable(&format!("{host}:{label}")).into_owned();
     let os_boot = os_boot_id()?;
@@ -30,7 +36,7 @@ pub fn client_setup(masters: Vec<String>, label: &str, unix: bool) -> io::Result
         TcpConfig { masters, name: name.clone(), os_boot, cluster: None, unix, dial_timeout: DIAL_LIMIT };
     // Two clients on one machine must make different choices. A hash map's seed is random enough for that.
     let seed = RandomState::new().hash_one(std::process::id());
-    Ok((Config::new(name, os_boot, seed), TcpNet::new(net)))
+    Ok((Config::new(name, os_boot, seed), TcpNet::with_keyring(net, keyring)))
 }
 
 /// Reads the id that this client shares with the chunk servers on its host, and with no others.
@@ -66,6 +72,10 @@ pub fn explain(masters: &[String], attempt: &str, error: &ConnectError) -> Strin
             format!("{masters} belongs to another cluster ({text}): check the address")
         }
         NetError::Status(Status::NotLeader, why) => format!("cannot find the leader: {why}"),
+        NetError::Status(Status::NotPermitted, why) => printable(why).into_owned(),
+        NetError::Status(Status::Access, why) => {
+            format!("{masters} refused the {attempt}: {}", printable(why))
+        }
         NetError::Status(..) => format!("{masters} refused the {attempt}: {error}"),
         NetError::Malformed => format!("{masters} is not a dfs master; check the address and port"),
         NetError::Deadline | NetError::Closed | NetError::Unreachable { .. } => format!(

@@ -10,7 +10,7 @@ use dfs_proto::units::{FILE_SIZE_MAX, IO_MAX};
 use crate::fs::common::{prepare_write, without_privileges};
 use crate::fs::error::Cause;
 use crate::fs::view::View;
-use crate::{Caller, Error, FileHandle, Result, SetAttrs};
+use crate::{Error, FileHandle, Result, SetAttrs};
 
 /// The part of a [`File`](super::File) that its tasks share.
 #[derive(Debug)]
@@ -61,14 +61,14 @@ impl OpenFile {
     }
 
     pub(super) async fn write(self: Arc<Self>, offset: u64, data: Bytes) -> Result<usize> {
-        let (client, user) = (self.view.client(), &self.view.user.credentials);
+        let (client, user) = (self.view.client(), self.view.mapped_user());
         let attr = prepare_write(client, &self.view.session.flags, self.handle.ino(), self.append).await?;
         if let Some(attr) = attr.filter(|_| !user.is_root()) {
             let mode = without_privileges(attr.mode, || user.in_group(attr.gid));
             if mode != attr.mode {
-                // As root, because the writer need not own the file.
+                // The writer need not own the file.
                 let set = SetAttrs { mode: Some(mode), ..SetAttrs::default() };
-                client.setattr(attr.ino, None, set, Caller::default()).await?;
+                client.setattr(attr.ino, None, set, client.privileged_caller(&attr)).await?;
             }
         }
         client.write(&self.handle, offset, data, self.append).await

@@ -10,9 +10,12 @@ use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
 use dfs_proto::ids::*;
 use dfs_proto::meta::*;
+use dfs_proto::protect::Allowance;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, MasterMs, Micros, Timespec};
+
+use super::protection::{ALLOWANCE, Protection};
 
 pub(crate) struct File {
     pub(crate) attr: Attr,
@@ -71,6 +74,7 @@ pub(crate) struct Master {
     pub(crate) dropped: Vec<ChunkId>,
     /// How many servers there are, and members of each chunk.
     pub(crate) members: u16,
+    pub(crate) protection: Protection,
     chunk_size: u32,
     next: u64,
 }
@@ -121,6 +125,7 @@ impl Master {
             zeros: Vec::new(),
             dropped: Vec::new(),
             members: 2,
+            protection: Protection::default(),
             chunk_size,
             next: 100,
         }
@@ -172,7 +177,7 @@ impl Master {
         Ok(self.stamped(reply, now))
     }
 
-    fn stamped(&self, reply: Outgoing, now: Micros) -> Outgoing {
+    pub(super) fn stamped(&self, reply: Outgoing, now: Micros) -> Outgoing {
         // Who shares it with nobody is called back for nothing.
         let flags = reply.flags.with(PROMISED);
         let words =
@@ -379,7 +384,8 @@ impl Master {
         let attr = file.attr;
         let has = file.chunks.contains_key(&ChunkIndex(0));
         let first = (has || access.write).then(|| self.place(session, ino, ChunkIndex(0)));
-        Opened { attr, grant, first }
+        let allowance = self.protection.quota.map(|quota| Allowance { bytes: quota.min(4096), ..ALLOWANCE });
+        Opened { attr, grant, first, allowance: allowance.filter(|_| access.write) }
     }
 
     pub(crate) fn place(&mut self, session: SessionId, ino: Ino, index: ChunkIndex) -> ChunkPlace {
@@ -397,13 +403,14 @@ impl Master {
             config: ConfigNum(1),
             open_num: OpenNum(1),
             size_epoch: file.attr.size_epoch,
-            rights: Rights { read: true, write: true },
+            rights: Rights { read: true, write: !self.protection.held.contains(&chunk) },
             key: KeyId(0),
             mac: [0; 16],
         };
         let members = (1..=self.members).map(|n| Member { server: ServerNum(n), boot: BootId(1) }).collect();
         let new = !self.written.contains(&chunk);
-        ChunkPlace { index, members, capability, seals: Vec::new(), new, note: None }
+        let under_quota = self.protection.quota.is_some();
+        ChunkPlace { index, members, capability, seals: Vec::new(), new, note: None, under_quota }
     }
 
     fn map_read(&mut self, session: SessionId, map: MapRead) -> Result<ReadMap, Status> {

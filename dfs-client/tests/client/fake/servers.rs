@@ -23,6 +23,8 @@ pub(crate) struct Servers {
     /// Cut under this epoch: writes under an older one are refused.
     pub(crate) epochs: BTreeMap<ChunkId, SizeEpoch>,
     pub(crate) ops: BTreeMap<(SessionId, ChunkId), (OpId, BTreeSet<OpId>)>,
+    /// These refuse all writes.
+    pub(crate) finalized: BTreeSet<ChunkId>,
     /// Writes that took effect, and repeats that did not.
     pub(crate) applied: usize,
     pub(crate) repeated: usize,
@@ -42,6 +44,7 @@ impl Servers {
             Op::Read => self.read(num, frame, now),
             Op::Write => self.write(frame),
             Op::CopyRange => self.copy(num, frame, now),
+            Op::DataMap => Ok(self.data_map(frame, now)),
             Op::Sync => {
                 let sync: Sync = frame.decode().unwrap();
                 let ok = |cap: &Capability| match self.check(cap) {
@@ -61,6 +64,22 @@ impl Servers {
             let from = usize::try_from(offset).unwrap().min(data.len());
             data[from..].fill(0);
         }
+    }
+
+    /// Returns, for each block of a chunk, whether it holds data.
+    pub(crate) fn stored_blocks(&self, chunk: ChunkId) -> impl Iterator<Item = bool> {
+        let blocks = self.chunks.get(&chunk).into_iter().flat_map(|data| data.chunks(4096));
+        blocks.map(|block| block != [0; 4096])
+    }
+
+    fn data_map(&self, frame: &Frame, now: Micros) -> Outgoing {
+        let (cap, _) = Capability::from_bytes(&frame.meta).unwrap();
+        let blocks: Vec<bool> = self.stored_blocks(cap.chunk).collect();
+        let bits =
+            blocks.chunks(8).map(|eight| eight.iter().rev().fold(0, |bits, bit| bits << 1 | u8::from(*bit)));
+        Outgoing::reply_to(&frame.header)
+            .with_words(Words { word0: cap.chunk.0, word1: now.as_ms(), word2: 1, word3: 0 })
+            .with_meta(bits.collect())
     }
 
     fn check(&self, cap: &Capability) -> Result<(), Status> {
@@ -111,6 +130,9 @@ impl Servers {
         assert!(frame.payload.len() <= IO_MAX as usize, "write exceeds the request limit");
         let cap = meta.capability;
         self.check(&cap)?;
+        if self.finalized.contains(&cap.chunk) {
+            return Err(Status::BadCapability);
+        }
         if self.epochs.get(&cap.chunk).is_some_and(|epoch| cap.size_epoch < *epoch) {
             return Err(Status::OldEpoch);
         }

@@ -136,10 +136,25 @@ pub(super) fn ends_call(kind: Kind, signals: Option<u64>, waited: Duration) -> b
 
 /// Returns whether the request changes nothing, so that the caller can repeat it safely.
 fn is_read_only(kind: Kind) -> bool {
-    use Kind::{Getattr, Getlk, Getxattr, Listxattr, Lookup, Lseek, Open, Read, Readdir, Readlink, Statfs};
+    use Kind::{
+        Access, Getattr, Getlk, Getxattr, Listxattr, Lookup, Lseek, Open, Opendir, Read, Readdir, Readlink,
+        Statfs,
+    };
     matches!(
         kind,
-        Lookup | Getattr | Readlink | Open | Read | Lseek | Getlk | Readdir | Statfs | Getxattr | Listxattr
+        Lookup
+            | Getattr
+            | Readlink
+            | Open
+            | Read
+            | Lseek
+            | Getlk
+            | Readdir
+            | Statfs
+            | Getxattr
+            | Listxattr
+            | Opendir
+            | Access
     )
 }
 

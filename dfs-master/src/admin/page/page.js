@@ -326,6 +326,19 @@ function showChunks(status, policy, onHold) {
   ]);
 }
 
+function showProtection(report) {
+  const { quotas_full: full, snapshot_schedules_failing: failing, trash_purged_early_ago_ms: purged } = report;
+  update(byId("protection-tiles"), [
+    tile("Quotas", count(report.quotas), full > 0 ? { tone: "warn", note: `${count(full)} full` } : {}),
+    tile("Trash", bytes(report.trash_bytes), { note: `${count(report.trash_entries)} entries` }),
+    tile("Trash retention", report.trash_keep_s > 0 ? duration(report.trash_keep_s * 1000) : "off", { note: "at the root" }),
+    tile("Purged early", count(report.trash_purged_early),
+      purged === null ? {} : { tone: "warn", note: `last ${duration(purged)} ago` }),
+    tile("Snapshots", count(report.snapshots), { note: `${bytes(report.snapshot_bytes)} only in snapshots` }),
+    tile("Schedules", count(report.snapshot_schedules), failing > 0 ? { tone: "bad", note: `${count(failing)} failing` } : {}),
+  ]);
+}
+
 function showClients(sessions, onHold) {
   const absent = () => onHold ? make("span", "master on hold", "warn") : make("span", "disconnected", "bad");
   fill("mount-table", sessions.map((session) => [
@@ -373,6 +386,7 @@ function show(view) {
   showChanges(view.changes.changes);
   showEvents(view.event_log.events);
   showChunks(status, policy, onHold);
+  showProtection(status.protection);
   showClients(view.sessions.sessions, onHold);
   showMaster(status, view.master, onHold);
 }
@@ -402,7 +416,14 @@ async function start() {
     });
   }
   stream.addEventListener("refused", (event) => showConnection(JSON.parse(event.data)));
-  stream.onerror = () => showConnection("cannot reach the master");
+  // Without a login, the master replaces the page with the reason, which also clears the cluster's data.
+  stream.addEventListener("login", () => location.reload());
+  stream.onerror = async () => {
+    showConnection("cannot reach the master");
+    if (stream.readyState !== EventSource.CLOSED) return;
+    const page = await fetch("/").catch(() => null);
+    if ([401, 403].includes(page?.status)) location.reload();
+  };
 }
 
 start();

@@ -2,7 +2,7 @@
 
 use dfs_proto::ids::Generation;
 
-use super::{Found, Report, State};
+use super::{CaState, Found, Report, State};
 use crate::commands::output::print_escaped;
 use crate::config::Restore;
 
@@ -16,6 +16,15 @@ pub(super) fn show(args: &Restore, report: &Report) -> anyhow::Result<()> {
     let Some(best) = &report.best else { return Ok(()) };
     print_escaped!("selected: {best}");
     print_escaped!("{}", lacks(report));
+    match report.ca {
+        Some(CaState::Included) => {
+            println!("the CA is included, so all credentials in this metadata stay valid")
+        }
+        Some(CaState::Missing) => println!(
+            "the cluster's CA is not included, so the master will need `dfs secure restore` or `dfs secure reset`"
+        ),
+        Some(CaState::Unneeded) | None => {}
+    }
     Ok(())
 }
 

@@ -6,15 +6,16 @@
 use std::path::Path;
 
 use anyhow::Context;
+use dfs_auth::{Authority, MasterFiles};
 use dfs_daemon::notify::Startup;
 use dfs_disk::read_only::ReadOnly;
 use dfs_disk::real::RealDisk;
 use dfs_disk::{Disk, Open};
 use dfs_master::wal::{self, Options, files};
 
-use super::{Found, is_whole};
+use super::{Found, verify};
 use crate::commands::rebuild::check_empty;
-use crate::commands::{backup, force_new};
+use crate::commands::{backup, force_new, secure};
 use crate::driver::start::read_from;
 
 const MARKER: &str = "restore-incomplete";
@@ -24,8 +25,8 @@ pub(super) fn check(dir: &Path) -> anyhow::Result<()> {
     if dir.join(MARKER).is_file() && !dir.join(wal::IDENTITY).exists() { Ok(()) } else { check_empty(dir) }
 }
 
-/// Restores `source` into `dir`. Returns whether it was detached from a group.
-pub(super) fn write(dir: &Path, source: &Found) -> anyhow::Result<bool> {
+/// Restores `source` into `dir`, with its CA if there is one. Returns whether it was detached from a group.
+pub(super) fn write(dir: &Path, source: &Found, authority: Option<&Authority>) -> anyhow::Result<bool> {
     const UNVERIFIED: &str = "the restored metadata failed verification";
     let identity = source.identity();
     std::fs::create_dir_all(dir)?;
@@ -34,14 +35,20 @@ pub(super) fn write(dir: &Path, source: &Found) -> anyhow::Result<bool> {
     disk.sync_dir("")?;
     wal::prepare(&disk)?;
     backup::clear(&disk)?;
+    if disk.exists(MasterFiles::DIR)? {
+        std::fs::remove_dir_all(dir.join(MasterFiles::DIR))?;
+    }
     files::put_back(&ReadOnly(RealDisk::new(&source.dir)?), &disk, &identity)?;
     let recover = || wal::recover_as(&ReadOnly(disk.clone()), identity, Options::default());
-    is_whole(recover()?, source.last().unwrap_or_default().index).context(UNVERIFIED)?;
+    verify(recover()?, source.last().unwrap_or_default().index).context(UNVERIFIED)?;
     let is_detached = force_new::detach(&disk, read_from(recover()?, &Startup::silent())?)?;
     if is_detached {
         let log = recover()?;
         let checkpoint = log.base().index;
-        is_whole(log, checkpoint).context(UNVERIFIED)?;
+        verify(log, checkpoint).context(UNVERIFIED)?;
+    }
+    if let Some(authority) = authority {
+        secure::provision(dir, authority, secure::options())?;
     }
     identity.store(&disk)?;
     disk.remove(MARKER)?;

@@ -5,10 +5,8 @@ use dfs_proto::admin::{
     RepairChunk, RepairWay, ScrubNow, SetGoal, Severity,
 };
 use dfs_proto::group::{HandOver, JoinMaster, RemoveMaster};
-use dfs_proto::ids::Ino;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
-use dfs_proto::words::path_in_words;
 
 use crate::core::engine::labels::chunks;
 use crate::core::engine::request::{Caller, decode};
@@ -116,10 +114,6 @@ impl Core {
         let max = goal.max.map(|max| format!(" --max {max}")).unwrap_or_default();
         let recursive = if below.is_some() { " --recursive" } else { "" };
         Some(format!("goal set {} {count}{max}{recursive}", self.path_label(ino)))
-    }
-
-    fn path_label(&self, ino: Ino) -> String {
-        self.state.ns.path_of(ino).map_or(format!("inode {ino}"), |path| path_in_words(&path))
     }
 }
 

@@ -56,8 +56,11 @@ impl Core {
             }
             let Some(replicas) = self.faults(chunk, &meta) else { continue };
             // Every file that has it is told of.
-            let places = meta.pointers().filter(|place| of.is_none_or(|ino| ino == place.ino));
-            part.chunks.extend(places.map(|Pointer { ino, index }| DamagedChunk {
+            let places: Vec<Pointer> = match of {
+                Some(ino) => vec![Pointer { ino, index: ChunkIndex(key) }],
+                None => self.state.visible_slots(chunk, &meta).collect(),
+            };
+            part.chunks.extend(places.into_iter().map(|Pointer { ino, index }| DamagedChunk {
                 ino,
                 index,
                 chunk,

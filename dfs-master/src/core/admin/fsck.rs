@@ -77,7 +77,8 @@ impl Core {
             if self.state.sessions.get(session).is_none() {
                 gone.insert((session, ino, "the session has ended"));
             }
-            if self.state.ns.getattr(ino).is_err() {
+            // A snapshot can be deleted while its files are open.
+            if !ino.is_in_snapshot() && self.state.ns.getattr(ino).is_err() {
                 gone.insert((session, ino, "the inode does not exist"));
             }
         }

@@ -23,7 +23,9 @@ impl Core {
     pub(crate) fn set_goal(&mut self, caller: Caller, request: SetGoal) -> Result<(), Status> {
         let SetGoal { ino, goal, below } = request;
         let kind = self.state.ns.getattr(ino).map_err(|_gone| Status::NotFound)?.kind;
-        let refused = if has_goal(kind) {
+        let refused = if ino.is_in_snapshot() {
+            Some("a snapshot is read-only; its files follow the goals of the live ones".to_owned())
+        } else if has_goal(kind) {
             self.refuse_goal(goal, below.is_none())
         } else {
             Some("only files and directories have goals".to_owned())
@@ -119,7 +121,7 @@ impl Core {
         Ok(GoalReport {
             path: ByteBuf::from(ns.path_of(request.ino).unwrap_or_default()),
             dir: kind == dfs_proto::meta::FileKind::Dir,
-            own: ns.goals.get(request.ino),
+            own: ns.goal_of(request.ino),
             goal: small(goal),
             max: small(self.most_replicas(request.ino)),
             cluster_goal: small(self.state.goal()),

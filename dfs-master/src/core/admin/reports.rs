@@ -63,6 +63,8 @@ impl Core {
             servers_waiting: u32::try_from(waiting).unwrap_or(u32::MAX),
             data: Some(self.data_usage()),
             group: self.state.group.is_replicated().then(|| self.group_report()),
+            security: Some(self.security_report()),
+            protection: Some(self.protection_report()),
         }
     }
 

@@ -26,6 +26,11 @@ pub(crate) struct Counts {
     /// File data without known holes: once per chunk, and once per replica.
     pub(crate) stored_bytes: u64,
     pub(crate) replica_bytes: u64,
+    /// File data that only snapshots use.
+    pub(crate) snapshot_bytes: u64,
+    /// File data in the trash, and the replica bytes that purging it would free.
+    pub(crate) trash_bytes: u64,
+    pub(crate) trash_replica_bytes: u64,
 }
 
 /// The published results of the chunk scan.

@@ -85,7 +85,7 @@ impl Core {
         }
     }
 
-    fn open_chunks_of(&self, ino: Ino) -> Vec<ChunkId> {
+    pub(crate) fn open_chunks_of(&self, ino: Ino) -> Vec<ChunkId> {
         // A file that is gone has nothing to cache.
         let chunks = self.state.ns.chunks_after(ino, ChunkIndex(0), usize::MAX).unwrap_or_default();
         let is_open = |chunk: &ChunkId| self.state.chunks.get(*chunk).is_some_and(|meta| meta.open);
@@ -121,6 +121,9 @@ impl Core {
 
     /// Checks a file for an open that would receive a grant, and starts the timer of its wait.
     pub(crate) fn writes_in_doubt(&mut self, ino: Ino, write: bool) -> Doubt {
+        if ino.is_in_snapshot() {
+            return Doubt::None;
+        }
         if self.cluster.census().passes() == 0 {
             self.open_chunks_of(ino).into_iter().for_each(|chunk| self.unsettle_from_before(ino, chunk));
         }

@@ -30,8 +30,14 @@ impl Watched {
         ended.map(|(dir, (_, session))| (dir, session)).collect()
     }
 
-    /// The directory is gone.
-    pub(crate) fn forget(&mut self, dir: Ino) {
+    /// Handles an rmdir over `conn`. Another client keeps the status if the directory can return from the trash.
+    pub(super) fn removed(&mut self, dir: Ino, conn: ConnId, is_trashed: bool) {
+        if self.dirs.get(&dir).is_some_and(|(holder, _)| *holder == conn || !is_trashed) {
+            self.forget(dir);
+        }
+    }
+
+    fn forget(&mut self, dir: Ino) {
         self.dirs.remove(&dir);
     }
 }

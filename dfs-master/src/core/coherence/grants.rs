@@ -238,6 +238,21 @@ impl Grants {
         std::mem::take(&mut self.dropped)
     }
 
+    /// Returns all Write grants, including those of closed files.
+    pub(crate) fn write_grants(&self) -> impl Iterator<Item = (SessionId, Ino)> + '_ {
+        self.inodes.iter().flat_map(|(ino, inode)| {
+            inode
+                .held
+                .iter()
+                .filter(|held| held.grant.kind == GrantKind::Write)
+                .map(|held| (held.session, *ino))
+        })
+    }
+
+    pub(crate) fn has_write_grant(&self, ino: Ino, session: SessionId) -> bool {
+        self.held(ino, session).kind == GrantKind::Write
+    }
+
     pub(super) fn has_other_write_grant(&self, ino: Ino, session: SessionId) -> bool {
         let held = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.held);
         held.iter().any(|held| held.session != session && held.grant.kind == GrantKind::Write)

@@ -386,9 +386,7 @@ impl Core {
     pub(super) fn locks_given(&mut self, given: Vec<Given>) {
         self.answer_deferred_locks();
         for Given { session, notice } in given {
-            if let Some(conn) = self.coherence.sessions.get(session).and_then(|live| live.conn) {
-                self.notify(conn, &notice);
-            }
+            self.notify_session(session, &notice);
         }
     }
 }

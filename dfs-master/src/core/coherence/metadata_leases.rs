@@ -180,6 +180,10 @@ impl Promises {
 }
 
 impl Touched {
+    pub(super) fn of(inos: Vec<Ino>, names: Vec<(Ino, Name)>) -> Touched {
+        Touched { inos, names, ..Touched::default() }
+    }
+
     /// Open files, with their sizes.
     pub(super) fn files(files: Vec<(Ino, u64)>) -> Touched {
         Touched { files, ..Touched::default() }
@@ -306,7 +310,7 @@ impl Core {
         self.call_holders(Touched { inos: vec![ino], ..Touched::default() }, asked);
     }
 
-    fn call_holders(&mut self, touched: Touched, asked: Option<RequestKey>) {
+    pub(super) fn call_holders(&mut self, touched: Touched, asked: Option<RequestKey>) {
         let author = asked.map(|(session, _)| session);
         let mut callbacks: BTreeMap<SessionId, Touched> = BTreeMap::new();
         self.coherence.leases.turn(self.now.mono, self.config.promise_ms);
@@ -322,7 +326,7 @@ impl Core {
             let watcher = self.stop_watching(dir, author);
             for session in self.coherence.leases.holders(dir).chain(watcher) {
                 let names = &mut callbacks.entry(session).or_default().names;
-                if !names.iter().any(|(at, known)| *at == dir && *known == name) {
+                if names.last().is_none_or(|(at, known)| *at != dir || *known != name) {
                     names.push((dir, name.clone()));
                 }
             }
@@ -359,10 +363,8 @@ impl Core {
             self.engine.hold_reply(asked, (session, number), self.now.mono, until);
         }
         // Without a connection it hears of nothing, and believes nothing when it is back.
-        if let Some(conn) = self.coherence.sessions.get(session).and_then(|live| live.conn) {
-            let Touched { inos, names, dirs, files } = touched;
-            self.notify(conn, &Callback { number, inos, names, dirs, files });
-        }
+        let Touched { inos, names, dirs, files } = touched;
+        self.notify_session(session, &Callback { number, inos, names, dirs, files });
         asked.map(|_| number)
     }
 

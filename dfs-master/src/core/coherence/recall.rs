@@ -2,8 +2,10 @@
 
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::{self, Recall};
+use dfs_proto::request::Request;
 use dfs_proto::status::Status;
 
+use super::grants::RecallOf;
 use crate::core::Core;
 
 impl Core {
@@ -17,15 +19,7 @@ impl Core {
             return Err(Status::Recalling);
         }
         let conflicts = self.coherence.grants.conflicts(ino, session, writes);
-        for recall in &conflicts {
-            if !self.coherence.grants.recall(recall, self.now.mono) {
-                continue;
-            }
-            let holder = self.coherence.sessions.get(recall.session).and_then(|live| live.conn);
-            if let Some(conn) = holder {
-                self.notify(conn, &Recall { ino, grant: recall.grant });
-            }
-        }
+        conflicts.iter().for_each(|recall| self.send_recall(recall));
         if conflicts.is_empty() {
             return Ok(());
         }
@@ -33,6 +27,26 @@ impl Core {
             self.coherence.grants.waits(ino, session, writes, self.now.mono);
         }
         Err(Status::Recalling)
+    }
+
+    /// Recalls the session's Write grant on the inode, if it has one.
+    pub(crate) fn recall_write_grant(&mut self, ino: Ino, session: SessionId) {
+        if self.coherence.grants.has_write_grant(ino, session) {
+            self.send_recall(&RecallOf { session, ino, grant: self.coherence.grants.held(ino, session).id });
+        }
+    }
+
+    fn send_recall(&mut self, recall: &RecallOf) {
+        if self.coherence.grants.recall(recall, self.now.mono) {
+            self.notify_session(recall.session, &Recall { ino: recall.ino, grant: recall.grant });
+        }
+    }
+
+    /// Sends a one-way message to a session, if it is connected.
+    pub(crate) fn notify_session<R: Request>(&mut self, session: SessionId, message: &R) {
+        if let Some(conn) = self.coherence.sessions.get(session).and_then(|live| live.conn) {
+            self.notify(conn, message);
+        }
     }
 
     /// The record that frees it may be on its way.

@@ -35,7 +35,11 @@ impl Core {
                 self.reply_told_at(caller, attr, [attr.ino], index, after);
             }
             Answer::Removed(removed) => {
-                self.coherence.complete_dirs.forget(removed.ino);
+                self.coherence.complete_dirs.removed(
+                    removed.ino,
+                    caller.conn,
+                    self.state.ns.trash().holds(removed.ino),
+                );
                 self.reply_told_at(caller, removed, [], index, after);
             }
             Answer::Renamed(renamed) => self.reply_told_at(caller, renamed, [], index, after),

@@ -17,6 +17,7 @@ use crate::core::engine::request::{Caller, Client};
 use crate::core::io::ConnId;
 use crate::core::state::command::{Answer, Command, Unused};
 use crate::core::state::group::GroupCommand;
+use crate::core::state::security::SecurityCommand;
 
 /// Session ids that no log gives out.
 const LOOK_ONLY: u64 = 1 << 63;
@@ -32,7 +33,11 @@ impl Core {
             return Ok(());
         }
         let then = Then::OpenSession { caller, tail_kept: !self.lost_tail(seen_term, seen_index) };
-        self.propose(None, Command::OpenSession { name, os_boot }, then)?;
+        let command = match self.engine.link(caller.conn).and_then(|link| link.peer.authn.principal()) {
+            Some(principal) => Command::Security(SecurityCommand::OpenSession { name, os_boot, principal }),
+            None => Command::OpenSession { name, os_boot },
+        };
+        self.propose(None, command, then)?;
         Ok(())
     }
 
@@ -79,14 +84,20 @@ impl Core {
         }
     }
 
-    pub(crate) fn resume_session(&mut self, caller: Caller, request: ResumeSession) -> Result<(), Status> {
+    /// Resumes a session on a new connection. `is_owner`: the caller's credential may use it.
+    pub(crate) fn resume_session(
+        &mut self,
+        caller: Caller,
+        request: ResumeSession,
+        is_owner: bool,
+    ) -> Result<(), Status> {
         let session = request.session;
         if self.may_be_of_a_later_log(session) && !request.recover {
             return Err(Status::Hold);
         }
         let logged = self.state.sessions.get(session).ok_or(Status::NoSession)?;
         let is_theirs = request.name.is_empty() || logged.is_of(&request.name, request.os_boot);
-        if !is_theirs {
+        if !is_theirs || !is_owner {
             return Err(Status::NoSession);
         }
         self.check_newest(session, caller)?;
@@ -218,7 +229,7 @@ impl Core {
         } else {
             self.reply(caller, &Done {});
         }
-        self.coherence.sessions.get_mut(session).ok_or(Status::NotFound)?.evicted = true;
+        self.coherence.evict(session);
         log::info!("session {session} was evicted and ends when its lease expires");
         Ok(())
     }

@@ -10,6 +10,7 @@ use crate::core::replication::gc::ChunkSizes;
 use crate::core::state::chunks::Pointer;
 use crate::core::state::command::{Answer, Command, Record};
 use crate::core::state::group::GroupCommand;
+use crate::core::state::protect::ProtectCommand;
 use crate::core::state::{Outcome, State};
 use crate::wal::entry::{EntryKind, LogEntry};
 
@@ -38,7 +39,7 @@ impl Core {
             self.continue_transfer();
             self.follow_role();
             let committed = self.engine.take_committed();
-            let quiet = committed.is_empty();
+            let mut quiet = committed.is_empty();
             // A committed membership change can end this node's leadership.
             self.follow_role();
             for entry in committed {
@@ -52,6 +53,7 @@ impl Core {
                 self.send_report_requests();
                 self.push_events();
                 self.answer_drops();
+                quiet &= !(self.is_serving() && self.snapshot_pump());
             }
             // Followers sync a record while this master does.
             self.send_peer_messages();
@@ -84,10 +86,16 @@ impl Core {
         let outgrown = if self.dispatcher.leading { self.state.outgrown_by(&record.command) } else { None };
         let sizes =
             if self.dispatcher.leading { self.sizes_before(&record.command) } else { ChunkSizes::new() };
+        let removed = self.entries_removed_by(&record.command);
+        if self.dispatcher.leading {
+            self.note_reconfigured(&record.command);
+        }
+        let trust = self.trust_version();
         let outcome = self.state.0.apply(entry.index, &record);
         match &record.command {
             Command::StateHash(_) if self.dispatcher.leading => self.hold_if_it_differs(),
             Command::Group(command) => self.group_applied(command, last_master),
+            Command::Security(command) if self.dispatcher.leading => self.security_applied(command, trust),
             _ => {}
         }
         if let Some(origin) = &record.origin {
@@ -104,9 +112,14 @@ impl Core {
         let mut pending = self.engine.take_pending(entry.index);
         if self.dispatcher.leading {
             let caller = pending.as_mut().and_then(|pending| pending.then.caller_mut().copied());
+            let is_snapshot = matches!(record.command, Command::Protect(ProtectCommand::CreateSnapshot(_)));
+            let caller = if is_snapshot { self.snapshot_caller() } else { caller };
             let by_record = record.origin.map(|origin| (origin.session, origin.rid));
             let asked = by_record.or_else(|| caller.and_then(|caller| self.asked_by(&caller)));
-            self.call_back(&record.command, &outcome.answer, asked);
+            match &record.command {
+                Command::Protect(command) => self.call_back_protect(command, removed, asked),
+                command => self.call_back(command, &outcome.answer, asked),
+            }
         }
         if let Some(pending) = pending {
             assert_eq!(pending.term, entry.term, "G2: a proposal outlived its leader's term");
@@ -136,6 +149,7 @@ impl Core {
     }
 
     /// Notifies the folders of an applied record, whichever leader proposed it.
+    #[expect(clippy::too_many_lines, reason = "a table; a new record has to take its place in it")]
     fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
         self.learn_name(&record.command, &outcome.answer);
         if let Some((origin, ino)) = record.origin.zip(outcome.created_by(&record.command)) {
@@ -173,7 +187,11 @@ impl Core {
             }
             Command::LogEvents { .. } => self.engine.events_logged(),
             Command::DeleteUnknown { .. } => self.unknown_deleted(index, &outcome.dropped),
-            Command::CloseChunks { chunks } => self.close_applied(chunks),
+            Command::CloseChunks { chunks } => {
+                self.close_applied(chunks);
+                self.wake_snapshot();
+            }
+            Command::Protect(command) => self.protect_applied(command),
             Command::DropHoles { chunks } => self.holes_applied(chunks),
             Command::Reopen { chunk, .. } => self.replication.note_reopened(*chunk, index),
             Command::NewGeneration { .. } => self.register_anew(),
@@ -201,6 +219,7 @@ impl Core {
             | Command::PassInodes { .. }
             | Command::PassSessions { .. }
             | Command::Group(_)
+            | Command::Security(_)
             | Command::StateHash(_) => {}
         }
         if let Some(mark) = self.state.trail.made_at(index) {

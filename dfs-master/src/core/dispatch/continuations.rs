@@ -7,8 +7,10 @@ use bytes::Bytes;
 use dfs_proto::admin::{self, OrderReport};
 use dfs_proto::chunk::Member;
 use dfs_proto::control::{Settle, WithdrawChunk};
-use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, ServerNum, SessionId, SizeEpoch};
+use dfs_proto::frame::decode_message;
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, RequestId, ServerNum, SessionId, SizeEpoch};
 use dfs_proto::meta::Done;
+use dfs_proto::security::Identity;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
@@ -20,9 +22,11 @@ use crate::core::engine::request::Caller;
 use crate::core::fs::open::OpenFlow;
 use crate::core::fs::truncate::Cut;
 use crate::core::io::{After, CallNum};
+use crate::core::protect::Step;
 use crate::core::replication::finalize::Opening;
 use crate::core::replication::promotion::Promotion;
 use crate::core::replication::recovery::Process;
+use crate::core::security::Redeemed;
 use crate::core::state::Outcome;
 use crate::core::state::chunks::Pointer;
 use crate::core::state::command::{Answer, Origin};
@@ -66,13 +70,20 @@ pub(crate) enum Then {
     Promote(Promotion),
     /// The next step of a truncation.
     Cut(Box<Cut>),
+    /// Serves the same request again, which now finds its record applied.
+    Again(Caller, Bytes),
+    /// The driver may certify this identity.
+    Certified(Caller, Identity),
+    /// Background work of `security`, of which one record is in flight at a time.
+    SecurityWork,
+    Protect(Box<Step>),
 }
 
 impl Then {
     /// Who waits.
     pub(super) fn caller_mut(&mut self) -> Option<&mut Caller> {
         match self {
-            Then::Nothing => None,
+            Then::Nothing | Then::SecurityWork => None,
             Then::Reply(caller)
             | Then::ReplyDurable(caller)
             | Then::Place { caller, .. }
@@ -82,11 +93,14 @@ impl Then {
             | Then::Policy(caller)
             | Then::Joined { caller, .. }
             | Then::Ordered(caller, _)
+            | Then::Again(caller, _)
+            | Then::Certified(caller, _)
             | Then::Goal(caller, _) => Some(caller),
             Then::Open(flow) => Some(&mut flow.caller),
             Then::Register(registration) => Some(&mut registration.caller),
             Then::Promote(promotion) => Some(&mut promotion.caller),
             Then::Cut(cut) => cut.caller.as_mut(),
+            Then::Protect(step) => step.caller_mut(),
         }
     }
 }
@@ -111,7 +125,7 @@ pub(crate) enum Asked {
 
 /// The message of an answer.
 fn decode<T: serde::de::DeserializeOwned>(result: Result<Bytes, Status>) -> Result<T, Status> {
-    result.and_then(|bytes| rmp_serde::from_slice(&bytes).map_err(|_bad| Status::Malformed))
+    result.and_then(|bytes| decode_message(&bytes).map_err(|_bad| Status::Malformed))
 }
 
 impl Core {
@@ -119,7 +133,10 @@ impl Core {
     pub(super) fn then(&mut self, index: LogIndex, origin: Option<Origin>, then: Then, outcome: &Outcome) {
         let answer = &outcome.answer;
         match then {
-            Then::Nothing => {}
+            Then::Nothing | Then::SecurityWork => {}
+            Then::Protect(step) => self.protect_step(*step, answer),
+            Then::Again(caller, body) => self.request(caller, RequestId(0), RequestId(0), &body),
+            Then::Certified(caller, identity) => self.reply_when_durable(caller, &Redeemed::Ok(identity)),
             Then::Reply(caller) => self.answer(caller, answer, index, false),
             Then::ReplyDurable(caller) => self.answer(caller, answer, index, true),
             Then::Open(flow) => self.open_goes_on(*flow, answer),

@@ -17,9 +17,11 @@ use crate::core::config::CoreConfig;
 use crate::core::control::Control;
 use crate::core::fs::Fs;
 use crate::core::io::Effect;
+use crate::core::protect::Protection;
 use crate::core::scan::Scan;
 use crate::core::state::checkpoint::StateImage;
-use crate::core::state::command::Command;
+use crate::core::state::command::{Command, PROTECTION_VERSION};
+use crate::core::state::protect::ProtectCommand;
 use crate::wal::entry::EntryId;
 
 /// More inodes than can have been made in records that a power cut took.
@@ -54,6 +56,7 @@ impl Core {
             let below = Ino(self.state.ns.next_ino().0 + INOS_LOST_MAX);
             self.propose_own(Command::PassInodes { below });
         }
+        self.enable_default_trash();
         self.reserve_ids();
         self.hold_if_it_differs();
         if self.state.group.detached {
@@ -62,6 +65,19 @@ impl Core {
             );
         }
         self.take_up_truncations();
+    }
+
+    /// Turns the trash on in a new cluster. The first id reservation follows this record, so a leader that finds none
+    /// repeats it.
+    fn enable_default_trash(&mut self) {
+        let is_new = self
+            .state
+            .cluster
+            .is_none_or(|cluster| cluster.ids_below == 0 && self.state.ns.counts().inodes == 1);
+        if is_new && self.config.trash_keep_s > 0 && self.config.record_version >= PROTECTION_VERSION {
+            let keep_s = Some(self.config.trash_keep_s);
+            self.propose_own(Command::Protect(ProtectCommand::SetRetention { dir: Ino::ROOT, keep_s }));
+        }
     }
 
     fn step_down(&mut self) {
@@ -106,6 +122,8 @@ impl Core {
             now,
             dispatcher: _,
             admin,
+            protection,
+            guard: _,
             control,
             scan,
             fs,
@@ -117,6 +135,7 @@ impl Core {
             engine,
         } = self;
         *admin = Admin::default();
+        *protection = Protection::default();
         *control = Control::default();
         *scan = Scan::default();
         *fs = Fs::default();

@@ -1,11 +1,11 @@
-//! Routes requests: checks the caller's role, detects retries, and selects the handler.
+//! Routes requests: admits the caller, detects retries, and selects the handler.
 //!
 //! A mutation is first looked up in the reply cache and among the proposals in flight, so a retry takes
 //! effect once. A request that fails its check is refused at once and never logged.
 
 use dfs_proto::conn::Role;
-use dfs_proto::control::{GracefulStop, ReportTrouble};
-use dfs_proto::ids::{RequestId, SessionId};
+use dfs_proto::control::{GracefulStop, Register, ReportTrouble};
+use dfs_proto::ids::{RequestId, ServerId, SessionId};
 use dfs_proto::meta::{self, Done};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -17,9 +17,10 @@ use crate::core::engine::request::{Caller, Client, decode};
 use crate::core::fs::open::OpenFlow;
 use crate::core::state::Outcome;
 use crate::core::state::command::{Answer, Origin};
+use crate::core::state::security::Limits;
 use crate::core::state::sessions::{KEPT_MAX, Known};
 
-/// Who may call an operation.
+/// Returns the announced role that an operation is meant for. The connection has checked the verified role.
 #[expect(clippy::too_many_lines, reason = "a table; a new operation has to take its place in it")]
 fn role_of(op: Op) -> Option<Role> {
     match op {
@@ -66,6 +67,9 @@ fn role_of(op: Op) -> Option<Role> {
         | Op::TestLock
         | Op::CancelLock
         | Op::CalledBack
+        | Op::StatfsAt
+        | Op::Reserve
+        | Op::Paused
         | Op::TellSize => Some(Role::Client),
         Op::Register
         | Op::Inventory
@@ -101,16 +105,40 @@ fn role_of(op: Op) -> Option<Role> {
         | Op::RemoveMaster
         | Op::HandOver
         | Op::PromoteMasters
+        | Op::Join
+        | Op::Renew
+        | Op::WatchTrust
+        | Op::CreateToken
+        | Op::ListCredentials
+        | Op::Revoke
+        | Op::SetSecurity
+        | Op::ShowUsage
+        | Op::SetQuota
+        | Op::ListQuotas
+        | Op::SetTrash
+        | Op::ListTrash
+        | Op::RestoreTrash
+        | Op::PurgeTrash
+        | Op::CreateSnapshot
+        | Op::DeleteSnapshot
+        | Op::ListSnapshots
+        | Op::SetSchedule
+        | Op::CopyTree
         | Op::ChunkChanges => Some(Role::Tool),
-        // The driver answers these three: two are of files, and one asks other processes.
+        // The driver serves the first five, which need files or other processes. The master does not serve the rest.
         Op::ListLog
         | Op::ReadLog
         | Op::Ops
+        | Op::ExportAuthority
+        | Op::IssueTicket
+        | Op::TrustChanged
         | Op::Recall
         | Op::LocationsChanged
         | Op::LockGiven
         | Op::Callback
         | Op::AskSize
+        | Op::Pause
+        | Op::Unpause
         | Op::Read
         | Op::Write
         | Op::Sync
@@ -146,6 +174,10 @@ impl Core {
     pub(crate) fn request(&mut self, caller: Caller, rid: RequestId, done: RequestId, body: &[u8]) {
         let Some(link) = self.engine.link(caller.conn) else { return };
         let (peer, session) = (link.peer.role, link.session);
+        let limits = match self.admit_peer(caller.conn) {
+            Ok(limits) => limits,
+            Err((status, why)) => return self.fail_with(caller, status, why),
+        };
         let result = match role_of(caller.op) {
             None => Err(Status::UnknownOp),
             // Who is where is for everybody.
@@ -154,12 +186,11 @@ impl Core {
                 self.reply(caller, &directory);
                 Ok(())
             }
-            // Tools look at everything, and so may anybody.
-            Some(Role::Tool) => self.tool_request(caller, body),
+            Some(Role::Tool) => self.tool_request(caller, limits, body),
             Some(Role::ChunkServer) if peer == Role::ChunkServer => self.server_request(caller, body),
             // The directory and a look at names are for the operator's tools too.
             Some(Role::Client) if peer == Role::Client || peer == Role::Tool => {
-                self.client_request(caller, session, rid, done, body)
+                self.client_request(caller, (session, limits), rid, done, body)
             }
             Some(Role::Client | Role::ChunkServer | Role::Master) => Err(Status::WrongRole),
         };
@@ -171,39 +202,68 @@ impl Core {
     fn client_request(
         &mut self,
         caller: Caller,
-        session: Option<SessionId>,
+        (session, limits): (Option<SessionId>, Limits),
         rid: RequestId,
         done: RequestId,
         body: &[u8],
     ) -> Result<(), Status> {
+        let is_limited = limits != Limits::default();
+        if is_limited {
+            self.engine.set_root(caller.conn, self.export_of(limits).root);
+        }
         match caller.op {
             Op::OpenSession => return self.open_session(caller, &decode(body)?),
-            Op::ResumeSession => return self.resume_session(caller, decode(body)?),
+            Op::ResumeSession => return self.resume(caller, limits, decode(body)?),
             _ => {}
         }
         let session = session.ok_or(Status::NoSession)?;
         self.check_hold(caller)?;
         self.check_newest(session, caller)?;
         self.renew_session(session)?;
+        let rewritten =
+            if is_limited { self.confinement(limits, session).check(caller.op, body)? } else { None };
+        let body = rewritten.as_deref().unwrap_or(body);
         let origin = (rid.0 != 0).then_some(Origin { session, rid, done });
         let client = Client { caller, session, origin };
         if origin.is_some() && self.old_promises_stand() {
             return Err(Status::Recalling);
         }
         if let Some(origin) = origin
-            && self.asked_before(&client, origin, body)?
+            && self.asked_before(&client, limits, origin, body)?
         {
             return Ok(());
         }
         if self.waits_for_cut(&client, body) {
             return Ok(());
         }
-        self.serve(&client, body)
+        self.check_freeze(caller.op, body)?;
+        self.serve(&client, limits, body)
+    }
+
+    fn resume(
+        &mut self,
+        caller: Caller,
+        limits: Limits,
+        mut request: meta::ResumeSession,
+    ) -> Result<(), Status> {
+        let session = request.session;
+        if limits != Limits::default() {
+            self.confinement(limits, session).screen_claims(&mut request);
+        }
+        self.resume_session(caller, request, self.may_resume(caller.conn, session, limits))?;
+        self.adopt_session(caller.conn, session);
+        Ok(())
     }
 
     /// Returns whether the mutation is a retry. If so, it is answered from the reply cache or when its record
     /// is applied.
-    fn asked_before(&mut self, client: &Client, origin: Origin, body: &[u8]) -> Result<bool, Status> {
+    fn asked_before(
+        &mut self,
+        client: &Client,
+        limits: Limits,
+        origin: Origin,
+        body: &[u8],
+    ) -> Result<bool, Status> {
         let session = self.state.sessions.get(client.session).ok_or(Status::NoSession)?;
         let answer = match session.known(origin.rid) {
             // An unnamed file lost its handle with the connection and may be freed already. The client starts over.
@@ -238,6 +298,10 @@ impl Core {
             }
         };
         let then = self.then_of(client, body)?;
+        // The cached answer may be that of another operation, and must not open its file unchecked.
+        if let (Then::Open(flow), Answer::Attr(attr) | Answer::Created(attr)) = (&then, &answer) {
+            self.confinement(limits, client.session).open(attr.ino, flow.access(), flow.writes())?;
+        }
         let outcome = Outcome { answer, dropped: Vec::new() };
         self.then(self.state.applied, client.origin, then, &outcome);
         Ok(true)
@@ -258,7 +322,7 @@ impl Core {
         })
     }
 
-    fn serve(&mut self, client: &Client, body: &[u8]) -> Result<(), Status> {
+    fn serve(&mut self, client: &Client, limits: Limits, body: &[u8]) -> Result<(), Status> {
         match client.caller.op {
             Op::CloseSession => self.close_session(client, decode(body)?),
             Op::KeepAlive => self.keep_alive(client, &decode(body)?),
@@ -278,9 +342,12 @@ impl Core {
             Op::CancelLock => self.cancel_lock(client, &decode(body)?),
             Op::CalledBack => self.called_back(client, &decode(body)?),
             Op::TellSize => self.size_told(client, decode(body)?),
+            Op::Reserve => self.reserve(client, decode(body)?),
+            Op::Paused => self.paused(client, decode(body)?),
             Op::Setattr => self.setattr(client, &decode(body)?),
             Op::Suspect => {
-                let meta::Suspect { reports } = decode(body)?;
+                let meta::Suspect { mut reports } = decode(body)?;
+                self.screen_client_reports(client.caller.conn, limits, &mut reports);
                 self.suspected(None, &reports);
                 self.reply(client.caller, &Done {});
                 Ok(())
@@ -289,9 +356,24 @@ impl Core {
         }
     }
 
+    /// Serves a request if the caller may use this server id.
+    fn as_server(
+        &mut self,
+        caller: Caller,
+        id: ServerId,
+        serve: impl FnOnce(&mut Core) -> Result<(), Status>,
+    ) -> Result<(), Status> {
+        match self.admit_server(caller.conn, id) {
+            Ok(()) => return serve(self),
+            Err((status, why)) => self.fail_with(caller, status, why),
+        }
+        Ok(())
+    }
+
     fn server_request(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
         if caller.op == Op::Register {
-            return self.register_request(caller, decode(body)?);
+            let request: Register = decode(body)?;
+            return self.as_server(caller, request.server, |core| core.register_request(caller, request));
         }
         let server = self.engine.link(caller.conn).and_then(|link| link.server).ok_or(Status::NotServing)?;
         if self.cluster.servers().get(server).is_some_and(|live| live.last_conn > caller.conn) {
@@ -299,10 +381,16 @@ impl Core {
             return Err(Status::NotServing);
         }
         match caller.op {
-            Op::Heartbeat => self.heartbeat(caller, server, decode(body)?),
+            Op::Heartbeat => {
+                // Another principal may have bound the id at the same time.
+                let id = self.state.servers.get(server).ok_or(Status::NotServing)?.info.id;
+                self.as_server(caller, id, |core| core.heartbeat(caller, server, decode(body)?))
+            }
             Op::Inventory => self.inventory(caller, server, &decode(body)?),
             Op::ReportTrouble => {
-                let ReportTrouble { reports, failed } = decode(body)?;
+                let mut trouble = decode(body)?;
+                self.screen_server_reports(caller.conn, server, &mut trouble);
+                let ReportTrouble { reports, failed } = trouble;
                 self.suspected(Some(server), &reports);
                 failed.iter().for_each(|chunk| self.lost_at(*chunk, server));
                 self.reply(caller, &Done {});

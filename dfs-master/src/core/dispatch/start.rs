@@ -17,9 +17,11 @@ use crate::core::fs::Fs;
 use crate::core::group::Group;
 use crate::core::io::Now;
 use crate::core::offline::Replayed;
+use crate::core::protect::Protection;
 use crate::core::raft::{RaftNode, RaftStart};
 use crate::core::replication::Replication;
 use crate::core::scan::Scan;
+use crate::core::security::Guard;
 use crate::core::state::command::{BadCommand, version_of};
 use crate::wal::entry::{ConfState, EntryKind, HardState, LogEntry};
 
@@ -87,6 +89,8 @@ impl Core {
                 last_tick: now.mono,
             },
             admin: Admin::default(),
+            protection: Protection::default(),
+            guard: Guard::default(),
             control: Control::default(),
             scan: Scan::default(),
             fs: Fs::default(),

@@ -6,15 +6,21 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::engine::request::{Caller, decode};
+use crate::core::state::security::Limits;
 
 impl Core {
-    pub(super) fn tool_request(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
-        let result = self.serve_tool(caller, body);
+    pub(super) fn tool_request(&mut self, caller: Caller, limits: Limits, body: &[u8]) -> Result<(), Status> {
+        if let Err((status, why)) = self.check_tool(caller, limits, body) {
+            self.record_command(caller, body, Err(status));
+            self.fail_with(caller, status, why);
+            return Ok(());
+        }
+        let result = self.serve_tool(caller, limits, body);
         self.record_command(caller, body, result);
         result
     }
 
-    fn serve_tool(&mut self, caller: Caller, body: &[u8]) -> Result<(), Status> {
+    fn serve_tool(&mut self, caller: Caller, limits: Limits, body: &[u8]) -> Result<(), Status> {
         match caller.op {
             Op::ClusterStatus => self.reply(caller, &self.cluster_report()),
             Op::ServerList => {
@@ -74,8 +80,27 @@ impl Core {
             Op::RemoveMaster => return self.remove_master(caller, decode(body)?),
             Op::HandOver => return self.hand_over(caller, decode(body)?),
             Op::PromoteMasters => return self.promote_masters(caller),
-            _ => return Err(Status::UnknownOp),
+            _ => return self.serve_security(caller, limits, body),
         }
         Ok(())
+    }
+
+    fn serve_security(&mut self, caller: Caller, limits: Limits, body: &[u8]) -> Result<(), Status> {
+        match caller.op {
+            Op::WatchTrust => self.watch_trust(caller, limits, body),
+            Op::Join => self.redeem(caller, body),
+            Op::Renew => self.reissue(caller, decode(body)?),
+            Op::CreateToken => self.create_token(caller, body),
+            Op::Revoke => self.revoke(caller, decode(body)?),
+            Op::SetSecurity => self.set_security(caller, decode(body)?),
+            Op::ListCredentials => {
+                self.reply(caller, &self.list_credentials(decode(body)?));
+                Ok(())
+            }
+            _ => {
+                self.protect_request(caller, limits, body);
+                Ok(())
+            }
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! The table of connections, with the session or chunk server that each belongs to.
 
-use dfs_proto::ids::{ServerNum, SessionId};
+use dfs_proto::ids::{Ino, ServerNum, SessionId};
 
 use super::Engine;
 use crate::core::io::{ConnId, Peer};
@@ -23,6 +23,10 @@ pub(crate) struct Link {
     pub(crate) subscribed: bool,
     /// It has sent a request to this master as the leader.
     pub(crate) served: bool,
+    /// Its peer is told of changes of the security settings.
+    pub(crate) watches_trust: bool,
+    /// The root of its client's export, whose parent is hidden.
+    pub(crate) root: Ino,
 }
 
 impl Engine {
@@ -41,6 +45,8 @@ impl Engine {
             cache_lease: false,
             subscribed: false,
             served: false,
+            watches_trust: false,
+            root: Ino::ROOT,
         };
         self.links.insert(conn, link);
     }
@@ -51,6 +57,14 @@ impl Engine {
 
     pub(crate) fn subscribe(&mut self, conn: ConnId) {
         self.links.entry(conn).and_modify(|link| link.subscribed = true);
+    }
+
+    pub(crate) fn watch_trust(&mut self, conn: ConnId) {
+        self.links.entry(conn).and_modify(|link| link.watches_trust = true);
+    }
+
+    pub(crate) fn set_root(&mut self, conn: ConnId, root: Ino) {
+        self.links.entry(conn).and_modify(|link| link.root = root);
     }
 
     pub(crate) fn mark_served(&mut self, conn: ConnId) {

@@ -159,6 +159,11 @@ impl Engine {
         self.pending.remove(&index)
     }
 
+    /// Returns the index of the newest proposal that is not applied yet, or 0.
+    pub(crate) fn last_proposal(&self) -> LogIndex {
+        self.pending.last_key_value().map(|(index, _)| *index).unwrap_or_default()
+    }
+
     /// Returns the continuations of all proposals that are not applied yet.
     pub(crate) fn continuations(&self) -> impl Iterator<Item = &Then> {
         self.pending.values().map(|pending| &pending.then)

@@ -1,6 +1,7 @@
 //! Identifies an incoming request and its sender, and decodes its body.
 
 use bytes::Bytes;
+use dfs_proto::frame::decode_message;
 use dfs_proto::ids::{Ino, RequestId, SessionId};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -39,7 +40,7 @@ pub(crate) struct Client {
 
 /// Reads a message.
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
-    rmp_serde::from_slice(body).map_err(|_bad| Status::Malformed)
+    decode_message(body).map_err(|_bad| Status::Malformed)
 }
 
 /// A request as it came, to be served later.
@@ -55,8 +56,12 @@ pub(crate) struct Deferred {
 pub(crate) type RequestKey = (SessionId, RequestId);
 
 impl Core {
-    /// Returns the key of the caller's request, if it is a mutation.
+    /// Returns the key of the caller's request, if it is a mutation or a tool's change of names.
     pub(crate) fn asked_by(&self, caller: &Caller) -> Option<RequestKey> {
+        if matches!(caller.op, Op::RestoreTrash | Op::CreateSnapshot | Op::DeleteSnapshot | Op::CopyTree) {
+            // A tool has no session. No session has an id this high.
+            return Some((SessionId(u64::MAX - caller.conn.0), RequestId(caller.req.0)));
+        }
         let session = self.engine.link(caller.conn)?.session?;
         (caller.rid.0 != 0).then_some((session, caller.rid))
     }

@@ -97,6 +97,7 @@ impl Core {
             | Op::Listxattr
             | Op::Readdir
             | Op::Statfs
+            | Op::StatfsAt
             | Op::Open
             | Op::MapRead
                 if looks =>

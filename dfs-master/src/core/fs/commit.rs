@@ -19,6 +19,12 @@ impl Core {
     pub(crate) fn commit(&mut self, client: &Client, request: Commit) -> Result<(), Status> {
         let Commit { ino, size_epoch, size_at_least, mtime, atime, synced, durable, unused, set, hole } =
             request;
+        if ino.is_in_snapshot() && size_at_least.is_none() && mtime.is_none() && set.is_none() {
+            // A reader's atime or fsync.
+            let attr = self.state.ns.getattr(ino)?;
+            self.answer(client.caller, &Answer::Attr(attr), self.state.applied, false);
+            return Ok(());
+        }
         if self.state.ns.intent(ino).is_some() {
             return Err(Status::Recovering);
         }
@@ -38,7 +44,7 @@ impl Core {
             ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by: By::from(&creds) }
         });
         if let Some(set) = &set {
-            self.state.ns.check(&NsCommand::Setattr(set.clone()))?;
+            self.state.ns.check_without_quotas(&NsCommand::Setattr(set.clone()))?;
         }
         // While the session has the file open for writing, an answer on its way may name the chunk again.
         let writes = self.coherence.grants().is_open(ino, client.session, true);

@@ -4,8 +4,12 @@
 //! only confirmed members.
 
 use dfs_proto::chunk::{Capability, Member, Rights};
-use dfs_proto::ids::{ChunkId, Ino, KeyId, LogIndex, OpenNum, ServerNum, SessionId};
+use dfs_proto::ids::{
+    ChunkId, ChunkVersion, Ino, KeyId, LogIndex, OpenNum, PrincipalId, ServerNum, SessionId,
+};
+use dfs_proto::key::{IssuedKey, Seal};
 use dfs_proto::meta::{ChunkPlace, MAP_MAX, MapRead, MapWrite, OpenChunkList, OpenChunks, ReadMap};
+use dfs_proto::security::Mode;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, MasterMs};
 
@@ -79,8 +83,14 @@ impl Core {
     }
 
     pub(crate) fn map_write(&mut self, client: &Client, request: &MapWrite) -> Result<(), Status> {
-        let MapWrite { ino, index, failed, only, acked } = *request;
+        let MapWrite { ino, index, failed, only, acked, since } = *request;
         let session = client.session;
+        if ino.is_in_snapshot() {
+            return Err(Status::ReadOnly);
+        }
+        if let Some((chunk, since)) = only.zip(since) {
+            self.check_needs_sync(Pointer { ino, index }, chunk, since)?;
+        }
         let grant = self.coherence.grants().held(ino, session);
         if !self.coherence.grants().is_open(ino, session, true)
             && grant.kind != dfs_proto::meta::GrantKind::Write
@@ -122,6 +132,8 @@ impl Core {
                 place
             }
             None => {
+                self.check_unfrozen(ino)?;
+                self.check_quota_for_chunk(ino, session)?;
                 let before = self.servers_before(ino, index)?;
                 let chunk = self.new_chunk(self.state.goal_at(ino), &before)?;
                 let then = Then::Place { caller: client.caller, session, ino, index, only };
@@ -129,6 +141,20 @@ impl Core {
                 Ok(())
             }
         }
+    }
+
+    /// Ends a sync of a chunk that is immutable or has left its slot. See [`MapWrite::since`].
+    fn check_needs_sync(&self, slot: Pointer, chunk: ChunkId, since: ChunkVersion) -> Result<(), Status> {
+        let made_here = |meta: &ChunkMeta| meta.headed() == slot || meta.pointers().any(|at| at == slot);
+        let Some(meta) = self.state.chunks.get(chunk).filter(made_here) else { return Ok(()) };
+        let is_immutable = self.state.is_immutable(chunk, &meta);
+        let has_left = self.state.ns.chunk_at(slot.ino, slot.index)? != Some(chunk);
+        if (is_immutable || has_left) && meta.lossy > since {
+            return Err(Status::Lost);
+        }
+        // A truncation moves a chunk to the trash without finalizing it, so a write may have reached it afterwards.
+        let is_of_slot = meta.pointers().any(|at| at == slot);
+        if is_immutable && is_of_slot { Err(Status::Exists) } else { Ok(()) }
     }
 
     /// Returns the servers of the chunks that precede `index`, nearest first.
@@ -195,7 +221,8 @@ impl Core {
         }
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
         self.check_disks(chunk, &meta)?;
-        if meta.is_shared() {
+        self.check_unfrozen(ino)?;
+        if self.state.is_immutable(chunk, &meta) {
             return Err(self.unshare(Pointer { ino, index: at }, chunk, &meta));
         }
         if self.shed(chunk, &meta) {
@@ -242,9 +269,13 @@ impl Core {
         chunk: ChunkId,
     ) -> Result<ChunkPlace, Status> {
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
-        if self.fs.dropping.contains(&chunk) || self.must_reopen(chunk, &meta) || meta.is_shared() {
+        if self.fs.dropping.contains(&chunk)
+            || self.must_reopen(chunk, &meta)
+            || self.state.is_immutable(chunk, &meta)
+        {
             return Err(Status::Recovering);
         }
+        self.check_unfrozen(meta.ino)?;
         self.replication.note_writer(chunk, session);
         let mut members = self.serving(chunk, &meta);
         if !meta.is_active() || members.len() < meta.members.len() {
@@ -262,6 +293,7 @@ impl Core {
         let rights = Rights { read: true, write: true };
         let at = Pointer { ino: meta.ino, index: meta.index };
         let mut place = self.place(session, at, chunk, &meta, members, rights);
+        place.under_quota = self.state.ns.byte_quotas(meta.ino).next().is_some();
         if place.new {
             place.note = self.note_of(meta.ino);
             self.coherence.note_allocation(session, at, chunk);
@@ -280,6 +312,18 @@ impl Core {
             MemberStanding::Waiting | MemberStanding::Unconfirmed | MemberStanding::Gone => None,
         });
         serving.collect()
+    }
+
+    /// Returns the principal to which a session's capabilities are bound (S3). In the mixed mode there is none, because a
+    /// client reaches some servers in plaintext.
+    fn capability_holder(&self, session: SessionId) -> Option<PrincipalId> {
+        if self.state.security.settings.mode != Mode::Secure {
+            return None;
+        }
+        // A session that reads on hold is not logged.
+        let of_link =
+            || self.engine.link(self.coherence.sessions().get(session)?.conn?)?.peer.authn.principal();
+        self.state.session_owners.get(&session).copied().or_else(of_link)
     }
 
     fn place(
@@ -310,8 +354,13 @@ impl Core {
         };
         // Whoever serves has registered, and so has a key.
         let key = |member: &Member| self.cluster.servers().get(member.server)?.key;
-        let seals = members.iter().filter_map(|member| Some(key(member)?.seal(&capability))).collect();
+        let holder = self.capability_holder(session);
+        let seal = |key: IssuedKey| {
+            let sealed = capability.sealed(key.seal(&capability));
+            Seal { key: key.id, mac: holder.map_or(sealed, |holder| key.bind(&sealed, holder)).mac }
+        };
+        let seals = members.iter().filter_map(key).map(seal).collect();
         let new = self.is_new(chunk, meta);
-        ChunkPlace { index: at.index, members, capability, seals, new, note: None }
+        ChunkPlace { index: at.index, members, capability, seals, new, note: None, under_quota: false }
     }
 }

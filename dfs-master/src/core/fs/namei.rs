@@ -1,7 +1,9 @@
 //! Serves requests for names and attributes: turns changes into namespace commands, and answers reads from
 //! the namespace.
 
+use dfs_proto::ids::Ino;
 use dfs_proto::meta::{self, FsStats};
+use dfs_proto::protect::StatfsAt;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
@@ -116,6 +118,9 @@ impl Core {
             Op::Readdir => {
                 let meta::Readdir { dir, cookie, max, plus } = decode(body)?;
                 let mut listing = ns.readdir(dir, cookie, max.min(meta::READDIR_MAX), plus)?;
+                if self.engine.link(caller.conn).is_some_and(|link| link.root == dir) {
+                    listing.parent = dir;
+                }
                 for entry in &mut listing.entries {
                     // One that is being written is asked for by name, and its writer then.
                     let written = self.coherence.grants().is_open_by_other_writer(entry.ino, client.session);
@@ -134,11 +139,15 @@ impl Core {
                 let names = ns.listxattr(ino)?;
                 self.reply(caller, &names);
             }
-            Op::Statfs => {
+            Op::Statfs | Op::StatfsAt => {
                 if self.may_have_more_space() {
                     return Err(Status::Recovering);
                 }
-                let stats = self.statfs();
+                let ino = match caller.op {
+                    Op::StatfsAt => decode::<StatfsAt>(body)?.ino,
+                    _ => self.engine.link(caller.conn).map_or(Ino::ROOT, |link| link.root),
+                };
+                let stats = self.limit_stats(self.statfs(), ino);
                 self.reply(caller, &stats);
             }
             _ => return Err(Status::UnknownOp),

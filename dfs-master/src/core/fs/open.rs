@@ -85,6 +85,10 @@ impl OpenFlow {
         self.caller
     }
 
+    pub(crate) fn access(&self) -> Access {
+        self.access
+    }
+
     pub(crate) fn by(&self) -> &By {
         &self.by
     }
@@ -158,6 +162,9 @@ impl Core {
                 return Err(Status::Invalid);
             }
         }
+        if flow.writes() && ino.is_in_snapshot() {
+            return Err(Status::ReadOnly);
+        }
         // A descriptor that was open before the flag was set stays open.
         if flow.writes() && !flow.handle.is_reopen() {
             self.state.ns.forbid(ino, InodeFlags::IMMUTABLE)?;
@@ -166,7 +173,10 @@ impl Core {
             // The kernel expected a new file and checked only the directory. `Stale` makes it look this one up.
             self.state.ns.access(ino, flow.rights(), &flow.by.unchecked()).map_err(|_| Status::Stale)?;
         }
-        self.state.ns.access(ino, flow.rights(), &flow.by)?;
+        // The owner's descriptor survives a mode that forbids its access, as root's does.
+        if !(flow.handle.is_reopen() && flow.by.uid == attr.uid) {
+            self.state.ns.access(ino, flow.rights(), &flow.by)?;
+        }
         flow.ino = Some(ino);
         self.open_next(flow, ino)
     }
@@ -294,7 +304,8 @@ impl Core {
             }
             None => None,
         };
-        let opened = Opened { attr, grant, first };
+        let allowance = if write { self.first_allowance(ino, flow.session) } else { None };
+        let opened = Opened { attr, grant, first, allowance };
         if flow.create.is_some() {
             self.reply_told(flow.caller, &Created { opened, new: flow.made }, [ino]);
         } else {
@@ -312,7 +323,12 @@ impl Core {
         self.state.ns.access(ino, flow.rights(), flow.by())?;
         self.reply(
             flow.caller(),
-            &Opened { attr, grant: Grant { id: GrantId(0), kind: GrantKind::None }, first: None },
+            &Opened {
+                attr,
+                grant: Grant { id: GrantId(0), kind: GrantKind::None },
+                first: None,
+                allowance: None,
+            },
         );
         Ok(())
     }

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::checksum::is_of_nothing;
 use dfs_proto::control::CloneChunk;
 use dfs_proto::ids::{ChunkId, LogIndex, Seq, ServerNum};
 use dfs_proto::meta::{Done, GrantKind, ShareChunk};
@@ -155,6 +156,10 @@ impl Core {
             return self.not_unshared(place, own, Status::Recovering);
         };
         let (version, digest) = (source.version, source.digest);
+        if is_of_nothing(digest) {
+            // The members may have no file to copy, and the slot becomes a hole anyway.
+            return self.place_copy(place, own, digest);
+        }
         let mut to = self.active_config(own, &meta, Vec::new(), Seq(1));
         (to.index, to.closed) = (at, true);
         let note = self.note_of(ino);
@@ -191,11 +196,16 @@ impl Core {
             return self.not_unshared(place, chunk, told);
         }
         waits.remove(&server);
-        if !waits.is_empty() {
-            return;
+        if waits.is_empty() {
+            let digest = *digest;
+            self.place_copy(place, chunk, digest);
         }
+    }
+
+    /// Proposes that the slot gets its private copy.
+    fn place_copy(&mut self, place: Pointer, chunk: ChunkId, digest: u128) {
         let Pointer { ino, index } = place;
-        let unshare = Unshare { ino, index, own: chunk, digest: *digest };
+        let unshare = Unshare { ino, index, own: chunk, digest };
         if self.propose_own(Command::Unshare(unshare)) {
             self.fs.unsharing.jobs.insert(place, Job::Placed(chunk));
         } else {

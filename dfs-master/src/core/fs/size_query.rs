@@ -70,15 +70,9 @@ impl Core {
                 let number = self.fs.size_queries.last;
                 let question = Question { client: *client, body, ino, writer, since: now, asked: now };
                 self.fs.size_queries.questions.insert(number, question);
-                self.ask_size(writer, AskSize { ino, number });
+                self.notify_session(writer, &AskSize { ino, number });
                 None
             }
-        }
-    }
-
-    fn ask_size(&mut self, writer: SessionId, question: AskSize) {
-        if let Some(conn) = self.coherence.sessions().get(writer).and_then(|live| live.conn) {
-            self.notify(conn, &question);
         }
     }
 
@@ -111,7 +105,7 @@ impl Core {
                 self.look_again(number, Size::Unsaid(ino));
             } else if now.ms_since(question.asked) >= ASK_EVERY_MS {
                 question.asked = now;
-                self.ask_size(writer, AskSize { ino, number });
+                self.notify_session(writer, &AskSize { ino, number });
             }
         }
     }

@@ -75,6 +75,9 @@ impl Truncates {
 impl Core {
     pub(crate) fn setattr(&mut self, client: &Client, request: &meta::Setattr) -> Result<(), Status> {
         let meta::Setattr { ino, handle, mode, uid, gid, size, atime, mtime, ref creds } = *request;
+        if ino.is_in_snapshot() {
+            return Err(Status::ReadOnly);
+        }
         let (now, by) = (self.now.wall, By::from(creds));
         let rest = ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by: by.clone() };
         let Some(size) = size else {
@@ -115,7 +118,8 @@ impl Core {
         };
         self.state.ns.check(&command)?;
         if let TruncateStep::Boundary { chunk, index, .. } = step
-            && let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.is_shared())
+            && let Some(meta) =
+                self.state.chunks.get(chunk).filter(|meta| self.state.is_immutable(chunk, meta))
         {
             return Err(self.unshare(Pointer { ino, index }, chunk, &meta));
         }

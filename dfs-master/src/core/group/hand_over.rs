@@ -1,10 +1,11 @@
-//! Transfers leadership: on an operator's order, before a stop, and when the leader's disk is slow.
+//! Transfers leadership: on an operator's order, before a stop, and when the leader's disk is slow or it has not joined.
 //!
 //! Invariant (G1): the successor is elected without waiting for the leader lease, so the leader gives the lease up for
 //! the rest of its term first. If the transfer fails, it steps down.
 
 use dfs_proto::group::HandOver;
 use dfs_proto::ids::NodeId;
+use dfs_proto::security::Mode;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -48,11 +49,20 @@ impl Core {
         }
     }
 
-    /// Returns the fit follower with the longest log.
+    /// Returns whether a member lacks a credential during a conversion. Peers that have one cannot reach it.
+    pub(crate) fn is_unjoined(&self, id: NodeId) -> bool {
+        let is_mixed = self.state.security.settings.mode == Mode::Mixed;
+        let reports_it = || self.group.peers.status(id).is_some_and(|status| status.unjoined);
+        is_mixed && if id == self.config.node { !self.group.has_credential } else { reports_it() }
+    }
+
+    /// Returns the fit follower with the longest log, preferring those that have joined.
     fn successor(&self) -> Option<NodeId> {
         let raft = self.engine.raft();
         let others = raft.members().voters.iter().copied().filter(|id| *id != self.config.node);
-        others.filter(|id| self.unfit_to_lead(*id).is_none()).max_by_key(|id| raft.matched(*id))
+        others
+            .filter(|id| self.unfit_to_lead(*id).is_none())
+            .max_by_key(|id| (!self.is_unjoined(*id), raft.matched(*id)))
     }
 
     fn begin_transfer(&mut self, to: NodeId, why: &str) {
@@ -81,6 +91,10 @@ impl Core {
                 }
             },
         };
+        if self.is_unjoined(to) {
+            let why = format!("master {} has not joined; run `dfs join` on it first", self.master_label(to));
+            return self.refuse_order(caller, why);
+        }
         self.begin_transfer(to, "ordered by an operator");
         self.order_done(caller, format!("handing over to master {}", self.master_label(to)))
     }
@@ -114,6 +128,16 @@ impl Core {
         {
             log::warn!("a sync of the log has taken over {SLOW_SYNC_MS} ms; check this master's disk");
             self.begin_transfer(to, "the local disk is slow");
+        }
+    }
+
+    /// A member without a credential leads only while no other one can.
+    pub(super) fn hand_over_if_unjoined(&mut self) {
+        if self.is_unjoined(self.config.node)
+            && self.now.mono.ms_since(self.group.term.since) >= RESPONSIVE_MS
+            && let Some(to) = self.successor().filter(|id| !self.is_unjoined(*id))
+        {
+            self.begin_transfer(to, "this master has not joined");
         }
     }
 

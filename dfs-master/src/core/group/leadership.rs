@@ -70,6 +70,7 @@ impl Core {
             self.engine.raft_mut().step_down();
         } else {
             self.hand_over_if_disk_is_slow();
+            self.hand_over_if_unjoined();
         }
     }
 

@@ -164,6 +164,7 @@ impl Core {
             version: self.config.version.clone(),
             record_version: self.config.record_version,
             applied: self.state.applied,
+            unjoined: self.is_unjoined(self.config.node),
             checkpoint: self.engine.log().checkpoint,
             checkpoint_needed: self.group.term.checkpoint_needed,
             fetching: self.group.fetching.is_some(),

@@ -11,7 +11,7 @@ use dfs_proto::words::printable;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
-use crate::core::state::command::Command;
+use crate::core::state::command::{Command, PROTECTION_VERSION};
 use crate::core::state::group::{GroupCommand, MASTERS_MAX, Master};
 
 /// The longest name or address of a member, in bytes.
@@ -24,7 +24,7 @@ pub(super) fn is_dialable(address: &str) -> bool {
     address.len() <= TEXT_MAX && Endpoint::parse(address, port::MASTER).is_ok_and(is_tcp)
 }
 
-fn is_loopback(address: &str) -> bool {
+pub(crate) fn is_loopback(address: &str) -> bool {
     match Endpoint::parse(address, port::MASTER) {
         Ok(Endpoint::Literal(PeerAddr::Tcp(addr))) => addr.ip().is_loopback(),
         Ok(Endpoint::Name(host, _)) => host == "localhost",
@@ -87,6 +87,8 @@ impl Core {
             ))
         } else if group.masters.len() >= MASTERS_MAX {
             Some(format!("the group already has {MASTERS_MAX} members; remove one first"))
+        } else if self.state.ns.uses_protection() && request.record_version < PROTECTION_VERSION {
+            Some("the cluster uses quotas, the trash or snapshots; upgrade the new master".to_owned())
         } else if request.record_version < group.record_version {
             Some(format!(
                 "the group uses log records of version {}; upgrade the new master",

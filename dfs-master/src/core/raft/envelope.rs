@@ -4,6 +4,7 @@
 //! defaults.
 
 use bytes::Bytes;
+use dfs_proto::frame::decode_message;
 use dfs_proto::ids::{LogIndex, NodeId, Term};
 use dfs_proto::units::Micros;
 use serde::{Deserialize, Serialize};
@@ -44,6 +45,9 @@ pub struct MemberStatus {
     /// The last record that it has applied.
     #[serde(default)]
     pub applied: LogIndex,
+    /// The cluster is in the mixed mode, and it has no credential.
+    #[serde(default)]
+    pub unjoined: bool,
     /// Its newest checkpoint.
     pub checkpoint: LogIndex,
     /// From a leader: deletions wait until a majority has checkpoints that include this record.
@@ -65,6 +69,6 @@ impl Envelope {
     /// # Errors
     /// If the bytes are not an envelope.
     pub fn decode(bytes: &[u8]) -> Result<Envelope, rmp_serde::decode::Error> {
-        rmp_serde::from_slice(bytes)
+        decode_message(bytes)
     }
 }

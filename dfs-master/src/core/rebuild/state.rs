@@ -61,6 +61,7 @@ pub(super) fn build(
     for (dir, (_, goal)) in tree.told {
         tree.ns.goals.set(dir, goal);
     }
+    tree.ns.recount();
     state.ns = tree.ns;
     Ok(state)
 }

@@ -68,6 +68,8 @@ pub(crate) enum Why {
     Hole,
     /// What may still be under way to it is to be over.
     Unsettled,
+    /// A snapshot is about to hold it, or a quota needs its block count.
+    Demanded,
     /// It is closed, and what its headers say of the file is old.
     Noted,
 }
@@ -128,6 +130,8 @@ pub(crate) struct Closing {
     opened: BTreeMap<ChunkId, LogIndex>,
     /// For open chunks, as far as this leader has seen it all.
     writers: BTreeMap<ChunkId, Writers>,
+    /// Chunks that only a membership change has reopened. No client has had a write capability since they were finalized.
+    reconfigured: BTreeSet<ChunkId>,
     /// Replicas that differed although every member called them whole, since this leader began.
     diverged: u64,
 }
@@ -137,6 +141,7 @@ impl Closing {
     pub(crate) fn forget(&mut self, chunk: ChunkId) {
         self.begin_anew(chunk);
         self.writers.remove(&chunk);
+        self.reconfigured.remove(&chunk);
     }
 
     fn begin_anew(&mut self, chunk: ChunkId) {
@@ -184,6 +189,7 @@ impl Closing {
     /// Somebody is about to write it.
     pub(super) fn touched(&mut self, chunk: ChunkId, session: SessionId) {
         self.idle.remove(chunk);
+        self.reconfigured.remove(&chunk);
         if let Some(writers) = self.writers.get_mut(&chunk) {
             *writers = match *writers {
                 Writers::Nobody => Writers::One(session),
@@ -223,7 +229,8 @@ impl Closing {
 impl Core {
     /// Whether nobody writes the chunk, or could without asking first.
     pub(crate) fn is_idle(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        self.can_close(chunk, meta) && (meta.is_shared() || !self.coherence.grants().is_written(meta.ino))
+        self.can_close(chunk, meta)
+            && (!self.coherence.grants().is_written(meta.ino) || self.state.is_immutable(chunk, meta))
     }
 
     /// Whether the chunk can be closed now, though somebody may have to ask for another opening of it then.
@@ -232,7 +239,7 @@ impl Core {
             && meta.is_active()
             && meta.learners.is_empty()
             && meta.leaving.is_none()
-            && self.may_hold_bytes(meta)
+            && self.may_hold_bytes(chunk, meta)
             && !self.replication.finalizer.is_closing(chunk)
             && !self.replication.recovery.is_running(chunk)
             && self.coherence.sessions().all_spoke()
@@ -241,10 +248,26 @@ impl Core {
 
     /// Whether something may have been written to an open chunk that its file has. Of all that writers have put between two
     /// commits of a size, the log calls only the last chunk written.
-    pub(crate) fn may_hold_bytes(&self, meta: &ChunkMeta) -> bool {
-        let ns = &self.state.ns;
-        let chunks = || ns.getattr(meta.ino).map_or(0, |attr| ns.chunk_size().chunks_for(attr.size));
-        meta.synced || meta.written || meta.index.0 < chunks()
+    pub(crate) fn may_hold_bytes(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        meta.synced || meta.written || self.state.is_committed(chunk, meta)
+    }
+
+    /// Returns whether a client may have a valid write capability for an open chunk, or unsynced writes in it.
+    pub(crate) fn may_be_written(&self, chunk: ChunkId) -> bool {
+        let closing = &self.replication.finalizer;
+        closing.writers.get(&chunk) != Some(&Writers::Nobody) && !closing.reconfigured.contains(&chunk)
+    }
+
+    /// Notes the finalized chunks that a membership change is about to reopen. Call it before the command is applied.
+    pub(crate) fn note_reconfigured(&mut self, command: &Command) {
+        let chunks = match command {
+            Command::Recovering { chunks } => chunks.iter().map(|(chunk, _)| *chunk).collect(),
+            Command::CommitLearner { chunk, .. } => vec![*chunk],
+            _ => return,
+        };
+        let finalized =
+            chunks.into_iter().filter(|chunk| self.state.chunks.get(*chunk).is_some_and(|meta| !meta.open));
+        self.replication.finalizer.reconfigured.extend(finalized);
     }
 
     /// A writer needs another opening of the chunk.
@@ -307,6 +330,25 @@ impl Core {
         let job = Job { of, waits: meta.members.iter().collect(), spread: false, held: None, why };
         self.replication.finalizer.jobs.insert(chunk, job);
         Some(primary)
+    }
+
+    /// Starts to finalize chunks although they may have writers. Starts a recovery where one must come first.
+    pub(crate) fn finalize_now(&mut self, chunks: impl IntoIterator<Item = ChunkId>) {
+        let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        for chunk in chunks {
+            let Some(meta) = self.state.chunks.get(chunk).filter(|_| !self.engine.hold().stands()) else {
+                continue;
+            };
+            match self
+                .can_close(chunk, &meta)
+                .then(|| self.begin_close(chunk, &meta, Why::Demanded))
+                .flatten()
+            {
+                Some(primary) => asks.entry(primary).or_default().push(chunk),
+                None => self.recover_on_demand(chunk, &meta),
+            }
+        }
+        self.ask_to_close(asks);
     }
 
     pub(crate) fn ask_to_close(&mut self, asks: BTreeMap<ServerNum, Vec<ChunkId>>) {
@@ -400,7 +442,9 @@ impl Core {
                     Why::Noted => self.replication.finalizer.forget(*chunk),
                     Why::Hole => holes.push(all),
                     Why::Idle if empty && self.becomes_hole(*chunk) => holes.push(all),
-                    Why::Idle | Why::Unsettled => {
+                    Why::Idle | Why::Unsettled | Why::Demanded => {
+                        // A replica that was never written has no file, and reports no count.
+                        let blocks = blocks.or((empty && why == Why::Demanded).then_some(0));
                         counts.extend(blocks.map(|blocks| BlockCount {
                             chunk: *chunk,
                             open_num: of.open_num,
@@ -429,7 +473,7 @@ impl Core {
     /// Whether an empty chunk is so because its writers made it so, and is in one place alone.
     fn becomes_hole(&self, chunk: ChunkId) -> bool {
         let meta = self.state.chunks.get(chunk);
-        meta.is_some_and(|meta| meta.lossy == ChunkVersion(0) && !meta.is_shared())
+        meta.is_some_and(|meta| meta.lossy == ChunkVersion(0) && !self.state.is_immutable(chunk, &meta))
     }
 
     /// Members that have the same writes have not the same bytes.

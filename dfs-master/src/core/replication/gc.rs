@@ -9,6 +9,7 @@ mod aged;
 mod backlog;
 mod rate_limit;
 mod reclaim;
+mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +22,7 @@ use dfs_proto::units::Micros;
 use self::aged::Aged;
 use self::rate_limit::Brake;
 use self::reclaim::Reclaim;
+use self::trash::TrashDemand;
 use super::recovery::MemberStanding;
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
@@ -96,6 +98,7 @@ pub(crate) struct Gc {
     stale_cursor: (ServerNum, ChunkId),
     brake: Brake,
     reclaim: Reclaim,
+    trash: TrashDemand,
     /// The highest chunk whose tombstone this leader has given up.
     forgotten: ChunkId,
 }
@@ -236,6 +239,7 @@ impl Core {
                 .reclaim
                 .open_orphans
                 .retain(|ino, _| self.state.ns.inode(*ino).is_ok_and(|inode| inode.nlink == 0));
+            self.reclaim_for_repair();
             self.delete_round(raising);
         }
     }

@@ -14,7 +14,7 @@ impl Core {
     /// What a copy moves: what of the file lies in the chunk.
     pub(crate) fn chunk_bytes(&self, meta: &ChunkMeta) -> u64 {
         let size = u64::from(self.state.ns.chunk_size().bytes());
-        let file = self.state.ns.getattr(meta.ino).map_or(0, |attr| attr.size);
+        let file = self.state.ns.largest_size(meta.ino);
         file.saturating_sub(meta.index.0.saturating_mul(size)).min(size)
     }
 

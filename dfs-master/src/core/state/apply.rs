@@ -116,6 +116,7 @@ impl State {
             Command::EndSession { session } => {
                 self.claims.end_session(*session);
                 self.group.evicted.remove(session);
+                Arc::make_mut(&mut self.session_owners).remove(session);
                 let was = self.sessions.end(*session);
                 Outcome::of(if was { Answer::Done } else { Answer::Failed(Status::NoSession) })
             }
@@ -180,6 +181,11 @@ impl State {
                 Outcome::of(Answer::Done)
             }
             Command::Group(command) => Outcome::of(self.apply_group(command)),
+            Command::Security(command) => Outcome::of(self.apply_security(command, at.wall.sec)),
+            Command::Protect(command) => match self.apply_protect(command, at.wall) {
+                Ok(released) => Outcome { answer: Answer::Done, dropped: self.bury(at, released) },
+                Err(status) => Outcome::of(Answer::Failed(status)),
+            },
             Command::DeleteUnknown { chunks } => self.delete_unknown(at, chunks),
             Command::SetPolicy(policy) => {
                 self.policy = *policy;
@@ -213,6 +219,7 @@ impl State {
         if let Err(status) = self.check_sharing(command) {
             return Outcome::of(Answer::Failed(status));
         }
+        let next_ino = self.ns.next_ino();
         match self.ns.apply(command) {
             Err(status) => Outcome::of(Answer::Failed(status)),
             Ok(NsOutcome::Done) => Outcome::of(Answer::Done),
@@ -231,6 +238,10 @@ impl State {
                 self.no_longer_cut(&[attr.ino]);
                 if let NsCommand::Share(share) = command {
                     self.share(share);
+                }
+                if self.ns.next_ino() > next_ino {
+                    // The trash keeps the old contents under that number.
+                    self.reference_chunks(next_ino);
                 }
                 Outcome { answer: Answer::Attr(attr), dropped: self.bury(at, dropped) }
             }
@@ -285,12 +296,12 @@ impl State {
         // An inode flag blocks the attributes but must not lose the acknowledged data.
         let set = file.set.clone().map(NsCommand::Setattr).filter(|set| self.ns.check_flags(set).is_ok());
         // All of it, or nothing.
-        if let Some(Err(status)) = set.as_ref().map(|set| self.ns.check(set)) {
+        if let Some(Err(status)) = set.as_ref().map(|set| self.ns.check_without_quotas(set)) {
             return Outcome::of(Answer::Failed(status));
         }
         let mut attr = None;
         for command in [Some(NsCommand::Commit(file.commit.clone())), set].into_iter().flatten() {
-            match self.ns.apply(&command) {
+            match self.ns.apply_without_quotas(&command) {
                 Ok(NsOutcome::Attr(now)) => attr = Some(now),
                 Ok(other) => unreachable!("a commit came to {other:?}"),
                 Err(status) => return Outcome::of(Answer::Failed(status)),
@@ -356,7 +367,7 @@ impl State {
         let mut dropped = Vec::new();
         for CloseDone { chunk, version, open_num, .. } in chunks {
             let meta = self.chunks.get(*chunk).filter(|meta| meta.closes_at(*version, *open_num));
-            let Some(meta) = meta.filter(|meta| !meta.is_shared()) else { continue };
+            let Some(meta) = meta.filter(|meta| !self.is_immutable(*chunk, meta)) else { continue };
             let clear = ClearChunk { ino: meta.ino, index: meta.index, chunk: *chunk };
             if let Ok(NsOutcome::Freed { dropped: gone, .. }) = self.ns.apply(&NsCommand::ClearChunk(clear)) {
                 dropped.extend(gone);
@@ -408,7 +419,7 @@ impl State {
             // It came to be shared since the leader looked. It gets one of its own first.
             NsCommand::TruncateIntent(cut) => match self.ns.truncate_step(cut.ino, cut.size) {
                 Ok(TruncateStep::Boundary { chunk, .. })
-                    if self.chunks.get(chunk).is_some_and(|meta| meta.is_shared()) =>
+                    if self.chunks.get(chunk).is_some_and(|meta| self.is_immutable(chunk, &meta)) =>
                 {
                     Err(Status::Recovering)
                 }
@@ -428,11 +439,13 @@ impl State {
         }
     }
 
-    /// Whether a chunk that has lost a place is in another; then that is where it is from now on.
+    /// Updates the references of a chunk that has lost one. Returns whether any is left.
     fn is_elsewhere(&mut self, chunk: ChunkId) -> bool {
-        let Some(meta) = self.chunks.get(chunk).filter(|meta| !meta.others.is_empty()) else { return false };
-        let has = |place: &Pointer| self.ns.chunk_at(place.ino, place.index) == Ok(Some(chunk));
-        let left: Vec<Pointer> = meta.pointers().filter(has).collect();
+        let Some(meta) = self.chunks.get(chunk) else { return false };
+        if meta.others.is_empty() {
+            return self.is_referenced(chunk, Pointer { ino: meta.ino, index: meta.index });
+        }
+        let left: Vec<Pointer> = meta.pointers().filter(|slot| self.is_referenced(chunk, *slot)).collect();
         let Some((first, others)) = left.split_first() else { return false };
         let headed = meta.headed();
         self.chunks.update(chunk, |meta| {
@@ -450,7 +463,7 @@ impl State {
         let closed = |chunk: &ChunkId| {
             self.chunks
                 .get(*chunk)
-                .is_some_and(|meta| meta.is_shared() && !meta.open && meta.digest == digest)
+                .is_some_and(|meta| self.is_immutable(*chunk, &meta) && !meta.open && meta.digest == digest)
         };
         let fresh = |meta: ChunkMeta| {
             (meta.version, meta.config, meta.open_num) == (ChunkVersion(1), ConfigNum(1), OpenNum(1))

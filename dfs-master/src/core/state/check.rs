@@ -13,6 +13,7 @@ mod names;
 mod inodes;
 mod sides;
 mod reach;
+mod protect;
 mod chunks;
 mod rest;
 mod replicas;
@@ -35,6 +36,8 @@ enum Stage {
     Lists(sides::ListAt),
     Sides(sides::At),
     Reach(reach::At),
+    Trash(u64),
+    History(u64),
     Chunks(u64),
     Tombstones(u64),
     Rest,
@@ -72,13 +75,18 @@ impl Checker {
                 Stage::Sides(at) => {
                     sides::step(state, book, at, &mut left).then(|| Stage::Reach(Default::default()))
                 }
-                Stage::Reach(at) => reach::step(state, book, at, &mut left).then_some(Stage::Chunks(0)),
+                Stage::Reach(at) => reach::step(state, book, at, &mut left).then_some(Stage::Trash(0)),
+                Stage::Trash(at) => protect::trash(state, book, at, &mut left).then_some(Stage::History(0)),
+                Stage::History(at) => {
+                    protect::history(state, book, at, &mut left).then_some(Stage::Chunks(0))
+                }
                 Stage::Chunks(at) => chunks::step(state, book, at, &mut left).then_some(Stage::Tombstones(0)),
                 Stage::Tombstones(at) => {
                     chunks::tombstones(state, book, at, &mut left).then_some(Stage::Rest)
                 }
                 Stage::Rest => {
                     rest::check(state, book);
+                    protect::finish(&state.ns, book);
                     Some(Stage::Done)
                 }
                 Stage::Done => return true,

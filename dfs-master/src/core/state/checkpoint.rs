@@ -15,10 +15,10 @@ use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::chunks::{ChunkMeta, Chunks, Pointer};
+use super::chunks::{ChunkMeta, Chunks, MEMBERS_MAX, Pointer};
 use super::command::Origin;
 use super::group::Group;
-use super::namespace::{LoadError, NamespaceReader};
+use super::namespace::{LoadError, NamespaceReader, ProtectionEntry};
 use super::servers::{Maintenance, Server};
 use super::sessions::Session;
 use super::tombstones::Tombstone;
@@ -54,6 +54,10 @@ const REMOVED: u16 = 15;
 const GROUP: u16 = 16;
 const CLAIMS: u16 = 17;
 const OF_GROUPS: [u16; 2] = [GROUP, CLAIMS];
+/// Principals, tokens and exported subtrees. Declared only if the cluster has a CA.
+const SECURITY: u16 = 18;
+/// Quotas, the trash and snapshots. Declared only once a record of format 7 was applied.
+const PROTECTION: u16 = 19;
 /// Claims in one entry.
 const CLAIMS_AT_ONCE: usize = 4096;
 /// Of every section as this build writes it.
@@ -118,6 +122,10 @@ pub enum ImageError {
     Newer { id: u16, version: u16 },
     #[error("cannot decode a block of section {0}: {1}")]
     Block(u16, postcard::Error),
+    #[error("chunk {0} is listed twice, or has too many replicas")]
+    Chunk(ChunkId),
+    #[error("section {0} has an invalid entry")]
+    Invalid(u16),
     #[error("section {0} is missing")]
     Missing(u16),
     #[error(transparent)]
@@ -151,7 +159,9 @@ impl StateImage {
         Ok(image.finish()?)
     }
 
-    pub(crate) fn new(state: State, conf: ConfState) -> StateImage {
+    /// Wraps a state and the members at its index.
+    #[must_use]
+    pub fn new(state: State, conf: ConfState) -> StateImage {
         StateImage { state: Box::new(state), conf, terms: Vec::new() }
     }
 
@@ -173,7 +183,14 @@ impl StateImage {
     #[must_use]
     pub fn sections(&self) -> Vec<Section> {
         let of_groups = OF_GROUPS.into_iter().filter(|_| self.state.group != Group::default());
-        ALL.into_iter().chain(of_groups).map(|id| Section { id, version: VERSION }).collect()
+        let security = self.state.security_entries().next().map(|_| SECURITY);
+        let protection = self.state.ns.uses_protection().then_some(PROTECTION);
+        ALL.into_iter()
+            .chain(of_groups)
+            .chain(security)
+            .chain(protection)
+            .map(|id| Section { id, version: VERSION })
+            .collect()
     }
 
     /// Gives every block to `sink`, section by section.
@@ -189,7 +206,8 @@ impl StateImage {
         terms.end()
     }
 
-    pub(crate) fn into_state(self) -> State {
+    #[must_use]
+    pub fn into_state(self) -> State {
         *self.state
     }
 }
@@ -281,7 +299,13 @@ impl State {
         let mut removed = Blocks::new(REMOVED, sink);
         self.servers.removed().try_for_each(|entry| removed.put(&entry))?;
         removed.end()?;
-        self.write_group(sink)
+        self.write_group(sink)?;
+        let mut security = Blocks::new(SECURITY, sink);
+        self.security_entries().try_for_each(|entry| security.put(&entry))?;
+        security.end()?;
+        let mut protection = Blocks::new(PROTECTION, sink);
+        self.ns.protection_entries().try_for_each(|entry| protection.put(&entry))?;
+        protection.end()
     }
 
     fn write_group<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -422,6 +446,8 @@ struct Places {
 pub struct ImageReader {
     state: State,
     namespace: NamespaceReader,
+    /// The blocks of the protection section, which are decoded once the namespace is complete.
+    protection: Vec<Vec<u8>>,
     terms: Vec<EntryId>,
     has_head: bool,
 }
@@ -433,7 +459,9 @@ impl ImageReader {
     /// When a section is of a newer build.
     pub fn new(sections: &[Section]) -> Result<ImageReader, ImageError> {
         for Section { id, version } in sections {
-            if *version != VERSION || !(ALL.contains(id) || OF_GROUPS.contains(id)) {
+            if *version != VERSION
+                || !(ALL.contains(id) || OF_GROUPS.contains(id) || matches!(*id, SECURITY | PROTECTION))
+            {
                 return Err(ImageError::Newer { id: *id, version: *version });
             }
         }
@@ -442,7 +470,7 @@ impl ImageReader {
             return Err(ImageError::Missing(missing));
         }
         let (state, namespace) = (State::empty(), NamespaceReader::new());
-        Ok(ImageReader { state, namespace, terms: Vec::new(), has_head: false })
+        Ok(ImageReader { state, namespace, protection: Vec::new(), terms: Vec::new(), has_head: false })
     }
 
     /// Takes the next block.
@@ -464,9 +492,7 @@ impl ImageReader {
                 })
             }
             NAMESPACE => Ok(self.namespace.block(bytes)?),
-            CHUNKS => each(section, bytes, |(id, entry): (ChunkId, ChunkEntry)| {
-                restore_chunk(&mut state.chunks, id, entry);
-            }),
+            CHUNKS => restore_chunks(&mut state.chunks, bytes),
             TOMBSTONES => each(section, bytes, |(id, tombstone): (ChunkId, Tombstone)| {
                 state.tombstones.insert(id, tombstone);
             }),
@@ -498,6 +524,11 @@ impl ImageReader {
             REMOVED => each(section, bytes, |(server, was_draining)| {
                 state.servers.restore_removed(server, was_draining);
             }),
+            SECURITY => each(section, bytes, |entry| state.restore_security(entry)),
+            PROTECTION => {
+                self.protection.push(bytes.to_vec());
+                Ok(())
+            }
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(ImageError::Newer { id, version: VERSION }),
         }
@@ -511,13 +542,32 @@ impl ImageReader {
         if !self.has_head {
             return Err(ImageError::Missing(HEAD));
         }
-        let state = State { ns: self.namespace.finish()?, ..self.state };
+        let mut state = self.state;
+        let subtrees = std::mem::take(&mut state.ns.subtrees);
+        state.ns = self.namespace.finish_uncounted()?;
+        state.ns.subtrees = subtrees;
+        for block in self.protection {
+            let mut is_valid = true;
+            each(PROTECTION, &block, |entry: ProtectionEntry| {
+                is_valid &= state.ns.restore_protection(entry).is_some()
+            })?;
+            is_valid.then_some(()).ok_or(ImageError::Invalid(PROTECTION))?;
+        }
+        state.ns.recount();
         Ok(StateImage::new(state, ConfState::default()).with_terms(self.terms))
     }
 }
 
-fn restore_chunk(chunks: &mut Chunks, id: ChunkId, entry: ChunkEntry) {
-    chunks.insert(id, &ChunkMeta::from(entry));
+fn restore_chunks(chunks: &mut Chunks, bytes: &[u8]) -> Result<(), ImageError> {
+    let mut invalid = None;
+    each(CHUNKS, bytes, |(id, entry): (ChunkId, ChunkEntry)| {
+        if chunks.contains(id) || entry.members.len() > MEMBERS_MAX {
+            invalid = Some(id);
+        } else {
+            chunks.insert(id, &ChunkMeta::from(entry));
+        }
+    })?;
+    invalid.map_or(Ok(()), |id| Err(ImageError::Chunk(id)))
 }
 
 /// Reads the entries of a block.

@@ -128,7 +128,7 @@ pub struct ChunkMeta {
     pub digest: u128,
     /// The last version recovered from a base that may lack what was not synced; 0 if none was.
     pub lossy: ChunkVersion,
-    /// A place that has it.
+    /// A chunk slot that references it, in the live file or in a version that a snapshot keeps.
     pub ino: Ino,
     pub index: ChunkIndex,
     /// All others, since it was copied without a byte moved.
@@ -254,6 +254,8 @@ pub struct Chunks {
     rest: CowTable<Rest>,
     /// Replicas that the map puts on each server.
     replicas: Arc<BTreeMap<ServerNum, u64>>,
+    /// The chunks that are not finalized.
+    open: CowTable<()>,
     /// The entries' hashes, added up.
     sum: u64,
 }
@@ -299,6 +301,11 @@ impl Chunks {
     /// The chunks from `from` on, by rising id.
     pub fn iter_from(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
         self.table.iter_from(from.0).map(|(id, packed)| (ChunkId(id), packed.unpack(self.rest.get(id))))
+    }
+
+    /// Returns the chunks that are not finalized, without visiting the others.
+    pub fn open(&self) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
+        self.open.iter().filter_map(|(id, ())| Some((ChunkId(id), self.get(ChunkId(id))?)))
     }
 
     /// Those that are shared, by rising id, without a look at all others.
@@ -351,6 +358,7 @@ impl Chunks {
         let meta = self.get(id)?;
         self.table.remove(id.0);
         self.rest.remove(id.0);
+        self.open.remove(id.0);
         self.count(&meta.members, -1);
         self.sum = self.sum.wrapping_sub(meta.hash(id));
         Some(meta)
@@ -371,6 +379,9 @@ impl Chunks {
     fn put(&mut self, id: ChunkId, meta: &ChunkMeta) {
         let (packed, rest) = Packed::pack(meta);
         self.table.insert(id.0, packed);
+        if meta.open != self.open.contains(id.0) {
+            let _ = if meta.open { self.open.insert(id.0, ()) } else { self.open.remove(id.0) };
+        }
         match rest {
             Some(rest) => self.rest.insert(id.0, rest),
             None => self.rest.remove(id.0),

@@ -16,12 +16,18 @@ use serde::{Deserialize, Serialize};
 use super::Mark;
 use super::group::GroupCommand;
 use super::ops::{self, NsCommand};
+use super::protect::ProtectCommand;
+use super::security::SecurityCommand;
 use super::servers::ServerInfo;
 use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 5;
+pub const VERSION: u8 = 7;
+/// The version that introduced quotas, the trash and snapshots.
+pub const PROTECTION_VERSION: u8 = 7;
+/// The version that introduced secure clusters.
+pub const SECURITY_VERSION: u8 = 6;
 
 /// Returns the version of an encoded record: its first byte.
 #[must_use]
@@ -204,6 +210,10 @@ pub enum Command {
     },
     /// A change that only groups of masters log.
     Group(GroupCommand),
+    /// A change that only clusters with a CA log.
+    Security(SecurityCommand),
+    /// A change of quotas, the trash or snapshots.
+    Protect(ProtectCommand),
 }
 
 impl Command {
@@ -212,6 +222,8 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Protect(_) => PROTECTION_VERSION,
+            Command::Security(_) => SECURITY_VERSION,
             Command::Group(_) => 5,
             _ => 4,
         }

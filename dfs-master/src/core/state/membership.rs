@@ -79,7 +79,7 @@ impl State {
 
     pub(super) fn reopen(&mut self, chunk: ChunkId, open_num: OpenNum) -> Answer {
         let Some(meta) = self.chunks.get(chunk) else { return Answer::Failed(Status::NoChunk) };
-        if meta.is_shared() {
+        if self.is_immutable(chunk, &meta) {
             // Since the leader looked.
             return Answer::Failed(Status::Recovering);
         }
@@ -88,7 +88,7 @@ impl State {
                 (meta.open, meta.digest, meta.open_num) = (true, 0, open_num);
             });
             // Its holes may be filled now.
-            self.ns.filled.set(meta.ino, meta.index, None);
+            self.ns.set_filled(meta.ino, meta.index, None);
         }
         Answer::Done
     }

@@ -4,7 +4,8 @@
 //! [`super::ops`]. All tables are copy-on-write, so a clone takes microseconds and is unaffected by later changes. This
 //! lets a checkpoint run concurrently with mutations.
 //!
-//! It does not track open handles: an inode that loses its last name remains an orphan until `FreeInodes` lists it.
+//! It does not track open handles: an inode that has neither a name nor an entry in the trash remains an orphan until
+//! `FreeInodes` lists it.
 
 mod access;
 mod acl;
@@ -12,12 +13,24 @@ mod chunks;
 mod directory;
 mod block_counts;
 mod goals;
+mod history;
 mod inode;
 mod inodes;
+mod links;
+mod node;
+mod quotas;
 mod read;
 mod checkpoint;
+mod snapshots;
+mod squash;
+mod subtrees;
+mod sweep;
 mod time;
+mod tracking;
+mod trash;
+mod usage;
 mod varint;
+mod view;
 mod xattr;
 
 use std::collections::BTreeMap;
@@ -25,29 +38,38 @@ use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::FileKind;
+use dfs_proto::protect::{Limit, Subject};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkSize, Timespec};
 
 pub use access::{Caller, READ, SEARCH, WRITE};
 pub use checkpoint::{LoadError, NamespaceReader};
+pub use snapshots::{SNAPSHOTS_MAX, Snapshot, Snapshots};
+pub use subtrees::{Marking, Phase, Subtree, SubtreeId, Subtrees};
+pub use trash::{Label, Trash, TrashClock, Trashed};
 
 pub(crate) use acl::{AclKind, set_acl};
+pub(crate) use checkpoint::ProtectionEntry;
 pub(crate) use directory::{Directory, NameEntry};
 pub(crate) use goals::has_goal;
 pub(crate) use inode::{Inode, MODE_MASK, Payload, S_ISGID, S_ISUID, S_ISVTX, S_IXGRP};
 pub(crate) use read::check_name;
+pub(crate) use snapshots::{live_number, snapshots_dir};
 pub(crate) use time::{advance, check_time};
+pub(crate) use trash::Removal;
+pub(crate) use usage::Totals;
 pub(crate) use xattr::{Space, Xattrs, fits};
 
 use self::block_counts::Filled;
 use super::ops::Intent;
 use super::table::CowTable;
 use goals::Goals;
+use history::History;
 use inodes::InodeTable;
 use xattr::Alike;
 
-/// Inode numbers end here: a directory entry stores the kind below the number in one word.
-pub(crate) const INO_END: u64 = 1 << 60;
+/// Inode numbers end here. The higher bits identify a snapshot.
+pub(crate) const INO_END: u64 = 1 << Ino::LIVE_BITS;
 
 /// The whole namespace at one index of the log.
 #[derive(Clone, Debug)]
@@ -67,11 +89,21 @@ pub struct Namespace {
     pub(crate) alike: Alike,
     /// Of files and directories that have one of their own.
     pub(crate) goals: Goals,
-    /// Inodes without a name.
+    /// Stored in the checkpoint's security section.
+    pub(crate) subtrees: Subtrees,
+    /// Inodes without a name that the trash does not hold.
     pub(crate) orphans: CowTable<()>,
     /// Truncations that wait for their boundary chunk: a few at a time.
     pub(crate) intents: BTreeMap<Ino, Intent>,
     pub(crate) directory_count: u64,
+    pub(crate) links: CowTable<Arc<Vec<Ino>>>,
+    pub(crate) totals: Totals,
+    /// This field and those below are stored in the checkpoint's protection section.
+    pub(crate) uses_protection: bool,
+    pub(crate) quotas: Arc<BTreeMap<Subject, Limit>>,
+    pub(crate) trash: Trash,
+    pub(crate) snapshots: Snapshots,
+    pub(crate) history: History,
 }
 
 /// Of the root directory, when a namespace is made.
@@ -108,6 +140,7 @@ impl Namespace {
         namespace.next_ino = Ino::ROOT.0 + 1;
         namespace.directory_count = 1;
         namespace.inodes.set(Ino::ROOT, &inode);
+        namespace.recount();
         namespace
     }
 
@@ -124,9 +157,17 @@ impl Namespace {
             xattrs: CowTable::new(),
             alike: Alike::default(),
             goals: Goals::default(),
+            subtrees: Subtrees::default(),
             orphans: CowTable::new(),
             intents: BTreeMap::new(),
             directory_count: 0,
+            links: CowTable::new(),
+            totals: Totals::default(),
+            uses_protection: false,
+            quotas: Arc::default(),
+            trash: Trash::default(),
+            snapshots: Snapshots::default(),
+            history: History::default(),
         }
     }
 
@@ -172,8 +213,10 @@ impl Namespace {
         self.intents.get(&ino)
     }
 
+    /// Returns a live inode or one in a snapshot.
     pub(crate) fn inode(&self, ino: Ino) -> Result<Inode, Status> {
-        self.inodes.get(ino).ok_or(Status::Stale)
+        if ino.is_in_snapshot() { self.snapshot_inode(ino) } else { self.inodes.get(ino) }
+            .ok_or(Status::Stale)
     }
 
     /// Changes an inode that is there.
@@ -184,7 +227,7 @@ impl Namespace {
         }
     }
 
-    /// The entries of a directory for changing.
+    /// Changes a directory's entries without regard to snapshots. Commands use [`Namespace::edit_entry`].
     pub(crate) fn entries_mut(&mut self, dir: Ino, change: impl FnOnce(&mut Directory)) {
         if !self.directories.contains(dir.0) {
             self.directories.insert(dir.0, Directory::default());
@@ -193,6 +236,15 @@ impl Namespace {
         change(entries);
         if entries.is_empty() {
             self.directories.remove(dir.0);
+        }
+    }
+
+    /// Returns a directory that has a name and is not in a snapshot.
+    pub(crate) fn live_dir(&self, ino: Ino) -> Result<Inode, Status> {
+        match self.dir(ino)? {
+            _ if ino.is_in_snapshot() => Err(Status::ReadOnly),
+            Inode { nlink: 0, .. } => Err(Status::NotFound),
+            dir => Ok(dir),
         }
     }
 

@@ -10,6 +10,7 @@
 
 mod chunk;
 mod commit;
+mod copy;
 mod create;
 mod flags;
 mod free;
@@ -25,6 +26,7 @@ mod setattr;
 mod share;
 mod symlink;
 mod truncate;
+mod undelete;
 mod unlink;
 mod unnamed;
 mod whiteout;
@@ -37,6 +39,7 @@ use serde::{Deserialize, Serialize};
 
 pub use chunk::{ClearChunk, SetChunk};
 pub use commit::Commit;
+pub use copy::{CopyStep, Owner};
 pub use create::Create;
 pub use free::FreeInodes;
 pub use goal::SetGoal;
@@ -89,9 +92,9 @@ pub enum NsOutcome {
     Done,
     /// Create, Mkdir, Mknod, Symlink, Link, Setattr, Commit: the inode as it is now.
     Attr(Attr),
-    /// Unlink, Rmdir. At 0 links the inode has become an orphan.
+    /// Unlink, Rmdir. At 0 links the inode is in the trash or an orphan.
     Removed(Removed),
-    /// Rename. A replaced inode with 0 links has become an orphan.
+    /// Rename. A replaced inode with 0 links is in the trash or an orphan.
     Renamed(Renamed),
     /// Truncate, TruncateFinal, Share: the chunks that no longer belong to the file.
     Truncated { attr: Attr, dropped: Vec<ChunkId> },
@@ -121,6 +124,33 @@ impl NsCommand {
             _ => [Ino(0); 2],
         }
     }
+
+    /// Returns the inode that it acts on by number.
+    fn inode(&self) -> Option<Ino> {
+        match self {
+            NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => Some(op.ino),
+            NsCommand::Setattr(op) => Some(op.ino),
+            NsCommand::Truncate(op) => Some(op.ino),
+            NsCommand::TruncateIntent(op) => Some(op.ino),
+            NsCommand::TruncateFinal(op) => Some(op.ino),
+            NsCommand::Commit(op) => Some(op.ino),
+            NsCommand::SetChunk(op) => Some(op.ino),
+            NsCommand::ClearChunk(op) => Some(op.ino),
+            NsCommand::Setxattr(op) => Some(op.ino),
+            NsCommand::Removexattr(op) => Some(op.ino),
+            NsCommand::Share(op) => Some(op.ino),
+            NsCommand::CreateUnnamed(op) => Some(op.parent),
+            NsCommand::Create(_)
+            | NsCommand::Mkdir(_)
+            | NsCommand::Mknod(_)
+            | NsCommand::Symlink(_)
+            | NsCommand::Unlink(_)
+            | NsCommand::Rmdir(_)
+            | NsCommand::Rename(_)
+            | NsCommand::RenameWhiteout(_)
+            | NsCommand::FreeInodes(_) => None,
+        }
+    }
 }
 
 impl Namespace {
@@ -130,15 +160,21 @@ impl Namespace {
     /// The status that the caller gets; `NeedGroups` when the answer depends on groups that the command
     /// does not name.
     pub fn check(&self, command: &NsCommand) -> Result<(), Status> {
-        self.check_flags(command)?;
+        self.check_without_quotas(command)?;
+        self.check_quotas(command)
+    }
+
+    /// Like [`Namespace::check`], for a change that a client has already acknowledged to its caller.
+    pub(crate) fn check_without_quotas(&self, command: &NsCommand) -> Result<(), Status> {
+        self.check_boundaries(command)?;
         match command {
             NsCommand::Create(op) => op.check(self),
             NsCommand::Mkdir(op) => op.check(self),
             NsCommand::Mknod(op) => op.check(self),
             NsCommand::Symlink(op) => op.check(self),
             NsCommand::CreateUnnamed(op) => op.check(self).map(drop),
-            NsCommand::Link(op) => op.check(self, false).map(drop),
-            NsCommand::LinkUnnamed(op) => op.check(self, true).map(drop),
+            NsCommand::Link(op) => op.check(self, false),
+            NsCommand::LinkUnnamed(op) => op.check(self, true),
             NsCommand::RenameWhiteout(op) => whiteout::check(op, self).map(drop),
             NsCommand::Unlink(op) => op.check(self).map(drop),
             NsCommand::Rmdir(op) => op.check(self).map(drop),
@@ -162,7 +198,50 @@ impl Namespace {
     /// # Errors
     /// As [`Namespace::check`]; nothing has changed then.
     pub fn apply(&mut self, command: &NsCommand) -> Result<NsOutcome, Status> {
-        self.check_flags(command)?;
+        if let Err(status) = self.check_quotas(command) {
+            // Any other error takes precedence.
+            return self.check_without_quotas(command).and(Err(status));
+        }
+        self.apply_without_quotas(command)
+    }
+
+    /// See [`Namespace::check_without_quotas`].
+    pub(crate) fn apply_without_quotas(&mut self, command: &NsCommand) -> Result<NsOutcome, Status> {
+        if self.snapshots.is_empty() {
+            self.check_boundaries(command)?;
+        } else {
+            // A rejected command must not save a version.
+            self.check_without_quotas(command)?;
+        }
+        self.tracked(self.changed_by(command), command.parents(), |ns| ns.execute(command))
+    }
+
+    /// Checks the rules that all commands share: snapshots are read-only, and exports and inode flags limit changes.
+    fn check_boundaries(&self, command: &NsCommand) -> Result<(), Status> {
+        if command.parents().into_iter().chain(command.inode()).any(Ino::is_in_snapshot) {
+            return Err(Status::ReadOnly);
+        }
+        self.check_subtrees(command)?;
+        self.check_flags(command)
+    }
+
+    /// Returns the existing inodes that a command changes, apart from the directories whose entries it changes.
+    fn changed_by(&self, command: &NsCommand) -> [Ino; 2] {
+        let child = |parent, name: &[u8]| self.child(parent, name).map_or(Ino(0), |(ino, _)| ino);
+        match command {
+            NsCommand::Unlink(op) => [child(op.parent, &op.name), Ino(0)],
+            NsCommand::Rmdir(op) => [child(op.parent, &op.name), Ino(0)],
+            NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
+                [child(op.parent, &op.name), child(op.new_parent, &op.new_name)]
+            }
+            NsCommand::CreateUnnamed(_) => [Ino(0); 2],
+            // Snapshots do not record atime.
+            NsCommand::Commit(op) if !op.writes() => [Ino(0); 2],
+            _ => [command.inode().unwrap_or_default(), Ino(0)],
+        }
+    }
+
+    fn execute(&mut self, command: &NsCommand) -> Result<NsOutcome, Status> {
         match command {
             NsCommand::Create(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::Mkdir(op) => op.apply(self).map(NsOutcome::Attr),

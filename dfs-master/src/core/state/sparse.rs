@@ -1,6 +1,5 @@
 //! Maintains the block counts of sparse files. Only chunk servers know a chunk's holes, and report the count
-//! at finalization. The log records it if it differs from what the file size implies. No decision depends on
-//! it.
+//! at finalization. The log records it if it differs from what the file size implies. Quotas use the counts.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::units::ChunkIndex;
@@ -14,7 +13,7 @@ impl State {
     pub(crate) fn count_blocks(&mut self, chunks: &[BlockCount]) -> Answer {
         for count in chunks {
             for (place, filled) in self.miscounted(count) {
-                self.ns.filled.set(place.ino, place.index, filled);
+                self.ns.set_filled(place.ino, place.index, filled);
             }
         }
         Answer::Done
@@ -24,10 +23,15 @@ impl State {
     pub(crate) fn miscounted(&self, count: &BlockCount) -> Vec<(Pointer, Option<u32>)> {
         let meta = self.chunks.get(count.chunk).filter(|meta| meta.open_num == count.open_num);
         // tar takes a file without blocks for zeros, unread; and a chunk that a recovery opened is written without a record.
-        let blocks = count.blocks.max(1);
+        let blocks = count.blocks.clamp(1, self.ns.chunk_size().blocks());
         let wrong = |place: Pointer| {
+            // The slot may have this chunk only in a snapshot.
+            self.ns.chunk_at(place.ino, place.index).ok()?.filter(|live| *live == count.chunk)?;
             let size = self.ns.file(place.ino).ok()?.size;
-            let filled = (blocks < self.ns.blocks_below(size, place.index)).then_some(blocks);
+            // A chunk that is finalized under its writer can have blocks beyond the committed size. Without an entry, the
+            // commit's growth would count as holes. Logs before format 7 must replay without that entry.
+            let below = self.ns.blocks_below(size, place.index);
+            let filled = (blocks < below || (blocks > below && self.ns.uses_protection())).then_some(blocks);
             (filled != self.ns.filled.get(place.ino, place.index)).then_some((place, filled))
         };
         meta.map_or(Vec::new(), |meta| meta.pointers().filter_map(wrong).collect())

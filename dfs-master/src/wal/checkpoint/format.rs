@@ -103,6 +103,9 @@ pub(super) fn decode_header(bytes: &[u8], cluster: ClusterId) -> Result<(Checkpo
     if body.cluster != cluster {
         return Err(BadHeader::Foreign(body.cluster));
     }
+    if !body.id.is_plausible() {
+        return Err(BadHeader::Damaged);
+    }
     let Body { generation, id, conf, sections, .. } = body;
     Ok((CheckpointMeta { id, conf, generation, sections }, crc))
 }

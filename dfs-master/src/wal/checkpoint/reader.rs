@@ -111,6 +111,10 @@ impl<D: Disk> CheckpointReader<D> {
             return Err(self.damaged(at, "truncated before the footer"));
         }
         let head = Head::decode(&bytes).ok_or_else(|| self.damaged(at, "invalid block header"))?;
+        // The length is not verified yet, so only the file's size may justify the allocation.
+        if at + (HEAD_LEN + head.len) as u64 > self.len {
+            return Err(self.damaged(at, "truncated block"));
+        }
         let mut payload = vec![0; head.len];
         if self.file.read_at(&mut payload, at + HEAD_LEN as u64).map_err(io)? < head.len {
             return Err(self.damaged(at, "truncated block"));

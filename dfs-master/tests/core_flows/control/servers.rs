@@ -478,7 +478,8 @@ fn what_may_be_on_a_missing_disk_is_waited_for_and_what_came_since_is_not() {
     cluster.rejoin_all();
     let client = cluster.resume(client, Vec::new());
     cluster.open(client, ino, 3, RW).unwrap();
-    let ask = MapWrite { ino, index: new.index, failed: None, only: None, acked: Some(ChunkId(0)) };
+    let ask =
+        MapWrite { ino, index: new.index, failed: None, only: None, acked: Some(ChunkId(0)), since: None };
     cluster.until(20_000, |cluster| cluster.ask(client.conn, &ask).is_ok());
     // The disk is back.
     cluster.kill(server);

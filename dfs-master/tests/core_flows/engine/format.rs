@@ -4,22 +4,30 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use dfs_master::core::policy::Thresholds;
-use dfs_master::core::state::Mark;
+use dfs_master::core::state::checkpoint::{ImageReader, StateImage};
 use dfs_master::core::state::command::{
     Activation, BlockCount, CloseDone, Command, CommitFile, Departure, GiveUp, LearnerChange, NewChunk,
     Origin, Record, Unshare, Unused,
 };
 use dfs_master::core::state::group::{GroupCommand, Leases, Master};
+use dfs_master::core::state::namespace::{Caller, SubtreeId};
 use dfs_master::core::state::ops;
+use dfs_master::core::state::protect::{NewSnapshot, ProtectCommand};
+use dfs_master::core::state::security::{Limits, SecurityCommand, Token};
 use dfs_master::core::state::servers::ServerInfo;
+use dfs_master::core::state::{Mark, State};
+use dfs_master::wal::ConfState;
 use dfs_proto::admin::{ClusterEvent, Goal, Severity};
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, NodeId, OpenNum,
-    OsBootId, RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
+    OsBootId, PrincipalId, RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
 };
+use dfs_proto::meta::{Name, SetxattrMode};
+use dfs_proto::protect::{Limit, Schedule, SnapshotKind, Subject, Undelete};
+use dfs_proto::security::{Bootstrap, DataPath, Fingerprint, Mode, PrincipalRole, Squash};
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 
-fn set_while_making(now: Timespec, by: dfs_master::core::state::namespace::Caller) -> ops::Setattr {
+fn set_while_making(now: Timespec, by: Caller) -> ops::Setattr {
     ops::Setattr {
         ino: Ino(9),
         mode: Some(0o640),
@@ -78,8 +86,8 @@ fn registered() -> Command {
 /// One of every command.
 fn samples() -> Vec<Command> {
     let now = Timespec { sec: 1_700_000_000, nsec: 5 };
-    let by = dfs_master::core::state::namespace::Caller { uid: 1, gid: 2, groups: None };
-    let name = dfs_proto::meta::Name::from(b"name".to_vec());
+    let by = Caller { uid: 1, gid: 2, groups: None };
+    let name = Name::from(b"name".to_vec());
     let chunk = NewChunk { id: ChunkId(77), members: vec![ServerNum(1), ServerNum(2)] };
     let create =
         ops::Create { parent: Ino::ROOT, name: name.clone(), mode: 0o644.into(), now, by: by.clone() };
@@ -231,14 +239,172 @@ fn group_records_are_the_ones_of_the_fixture() {
         GroupCommand::Claim { session, ino },
         GroupCommand::ReleaseClaims { claims: vec![(session, ino)] },
     ];
-    let mut now = String::new();
-    for command in commands {
-        let record =
-            Record { origin: None, wall: Timespec { sec: 1, nsec: 6 }, command: Command::Group(command) };
-        let bytes = record.encode();
-        assert_eq!((bytes[0], Record::decode(&bytes).as_ref()), (5, Ok(&record)));
-        bytes.iter().for_each(|byte| write!(now, "{byte:02x}").unwrap());
-        now.push('\n');
+    assert_eq!(include_str!("../../fixtures/record.v5"), hex_lines(5, commands.map(Command::Group)));
+}
+
+#[test]
+fn security_records_match_their_fixture() {
+    let (hash, principal, generation) = (Fingerprint([1; 32]), PrincipalId(2), 3);
+    let token = |role, squash| {
+        let limits = Limits { subtree: SubtreeId(4), read_only: true, squash };
+        let token =
+            Token { role, name: Some("t".into()), limits, uses_left: 5, expires_s: 6, revoked: false };
+        SecurityCommand::AddToken { hash, token }
+    };
+    let bootstrap = |mode| {
+        let (master, admin, host) = (PrincipalId(7), PrincipalId(8), "h".into());
+        SecurityCommand::Bootstrap(Bootstrap { authority: hash, mode, replace: true, master, admin, host })
+    };
+    let commands = [
+        bootstrap(Mode::Mixed),
+        bootstrap(Mode::Secure),
+        SecurityCommand::Finish,
+        SecurityCommand::SetDataPath(DataPath::AuthenticateOnly),
+        token(PrincipalRole::Master, Squash::None),
+        token(PrincipalRole::ChunkServer, Squash::None),
+        token(PrincipalRole::Client, Squash::Root),
+        token(PrincipalRole::Admin, Squash::All { uid: 9, gid: 10 }),
+        token(PrincipalRole::Monitor, Squash::None),
+        SecurityCommand::RevokeToken(hash),
+        SecurityCommand::Join { token: hash, principal, name: "n".into() },
+        SecurityCommand::Certify { principal, generation },
+        SecurityCommand::KeyUsed { principal, generation },
+        SecurityCommand::Revoke(principal),
+        SecurityCommand::BindServer { server: ServerId(11), principal },
+        SecurityCommand::OpenSession { name: "s".into(), os_boot: OsBootId(12), principal },
+        SecurityCommand::AdoptSession { session: SessionId(13), principal },
+        SecurityCommand::BeginSubtree { root: Ino(14), token: hash },
+        SecurityCommand::MarkSubtree,
+        SecurityCommand::DissolveSubtrees,
+    ];
+    assert_eq!(include_str!("../../fixtures/record.v6"), hex_lines(6, commands.map(Command::Security)));
+}
+
+fn protection_samples() -> Vec<ProtectCommand> {
+    let name = |text: &str| Name::from(text.as_bytes());
+    let (root, dir, owner) = (Ino::ROOT, Ino(2), Some((3, 4)));
+    let limit = Limit { bytes: Some(1 << 40), inodes: None };
+    let subjects = [Subject::Directory(dir), Subject::User(5), Subject::Group(6)];
+    let snapshot = |(token, kind): (u64, SnapshotKind)| {
+        let (name, writable) = (name(&token.to_string()), vec![ChunkId(77)]);
+        ProtectCommand::CreateSnapshot(NewSnapshot {
+            root,
+            name,
+            kind,
+            token,
+            writable,
+            unresponsive: vec!["c".into()],
+        })
+    };
+    let kinds = {
+        use SnapshotKind::{Daily, Hourly, Manual, Temporary, Weekly};
+        [Manual, Hourly, Daily, Weekly, Temporary]
+    };
+    let steps = vec![
+        ops::CopyStep::Remove { parent: dir, name: name("r"), ino: Ino(7) },
+        ops::CopyStep::Create { from: Ino(8), parent: dir, name: name("c"), owner },
+        ops::CopyStep::Link { of: (root, name("o")), parent: dir, name: name("l") },
+        ops::CopyStep::Finish { from: Ino(8), dir, owner },
+    ];
+    let entries = vec![Undelete { id: 9, ino: Ino(10), parent: dir, name: name("u") }];
+    let others = [
+        ProtectCommand::SetRetention { dir: root, keep_s: Some(60) },
+        ProtectCommand::AgeTrash { now_s: 11 },
+        ProtectCommand::Purge { ids: vec![12] },
+        ProtectCommand::Undelete { entries, by: Caller { uid: 1, gid: 2, groups: None } },
+        ProtectCommand::DeleteSnapshots { ids: vec![13] },
+        ProtectCommand::Sweep,
+        ProtectCommand::SetSchedule { dir, schedule: Schedule { hourly: 24, daily: 14, weekly: 8 } },
+        ProtectCommand::Copy { steps, uid: 14 },
+    ];
+    let quotas = subjects.map(|subject| ProtectCommand::SetQuota { subject, limit });
+    quotas.into_iter().chain((1..).zip(kinds).map(snapshot)).chain(others).collect()
+}
+
+#[test]
+fn protection_records_match_their_fixture() {
+    let commands = protection_samples().into_iter().map(Command::Protect);
+    assert_eq!(include_str!("../../fixtures/record.v7"), hex_lines(7, commands));
+}
+
+/// Returns a state with every kind of entry in the checkpoint's protection section.
+fn protected_state() -> State {
+    use ops::NsCommand as Ns;
+    let name = |text: &str| Name::from(text.as_bytes());
+    let (now, by) = (Timespec { sec: 1, nsec: 6 }, Caller::default);
+    let (parent, dir, ino, mode) = (Ino::ROOT, Ino(2), Ino(3), 0o644.into());
+    let chunk = |index: u64| {
+        let chunk = NewChunk { id: ChunkId(1 + index), members: vec![ServerNum(1)] };
+        Command::Allocate { ino, index: ChunkIndex(index), chunk }
+    };
+    let truncate = |size| {
+        let by = ops::TruncateBy { caller: by(), by_handle: true };
+        Command::Ns(Ns::Truncate(ops::Truncate { ino, size, now, by }))
+    };
+    let (value, any) = (name("v"), SetxattrMode::Any);
+    let before = [
+        genesis(),
+        registered(),
+        Command::ReserveIds { below: 100 },
+        Command::Ns(Ns::Mkdir(ops::Mkdir { parent, name: name("d"), mode, now, by: by() })),
+        Command::Ns(Ns::Create(ops::Create { parent: dir, name: name("f"), mode, now, by: by() })),
+        Command::Ns(Ns::Symlink(ops::Symlink { parent, name: name("s"), target: name("t"), now, by: by() })),
+        Command::Ns(Ns::Setxattr(ops::Setxattr {
+            ino,
+            name: name("user.a"),
+            value,
+            mode: any,
+            now,
+            by: by(),
+        })),
+        truncate(1 << 30),
+        chunk(0),
+        chunk(1),
+        Command::CountBlocks {
+            chunks: vec![BlockCount { chunk: ChunkId(1), open_num: OpenNum(1), blocks: 3 }],
+        },
+    ];
+    let after = [
+        Command::Ns(Ns::Link(ops::Link { ino, parent, name: name("l"), now, by: by() })),
+        Command::Ns(Ns::Unlink(ops::Unlink { parent, name: name("s"), now, by: by() })),
+        truncate(0),
+        Command::Protect(ProtectCommand::DeleteSnapshots { ids: vec![2] }),
+    ];
+    let mut state = State::empty();
+    let commands =
+        before.into_iter().chain(protection_samples().into_iter().map(Command::Protect)).chain(after);
+    for (index, command) in (1..).zip(commands) {
+        state.apply(LogIndex(index), &Record { origin: None, wall: now, command });
     }
-    assert_eq!(include_str!("../../fixtures/record.v5"), now);
+    state
+}
+
+#[test]
+fn a_checkpoint_with_protection_matches_its_fixture() {
+    let (state, mut lines) = (protected_state(), String::new());
+    assert_eq!((state.ns.snapshots().len(), state.ns.trash().len(), state.ns.saved_versions()), (4, 2, 3));
+    let image = StateImage::new(state.clone(), ConfState::default());
+    let mut reader = ImageReader::new(&image.sections()).unwrap();
+    let written = image.write(&mut |section, block| {
+        let hex: String =
+            block.iter().flat_map(|byte| format!("{byte:02x}").into_bytes()).map(char::from).collect();
+        writeln!(lines, "{section} {hex}").unwrap();
+        reader.block(section, block)
+    });
+    written.unwrap();
+    assert_eq!(include_str!("../../fixtures/checkpoint.v7"), lines);
+    assert_eq!(reader.finish().unwrap().into_state().hash(), state.hash());
+}
+
+/// Returns the commands' records, after checking their version and that they decode.
+fn hex_lines(version: u8, commands: impl IntoIterator<Item = Command>) -> String {
+    let mut lines = String::new();
+    for command in commands {
+        let record = Record { origin: None, wall: Timespec { sec: 1, nsec: 6 }, command };
+        let bytes = record.encode();
+        assert_eq!((bytes[0], Record::decode(&bytes).as_ref()), (version, Ok(&record)));
+        bytes.iter().for_each(|byte| write!(lines, "{byte:02x}").unwrap());
+        lines.push('\n');
+    }
+    lines
 }

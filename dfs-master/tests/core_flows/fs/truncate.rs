@@ -98,7 +98,8 @@ fn nothing_is_given_out_between_the_records() {
     cluster.kill(primary);
     let req = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
     assert!(cluster.answer(client.conn, req).is_none());
-    let place = MapWrite { ino: attr.ino, index: ChunkIndex(0), failed: None, only: None, acked: None };
+    let place =
+        MapWrite { ino: attr.ino, index: ChunkIndex(0), failed: None, only: None, acked: None, since: None };
     let behind = [
         cluster.send(client.conn, &place, 901, 900),
         cluster.send(client.conn, &set_size(attr.ino, 0), 902, 900),
@@ -163,7 +164,7 @@ fn shared_file(cluster: &mut Cluster) -> (Attr, Client, Client) {
 }
 
 fn first_place(ino: Ino) -> MapWrite {
-    MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None }
+    MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None, since: None }
 }
 
 fn status(cluster: &mut Cluster, client: Client, req: ReqId) -> Option<Status> {

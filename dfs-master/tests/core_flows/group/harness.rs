@@ -55,6 +55,12 @@ fn address(id: u64) -> String {
 
 impl Group {
     pub(super) fn single() -> Group {
+        Group::single_with(|_| {})
+    }
+
+    pub(super) fn single_with(change: impl FnOnce(&mut CoreConfig)) -> Group {
+        let mut config = CoreConfig::new(ClusterId(77));
+        change(&mut config);
         let mut group = Group {
             members: BTreeMap::new(),
             now_ms: 1_000,
@@ -65,7 +71,7 @@ impl Group {
             replies: BTreeMap::new(),
             next: 0,
         };
-        group.add(CoreConfig::new(ClusterId(77)));
+        group.add(config);
         group.run(200);
         group
     }
@@ -175,7 +181,17 @@ impl Group {
         let conn = ConnId(self.next);
         self.input(
             id,
-            Input::Connected { conn, peer: Peer { role, name: "peer".into(), server: None, boot: None } },
+            Input::Connected {
+                conn,
+                peer: Peer {
+                    role,
+                    name: "peer".into(),
+                    server: None,
+                    boot: None,
+                    authn: Default::default(),
+                    user: None,
+                },
+            },
         );
         Link(id, conn)
     }

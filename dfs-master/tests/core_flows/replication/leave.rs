@@ -140,7 +140,7 @@ fn nobody_is_left_out_before_it_said_that_it_serves_nothing() {
     assert_eq!((meta.leaving, meta.members.len()), (Some(leaver), 4), "the choice is in the log: {meta:?}");
     assert!(!nums(&read_place(&mut cluster, client, ino)).contains(&leaver), "nobody is sent there");
     // Writes go on: what it refuses, the primary holds.
-    let write = MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None };
+    let write = MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None, since: None };
     assert!(cluster.ask(client.conn, &write).is_ok());
     cluster.server_mut(leaver).deaf_to_withdraw = false;
     cluster.run(6_000);

@@ -133,7 +133,7 @@ fn a_chunk_that_every_disk_failed_is_an_error_for_readers_and_writers() {
     let version = cluster.meta(place.chunk()).fence();
     // Of one that has taken no write of its writer another could take the place.
     let acked = Some(place.chunk());
-    let ask = MapWrite { ino: attr.ino, index: ChunkIndex(0), failed: None, only: None, acked };
+    let ask = MapWrite { ino: attr.ino, index: ChunkIndex(0), failed: None, only: None, acked, since: None };
     assert_eq!(cluster.ask(client.conn, &ask), Err(Status::DiskFailed));
     assert_eq!(read(&mut cluster, client, &attr), Err(Status::DiskFailed));
     cluster.run(60_000);

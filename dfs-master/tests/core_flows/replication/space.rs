@@ -31,7 +31,7 @@ pub(crate) fn is_refused(
     let (chunk, version, server) = (place.chunk(), place.capability.version, place.members[0].server);
     let failed = Some(FailedPlace { chunk, version, server, full: true });
     let (ino, index) = (place.capability.ino, place.index);
-    cluster.ask(client.conn, &MapWrite { ino, index, failed, only: None, acked: None })
+    cluster.ask(client.conn, &MapWrite { ino, index, failed, only: None, acked: None, since: None })
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn a_full_primary_moves_while_a_member_is_away_on_purpose() {
     leave(&mut cluster, &[primary], 0);
     cluster.until(30_000, |cluster| {
         let (ino, index) = (place.capability.ino, place.index);
-        let asked = MapWrite { ino, index, failed: None, only: None, acked: None };
+        let asked = MapWrite { ino, index, failed: None, only: None, acked: None, since: None };
         if let Ok(next) = cluster.ask(client.conn, &asked) {
             place = next;
         }

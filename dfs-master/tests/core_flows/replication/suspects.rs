@@ -36,6 +36,7 @@ fn a_member_silent_to_its_primary_is_excluded_in_the_end() {
         failed: Some(failed),
         only: None,
         acked: None,
+        since: None,
     };
     for _ in 0..5 {
         assert_eq!(cluster.meta(place.chunk()).version, ChunkVersion(1));
@@ -88,7 +89,7 @@ fn a_new_chunk_whose_servers_are_gone_makes_room_for_another() {
     let ino = cluster.create(client, "f", 1).unwrap().opened.attr.ino;
     let place = cluster.map_write(client, ino, 0).unwrap();
     let server = place.members[0].server;
-    let ask = |acked| MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked };
+    let ask = |acked| MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked, since: None };
     let none = Some(ChunkId(0));
     // While it may come back, and without its writer's word, the chunk stays.
     assert_eq!(cluster.ask(client.conn, &ask(none)).unwrap().chunk(), place.chunk());

@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
 
 use super::LeaderDial;
-use crate::conn::{CallError, Conn, ConnError, GROUPS, Handler, PeerAddr, Responder, Welcome};
+use crate::conn::{CallError, Conn, ConnError, GROUPS, Handler, Keyring, PeerAddr, Responder, Welcome};
 use crate::frame::Frame;
 use crate::group::{FindLeader, GroupChanged, GroupView};
 use crate::request::Op;
+use crate::security::TrustChanged;
+use crate::status::Status;
 
 /// Dropping it closes the connection, unless [`Probe::keep`] was called.
 pub(super) struct Probe {
@@ -19,11 +21,12 @@ pub(super) struct Probe {
     views: watch::Receiver<Option<GroupView>>,
 }
 
-/// Takes [`GroupChanged`] out of the master's messages. The caller's handler sees only the connection that is kept.
+/// Takes [`GroupChanged`] and [`TrustChanged`] out of the master's messages. The caller's handler sees only the connection that is kept.
 struct Filter {
     handler: Arc<dyn Handler>,
     views: watch::Sender<Option<GroupView>>,
     kept: AtomicBool,
+    keyring: Keyring,
 }
 
 impl Probe {
@@ -31,7 +34,12 @@ impl Probe {
         let LeaderDial { mut hello, handler, limit, near, .. } = dial;
         hello.features |= GROUPS;
         let (sender, views) = watch::channel(None);
-        let filter = Arc::new(Filter { handler, views: sender, kept: AtomicBool::new(false) });
+        let filter = Arc::new(Filter {
+            handler,
+            views: sender,
+            kept: AtomicBool::new(false),
+            keyring: hello.keyring.clone(),
+        });
         let (conn, welcome) = if near {
             Conn::connect_near(&addr, hello, filter.clone(), limit).await?
         } else {
@@ -39,17 +47,24 @@ impl Probe {
         };
         let probe = Probe { conn, welcome, filter, views };
         if probe.welcome.features & GROUPS != 0 {
-            let view = probe.conn.call(&FindLeader {}, limit).await.map_err(|error| match error {
-                CallError::Deadline => ConnError::TimedOut { addr },
-                CallError::Status(status, detail) => ConnError::Handshake { addr, status, detail },
-                _ => ConnError::Closed { addr },
-            })?;
+            let view = probe.conn.call(&FindLeader {}, limit).await.map_err(|error| probe.failed(error))?;
             // A notification that arrived meanwhile is newer than the reply.
             probe.filter.views.send_modify(|known| {
                 known.get_or_insert(view.body);
             });
         }
         Ok(probe)
+    }
+
+    /// Converts the failure of a request that is part of connecting.
+    pub(super) fn failed(&self, error: CallError) -> ConnError {
+        let addr = self.conn.peer().addr.clone();
+        match error {
+            CallError::Deadline => ConnError::TimedOut { addr },
+            CallError::Status(Status::NotLeader | Status::Overloaded, _) => ConnError::Closed { addr },
+            CallError::Status(status, detail) => ConnError::Handshake { addr, status, detail },
+            _ => ConnError::Closed { addr },
+        }
     }
 
     pub(super) fn conn(&self) -> &Conn {
@@ -91,12 +106,15 @@ impl Drop for Probe {
 
 impl Handler for Filter {
     fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
-        if frame.header.op != Op::GroupChanged {
-            return self.handler.handle(conn, frame, reply);
-        }
-        match frame.decode::<GroupChanged>() {
-            Ok(changed) => drop(self.views.send_replace(Some(changed.view))),
-            Err(error) => log::warn!("invalid message from a master: {error}"),
+        let taken = match frame.header.op {
+            Op::GroupChanged => {
+                frame.decode().map(|GroupChanged { view }| drop(self.views.send_replace(Some(view))))
+            }
+            Op::TrustChanged => frame.decode().map(|TrustChanged { trust }| self.keyring.set_trust(trust)),
+            _ => return self.handler.handle(conn, frame, reply),
+        };
+        if let Err(error) = taken {
+            log::warn!("invalid message from a master: {error}");
         }
     }
 

@@ -7,6 +7,7 @@ use dfs_proto::conn::Role;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{CallId, Flags, Header};
 use dfs_proto::ids::{BootId, ServerNum};
+use dfs_proto::security::Authn;
 
 use super::queue::Due;
 use super::{Event, Fabric, Happening, Life, Node};
@@ -58,6 +59,8 @@ const LISTENER: usize = 1;
 struct Conn {
     nodes: [Node; 2],
     lives: [Life; 2],
+    /// The credential of each end when it was dialled.
+    authn: [Authn; 2],
     open: [bool; 2],
     /// When what was sent last towards this end arrives: nothing overtakes it.
     last_us: [u64; 2],
@@ -157,6 +160,7 @@ impl Fabric {
         let entry = Conn {
             nodes: [from, to],
             lives: [self.life(from), Life::default()],
+            authn: [from, to].map(|node| self.identities.get(&node).copied().unwrap_or_default()),
             open: [true, false],
             last_us: [0, 0],
             held: [VecDeque::new(), VecDeque::new()],
@@ -225,6 +229,13 @@ impl Fabric {
     #[must_use]
     pub fn is_open(&self, node: Node, conn: ConnRef) -> bool {
         self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)).is_some()
+    }
+
+    /// Returns the credential of the other end, unless the node's own end has closed.
+    #[must_use]
+    pub fn peer_authn(&self, node: Node, conn: ConnRef) -> Option<Authn> {
+        let conn = self.conns.conns.get(&conn)?;
+        Some(conn.authn[1 - conn.side_of(node)?])
     }
 
     /// The node closes its end; it is not told of it, but its calls end.

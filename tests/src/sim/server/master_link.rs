@@ -10,6 +10,7 @@ use dfs_proto::control::{
 use dfs_proto::frame::Outgoing;
 use dfs_proto::group::FindLeader;
 use dfs_proto::ids::ChunkId;
+use dfs_proto::security::WatchTrust;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -39,6 +40,7 @@ pub(super) struct MasterLink {
 
 #[derive(Debug)]
 enum MasterCall {
+    WatchTrust,
     Register,
     Heartbeat,
     Learner(LearnerReady),
@@ -68,7 +70,10 @@ impl Running {
         match conn {
             Some(_) => {
                 self.tell_master(fabric, encoded(&FindLeader {}));
-                self.register(fabric);
+                match fabric.identities.contains_key(&self.node) {
+                    true => self.call_master(fabric, encoded(&WatchTrust {}), MasterCall::WatchTrust),
+                    false => self.register(fabric),
+                }
             }
             None => self.redial(fabric),
         }
@@ -164,7 +169,7 @@ impl Running {
         let reply = match end {
             CallEnd::Reply(frame) => frame,
             CallEnd::Deadline | CallEnd::Unreachable { .. } | CallEnd::Closed => {
-                if matches!(what, MasterCall::Register | MasterCall::Heartbeat) {
+                if matches!(what, MasterCall::WatchTrust | MasterCall::Register | MasterCall::Heartbeat) {
                     self.hang_up(fabric);
                 }
                 return;
@@ -172,6 +177,7 @@ impl Running {
         };
         let status = reply.header.status;
         match what {
+            MasterCall::WatchTrust if status == Status::Ok => self.register(fabric),
             MasterCall::Register if status == Status::Ok => {
                 if let Ok(body) = reply.decode::<Registered>() {
                     self.registered(fabric, body);
@@ -185,7 +191,7 @@ impl Running {
                     self.step(fabric, Input::Heartbeat(body));
                 }
             }
-            MasterCall::Register | MasterCall::Heartbeat => self.hang_up(fabric),
+            MasterCall::WatchTrust | MasterCall::Register | MasterCall::Heartbeat => self.hang_up(fabric),
             MasterCall::Learner(report) => self.step(fabric, Input::LearnerJudged { report, status }),
             MasterCall::Told => {}
         }

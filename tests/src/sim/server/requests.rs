@@ -6,15 +6,16 @@ use dfs_chunkserver::core::{ReadEnd, ReadStart, ReadTicket, relay};
 use dfs_chunkserver::exec;
 use dfs_chunkserver::store::{ReadBlocks, ReadMode};
 use dfs_proto::chunk::{
-    AskMend, Committed, CopyRange, ForwardMeta, ForwardSync, Range, ReadRequest, Stamp, Sync, Synced,
-    WriteMeta, entries_to_bytes, written_words,
+    AskMend, Capability, Committed, CopyRange, ForwardMeta, ForwardSync, Range, ReadRequest, Stamp, Sync,
+    Synced, WriteMeta, entries_to_bytes, written_words,
 };
 use dfs_proto::control::{Applied, Deleted};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
-use dfs_proto::ids::ChunkId;
+use dfs_proto::ids::{ChunkId, PrincipalId};
 use dfs_proto::meta::Done;
 use dfs_proto::request::Op;
+use dfs_proto::security::{Authn, TrustChanged};
 use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
@@ -30,6 +31,14 @@ impl Running {
         if header.op == Op::GroupChanged {
             return;
         }
+        if header.op == Op::TrustChanged {
+            self.trust = frame.decode::<TrustChanged>().expect("a master's message decodes").trust;
+            return;
+        }
+        let peer = fabric.peer_authn(self.node, conn);
+        if peer.is_some_and(|peer| peer.identity().is_some() && self.trust.check_open(peer).is_err()) {
+            return fabric.close(self.node, conn);
+        }
         if header.op == Op::Committed {
             if let Ok(Committed { chunks }) = frame.decode() {
                 self.step(fabric, Input::Committed(chunks));
@@ -42,10 +51,15 @@ impl Running {
             }
             return;
         }
+        if header.op == Op::DataMap {
+            let out = self.data_map(fabric, &frame, peer.unwrap_or_default());
+            let out = out.unwrap_or_else(|status| Outgoing::error(&header, status, ""));
+            return fabric.reply(self.node, conn, header.call, out);
+        }
         self.next += 1;
         let call = CallToken(self.next);
         self.calls.insert(call, (conn, header));
-        let input = match self.input_of(call, frame) {
+        let input = match self.input_of(call, frame, peer.unwrap_or_default()) {
             Ok(input) => input,
             Err(status) => {
                 self.reply(fabric, call, Reply::Failed(status));
@@ -61,37 +75,55 @@ impl Running {
                 self.reads.insert(call, request);
                 self.begin_read(fabric, call, request);
             }
-            Asked::Copy(copy) => match fabric.server_of(copy.from.server) {
+            Asked::Copy(copy, holder) => match fabric.server_of(copy.from.server) {
                 Some(node) => {
-                    let (out, limit_us) = (relay::read_of(&copy), relay::SOURCE_LIMIT_MS * 1000);
-                    self.copies.insert(self.peers.call(fabric, &self.who, node, out, limit_us), (call, copy));
+                    let (out, limit_us) = (relay::read_of(&copy, holder), relay::SOURCE_LIMIT_MS * 1000);
+                    self.copies.insert(
+                        self.peers.call(fabric, &self.who, node, out, limit_us),
+                        (call, copy, holder),
+                    );
                 }
                 None => self.reply(fabric, call, Reply::Failed(Status::NoSource)),
             },
         }
     }
 
+    fn data_map(&mut self, fabric: &mut Fabric, frame: &Frame, peer: Authn) -> Result<Outgoing, Status> {
+        let (capability, _) = Capability::from_bytes(&frame.meta).ok_or(Status::Malformed)?;
+        let capability = self.core.unbind(capability, peer.principal());
+        let (stamp, disk) = self.core.may_tell_data(self.now(fabric), &capability)?;
+        let bits = disk.map(|_| self.store.data_map(capability.chunk)).transpose();
+        let bits = bits.map_err(|error| error.status())?.unwrap_or_default();
+        Ok(Outgoing::reply_to(&frame.header)
+            .with_words(stamp.to_words(capability.chunk))
+            .with_meta(bits.into()))
+    }
+
     pub(super) fn source_answered(
         &mut self,
         fabric: &mut Fabric,
         call: CallToken,
-        copy: &CopyRange,
+        (copy, holder): (&CopyRange, Option<PrincipalId>),
         end: CallEnd,
     ) {
         let write = if let CallEnd::Reply(answer) = end { relay::write_of(copy, &answer) } else { None };
         match write {
-            Some((meta, payload)) => self.step(fabric, Input::Write { call, meta, payload }),
+            Some((mut meta, payload)) => {
+                meta.capability = self.core.unbind(meta.capability, holder);
+                self.step(fabric, Input::Write { call, meta, payload });
+            }
             None => self.reply(fabric, call, Reply::Failed(Status::NoSource)),
         }
     }
 
-    fn input_of(&self, call: CallToken, frame: Frame) -> Result<Asked, Status> {
-        let header = frame.header;
+    fn input_of(&self, call: CallToken, frame: Frame, peer: Authn) -> Result<Asked, Status> {
+        let (header, holder) = (frame.header, peer.principal());
         let bad = |_| Status::Malformed;
         let input = match header.op {
             Op::Write => {
-                let meta =
+                let mut meta =
                     WriteMeta::from_bytes(&frame.meta, frame.payload.len()).map_err(|_| Status::Malformed)?;
+                meta.capability = self.core.unbind(meta.capability, holder);
                 Input::Write { call, meta, payload: frame.payload }
             }
             Op::Forward => {
@@ -99,9 +131,19 @@ impl Running {
                     .map_err(|_| Status::Malformed)?;
                 Input::Forward { call, meta, payload: frame.payload }
             }
-            Op::Read => return ReadRequest::from_frame(&frame).map(Asked::Read).ok_or(Status::Malformed),
-            Op::CopyRange => return frame.decode().map(Asked::Copy).map_err(bad),
-            Op::Sync => Input::Sync { call, chunks: frame.decode::<Sync>().map_err(bad)?.chunks },
+            Op::Read => {
+                let mut request = ReadRequest::from_frame(&frame).ok_or(Status::Malformed)?;
+                request.capability = self.core.unbind(request.capability, relay::reader_of(peer, &frame));
+                return Ok(Asked::Read(request));
+            }
+            Op::CopyRange => return frame.decode().map(|copy| Asked::Copy(copy, holder)).map_err(bad),
+            Op::Sync => {
+                let mut chunks = frame.decode::<Sync>().map_err(bad)?.chunks;
+                for chunk in &mut chunks {
+                    chunk.capability = self.core.unbind(chunk.capability, holder);
+                }
+                Input::Sync { call, chunks }
+            }
             Op::ForwardSync => {
                 let chunks = frame.decode::<ForwardSync>().map_err(bad)?.chunks;
                 Input::ForwardSync { call, chunks, digest: header.words.word2 == 1 }
@@ -247,7 +289,7 @@ impl Running {
 enum Asked {
     Input(Input),
     Read(ReadRequest),
-    Copy(CopyRange),
+    Copy(CopyRange, Option<PrincipalId>),
 }
 
 fn split(wide: u128) -> (u64, u64) {

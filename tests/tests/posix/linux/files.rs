@@ -9,6 +9,7 @@ use super::{python, same_as_local};
 #[test]
 fn tmpfile_is_invisible_until_linked_and_freed_otherwise() {
     let cluster = Cluster::up(&[]);
+    cluster.turn_trash_off();
     let program = python("
 import os, time
 d = os.open('d', os.O_RDONLY)

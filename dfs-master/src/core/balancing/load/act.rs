@@ -149,13 +149,13 @@ impl Core {
     /// Tells whoever has the file open that its places have changed: a hint, which saves a redirect, or brings a new replica
     /// into use at once.
     pub(super) fn push_location(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+        let in_snapshots =
+            meta.pointers().flat_map(|slot| self.state.ns.numbers_holding(slot.ino, slot.index, chunk));
+        let inos = meta.pointers().map(|slot| slot.ino).chain(in_snapshots);
         let sessions: BTreeSet<SessionId> =
-            meta.pointers().flat_map(|place| self.coherence.grants().sessions_of(place.ino)).collect();
+            inos.flat_map(|ino| self.coherence.grants().sessions_of(ino)).collect();
         for session in sessions {
-            let conn = self.coherence.sessions().get(session).and_then(|live| live.conn);
-            if let Some(conn) = conn {
-                self.notify(conn, &LocationsChanged { chunks: vec![chunk] });
-            }
+            self.notify_session(session, &LocationsChanged { chunks: vec![chunk] });
         }
     }
 

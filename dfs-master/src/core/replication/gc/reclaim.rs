@@ -15,6 +15,7 @@ use crate::core::Core;
 use crate::core::placement::{self, FULL_PARTS, SPARE_PARTS};
 use crate::core::state::command::Command;
 use crate::core::state::ops::NsCommand;
+use crate::core::state::protect::ProtectCommand;
 
 /// A server's deletions stay expedited for this long after a writer's last request.
 const EXPEDITE_MS: u64 = 3_000;
@@ -149,13 +150,17 @@ impl Core {
             Command::Ns(NsCommand::Share(share)) => {
                 self.replica_sizes(share.ino, share.index).take(1).collect()
             }
+            Command::Protect(ProtectCommand::Sweep) => ns
+                .chunks_to_sweep()
+                .map(|(chunk, blocks)| (chunk, (blocks + OVERHEAD_BLOCKS) * BLOCK_SIZE))
+                .collect(),
             // Other commands drop unwritten chunks and holes.
             _ => ChunkSizes::new(),
         }
     }
 
     /// Estimates the disk usage of one replica of each chunk from `first` on, in the way that `st_blocks` does.
-    fn replica_sizes(&self, ino: Ino, first: ChunkIndex) -> impl Iterator<Item = (ChunkId, u32)> {
+    pub(super) fn replica_sizes(&self, ino: Ino, first: ChunkIndex) -> impl Iterator<Item = (ChunkId, u32)> {
         let ns = &self.state.ns;
         ns.file(ino).into_iter().flat_map(move |inode| {
             ns.chunks_from(ino, &inode, first).map(move |(index, chunk)| {
@@ -189,7 +194,10 @@ impl Core {
         for (chunk, bytes) in
             orphans.flat_map(|ino| self.replica_sizes(ino, ChunkIndex(0))).take(ORPHAN_SCAN_MAX)
         {
-            let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.is_shared()) else { continue };
+            let Some(meta) = self.state.chunks.get(chunk).filter(|meta| self.is_only_in_trash(chunk, meta))
+            else {
+                continue;
+            };
             meta.members.iter().for_each(|server| *totals.entry(server).or_default() += u64::from(bytes));
         }
         totals
@@ -210,7 +218,7 @@ impl Core {
         }
     }
 
-    /// Returns the bytes that are free or await deletion on all servers that are up.
+    /// Returns the bytes that are free, await deletion or are in the trash, on all servers that are up.
     pub(crate) fn available_bytes(&self) -> u64 {
         let (now, orphans, none) = (self.now.mono, self.orphan_bytes(), Backlog::default());
         let chunk_size = u64::from(self.state.ns.chunk_size().bytes());
@@ -234,7 +242,8 @@ impl Core {
         }
         // The sum includes the free space of a shared filesystem once per disk.
         let (total, free) = self.space();
-        sum.saturating_sub(reported_sum.saturating_sub(free)).min(total)
+        let sum = sum.saturating_sub(reported_sum.saturating_sub(free));
+        sum.saturating_add(self.trash_replica_bytes()).min(sum.max(total - total / RESERVE_PARTS)).min(total)
     }
 
     /// Returns the smallest deficit among the server's working disks that lack space, or `None` if none does.
@@ -250,7 +259,7 @@ impl Core {
         self.replication.gc.reclaim.server(server).expedited_until = self.now.mono.plus_ms(EXPEDITE_MS);
     }
 
-    /// Expedites the server's deletions. Returns whether they may free `deficit` bytes and are making progress.
+    /// Expedites the server's deletions, and purges trash if they are too few. Returns whether they may free `deficit` bytes and are making progress.
     fn try_to_free(&mut self, server: ServerNum, deficit: u64, orphans: &BTreeMap<ServerNum, u64>) -> bool {
         self.expedite(server);
         let (now, chunk_size) = (self.now.mono, u64::from(self.state.ns.chunk_size().bytes()));
@@ -259,10 +268,12 @@ impl Core {
         let size = state.backlog.pending().plus(state.backlog.unreported(now));
         // Preallocation can double the disk usage of a recently written chunk.
         let at_most = 2 * (size.bytes + orphans.get(&server).unwrap_or(&0)) + size.unknown * chunk_size;
-        if at_most < deficit {
-            state.waiting = None;
+        let is_enough = at_most >= deficit;
+        if !is_enough && !self.demand_trash(server, deficit + chunk_size) {
+            self.replication.gc.reclaim.server(server).waiting = None;
             return false;
         }
+        let state = self.replication.gc.reclaim.server(server);
         extend(&mut state.waiting, now, STALL_MS) < stall_ms
     }
 
@@ -322,6 +333,14 @@ impl Core {
             return Err(Status::Recovering);
         }
         Ok(())
+    }
+
+    /// Frees space for re-replication while chunks are below their goal and too few servers can take a replica.
+    pub(super) fn reclaim_for_repair(&mut self) {
+        let is_short = placement::takers(self.cluster.candidates()).0 < self.state.goal();
+        if is_short && self.cluster.census().counts().below_goal > 0 && !self.state.ns.trash().is_empty() {
+            self.awaits_space(Need::Write, |_| true);
+        }
     }
 
     /// Handles a write that `server` refused for lack of space. Returns whether the writer should retry there.

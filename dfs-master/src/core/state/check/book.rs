@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use dfs_proto::admin::{Finding, FindingKind, GOAL_MAX, Looked};
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 
-use crate::core::state::namespace::Namespace;
+use crate::core::state::namespace::{Namespace, Totals};
 use crate::core::state::table::CowTable;
 
 /// Findings kept until somebody takes them; a state that is worse than this needs no longer list.
@@ -48,6 +48,8 @@ pub(super) struct Book {
     pub(super) directories: u64,
     /// Inodes that ask for each goal; 0: that have an entry, and ask for none.
     pub(super) goals: [u64; GOAL_MAX as usize + 1],
+    pub(super) totals: Totals,
+    pub(super) versions: u64,
     pub(super) looked: Looked,
     found: Vec<Finding>,
     more: u64,
@@ -111,6 +113,9 @@ impl Book {
 
 /// The path, if it is found soon: the tree may have rings.
 fn short_path(ns: &Namespace, ino: Ino) -> Option<String> {
+    if ino.is_in_snapshot() {
+        return ns.path_of(ino).map(|path| String::from_utf8_lossy(&path).into_owned());
+    }
     let mut path = String::new();
     let mut at = ino;
     for _ in 0..DEPTH_MAX {

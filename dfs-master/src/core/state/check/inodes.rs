@@ -46,6 +46,7 @@ fn one(state: &State, book: &mut Book, ino: Ino, inode: &Inode) {
         wrong.extend(links(ns, ino, inode, seen));
     }
     wrong.extend(parts(ns, ino, inode));
+    super::protect::count_inode(ns, book, ino, inode);
     for what in wrong {
         book.find_ino(ns, FindingKind::Names, ino, what);
     }
@@ -58,7 +59,7 @@ fn one(state: &State, book: &mut Book, ino: Ino, inode: &Inode) {
 /// A directory has one name, and a link for each of its own directories.
 fn directory(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
     let mut wrong = Vec::new();
-    let orphan = ns.is_orphan(ino);
+    let orphan = ns.is_orphan(ino) || ns.trash().holds(ino);
     let names = u32::from(ino != Ino::ROOT && !orphan);
     if seen.names != names {
         wrong.push(format!("a directory with {} names, not {names}", seen.names));
@@ -76,13 +77,13 @@ fn directory(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String>
     wrong
 }
 
-/// Anything else has as many names as it counts, and none exactly if it is an orphan.
+/// Anything else has as many names as it counts, and none exactly if it is an orphan or in the trash.
 fn links(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
     let mut wrong = Vec::new();
     if seen.names != inode.nlink {
         wrong.push(format!("has {} names, but its link count is {}", seen.names, inode.nlink));
     }
-    if (inode.nlink == 0) != ns.is_orphan(ino) {
+    if (inode.nlink == 0 && !ns.trash().holds(ino)) != ns.is_orphan(ino) {
         let what = if inode.nlink == 0 { "no links but is not an orphan" } else { "links but is an orphan" };
         wrong.push(format!("has {what}"));
     }

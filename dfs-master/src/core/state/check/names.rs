@@ -89,6 +89,12 @@ fn one(state: &State, book: &mut Book, dir: Ino, directory: &Directory, entry: &
                 entry.ino, inode.parent
             ));
         }
+        Ok(inode) if inode.nlink > 0 && !state.ns.parents(entry.ino, &inode).any(|parent| parent == dir) => {
+            find(format!("its entry {name:?} is inode {}, which does not record this directory", entry.ino));
+        }
+        Ok(_) if !state.ns.subtrees().fits(dir, entry.ino) => {
+            find(format!("its entry {name:?} is inode {}, which is marked for another export", entry.ino));
+        }
         Ok(_) => {}
     }
     let seen = book.seen_mut(entry.ino);

@@ -24,7 +24,7 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize
             Some(ino) => follow(state, book, at, ino),
             None => {
                 let Some((ino, seen)) = book.seen.iter_from(at.next).next() else { return true };
-                let begins = seen.is_dir && seen.reached == Reached::Unknown && !state.ns.is_orphan(Ino(ino));
+                let begins = seen.is_dir && seen.reached == Reached::Unknown && !is_removed(state, Ino(ino));
                 at.up = begins.then_some(Ino(ino));
                 let Some(next) = ino.checked_add(1) else { return true };
                 at.next = next;
@@ -32,6 +32,10 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize
         }
     }
     false
+}
+
+fn is_removed(state: &State, dir: Ino) -> bool {
+    state.ns.is_orphan(dir) || state.ns.trash().holds(dir)
 }
 
 fn follow(state: &State, book: &mut Book, at: &mut At, ino: Ino) {

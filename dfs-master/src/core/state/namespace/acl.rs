@@ -56,7 +56,7 @@ fn permits(acl: &Acl, gid: u32, by: &Caller, rights: u16) -> Result<bool, Status
 
 impl Namespace {
     /// A list of the inode. Only valid ones are stored.
-    fn acl(&self, ino: Ino, inode: &Inode, kind: AclKind) -> Option<Acl> {
+    pub(super) fn acl(&self, ino: Ino, inode: &Inode, kind: AclKind) -> Option<Acl> {
         if !inode.xattrs {
             return None;
         }
@@ -64,7 +64,7 @@ impl Namespace {
             AclKind::Access => ACCESS,
             AclKind::Default => DEFAULT,
         };
-        Acl::read(self.xattrs.get(ino.0)?.get(name)?).ok()
+        Acl::read(self.xattrs_of(ino)?.get(name)?).ok()
     }
 
     /// Fails with `Access` unless the caller has all `rights`.
@@ -81,6 +81,13 @@ impl Namespace {
             Some(acl) if permits(&acl, inode.gid, by, rights)? => Ok(()),
             Some(_) => Err(Status::Access),
         }
+    }
+
+    /// Checks that a restore or clone may add and remove the directory's entries. Its owner may whatever the mode is,
+    /// since it could change the mode.
+    pub(crate) fn may_populate(&self, by: &Caller, dir: Ino) -> Result<(), Status> {
+        let inode = self.dir(dir)?;
+        if by.owns(&inode) { Ok(()) } else { self.may(by, dir, &inode, WRITE | SEARCH) }
     }
 
     /// Whether the caller may take an entry that names `victim` out of the directory: write and search on it, and in a
@@ -167,7 +174,7 @@ mod tests {
         Caller { uid, gid, groups: groups.map(<[u32]>::to_vec) }
     }
 
-    fn acl(group: u16, mask: u16, other: u16) -> Acl {
+    pub(super) fn acl(group: u16, mask: u16, other: u16) -> Acl {
         let named = |id, rights| Named { id, rights };
         // As `setfacl -m u:10:rwx,u:11:r,g:20:rw,g:21:x` has them.
         let (users, groups) = (vec![named(10, 7), named(11, 4)], vec![named(20, 6), named(21, 1)]);

@@ -10,23 +10,46 @@ use crate::core::state::table::CowTable;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Filled {
-    files: CowTable<File>,
+    files: CowTable<FileBlocks>,
 }
 
+/// The entries of one file.
 #[derive(Clone, Debug, Default)]
-struct File {
+pub(super) struct FileBlocks {
     blocks: CowTable<u32>,
     sum: u64,
 }
 
-impl Filled {
-    pub(crate) fn get(&self, ino: Ino, index: ChunkIndex) -> Option<u32> {
-        self.files.get(ino.0)?.blocks.get(index.0).copied()
+impl FileBlocks {
+    pub(super) fn table(&self) -> &CowTable<u32> {
+        &self.blocks
     }
 
-    /// How many blocks the file's entries lack, where a full chunk has `each`.
-    pub(crate) fn holes(&self, ino: Ino, each: u32) -> u64 {
-        self.files.get(ino.0).map_or(0, |file| file.blocks.len() * u64::from(each) - file.sum)
+    pub(super) fn get(&self, index: ChunkIndex) -> Option<u32> {
+        self.blocks.get(index.0).copied()
+    }
+
+    /// Returns how many blocks the entries lack, where a full chunk has `each`.
+    pub(super) fn holes(&self, each: u32) -> u64 {
+        self.blocks.len() * u64::from(each) - self.sum
+    }
+
+    pub(super) fn set(&mut self, index: ChunkIndex, blocks: Option<u32>) {
+        let old = match blocks {
+            Some(blocks) => self.blocks.insert(index.0, blocks),
+            None => self.blocks.remove(index.0),
+        };
+        self.sum = self.sum + blocks.map_or(0, u64::from) - old.map_or(0, u64::from);
+    }
+}
+
+impl Filled {
+    pub(super) fn of(&self, ino: Ino) -> Option<&FileBlocks> {
+        self.files.get(ino.0)
+    }
+
+    pub(crate) fn get(&self, ino: Ino, index: ChunkIndex) -> Option<u32> {
+        self.of(ino)?.get(index)
     }
 
     /// `blocks` are at most a chunk's.
@@ -35,11 +58,7 @@ impl Filled {
             return;
         }
         let mut file = self.files.remove(ino.0).unwrap_or_default();
-        let old = match blocks {
-            Some(blocks) => file.blocks.insert(index.0, blocks),
-            None => file.blocks.remove(index.0),
-        };
-        file.sum = file.sum + blocks.map_or(0, u64::from) - old.map_or(0, u64::from);
+        file.set(index, blocks);
         if !file.blocks.is_empty() {
             self.files.insert(ino.0, file);
         }

@@ -7,11 +7,13 @@
 //! The checkpoint writer handles framing, checksums and files. `tests/fixtures/namespace.v1` pins the bytes.
 
 mod load;
+mod protection;
 
 use dfs_proto::ids::Ino;
 use xxhash_rust::xxh3::Xxh3;
 
 pub use load::{LoadError, NamespaceReader};
+pub(crate) use protection::Entry as ProtectionEntry;
 
 use super::Namespace;
 use super::varint::{put, put_string};

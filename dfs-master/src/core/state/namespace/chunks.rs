@@ -12,6 +12,21 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 
 use super::{Inode, Namespace, Payload};
+use crate::core::state::table::CowTable;
+
+/// Returns the chunks of an inode and its list from `first` on, by rising index.
+pub(super) fn stored_chunks<'a>(
+    inode: &Inode,
+    list: Option<&'a CowTable<ChunkId>>,
+    first: ChunkIndex,
+) -> impl Iterator<Item = (ChunkIndex, ChunkId)> + use<'a> {
+    let inline = match inode.payload {
+        Payload::First(chunk) if first.0 == 0 => Some((ChunkIndex(0), chunk)),
+        Payload::First(_) | Payload::Nothing | Payload::List | Payload::Device(_) => None,
+    };
+    let list = list.into_iter().flat_map(move |list| list.iter_from(first.0));
+    inline.into_iter().chain(list.map(|(index, chunk)| (ChunkIndex(index), *chunk)))
+}
 
 impl Namespace {
     /// A regular file's inode.
@@ -35,30 +50,29 @@ impl Namespace {
         inode: &Inode,
         first: ChunkIndex,
     ) -> impl Iterator<Item = (ChunkIndex, ChunkId)> + use<'_> {
-        let inline = match inode.payload {
-            Payload::First(chunk) if first.0 == 0 => Some((ChunkIndex(0), chunk)),
-            Payload::First(_) | Payload::Nothing | Payload::List | Payload::Device(_) => None,
-        };
-        let list = self.chunk_lists.get(ino.0).into_iter().flat_map(move |list| list.iter_from(first.0));
-        inline.into_iter().chain(list.map(|(index, chunk)| (ChunkIndex(index), *chunk)))
+        // A snapshot excludes the chunks of uncommitted writes.
+        let end = ino.is_in_snapshot().then(|| self.chunk_size.chunks_for(inode.size));
+        stored_chunks(inode, self.list_of(ino), first)
+            .take_while(move |(index, _)| end.is_none_or(|end| index.0 < end))
     }
 
     pub(crate) fn allocated_chunks(&self, ino: Ino, inode: &Inode) -> u64 {
         match inode.payload {
             Payload::Nothing | Payload::Device(_) => 0,
             Payload::First(_) => 1,
-            Payload::List => self.chunk_lists.get(ino.0).map_or(0, |list| list.len()),
+            Payload::List => self.list_of(ino).map_or(0, |list| list.len()),
         }
     }
 
     /// Bytes that the file's chunks hold below its size, in whole blocks; what they can hold, where that is not known.
     pub(crate) fn allocated_bytes(&self, ino: Ino, inode: &Inode) -> u64 {
-        let each = self.chunk_size.blocks();
-        let mut blocks = self.allocated_chunks(ino, inode) * u64::from(each) - self.filled.holes(ino, each);
+        let (each, filled) = (self.chunk_size.blocks(), self.blocks_of(ino));
+        let mut blocks = self.allocated_chunks(ino, inode) * u64::from(each)
+            - filled.map_or(0, |filled| filled.holes(each));
         // Chunks behind the last byte are few: allocated, and not yet committed to.
         let (last, _) = self.chunk_size.locate(inode.size);
-        for (index, _) in self.chunks_from(ino, inode, last) {
-            let counted = self.filled.get(ino, index).unwrap_or(each);
+        for (index, _) in stored_chunks(inode, self.list_of(ino), last) {
+            let counted = filled.and_then(|filled| filled.get(index)).unwrap_or(each);
             blocks -= u64::from(counted.saturating_sub(self.blocks_below(inode.size, index)));
         }
         blocks * u64::from(BLOCK_SIZE)

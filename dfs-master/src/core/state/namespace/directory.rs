@@ -4,6 +4,7 @@
 //! cookie however the directory changes, and a listing that resumes from a cookie neither repeats nor skips an entry
 //! that existed throughout. Cookies are at least 128 and below 2^63; 0 to 2 are reserved for the start, `.` and `..`.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
@@ -69,6 +70,12 @@ fn record(ino: Ino, kind: FileKind, name: &[u8]) -> Vec<u8> {
 fn first_cookie(name: &[u8]) -> u64 {
     let hash = xxh3_64_with_seed(name, SEED) >> (u64::BITS - 56);
     hash.max(1) << SAME_HASH_BITS
+}
+
+/// Returns the cookies that an entry with this name can have.
+pub(super) fn cookies_of(name: &[u8]) -> RangeInclusive<u64> {
+    let first = first_cookie(name);
+    first..=first | ((1 << SAME_HASH_BITS) - 1)
 }
 
 /// Where an entry is.

@@ -45,7 +45,7 @@ pub(crate) struct Inode {
     pub(crate) btime: Timespec,
     /// Whether the table of attributes has an entry.
     pub(crate) xattrs: bool,
-    /// A directory that names this inode; with several links the latest one made, which may be gone.
+    /// A directory that names this inode, or the last one that did. [`super::links`] has the others.
     pub(crate) parent: Ino,
     pub(crate) payload: Payload,
 }

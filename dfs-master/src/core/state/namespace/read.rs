@@ -4,11 +4,12 @@ use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::{
     Attr, DirEntry, FileKind, InodeFlags, LinkTarget, Listing, Name, READDIR_MAX, XattrNames, XattrValue,
 };
+use dfs_proto::protect::{SNAPSHOTS_DIR, USAGE_XATTR, Usage};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, NAME_MAX};
 
 use super::xattr::Space;
-use super::{Caller, Directory, Inode, Namespace, SEARCH};
+use super::{Caller, Directory, Inode, Namespace, SEARCH, snapshots_dir};
 
 /// What a directory shows as its size, as ext4 does for a small one: its entries are not in any block.
 const DIR_SIZE: u64 = 4096;
@@ -35,14 +36,23 @@ impl Namespace {
     pub fn lookup(&self, parent: Ino, name: &[u8], by: &Caller) -> Result<Attr, Status> {
         check_name(name)?;
         self.may(by, parent, &self.dir(parent)?, SEARCH)?;
-        let (ino, _) = self.child(parent, name).ok_or(Status::NotFound)?;
-        self.getattr(ino)
+        let has_snapshots = || self.snapshots.listed(parent).next().is_some();
+        match self.child(parent, name) {
+            Some((ino, _)) => self.getattr(ino),
+            None if name == SNAPSHOTS_DIR && has_snapshots() => self.getattr(snapshots_dir(parent)),
+            None => Err(Status::NotFound),
+        }
     }
 
     /// What a name stands for, whoever asks.
     #[must_use]
     pub fn child(&self, parent: Ino, name: &[u8]) -> Option<(Ino, FileKind)> {
-        self.directories.get(parent.0)?.find(name).map(|entry| (entry.ino, entry.kind))
+        let entry = if parent.is_in_snapshot() {
+            self.snapshot_child(parent, name)
+        } else {
+            self.directories.get(parent.0)?.find(name)
+        };
+        entry.map(|entry| (entry.ino, entry.kind))
     }
 
     /// An inode's attributes.
@@ -101,7 +111,7 @@ impl Namespace {
     /// `Invalid` for what is no symlink, `Stale`.
     pub fn readlink(&self, ino: Ino) -> Result<LinkTarget, Status> {
         self.inode(ino)?;
-        let target = self.symlinks.get(ino.0).ok_or(Status::Invalid)?;
+        let target = self.target_of(ino).ok_or(Status::Invalid)?;
         Ok(LinkTarget { target: Name::from(&target[..]) })
     }
 
@@ -112,14 +122,12 @@ impl Namespace {
     pub fn readdir(&self, dir: Ino, cookie: u64, max: u32, plus: bool) -> Result<Listing, Status> {
         let inode = self.dir(dir)?;
         // An orphan's parent may be gone before it.
-        let parent = if self.inodes.contains(inode.parent) { inode.parent } else { Ino::ROOT };
+        let parent = if self.inode(inode.parent).is_ok() { inode.parent } else { Ino::ROOT };
         let mut listing = Listing { parent, entries: Vec::new(), end: true };
-        let Some((directory, from)) = self.directories.get(dir.0).zip(cookie.checked_add(1)) else {
-            return Ok(listing);
-        };
+        let Some(from) = cookie.checked_add(1) else { return Ok(listing) };
         let max = max.clamp(1, READDIR_MAX) as usize;
-        listing.entries.reserve(usize::try_from(directory.len()).map_or(max, |len| len.min(max)));
-        for entry in directory.from(from) {
+        listing.entries.reserve(usize::try_from(self.entry_count(dir)?).map_or(max, |len| len.min(max)));
+        for entry in self.entries(dir, from) {
             if listing.entries.len() == max {
                 listing.end = false;
                 break;
@@ -135,7 +143,7 @@ impl Namespace {
         Ok(listing)
     }
 
-    /// How many entries a directory has.
+    /// Returns how many entries a live directory has.
     ///
     /// # Errors
     /// `NotDir`, `Stale`.
@@ -150,11 +158,18 @@ impl Namespace {
     /// `NoData`; `NotSupported`, `Range`, `Invalid` for what is no attribute's name; `Stale`.
     pub fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<XattrValue, Status> {
         let inode = self.inode(ino)?;
+        if name == USAGE_XATTR {
+            let Usage { inodes, length, bytes, trash_inodes, trash_bytes } = self.usage(ino)?;
+            let live = format!("bytes={bytes} length={length} inodes={inodes}");
+            return Ok(XattrValue {
+                value: format!("{live} trash_bytes={trash_bytes} trash_inodes={trash_inodes}").into(),
+            });
+        }
         Space::of(name)?;
         if !inode.xattrs {
             return Err(Status::NoData);
         }
-        let value = self.xattrs.get(ino.0).and_then(|all| all.get(name)).ok_or(Status::NoData)?;
+        let value = self.xattrs_of(ino).and_then(|all| all.get(name)).ok_or(Status::NoData)?;
         Ok(XattrValue { value: Name::from(&value[..]) })
     }
 
@@ -164,23 +179,28 @@ impl Namespace {
     /// `Stale`.
     pub fn listxattr(&self, ino: Ino) -> Result<XattrNames, Status> {
         self.inode(ino)?;
-        let names = self.xattrs.get(ino.0).into_iter().flat_map(|all| all.keys()).map(|name| &name[..]);
+        let names = self.xattrs_of(ino).into_iter().flat_map(|all| all.keys()).map(|name| &name[..]);
         Ok(XattrNames { names: names.filter(|name| *name != InodeFlags::XATTR).map(Name::from).collect() })
     }
 
-    /// The path from the root, beginning with `/`; `None` for an inode without a name, or whose latest
-    /// link was removed while others stay. It searches each directory on the way: for tools.
+    /// Returns the path from the root, beginning with `/`; `None` for an inode without a name. It searches each
+    /// directory on the way, so only tools use it.
     #[must_use]
     pub fn path_of(&self, ino: Ino) -> Option<Vec<u8>> {
         let mut parts: Vec<&[u8]> = Vec::new();
         let mut at = ino;
         while at != Ino::ROOT {
             // Deeper than there are directories would be a ring, which no command makes.
-            if parts.len() as u64 > self.directory_count {
+            if parts.len() as u64 > self.directory_count + self.saved_versions() + 2 {
                 return None;
             }
             let parent = self.inode(at).ok()?.parent;
-            parts.push(self.directories.get(parent.0)?.from(0).find(|entry| entry.ino == at)?.name);
+            let is_virtual = at == snapshots_dir(parent);
+            parts.push(if is_virtual {
+                SNAPSHOTS_DIR
+            } else {
+                self.entries(parent, 0).find(|it| it.ino == at)?.name
+            });
             at = parent;
         }
         if parts.is_empty() {

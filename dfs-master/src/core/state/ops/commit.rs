@@ -41,12 +41,17 @@ pub(super) fn check_epoch(ns: &Namespace, ino: Ino, inode: &Inode, epoch: SizeEp
 }
 
 impl Commit {
+    /// Returns whether it changes more than atime.
+    pub(super) fn writes(&self) -> bool {
+        self.size_at_least.is_some() || self.mtime.is_some() || self.clear_privileges
+    }
+
     /// The inode as it will be.
     pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
         for time in [self.atime, self.mtime].into_iter().flatten().chain([SetTime::At(self.now)]) {
             check_time(self.resolve(time))?;
         }
-        let writes = self.size_at_least.is_some() || self.mtime.is_some() || self.clear_privileges;
+        let writes = self.writes();
         let mut inode = if writes { ns.file(self.ino)? } else { ns.inode(self.ino)? };
         if let Some(atime) = self.atime {
             inode.atime = self.resolve(atime);

@@ -12,7 +12,7 @@ const PROTECTED: InodeFlags = InodeFlags::PROTECTED;
 
 impl Namespace {
     pub(crate) fn flags(&self, ino: Ino) -> InodeFlags {
-        let value = self.xattrs.get(ino.0).and_then(|all| all.get(InodeFlags::XATTR));
+        let value = self.xattrs_of(ino).and_then(|all| all.get(InodeFlags::XATTR));
         value.and_then(|value| InodeFlags::from_value(value)).unwrap_or_default()
     }
 

@@ -2,6 +2,7 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
+use dfs_proto::protect::{Limit, Schedule, Subject};
 use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +29,14 @@ impl FreeInodes {
             ns.symlinks.remove(ino.0);
             ns.xattrs.remove(ino.0);
             ns.goals.remove(*ino);
+            ns.subtrees.marks.remove(ino.0);
             ns.intents.remove(ino);
+            if inode.kind == FileKind::Dir {
+                ns.totals.dirs.remove(ino.0);
+                ns.set_quota(Subject::Directory(*ino), Limit::default());
+                ns.trash.set_retention(*ino, None);
+                ns.snapshots.set_schedule(*ino, Schedule::default());
+            }
             ns.inodes.remove(*ino);
             inos.push(*ino);
         }

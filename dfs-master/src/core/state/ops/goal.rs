@@ -20,7 +20,7 @@ impl SetGoal {
             return Err(Status::Invalid);
         }
         for ino in &self.inos {
-            if ns.inode(*ino).is_ok_and(|inode| has_goal(inode.kind)) {
+            if ns.inodes.get(*ino).is_some_and(|inode| has_goal(inode.kind)) {
                 ns.goals.set(*ino, self.goal);
             }
         }

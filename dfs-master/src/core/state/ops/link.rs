@@ -6,8 +6,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{LINK_MAX, Timespec};
 use serde::{Deserialize, Serialize};
 
-use super::node::check_new_name;
-use crate::core::state::namespace::{Caller, Inode, Namespace, check_time};
+use super::node::{add_name, check_new_name};
+use crate::core::state::namespace::{Caller, Namespace, check_time};
 
 /// Gives an inode another name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -20,8 +20,8 @@ pub struct Link {
 }
 
 impl Link {
-    /// Returns the inode as it will be. `unnamed`: an inode without links is accepted.
-    pub(super) fn check(&self, ns: &Namespace, unnamed: bool) -> Result<Inode, Status> {
+    /// `unnamed`: an inode without links is accepted.
+    pub(super) fn check(&self, ns: &Namespace, unnamed: bool) -> Result<(), Status> {
         check_time(self.now)?;
         let inode = ns.inode(self.ino)?;
         check_new_name(ns, self.parent, &self.name, &self.by)?;
@@ -31,18 +31,13 @@ impl Link {
         match inode.nlink {
             0 if !unnamed => Err(Status::NotFound),
             LINK_MAX.. => Err(Status::TooManyLinks),
-            nlink => Ok(Inode { nlink: nlink + 1, ctime: self.now, parent: self.parent, ..inode }),
+            _ => Ok(()),
         }
     }
 
     pub(super) fn apply(&self, ns: &mut Namespace, unnamed: bool) -> Result<Attr, Status> {
-        let inode = self.check(ns, unnamed)?;
-        if unnamed {
-            ns.orphans.remove(self.ino.0);
-        }
-        ns.inodes.set(self.ino, &inode);
-        ns.entries_mut(self.parent, |entries| entries.insert(&self.name, self.ino, inode.kind));
-        ns.update(self.parent, |dir| dir.touch(self.now));
-        Ok(ns.attr(self.ino, &inode))
+        self.check(ns, unnamed)?;
+        add_name(ns, self.ino, self.parent, &self.name, self.now);
+        ns.getattr(self.ino)
     }
 }

@@ -1,9 +1,9 @@
 //! Creates an inode with its first name. Shared by `create`, `mkdir`, `mknod` and `symlink`.
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, FileKind, NewMode};
+use dfs_proto::meta::{Attr, FileKind, InodeFlags, NewMode};
 use dfs_proto::status::Status;
-use dfs_proto::units::Timespec;
+use dfs_proto::units::{LINK_MAX, Timespec};
 
 use crate::core::state::namespace::{
     Caller, INO_END, Inode, MODE_MASK, Namespace, Payload, S_ISGID, S_IXGRP, SEARCH, WRITE, Xattrs,
@@ -52,6 +52,34 @@ pub(super) fn may_add(
         Some(entries) if entries.free_cookie(name).is_none() => Err(Status::NoSpace),
         Some(_) | None => Ok(()),
     }
+}
+
+/// Checks that `inode` can get this name, apart from the caller's permissions and quotas.
+pub(super) fn check_placement(ns: &Namespace, parent: Ino, name: &[u8], inode: &Inode) -> Result<(), Status> {
+    ns.live_dir(parent).map_err(|status| if status == Status::Stale { Status::NotFound } else { status })?;
+    let dir = check_new_name(ns, parent, name, &Caller::default())?;
+    ns.forbid(parent, InodeFlags::IMMUTABLE)?;
+    let is_full = if inode.kind == FileKind::Dir { dir.nlink == u32::MAX } else { inode.nlink >= LINK_MAX };
+    if is_full { Err(Status::TooManyLinks) } else { Ok(()) }
+}
+
+/// Gives an existing inode a name. A directory must not have one yet.
+pub(super) fn add_name(ns: &mut Namespace, ino: Ino, parent: Ino, name: &[u8], now: Timespec) {
+    let Some(mut inode) = ns.inodes.get(ino) else { return };
+    let is_dir = inode.kind == FileKind::Dir;
+    if is_dir {
+        (inode.nlink, inode.parent) = (2, parent);
+    } else {
+        ns.add_link(ino, &mut inode, parent);
+    }
+    inode.ctime = now;
+    ns.orphans.remove(ino.0);
+    ns.inodes.set(ino, &inode);
+    ns.edit_entry(parent, name, |entries| entries.insert(name, ino, inode.kind));
+    ns.update(parent, |dir| {
+        dir.touch(now);
+        dir.nlink += u32::from(is_dir);
+    });
 }
 
 impl NewNode<'_> {
@@ -103,6 +131,7 @@ impl NewNode<'_> {
             ns.xattrs.insert(ino.0, ns.alike.share(lists));
         }
         ns.inodes.set(ino, inode);
+        ns.subtrees.inherit(ino, self.parent);
         if has_goal(self.kind) {
             let goal = ns.goals.get(self.parent);
             ns.goals.set(ino, goal);
@@ -113,7 +142,7 @@ impl NewNode<'_> {
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
         let (inode, lists) = self.check(ns)?;
         let ino = self.store(ns, &inode, lists);
-        ns.entries_mut(self.parent, |entries| entries.insert(self.name, ino, self.kind));
+        ns.edit_entry(self.parent, self.name, |entries| entries.insert(self.name, ino, self.kind));
         let is_dir = self.kind == FileKind::Dir;
         ns.directory_count += u64::from(is_dir);
         ns.update(self.parent, |dir| {

@@ -2,10 +2,12 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Removed};
+use dfs_proto::protect::{Cause, TRASH_KEEP_DEFAULT_S};
 use dfs_proto::status::Status;
-use dfs_proto::units::Timespec;
 
-use crate::core::state::namespace::{Caller, Directory, Inode, Namespace, SEARCH, check_name};
+use crate::core::state::namespace::{
+    Caller, Directory, Inode, Label, Namespace, Removal, SEARCH, check_name,
+};
 
 /// An entry with both its ends.
 #[derive(Clone, Copy)]
@@ -31,31 +33,45 @@ impl Victim {
         Ok(Victim { dir, ino, inode })
     }
 
-    /// Whether nothing stands in the way of the inode losing this name: a directory must be empty.
+    /// Checks that a directory has neither entries nor snapshots.
     pub(super) fn check_empty(&self, ns: &Namespace) -> Result<(), Status> {
-        if ns.directories.get(self.ino.0).is_none_or(Directory::is_empty) {
-            Ok(())
-        } else {
+        let has_entries = !ns.directories.get(self.ino.0).is_none_or(Directory::is_empty);
+        if has_entries || ns.snapshots.listed(self.ino).next().is_some() {
             Err(Status::NotEmpty)
+        } else {
+            Ok(())
         }
     }
 }
 
-/// An inode has lost a name; with its last one it becomes an orphan. The parent's entry and links are the
-/// caller's to change.
-pub(super) fn lose_name(ns: &mut Namespace, ino: Ino, mut inode: Inode, now: Timespec) -> Removed {
-    inode.nlink = match inode.kind {
-        FileKind::Dir => 0,
-        FileKind::File
-        | FileKind::Symlink
-        | FileKind::Fifo
-        | FileKind::Socket
-        | FileKind::BlockDev
-        | FileKind::CharDev => inode.nlink.saturating_sub(1),
-    };
-    inode.ctime = now;
+/// Removes the victim's entry from its directory.
+pub(super) fn remove_name(ns: &mut Namespace, victim: Victim, name: &[u8], removal: Removal) -> Removed {
+    ns.edit_entry(removal.parent, name, |entries| entries.remove(name));
+    ns.update(removal.parent, |dir| {
+        dir.touch(removal.now);
+        dir.nlink = dir.nlink.saturating_sub(u32::from(victim.is_dir()));
+    });
+    lose_name(ns, victim, name, removal)
+}
+
+/// Updates an inode that has lost a name, and puts the name in the trash. If the trash is off, an inode without names
+/// becomes an orphan. The caller changes the directory.
+pub(super) fn lose_name(ns: &mut Namespace, victim: Victim, name: &[u8], removal: Removal) -> Removed {
+    let Victim { ino, mut inode, .. } = victim;
+    if victim.is_dir() {
+        inode.nlink = 0;
+    } else {
+        ns.drop_link(ino, &mut inode, removal.parent);
+    }
+    inode.ctime = removal.now;
     ns.inodes.set(ino, &inode);
-    if inode.nlink == 0 {
+    let keep_s = match ns.retention(removal.parent) {
+        0 if removal.cause == Cause::SnapshotRestore => TRASH_KEEP_DEFAULT_S,
+        keep_s => keep_s,
+    };
+    if keep_s > 0 {
+        ns.put_in_trash(ino, Label::Name(name.into()), removal, keep_s);
+    } else if inode.nlink == 0 && !ns.trash.holds(ino) {
         ns.orphans.insert(ino.0, ());
     }
     Removed { ino, nlink: inode.nlink }

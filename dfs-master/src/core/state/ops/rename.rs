@@ -2,13 +2,16 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Name, RenameMode, Renamed};
+use dfs_proto::protect::Cause;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
 use super::node::may_add;
 use super::removal::{Victim, lose_name};
-use crate::core::state::namespace::{Caller, Inode, Namespace, SEARCH, WRITE, check_name, check_time};
+use crate::core::state::namespace::{
+    Caller, Inode, Namespace, Removal, SEARCH, WRITE, check_name, check_time,
+};
 
 /// Moves a name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -117,12 +120,12 @@ impl Rename {
 
     fn move_name(&self, ns: &mut Namespace, source: Victim, target: Option<Victim>) -> Renamed {
         let (ino, kind) = (source.ino, source.inode.kind);
-        ns.entries_mut(self.new_parent, |entries| match target {
+        ns.edit_entry(self.new_parent, &self.new_name, |entries| match target {
             Some(_) => entries.replace(&self.new_name, ino, kind),
             None => entries.insert(&self.new_name, ino, kind),
         });
-        ns.entries_mut(self.parent, |entries| entries.remove(&self.name));
-        self.arrive(ns, ino, self.new_parent);
+        ns.edit_entry(self.parent, &self.name, |entries| entries.remove(&self.name));
+        self.arrive(ns, ino, self.parent, self.new_parent);
         let is_dir = u32::from(source.is_dir());
         ns.update(self.parent, |dir| {
             dir.touch(self.now);
@@ -133,17 +136,21 @@ impl Rename {
             dir.touch(self.now);
             dir.nlink = (dir.nlink + is_dir).saturating_sub(lost);
         });
-        let replaced = target.map(|target| lose_name(ns, target.ino, target.inode, self.now));
+        let removal =
+            Removal { parent: self.new_parent, cause: Cause::Replaced, now: self.now, uid: self.by.uid };
+        let replaced = target.map(|target| lose_name(ns, target, &self.new_name, removal));
         Renamed { ino, replaced }
     }
 
     fn exchange(&self, ns: &mut Namespace, source: Victim, target: Victim) -> Renamed {
-        ns.entries_mut(self.new_parent, |entries| {
+        ns.edit_entry(self.new_parent, &self.new_name, |entries| {
             entries.replace(&self.new_name, source.ino, source.inode.kind);
         });
-        ns.entries_mut(self.parent, |entries| entries.replace(&self.name, target.ino, target.inode.kind));
-        self.arrive(ns, source.ino, self.new_parent);
-        self.arrive(ns, target.ino, self.parent);
+        ns.edit_entry(self.parent, &self.name, |entries| {
+            entries.replace(&self.name, target.ino, target.inode.kind)
+        });
+        self.arrive(ns, source.ino, self.parent, self.new_parent);
+        self.arrive(ns, target.ino, self.new_parent, self.parent);
         let (gone, come) = (u32::from(source.is_dir()), u32::from(target.is_dir()));
         ns.update(self.parent, |dir| {
             dir.touch(self.now);
@@ -156,7 +163,8 @@ impl Rename {
         Renamed { ino: source.ino, replaced: None }
     }
 
-    fn arrive(&self, ns: &mut Namespace, ino: Ino, parent: Ino) {
+    fn arrive(&self, ns: &mut Namespace, ino: Ino, from: Ino, parent: Ino) {
+        ns.move_link(ino, from, parent);
         ns.update(ino, |inode| {
             inode.ctime = self.now;
             inode.parent = parent;

@@ -57,7 +57,7 @@ impl Share {
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<NsOutcome, Status> {
         let mut inode = self.check(ns)?;
         let there = ns.chunk_at(self.ino, self.index)?;
-        let filled = ns.filled.get(self.from, self.from_index);
+        let filled = ns.filled_at(self.from, self.from_index);
         if there.is_some() {
             ns.take_chunk(self.ino, &mut inode, self.index);
         }

@@ -152,6 +152,9 @@ impl Truncate {
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<NsOutcome, Status> {
         let inode = self.check(ns)?;
+        if self.size == 0 {
+            ns.keep_contents(self.ino, self.now, self.by.caller.uid);
+        }
         Ok(ns.set_size(self.ino, inode, self.size, self.now))
     }
 }

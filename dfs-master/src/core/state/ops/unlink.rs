@@ -2,12 +2,13 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Name, Removed};
+use dfs_proto::protect::Cause;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
-use super::removal::{Victim, lose_name};
-use crate::core::state::namespace::{Caller, Namespace, check_time};
+use super::removal::{Victim, remove_name};
+use crate::core::state::namespace::{Caller, Namespace, Removal, check_time};
 
 /// Removes a name of anything but a directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -27,8 +28,7 @@ impl Unlink {
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Removed, Status> {
         let victim = self.check(ns)?;
-        ns.entries_mut(self.parent, |entries| entries.remove(&self.name));
-        ns.update(self.parent, |dir| dir.touch(self.now));
-        Ok(lose_name(ns, victim.ino, victim.inode, self.now))
+        let removal = Removal { parent: self.parent, cause: Cause::Deleted, now: self.now, uid: self.by.uid };
+        Ok(remove_name(ns, victim, &self.name, removal))
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn apply(rename: &Rename, ns: &mut Namespace) -> Result<Renamed, Stat
     let renamed = rename.apply(ns)?;
     if let Some(inode) = whiteout {
         let ino = node(rename).store(ns, &inode, None);
-        ns.entries_mut(rename.parent, |entries| entries.insert(&rename.name, ino, inode.kind));
+        ns.edit_entry(rename.parent, &rename.name, |entries| entries.insert(&rename.name, ino, inode.kind));
     }
     Ok(renamed)
 }

@@ -68,8 +68,18 @@ impl NamespaceReader {
     /// # Errors
     /// When blocks are missing.
     pub fn finish(self) -> Result<Namespace, LoadError> {
+        let mut namespace = self.finish_uncounted()?;
+        namespace.recount();
+        Ok(namespace)
+    }
+
+    /// Like [`NamespaceReader::finish`], for a caller that loads the trash and then recounts.
+    pub(crate) fn finish_uncounted(self) -> Result<Namespace, LoadError> {
         match self.namespace {
-            Some(namespace) if self.complete => Ok(namespace),
+            Some(mut namespace) if self.complete => {
+                namespace.index_links();
+                Ok(namespace)
+            }
             Some(_) | None => Err(LoadError::Damaged { block: self.blocks, what: "blocks are missing" }),
         }
     }

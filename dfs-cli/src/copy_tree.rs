@@ -1,0 +1,63 @@
+//! Drives the master's batched copy from a snapshot, for `dfs clone` and `dfs snapshot restore`.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{bail, ensure};
+use dfs_proto::protect::{CopyProgress, CopyTree};
+use dfs_proto::security::random_bytes;
+use dfs_proto::words::path_in_words;
+
+use crate::connect::Line;
+use crate::output::{counted, from_root, print_json, say};
+use crate::progress::Progress;
+
+/// Returns the token by which the master recognises a repeated request.
+pub(crate) fn new_token() -> anyhow::Result<u64> {
+    Ok(u64::from_le_bytes(random_bytes()?))
+}
+
+/// Runs batches until the copy is complete or `interrupted` is set. Adds their counts to `total`.
+pub(crate) fn run(
+    line: &Line,
+    request: &mut CopyTree,
+    total: &mut CopyProgress,
+    interrupted: &AtomicBool,
+) -> anyhow::Result<()> {
+    let progress = Progress::show("copying");
+    while !total.done {
+        ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
+        let batch = line.call(request)?;
+        request.exclusive = false;
+        total.done = batch.done;
+        total.created += batch.created;
+        total.removed += batch.removed;
+        total.skipped += batch.skipped;
+        total.first_skipped = total.first_skipped.take().or(batch.first_skipped);
+        progress.say(format!("{} created", counted(total.created, "entry", "entries")));
+    }
+    Ok(())
+}
+
+/// Prints the result, and fails if entries were skipped.
+pub(crate) fn report(total: &CopyProgress, json: bool, summary: &str) -> anyhow::Result<()> {
+    let CopyProgress { created, removed, skipped, first_skipped, .. } = total;
+    if json {
+        print_json(&serde_json::json!({
+            "created": created,
+            "removed": removed,
+            "skipped": skipped,
+            "first_skipped": first_skipped.as_ref().map(|path| path_in_words(path)),
+        }))?;
+    } else {
+        say!("{summary}");
+    }
+    if *skipped > 0 {
+        let first = first_skipped.as_ref().map(|path| format!(" (first: {})", from_root(path)));
+        let (skipped, first) = (counted(*skipped, "entry", "entries"), first.unwrap_or_default());
+        bail!(
+            "skipped {skipped}{first}: you may not read or replace them, they are immutable, or they are directories \
+             with snapshots of their own"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The credentials of a dev cluster. Each chunk server and the mount has its own default location, so that the machine's
+//! credentials never affect it. In a secure cluster, a process without a valid credential joins before it starts.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use dfs_proto::conn::MasterList;
+use dfs_proto::security::{Blob, CreateToken, Mode, PrincipalRole, Squash, Token, TokenSecret};
+
+use super::masters::master_dirs;
+use super::{Cluster, SPEC};
+use crate::dev::member::Member;
+use crate::master_dir::{MasterDir, authority_of};
+use crate::output::shown;
+
+const ADMIN: &str = "admin.credential";
+/// A token is used at once.
+const TOKEN_LIFETIME_S: u64 = 60;
+
+/// Returns the admin credential of the dev cluster in `dir`, if it has one. `dfs secure` leaves its credentials in a
+/// master's directory, and those are newer.
+pub(crate) fn admin_credential(dir: &Path) -> Option<PathBuf> {
+    let authority = dir.join(SPEC).exists().then(|| authority(dir)).flatten()?;
+    let mut paths = master_dirs(dir).map(|master| master.files().admin_credential()).chain([dir.join(ADMIN)]);
+    paths.find(|path| authority_of(path).as_ref() == Some(&authority))
+}
+
+fn authority(dir: &Path) -> Option<Blob> {
+    master_dirs(dir).find_map(|master| master.authority())
+}
+
+impl Cluster {
+    pub(crate) fn admin_credential(&self) -> Option<PathBuf> {
+        admin_credential(&self.dir)
+    }
+
+    /// Moves a new cluster's admin credential to the top, where it survives the loss of the first master.
+    pub(super) fn adopt_admin_credential(&self, first: &MasterDir) -> anyhow::Result<()> {
+        let created = first.files().admin_credential();
+        std::fs::rename(&created, self.dir.join(ADMIN))
+            .with_context(|| format!("cannot move {}", shown(&created)))
+    }
+
+    /// Returns the directory of a process's default credentials.
+    pub(super) fn state_dir(&self, member: Member) -> PathBuf {
+        self.dir.join("credentials").join(member.to_string())
+    }
+
+    /// Returns where a process looks for its credential.
+    pub(crate) fn credential(&self, member: Member) -> PathBuf {
+        match role(member) {
+            PrincipalRole::Master => self.data(member).files().credential(),
+            role => self.state_dir(member).join(format!("{role}.credential")),
+        }
+    }
+
+    /// Joins a process if the cluster is secure and it has no credential of the current CA. During a conversion, that is
+    /// left to the user. A new master always joins, because it could not reach the others otherwise.
+    pub(super) fn enrol(&self, member: Member) -> anyhow::Result<()> {
+        let path = self.credential(member);
+        let Some(authority) = authority(&self.dir) else { return Ok(()) };
+        if authority_of(&path) == Some(authority) {
+            return Ok(());
+        }
+        let failed = || format!("cannot get a credential for {member}");
+        let line = self.target()?.line(None).with_context(failed)?;
+        if !self.spec.secure && !member.is_master() && crate::secure::report(&line)?.mode != Mode::Secure {
+            return Ok(());
+        }
+        let (role, secret) = (role(member), TokenSecret::generate()?);
+        let request = CreateToken {
+            hash: secret.hash(),
+            role,
+            name: None,
+            uses: 1,
+            lifetime_s: TOKEN_LIFETIME_S,
+            path: None,
+            read_only: false,
+            squash: Squash::None,
+        };
+        let created = crate::token::create::log(&line, &request).with_context(failed)?;
+        let token = Token {
+            role,
+            cluster: created.cluster,
+            authority: created.authority,
+            secret,
+            masters: Vec::new(),
+        };
+        let masters = MasterList::parse(&self.master_addr()?)?;
+        crate::join::enrol(&token, &masters, &member.to_string(), &path).map(drop).with_context(failed)
+    }
+}
+
+fn role(member: Member) -> PrincipalRole {
+    match member {
+        Member::Master | Member::GroupMaster(_) => PrincipalRole::Master,
+        Member::Server(_) => PrincipalRole::ChunkServer,
+        Member::Mount => PrincipalRole::Client,
+    }
+}

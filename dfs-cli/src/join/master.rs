@@ -1,0 +1,105 @@
+//! `dfs join` with a master token. It gives an existing member its credential, or adds a new member to the group.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, bail, ensure};
+use dfs_auth::MasterFiles;
+use dfs_auth::paths::MASTER_DATA;
+use dfs_proto::conn::MasterList;
+use dfs_proto::security::{Fingerprint, Token};
+
+use super::{Args, advise_owner, already_joined, enrol, show};
+use crate::connect::{Target, host_name};
+use crate::discover::LocalMaster;
+use crate::master_dir::MasterDir;
+use crate::output::{say, shown};
+
+pub(super) fn run(target: &Target, token: &Token, masters: &MasterList, args: &Args) -> anyhow::Result<()> {
+    let dir = directory(token, args.data.as_deref())?;
+    let (at, path) = (shown(&dir.0), dir.files().credential());
+    let is_member = match dir.cluster()? {
+        Some(own) if own != token.cluster => {
+            bail!(
+                "{at} belongs to cluster {own}, but the token is for cluster {}; check --data",
+                token.cluster
+            )
+        }
+        own => own.is_some(),
+    };
+    if is_member {
+        ensure!(
+            args.advertise.is_none(),
+            "{at} is already a member; set `advertise` in the master's configuration"
+        );
+    } else {
+        check_unused(&dir)?;
+    }
+    // An earlier attempt may have used the token, and then failed to register the member.
+    let is_resumed = !is_member
+        && !args.force
+        && dir.authority().is_some_and(|root| Fingerprint::of(&root.0) == token.authority);
+    ensure!(is_resumed || args.force || !path.exists(), already_joined(&path));
+    let program = (!is_member).then(|| crate::dev::find("dfs-master")).transpose()?;
+
+    let name = args.name.clone().unwrap_or_else(host_name);
+    let stored = if is_resumed { dir.files().keyring()?.identity() } else { None };
+    let identity = stored.map_or_else(|| enrol(token, masters, &name, &path), Ok)?;
+    let next = match program {
+        Some(program) => register(&program, &dir, masters, &name, args)?,
+        None => "A running master switches to it by itself.".to_owned(),
+    };
+    show(target, &identity, &path, masters)?;
+    if !target.json {
+        say!("{next}");
+        advise_owner(&path, "dfs-master");
+        say!("To run `dfs` on this machine while another master leads, also join with an admin token.");
+    }
+    Ok(())
+}
+
+/// Returns `data`, or else the directory of the running master that has yet to join, or else the packaged one.
+fn directory(token: &Token, data: Option<&Path>) -> anyhow::Result<MasterDir> {
+    if let Some(data) = data {
+        return Ok(MasterDir(data.to_owned()));
+    }
+    let mut running: Vec<_> = LocalMaster::all().into_iter().map(|master| master.dir).collect();
+    running.retain(|dir| dir.cluster().is_ok_and(|own| own == Some(token.cluster)));
+    ensure!(running.len() < 2, "several masters of this cluster run on this machine; select one with --data");
+    Ok(running.pop().unwrap_or_else(|| MasterDir(MASTER_DATA.into())))
+}
+
+/// Fails if the directory holds anything but the remains of an interrupted join.
+fn check_unused(dir: &MasterDir) -> anyhow::Result<()> {
+    const OWN: [&str; 6] = [MasterFiles::DIR, ".lock", "member.json", "log", "snapshot", "lost+found"];
+    for entry in std::fs::read_dir(&dir.0).into_iter().flatten().flatten() {
+        let name = shown(entry.file_name());
+        ensure!(
+            OWN.contains(&name.as_str()) || name.ends_with(".tmp"),
+            "{} is not empty (it contains {name}), and the token was not used; choose an empty directory with --data",
+            shown(&dir.0)
+        );
+    }
+    Ok(())
+}
+
+/// Runs `dfs-master join`, and returns its advice.
+fn register(
+    program: &Path,
+    dir: &MasterDir,
+    masters: &MasterList,
+    name: &str,
+    args: &Args,
+) -> anyhow::Result<String> {
+    let mut master = Command::new(program);
+    master.args(["join", &format!("--master={masters}"), &format!("--name={name}"), "--data"]).arg(&dir.0);
+    master.args(args.advertise.as_ref().map(|address| format!("--advertise={address}")));
+    let output = master.stdin(Stdio::null()).output().context("cannot start dfs-master")?;
+    let [said, complaint] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    ensure!(
+        output.status.success(),
+        "{}; the credential is stored, so repeat this command with the same token once that is solved",
+        complaint.trim().trim_start_matches("dfs-master: ")
+    );
+    Ok(said.trim().to_owned())
+}

@@ -1,0 +1,228 @@
+//! `dfs quota`: shows and sets the limits of directories, users and groups.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use anyhow::Context;
+use clap::{ArgGroup, Subcommand};
+use dfs_proto::protect::{Limit, ListQuotas, QuotaReport, SetQuota, Subject};
+use dfs_proto::words::path_in_words;
+
+use crate::connect::{Line, Target};
+use crate::location::Resolver;
+use crate::output::{Table, Tone, bytes, from_root, print_json, say, shown, warn};
+use crate::{accounts, mounts};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Set the limits of a directory, user or group. An omitted limit keeps its value
+    #[command(group(ArgGroup::new("limits").required(true).multiple(true)))]
+    Set {
+        #[command(flatten)]
+        subject: SubjectArgs,
+        /// Limit on allocated bytes, such as 10G. Replicas do not count
+        #[arg(long, group = "limits", value_name = "SIZE|none", value_parser = byte_limit)]
+        bytes: Option<Bound>,
+        /// Limit on the number of files, directories and other inodes, such as 5M
+        #[arg(long, group = "limits", value_name = "COUNT|none", value_parser = inode_limit)]
+        inodes: Option<Bound>,
+    },
+    /// Show usage and limits. For a directory, also show the quotas above it
+    Show(SubjectArgs),
+    /// Remove both limits
+    Remove(SubjectArgs),
+    /// List all quotas that you may see
+    List,
+}
+
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = false)]
+pub(crate) struct SubjectArgs {
+    /// A directory on a dfs mount
+    path: Option<PathBuf>,
+    /// A user name or ID
+    #[arg(long, value_parser = accounts::uid)]
+    user: Option<u32>,
+    /// A group name or ID
+    #[arg(long, value_parser = accounts::gid)]
+    group: Option<u32>,
+}
+
+/// A limit, or `none`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bound(Option<u64>);
+
+fn bound(text: &str, parse: impl Fn(&str) -> anyhow::Result<u64>) -> anyhow::Result<Bound> {
+    Ok(Bound(if text.eq_ignore_ascii_case("none") { None } else { Some(parse(text)?) }))
+}
+
+fn byte_limit(text: &str) -> anyhow::Result<Bound> {
+    bound(text, |text| Ok(dfs_proto::values::size(text, 1)?))
+}
+
+fn inode_limit(text: &str) -> anyhow::Result<Bound> {
+    bound(text, crate::values::count)
+}
+
+/// A subject and its master.
+struct Selected {
+    line: Rc<Line>,
+    subject: Subject,
+    label: String,
+}
+
+pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
+    match command {
+        Command::Set { subject, bytes, inodes } => set(target, &select(target, subject)?, *bytes, *inodes),
+        Command::Remove(subject) => {
+            set(target, &select(target, subject)?, Some(Bound(None)), Some(Bound(None)))
+        }
+        Command::Show(subject) => print(target, &select(target, subject)?.quotas()?),
+        Command::List => list(target),
+    }
+}
+
+fn select(target: &Target, args: &SubjectArgs) -> anyhow::Result<Selected> {
+    if let Some(path) = &args.path {
+        let location = Resolver::new(target).follow(path)?;
+        let subject = Subject::Directory(location.directory()?);
+        return Ok(Selected { line: location.line, subject, label: shown(path) });
+    }
+    let user = args.user.map(|uid| (Subject::User(uid), format!("user {}", accounts::user_name(uid))));
+    let group = args.group.map(|gid| (Subject::Group(gid), format!("group {}", accounts::group_name(gid))));
+    let (subject, label) = user.or(group).context("name a directory, --user or --group")?;
+    Ok(Selected { line: Rc::new(connect(target)?), subject, label })
+}
+
+/// Connects without a path. On a machine with several clusters, the working directory selects one.
+fn connect(target: &Target) -> anyhow::Result<Line> {
+    let here = Path::new(".");
+    target.line((target.master.is_none() && mounts::containing(here).is_ok()).then_some(here))
+}
+
+impl Selected {
+    /// Returns the subject's own quota first.
+    fn quotas(&self) -> anyhow::Result<Vec<QuotaReport>> {
+        let list = self.line.call(&ListQuotas::Of(self.subject));
+        Ok(list.with_context(|| format!("cannot read the quota of {}", self.label))?.quotas)
+    }
+}
+
+fn set(
+    target: &Target,
+    selected: &Selected,
+    bytes: Option<Bound>,
+    inodes: Option<Bound>,
+) -> anyhow::Result<()> {
+    let Selected { line, subject, label } = selected;
+    let mut quota = selected.quotas()?.into_iter().next().context("the master's reply lacks the quota")?;
+    let old = quota.limit;
+    quota.limit =
+        Limit { bytes: bytes.map_or(old.bytes, |new| new.0), inodes: inodes.map_or(old.inodes, |new| new.0) };
+    let request = SetQuota { subject: *subject, limit: quota.limit };
+    line.call(&request).with_context(|| format!("cannot change the quota of {label}"))?;
+    if quota.limit == Limit::default() && !target.json {
+        say!("{label} {}", if old == quota.limit { "has no quota" } else { "no longer has a quota" });
+        return Ok(());
+    }
+    print(target, std::slice::from_ref(&quota))?;
+    if is_full(&quota) {
+        warn(&format!("dfs: {label} is already at its limit; existing files stay, but nothing can be added"));
+    }
+    Ok(())
+}
+
+fn list(target: &Target) -> anyhow::Result<()> {
+    let (line, mut quotas, mut after) = (connect(target)?, Vec::new(), None);
+    loop {
+        let page = line.call(&ListQuotas::All { after }).context("cannot list the quotas")?;
+        quotas.extend(page.quotas);
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    if quotas.is_empty() && !target.json {
+        say!("No quotas. Set one with `dfs quota set PATH --bytes 10G`.");
+        return Ok(());
+    }
+    quotas.sort_by(|a, b| {
+        (a.path.is_empty(), &a.path, a.subject).cmp(&(b.path.is_empty(), &b.path, b.subject))
+    });
+    print(target, &quotas)
+}
+
+fn is_full(QuotaReport { limit, usage, .. }: &QuotaReport) -> bool {
+    limit.bytes.is_some_and(|most| usage.bytes >= most)
+        || limit.inodes.is_some_and(|most| usage.inodes >= most)
+}
+
+fn print(target: &Target, quotas: &[QuotaReport]) -> anyhow::Result<()> {
+    if target.json {
+        return print_json(&serde_json::json!({ "quotas": Vec::from_iter(quotas.iter().map(json)) }));
+    }
+    let mut table = Table::new(&["TYPE", "NAME", "USED", "LIMIT", "INODES", "LIMIT", "STATE"]);
+    for quota @ QuotaReport { limit, usage, .. } in quotas {
+        let (kind, name) = match quota.subject {
+            Subject::Directory(_) if quota.path.is_empty() => ("directory", "(above the export)".to_owned()),
+            Subject::Directory(_) => ("directory", from_root(&quota.path)),
+            Subject::User(uid) => ("user", accounts::user_name(uid)),
+            Subject::Group(gid) => ("group", accounts::group_name(gid)),
+        };
+        let (state, tone) = match (is_full(quota), *limit == Limit::default()) {
+            (true, _) => ("full", Tone::Bad),
+            (false, true) => ("no quota", Tone::Faint),
+            (false, false) => ("ok", Tone::Good),
+        };
+        let cells = [
+            kind.to_owned(),
+            name,
+            bytes(usage.bytes),
+            limit.bytes.map_or_else(|| "-".to_owned(), bytes),
+            usage.inodes.to_string(),
+            limit.inodes.map_or_else(|| "-".to_owned(), |most| most.to_string()),
+        ];
+        table.row(
+            cells.into_iter().map(|text| (text, Tone::Plain)).chain([(state.to_owned(), tone)]).collect(),
+        );
+    }
+    table.print();
+    Ok(())
+}
+
+fn json(quota: &QuotaReport) -> serde_json::Value {
+    let (kind, id, name) = match quota.subject {
+        Subject::Directory(ino) => {
+            ("directory", ino.0, (!quota.path.is_empty()).then(|| path_in_words(&quota.path)))
+        }
+        Subject::User(uid) => ("user", uid.into(), Some(accounts::user_name(uid))),
+        Subject::Group(gid) => ("group", gid.into(), Some(accounts::group_name(gid))),
+    };
+    serde_json::json!({
+        "type": kind,
+        "id": id,
+        "name": name,
+        "bytes": quota.usage.bytes,
+        "bytes_limit": quota.limit.bytes,
+        "inodes": quota.usage.inodes,
+        "inodes_limit": quota.limit.inodes,
+        "full": is_full(quota),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_binary_and_counts_are_decimal() {
+        assert_eq!(byte_limit("10G").unwrap().0, Some(10 << 30));
+        for (text, count) in [("0", 0), ("7", 7), ("20k", 20_000), ("1.5M", 1_500_000), ("5m", 5_000_000)] {
+            assert_eq!(inode_limit(text).unwrap().0, Some(count), "{text}");
+        }
+        assert_eq!(inode_limit("none").unwrap().0, None);
+        for text in ["", "M", "5MB", "5Mi", "1.5", "-1", "99999999999999G"] {
+            assert!(inode_limit(text).unwrap_err().to_string().contains("such as"), "{text}");
+        }
+    }
+}

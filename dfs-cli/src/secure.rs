@@ -1,0 +1,149 @@
+//! `dfs secure`: converts an open cluster, changes the protection of the data path, and recovers from a lost CA.
+
+mod begin;
+pub(crate) mod summary;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, bail, ensure};
+use clap::{Subcommand, ValueEnum};
+use dfs_proto::admin::{ClusterStatus, OrderReport};
+use dfs_proto::request::Request;
+use dfs_proto::security::{DataPath, Mode, SecurityReport, SetSecurity};
+
+use crate::connect::{Line, Target};
+use crate::offline::run_master;
+use crate::output::{print_json, say};
+use crate::progress::Progress;
+
+const TOO_OLD: &str = "this master's version does not support secure clusters; upgrade it";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Start converting an open cluster, without downtime. Run this on the leader's machine
+    ///
+    /// It creates the certificate authority (CA) and an admin credential. The cluster then serves machines with and
+    /// without a credential, and is not secure until `dfs secure finish`.
+    Begin {
+        /// The leader's data directory (default: that of the master that runs on this machine)
+        #[arg(long, value_name = "DIR")]
+        data: Option<PathBuf>,
+    },
+    /// End the conversion, and refuse machines without a credential from now on
+    Finish {
+        /// Finish even if some machines have not joined. They are disconnected
+        #[arg(long)]
+        force: bool,
+    },
+    /// Show or set the protection of file data on its way to and between chunk servers
+    DataPath {
+        /// The new setting. Connections to masters are always encrypted
+        protection: Option<Protection>,
+    },
+    /// Give a stopped master the cluster's saved CA. All credentials stay valid
+    Restore {
+        /// The master's data directory
+        #[arg(long, value_name = "DIR")]
+        data: PathBuf,
+        /// The file security/ca.key of a backup or of another master
+        #[arg(long, value_name = "FILE")]
+        ca: PathBuf,
+    },
+    /// Replace a lost or stolen CA. All credentials and tokens become invalid, so every machine must join again
+    Reset {
+        /// The master's data directory
+        #[arg(long, value_name = "DIR")]
+        data: PathBuf,
+        /// Confirm the reset
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Protection {
+    /// Encrypt file data (the default)
+    Encrypt,
+    /// Authenticate each connection, then send file contents and paths unprotected: they can be read and altered on the network path
+    AuthenticateOnly,
+}
+
+pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<ExitCode> {
+    let offline = |step: &str, options: &[&std::ffi::OsStr]| {
+        run_master(
+            target,
+            Progress::show("reading the metadata"),
+            |_| {},
+            |master| {
+                master.args(["secure", step]).args(options);
+                Ok(())
+            },
+        )
+    };
+    match command {
+        Command::Begin { data } => begin::run(target, data.as_deref()),
+        Command::Finish { force } => finish(target, *force).map(|()| ExitCode::SUCCESS),
+        Command::DataPath { protection } => data_path(target, *protection).map(|()| ExitCode::SUCCESS),
+        Command::Restore { data, ca } => {
+            offline("restore", &["--data".as_ref(), data.as_ref(), "--ca".as_ref(), ca.as_ref()])
+        }
+        Command::Reset { data, yes } => {
+            let mut options = vec!["--data".as_ref(), data.as_os_str()];
+            options.extend(yes.then_some(std::ffi::OsStr::new("--yes")));
+            offline("reset", &options)
+        }
+    }
+}
+
+fn finish(target: &Target, force: bool) -> anyhow::Result<()> {
+    let line = admin_line(target)?;
+    let notes = order(&line, &SetSecurity::Finish { force }).context("cannot finish the conversion")?;
+    if target.json {
+        return print_json(&report(&line)?);
+    }
+    say!("the cluster is secure: it refuses machines without a credential");
+    notes.iter().for_each(|note| say!("{note}"));
+    Ok(())
+}
+
+fn data_path(target: &Target, protection: Option<Protection>) -> anyhow::Result<()> {
+    let line = admin_line(target)?;
+    if let Some(protection) = protection {
+        let wanted = match protection {
+            Protection::Encrypt => DataPath::Encrypt,
+            Protection::AuthenticateOnly => DataPath::AuthenticateOnly,
+        };
+        order(&line, &SetSecurity::DataPath(wanted)).context("cannot change the data path")?;
+    }
+    let report = report(&line)?;
+    if target.json {
+        return print_json(&report);
+    }
+    say!("{}", summary::data_path(report.data_path));
+    Ok(())
+}
+
+/// Connects to the leader of a cluster that has a CA, and otherwise explains why there are no credentials to manage.
+pub(crate) fn admin_line(target: &Target) -> anyhow::Result<Line> {
+    let line = target.line(None)?;
+    if line.authn().identity().is_none() {
+        ensure!(
+            report(&line)?.mode != Mode::Open,
+            "this cluster is open, so it has no tokens or credentials; convert it with `dfs secure begin`"
+        );
+    }
+    Ok(line)
+}
+
+/// Sends an order, and returns its notes. Fails if it is refused.
+pub(crate) fn order(line: &Line, request: &impl Request<Reply = OrderReport>) -> anyhow::Result<Vec<String>> {
+    match line.ask(request)? {
+        OrderReport { refused: Some(why), .. } => bail!(why),
+        OrderReport { refused: None, notes } => Ok(notes),
+    }
+}
+
+pub(crate) fn report(line: &Line) -> anyhow::Result<SecurityReport> {
+    line.ask(&ClusterStatus {})?.security.context(TOO_OLD)
+}

@@ -1,0 +1,18 @@
+//! Lets a command clean up after Ctrl-C.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Returns a flag that is set by the signals that would end the process.
+pub(crate) fn catch() -> anyhow::Result<Arc<AtomicBool>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let caught = Arc::new(AtomicBool::new(false));
+    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup(), SignalKind::pipe()] {
+        let (mut signals, caught) = (runtime.block_on(async { signal(kind) })?, Arc::clone(&caught));
+        runtime.spawn(async move { caught.store(signals.recv().await.is_some(), Ordering::Relaxed) });
+    }
+    std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
+    Ok(caught)
+}

@@ -1,0 +1,241 @@
+//! `dfs snapshot`: creates, lists, schedules and deletes snapshots.
+
+mod restore;
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use clap::Subcommand;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::Name;
+use dfs_proto::protect::{
+    CreateSnapshot, DeleteSnapshot, ListSnapshots, SNAPSHOTS_DIR, Schedule, SetSchedule, SnapshotCreated,
+    SnapshotKind, SnapshotList, SnapshotReport,
+};
+use dfs_proto::words::{path_in_words, printable_bytes, shell_word};
+
+use crate::connect::{Line, Target};
+use crate::copy_tree::new_token;
+use crate::location::{Location, Resolver};
+use crate::output::{Table, bytes, counted, date, from_root, print_json, say, shown, warn};
+use crate::progress::Progress;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Take an atomic snapshot. It appears read-only at DIR/.snapshots/NAME
+    Create(Named),
+    /// Delete a snapshot, and free the data that only it uses
+    Delete(Named),
+    /// List a directory's snapshots, oldest first
+    List {
+        /// A directory on a dfs mount
+        dir: PathBuf,
+        /// Include the snapshots of the directories below
+        #[arg(long)]
+        recursive: bool,
+    },
+    /// Show or change a directory's schedule. An omitted count keeps its value
+    Schedule(ScheduleArgs),
+    /// Return a directory, or one path in it, to its state in a snapshot. Newer contents go to the trash
+    Restore {
+        #[command(flatten)]
+        snapshot: Named,
+        /// The file or directory to restore, relative to DIR or absolute (default: all of DIR)
+        path: Option<PathBuf>,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Named {
+    /// A directory on a dfs mount
+    dir: PathBuf,
+    /// The snapshot's name
+    name: OsString,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ScheduleArgs {
+    /// A directory on a dfs mount
+    dir: PathBuf,
+    /// Take a snapshot every hour, and keep the last N
+    #[arg(long, value_name = "N")]
+    hourly: Option<u16>,
+    /// Take a snapshot every day at 00:00 UTC, and keep the last N
+    #[arg(long, value_name = "N")]
+    daily: Option<u16>,
+    /// Take a snapshot every Monday at 00:00 UTC, and keep the last N
+    #[arg(long, value_name = "N")]
+    weekly: Option<u16>,
+    /// Remove the schedule. Its snapshots stay
+    #[arg(long, conflicts_with_all = ["hourly", "daily", "weekly"])]
+    off: bool,
+}
+
+pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
+    let at = |dir| Resolver::new(target).follow(dir);
+    match command {
+        Command::Create(Named { dir, name }) => create(target, &at(dir)?, name),
+        Command::Delete(Named { dir, name }) => delete(target, &at(dir)?, name),
+        Command::List { dir, recursive } => list(target, &at(dir)?, *recursive),
+        Command::Schedule(args) => schedule(target, &at(&args.dir)?, args),
+        Command::Restore { snapshot: Named { dir, name }, path } => {
+            restore::run(target, &at(dir)?, name, path.as_deref())
+        }
+    }
+}
+
+/// Takes a snapshot, which is temporary if it has no name, and warns of clients that did not flush.
+pub(crate) fn take(line: &Line, root: Ino, name: Option<Name>) -> anyhow::Result<SnapshotCreated> {
+    let progress = Progress::show("waiting for writers to flush");
+    let created = line.call(&CreateSnapshot { root, name, token: new_token()? })?;
+    drop(progress);
+    if !created.unresponsive.is_empty() {
+        let clients = created.unresponsive.join(", ");
+        warn(&format!("dfs: buffered writes of these unresponsive clients may be missing: {clients}"));
+    }
+    Ok(created)
+}
+
+/// Returns where a snapshot of `dir` appears.
+fn path_of(dir: &Path, name: &OsStr) -> PathBuf {
+    dir.join(OsStr::from_bytes(SNAPSHOTS_DIR)).join(name)
+}
+
+fn create(target: &Target, dir: &Location, name: &OsStr) -> anyhow::Result<()> {
+    let SnapshotCreated { snapshot, unresponsive, is_hidden } =
+        take(&dir.line, dir.directory()?, Some(name.as_bytes().into()))
+            .with_context(|| format!("cannot create snapshot {} of {}", shown(name), dir.name()))?;
+    if is_hidden {
+        warn(&format!("dfs: an entry named .snapshots hides the snapshots of {}; rename it", dir.name()));
+    }
+    if target.json {
+        let snapshot = json(&snapshot);
+        return print_json(
+            &serde_json::json!({ "snapshot": snapshot, "unresponsive": unresponsive, "hidden": is_hidden }),
+        );
+    }
+    let inodes = counted(snapshot.inodes, "inode", "inodes");
+    say!("Created {} ({inodes}, {}).", shown(path_of(&dir.given, name)), bytes(snapshot.bytes));
+    Ok(())
+}
+
+/// Returns the snapshots whose id is at least `from`.
+fn fetch(dir: &Location, recursive: bool, from: u64) -> anyhow::Result<SnapshotList> {
+    let ino = dir.directory()?;
+    let page = |from| {
+        let page = dir.line.call(&ListSnapshots { dir: ino, recursive, from });
+        page.with_context(|| format!("cannot list the snapshots of {}", dir.name()))
+    };
+    let mut list = page(from)?;
+    while let Some(from) = list.next {
+        let more = page(from)?;
+        list.snapshots.extend(more.snapshots);
+        list.next = more.next;
+    }
+    Ok(list)
+}
+
+fn find(dir: &Location, name: &OsStr) -> anyhow::Result<SnapshotReport> {
+    let found = fetch(dir, false, 0)?.snapshots.into_iter().find(|one| *one.name == *name.as_bytes());
+    found.with_context(|| {
+        let (name, word) = (shown(name), shell_word(&dir.given));
+        format!("{} has no snapshot named {name}; see `dfs snapshot list {word}`", dir.name())
+    })
+}
+
+fn delete(target: &Target, dir: &Location, name: &OsStr) -> anyhow::Result<()> {
+    let (snapshot, path) = (find(dir, name)?, shown(path_of(&dir.given, name)));
+    dir.line.call(&DeleteSnapshot { id: snapshot.id }).with_context(|| format!("cannot delete {path}"))?;
+    if target.json {
+        return print_json(&serde_json::json!({ "snapshot": json(&snapshot) }));
+    }
+    say!("Deleted {path}.");
+    Ok(())
+}
+
+fn list(target: &Target, dir: &Location, recursive: bool) -> anyhow::Result<()> {
+    let SnapshotList { schedule, snapshots, .. } = fetch(dir, recursive, 0)?;
+    if target.json {
+        let snapshots = Vec::from_iter(snapshots.iter().map(json));
+        return print_json(&serde_json::json!({ "schedule": schedule, "snapshots": snapshots }));
+    }
+    let mut table = Table::new(&["NAME", "KIND", "CREATED", "INODES", "SIZE", "DIRECTORY"]);
+    for one in &snapshots {
+        let (name, kind, inodes) =
+            (printable_bytes(&one.name), kind(one.kind).to_owned(), one.inodes.to_string());
+        table.plain_row([name, kind, date(one.created.sec), inodes, bytes(one.bytes), from_root(&one.path)]);
+    }
+    if snapshots.is_empty() {
+        let word = shell_word(&dir.given);
+        say!("{} has no snapshots. Take one with `dfs snapshot create {word} NAME`.", dir.name());
+        let above = dir.dir.ancestors().skip(1).take_while(|above| above.starts_with(&dir.top));
+        for above in above.filter(|above| above.join(OsStr::from_bytes(SNAPSHOTS_DIR)).is_dir()) {
+            say!("A directory above it has some; see `dfs snapshot list {}`.", shell_word(above));
+        }
+    } else {
+        table.print();
+    }
+    if schedule != Schedule::default() {
+        say!("{}", describe(dir, schedule));
+    }
+    Ok(())
+}
+
+fn schedule(target: &Target, dir: &Location, args: &ScheduleArgs) -> anyhow::Result<()> {
+    let old = if args.off { Schedule::default() } else { fetch(dir, false, u64::MAX)?.schedule };
+    let schedule = Schedule {
+        hourly: args.hourly.unwrap_or(old.hourly),
+        daily: args.daily.unwrap_or(old.daily),
+        weekly: args.weekly.unwrap_or(old.weekly),
+    };
+    if args.off || args.hourly.or(args.daily).or(args.weekly).is_some() {
+        let set = dir.line.call(&SetSchedule { dir: dir.directory()?, schedule });
+        set.with_context(|| format!("cannot change the schedule of {}", dir.name()))?;
+    }
+    if target.json {
+        return print_json(&serde_json::json!({ "schedule": schedule }));
+    }
+    say!("{}", describe(dir, schedule));
+    Ok(())
+}
+
+fn describe(dir: &Location, Schedule { hourly, daily, weekly }: Schedule) -> String {
+    let periods = [(hourly, "hourly"), (daily, "daily"), (weekly, "weekly")];
+    let kept: Vec<_> = periods
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, name)| format!("{count} {name}"))
+        .collect();
+    if kept.is_empty() {
+        let word = shell_word(&dir.given);
+        return format!(
+            "{} has no schedule. Set one with `dfs snapshot schedule {word} --daily 7`.",
+            dir.name()
+        );
+    }
+    format!("The schedule of {} keeps {}.", dir.name(), kept.join(", "))
+}
+
+fn kind(kind: SnapshotKind) -> &'static str {
+    match kind {
+        SnapshotKind::Manual => "manual",
+        SnapshotKind::Hourly => "hourly",
+        SnapshotKind::Daily => "daily",
+        SnapshotKind::Weekly => "weekly",
+        SnapshotKind::Temporary => "temporary",
+    }
+}
+
+fn json(snapshot: &SnapshotReport) -> serde_json::Value {
+    serde_json::json!({
+        "id": snapshot.id,
+        "name": String::from_utf8_lossy(&snapshot.name),
+        "kind": snapshot.kind,
+        "created": date(snapshot.created.sec),
+        "directory": path_in_words(&snapshot.path),
+        "inodes": snapshot.inodes,
+        "bytes": snapshot.bytes,
+    })
+}

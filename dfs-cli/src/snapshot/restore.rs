@@ -1,0 +1,88 @@
+//! `dfs snapshot restore`: makes a live path equal to its state in a snapshot.
+
+use std::ffi::OsStr;
+use std::path::{Component, Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+
+use anyhow::{Context, anyhow, ensure};
+use dfs_proto::protect::{CopyProgress, CopyTree};
+use dfs_proto::words::in_words;
+
+use super::{find, path_of};
+use crate::connect::Target;
+use crate::copy_tree;
+use crate::location::{Location, Resolver, make_dir_like, name_of};
+use crate::output::{counted, shown};
+
+pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&Path>) -> anyhow::Result<()> {
+    let (snapshot, root) = (find(dir, name)?, path_of(&dir.dir, name));
+    let mut request = CopyTree {
+        token: copy_tree::new_token()?,
+        from: snapshot.ino,
+        parent: dir.directory()?,
+        name: None,
+        exclusive: false,
+    };
+    let mut live = dir.path();
+    if let Some(path) = path {
+        let is_visible = dir.inode_at(&root).is_ok_and(|ino| ino == snapshot.ino);
+        ensure!(
+            is_visible,
+            "cannot open {}; if an entry named .snapshots hides it, rename that",
+            shown(&root)
+        );
+        let below = select(target, dir, &root, path)
+            .with_context(|| format!("snapshot {} of {} has no {}", shown(name), dir.name(), shown(path)))?;
+        if let Some(parent) = below.parent() {
+            live.push(&below);
+            request.from = dir.inode_at(&root.join(&below))?;
+            request.parent = dir.inode_at(&make_parents(&dir.dir, &root, parent)?)?;
+            request.name = Some(name_of(&below));
+        }
+    }
+    let what = format!("{} from snapshot {}", shown(dir.spell(&live)), shown(name));
+    let mut total = CopyProgress::default();
+    copy_tree::run(&dir.line, &mut request, &mut total, &AtomicBool::new(false)).map_err(|error| {
+        let hint = if total == CopyProgress::default() { "" } else { "; repeat the command to continue" };
+        anyhow!("cannot restore {what}: {}{hint}", in_words(error.as_ref()))
+    })?;
+    let created = counted(total.created, "entry", "entries");
+    let summary = format!("Restored {what}: {created} created, {} moved to the trash.", total.removed);
+    copy_tree::report(&total, target.json, &summary)
+}
+
+/// Returns the part of `path` below the snapshot's root, if the snapshot has it.
+///
+/// A relative path starts at `dir`. If the snapshot has none such, it starts at the working directory.
+fn select(target: &Target, dir: &Location, root: &Path, path: &Path) -> Option<PathBuf> {
+    let is_in_snapshot = |below: &PathBuf| {
+        let is_dir = |above: &Path| root.join(above).symlink_metadata().is_ok_and(|found| found.is_dir());
+        below.components().all(|part| matches!(part, Component::Normal(_)))
+            && below.ancestors().skip(1).all(is_dir)
+            && root.join(below).symlink_metadata().is_ok()
+    };
+    let from_dir: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
+    Some(from_dir).filter(is_in_snapshot).or_else(|| {
+        let absolute = Resolver::new(target).entry(path).ok()?.path();
+        let below = absolute.strip_prefix(root).or(absolute.strip_prefix(&dir.dir)).ok()?;
+        Some(below.to_owned()).filter(is_in_snapshot)
+    })
+}
+
+/// Creates the missing directories of `below` in `live`, like those in the snapshot. Returns the deepest.
+fn make_parents(live: &Path, snapshot: &Path, below: &Path) -> anyhow::Result<PathBuf> {
+    let (mut live, mut model) = (live.to_owned(), snapshot.to_owned());
+    for name in below {
+        live.push(name);
+        model.push(name);
+        match live.symlink_metadata() {
+            Ok(found) => ensure!(
+                found.is_dir(),
+                "{} is no longer a directory; restore that path instead",
+                shown(&live)
+            ),
+            Err(_) => make_dir_like(&live, &model)?,
+        }
+    }
+    Ok(live)
+}

@@ -1,0 +1,238 @@
+//! `dfs trash restore`: carries out a plan in batches, and reports what it could not restore.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::FileKind;
+use dfs_proto::protect::{RestoreTrash, TRASH_BATCH, Undelete};
+use dfs_proto::security::CROSS_EXPORT;
+use dfs_proto::status::Status;
+use dfs_proto::words::{in_words, shell_word};
+
+use super::entries::Listing;
+use super::plan::{Found, Obstacle, Request, Step, plan};
+use crate::clock::Deadline;
+use crate::connect::Target;
+use crate::location::{Location, Resolver, make_dir_like, name_of};
+use crate::output::{counted, print_json, say, shown};
+use crate::progress::Progress;
+
+/// How long a batch is repeated while the master defers some of its entries.
+const DEFERRED_MAX: Duration = Duration::from_secs(30);
+const DEFERRED_PAUSE: Duration = Duration::from_millis(100);
+/// The most skipped paths that are named without `--json`.
+const NAMED_MAX: usize = 10;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// A deleted file or directory, or an existing directory in which entries were deleted
+    path: PathBuf,
+    /// Only entries deleted within this time, such as 10m
+    #[arg(long, value_name = "DURATION", value_parser = super::age)]
+    since: Option<Duration>,
+    /// Restore under this new path instead
+    #[arg(long, value_name = "NEW")]
+    to: Option<PathBuf>,
+    /// Restore this entry of `dfs trash list PATH` instead of the newest. A directory brings its contents
+    #[arg(long, value_name = "N")]
+    id: Option<u64>,
+}
+
+struct Restorer<'a> {
+    destination: &'a Location<'a>,
+    /// The inodes of the destination directories; `None` if the restore of one has failed.
+    dirs: HashMap<PathBuf, Option<Ino>>,
+    batch: Vec<(PathBuf, Undelete)>,
+    restored: u64,
+    skipped: Vec<(PathBuf, Status)>,
+}
+
+pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
+    let mut resolver = Resolver::new(target);
+    let source = resolver.entry(&args.path)?;
+    let to = args.to.as_deref().map(|to| resolver.entry(to)).transpose()?;
+    if let Some(to) = &to {
+        to.require_cluster_of(&source)?;
+        to.require_parent()?;
+    }
+    // Missing directories above the path are restored too, so list from the first of them.
+    let top = source
+        .rest
+        .first()
+        .filter(|_| to.is_none())
+        .map_or_else(|| source.path(), |name| source.dir.join(name));
+    let listing = Listing::fetch(&source, &top, args.since)?;
+    let path = select(&source, &listing, args.id)?;
+
+    let (destination, to) = (to.as_ref().unwrap_or(&source), to.as_ref().map(Location::path));
+    let request = Request { path: &path, id: args.id, to: to.as_deref(), existing: &destination.dir };
+    let plan = plan(&listing.items, &request, probe);
+    let status = |obstacle| if obstacle == Obstacle::Exists { Status::Exists } else { Status::NotFound };
+    let skipped = plan.skipped.into_iter().map(|(path, obstacle)| (path, status(obstacle))).collect();
+    let mut restorer =
+        Restorer { destination, dirs: HashMap::new(), batch: Vec::new(), restored: 0, skipped };
+    restorer.run(&plan.steps).map_err(|error| {
+        let hint = format!("; continue with `dfs trash restore {}`", shell_word(&destination.given));
+        let hint = if restorer.restored > 0 { hint.as_str() } else { "" };
+        anyhow!("cannot restore {}: {}{hint}", shown(&args.path), in_words(error.as_ref()))
+    })?;
+    restorer.report(target.json, &source.spell(&path), to.as_deref().unwrap_or(&path))
+}
+
+/// Returns the path to restore: that of the entry `id`, or else the one that was named.
+fn select(source: &Location, listing: &Listing, id: Option<u64>) -> anyhow::Result<PathBuf> {
+    let path = source.path();
+    let mut items = listing.items.iter().filter(|item| item.path.starts_with(&path)).peekable();
+    if items.peek().is_none() {
+        bail!("nothing was restored. {}", listing.explain_empty(source)?);
+    }
+    let Some(id) = id else { return Ok(path.clone()) };
+    let item = items.find(|item| item.entry.id == id).with_context(|| {
+        let word = shell_word(&source.given);
+        format!("the trash has no entry {id} for {}; see `dfs trash list {word}`", source.name())
+    })?;
+    Ok(item.path.clone())
+}
+
+/// An inaccessible path counts as free, because the master never overwrites.
+fn probe(path: &Path) -> Found {
+    path.symlink_metadata()
+        .map_or(Found::Nothing, |found| if found.is_dir() { Found::Directory } else { Found::Other })
+}
+
+impl Restorer<'_> {
+    fn run(&mut self, steps: &[Step]) -> anyhow::Result<()> {
+        let progress = Progress::of("restoring", steps.len() as u64);
+        for (done, step) in (0..).zip(steps) {
+            progress.at(done);
+            match step {
+                Step::MakeDir { model, at } => {
+                    self.flush()?;
+                    make_dir_like(at, model)?;
+                }
+                Step::Restore { item, to } => {
+                    let parent = self.parent_of(to);
+                    if item.entry.kind == FileKind::Dir {
+                        self.dirs.insert(to.clone(), parent.map(|_| item.entry.ino));
+                    }
+                    let Some(parent) = parent else { continue };
+                    let undelete =
+                        Undelete { id: item.entry.id, ino: item.entry.ino, parent, name: name_of(to) };
+                    self.batch.push((to.clone(), undelete));
+                }
+            }
+            if self.batch.len() == TRASH_BATCH {
+                self.flush()?;
+            }
+        }
+        self.flush()
+    }
+
+    /// Returns `None` if the directory is unavailable. That is reported once, for the directory.
+    fn parent_of(&mut self, path: &Path) -> Option<Ino> {
+        let dir = path.parent()?;
+        if let Some(known) = self.dirs.get(dir) {
+            return *known;
+        }
+        let ino = self.destination.inode_at(dir).ok();
+        if ino.is_none() {
+            self.skipped.push((dir.to_owned(), Status::Access));
+        }
+        self.dirs.insert(dir.to_owned(), ino);
+        ino
+    }
+
+    fn flush(&mut self) -> anyhow::Result<()> {
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        let (paths, entries): (Vec<_>, Vec<_>) = self.batch.drain(..).unzip();
+        let (request, give_up) = (RestoreTrash { entries }, Deadline::after(DEFERRED_MAX));
+        let results = loop {
+            let results = self.destination.line.call(&request)?.results;
+            if !results.contains(&Status::Recovering) || give_up.passed() {
+                break results;
+            }
+            std::thread::sleep(DEFERRED_PAUSE);
+        };
+        ensure!(results.len() == paths.len(), "the master's reply is incomplete");
+        for (path, status) in paths.into_iter().zip(results) {
+            if status == Status::Ok {
+                self.restored += 1;
+                continue;
+            }
+            if let Some(dir) = self.dirs.get_mut(&path) {
+                *dir = None;
+            }
+            if path.parent().and_then(|dir| self.dirs.get(dir)) != Some(&None) {
+                self.skipped.push((path, status));
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints the result. Fails if nothing was restored, or if an entry was skipped although its name is free.
+    fn report(mut self, json: bool, source: &Path, top: &Path) -> anyhow::Result<()> {
+        self.skipped.sort_by_key(|(_, status)| *status == Status::Exists);
+        let name = |path: &Path| shown(self.destination.spell(path));
+        if json {
+            let skipped = self.skipped.iter().map(|(path, status)| {
+                serde_json::json!({ "path": path.to_string_lossy(), "reason": reason(*status).0 })
+            });
+            print_json(
+                &serde_json::json!({ "restored": self.restored, "skipped": Vec::from_iter(skipped) }),
+            )?;
+        }
+        if let ([(path, status)], 0) = (&self.skipped[..], self.restored)
+            && path == top
+        {
+            let (word, is_renamed) = (shell_word(source), self.destination.spell(top) != source);
+            ensure!(*status != Status::Exists || !is_renamed, "{} exists; give --to a new path", name(top));
+            ensure!(
+                *status != Status::Exists,
+                "{} exists and is never overwritten; see its versions with `dfs trash list {word}`, and restore one \
+                 under a new name with `dfs trash restore {word} --id N --to NEW`",
+                name(top)
+            );
+            bail!("cannot restore {}: {}", name(top), reason(*status).1);
+        }
+        if !json {
+            if self.restored > 0 {
+                say!("Restored {} to {}.", counted(self.restored, "entry", "entries"), name(top));
+            }
+            for (path, status) in self.skipped.iter().take(NAMED_MAX) {
+                say!("Skipped {}: {}.", name(path), reason(*status).1);
+            }
+            if self.skipped.len() > NAMED_MAX {
+                say!("Skipped {} more; --json names all.", self.skipped.len() - NAMED_MAX);
+            }
+        }
+        let failed = self.skipped.iter().filter(|(_, status)| *status != Status::Exists).count();
+        ensure!(failed == 0, "{} not restored", counted(failed as u64, "path was", "paths were"));
+        ensure!(
+            self.restored > 0,
+            "nothing was restored: every name exists; use --to NEW for earlier versions, or --id N for another directory"
+        );
+        Ok(())
+    }
+}
+
+/// Returns the JSON value and the explanation for a skipped entry.
+fn reason(status: Status) -> (&'static str, &'static str) {
+    match status {
+        Status::Exists => ("exists", "it exists; use --to NEW for the version in the trash"),
+        Status::Quota => ("quota", "quota exceeded; see `dfs quota list`"),
+        Status::Access | Status::NotPermitted => {
+            ("access", "you may not write to its directory; use --to NEW")
+        }
+        Status::NotFound => {
+            ("missing", "it has expired, or its directory is gone and not in your trash; try --to NEW")
+        }
+        CROSS_EXPORT => ("export", "it cannot cross the boundary of an export"),
+        Status::Recovering => ("busy", "it is still in use; repeat the command"),
+        other => ("failed", other.text()),
+    }
+}

@@ -1,0 +1,45 @@
+//! The client's side of an export: its root, and the mapping of users.
+//!
+//! The master enforces the export. Decisions that the client takes without the master must use the mapped user.
+
+use dfs_proto::meta::{Attr, Creds};
+use dfs_proto::security::{Export, Squash};
+
+use crate::client::Client;
+use crate::config::Caller;
+use crate::net::Net;
+use crate::shared::Shared;
+
+impl<N: Net> Shared<N> {
+    pub(crate) fn squashes(&self) -> bool {
+        self.net.export().squash != Squash::None
+    }
+
+    /// Returns the caller as the master sees it.
+    pub(crate) fn mapped(&self, caller: Caller) -> Caller {
+        let mut creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
+        self.net.export().squash.apply(&mut creds);
+        Caller { uid: creds.uid, gid: creds.gid, ..caller }
+    }
+
+    /// Returns the caller with the most rights to an inode: root, or the inode's owner if the export squashes root.
+    pub(crate) fn privileged(&self, attr: &Attr) -> Caller {
+        if self.squashes() { Caller { uid: attr.uid, gid: attr.gid, pid: 0 } } else { Caller::default() }
+    }
+}
+
+impl<N: Net> Client<N> {
+    /// Returns the limits of the client's credential. Paths start at its `root`, and the master refuses inodes outside it
+    /// with [`Error::Stale`](crate::Error::Stale).
+    #[must_use]
+    pub fn export(&self) -> Export {
+        self.shared.net.export()
+    }
+
+    /// Returns the caller for the client's own requests on an inode, such as clearing a setuid bit: root, or the inode's
+    /// owner if the export squashes root.
+    #[must_use]
+    pub fn privileged_caller(&self, attr: &Attr) -> Caller {
+        self.shared.privileged(attr)
+    }
+}

@@ -1,0 +1,143 @@
+//! Pauses buffered changes while the master takes a snapshot.
+//!
+//! Invariant: once a pause is reported as flushed, every change to its files that has returned is on the replicas and
+//! committed. Changes that bypass the write buffer continue, and commit before they return.
+//!
+//! A pause names inode numbers, so it also covers a file whose open has not completed here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::{PAUSE_LEASE_MS, Pause, Paused};
+use dfs_proto::units::Micros;
+use tokio::task::JoinSet;
+
+use crate::deadline::Until;
+use crate::error::Error;
+use crate::inode::{Inode, State};
+use crate::mutex::lock;
+use crate::net::{LinkId, Net};
+use crate::rpc::Scope;
+use crate::shared::Shared;
+
+/// A pause's link, and its number on that link.
+type Key = (LinkId, u64);
+
+/// The pauses in force.
+#[derive(Debug, Default)]
+pub(super) struct Pauses {
+    /// Spares writers the lock while there is none. Changed under the lock.
+    any: AtomicBool,
+    all: Mutex<BTreeMap<Key, Entry>>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    inos: BTreeSet<Ino>,
+    expires: Micros,
+    flush: Flush,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Flush {
+    /// It has not begun, or has failed. The master's next message starts it.
+    Due,
+    /// Holds a number of its own: the flush of an expired pause can outlast the start of the next one.
+    Running(u64),
+    Done,
+}
+
+impl<N: Net> Shared<N> {
+    /// Returns whether the file is paused. The caller holds the inode's lock, so the pause's flush covers whatever it
+    /// changes after a `false`.
+    pub(super) fn is_paused(&self, inode: &Inode, _locked: &State) -> bool {
+        let Pauses { any, all } = &self.io.pauses;
+        any.load(Ordering::Acquire) && lock(all).values().any(|entry| entry.inos.contains(&inode.ino))
+    }
+
+    /// Begins or extends a pause, and answers it.
+    pub(crate) fn pause_writers(self: &Arc<Self>, link: LinkId, Pause { number, inos }: Pause) {
+        let (key, expires) = ((link, number), self.now().plus_ms(PAUSE_LEASE_MS));
+        let running = Flush::Running(self.number());
+        let before = {
+            let mut all = lock(&self.io.pauses.all);
+            self.io.pauses.any.store(true, Ordering::Release);
+            let new = || Entry { inos: inos.iter().copied().collect(), expires, flush: Flush::Due };
+            let entry = all.entry(key).or_insert_with(new);
+            let before = entry.flush;
+            entry.expires = expires;
+            if before == Flush::Due {
+                entry.flush = running;
+            }
+            before
+        };
+        let shared = Arc::clone(self);
+        self.spawn(async move {
+            if before == Flush::Due {
+                let flush = shared.flush_paused(&inos).await;
+                let mut all = lock(&shared.io.pauses.all);
+                if let Some(entry) = all.get_mut(&key).filter(|entry| entry.flush == running) {
+                    entry.flush = flush;
+                }
+            }
+            shared.answer_pause(key).await;
+        });
+    }
+
+    async fn flush_paused(self: &Arc<Self>, inos: &[Ino]) -> Flush {
+        let mut tasks = JoinSet::new();
+        for inode in inos.iter().filter_map(|ino| self.inode(*ino)).filter(|inode| !inode.lock().is_settled())
+        {
+            let shared = Arc::clone(self);
+            tasks.spawn_on(async move { shared.settle(&inode, shared.patience()).await }, &self.runtime);
+        }
+        let mut flush = Flush::Done;
+        while let Some(settled) = tasks.join_next().await {
+            // A deleted file has nothing left to flush.
+            if let Some(error) =
+                settled.unwrap_or(Err(Error::Io)).err().filter(|error| *error != Error::Stale)
+            {
+                log::warn!("cannot flush a file for a snapshot: {error}; retrying");
+                flush = Flush::Due;
+            }
+        }
+        flush
+    }
+
+    /// Reports the state of a pause once. If the report is lost, the master repeats the pause.
+    async fn answer_pause(&self, key: Key) {
+        let flush = lock(&self.io.pauses.all).get(&key).map(|entry| entry.flush);
+        let Some(flush) = flush.filter(|_| self.session.view().link == Some(key.0)) else { return };
+        let paused = Paused { number: key.1, flushed: flush == Flush::Done };
+        if let Err(error) =
+            self.ask_once(&paused, Scope::Any, Until::within(self.config.master_deadline)).await
+        {
+            log::debug!("cannot answer a pause: {error}");
+        }
+    }
+
+    /// Ends all pauses.
+    pub(crate) fn unpause_writers(&self) {
+        self.end_pauses(|_, _| true);
+    }
+
+    /// Ends the pauses whose lease has expired or whose link is gone.
+    pub(crate) fn expire_pauses(&self) {
+        let (now, link) = (self.now(), self.session.view().link);
+        self.end_pauses(|key, entry| entry.expires <= now || Some(key.0) != link);
+    }
+
+    fn end_pauses(&self, ends: impl Fn(&Key, &Entry) -> bool) {
+        let ended: Vec<_> = {
+            let mut all = lock(&self.io.pauses.all);
+            let ended = all.extract_if(.., |key, entry| ends(key, entry)).collect();
+            self.io.pauses.any.store(!all.is_empty(), Ordering::Release);
+            ended
+        };
+        for inode in ended.into_iter().flat_map(|(_, entry)| entry.inos).filter_map(|ino| self.inode(ino)) {
+            inode.changed.notify_waiters();
+        }
+    }
+}

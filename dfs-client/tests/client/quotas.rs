@@ -1,0 +1,165 @@
+//! Allowances: which writes a byte quota refuses, and which requests it costs.
+
+use std::future::pending;
+use std::time::Duration;
+
+use dfs_client::{Client, Error, FileHandle, SetAttrs};
+use dfs_proto::ids::Ino;
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use tokio::time::sleep;
+
+use crate::fake::{ALLOWANCE, CHUNK, FakeNet, Fault, WHO, pattern};
+use crate::{get, make, put};
+
+const BLOCK: u64 = 4096;
+const LIMIT: u64 = 40 * BLOCK;
+
+async fn limited(shared: bool) -> (FakeNet, Client<FakeNet>, FileHandle) {
+    let net = FakeNet::new();
+    net.world().master.protection.quota = Some(LIMIT);
+    net.world().master.shared = shared;
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    net.take_log();
+    (net, client, file)
+}
+
+async fn write(client: &Client<FakeNet>, file: &FileHandle, at: u64, len: u64) -> Result<(), Error> {
+    client.write(file, at, pattern(len as usize, 1), false).await.map(drop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_fill_the_quota_exactly_and_resume_when_space_is_freed() {
+    for (shared, append) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (net, client, file) = limited(shared).await;
+        let data = pattern(LIMIT as usize, 1);
+        // A write-through append pays for its whole length, even within the last block.
+        let step = if shared && append { 8192 } else { 5000 };
+        for at in (0..LIMIT as usize - 1).step_by(step) {
+            let part = data.slice(at..(at + step).min(LIMIT as usize - 1));
+            assert_eq!(client.write(&file, at as u64, part.clone(), append).await, Ok(part.len()));
+        }
+        assert_eq!(client.write(&file, LIMIT - 1, pattern(2, 9), append).await, Err(Error::Quota));
+        put(&client, &file, LIMIT - 1, &data.slice(LIMIT as usize - 1..)).await;
+        assert_eq!(client.write(&file, LIMIT, pattern(1, 9), append).await, Err(Error::Quota));
+        put(&client, &file, 0, &data).await;
+        assert_eq!(client.flush(&file).await, Ok(()));
+        assert!(get(&client, &file, 0, 1 << 20).await == data);
+
+        net.world().master.protection.quota = Some(LIMIT + BLOCK);
+        assert_eq!(write(&client, &file, LIMIT, BLOCK + 1).await, Err(Error::Quota));
+        assert_eq!(write(&client, &file, LIMIT, BLOCK).await, Ok(()));
+        assert_eq!(client.fsync(&file, false).await, Ok(()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_files_and_overwrites_need_no_request() {
+    let (net, client, file) = limited(false).await;
+    for at in 0..BLOCK {
+        assert_eq!(client.try_write(&file, at, b"x", false), Some(Ok(1)));
+    }
+    assert_eq!(client.try_write(&file, BLOCK, b"x", false), None, "the open allowed one block");
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(client.try_write(&file, 0, b"y", false), Some(Ok(1)));
+    assert!(!net.take_log().contains(&Op::Reserve));
+}
+
+#[tokio::test(start_paused = true)]
+async fn allowances_are_renewed_ahead_and_expire() {
+    let (net, client, file) = limited(false).await;
+    write(&client, &file, 0, 2 * BLOCK).await.unwrap();
+    for block in 2..14 {
+        assert_eq!(client.try_write(&file, block * BLOCK, &[1; BLOCK as usize], false), Some(Ok(4096)));
+        sleep(Duration::from_millis(10)).await;
+    }
+    let uncommitted: Vec<u64> =
+        net.world().master.protection.reserves.iter().map(|reserve| reserve.uncommitted / BLOCK).collect();
+    assert_eq!(uncommitted, [0, 5, 10]);
+    sleep(Duration::from_millis(ALLOWANCE.valid_ms)).await;
+    assert_eq!(client.try_write(&file, 14 * BLOCK, b"x", false), None);
+    net.fault(Op::Reserve, Fault::Answer(Status::Recovering));
+    net.fault(Op::Reserve, Fault::LoseReply);
+    assert_eq!(write(&client, &file, 14 * BLOCK, 1).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn holes_are_charged_and_allocated_blocks_are_not() {
+    for shared in [false, true] {
+        let (_net, client, file) = limited(shared).await;
+        let extend = SetAttrs { size: Some(1 << 30), ..SetAttrs::default() };
+        client.setattr(file.ino(), Some(&file), extend, WHO).await.unwrap();
+        for block in 0..LIMIT / BLOCK {
+            assert_eq!(write(&client, &file, 3 * block * BLOCK, BLOCK).await, Ok(()));
+        }
+        for (at, len, result) in [
+            (BLOCK, 1, Err(Error::Quota)),
+            (3 * BLOCK, BLOCK, Ok(())),
+            (3 * BLOCK, BLOCK + 1, Err(Error::Quota)),
+            (3 * BLOCK - 1, 2, Err(Error::Quota)),
+            (1 << 29, 1, Err(Error::Quota)),
+        ] {
+            assert_eq!(write(&client, &file, at, len).await, result, "{len} bytes at {at}");
+        }
+        client.punch(&file, 3 * BLOCK, BLOCK).await.unwrap();
+        assert_eq!(write(&client, &file, BLOCK, BLOCK).await, Ok(()));
+        assert_eq!(write(&client, &file, 3 * BLOCK, 1).await, Err(Error::Quota));
+        assert_eq!(client.fsync(&file, false).await, Ok(()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_chunk_fails_the_write_and_not_the_close() {
+    let (net, client, file) = limited(false).await;
+    net.fault(Op::MapWrite, Fault::Answer(Status::Quota));
+    assert_eq!(write(&client, &file, u64::from(CHUNK), 1).await, Err(Error::Quota));
+    assert_eq!(client.flush(&file).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn quota_can_come_and_go_while_the_file_is_open() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    write(&client, &file, 0, BLOCK).await.unwrap();
+    assert_eq!(client.check_room(&file, 0, 2 * LIMIT).await, Ok(()));
+    net.world().master.protection.quota = Some(LIMIT);
+    write(&client, &file, BLOCK, LIMIT - BLOCK).await.unwrap();
+    client.flush(&file).await.unwrap();
+    assert!(!net.take_log().contains(&Op::Reserve));
+    assert_eq!(write(&client, &file, LIMIT, 1).await, Err(Error::Quota));
+    net.world().master.protection.quota = None;
+    write(&client, &file, LIMIT, 1).await.unwrap();
+    assert_eq!(client.try_write(&file, LIMIT, &pattern(1 << 20, 1), false), Some(Ok(1 << 20)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_and_fallocate_stop_at_the_quota() {
+    let (_net, client, from) = limited(false).await;
+    write(&client, &from, 0, 30 * BLOCK).await.unwrap();
+    client.flush(&from).await.unwrap();
+    let to = make(&client, "b").await;
+    assert_eq!(client.check_room(&to, 0, 10 * BLOCK).await, Ok(()));
+    assert_eq!(client.check_room(&to, 0, 10 * BLOCK + 1).await, Err(Error::Quota));
+    assert_eq!(client.check_room(&from, 0, LIMIT).await, Ok(()));
+    let mut never = pending::<()>();
+    assert_eq!(client.copy((&from, 1), (&to, 0), 10 * BLOCK, &mut never).await, Ok(10 * BLOCK));
+    assert_eq!(client.copy((&from, 1), (&to, 10 * BLOCK), 10 * BLOCK, &mut never).await, Err(Error::Quota));
+    assert_eq!(client.fsync(&to, false).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn statfs_falls_back_on_an_older_master() {
+    let (net, client, _file) = limited(false).await;
+    for (is_old, total, op) in [(false, LIMIT, Op::StatfsAt), (true, 1 << 40, Op::Statfs)] {
+        net.world().master.protection.is_old = is_old;
+        net.cut_links();
+        sleep(Duration::from_millis(100)).await;
+        net.take_log();
+        for _ in 0..2 {
+            assert_eq!(client.statfs_at(Ino::ROOT).await.unwrap().total_bytes, total);
+        }
+        assert_eq!(net.take_log(), [Op::Getxattr, op, op]);
+    }
+}

@@ -1,0 +1,61 @@
+//! Alerts about quotas, the trash and snapshot schedules.
+
+use dfs_proto::protect::ProtectionReport;
+
+use super::Level;
+
+/// How long an early purge of the trash stays an alert.
+const PURGE_ALERT_MS: u64 = 3_600_000;
+
+pub(super) fn check(report: &ProtectionReport, say: &mut impl FnMut(Level, String, &str)) {
+    if report.snapshot_schedules_failing > 0 {
+        say(
+            Level::Warning,
+            format!("Snapshot schedules that are failing: {}", report.snapshot_schedules_failing),
+            "Run `dfs events --kind snapshot-failed` for the directories and causes.",
+        );
+    }
+    if let Some(ago_ms) = report.trash_purged_early_ago_ms.filter(|ago_ms| *ago_ms < PURGE_ALERT_MS) {
+        say(
+            Level::Warning,
+            format!("Trash was purged before it expired, {} min ago", ago_ms / 60_000),
+            "The oldest deleted files can no longer be restored. `dfs events --kind trash-purged` gives the cause. \
+             Add capacity, or shorten the retention with `dfs trash set`.",
+        );
+    }
+    if report.quotas_full > 0 {
+        say(
+            Level::Info,
+            format!("Quotas that have reached a limit: {}", report.quotas_full),
+            "Applications get EDQUOT. Run `dfs quota list`, then raise the limit or delete files.",
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_condition_has_an_alert_with_its_remedy() {
+        let healthy =
+            ProtectionReport { quotas: 2, trash_entries: 9, snapshot_schedules: 1, ..Default::default() };
+        let purged = |ago_ms| ProtectionReport {
+            trash_purged_early: 5,
+            trash_purged_early_ago_ms: Some(ago_ms),
+            ..healthy
+        };
+        for (report, remedy) in [
+            (healthy, None),
+            (ProtectionReport { quotas_full: 1, ..healthy }, Some("dfs quota list")),
+            (ProtectionReport { snapshot_schedules_failing: 1, ..healthy }, Some("snapshot-failed")),
+            (purged(PURGE_ALERT_MS - 1), Some("trash-purged")),
+            (purged(PURGE_ALERT_MS), None),
+        ] {
+            let mut remedies = Vec::new();
+            check(&report, &mut |_, _, todo: &str| remedies.push(todo.to_owned()));
+            assert_eq!(remedies.len(), usize::from(remedy.is_some()), "{report:?}");
+            assert!(remedy.is_none_or(|remedy| remedies[0].contains(remedy)), "{remedies:?}");
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Requests and background work for usage, quotas, the trash and snapshots.
+//!
+//! Owns the snapshots and copies in progress, and the leader's trash clock. May use `security` and the folders below it.
+
+mod barrier;
+mod copy;
+mod expiry;
+mod paths;
+mod pauses;
+mod quotas;
+mod schedules;
+mod snapshots;
+mod trash;
+
+use std::collections::BTreeSet;
+
+use dfs_proto::admin::Severity;
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::{CopyProgress, ProtectionReport, Subject, Undelete};
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use self::barrier::Barrier;
+use self::copy::Copies;
+use self::expiry::Expiry;
+use self::schedules::Scheduler;
+use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::{Caller, decode};
+use crate::core::state::command::{Answer, Command, PROTECTION_VERSION};
+use crate::core::state::namespace::Caller as User;
+use crate::core::state::protect::ProtectCommand;
+use crate::core::state::security::Limits;
+
+/// The interval of the work that need not run on every tick.
+const ROUND_MS: u64 = 1_000;
+
+/// The leader's state.
+#[derive(Debug, Default)]
+pub(crate) struct Protection {
+    barrier: Barrier,
+    copies: Copies,
+    expiry: Expiry,
+    scheduler: Scheduler,
+    /// Quotas whose event was recorded since they last had room.
+    full_quotas: BTreeSet<Subject>,
+    /// Background records that are not applied yet. No more are proposed meanwhile.
+    in_flight: usize,
+    next_round: Micros,
+}
+
+/// The continuation of a record of this folder.
+#[derive(Debug)]
+pub(crate) enum Step {
+    Background,
+    /// With the event to record if the command succeeds.
+    Reply(Caller, String),
+    Restored(Request, Vec<Undelete>),
+    Snapshot,
+    Copied(Request, u64, CopyProgress),
+}
+
+impl Step {
+    pub(crate) fn caller_mut(&mut self) -> Option<&mut Caller> {
+        match self {
+            Step::Background | Step::Snapshot => None,
+            Step::Reply(caller, _) => Some(caller),
+            Step::Restored(request, _) | Step::Copied(request, ..) => Some(&mut request.caller),
+        }
+    }
+}
+
+/// A tool's request, and the rights that it has.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    caller: Caller,
+    user: User,
+    limits: Limits,
+}
+
+/// A status with an explanation for the operator.
+#[derive(Debug)]
+struct Refusal(Status, String);
+
+impl From<Status> for Refusal {
+    fn from(status: Status) -> Refusal {
+        match status {
+            Status::Stale => {
+                refusal(Status::NotFound, "it is gone, or outside the export of this credential")
+            }
+            Status::ReadOnly => refusal(status, "it is in a snapshot, or this credential is read-only"),
+            _ => refusal(status, status.text()),
+        }
+    }
+}
+
+fn refusal(status: Status, why: impl Into<String>) -> Refusal {
+    Refusal(status, why.into())
+}
+
+impl Core {
+    /// Serves one of the requests in [`dfs_proto::protect`] that tools send.
+    pub(crate) fn protect_request(&mut self, caller: Caller, limits: Limits, body: &[u8]) {
+        let request = Request { caller, user: self.tool_user(caller, limits), limits };
+        if let Err(Refusal(status, why)) = self.serve_protect(request, body) {
+            self.fail_with(caller, status, why);
+        }
+    }
+
+    fn serve_protect(&mut self, request: Request, body: &[u8]) -> Result<(), Refusal> {
+        match request.caller.op {
+            Op::ShowUsage => self.show_usage(&request, decode(body)?),
+            Op::SetQuota => self.set_quota(&request, decode(body)?),
+            Op::ListQuotas => self.list_quotas(&request, decode(body)?),
+            Op::SetTrash => self.set_trash(&request, decode(body)?),
+            Op::ListTrash => self.list_trash(&request, &decode(body)?),
+            Op::RestoreTrash => self.restore_trash(request, decode(body)?),
+            Op::PurgeTrash => self.purge_trash(&request, decode(body)?),
+            Op::CreateSnapshot => self.create_snapshot(&request, decode(body)?),
+            Op::DeleteSnapshot => self.delete_snapshot(&request, decode(body)?),
+            Op::ListSnapshots => self.list_snapshots(&request, decode(body)?),
+            Op::SetSchedule => self.set_schedule(&request, decode(body)?),
+            Op::CopyTree => self.copy_tree(request, &decode(body)?),
+            _ => Err(Status::UnknownOp.into()),
+        }
+    }
+
+    /// Checks that the inode exists inside the request's export.
+    fn check_visible(&self, request: &Request, ino: Ino) -> Result<(), Status> {
+        self.tool_confinement(request.limits).visible(ino)?;
+        self.state.ns.inode(ino).map(drop)
+    }
+
+    /// Checks that the request's user may change the settings and snapshots of a directory.
+    fn check_owner(&self, request: &Request, dir: Ino) -> Result<(), Refusal> {
+        self.tool_confinement(request.limits).change(&[dir])?;
+        if request.user.owns(&self.state.ns.live_dir(dir)?) {
+            Ok(())
+        } else {
+            Err(refusal(Status::NotPermitted, "only the owner of the directory or root may do this"))
+        }
+    }
+
+    /// Fails unless every master can apply the records of this folder.
+    fn check_protection_version(&self) -> Result<(), Refusal> {
+        let group = &self.state.group;
+        let version = if group.is_formed() { group.record_version } else { self.config.record_version };
+        if version < PROTECTION_VERSION {
+            let why = "a master of the group is too old for this; upgrade and start all masters (see `dfs master list`)";
+            return Err(refusal(Status::NotSupported, why));
+        }
+        Ok(())
+    }
+
+    fn propose_step(&mut self, command: ProtectCommand, step: Step) -> Result<(), Refusal> {
+        self.check_protection_version()?;
+        self.propose(None, Command::Protect(command), Then::Protect(Box::new(step)))?;
+        Ok(())
+    }
+
+    /// Proposes background work. Returns whether it was accepted.
+    fn propose_background(&mut self, command: ProtectCommand) -> bool {
+        let is_proposed = self.propose_step(command, Step::Background).is_ok();
+        self.protection.in_flight += usize::from(is_proposed);
+        is_proposed
+    }
+
+    /// Resumes the continuation of an applied record.
+    pub(crate) fn protect_step(&mut self, step: Step, answer: &Answer) {
+        let result = if let Answer::Failed(status) = answer { Err(*status) } else { Ok(()) };
+        match (step, result) {
+            (Step::Background, _) => self.protection.in_flight -= 1,
+            (Step::Reply(caller, event), Ok(())) => {
+                self.command_event(caller, &event);
+                self.answer(caller, answer, self.state.applied, true);
+            }
+            (Step::Reply(caller, _), Err(status)) => self.fail(caller, status),
+            (Step::Restored(request, entries), _) => self.trash_restored(&request, &entries),
+            (Step::Snapshot, _) => self.snapshot_logged(result),
+            (Step::Copied(request, token, progress), _) => {
+                self.batch_copied(&request, token, result.map(|()| progress))
+            }
+        }
+    }
+
+    /// Notifies this folder and the ones below of an applied record.
+    pub(crate) fn protect_applied(&mut self, command: &ProtectCommand) {
+        if matches!(command, ProtectCommand::SetQuota { .. }) {
+            self.announce_quotas();
+        }
+    }
+
+    /// Records a tool's change. An empty message records nothing.
+    fn command_event(&mut self, caller: Caller, message: &str) {
+        if !message.is_empty() {
+            self.record_order(caller, Severity::Info, message);
+        }
+    }
+
+    pub(crate) fn protect_tick(&mut self) {
+        self.protection.barrier.wake();
+        if self.engine.hold().stands() || !self.state.ns.uses_protection() || self.protection.in_flight > 0 {
+            return;
+        }
+        self.trash_tick();
+        if self.state.ns.needs_sweep() {
+            self.propose_background(ProtectCommand::Sweep);
+        }
+        if self.now.mono >= self.protection.next_round {
+            self.protection.next_round = self.now.mono.plus_ms(ROUND_MS);
+            self.run_schedules();
+            self.expire_copies();
+            self.observe_quotas();
+        }
+    }
+
+    pub(crate) fn protection_report(&self) -> ProtectionReport {
+        let ns = &self.state.ns;
+        let (trash_purged_early, last_purge) = self.protection.expiry.purged_early();
+        ProtectionReport {
+            quotas: self.live_quotas().count() as u64,
+            quotas_full: self.live_quotas().filter(|subject| ns.is_quota_full(*subject)).count() as u64,
+            trash_keep_s: ns.retention(Ino::ROOT),
+            trash_entries: ns.trash().len(),
+            trash_bytes: ns.trash_usage().trash_bytes,
+            trash_purged_early,
+            trash_purged_early_ago_ms: last_purge.map(|at| self.now.mono.ms_since(at)),
+            snapshots: ns.snapshots().len() as u64,
+            snapshot_schedules: self.live_schedules().count() as u64,
+            snapshot_bytes: if ns.saved_versions() == 0 {
+                0
+            } else {
+                self.cluster.census().counts().snapshot_bytes
+            },
+            snapshot_inodes: ns.saved_versions(),
+            snapshot_schedules_failing: self.protection.scheduler.failing(),
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Ages the trash and purges it: entries past their retention, the oldest above a bound, and those whose space a writer
+//! needs.
+//!
+//! Age is logged time of the leaders' steady clocks. A wrong date therefore does not empty the trash, and a restart does
+//! not renew it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use dfs_proto::admin::Severity;
+use dfs_proto::ids::{Ino, ServerNum};
+use dfs_proto::units::Micros;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::core::Core;
+use crate::core::state::namespace::{Label, Trashed};
+use crate::core::state::protect::ProtectCommand;
+
+/// The most entries in the trash.
+const ENTRIES_MAX: u64 = 1_000_000;
+/// The most versions of one name, so that a file that is replaced in a loop does not displace everything else.
+const VERSIONS_MAX: usize = 128;
+/// Names whose versions are counted. At this bound, those with few versions are dropped.
+const NAMES_MAX: usize = 1 << 16;
+const FEW_VERSIONS: usize = 4;
+/// Entries that each kind of purge examines in one tick.
+const SLICE: usize = 4096;
+/// The clock is logged at least this often while the trash has entries. A failover loses at most this much age.
+const LOG_EVERY_S: u64 = 60;
+/// The least time between two events about early purges.
+const EVENT_EVERY_MS: u64 = 60_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Expiry {
+    /// The logged time that this leader found, and when it did.
+    origin: Option<(u64, Micros)>,
+    /// The position of the pass that looks for expired entries.
+    cursor: Option<u64>,
+    /// When the next pass has work.
+    due_s: u64,
+    /// Entries below this id are in `versions` and `due_s`.
+    counted_below: u64,
+    /// The newest entry ids by directory and hash of the label.
+    versions: BTreeMap<(Ino, u64), VecDeque<u64>>,
+    /// The position of the pass that looks for space.
+    space_cursor: u64,
+    purged_early: u64,
+    last_purge: Option<Micros>,
+    next_event: Micros,
+}
+
+impl Expiry {
+    /// Returns how many entries were purged before their time, and when the last one was.
+    pub(super) fn purged_early(&self) -> (u64, Option<Micros>) {
+        (self.purged_early, self.last_purge)
+    }
+}
+
+/// The clock counts whole seconds, so one more keeps an entry for at least its retention.
+fn deadline_s(entry: &Trashed) -> u64 {
+    entry.clock_s.saturating_add(entry.keep_s).saturating_add(1)
+}
+
+impl Core {
+    fn trash_clock_s(&self) -> u64 {
+        let origin = self.protection.expiry.origin;
+        origin.map_or(self.state.ns.trash().clock().now_s, |(base, at)| {
+            base + self.now.mono.ms_since(at) / 1000
+        })
+    }
+
+    pub(super) fn time_left_s(&self, id: u64, entry: &Trashed) -> u64 {
+        let is_stamped = id < self.state.ns.trash().clock().stamped_below;
+        let age_s = if is_stamped { self.trash_clock_s().saturating_sub(entry.clock_s) } else { 0 };
+        entry.keep_s.saturating_sub(age_s)
+    }
+
+    pub(super) fn trash_tick(&mut self) {
+        let (trash, demand) = (self.state.ns.trash(), self.replication.gc().trash_demand());
+        let clock = trash.clock();
+        self.protection.expiry.origin.get_or_insert((clock.now_s, self.now.mono));
+        if trash.is_empty() && demand.is_empty() {
+            return;
+        }
+        let now_s = self.trash_clock_s();
+        let interval_s = if clock.stamped_below < clock.next_id { 1 } else { LOG_EVERY_S };
+        if now_s >= clock.now_s + interval_s {
+            self.propose_background(ProtectCommand::AgeTrash { now_s });
+        }
+        let (oldest, for_space) = (self.entries_above_bound(), self.entries_for_space(demand));
+        let ids = [self.surplus_versions(), self.expired_entries(now_s), oldest.clone(), for_space.clone()]
+            .concat();
+        if !ids.is_empty() && self.propose_background(ProtectCommand::Purge { ids }) {
+            self.note_early_purge(oldest.len(), &format!("it has more than {ENTRIES_MAX} entries"));
+            self.note_early_purge(for_space.len(), "chunk servers are short of space");
+        }
+    }
+
+    fn note_early_purge(&mut self, count: usize, why: &str) {
+        let (expiry, now) = (&mut self.protection.expiry, self.now.mono);
+        if count == 0 {
+            return;
+        }
+        (expiry.purged_early, expiry.last_purge) = (expiry.purged_early + count as u64, Some(now));
+        if now >= expiry.next_event {
+            expiry.next_event = now.plus_ms(EVENT_EVERY_MS);
+            self.event(
+                Severity::Warning,
+                "trash-purged",
+                &format!("purging the oldest trash early, because {why}"),
+            );
+        }
+    }
+
+    /// Counts the new entries. Returns the versions that exceed the bound for their name.
+    fn surplus_versions(&mut self) -> Vec<u64> {
+        let (trash, expiry) = (self.state.ns.trash(), &mut self.protection.expiry);
+        let stamped =
+            trash.iter_from(expiry.counted_below).take_while(|(id, _)| *id < trash.clock().stamped_below);
+        let mut surplus = Vec::new();
+        for (id, entry) in stamped.take(SLICE) {
+            (expiry.counted_below, expiry.due_s) = (id + 1, expiry.due_s.min(deadline_s(entry)));
+            if expiry.versions.len() >= NAMES_MAX {
+                expiry.versions.retain(|_, ids| ids.len() > FEW_VERSIONS);
+                if expiry.versions.len() >= NAMES_MAX / 2 {
+                    expiry.versions.clear();
+                }
+            }
+            let label = match &entry.label {
+                Label::Name(name) => xxh3_64(name),
+                Label::VersionOf(file) => file.0,
+            };
+            let ids = expiry.versions.entry((entry.parent, label)).or_default();
+            ids.push_back(id);
+            if ids.len() > VERSIONS_MAX {
+                ids.retain(|id| trash.get(*id).is_some());
+            }
+            surplus.extend(ids.drain(..ids.len().saturating_sub(VERSIONS_MAX)));
+        }
+        surplus
+    }
+
+    fn expired_entries(&mut self, now_s: u64) -> Vec<u64> {
+        let (ns, expiry) = (&self.state.ns, &mut self.protection.expiry);
+        if expiry.cursor.is_none() && now_s >= expiry.due_s {
+            (expiry.cursor, expiry.due_s) = (Some(0), u64::MAX);
+        }
+        let Some(from) = expiry.cursor.take() else { return Vec::new() };
+        let stamped = ns.trash().iter_from(from).take_while(|(id, _)| *id < ns.trash().clock().stamped_below);
+        let mut expired = Vec::new();
+        for (count, (id, entry)) in stamped.enumerate() {
+            if count == SLICE {
+                expiry.cursor = Some(id);
+                break;
+            }
+            // A large trash is not scanned every second.
+            let next_pass_s = now_s + 1 + ns.trash().len() / (8 * SLICE as u64);
+            // A directory stays while the trash has its contents, which need it for their paths.
+            if deadline_s(entry) > now_s || ns.has_trash_below(entry.ino) {
+                expiry.due_s = expiry.due_s.min(deadline_s(entry).max(next_pass_s));
+            } else {
+                expired.push(id);
+            }
+        }
+        expired
+    }
+
+    fn entries_above_bound(&self) -> Vec<u64> {
+        let trash = self.state.ns.trash();
+        let surplus = usize::try_from(trash.len().saturating_sub(ENTRIES_MAX)).unwrap_or(SLICE);
+        trash.iter_from(0).take(surplus.min(SLICE)).map(|(id, _)| id).collect()
+    }
+
+    /// Returns the oldest entries that free the demanded bytes on each server, and reports back what was found.
+    fn entries_for_space(&mut self, mut demand: BTreeMap<ServerNum, u64>) -> Vec<u64> {
+        let (from, mut ids) = (std::mem::take(&mut self.protection.expiry.space_cursor), Vec::new());
+        if demand.is_empty() {
+            return ids;
+        }
+        let (mut budget, mut next) = (SLICE, None);
+        for (id, entry) in self.state.ns.trash().iter_from(from) {
+            if budget == 0 || demand.is_empty() {
+                next = Some(id);
+                break;
+            }
+            let mut is_useful = false;
+            budget -= 1;
+            for (members, bytes) in self.chunks_freed_with(entry.ino) {
+                budget = budget.saturating_sub(1);
+                for server in members.iter() {
+                    let Some(wanted) = demand.get_mut(&server) else { continue };
+                    (*wanted, is_useful) = (wanted.saturating_sub(bytes), true);
+                }
+            }
+            demand.retain(|_, wanted| *wanted > 0);
+            ids.extend(is_useful.then_some(id));
+        }
+        self.protection.expiry.space_cursor = next.filter(|_| !demand.is_empty()).unwrap_or(0);
+        self.update_trash_demand(demand, next.is_none() && ids.is_empty());
+        ids
+    }
+}

@@ -1,0 +1,141 @@
+//! Pauses the clients that may buffer writes in a tree, and waits until they have flushed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::meta::Done;
+use dfs_proto::planted;
+use dfs_proto::protect::{Pause, Paused, Unpause};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::engine::request::Client;
+use crate::core::io::ConnId;
+
+/// Files in one message.
+const INOS_MAX: usize = 8192;
+const REPEAT_MS: u64 = 1_000;
+/// A client that has not answered by then may predate pauses, so its grants are recalled instead.
+const RECALL_AFTER_MS: u64 = 2_000;
+/// A client that has sent nothing for this long is no longer waited for.
+const UNRESPONSIVE_MS: u64 = 8_000;
+
+#[derive(Debug)]
+struct Sent {
+    session: SessionId,
+    inos: Vec<Ino>,
+    first: Micros,
+    /// When and where it was last sent.
+    last: Option<(Micros, ConnId)>,
+    is_understood: bool,
+    is_flushed: bool,
+}
+
+/// The pauses for one snapshot.
+#[derive(Debug, Default)]
+pub(super) struct Pauses {
+    last_number: u64,
+    sent: BTreeMap<u64, Sent>,
+    covered: BTreeSet<(SessionId, Ino)>,
+    /// The names of the paused clients. A session that ends takes its name with it.
+    names: BTreeMap<SessionId, String>,
+    unresponsive: BTreeSet<SessionId>,
+}
+
+impl Pauses {
+    /// Returns the names of the clients that did not respond.
+    pub(super) fn unresponsive(&self) -> Vec<String> {
+        let name = |session| self.names.get(session).cloned().unwrap_or_else(|| format!("session {session}"));
+        self.unresponsive.iter().map(name).collect()
+    }
+}
+
+impl Core {
+    /// Pauses the holders of Write grants below `root` that are not paused yet.
+    pub(super) fn pause_writers(&mut self, root: Ino) {
+        let pauses = &mut self.protection.barrier.pauses;
+        let mut inos: BTreeMap<SessionId, Vec<Ino>> = BTreeMap::new();
+        for key @ (session, ino) in
+            self.coherence.grants().write_grants().filter(|_| !planted!(SnapshotSkipsPause))
+        {
+            if self.state.ns.is_below(root, ino) && pauses.covered.insert(key) {
+                inos.entry(session).or_default().push(ino);
+            }
+        }
+        for (session, part) in
+            inos.iter().flat_map(|(session, all)| all.chunks(INOS_MAX).map(|part| (*session, part)))
+        {
+            pauses
+                .names
+                .extend(self.state.sessions.get(session).map(|logged| (session, logged.name.clone())));
+            pauses.last_number += 1;
+            let (inos, first) = (part.to_vec(), self.now.mono);
+            let sent = Sent { session, inos, first, last: None, is_understood: false, is_flushed: false };
+            pauses.sent.insert(pauses.last_number, sent);
+        }
+    }
+
+    /// Sends and repeats the pauses. Returns whether every responsive client has flushed.
+    pub(super) fn drive_pauses(&mut self) -> bool {
+        let mut all = std::mem::take(&mut self.protection.barrier.pauses.sent);
+        let waiting = all
+            .iter_mut()
+            .map(|(number, sent)| self.drive_pause(*number, sent))
+            .filter(|is_done| !is_done)
+            .count();
+        self.protection.barrier.pauses.sent = all;
+        waiting == 0
+    }
+
+    fn drive_pause(&mut self, number: u64, sent: &mut Sent) -> bool {
+        let (session, now) = (sent.session, self.now.mono);
+        let Some((conn, heard)) = self.coherence.sessions().get(session).map(|live| (live.conn, live.heard))
+        else {
+            // Its buffered writes ended with the session.
+            self.protection.barrier.pauses.unresponsive.extend((!sent.is_flushed).then_some(session));
+            return true;
+        };
+        if sent.last.is_some_and(|(_, used)| Some(used) != conn) {
+            // A pause ends with its connection.
+            (sent.last, sent.first, sent.is_flushed) = (None, now, false);
+        }
+        if let Some(conn) = conn.filter(|_| sent.last.is_none_or(|(at, _)| now.ms_since(at) >= REPEAT_MS)) {
+            sent.last = Some((now, conn));
+            self.notify(conn, &Pause { number, inos: sent.inos.clone() });
+        }
+        let still_held = |core: &Core, ino: &Ino| core.coherence.grants().has_write_grant(*ino, session);
+        if sent.is_flushed || !sent.inos.iter().any(|ino| still_held(self, ino)) {
+            return true;
+        }
+        if !sent.is_understood && now.ms_since(sent.first) >= RECALL_AFTER_MS {
+            sent.inos.iter().for_each(|ino| self.recall_write_grant(*ino, session));
+        }
+        let is_unresponsive = now.ms_since(heard.max(sent.first)) >= UNRESPONSIVE_MS;
+        self.protection.barrier.pauses.unresponsive.extend(is_unresponsive.then_some(session));
+        is_unresponsive
+    }
+
+    pub(crate) fn paused(
+        &mut self,
+        client: &Client,
+        Paused { number, flushed }: Paused,
+    ) -> Result<(), Status> {
+        let barrier = &mut self.protection.barrier;
+        let is_ours = |sent: &&mut Sent| sent.last.is_some_and(|(_, conn)| conn == client.caller.conn);
+        if let Some(sent) = barrier.pauses.sent.get_mut(&number).filter(is_ours) {
+            (sent.is_understood, sent.is_flushed) = (true, sent.is_flushed || flushed);
+            barrier.wake();
+        }
+        self.reply(client.caller, &Done {});
+        Ok(())
+    }
+
+    pub(super) fn end_pauses(&mut self) {
+        let pauses = &mut self.protection.barrier.pauses;
+        let ended =
+            std::mem::replace(pauses, Pauses { last_number: pauses.last_number, ..Pauses::default() });
+        let sessions: BTreeSet<SessionId> = ended.sent.values().map(|sent| sent.session).collect();
+        sessions.into_iter().for_each(|session| self.notify_session(session, &Unpause {}));
+    }
+}

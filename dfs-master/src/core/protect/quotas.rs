@@ -1,0 +1,173 @@
+//! Serves usage reports, and sets and lists quotas.
+
+use std::collections::BTreeSet;
+
+use dfs_proto::admin::Severity;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::FileKind;
+use dfs_proto::protect::{
+    Limit, ListQuotas, QuotaList, QuotaReport, SetQuota, ShowUsage, Subject, UsageReport,
+};
+use dfs_proto::status::Status;
+
+use super::paths::Paths;
+use super::{Refusal, Request, Step, refusal};
+use crate::core::Core;
+use crate::core::state::namespace::{READ, SEARCH, SubtreeId};
+use crate::core::state::protect::ProtectCommand;
+
+/// Directory entries that one request examines.
+const ENTRIES_MAX: usize = 8192;
+/// Quotas in one reply.
+const PAGE: usize = 512;
+/// The most quotas in a cluster. The leader checks each of them every second.
+const QUOTAS_MAX: usize = 65_536;
+
+impl Core {
+    pub(super) fn show_usage(
+        &mut self,
+        request: &Request,
+        ShowUsage { ino, below }: ShowUsage,
+    ) -> Result<(), Refusal> {
+        self.check_visible(request, ino)?;
+        let ns = &self.state.ns;
+        let in_snapshot =
+            "inside a snapshot, usage is known only for the whole snapshot and for files; use `du`";
+        let usage = ns.usage(ino).map_err(|status| refusal(status, in_snapshot))?;
+        let mut report = UsageReport { usage, ..UsageReport::default() };
+        if let Some(cookie) = below.filter(|_| ns.dir(ino).is_ok()) {
+            if ino.is_in_snapshot() {
+                return Err(refusal(Status::NotSupported, in_snapshot));
+            }
+            ns.access(ino, READ | SEARCH, &request.user)?;
+            let entries: Vec<_> = ns.entries(ino, cookie.saturating_add(1)).take(ENTRIES_MAX).collect();
+            report.next = entries.get(ENTRIES_MAX - 1).map(|last| last.cookie);
+            for entry in entries.into_iter().filter(|entry| entry.kind == FileKind::Dir) {
+                report.subdirectories.push((entry.name.into(), entry.ino, ns.usage(entry.ino)?));
+            }
+        }
+        self.reply(request.caller, &report);
+        Ok(())
+    }
+
+    pub(super) fn set_quota(
+        &mut self,
+        request: &Request,
+        SetQuota { subject, limit }: SetQuota,
+    ) -> Result<(), Refusal> {
+        let export_root = self.export_of(request.limits).root;
+        let scope = if let Subject::Directory(dir) = subject { dir } else { export_root };
+        self.tool_confinement(request.limits).change(&[scope])?;
+        self.state.ns.live_dir(scope)?;
+        if !request.user.is_root() {
+            return Err(refusal(Status::NotPermitted, "only root or an administrator may change quotas"));
+        }
+        if request.limits.subtree != SubtreeId::ALL && scope == export_root {
+            let why = "this credential may change only the quotas of directories below its export's root";
+            return Err(refusal(Status::NotPermitted, why));
+        }
+        let is_new = limit != Limit::default() && self.state.ns.limit(subject) == Limit::default();
+        if is_new && self.state.ns.quotas.len() >= QUOTAS_MAX {
+            return Err(refusal(
+                Status::TooBig,
+                format!("the cluster already has {QUOTAS_MAX} quotas; remove one first"),
+            ));
+        }
+        let value = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
+        let (label, bytes, inodes) = (self.subject_label(subject), value(limit.bytes), value(limit.inodes));
+        let event = format!("quota set {label} --bytes {bytes} --inodes {inodes}");
+        self.propose_step(ProtectCommand::SetQuota { subject, limit }, Step::Reply(request.caller, event))
+    }
+
+    fn subject_label(&self, subject: Subject) -> String {
+        match subject {
+            Subject::Directory(dir) => self.path_label(dir),
+            Subject::User(uid) => format!("--user {uid}"),
+            Subject::Group(gid) => format!("--group {gid}"),
+        }
+    }
+
+    /// Returns the subjects that have a quota, except for removed directories.
+    pub(super) fn live_quotas(&self) -> impl Iterator<Item = Subject> {
+        let subjects = self.state.ns.quotas().map(|(subject, _)| subject);
+        subjects.filter(
+            |subject| !matches!(subject, Subject::Directory(dir) if self.state.ns.live_dir(*dir).is_err()),
+        )
+    }
+
+    /// Returns whether the request's user could reach the directory by its path.
+    pub(super) fn may_reach(&self, request: &Request, dir: Ino) -> bool {
+        let (ns, top) = (&self.state.ns, self.export_of(request.limits).root);
+        let mut below_top = ns.charged_dirs(dir).take_while(|at| *at != top).skip(1);
+        self.check_visible(request, dir).is_ok()
+            && below_top.all(|at| ns.access(at, SEARCH, &request.user).is_ok())
+    }
+
+    fn may_see(&self, request: &Request, subject: Subject) -> bool {
+        let sees_all = request.user.is_root() && request.limits.subtree == SubtreeId::ALL;
+        match subject {
+            Subject::Directory(dir) => self.may_reach(request, dir),
+            Subject::User(uid) => sees_all || uid == request.user.uid,
+            Subject::Group(gid) => sees_all || request.user.in_group(gid) == Ok(true),
+        }
+    }
+
+    pub(super) fn list_quotas(&mut self, request: &Request, which: ListQuotas) -> Result<(), Refusal> {
+        let ns = &self.state.ns;
+        let (subjects, next) = match which {
+            ListQuotas::Of(own @ Subject::Directory(dir)) => {
+                self.check_visible(request, dir)?;
+                ns.live_dir(dir)?;
+                ([own].into_iter().chain(ns.quotas_above(dir).filter(|above| *above != own)).collect(), None)
+            }
+            ListQuotas::Of(own) if self.may_see(request, own) => (vec![own], None),
+            ListQuotas::Of(_) => {
+                return Err(refusal(
+                    Status::NotPermitted,
+                    "only root, with a credential that has no export, may see or change other users' quotas",
+                ));
+            }
+            ListQuotas::All { after } => {
+                let rest = self.live_quotas().filter(|subject| Some(*subject) > after);
+                let page: Vec<Subject> =
+                    rest.filter(|subject| self.may_see(request, *subject)).take(PAGE).collect();
+                let next = page.get(PAGE - 1).copied();
+                (page, next)
+            }
+        };
+        let mut paths = Paths::new(ns, BTreeSet::new());
+        let report = |subject| {
+            let path = match subject {
+                Subject::Directory(dir) if self.check_visible(request, dir).is_ok() => paths.shown(dir),
+                _ => Vec::new(),
+            };
+            QuotaReport { subject, path: path.into(), limit: ns.limit(subject), usage: ns.used_by(subject) }
+        };
+        let list = QuotaList { quotas: subjects.into_iter().map(report).collect(), next };
+        self.reply(request.caller, &list);
+        Ok(())
+    }
+
+    /// Records an event for each quota that has become full. It is repeated only after usage has fallen by a tenth.
+    pub(super) fn observe_quotas(&mut self) {
+        let ns = &self.state.ns;
+        self.protection.full_quotas.retain(|subject| {
+            let (limit, used) = (ns.limit(*subject), ns.used_by(*subject));
+            let is_near = |limit: Option<u64>, used| limit.is_some_and(|limit| used >= limit - limit / 10);
+            ns.is_quota_full(*subject)
+                || is_near(limit.bytes, used.bytes)
+                || is_near(limit.inodes, used.inodes)
+        });
+        let full: Vec<Subject> = self.live_quotas().filter(|subject| ns.is_quota_full(*subject)).collect();
+        for subject in full {
+            if self.protection.full_quotas.insert(subject) {
+                let label = self.subject_label(subject);
+                self.event(
+                    Severity::Warning,
+                    "quota-reached",
+                    &format!("a quota is full; see `dfs quota show {label}`"),
+                );
+            }
+        }
+    }
+}

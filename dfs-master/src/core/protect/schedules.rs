@@ -1,0 +1,176 @@
+//! Takes scheduled snapshots, and deletes the oldest beyond each period's count.
+//!
+//! A snapshot's name contains its period, so a period gets one even across failovers. Retention is by count, so a wrong
+//! date deletes at most one snapshot per jump.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use dfs_proto::admin::Severity;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::Name;
+use dfs_proto::protect::{SNAPSHOTS_PER_DIR_MAX, Schedule, SetSchedule, SnapshotKind};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+use dfs_proto::words::printable_bytes;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{Refusal, Request, Step, refusal};
+use crate::core::Core;
+use crate::core::state::protect::{NewSnapshot, ProtectCommand};
+
+/// A schedule that failed is tried again after this long.
+const RETRY_MS: u64 = 300_000;
+/// Scheduled snapshots that are queued in one round.
+const AT_ONCE: usize = 32;
+const HOUR_S: u64 = 3600;
+const DAY_S: u64 = 24 * HOUR_S;
+/// 1970 began on a Thursday.
+const FIRST_MONDAY_S: u64 = 4 * DAY_S;
+/// The last second that has a four-digit year.
+const LAST_S: u64 = 253_402_300_799;
+
+#[derive(Debug, Default)]
+pub(super) struct Scheduler {
+    /// The directories whose last attempt failed, with the time of the next one.
+    failed: BTreeMap<Ino, Micros>,
+}
+
+impl Scheduler {
+    pub(super) fn failing(&self) -> u64 {
+        self.failed.len() as u64
+    }
+}
+
+fn counts(schedule: Schedule) -> [(SnapshotKind, u16); 3] {
+    let Schedule { hourly, daily, weekly } = schedule;
+    [(SnapshotKind::Hourly, hourly), (SnapshotKind::Daily, daily), (SnapshotKind::Weekly, weekly)]
+}
+
+/// Returns the names of the hourly, daily and weekly snapshots for a time, in UTC.
+fn names_at(unix_s: i64) -> [Name; 3] {
+    let now_s = u64::try_from(unix_s).unwrap_or(0).clamp(FIRST_MONDAY_S, LAST_S);
+    let date =
+        |seconds| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string();
+    let monday_s = now_s - (now_s - FIRST_MONDAY_S) % (7 * DAY_S);
+    let names = [
+        format!("hourly-{:.13}", date(now_s)),
+        format!("daily-{:.10}", date(now_s)),
+        format!("weekly-{:.10}", date(monday_s)),
+    ];
+    names.map(Name::from)
+}
+
+impl Core {
+    pub(super) fn set_schedule(&mut self, request: &Request, set: SetSchedule) -> Result<(), Refusal> {
+        let SetSchedule { dir, schedule } = set;
+        self.check_owner(request, dir)?;
+        // A new snapshot is taken before the oldest is deleted.
+        let most = SNAPSHOTS_PER_DIR_MAX - counts(schedule).len();
+        if counts(schedule).iter().map(|(_, count)| usize::from(*count)).sum::<usize>() > most {
+            return Err(refusal(Status::Invalid, format!("a schedule can keep {most} snapshots in total")));
+        }
+        self.protection.scheduler.failed.remove(&dir);
+        let Schedule { hourly, daily, weekly } = schedule;
+        let event = format!(
+            "snapshot schedule {} --hourly {hourly} --daily {daily} --weekly {weekly}",
+            self.path_label(dir)
+        );
+        self.propose_step(ProtectCommand::SetSchedule { dir, schedule }, Step::Reply(request.caller, event))
+    }
+
+    /// Returns the schedules, except for those of removed directories.
+    pub(super) fn live_schedules(&self) -> impl Iterator<Item = (Ino, Schedule)> {
+        self.state.ns.snapshots().schedules().filter(|(dir, _)| self.state.ns.live_dir(*dir).is_ok())
+    }
+
+    pub(super) fn run_schedules(&mut self) {
+        let (ns, names) = (&self.state.ns, names_at(self.now.wall.sec));
+        let is_scheduled =
+            |dir: &Ino| ns.snapshots().schedules.contains_key(dir) && ns.live_dir(*dir).is_ok();
+        self.protection.scheduler.failed.retain(|dir, _| is_scheduled(dir));
+        let (mut due, mut surplus) = (Vec::new(), Vec::new());
+        for (root, schedule) in self.live_schedules() {
+            let may_try =
+                self.protection.scheduler.failed.get(&root).is_none_or(|retry| self.now.mono >= *retry);
+            for ((kind, count), name) in
+                counts(schedule).into_iter().zip(&names).filter(|((_, count), _)| *count > 0)
+            {
+                let taken: Vec<_> =
+                    ns.snapshots().listed(root).filter(|snapshot| snapshot.kind == kind).collect();
+                let oldest = taken.iter().take(taken.len().saturating_sub(usize::from(count)));
+                surplus.extend(oldest.map(|snapshot| (snapshot.id, root, snapshot.name.clone())));
+                if may_try && !ns.snapshots().listed(root).any(|snapshot| snapshot.name == *name) {
+                    let token = xxh3_64_with_seed(name, root.0);
+                    due.push(NewSnapshot {
+                        root,
+                        name: name.clone(),
+                        kind,
+                        token,
+                        writable: Vec::new(),
+                        unresponsive: Vec::new(),
+                    });
+                }
+            }
+        }
+        self.expire_scheduled(&surplus[..surplus.len().min(AT_ONCE)]);
+        let room = if self.protection.barrier.is_empty() { AT_ONCE } else { 0 };
+        for snapshot in due.into_iter().take(room) {
+            let (root, name) = (snapshot.root, snapshot.name.clone());
+            if let Err(status) =
+                self.state.check_snapshot(&snapshot).and_then(|()| self.queue_snapshot(snapshot, None))
+            {
+                self.scheduled_snapshot_ended(root, &name, Err(super::snapshots::explain(status)));
+            }
+        }
+    }
+
+    fn expire_scheduled(&mut self, surplus: &[(u64, Ino, Name)]) {
+        let ids = surplus.iter().map(|(id, ..)| *id).collect();
+        if !surplus.is_empty() && self.propose_background(ProtectCommand::DeleteSnapshots { ids }) {
+            for (_, root, name) in surplus {
+                let message =
+                    format!("snapshot {} of {} has expired", printable_bytes(name), self.path_label(*root));
+                self.event(Severity::Info, "snapshot-expired", &message);
+            }
+        }
+    }
+
+    pub(super) fn scheduled_snapshot_ended(
+        &mut self,
+        root: Ino,
+        name: &[u8],
+        result: Result<Vec<String>, Refusal>,
+    ) {
+        let label = format!("snapshot {} of {}", printable_bytes(name), self.path_label(root));
+        let failed = &mut self.protection.scheduler.failed;
+        failed.remove(&root);
+        match result {
+            Ok(unresponsive) if unresponsive.is_empty() => {
+                self.event(Severity::Info, "snapshot-created", &format!("{label} was taken"));
+            }
+            Ok(unresponsive) => {
+                let message = format!("{label} may lack buffered writes of {}", unresponsive.join(", "));
+                self.event(Severity::Warning, "snapshot-created", &message);
+            }
+            Err(Refusal(_, why)) => {
+                failed.insert(root, self.now.mono.plus_ms(RETRY_MS));
+                self.event(Severity::Warning, "snapshot-failed", &format!("{label}: {why}"));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_change_at_the_start_of_each_period() {
+        let monday = 1_798_416_000;
+        let names = |unix_s| names_at(unix_s).map(|name| String::from_utf8(name.into_vec()).unwrap());
+        assert_eq!(names(monday), ["hourly-2026-12-28T00", "daily-2026-12-28", "weekly-2026-12-28"]);
+        assert_eq!(names(monday - 1), ["hourly-2026-12-27T23", "daily-2026-12-27", "weekly-2026-12-21"]);
+        assert_eq!((&*names(i64::MIN)[2], &*names(i64::MAX)[1]), ("weekly-1970-01-05", "daily-9999-12-31"));
+    }
+}

@@ -1,0 +1,80 @@
+//! Counts the trash as reclaimable space, and asks for it to be purged when a writer needs the space.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::units::{ChunkIndex, Micros};
+
+use super::Gc;
+use crate::core::Core;
+use crate::core::state::chunks::{ChunkMeta, Members};
+
+/// A search that found nothing for a server is repeated after this long, or when the trash has grown.
+const EXHAUSTED_MS: u64 = 30_000;
+
+/// The space that writers need from the trash.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TrashDemand {
+    bytes: BTreeMap<ServerNum, u64>,
+    /// Servers without purgeable data: until when, and the next entry id at the time.
+    exhausted: BTreeMap<ServerNum, (Micros, u64)>,
+}
+
+impl Gc {
+    pub(crate) fn trash_demand(&self) -> BTreeMap<ServerNum, u64> {
+        self.trash.bytes.clone()
+    }
+}
+
+impl Core {
+    /// Asks for `bytes` on a server. Returns whether the trash may have any there.
+    pub(super) fn demand_trash(&mut self, server: ServerNum, bytes: u64) -> bool {
+        let (ns, demand) = (&self.state.ns, &mut self.replication.gc.trash);
+        let is_current = |(until, next_id): &(Micros, u64)| {
+            self.now.mono < *until && *next_id == ns.trash().clock().next_id
+        };
+        let may_have =
+            ns.trash_usage().trash_bytes > 0 && !demand.exhausted.get(&server).is_some_and(is_current);
+        if may_have {
+            demand.bytes.insert(server, bytes);
+        }
+        may_have
+    }
+
+    /// Records the demand that is left after a purge. `is_exhausted`: the trash has nothing more for those servers.
+    pub(crate) fn update_trash_demand(&mut self, left: BTreeMap<ServerNum, u64>, is_exhausted: bool) {
+        let mark = (self.now.mono.plus_ms(EXHAUSTED_MS), self.state.ns.trash().clock().next_id);
+        let demand = &mut self.replication.gc.trash;
+        demand.bytes = left;
+        if is_exhausted {
+            demand
+                .exhausted
+                .extend(std::mem::take(&mut demand.bytes).into_keys().map(|server| (server, mark)));
+        }
+    }
+
+    /// Returns whether the chunk would be deleted if the trash were purged.
+    pub(crate) fn is_only_in_trash(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let ns = &self.state.ns;
+        let is_doomed = |ino| ns.is_trashed(ino) || ns.is_orphan(ino);
+        meta.pointers().all(|slot| is_doomed(slot.ino) && !ns.is_saved_chunk(slot.ino, slot.index, chunk))
+    }
+
+    /// Returns the members and the replica size of each chunk of a trashed file that nothing outside the trash uses.
+    pub(crate) fn chunks_freed_with(&self, ino: Ino) -> impl Iterator<Item = (Members, u64)> {
+        self.replica_sizes(ino, ChunkIndex(0)).filter_map(|(chunk, bytes)| {
+            let meta = self.state.chunks.get(chunk).filter(|meta| self.is_only_in_trash(chunk, meta))?;
+            Some((meta.members, u64::from(bytes)))
+        })
+    }
+
+    /// Estimates the replica bytes that purging the trash would free. The last scan corrects for shared chunks and goals.
+    pub(super) fn trash_replica_bytes(&self) -> u64 {
+        let (counts, goal) = (self.cluster.census().counts(), self.state.goal() as u64);
+        let bytes = self.state.ns.trash_usage().trash_bytes;
+        match bytes.checked_sub(counts.trash_bytes) {
+            Some(newer) => counts.trash_replica_bytes.saturating_add(newer.saturating_mul(goal)),
+            None => counts.trash_replica_bytes.min(bytes.saturating_mul(goal)),
+        }
+    }
+}

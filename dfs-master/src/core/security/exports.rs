@@ -1,0 +1,244 @@
+//! Confines a limited client (S4): checks every inode in a request against its subtree, refuses changes on a read-only
+//! export, and maps its users.
+//!
+//! This runs before the reply cache, because a retry's body need not match the request that was answered.
+
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::locks::LockKind;
+use dfs_proto::meta::{self, Access, Commit, Creds, GrantKind, OpenClaim, ResumeSession};
+use dfs_proto::planted;
+use dfs_proto::protect::{Reserve, StatfsAt};
+use dfs_proto::request::Op;
+use dfs_proto::security::{Export, Squash};
+use dfs_proto::status::Status;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::core::Core;
+use crate::core::coherence::grants::Grants;
+use crate::core::engine::request::decode;
+use crate::core::state::namespace::{Namespace, READ, WRITE};
+use crate::core::state::security::Limits;
+
+/// The checks for one request.
+#[derive(Clone, Copy)]
+pub(crate) struct Confinement<'a> {
+    ns: &'a Namespace,
+    grants: &'a Grants,
+    limits: Limits,
+    root: Ino,
+    session: SessionId,
+}
+
+/// A request's body after its users were mapped, or `None` if it is unchanged.
+type Rewritten = Result<Option<Vec<u8>>, Status>;
+
+impl Core {
+    pub(crate) fn confinement(&self, limits: Limits, session: SessionId) -> Confinement<'_> {
+        let root = self.export_of(limits).root;
+        Confinement { ns: &self.state.ns, grants: self.coherence.grants(), limits, root, session }
+    }
+
+    pub(crate) fn tool_confinement(&self, limits: Limits) -> Confinement<'_> {
+        self.confinement(limits, SessionId(0))
+    }
+
+    pub(crate) fn export_of(&self, limits: Limits) -> Export {
+        let root = self.state.ns.subtrees().get(limits.subtree).map_or(Ino::ROOT, |subtree| subtree.root);
+        Export { root, read_only: limits.read_only, squash: limits.squash }
+    }
+}
+
+fn rewrite<R: Serialize + DeserializeOwned>(
+    body: &[u8],
+    check: impl FnOnce(&mut R) -> Result<(), Status>,
+) -> Rewritten {
+    let mut request = decode(body)?;
+    check(&mut request)?;
+    rmp_serde::to_vec_named(&request).map(Some).map_err(|_| Status::Malformed)
+}
+
+fn inspect<R: DeserializeOwned>(body: &[u8], check: impl FnOnce(R) -> Result<(), Status>) -> Rewritten {
+    check(decode(body)?).map(|()| None)
+}
+
+impl Confinement<'_> {
+    /// Checks a request of an open session. An operation without a row here is refused.
+    pub(crate) fn check(self, op: Op, body: &[u8]) -> Rewritten {
+        match op {
+            // These name no inode, or only the session's own state.
+            Op::CloseSession | Op::KeepAlive | Op::Statfs | Op::CalledBack | Op::Suspect | Op::Paused => {
+                Ok(None)
+            }
+            Op::StatfsAt => inspect(body, |it: StatfsAt| self.inside(it.ino)),
+            Op::Reserve => inspect(body, |it: Reserve| self.data(it.ino, WRITE)),
+            Op::TellSize => inspect(body, |it: meta::TellSize| self.inside(it.ino)),
+            Op::Release => rewrite(body, |it: &mut meta::Release| self.keep_writable(&mut it.unsettled)),
+            Op::GrantBack => rewrite(body, |it: &mut meta::GrantBack| self.keep_writable(&mut it.unsettled)),
+
+            Op::Lookup => rewrite(body, |it: &mut meta::Lookup| self.by(&mut it.creds).visible(it.parent)),
+            Op::Getattr => inspect(body, |it: meta::Getattr| self.visible(it.ino)),
+            Op::Readlink => inspect(body, |it: meta::Readlink| self.visible(it.ino)),
+            Op::Listxattr => inspect(body, |it: meta::Listxattr| self.visible(it.ino)),
+            Op::Getxattr => inspect(body, |it: meta::Getxattr| self.xattr(&it)),
+            Op::Readdir => inspect(body, |it: meta::Readdir| self.data(it.dir, READ)),
+
+            Op::Setattr => rewrite(body, |it: &mut meta::Setattr| self.by(&mut it.creds).change(&[it.ino])),
+            Op::Setxattr => rewrite(body, |it: &mut meta::Setxattr| self.by(&mut it.creds).change(&[it.ino])),
+            Op::Removexattr => {
+                rewrite(body, |it: &mut meta::Removexattr| self.by(&mut it.creds).change(&[it.ino]))
+            }
+            Op::Create => rewrite(body, |it: &mut meta::Create| self.by(&mut it.creds).create(it)),
+            Op::CreateUnnamed => {
+                rewrite(body, |it: &mut meta::CreateUnnamed| self.by(&mut it.creds).change(&[it.parent]))
+            }
+            Op::Mkdir => rewrite(body, |it: &mut meta::Mkdir| self.by(&mut it.creds).change(&[it.parent])),
+            Op::Mknod => rewrite(body, |it: &mut meta::Mknod| self.by(&mut it.creds).change(&[it.parent])),
+            Op::Symlink => {
+                rewrite(body, |it: &mut meta::Symlink| self.by(&mut it.creds).change(&[it.parent]))
+            }
+            Op::Unlink => rewrite(body, |it: &mut meta::Unlink| self.by(&mut it.creds).change(&[it.parent])),
+            Op::Rmdir => rewrite(body, |it: &mut meta::Rmdir| self.by(&mut it.creds).change(&[it.parent])),
+            Op::Link | Op::LinkUnnamed => {
+                rewrite(body, |it: &mut meta::Link| self.by(&mut it.creds).change(&[it.ino, it.parent]))
+            }
+            Op::Rename | Op::RenameWhiteout => rewrite(body, |it: &mut meta::Rename| {
+                self.by(&mut it.creds).change(&[it.parent, it.new_parent])
+            }),
+
+            Op::Open => rewrite(body, |it: &mut meta::Open| {
+                self.by(&mut it.creds).open(it.ino, it.access, it.truncate)
+            }),
+            Op::MapRead => inspect(body, |it: meta::MapRead| self.data(it.ino, READ)),
+            Op::OpenChunks => inspect(body, |it: meta::OpenChunks| self.data(it.ino, READ)),
+            Op::MapWrite => inspect(body, |it: meta::MapWrite| self.data(it.ino, WRITE)),
+            Op::DropHoles => inspect(body, |it: meta::DropHoles| self.data(it.ino, WRITE)),
+            Op::ShareChunk => {
+                inspect(body, |it: meta::ShareChunk| self.data(it.ino, WRITE).and(self.data(it.from, READ)))
+            }
+            Op::Commit => rewrite(body, |it: &mut Commit| self.commit(it)),
+
+            Op::SetLock => inspect(body, |it: meta::SetLock| self.lock(it.ino, it.kind)),
+            Op::CancelLock => inspect(body, |it: meta::CancelLock| self.inside(it.ino)),
+            Op::TestLock => inspect(body, |it: meta::TestLock| self.inside(it.ino)),
+            _ => Err(Status::WrongRole),
+        }
+    }
+
+    /// Drops the opens and locks that the client could not have obtained.
+    pub(crate) fn screen_claims(self, request: &mut ResumeSession) {
+        if planted!(ClaimOutsideExport) {
+            return;
+        }
+        request.opens.retain_mut(|OpenClaim { ino, write, grant, .. }| {
+            let may_write = self.data(*ino, WRITE).is_ok();
+            if *grant == GrantKind::Write && !may_write {
+                *grant = GrantKind::None;
+            }
+            if *write { may_write } else { self.data(*ino, READ).is_ok() }
+        });
+        request.locks.retain(|claim| self.lock(claim.ino, Some(claim.kind)).is_ok());
+    }
+
+    /// Checks an open of an existing file.
+    pub(crate) fn open(self, ino: Ino, access: Access, truncate: bool) -> Result<(), Status> {
+        if access.write || truncate {
+            self.data(ino, WRITE)?;
+        }
+        // A handle of any kind lets its session read.
+        if access.read || !(access.write || truncate) { self.data(ino, READ) } else { Ok(()) }
+    }
+
+    /// Hides inodes outside the subtree: they cannot be told from deleted ones.
+    fn inside(self, ino: Ino) -> Result<(), Status> {
+        if self.ns.is_in_subtree(self.limits.subtree, ino) { Ok(()) } else { Err(Status::Stale) }
+    }
+
+    /// Checks that a lookup could lead to the inode, or has.
+    pub(crate) fn visible(self, ino: Ino) -> Result<(), Status> {
+        self.inside(ino)?;
+        if self.limits.squash == Squash::None || self.grants.is_open(ino, self.session, false) {
+            return Ok(());
+        }
+        self.ns.inode(ino)?;
+        if self.ns.reaches_squashed(self.limits.squash, self.root, ino) {
+            Ok(())
+        } else {
+            Err(Status::Access)
+        }
+    }
+
+    pub(crate) fn writable(self) -> Result<(), Status> {
+        if self.limits.read_only { Err(Status::ReadOnly) } else { Ok(()) }
+    }
+
+    fn by(self, creds: &mut Creds) -> Self {
+        self.limits.squash.apply(creds);
+        self
+    }
+
+    /// Checks a change whose command verifies the caller's permissions.
+    pub(crate) fn change(self, inos: &[Ino]) -> Result<(), Status> {
+        inos.iter().try_for_each(|ino| self.visible(*ino))?;
+        self.writable()
+    }
+
+    /// Checks access to an inode's contents by a request that names no caller.
+    pub(super) fn data(self, ino: Ino, right: u16) -> Result<(), Status> {
+        self.visible(ino)?;
+        if right == WRITE {
+            self.writable()?;
+        }
+        let is_allowed = self.limits.squash == Squash::None
+            || self.grants.is_open(ino, self.session, right == WRITE)
+            || self.grants.held(ino, self.session).kind == GrantKind::Write
+            || self.ns.allows_squashed(self.limits.squash, ino, right);
+        if is_allowed { Ok(()) } else { Err(Status::Access) }
+    }
+
+    fn create(self, request: &meta::Create) -> Result<(), Status> {
+        self.visible(request.parent)?;
+        match self.ns.child(request.parent, &request.name) {
+            Some((ino, _)) if !request.exclusive => self.open(ino, request.access, request.truncate),
+            Some(_) | None => self.writable(),
+        }
+    }
+
+    fn commit(self, request: &mut Commit) -> Result<(), Status> {
+        let Commit { ino, size_at_least, mtime, atime, synced, unused, set, hole, size_epoch: _, durable: _ } =
+            request;
+        self.visible(*ino)?;
+        if size_at_least.is_some() || mtime.is_some() || !unused.is_empty() || *hole {
+            self.data(*ino, WRITE)?;
+        }
+        // A reader's fsync may report synced chunks, but only a writer's report is trusted.
+        if !synced.is_empty() && self.data(*ino, WRITE).is_err() {
+            synced.clear();
+        }
+        if atime.is_some() {
+            self.data(*ino, READ).and(self.writable())?;
+        }
+        set.as_mut().map_or(Ok(()), |set| self.by(&mut set.creds).writable())
+    }
+
+    fn xattr(self, request: &meta::Getxattr) -> Result<(), Status> {
+        self.visible(request.ino)?;
+        if request.name.starts_with(b"user.") {
+            self.data(request.ino, READ)
+        } else if request.name.starts_with(b"trusted.") && self.limits.squash != Squash::None {
+            Err(Status::NoData)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn lock(self, ino: Ino, kind: Option<LockKind>) -> Result<(), Status> {
+        self.inside(ino)?;
+        if kind == Some(LockKind::Write) { self.writable() } else { Ok(()) }
+    }
+
+    fn keep_writable(self, inos: &mut Vec<Ino>) -> Result<(), Status> {
+        inos.retain(|ino| self.data(*ino, WRITE).is_ok());
+        Ok(())
+    }
+}

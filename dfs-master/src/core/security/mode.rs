@@ -1,0 +1,194 @@
+//! The cluster's security mode: its report, its changes, and their distribution to subscribers.
+
+use dfs_proto::admin::Severity;
+use dfs_proto::security::{Authn, DataPath, Mode, PrincipalRole, SecurityReport, SetSecurity, TrustChanged};
+use dfs_proto::status::Status;
+use serde::Serialize;
+
+use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::Caller;
+use crate::core::group::is_loopback;
+use crate::core::io::ConnId;
+use crate::core::state::command::{Command, SECURITY_VERSION};
+use crate::core::state::security::SecurityCommand;
+
+/// Plaintext peers that a report names.
+const PEERS_LISTED_MAX: usize = 100;
+
+impl Core {
+    pub(crate) fn security_report(&self) -> SecurityReport {
+        let security = self.security();
+        let settings = security.settings;
+        let mut servers = self.state.servers.iter().filter(|server| !self.is_gone(server.num));
+        SecurityReport {
+            mode: settings.mode,
+            data_path: settings.data_path,
+            beyond_loopback: self.config.beyond_loopback
+                || servers.any(|server| !is_loopback(&server.info.tcp)),
+            authority: settings.authority.map(|fingerprint| fingerprint.to_string()),
+            credentials: u32::try_from(security.valid().count()).unwrap_or(u32::MAX),
+            plaintext_peers: if settings.mode == Mode::Mixed { self.plaintext_peers() } else { Vec::new() },
+        }
+    }
+
+    /// Returns how many members of the group lack a credential.
+    pub(super) fn masters_to_join(&self) -> usize {
+        let joined = self.security().valid().filter(|(_, it)| it.role == PrincipalRole::Master).count();
+        self.state.group.masters.len().saturating_sub(joined)
+    }
+
+    /// Names the members that lack a credential, as far as they have reported it.
+    pub(super) fn describe_masters_to_join(&self) -> String {
+        let masters = &self.state.group.masters;
+        let unjoined = masters.keys().filter(|id| self.is_unjoined(**id));
+        let names: Vec<String> = unjoined.map(|id| self.master_label(*id)).collect();
+        let names = if names.is_empty() { String::new() } else { format!(" [{}]", names.join(", ")) };
+        format!("{} of {} masters{names}", self.masters_to_join(), masters.len())
+    }
+
+    fn plaintext_peers(&self) -> Vec<String> {
+        let (state, missing) = (&self.state, self.masters_to_join());
+        let masters = (missing > 0).then(|| self.describe_masters_to_join());
+        let servers = state
+            .servers
+            .iter()
+            .filter(|it| !self.is_gone(it.num) && state.security.owner_of(it.info.id).is_none());
+        let clients = state.sessions.iter().filter(|(id, _)| !state.session_owners.contains_key(id));
+        let mut all = (masters.into_iter())
+            .chain(servers.map(|server| format!("chunk server {}", self.server_label(server.num))))
+            .chain(clients.map(|(id, session)| format!("client {} (session {id})", session.name)));
+        let mut listed: Vec<String> = all.by_ref().take(PEERS_LISTED_MAX).collect();
+        listed.extend(Some(all.count()).filter(|more| *more > 0).map(|more| format!("{more} more")));
+        listed
+    }
+
+    pub(crate) fn set_security(&mut self, caller: Caller, request: SetSecurity) -> Result<(), Status> {
+        match request {
+            SetSecurity::DataPath(data_path) => {
+                let name = if data_path == DataPath::Encrypt { "encrypt" } else { "authenticate-only" };
+                let plan = Ok((SecurityCommand::SetDataPath(data_path), Vec::new()));
+                self.order(caller, &format!("secure data-path {name}"), plan)
+            }
+            SetSecurity::Finish { force } => {
+                let description = if force { "secure finish --force" } else { "secure finish" };
+                self.order(caller, description, self.plan_finish(force))
+            }
+        }
+    }
+
+    fn plan_finish(&self, force: bool) -> Result<(SecurityCommand, Vec<String>), String> {
+        let peers = self.security_report().plaintext_peers;
+        if peers.is_empty() {
+            return Ok((SecurityCommand::Finish, Vec::new()));
+        }
+        let peers = peers.join(", ");
+        if self.masters_to_join() > 0 {
+            Err(format!(
+                "these have not joined: {peers}; run `dfs join` on the masters, or remove them with `dfs master remove`"
+            ))
+        } else if force {
+            Ok((SecurityCommand::Finish, vec![format!("cut off until they join: {peers}")]))
+        } else {
+            Err(format!(
+                "these have not joined: {peers}; run `dfs join` on their machines (and restart those older than 0.3), or \
+                 cut them off with --force"
+            ))
+        }
+    }
+
+    /// Returns why credentials cannot be managed now.
+    pub(super) fn check_manageable(&self) -> Result<(), String> {
+        let group = &self.state.group;
+        Err(if self.security().settings.authority.is_none() {
+            "this cluster is open; secure it with `dfs secure begin`"
+        } else if self.engine.hold().stands() {
+            "the master is on hold; run `dfs recover` first"
+        } else if group.is_formed() && group.record_version < SECURITY_VERSION {
+            "some masters are too old for a secure cluster; upgrade them first"
+        } else {
+            return Ok(());
+        }
+        .to_owned())
+    }
+
+    /// Proposes this master's bootstrap record, if the log lacks it, ahead of a record that depends on it.
+    pub(super) fn log_bootstrap(&mut self) -> Result<(), Status> {
+        let Some(bootstrap) = self.pending_bootstrap().cloned() else { return Ok(()) };
+        self.propose(None, Command::Security(SecurityCommand::Bootstrap(bootstrap)), Then::Nothing).map(drop)
+    }
+
+    /// Acts on an applied record as the leader. `before` is the previous [`Core::trust_version`].
+    pub(crate) fn security_applied(&mut self, command: &SecurityCommand, before: (u64, Option<u64>)) {
+        let has_changed = before != self.trust_version();
+        let describe = |id| {
+            self.state
+                .security
+                .principals
+                .get(id)
+                .map(|it| format!("{} credential {id} ({})", it.role, it.name))
+        };
+        let event = match command {
+            SecurityCommand::Join { principal, .. } => {
+                describe(principal).map(|it| ("credential-joined", format!("{it} joined")))
+            }
+            SecurityCommand::Revoke(principal) => {
+                describe(principal).map(|it| ("credential-revoked", format!("{it} was revoked")))
+            }
+            SecurityCommand::Bootstrap(_) | SecurityCommand::Finish if has_changed => {
+                let is_secure = self.state.security.settings.mode == Mode::Secure;
+                let text = if is_secure {
+                    "only authenticated peers are served"
+                } else {
+                    "plaintext peers are served until `dfs secure finish`"
+                };
+                Some(("security-mode", text.to_owned()))
+            }
+            _ => None,
+        };
+        if let Some((kind, message)) = event {
+            self.event(Severity::Info, kind, &message);
+        }
+        if has_changed {
+            self.expel();
+            // Clients check only the keys of chunk servers and masters.
+            let concerns_clients = match command {
+                SecurityCommand::KeyUsed { principal, .. } | SecurityCommand::Revoke(principal) => {
+                    let role = self.state.security.principals.get(principal).map(|it| it.role);
+                    matches!(role, Some(PrincipalRole::ChunkServer | PrincipalRole::Master))
+                }
+                _ => true,
+            };
+            let links = self.engine.links().filter(|(_, link)| link.watches_trust);
+            let links = links.filter(|(_, link)| concerns_clients || checks_all(link.peer.authn));
+            self.send_trust(links.map(|(conn, _)| conn).collect::<Vec<_>>());
+        }
+    }
+
+    pub(super) fn send_trust(&mut self, conns: impl IntoIterator<Item = ConnId>) {
+        let mut messages = [None, None];
+        for conn in conns {
+            let is_full = checks_all(self.authn(conn));
+            let only = (!is_full).then_some(PrincipalRole::ChunkServer);
+            let message = messages[usize::from(is_full)]
+                .get_or_insert_with(|| TrustChanged { trust: self.security().trust(only) });
+            self.notify(conn, message);
+        }
+    }
+
+    /// Replies once everything that is applied is on the disk, so that a power cut cannot take the result back.
+    pub(crate) fn reply_when_durable<T: Serialize>(&mut self, caller: Caller, reply: &T) {
+        let index = self.state.applied;
+        self.reply_at(caller, reply, index, self.after_durable(index));
+    }
+
+    pub(crate) fn record_order(&mut self, caller: Caller, severity: Severity, message: &str) {
+        let name = self.engine.link(caller.conn).map(|link| link.peer.name.clone());
+        self.record_event(severity, "command", message, name.as_deref());
+    }
+}
+
+/// Returns whether the peer accepts connections of all roles.
+fn checks_all(peer: Authn) -> bool {
+    matches!(peer.role(), Some(PrincipalRole::ChunkServer | PrincipalRole::Master))
+}

@@ -1,0 +1,126 @@
+//! Checks the requests of tools whose role alone does not decide: commands on a path, and a monitor's requests that can
+//! both read and change.
+
+use dfs_proto::admin::{
+    ExplainChunk, FileInfo, GOAL_BATCH, Heat, Policy, Recover, RepairChunk, SetGoal, ShowGoal,
+};
+use dfs_proto::ids::{ChunkId, Ino};
+use dfs_proto::request::Op;
+use dfs_proto::security::PrincipalRole;
+use dfs_proto::status::Status;
+
+use super::exports::Confinement;
+use super::{Denial, unexplained};
+use crate::core::Core;
+use crate::core::engine::request::{Caller, decode};
+use crate::core::state::namespace::{Caller as User, READ, WRITE, has_goal};
+use crate::core::state::security::Limits;
+
+impl Core {
+    /// Returns the user whose rights a tool has. Administrators and monitors count as root.
+    pub(crate) fn tool_user(&self, caller: Caller, limits: Limits) -> User {
+        let peer = self.engine.link(caller.conn).map(|link| &link.peer);
+        let peer = peer
+            .filter(|peer| !matches!(peer.authn.role(), Some(PrincipalRole::Admin | PrincipalRole::Monitor)));
+        // An older tool names no user, and has the rights that it always had.
+        let mut creds = peer.and_then(|peer| peer.user.clone()).unwrap_or_default();
+        creds.groups.get_or_insert_default();
+        limits.squash.apply(&mut creds);
+        User::from(&creds).unchecked()
+    }
+
+    pub(crate) fn check_tool(&self, caller: Caller, limits: Limits, body: &[u8]) -> Result<(), Denial> {
+        let Some(peer) = self.engine.link(caller.conn).map(|link| &link.peer) else { return Ok(()) };
+        let role = peer.authn.role();
+        if role == Some(PrincipalRole::Monitor) {
+            return check_monitor(caller.op, body);
+        }
+        if role == Some(PrincipalRole::Admin) {
+            return Ok(());
+        }
+        let (user, export) = (self.tool_user(caller, limits), self.tool_confinement(limits));
+        if role.is_none() && user.is_root() {
+            return Ok(());
+        }
+        let tool = Tool { core: self, user, export, is_client: role.is_some() };
+        tool.check(caller.op, body).map_err(|status| match status {
+            Status::Stale => {
+                (Status::NotFound, "it is gone, or outside the export of this credential".to_owned())
+            }
+            Status::NotPermitted => {
+                (status, "only the owner of a file or directory may change its goal".to_owned())
+            }
+            Status::WrongRole => {
+                (status, "a client credential may only ask about a path in its export".to_owned())
+            }
+            other => unexplained(other),
+        })
+    }
+}
+
+fn check_monitor(op: Op, body: &[u8]) -> Result<(), Denial> {
+    let changes = match op {
+        Op::Policy => decode::<Policy>(body).map_err(unexplained)? != Policy::default(),
+        Op::Recover => decode::<Recover>(body).map_err(unexplained)?.accept.is_some(),
+        _ => false,
+    };
+    let why = "a monitor credential is read-only; name an admin credential with --credential";
+    if changes { Err((Status::WrongRole, why.to_owned())) } else { Ok(()) }
+}
+
+struct Tool<'a> {
+    core: &'a Core,
+    user: User,
+    export: Confinement<'a>,
+    is_client: bool,
+}
+
+impl Tool<'_> {
+    fn check(&self, op: Op, body: &[u8]) -> Result<(), Status> {
+        match op {
+            Op::ShowGoal => self.export.visible(decode::<ShowGoal>(body)?.ino),
+            Op::FileInfo => self.may(decode::<FileInfo>(body)?.ino, READ),
+            Op::Heat => match decode::<Heat>(body)?.ino {
+                Some(ino) => self.may(ino, READ),
+                None if self.is_client => Err(Status::WrongRole),
+                None => Ok(()),
+            },
+            Op::ExplainChunk => match decode(body)? {
+                ExplainChunk::At(ino, _) => self.may(ino, READ),
+                ExplainChunk::Chunk(_) if self.is_client => Err(Status::WrongRole),
+                ExplainChunk::Chunk(_) => Ok(()),
+            },
+            Op::RepairChunk => self.may_discard(decode::<RepairChunk>(body)?.chunk),
+            Op::SetGoal => self.may_set_goal(decode(body)?),
+            _ => Ok(()),
+        }
+    }
+
+    fn owns(&self, ino: Ino) -> Result<(), Status> {
+        if self.user.owns(&self.core.state.ns.inode(ino)?) { Ok(()) } else { Err(Status::NotPermitted) }
+    }
+
+    fn may(&self, ino: Ino, right: u16) -> Result<(), Status> {
+        self.export.data(ino, right)?;
+        self.owns(ino).or_else(|_| self.core.state.ns.access(ino, right, &self.user))
+    }
+
+    fn may_discard(&self, chunk: ChunkId) -> Result<(), Status> {
+        self.core
+            .state
+            .chunks
+            .get(chunk)
+            .map_or(Ok(()), |meta| meta.pointers().try_for_each(|at| self.may(at.ino, WRITE)))
+    }
+
+    fn may_set_goal(&self, SetGoal { ino, goal, below }: SetGoal) -> Result<(), Status> {
+        let ns = &self.core.state.ns;
+        self.export.change(&[ino])?;
+        let Some(cookie) = below else { return self.owns(ino) };
+        self.may(ino, READ)?;
+        let entries = ns.readdir(ino, cookie, GOAL_BATCH, false)?.entries;
+        let mut changed =
+            entries.iter().filter(|entry| has_goal(entry.kind) && ns.goals.get(entry.ino) != goal);
+        changed.try_for_each(|entry| self.owns(entry.ino))
+    }
+}

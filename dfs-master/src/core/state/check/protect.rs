@@ -1,0 +1,122 @@
+//! Checks the usage totals, the link table, the trash, and the history that snapshots keep.
+
+use std::collections::BTreeSet;
+
+use dfs_proto::admin::FindingKind;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::FileKind;
+use dfs_proto::protect::{Subject, Usage};
+use dfs_proto::units::ChunkIndex;
+
+use super::book::Book;
+use crate::core::state::State;
+use crate::core::state::chunks::Pointer;
+use crate::core::state::namespace::{Inode, Namespace};
+use crate::core::state::table::CowTable;
+
+/// Adds an inode to the recount. If each total equals the sum of the charges directly below it, all are right (P1).
+pub(super) fn count_inode(ns: &Namespace, book: &mut Book, ino: Ino, inode: &Inode) {
+    if let Some(mut charge) = ns.charge(ino, inode) {
+        charge.dir = charge.dir.filter(|dir| ns.inodes.contains(*dir));
+        book.totals.add_directly(&charge);
+    }
+    let expected = if inode.kind != FileKind::Dir && inode.nlink > 1 { inode.nlink as usize } else { 0 };
+    let listed = ns.links.get(ino.0).map_or(0, |list| list.len());
+    if listed != expected {
+        book.find_ino(
+            ns,
+            FindingKind::Names,
+            ino,
+            format!("its link table has {listed} rows, not {expected}"),
+        );
+    }
+}
+
+/// Returns whether all entries were checked.
+pub(super) fn trash(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
+    let (ns, trash) = (&state.ns, state.ns.trash());
+    for (id, entry) in trash.iter_from(*at) {
+        if *left == 0 {
+            return false;
+        }
+        (*left, *at) = (*left - 1, id + 1);
+        let is_indexed = trash.holders.get(entry.ino.0).is_some_and(|ids| ids.binary_search(&id).is_ok());
+        if !ns.inodes.contains(entry.ino) || ns.is_orphan(entry.ino) || !is_indexed {
+            let what = format!("does not hold its inode {} (P4)", entry.ino);
+            book.find(FindingKind::Names, format!("trash entry {id}"), what);
+        }
+    }
+    true
+}
+
+/// Counts the chunk references that only saved versions have. Returns whether all were checked.
+pub(super) fn history(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
+    let ns = &state.ns;
+    for (ino, past) in ns.history.pasts.iter_from(*at) {
+        if *left == 0 {
+            return false;
+        }
+        let ino = Ino(ino);
+        let saved =
+            past.versions.iter().flat_map(|version| version.node.chunks(ns.chunk_size, ChunkIndex(0)));
+        let saved: BTreeSet<_> = saved.collect();
+        (*left, *at) = (left.saturating_sub(1 + saved.len() * past.versions.len()), ino.0 + 1);
+        book.versions += past.versions.len() as u64;
+        for (index, chunk) in
+            saved.into_iter().filter(|(index, chunk)| ns.chunk_at(ino, *index) != Ok(Some(*chunk)))
+        {
+            book.pointed(chunk);
+            let meta = state.chunks.get(chunk);
+            if !meta.is_some_and(|meta| meta.pointers().any(|slot| slot == Pointer { ino, index })) {
+                let shown = ns.numbers_holding(ino, index, chunk).pop().unwrap_or(ino);
+                let what =
+                    format!("at index {} it points to chunk {chunk}, which is not kept for it (P3)", index.0);
+                book.find_ino(ns, FindingKind::File, shown, what);
+            }
+        }
+    }
+    true
+}
+
+/// Compares the totals with the recount, and checks the small tables.
+pub(super) fn finish(ns: &Namespace, book: &mut Book) {
+    let counted = std::mem::take(&mut book.totals);
+    compare(book, "directory", &ns.totals.dirs, &counted.dirs);
+    compare(book, "user", &ns.totals.users, &counted.users);
+    compare(book, "group", &ns.totals.groups, &counted.groups);
+    if ns.totals.trash != counted.trash {
+        let what = format!("counter {:?}, counted {:?}", ns.totals.trash, counted.trash);
+        book.find(FindingKind::Counter, "usage of the trash".to_owned(), what);
+    }
+    if ns.saved_versions() != book.versions {
+        let what = format!("counter {}, counted {}", ns.saved_versions(), book.versions);
+        book.find(FindingKind::Counter, "inode versions of snapshots".to_owned(), what);
+    }
+    for snapshot in ns.snapshots().iter_from(0).filter(|snapshot| ns.inode(snapshot.ino()).is_err()) {
+        book.find(FindingKind::Names, format!("snapshot {}", snapshot.id), "has no root (P3)".to_owned());
+    }
+    let limited = ns.quotas().filter_map(|(subject, _)| match subject {
+        Subject::Directory(dir) => Some(dir),
+        Subject::User(_) | Subject::Group(_) => None,
+    });
+    let dirs =
+        limited.chain(ns.trash.retention.keys().copied()).chain(ns.snapshots.schedules.keys().copied());
+    for dir in dirs.filter(|dir| ns.dir(*dir).is_err()) {
+        let what = "has a quota, a retention or a schedule, but is not a directory".to_owned();
+        book.find_ino(ns, FindingKind::Names, dir, what);
+    }
+}
+
+fn compare(book: &mut Book, kind: &str, stored: &CowTable<Usage>, counted: &CowTable<Usage>) {
+    let only_counted = counted.iter().filter(|(key, _)| !stored.contains(*key));
+    for (key, _) in stored.iter().chain(only_counted) {
+        let [says, sum] = [stored, counted].map(|table| table.get(key).copied().unwrap_or_default());
+        if says != sum {
+            book.find(
+                FindingKind::Counter,
+                format!("usage of {kind} {key}"),
+                format!("counter {says:?}, counted {sum:?}"),
+            );
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Quotas on directories, users and groups, and their enforcement on namespace commands.
+//!
+//! A limit refuses only a change that adds to its figure, so removals always work.
+
+use std::sync::Arc;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::RenameMode;
+use dfs_proto::protect::{Limit, Subject, Usage};
+use dfs_proto::status::Status;
+use dfs_proto::units::BLOCK_SIZE;
+
+use super::usage::excess;
+use super::{Caller, Namespace, S_ISGID};
+use crate::core::state::ops::{NsCommand, Rename, Setattr, Share};
+
+impl Namespace {
+    /// Returns all quotas in order, including those of directories in the trash.
+    pub fn quotas(&self) -> impl Iterator<Item = (Subject, Limit)> {
+        self.quotas.iter().map(|(subject, limit)| (*subject, *limit))
+    }
+
+    #[must_use]
+    pub fn limit(&self, subject: Subject) -> Limit {
+        self.quotas.get(&subject).copied().unwrap_or_default()
+    }
+
+    /// Sets a quota. A limit without values removes it.
+    pub(crate) fn set_quota(&mut self, subject: Subject, limit: Limit) {
+        if limit != Limit::default() {
+            Arc::make_mut(&mut self.quotas).insert(subject, limit);
+        } else if self.quotas.contains_key(&subject) {
+            Arc::make_mut(&mut self.quotas).remove(&subject);
+        }
+    }
+
+    /// Returns the subjects with a quota on the directory or above it, nearest first.
+    pub(crate) fn quotas_above(&self, dir: Ino) -> impl Iterator<Item = Subject> + '_ {
+        let dirs = self.charged_dirs(dir).take_while(|_| !self.quotas.is_empty());
+        dirs.map(Subject::Directory).filter(|subject| self.quotas.contains_key(subject))
+    }
+
+    fn quotas_on(&self, dir: Ino, uid: u32, gid: u32) -> impl Iterator<Item = Subject> + '_ {
+        let owners = [Subject::User(uid), Subject::Group(gid)];
+        self.quotas_above(dir).chain(owners.into_iter().filter(|owner| self.quotas.contains_key(owner)))
+    }
+
+    /// Returns the byte quotas that apply to a file, each with its limit.
+    pub(crate) fn byte_quotas(&self, ino: Ino) -> impl Iterator<Item = (Subject, u64)> + '_ {
+        let inode = (!self.quotas.is_empty()).then(|| self.inodes.get(ino)).flatten();
+        let subjects = inode
+            .into_iter()
+            .flat_map(move |inode| self.quotas_on(self.charged_dir(ino, &inode), inode.uid, inode.gid));
+        subjects.filter_map(|subject| Some((subject, self.limit(subject).bytes?)))
+    }
+
+    /// Returns whether the subject's usage has reached a limit.
+    #[must_use]
+    pub fn is_quota_full(&self, subject: Subject) -> bool {
+        self.check_fits([subject], Usage { inodes: 1, bytes: u64::from(BLOCK_SIZE), ..Usage::default() })
+            .is_err()
+    }
+
+    fn check_fits(&self, subjects: impl IntoIterator<Item = Subject>, more: Usage) -> Result<(), Status> {
+        let exceeds = |limit: Option<u64>, used: u64, more: u64| {
+            more > 0 && limit.is_some_and(|limit| used.saturating_add(more) > limit)
+        };
+        let is_exceeded = |subject| {
+            let (limit, used) = (self.limit(subject), self.used_by(subject));
+            exceeds(limit.bytes, used.bytes, more.bytes) || exceeds(limit.inodes, used.inodes, more.inodes)
+        };
+        if subjects.into_iter().any(is_exceeded) { Err(Status::Quota) } else { Ok(()) }
+    }
+
+    /// Checks that `more` fits into `dir` and the quotas of these owners.
+    pub(crate) fn check_room(&self, dir: Ino, (uid, gid): (u32, u32), more: Usage) -> Result<(), Status> {
+        self.check_fits(self.quotas_on(dir, uid, gid), more)
+    }
+
+    /// Fails with `Quota` if a command that is otherwise valid would exceed a limit.
+    pub(crate) fn check_quotas(&self, command: &NsCommand) -> Result<(), Status> {
+        if self.quotas.is_empty() {
+            return Ok(());
+        }
+        match command {
+            NsCommand::Create(op) => self.check_new_inode(op.parent, &op.by),
+            NsCommand::Mkdir(op) => self.check_new_inode(op.parent, &op.by),
+            NsCommand::Mknod(op) => self.check_new_inode(op.parent, &op.by),
+            NsCommand::Symlink(op) => self.check_new_inode(op.parent, &op.by),
+            NsCommand::LinkUnnamed(op) => self.check_first_name(op.ino, op.parent),
+            NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => self.check_move(op),
+            NsCommand::Setattr(op) => self.check_new_owner(op),
+            NsCommand::Share(op) => self.check_share(op),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_new_inode(&self, parent: Ino, by: &Caller) -> Result<(), Status> {
+        let dir = self.dir(parent)?;
+        let gid = if dir.mode & S_ISGID == 0 { by.gid } else { dir.gid };
+        self.check_room(parent, (by.uid, gid), Usage { inodes: 1, ..Usage::default() })
+    }
+
+    /// Checks a new name in `parent`. Only an inode without a name adds to the usage.
+    pub(crate) fn check_first_name(&self, ino: Ino, parent: Ino) -> Result<(), Status> {
+        let inode = self.inode(ino)?;
+        if inode.nlink > 0 {
+            Ok(())
+        } else {
+            self.check_room(parent, (inode.uid, inode.gid), self.size_of(ino, &inode))
+        }
+    }
+
+    /// Returns the usage that leaves `dir` with this name. It is zero if another name carries the charge.
+    fn carried_by(&self, dir: Ino, name: &[u8]) -> Usage {
+        let carried = || {
+            let (ino, _) = self.child(dir, name)?;
+            let inode = self.inodes.get(ino)?;
+            let has_other_name = self.parents(ino, &inode).skip(1).any(|other| other == dir);
+            self.charge(ino, &inode).filter(|charge| charge.dir == Some(dir) && !has_other_name)
+        };
+        carried().map(|charge| charge.tree).unwrap_or_default()
+    }
+
+    fn check_move(&self, op: &Rename) -> Result<(), Status> {
+        // A rename between two names of one inode changes nothing.
+        let is_same_inode = self.child(op.parent, &op.name) == self.child(op.new_parent, &op.new_name);
+        if op.parent == op.new_parent || is_same_inode {
+            return Ok(());
+        }
+        let (source, target) =
+            (self.carried_by(op.parent, &op.name), self.carried_by(op.new_parent, &op.new_name));
+        let check = |from, to, more| {
+            let common: Vec<Subject> = self.quotas_above(from).collect();
+            self.check_fits(self.quotas_above(to).filter(|subject| !common.contains(subject)), more)
+        };
+        check(op.parent, op.new_parent, excess(source, target))?;
+        if op.mode == RenameMode::Exchange {
+            check(op.new_parent, op.parent, excess(target, source))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn check_new_owner(&self, op: &Setattr) -> Result<(), Status> {
+        let inode = self.inode(op.ino)?;
+        let user = op.uid.filter(|uid| *uid != inode.uid).map(Subject::User);
+        let group = op.gid.filter(|gid| *gid != inode.gid).map(Subject::Group);
+        let owners = user.into_iter().chain(group).filter(|_| inode.nlink > 0);
+        self.check_fits(owners, self.size_of(op.ino, &inode))
+    }
+
+    fn check_share(&self, op: &Share) -> Result<(), Status> {
+        let inode = self.inode(op.ino)?;
+        let blocks =
+            |ino, index, size| self.filled_at(ino, index).unwrap_or(self.blocks_below(size, op.index));
+        let new = blocks(op.from, op.from_index, inode.size.max(op.size_at_least));
+        let old = self.chunk_at(op.ino, op.index)?.map_or(0, |_| blocks(op.ino, op.index, inode.size));
+        let bytes = u64::from(new.saturating_sub(old)) * u64::from(BLOCK_SIZE);
+        self.check_room(
+            self.charged_dir(op.ino, &inode),
+            (inode.uid, inode.gid),
+            Usage { bytes, ..Usage::default() },
+        )
+    }
+}

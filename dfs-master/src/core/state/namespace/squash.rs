@@ -1,0 +1,51 @@
+//! Permission checks for requests of a squashed client that name no caller.
+//!
+//! A client can claim any user that its mapping lets through, so a right counts if one of those users has it or owns the
+//! inode, and could grant it.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::FileKind;
+use dfs_proto::security::{NOBODY, Squash};
+
+use super::{AclKind, Caller, Namespace, SEARCH};
+
+/// A user and group that no file can name.
+const STRANGER: u32 = u32::MAX - 1;
+
+impl Namespace {
+    /// Returns whether some user of the client has `rights` on the inode.
+    #[must_use]
+    pub fn allows_squashed(&self, squash: Squash, ino: Ino, rights: u16) -> bool {
+        let Ok(inode) = self.inode(ino) else { return false };
+        let may =
+            |uid, gid| self.may(&Caller { uid, gid, groups: Some(Vec::new()) }, ino, &inode, rights).is_ok();
+        match squash {
+            Squash::None => true,
+            Squash::All { uid, gid } => uid == inode.uid || may(uid, gid),
+            Squash::Root if inode.uid != 0 || may(STRANGER, STRANGER) => true,
+            Squash::Root => {
+                let (users, groups) = self
+                    .acl(ino, &inode, AclKind::Access)
+                    .map(|acl| (acl.users, acl.groups))
+                    .unwrap_or_default();
+                let mut groups = groups.iter().map(|group| group.id).chain([inode.gid]);
+                users.iter().any(|user| user.id != 0 && may(user.id, NOBODY))
+                    || groups.any(|gid| gid != 0 && may(STRANGER, gid))
+            }
+        }
+    }
+
+    /// Returns whether some user of the client can search the directories from `top` down to the inode. A file with hard
+    /// links counts as reachable, because only one of its directories is checked.
+    #[must_use]
+    pub fn reaches_squashed(&self, squash: Squash, top: Ino, ino: Ino) -> bool {
+        if squash == Squash::None || ino == top {
+            return true;
+        }
+        let mut is_above = false;
+        let mut ancestors =
+            self.ancestors(ino).take_while(|dir| !std::mem::replace(&mut is_above, *dir == top));
+        ancestors.all(|dir| self.allows_squashed(squash, dir, SEARCH))
+            || self.inode(ino).is_ok_and(|inode| inode.kind != FileKind::Dir && inode.nlink > 1)
+    }
+}

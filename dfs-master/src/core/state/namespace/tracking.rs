@@ -1,0 +1,48 @@
+//! The wrapper around every change of inodes. It saves the versions that snapshots need, and keeps the usage totals.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::units::ChunkIndex;
+
+use super::Namespace;
+
+impl Namespace {
+    /// Runs a change. It may create inodes, change or move `inos`, and change the entries and times of `dirs`.
+    /// Inode 0 stands for none.
+    pub(crate) fn tracked<T>(
+        &mut self,
+        mut inos: [Ino; 2],
+        dirs: [Ino; 2],
+        change: impl FnOnce(&mut Namespace) -> T,
+    ) -> T {
+        if inos[0] == inos[1] {
+            inos[1] = Ino(0);
+        }
+        inos.into_iter().chain(dirs).for_each(|ino| self.preserve(ino));
+        let observe = |ns: &Namespace, ino| {
+            ns.inodes.get(ino).map(|inode| (inode.parent, inode.nlink, ns.charge(ino, &inode)))
+        };
+        let (before, first_new) = (inos.map(|ino| observe(self, ino)), self.next_ino);
+        let result = change(self);
+        for (ino, before) in inos.into_iter().zip(before) {
+            let Some(((old_parent, old_links, old), (parent, links, new))) = before.zip(observe(self, ino))
+            else {
+                continue;
+            };
+            self.recharge(old, new);
+            if parent != old_parent || links > old_links {
+                self.exclude_from_snapshots(ino);
+            }
+        }
+        for ino in (first_new..self.next_ino).map(Ino) {
+            self.recharge(None, observe(self, ino).and_then(|(_, _, charge)| charge));
+        }
+        result
+    }
+
+    /// Sets how many blocks of a chunk are not holes.
+    pub(crate) fn set_filled(&mut self, ino: Ino, index: ChunkIndex, blocks: Option<u32>) {
+        if self.filled.get(ino, index) != blocks {
+            self.tracked([ino, Ino(0)], [Ino(0); 2], |ns| ns.filled.set(ino, index, blocks));
+        }
+    }
+}

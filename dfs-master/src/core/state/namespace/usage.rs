@@ -1,0 +1,214 @@
+//! Usage totals per directory, user and group. They are derived data: checkpoints omit them, and loading recounts.
+//!
+//! Invariant (P1): a directory's total is the sum of the charges of the inodes charged to it. A directory's charge
+//! includes its own total, so a rename moves one number whatever the size of the tree.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::FileKind;
+use dfs_proto::protect::{Subject, Usage};
+use dfs_proto::status::Status;
+
+use super::{Inode, Namespace};
+use crate::core::state::table::CowTable;
+
+/// No table has an entry of zeros.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Totals {
+    pub(crate) dirs: CowTable<Usage>,
+    pub(crate) users: CowTable<Usage>,
+    pub(crate) groups: CowTable<Usage>,
+    /// Of all inodes in the trash, including those whose directory is gone.
+    pub(crate) trash: Usage,
+}
+
+/// What one inode adds to the totals.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Charge {
+    /// `None` for the root.
+    pub(crate) dir: Option<Ino>,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) own: Usage,
+    /// `own` plus a directory's total.
+    pub(crate) tree: Usage,
+}
+
+/// Combines field by field. Sums wrap, so that huge sparse lengths stay reversible.
+fn combine(a: Usage, b: Usage, op: fn(u64, u64) -> u64) -> Usage {
+    Usage {
+        inodes: op(a.inodes, b.inodes),
+        length: op(a.length, b.length),
+        bytes: op(a.bytes, b.bytes),
+        trash_inodes: op(a.trash_inodes, b.trash_inodes),
+        trash_bytes: op(a.trash_bytes, b.trash_bytes),
+    }
+}
+
+fn difference(a: Usage, b: Usage) -> Usage {
+    combine(a, b, u64::wrapping_sub)
+}
+
+/// Returns how much `a` exceeds `b`.
+pub(super) fn excess(a: Usage, b: Usage) -> Usage {
+    combine(a, b, u64::saturating_sub)
+}
+
+fn add(table: &mut CowTable<Usage>, key: u64, delta: Usage) {
+    let sum = combine(table.get(key).copied().unwrap_or_default(), delta, u64::wrapping_add);
+    if sum == Usage::default() {
+        table.remove(key);
+    } else {
+        table.insert(key, sum);
+    }
+}
+
+impl Totals {
+    fn add_owned(&mut self, uid: u32, gid: u32, delta: Usage) {
+        let live = Usage { trash_inodes: 0, trash_bytes: 0, ..delta };
+        if live != Usage::default() {
+            add(&mut self.users, u64::from(uid), live);
+            add(&mut self.groups, u64::from(gid), live);
+        }
+        self.trash = combine(self.trash, difference(delta, live), u64::wrapping_add);
+    }
+
+    /// Adds a charge to its owners and to its own directory, but not to the directories above.
+    pub(crate) fn add_directly(&mut self, charge: &Charge) {
+        self.add_owned(charge.uid, charge.gid, charge.own);
+        if let Some(dir) = charge.dir {
+            add(&mut self.dirs, dir.0, charge.tree);
+        }
+    }
+}
+
+impl Namespace {
+    /// Returns the usage of a file, or of a directory including itself.
+    ///
+    /// # Errors
+    /// `Stale`; `NotSupported` for a directory below the root of a snapshot.
+    pub fn usage(&self, ino: Ino) -> Result<Usage, Status> {
+        let inode = self.inode(ino)?;
+        if inode.kind == FileKind::Dir && ino.is_in_snapshot() {
+            let snapshot = self.snapshots.of_inode(ino).filter(|snapshot| snapshot.ino() == ino);
+            return snapshot.map(|snapshot| snapshot.usage).ok_or(Status::NotSupported);
+        }
+        Ok(combine(self.size_of(ino, &inode), self.used_by(Subject::Directory(ino)), u64::wrapping_add))
+    }
+
+    /// Returns what counts against the subject's quota.
+    #[must_use]
+    pub fn used_by(&self, subject: Subject) -> Usage {
+        let total = match subject {
+            Subject::Directory(dir) => self.totals.dirs.get(dir.0),
+            Subject::User(uid) => self.totals.users.get(u64::from(uid)),
+            Subject::Group(gid) => self.totals.groups.get(u64::from(gid)),
+        };
+        total.copied().unwrap_or_default()
+    }
+
+    /// Returns the usage of the inode alone, as if it had a name.
+    pub(crate) fn size_of(&self, ino: Ino, inode: &Inode) -> Usage {
+        let (length, bytes) = if inode.kind == FileKind::File {
+            (inode.size, self.allocated_bytes(ino, inode))
+        } else {
+            (0, 0)
+        };
+        Usage { inodes: 1, length, bytes, ..Usage::default() }
+    }
+
+    /// Returns `None` for an orphan, which counts against nobody.
+    pub(crate) fn charge(&self, ino: Ino, inode: &Inode) -> Option<Charge> {
+        let size = self.size_of(ino, inode);
+        let own = match inode.nlink {
+            0 if self.trash.holds(ino) => {
+                Usage { trash_inodes: 1, trash_bytes: size.bytes, ..Usage::default() }
+            }
+            0 => return None,
+            _ => size,
+        };
+        let below = if inode.kind == FileKind::Dir {
+            self.used_by(Subject::Directory(ino))
+        } else {
+            Usage::default()
+        };
+        let dir = (ino != Ino::ROOT).then(|| self.charged_dir(ino, inode));
+        Some(Charge {
+            dir,
+            uid: inode.uid,
+            gid: inode.gid,
+            own,
+            tree: combine(own, below, u64::wrapping_add),
+        })
+    }
+
+    /// Returns the directory itself and those whose totals include it, nearest first.
+    pub(crate) fn charged_dirs(&self, dir: Ino) -> impl Iterator<Item = Ino> + '_ {
+        let mut next = Some(dir);
+        let up = std::iter::from_fn(move || {
+            let at = next.take()?;
+            next = self.dir_above(at, &self.inodes.get(at)?);
+            Some(at)
+        });
+        up.take(usize::try_from(self.directory_count).unwrap_or(usize::MAX))
+    }
+
+    fn dir_above(&self, dir: Ino, inode: &Inode) -> Option<Ino> {
+        (dir != Ino::ROOT && (inode.nlink > 0 || self.trash.holds(dir))).then_some(inode.parent)
+    }
+
+    /// Updates the totals after an inode's charge has changed.
+    pub(super) fn recharge(&mut self, before: Option<Charge>, after: Option<Charge>) {
+        let none = Usage::default();
+        match (before, after) {
+            _ if before == after => {}
+            (Some(old), Some(new)) if (old.dir, old.uid, old.gid) == (new.dir, new.uid, new.gid) => {
+                self.book(&new, difference(new.own, old.own), difference(new.tree, old.tree));
+            }
+            _ => {
+                before
+                    .iter()
+                    .for_each(|old| self.book(old, difference(none, old.own), difference(none, old.tree)));
+                after.iter().for_each(|new| self.book(new, new.own, new.tree));
+            }
+        }
+    }
+
+    fn book(&mut self, to: &Charge, own: Usage, tree: Usage) {
+        self.totals.add_owned(to.uid, to.gid, own);
+        let mut dirs = std::mem::take(&mut self.totals.dirs);
+        to.dir.into_iter().flat_map(|dir| self.charged_dirs(dir)).for_each(|dir| add(&mut dirs, dir.0, tree));
+        self.totals.dirs = dirs;
+    }
+
+    /// Computes all totals from the inodes. The link table and the trash must be complete.
+    pub(crate) fn recount(&mut self) {
+        let mut totals = Totals::default();
+        // For each directory: its parent, and the number of its subdirectories that are not summed yet.
+        let mut pending: BTreeMap<Ino, (Option<Ino>, u64)> = BTreeMap::new();
+        self.totals = Totals::default();
+        for (ino, record) in self.inodes.records() {
+            let Some(inode) = Inode::decode(record) else { continue };
+            let Some(mut charge) = self.charge(ino, &inode) else { continue };
+            charge.dir = charge.dir.filter(|dir| self.inodes.contains(*dir));
+            totals.add_directly(&charge);
+            if let Some(dir) = charge.dir.filter(|_| inode.kind == FileKind::Dir) {
+                pending.entry(ino).or_default().0 = Some(dir);
+                pending.entry(dir).or_default().1 += 1;
+            }
+        }
+        let mut ready: Vec<Ino> = pending.iter().filter(|(_, it)| it.1 == 0).map(|(dir, _)| *dir).collect();
+        while let Some(dir) = ready.pop() {
+            let Some((Some(parent), _)) = pending.get(&dir).copied() else { continue };
+            let below = totals.dirs.get(dir.0).copied().unwrap_or_default();
+            add(&mut totals.dirs, parent.0, below);
+            let waits = &mut pending.entry(parent).or_default().1;
+            *waits -= 1;
+            if *waits == 0 {
+                ready.push(parent);
+            }
+        }
+        self.totals = totals;
+    }
+}

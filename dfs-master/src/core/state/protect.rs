@@ -1,0 +1,219 @@
+//! The log commands for quotas, the trash and snapshots, and the references that those hold on chunks.
+
+use dfs_proto::ids::{ChunkId, Ino};
+use dfs_proto::meta::{FileKind, Name};
+use dfs_proto::planted;
+use dfs_proto::protect::{Limit, Schedule, SnapshotKind, Subject, Undelete, Usage};
+use dfs_proto::status::Status;
+use dfs_proto::units::{ChunkIndex, Timespec};
+use serde::{Deserialize, Serialize};
+
+use super::State;
+use super::chunks::{ChunkMeta, Pointer};
+use super::namespace::{Caller, Snapshot, check_name};
+use super::ops::CopyStep;
+
+/// The most chunk slots that clones and restores give one chunk.
+pub const CLONES_MAX: usize = 4096;
+
+/// Variants and fields are append-only.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ProtectCommand {
+    SetQuota {
+        subject: Subject,
+        limit: Limit,
+    },
+    SetRetention {
+        dir: Ino,
+        keep_s: Option<u64>,
+    },
+    /// Advances the trash's clock.
+    AgeTrash {
+        now_s: u64,
+    },
+    Purge {
+        ids: Vec<u64>,
+    },
+    /// Skips the entries that cannot be restored.
+    Undelete {
+        entries: Vec<Undelete>,
+        by: Caller,
+    },
+    CreateSnapshot(NewSnapshot),
+    DeleteSnapshots {
+        ids: Vec<u64>,
+    },
+    /// Drops the next batch of history that no snapshot needs.
+    Sweep,
+    SetSchedule {
+        dir: Ino,
+        schedule: Schedule,
+    },
+    /// Stops at the first step that fails. Unlike in any other command, the steps before it stay in effect.
+    Copy {
+        steps: Vec<CopyStep>,
+        uid: u32,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NewSnapshot {
+    pub root: Ino,
+    /// Empty for a temporary snapshot.
+    pub name: Name,
+    pub kind: SnapshotKind,
+    pub token: u64,
+    /// Chunks beyond the end of their files that clients can still write. The command fails with `Recovering` if a
+    /// commit has reached one meanwhile (P2).
+    pub writable: Vec<ChunkId>,
+    /// The clients whose buffered writes it may lack.
+    pub unresponsive: Vec<String>,
+}
+
+impl State {
+    /// Returns the chunks that have lost a reference.
+    pub(super) fn apply_protect(
+        &mut self,
+        command: &ProtectCommand,
+        now: Timespec,
+    ) -> Result<Vec<ChunkId>, Status> {
+        self.ns.uses_protection = true;
+        match *command {
+            ProtectCommand::SetQuota { subject, limit } => {
+                if let Subject::Directory(dir) = subject {
+                    self.ns.live_dir(dir)?;
+                }
+                self.ns.set_quota(subject, limit);
+            }
+            ProtectCommand::SetRetention { dir, keep_s } => {
+                self.ns.live_dir(dir)?;
+                self.ns.trash.set_retention(dir, keep_s);
+            }
+            ProtectCommand::AgeTrash { now_s } => self.ns.trash.advance(now_s),
+            ProtectCommand::Purge { ref ids } => ids.iter().for_each(|id| self.ns.purge(*id)),
+            ProtectCommand::Undelete { ref entries, ref by } => {
+                for entry in entries {
+                    // The leader derives each entry's result from the state.
+                    let _skipped = self.ns.undelete(entry, by, now);
+                }
+            }
+            ProtectCommand::CreateSnapshot(ref new) => self.create_snapshot(new, now)?,
+            ProtectCommand::DeleteSnapshots { ref ids } => {
+                ids.iter().for_each(|id| self.ns.delete_snapshot(*id))
+            }
+            ProtectCommand::Sweep => return Ok(self.ns.sweep()),
+            ProtectCommand::SetSchedule { dir, schedule } => {
+                self.ns.live_dir(dir)?;
+                self.ns.snapshots.set_schedule(dir, schedule);
+            }
+            ProtectCommand::Copy { ref steps, uid } => {
+                steps.iter().try_for_each(|step| self.copy(step, uid, now))?
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Checks the conditions of a new snapshot that do not depend on writers.
+    pub(crate) fn check_snapshot(&self, new: &NewSnapshot) -> Result<(), Status> {
+        if new.root.is_in_snapshot() {
+            return Err(Status::ReadOnly);
+        }
+        if new.kind != SnapshotKind::Temporary {
+            check_name(&new.name)?;
+            self.ns.live_dir(new.root)?;
+        } else if self.ns.inode(new.root)?.nlink == 0 {
+            return Err(Status::NotFound);
+        }
+        self.ns.snapshots.check_new(new.root, &new.name)
+    }
+
+    fn create_snapshot(&mut self, new: &NewSnapshot, created: Timespec) -> Result<(), Status> {
+        let NewSnapshot { root, kind, token, .. } = *new;
+        if self.ns.snapshots.with_token(root, token).is_some() {
+            return Ok(());
+        }
+        self.check_snapshot(new)?;
+        let is_committed =
+            |chunk: &ChunkId| self.chunks.get(*chunk).is_some_and(|meta| self.is_committed(*chunk, &meta));
+        if new.writable.iter().any(is_committed)
+            || self.ns.intents().any(|(ino, _)| self.ns.is_below(root, ino))
+        {
+            return Err(Status::Recovering);
+        }
+        let usage = Usage { trash_inodes: 0, trash_bytes: 0, ..self.ns.usage(root)? };
+        let (id, name, next_ino) = (self.ns.snapshots.take_id(), new.name.clone(), self.ns.next_ino);
+        let unresponsive = new.unresponsive.clone();
+        self.ns.snapshots.insert(Snapshot {
+            id,
+            root,
+            name,
+            kind,
+            created,
+            next_ino,
+            token,
+            usage,
+            unresponsive,
+        });
+        Ok(())
+    }
+
+    fn copy(&mut self, step: &CopyStep, uid: u32, now: Timespec) -> Result<(), Status> {
+        if self.ns.subtrees().marking().is_some() {
+            return Err(Status::Recovering);
+        }
+        if let CopyStep::Create { from, .. } = *step
+            && self.ns.inode(from)?.kind == FileKind::File
+        {
+            for (_, chunk) in self.ns.chunks(from, ChunkIndex(0), u64::MAX)? {
+                if self.chunks.get(chunk).ok_or(Status::NoChunk)?.others.len() >= CLONES_MAX {
+                    return Err(Status::TooManyLinks);
+                }
+            }
+        }
+        step.apply(&mut self.ns, uid, now)?.into_iter().for_each(|ino| self.reference_chunks(ino));
+        Ok(())
+    }
+
+    /// Adds a new file, which was stored with the chunks of another, to their references.
+    pub(super) fn reference_chunks(&mut self, ino: Ino) {
+        for (index, chunk) in self.ns.chunks(ino, ChunkIndex(0), u64::MAX).unwrap_or_default() {
+            self.chunks.update(chunk, |meta| meta.others.push(Pointer { ino, index }));
+        }
+    }
+
+    /// Returns whether the chunk starts below the size of its first file, or is in a saved version of it.
+    pub(crate) fn is_committed(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let size = self.ns.getattr(meta.ino).map_or(0, |attr| attr.size);
+        meta.index.0 < self.ns.chunk_size().chunks_for(size)
+            || self.ns.is_saved_chunk(meta.ino, meta.index, chunk)
+    }
+
+    /// Returns whether the chunk must not be written in place, because it is shared (I19) or a snapshot holds it (P3).
+    #[must_use]
+    pub fn is_immutable(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        meta.is_shared() || (!planted!(WriteToHeldChunk) && self.ns.is_held(meta.ino, meta.index, chunk))
+    }
+
+    /// Returns whether the live file or one of its saved versions has the chunk in this slot.
+    pub(super) fn is_referenced(&self, chunk: ChunkId, slot: Pointer) -> bool {
+        self.ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk))
+            || (!planted!(TombstoneForHeldChunk) && self.ns.is_saved_chunk(slot.ino, slot.index, chunk))
+    }
+
+    /// Returns, for each reference to the chunk, an inode that shows it: the live file, or else one in a snapshot.
+    pub(crate) fn visible_slots<'a>(
+        &'a self,
+        chunk: ChunkId,
+        meta: &'a ChunkMeta,
+    ) -> impl Iterator<Item = Pointer> + 'a {
+        meta.pointers().filter_map(move |slot| {
+            let is_live = self.ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk));
+            let ino = if is_live {
+                slot.ino
+            } else {
+                self.ns.numbers_holding(slot.ino, slot.index, chunk).pop()?
+            };
+            Some(Pointer { ino, ..slot })
+        })
+    }
+}

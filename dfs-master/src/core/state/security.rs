@@ -1,0 +1,232 @@
+//! The logged facts of a secure cluster: its mode, principals and tokens. None of them is a secret, because chunk servers
+//! mirror the log.
+
+mod apply;
+mod checkpoint;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::{Ino, OsBootId, PrincipalId, ServerId, SessionId};
+use dfs_proto::security::{
+    Bootstrap, CREDENTIALS_MAX, DataPath, Fingerprint, Mode, PrincipalRole, Squash, Trust,
+};
+use serde::{Deserialize, Serialize};
+
+use super::namespace::SubtreeId;
+
+/// The most tokens that are remembered. Spent ones are kept until then, so that a refusal can name its reason.
+pub const TOKENS_MAX: usize = 4096;
+
+/// The limits of a client, as they are logged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Limits {
+    pub subtree: SubtreeId,
+    pub read_only: bool,
+    pub squash: Squash,
+}
+
+/// The holder of a credential.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Principal {
+    pub role: PrincipalRole,
+    pub name: String,
+    pub limits: Limits,
+    /// The newest key generation that was used. Older ones are invalid.
+    pub generation: u32,
+    /// The newest key generation that was certified.
+    pub certified: u32,
+    /// In seconds since 1970, like all times here.
+    pub created_s: i64,
+    pub renewed_s: i64,
+    pub revoked: bool,
+}
+
+impl Principal {
+    fn new(role: PrincipalRole, name: String, limits: Limits, now_s: i64) -> Principal {
+        Principal {
+            role,
+            name,
+            limits,
+            generation: 1,
+            certified: 1,
+            created_s: now_s,
+            renewed_s: now_s,
+            revoked: false,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Token {
+    pub role: PrincipalRole,
+    pub name: Option<String>,
+    pub limits: Limits,
+    pub uses_left: u32,
+    pub expires_s: i64,
+    pub revoked: bool,
+}
+
+/// Why a token admits no machine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Spent {
+    Unknown,
+    Used,
+    Expired,
+    Revoked,
+    /// The cluster has [`CREDENTIALS_MAX`] credentials.
+    Full,
+}
+
+impl Token {
+    pub fn check(&self, now_s: i64) -> Result<(), Spent> {
+        if self.uses_left == 0 && !dfs_proto::planted!(TokenReused) {
+            Err(Spent::Used)
+        } else if now_s >= self.expires_s {
+            Err(Spent::Expired)
+        } else if self.revoked {
+            Err(Spent::Revoked)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// The default value stands for an open cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Security {
+    pub settings: Settings,
+    pub principals: BTreeMap<PrincipalId, Principal>,
+    /// By the hash of their secret.
+    pub tokens: BTreeMap<Fingerprint, Token>,
+    /// The principal under which each chunk server registers.
+    pub servers: BTreeMap<ServerId, PrincipalId>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Settings {
+    pub authority: Option<Fingerprint>,
+    pub mode: Mode,
+    pub data_path: DataPath,
+    /// Counts the changes of [`Security::trust`].
+    pub epoch: u64,
+}
+
+/// The commands of secure clusters. Variants and fields are append-only.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum SecurityCommand {
+    Bootstrap(Bootstrap),
+    /// Ends the mixed mode.
+    Finish,
+    SetDataPath(DataPath),
+    AddToken {
+        hash: Fingerprint,
+        token: Token,
+    },
+    RevokeToken(Fingerprint),
+    /// Uses the token and creates the principal in one step.
+    Join {
+        token: Fingerprint,
+        principal: PrincipalId,
+        name: String,
+    },
+    Certify {
+        principal: PrincipalId,
+        generation: u32,
+    },
+    KeyUsed {
+        principal: PrincipalId,
+        generation: u32,
+    },
+    Revoke(PrincipalId),
+    BindServer {
+        server: ServerId,
+        principal: PrincipalId,
+    },
+    OpenSession {
+        name: String,
+        os_boot: OsBootId,
+        principal: PrincipalId,
+    },
+    /// A client has joined while its session was open.
+    AdoptSession {
+        session: SessionId,
+        principal: PrincipalId,
+    },
+    BeginSubtree {
+        root: Ino,
+        token: Fingerprint,
+    },
+    MarkSubtree,
+    /// Dissolves the subtrees that nothing uses any more.
+    DissolveSubtrees,
+}
+
+impl Security {
+    /// Returns the principals that are not revoked.
+    pub fn valid(&self) -> impl Iterator<Item = (PrincipalId, &Principal)> {
+        self.principals
+            .iter()
+            .filter(|(_, principal)| !principal.revoked)
+            .map(|(id, principal)| (*id, principal))
+    }
+
+    /// Returns the principal that owns a chunk server's id, unless it was revoked.
+    #[must_use]
+    pub fn owner_of(&self, server: ServerId) -> Option<PrincipalId> {
+        self.servers
+            .get(&server)
+            .copied()
+            .filter(|id| self.principals.get(id).is_some_and(|owner| !owner.revoked))
+    }
+
+    /// Returns the token if it can admit a machine now.
+    pub fn usable_token(&self, hash: &Fingerprint, now_s: i64) -> Result<&Token, Spent> {
+        let token = self.tokens.get(hash).ok_or(Spent::Unknown)?;
+        token.check(now_s)?;
+        let max = CREDENTIALS_MAX as usize;
+        if self.principals.len() >= max && self.valid().count() >= max { Err(Spent::Full) } else { Ok(token) }
+    }
+
+    /// Returns the settings that a process needs to check peers. `only` limits them to peers of one role.
+    #[must_use]
+    pub fn trust(&self, only: Option<PrincipalRole>) -> Trust {
+        let mut trust =
+            Trust { mode: self.settings.mode, data_path: self.settings.data_path, ..Trust::default() };
+        let is_relevant = |role| only.is_none_or(|only| only == role) || role == PrincipalRole::Master;
+        for (id, principal) in self.principals.iter().filter(|(_, principal)| is_relevant(principal.role)) {
+            if principal.revoked {
+                trust.revoked.insert(*id);
+            } else if principal.generation > 1 {
+                trust.generations.insert(*id, principal.generation);
+            }
+        }
+        trust
+    }
+
+    /// Returns whether `Security::bootstrap` would change anything.
+    #[must_use]
+    pub fn accepts(&self, bootstrap: &Bootstrap) -> bool {
+        !self.principals.contains_key(&bootstrap.master)
+            && (bootstrap.replace || self.settings.authority.is_none_or(|known| known == bootstrap.authority))
+    }
+
+    /// Adds a bootstrap record's principals. A new CA revokes all others.
+    pub(crate) fn bootstrap(&mut self, bootstrap: &Bootstrap, now_s: i64) {
+        if !self.accepts(bootstrap) {
+            return;
+        }
+        if self.settings.authority.replace(bootstrap.authority) != Some(bootstrap.authority) {
+            self.settings.mode = bootstrap.mode;
+            self.principals.values_mut().for_each(|principal| principal.revoked = true);
+            self.tokens.clear();
+        }
+        for (id, role) in [(bootstrap.master, PrincipalRole::Master), (bootstrap.admin, PrincipalRole::Admin)]
+        {
+            self.principals
+                .insert(id, Principal::new(role, bootstrap.host.clone(), Limits::default(), now_s));
+        }
+        self.settings.epoch += 1;
+    }
+}

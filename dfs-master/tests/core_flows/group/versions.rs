@@ -1,0 +1,44 @@
+//! A group with a member from before quotas, the trash and snapshots.
+
+use dfs_master::core::state::command::VERSION;
+use dfs_proto::conn::Role;
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::{CreateSnapshot, Limit, Schedule, SetQuota, SetSchedule, SetTrash, Subject};
+use dfs_proto::status::Status;
+
+use super::harness::Group;
+
+const OLD_VERSION: u8 = 6;
+
+fn new_commands(group: &mut Group) -> [Result<(), Status>; 4] {
+    let (tool, dir) = (group.connect(group.leader(), Role::Tool), Ino::ROOT);
+    let limit = Limit { bytes: Some(1), inodes: None };
+    [
+        group.ask(tool, &SetQuota { subject: Subject::User(5), limit }).map(drop),
+        group.ask(tool, &SetTrash { dir, keep_s: Some(60) }).map(drop),
+        group
+            .ask(tool, &SetSchedule { dir, schedule: Schedule { hourly: 1, daily: 0, weekly: 0 } })
+            .map(drop),
+        group.ask(tool, &CreateSnapshot { root: dir, name: Some(b"s"[..].into()), token: 1 }).map(drop),
+    ]
+}
+
+#[test]
+fn protection_commands_are_refused_until_every_member_is_upgraded() {
+    let mut group = Group::single_with(|config| config.record_version = OLD_VERSION);
+    (0..2).for_each(|_| assert_eq!(group.join(OLD_VERSION), None));
+    group.run(3_000);
+    for id in [1, 2, 3] {
+        assert_eq!(new_commands(&mut group), [Err(Status::NotSupported); 4], "before master {id}");
+        group.restart(id, |config| config.record_version = VERSION);
+        group.run(5_000);
+    }
+    assert_eq!(new_commands(&mut group), [Ok(()); 4]);
+}
+
+#[test]
+fn an_older_master_cannot_join_once_version_7_records_are_logged() {
+    let mut group = Group::single();
+    group.order(&SetTrash { dir: Ino::ROOT, keep_s: Some(60) });
+    assert!(group.join(OLD_VERSION).unwrap().contains("upgrade the new master"));
+}

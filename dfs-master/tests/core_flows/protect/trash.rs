@@ -1,0 +1,126 @@
+//! The trash over time: expiry, its bounds, and the purge that precedes ENOSPC.
+
+use dfs_proto::ids::{Ino, ServerNum};
+use dfs_proto::meta::MapWrite;
+use dfs_proto::protect::{ListTrash, SetTrash, TrashEntry};
+use dfs_proto::status::Status;
+
+use super::support::Site;
+use crate::cluster::set_size;
+use crate::replication::space::{is_refused, leave};
+
+const KEEP_S: u64 = 60;
+/// Covers the resolution of expiry, and the freeing of the inode.
+const SLACK_MS: u64 = 6_000;
+const YEAR_S: i64 = 365 * 86_400;
+
+fn with_retention(keep_s: u64) -> Site {
+    let mut site = Site::new();
+    site.order(&SetTrash { dir: Ino::ROOT, keep_s: Some(keep_s) }).unwrap();
+    site
+}
+
+fn entries(site: &mut Site) -> Vec<TrashEntry> {
+    let (mut entries, mut next) = (Vec::new(), Some(0));
+    while let Some(from) = next {
+        let page = site.order(&ListTrash { dir: Ino::ROOT, rest: Vec::new(), from }).unwrap();
+        entries.extend(page.entries);
+        next = page.next;
+    }
+    entries
+}
+
+#[test]
+fn an_entry_expires_after_its_retention_whatever_the_date() {
+    for wall_off_s in [0, 10 * YEAR_S, -10 * YEAR_S] {
+        let mut site = with_retention(KEEP_S);
+        // Time that passes while the trash is empty must not count against a later entry.
+        site.cluster.run(2 * KEEP_S * 1_000);
+        let (_, place) = site.file("f");
+        site.unlink("f");
+        site.cluster.wall_off_s = wall_off_s;
+        site.cluster.run(KEEP_S * 1_000 - 100);
+        assert_eq!((entries(&mut site).len(), site.has_chunk(&place)), (1, true), "{wall_off_s} s off");
+        site.cluster.run(SLACK_MS);
+        assert_eq!((entries(&mut site).len(), site.has_chunk(&place)), (0, false), "{wall_off_s} s off");
+    }
+}
+
+#[test]
+fn a_restart_neither_renews_nor_ends_the_retention() {
+    let mut site = with_retention(400);
+    site.file("f");
+    site.unlink("f");
+    site.cluster.run(300_000);
+    site.cluster.wall_off_s += YEAR_S;
+    site.restart();
+    site.cluster.run(99_900);
+    assert_eq!(entries(&mut site).len(), 1);
+    // The age is logged once a minute.
+    site.cluster.run(60_000 + SLACK_MS);
+    assert_eq!(entries(&mut site), []);
+}
+
+#[test]
+fn a_new_retention_applies_only_to_later_deletions() {
+    let mut site = Site::new();
+    let (old, _) = site.file("old");
+    site.unlink("old");
+    site.order(&SetTrash { dir: Ino::ROOT, keep_s: Some(1) }).unwrap();
+    site.file("new");
+    site.unlink("new");
+    site.cluster.run(1_000 + SLACK_MS);
+    assert_eq!(entries(&mut site).iter().map(|entry| entry.ino).collect::<Vec<_>>(), [old.ino]);
+}
+
+#[test]
+fn a_name_keeps_its_newest_128_versions() {
+    let mut site = Site::new();
+    let (other, _) = site.file("other");
+    site.unlink("other");
+    let mut versions = Vec::new();
+    for count in 1..=130_usize {
+        versions.push(site.file("f"));
+        site.unlink("f");
+        if count >= 127 {
+            site.cluster.run(SLACK_MS);
+            let (dropped, kept) = versions.split_at(count.saturating_sub(128));
+            let expected = [other.ino].into_iter().chain(kept.iter().map(|(attr, _)| attr.ino));
+            assert!(entries(&mut site).iter().map(|entry| entry.ino).eq(expected), "{count} versions");
+            assert!(!dropped.iter().any(|(_, place)| site.has_chunk(place)));
+        }
+    }
+    site.cluster.core.state().check().unwrap();
+}
+
+#[test]
+fn a_writer_waits_for_the_purge_and_gets_enospc_only_when_the_trash_is_empty() {
+    let mut site = Site::new();
+    let (_, deleted) = site.file("deleted");
+    site.unlink("deleted");
+    let (_, place) = site.cluster.written_file(site.client, "f");
+    leave(&mut site.cluster, &[1, 2, 3].map(ServerNum), 1);
+    let client = site.client;
+    site.cluster.until(120_000, |cluster| match is_refused(cluster, client, &place) {
+        Err(Status::Recovering) => false,
+        Err(Status::NoSpace) => true,
+        other => panic!("{other:?}"),
+    });
+    for server in &site.cluster.servers {
+        assert_eq!(server.deleted, [deleted.chunk()], "ENOSPC came before {} freed the space", server.name);
+    }
+    assert_eq!((site.report().trash_entries, site.report().trash_purged_early), (0, 1));
+    assert_eq!(site.events("trash-purged"), 1);
+}
+
+#[test]
+fn a_write_to_a_chunk_that_a_truncation_moved_to_the_trash_must_be_repeated() {
+    let mut site = Site::new();
+    let (attr, place) = site.cluster.written_file(site.client, "f");
+    site.cluster.commit_synced(site.client, &attr, &place, 100);
+    site.cluster.ask(site.client.conn, &set_size(attr.ino, 0)).unwrap();
+    assert!(site.has_chunk(&place));
+    let (only, since) = (Some(place.chunk()), Some(place.capability.version));
+    let request = MapWrite { ino: attr.ino, index: place.index, failed: None, only, acked: None, since };
+    assert_eq!(site.cluster.ask(site.client.conn, &request), Err(Status::Stale));
+}

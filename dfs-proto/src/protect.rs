@@ -1,0 +1,39 @@
+//! Messages about usage, quotas, the trash and snapshots.
+//!
+//! The reports are also the schema of `dfs --json`. A request that the master refuses fails with a status and a detail
+//! that says why.
+
+mod quota;
+mod snapshot;
+mod trash;
+
+use serde::{Deserialize, Serialize};
+
+pub use quota::*;
+pub use snapshot::*;
+pub use trash::*;
+
+/// The cluster-wide figures in [`ClusterReport`](crate::admin::ClusterReport).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ProtectionReport {
+    pub quotas: u64,
+    /// Quotas whose usage has reached a limit.
+    pub quotas_full: u64,
+    /// The root directory's retention; 0 if its trash is off.
+    pub trash_keep_s: u64,
+    pub trash_entries: u64,
+    /// Logical bytes, as in [`Usage::trash_bytes`].
+    pub trash_bytes: u64,
+    /// Entries that this leader purged before their time, for space or because the trash was full.
+    pub trash_purged_early: u64,
+    /// The time since it last did so.
+    pub trash_purged_early_ago_ms: Option<u64>,
+    pub snapshots: u64,
+    pub snapshot_schedules: u64,
+    /// Logical bytes of the chunks that only snapshots use, as of the last chunk scan.
+    pub snapshot_bytes: u64,
+    /// Earlier versions of inodes that the master keeps in memory for snapshots.
+    pub snapshot_inodes: u64,
+    /// Schedules whose last attempt failed.
+    pub snapshot_schedules_failing: u64,
+}

@@ -1,0 +1,113 @@
+//! The trash: deleted names and replaced file versions that can still be restored.
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::ids::Ino;
+use crate::meta::{Done, FileKind, Name, request};
+use crate::request::{Op, Request};
+use crate::status::Status;
+use crate::units::Timespec;
+
+/// The retention of a new cluster's root directory.
+pub const TRASH_KEEP_DEFAULT_S: u64 = 24 * 3600;
+/// The most entries in one [`RestoreTrash`] or [`PurgeTrash`].
+pub const TRASH_BATCH: usize = 1024;
+
+/// Sets the retention for later deletions in a directory, and in those below it that have none of their own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SetTrash {
+    pub dir: Ino,
+    /// 0 turns the trash off. `None` inherits; at the root it means off.
+    pub keep_s: Option<u64>,
+}
+request!(SetTrash => Done);
+
+/// Lists the caller's entries at or below a path, oldest first. Root gets everybody's.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ListTrash {
+    /// An existing directory.
+    pub dir: Ino,
+    /// The rest of the path below `dir`. It need not exist.
+    pub rest: Vec<Name>,
+    /// The lowest entry id: 0 at first, and `u64::MAX` to get only the retention.
+    pub from: u64,
+}
+request!(ListTrash => TrashList);
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TrashList {
+    /// The retention that applies in `dir`; 0 if the trash is off.
+    pub keep_s: u64,
+    pub is_inherited: bool,
+    /// The master's time of day, to compare with [`TrashEntry::deleted`].
+    pub now: Timespec,
+    /// A page can be empty although more follow.
+    pub entries: Vec<TrashEntry>,
+    pub next: Option<u64>,
+}
+
+/// Why an entry is in the trash. The master's checkpoints store this type, so variants are append-only.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    Deleted,
+    /// A rename replaced it.
+    Replaced,
+    /// It holds the contents that a file had before a truncation to zero.
+    Truncated,
+    SnapshotRestore,
+}
+
+/// One removed name. The names of a hard-linked file are separate entries with the same `ino`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TrashEntry {
+    pub id: u64,
+    /// Relative to the requested path, and empty for that path itself.
+    pub path: ByteBuf,
+    /// A restored inode keeps its number.
+    pub ino: Ino,
+    /// The directory that had the name. It may be in the trash too.
+    pub parent: Ino,
+    pub kind: FileKind,
+    pub mode: u16,
+    pub uid: u32,
+    pub gid: u32,
+    pub size: u64,
+    pub mtime: Timespec,
+    pub deleted: Timespec,
+    pub deleted_by: u32,
+    pub cause: Cause,
+    pub expires_in_s: u64,
+}
+
+/// Gives entries a name again, in order, and never overwrites. A repeated request gives the same results.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RestoreTrash {
+    pub entries: Vec<Undelete>,
+}
+request!(RestoreTrash => TrashRestored);
+
+/// The master's log stores this type.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Undelete {
+    pub id: u64,
+    pub ino: Ino,
+    /// An existing directory, or one that an earlier entry restores.
+    pub parent: Ino,
+    pub name: Name,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TrashRestored {
+    /// One per entry: `Ok`, `Exists`, `Quota`, `Access`, `NotFound` (the entry or the directory is gone),
+    /// `CROSS_EXPORT`, or `Recovering` (repeat it).
+    pub results: Vec<Status>,
+}
+
+/// Deletes entries permanently. Entries that are gone or not the caller's are skipped.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PurgeTrash {
+    pub ids: Vec<u64>,
+}
+request!(PurgeTrash => Done);

@@ -1,0 +1,90 @@
+//! The security settings that masters distribute, and the check of a peer against them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Authn, Fingerprint, PrincipalRole};
+use crate::ids::PrincipalId;
+
+/// Whether a cluster requires credentials. The log stores it, so variants are append-only.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// There is no CA.
+    #[default]
+    Open,
+    /// A conversion is in progress: both TLS and plaintext peers are served. This is not secure.
+    Mixed,
+    Secure,
+}
+
+/// The protection of connections to chunk servers. The log stores it, so variants are append-only.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DataPath {
+    #[default]
+    Encrypt,
+    /// Mutual TLS for the handshake, and plain frames afterwards.
+    AuthenticateOnly,
+}
+
+/// What a process must know to accept or refuse a peer that has a valid certificate.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Trust {
+    pub mode: Mode,
+    pub data_path: DataPath,
+    pub revoked: BTreeSet<PrincipalId>,
+    /// The oldest valid key generation of each principal that has replaced its first key.
+    pub generations: BTreeMap<PrincipalId, u32>,
+}
+
+impl Trust {
+    /// Returns why an established connection of this peer must end, and what its operator should do.
+    pub fn check_open(&self, peer: Authn) -> Result<(), String> {
+        match peer {
+            Authn::Plaintext if self.mode == Mode::Secure => Err(
+                "this cluster requires a credential; get a token with `dfs token create` and run `dfs join` on this \
+                 machine (dfs 0.3 or later), or name a readable credential file with --credential"
+                    .to_owned(),
+            ),
+            Authn::Principal(identity) if self.revoked.contains(&identity.principal) => Err(format!(
+                "credential {} was revoked; get a new token with `dfs token create` and run `dfs join --force`",
+                identity.principal
+            )),
+            Authn::Plaintext | Authn::Joiner | Authn::LocalAdmin | Authn::Principal(_) => Ok(()),
+        }
+    }
+
+    /// Like [`Trust::check_open`], for a new connection, which also needs a current key. Masters are exempt from that:
+    /// they hold the CA's key, and one that was restored from a backup must be able to serve.
+    pub fn check_new(&self, peer: Authn) -> Result<(), String> {
+        self.check_open(peer)?;
+        let Some(identity) = peer.identity().filter(|identity| identity.role != PrincipalRole::Master) else {
+            return Ok(());
+        };
+        match self.generations.get(&identity.principal) {
+            Some(oldest) if identity.generation < *oldest => Err(format!(
+                "the key of credential {0} has expired, because another copy of the file has renewed it; use that \
+                 copy, or run `dfs credential revoke {0}` and join again with a new token",
+                identity.principal
+            )),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// Credentials that were issued in a master's directory, and that the master logs once it leads. Contains no secret.
+/// The log stores it, so it cannot gain fields.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Bootstrap {
+    pub authority: Fingerprint,
+    /// The mode of a cluster that had no CA, or whose CA is replaced.
+    pub mode: Mode,
+    /// Whether it may replace another CA, which invalidates all credentials and tokens.
+    pub replace: bool,
+    pub master: PrincipalId,
+    pub admin: PrincipalId,
+    /// The name of both principals.
+    pub host: String,
+}

@@ -1,0 +1,13 @@
+//! Usage, quotas, the trash, snapshots and clones.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::disallowed_methods, reason = "tests write files and read the clock")]
+
+mod exports;
+mod operations;
+mod quota;
+mod shell;
+mod snapshot;
+mod trash;
+mod usage;
+mod writers;

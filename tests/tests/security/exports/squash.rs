@@ -1,0 +1,111 @@
+//! User mapping. A client may claim any user, so the tests claim every way of being root.
+
+use dfs_proto::ids::{Handle, Ino, SizeEpoch};
+use dfs_proto::meta::{
+    Commit, CommitSet, Create, Creds, DropHoles, FileKind, Getxattr, Lookup, MapRead, Mknod, Open, Setattr,
+    Setxattr, SetxattrMode, Unlink,
+};
+use dfs_proto::security::NOBODY;
+use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
+use dfs_tests::cluster::{Cluster, sh};
+
+use super::requests::{Tree, create, grow, map_write, readdir, setattr, share};
+use super::{SMALL, assert_all, snapshot, tool};
+use crate::protocol::{Message, Peer, READ, READ_WRITE, ROOT, ino, message, unique};
+
+fn ways_to_be_root() -> [Creds; 5] {
+    let user = |gid, group| Creds { uid: 1000, gid, groups: Some(vec![group]) };
+    [ROOT, Creds { gid: 1000, ..ROOT }, user(0, 1000), user(1000, 0), user(1000, Creds::KERNEL_CHECKED)]
+}
+
+/// Returns requests that only root and its group may make.
+fn privileged(private: Tree, creds: &Creds) -> Vec<Message> {
+    let (Tree { dir: parent, file: ino, .. }, creds) = (private, || creds.clone());
+    let set = CommitSet { mode: Some(0o666), uid: None, gid: None, atime: None, mtime: None, creds: creds() };
+    vec![
+        message(&Lookup { parent, name: "file".into(), creds: creds() }),
+        message(&Open { ino, handle: Handle(unique()), access: READ, truncate: false, creds: creds() }),
+        message(&Create { creds: creds(), ..create(parent, "new") }),
+        message(&Unlink { parent, name: "spare".into(), creds: creds() }),
+        message(&Setattr { size: Some(0), creds: creds(), ..setattr(ino) }),
+        message(&Setattr { size: Some(0), handle: Some(Handle(unique())), creds: creds(), ..setattr(ino) }),
+        message(&Setattr { mode: Some(0o666), creds: creds(), ..setattr(ino) }),
+        message(&Setattr { uid: Some(NOBODY), creds: creds(), ..setattr(ino) }),
+        message(&Commit { set: Some(set), ..Commit::nothing(ino, SizeEpoch(0)) }),
+    ]
+}
+
+/// Returns requests that would turn the caller's own directory or file into a way to root on another machine.
+fn escalations(parent: Ino, ino: Ino, creds: &Creds) -> Vec<Message> {
+    let creds = || creds.clone();
+    let xattr = |name: &str| {
+        let value = [[1, 0, 0, 2], [0xff; 4], [0; 4], [0; 4], [0; 4]].concat().into();
+        message(&Setxattr { ino, name: name.into(), value, mode: SetxattrMode::Any, creds: creds() })
+    };
+    let (name, kind) = ("disk".into(), FileKind::BlockDev);
+    vec![
+        message(&Setattr { uid: Some(0), creds: creds(), ..setattr(ino) }),
+        message(&Setattr { gid: Some(0), creds: creds(), ..setattr(ino) }),
+        message(&Mknod { parent, name, kind, mode: 0o666, umasked: 0, rdev: 0, creds: creds() }),
+        xattr("security.capability"),
+        xattr("trusted.a"),
+    ]
+}
+
+/// Returns the reads that carry no user, and that an honest client sends only after a permission check.
+fn anonymous_reads(tree: Tree) -> [Message; 3] {
+    [
+        message(&MapRead { ino: tree.file, first: ChunkIndex(0), count: 1 }),
+        message(&readdir(tree.dir)),
+        message(&Getxattr { ino: tree.file, name: "user.a".into() }),
+    ]
+}
+
+fn anonymous_writes(ino: Ino) -> [Message; 3] {
+    [message(&grow(ino)), message(&map_write(ino)), message(&DropHoles { ino, chunks: Vec::new() })]
+}
+
+#[track_caller]
+fn assert_denied(client: &Peer, requests: &[Message]) {
+    let denials = [Status::Access, Status::NotPermitted, Status::BadHandle];
+    let statuses = requests.iter().map(|request| (client.status(request), &request.text));
+    let wrong: Vec<_> = statuses.filter(|(status, _)| !denials.contains(status)).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn a_squashed_client_has_none_of_roots_rights() {
+    let cluster = Cluster::secure(&SMALL);
+    let [private, public] = ["a/roots/private", "a/roots/public"].map(|path| Tree::create(&cluster, path));
+    sh(&cluster.mount(), "chmod -R go=u,o= a/roots/private; chmod -R go=rX a/roots/public; chmod 777 a");
+    let (root, before) = (ino(&cluster, "a"), snapshot(&cluster, "a/roots"));
+    for (name, options, owner) in [
+        ("by-default", &["--path", "/a"][..], (NOBODY, NOBODY)),
+        ("whole", &["--squash", "root"], (NOBODY, NOBODY)),
+        ("all", &["--path", "/a", "--squash", "1234:5678"], (1234, 5678)),
+    ] {
+        let credential = cluster.join(name, &[&["--role", "client"], options].concat());
+        let client = Peer::client(&cluster, &credential);
+        let own = client.call(&create(root, name)).unwrap().opened.attr;
+        assert_eq!((own.uid, own.gid), owner);
+        client.open(own.ino, READ_WRITE).unwrap();
+        assert_all(&client, &anonymous_writes(own.ino), Status::Ok);
+        assert_all(&client, &anonymous_reads(public), Status::Ok);
+
+        for creds in ways_to_be_root() {
+            assert_denied(&client, &privileged(private, &creds));
+            assert_denied(&client, &escalations(root, own.ino, &creds));
+            let tool = tool(&cluster, &credential, Some(creds));
+            assert_denied(&tool, &private.reports());
+            let refused = tool.call(&public.goal_changes()[0]).map(|set| set.refused);
+            assert!(!matches!(refused, Ok(None)), "{name} changed the goal of root's file");
+        }
+        assert_denied(&tool(&cluster, &credential, None), &private.reports());
+        assert_denied(&client, &anonymous_reads(private));
+        assert_denied(&client, &[message(&share(private.file, own.ino))]);
+        client.open(public.file, READ).unwrap();
+        assert_denied(&client, &[anonymous_writes(private.file), anonymous_writes(public.file)].concat());
+    }
+    assert_eq!(snapshot(&cluster, "a/roots"), before);
+}
