@@ -1,0 +1,170 @@
+//! Accounts and access keys, and the filesystem handle with which an account's requests run.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use dfs_client::fs::{Credentials, Filesystem};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::state::{self, Collection, State};
+
+/// How long a gateway uses an account or key without reading it again. This bounds the delay of a revocation.
+const CACHE_LIFETIME: Duration = Duration::from_secs(1);
+/// The most entries in each cache.
+const CACHE_MAX: usize = 4096;
+pub(crate) const UMASK: u32 = 0o022;
+
+/// The record `users/NAME`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Account {
+    pub(crate) name: String,
+    /// Random. Other records refer to it, so a new account does not inherit from a removed one of the same name.
+    pub(crate) id: String,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    /// Supplementary groups.
+    pub(crate) groups: Vec<u32>,
+    /// An absolute path in the cluster, without symlinks.
+    pub(crate) root: String,
+    /// An Argon2 hash. Without one, the account cannot log in to the file browser.
+    pub(crate) password: Option<String>,
+    pub(crate) created: u64,
+}
+
+impl Account {
+    pub(crate) fn credentials(&self) -> Credentials {
+        Credentials::new(self.uid, self.gid).groups(self.groups.iter().copied())
+    }
+
+    pub(crate) fn owner(&self) -> Owner {
+        Owner { name: self.name.clone(), id: self.id.clone() }
+    }
+}
+
+/// A record's reference to an account.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    pub(crate) name: String,
+    pub(crate) id: String,
+}
+
+/// The record `keys/ACCESS_KEY_ID`. S3 signatures are HMACs, so the secret cannot be stored as a hash.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Key {
+    pub(crate) owner: Owner,
+    pub(crate) secret: String,
+    pub(crate) created: u64,
+}
+
+impl std::fmt::Debug for Key {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Key").field("owner", &self.owner).finish_non_exhaustive()
+    }
+}
+
+/// An account with access to its files.
+#[derive(Debug)]
+pub(crate) struct User {
+    pub(crate) account: Account,
+    /// Acts as the account's user, is confined to its root, and cannot see the state directory.
+    pub(crate) fs: Filesystem,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    /// A temporary failure of the server.
+    #[error(transparent)]
+    State(#[from] state::Error),
+    /// A denial.
+    #[error("the root directory of account {name} is unusable: {reason}; ask an administrator")]
+    Root { name: String, reason: String },
+}
+
+#[derive(Debug)]
+pub(crate) struct Accounts {
+    pub(crate) users: Collection<Account>,
+    pub(crate) keys: Collection<Key>,
+    /// Acts as root, but cannot see the state directory.
+    files: Filesystem,
+    cached_users: Cache<User>,
+    cached_keys: Cache<Key>,
+}
+
+impl Accounts {
+    pub(crate) fn new(state: &State, files: Filesystem) -> Accounts {
+        Accounts {
+            users: state.collection("users"),
+            keys: state.collection("keys"),
+            files,
+            cached_users: Cache(Mutex::default()),
+            cached_keys: Cache(Mutex::default()),
+        }
+    }
+
+    /// Returns the account with this name. The caller must authenticate the request.
+    pub(crate) async fn user(&self, name: &str) -> Result<Option<Arc<User>>, Error> {
+        let load = async {
+            let Some(account) = self.users.get(name).await? else { return Ok(None) };
+            Ok(Some(User { fs: self.enter(&account).await?, account }))
+        };
+        self.cached_users.get(name, load).await
+    }
+
+    /// Returns the account that a record refers to, unless it was removed.
+    pub(crate) async fn owner(&self, owner: &Owner) -> Result<Option<Arc<User>>, Error> {
+        Ok(self.user(&owner.name).await?.filter(|user| user.account.id == owner.id))
+    }
+
+    /// Returns an access key. The caller must check the secret, and then get the account with [`Accounts::owner`].
+    pub(crate) async fn key(&self, id: &str) -> Result<Option<Arc<Key>>, Error> {
+        self.cached_keys.get(id, async { Ok(self.keys.get(id).await?) }).await
+    }
+
+    /// Opens an account's root directory as its user.
+    pub(crate) async fn enter(&self, account: &Account) -> Result<Filesystem, Error> {
+        let unusable = |reason: String| Error::Root { name: account.name.clone(), reason };
+        let opened = async {
+            let user = self.files.with_credentials(account.credentials()).with_umask(UMASK);
+            let fs = user.with_root(&account.root).await?;
+            let path = self.files.path_of(fs.metadata("/").await?.ino()).await?;
+            Ok::<_, dfs_client::fs::Error>((fs, path))
+        };
+        match opened.await {
+            Ok((fs, path)) if path == Path::new(&account.root) => Ok(fs),
+            // Whoever can write to a directory above the root could otherwise point it anywhere.
+            Ok(_) => Err(unusable(format!("{} leads through a symlink", account.root))),
+            Err(error) if matches!(error.errno(), libc::ENOENT | libc::ENOTDIR | libc::EACCES | libc::ELOOP) => {
+                Err(unusable(error.to_string()))
+            }
+            Err(error) => Err(state::Error::from(error).into()),
+        }
+    }
+}
+
+/// Records that were read recently. Misses are not cached, so a new account or key works at once.
+#[derive(Debug)]
+struct Cache<T>(Mutex<HashMap<String, (Instant, Arc<T>)>>);
+
+impl<T> Cache<T> {
+    async fn get(
+        &self,
+        id: &str,
+        load: impl Future<Output = Result<Option<T>, Error>>,
+    ) -> Result<Option<Arc<T>>, Error> {
+        let entries = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        if let Some((_, value)) = entries().get(id).filter(|(expiry, _)| now < *expiry) {
+            return Ok(Some(Arc::clone(value)));
+        }
+        let Some(value) = Box::pin(load).await?.map(Arc::new) else { return Ok(None) };
+        let mut entries = entries();
+        if entries.len() >= CACHE_MAX {
+            entries.clear();
+        }
+        entries.insert(id.to_owned(), (now + CACHE_LIFETIME, Arc::clone(&value)));
+        Ok(Some(value))
+    }
+}

@@ -1,0 +1,157 @@
+//! The daemon's options.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Parser};
+use dfs_admin::AdminArgs;
+use dfs_daemon::settings::FileArgs;
+use dfs_proto::conn::Endpoint;
+use dfs_proto::values::{self, BadValue};
+
+/// Serve the files of a dfs cluster over S3, WebHDFS and a web interface
+///
+/// Without --s3, --webhdfs and --http, all three are served on loopback. Otherwise only the given ones are.
+/// `dfs user`, `dfs key` and `dfs share` manage accounts, access keys and share links.
+#[derive(Parser, Clone, Debug)]
+#[command(name = "dfs-gateway", version)]
+pub(crate) struct Config {
+    #[command(flatten)]
+    pub(crate) cluster: ClusterArgs,
+    /// Address of the S3 interface. The default host is 127.0.0.1 and the default port 9000; port 0 takes a free one
+    #[arg(long, value_name = "[HOST][:PORT]")]
+    pub(crate) s3: Option<String>,
+    /// Address of the WebHDFS interface. The default port is 9870
+    #[arg(long, value_name = "[HOST][:PORT]")]
+    pub(crate) webhdfs: Option<String>,
+    /// Address of the file browser. The default port is 8080
+    #[arg(long, value_name = "[HOST][:PORT]")]
+    pub(crate) http: Option<String>,
+    /// PEM file with the certificate chain for all three interfaces, required beyond loopback. Changes apply within 10 s
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    pub(crate) tls_cert: Option<PathBuf>,
+    /// PEM file with the certificate's private key
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    pub(crate) tls_key: Option<PathBuf>,
+    /// The file browser's URL as users see it, for share links and behind a reverse proxy
+    #[arg(long, value_name = "URL")]
+    pub(crate) public_url: Option<String>,
+    /// Also accept S3 requests for BUCKET.DOMAIN (virtual-hosted style)
+    #[arg(long, value_name = "DOMAIN")]
+    pub(crate) s3_domain: Option<String>,
+    /// Accept the WebHDFS parameter user.name without a token. Anyone who reaches the port can then act as any account
+    #[arg(long)]
+    pub(crate) webhdfs_trust_user_name: bool,
+    /// WebHDFS URL of a gateway on a chunk server's host. Reads of that server's replicas are redirected to it. Repeatable
+    #[arg(long, value_name = "URL")]
+    pub(crate) webhdfs_peer: Vec<String>,
+    /// Largest file that can be uploaded
+    #[arg(long, value_name = "SIZE", default_value = "5TiB", value_parser = size)]
+    pub(crate) max_file_size: u64,
+    /// Most open connections. Idle ones are closed to admit new ones
+    #[arg(long, value_name = "COUNT", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub(crate) max_connections: u32,
+    /// Most concurrent requests of one account. Further ones are refused with status 503
+    #[arg(long, value_name = "COUNT", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub(crate) max_requests: u32,
+    /// Delete an unfinished multipart or resumable upload after this time without a new part
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = duration)]
+    pub(crate) upload_expiry: Duration,
+    /// Memory for buffered writes and read-ahead
+    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = size)]
+    pub(crate) cache_size: u64,
+    /// Write the URLs of the interfaces to this file, as JSON, once they are served
+    #[arg(long, value_name = "PATH")]
+    pub(crate) url_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) admin: AdminArgs,
+    #[command(flatten)]
+    pub(crate) file: FileArgs,
+}
+
+/// How the daemon and the commands reach the cluster and the gateways' state.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ClusterArgs {
+    /// The master's HOST or HOST:PORT (default port 9400). For a group of masters, list any of them, separated by commas
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) master: String,
+    /// Client credential that `dfs join` wrote, or `none`. It must not squash root
+    #[arg(long, value_name = "FILE")]
+    pub(crate) credential: Option<PathBuf>,
+    /// Directory in the cluster for accounts, keys, share links and unfinished uploads
+    #[arg(long, value_name = "PATH", default_value = "/.dfs-gateway")]
+    pub(crate) state_dir: PathBuf,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Interface {
+    S3,
+    WebHdfs,
+    Http,
+}
+
+impl Interface {
+    pub(crate) const ALL: [Interface; 3] = [Interface::S3, Interface::WebHdfs, Interface::Http];
+
+    /// Returns the name of its option, which is also its label in metrics and its key in the URL file.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Interface::S3 => "s3",
+            Interface::WebHdfs => "webhdfs",
+            Interface::Http => "http",
+        }
+    }
+
+    fn endpoint(self, text: &str) -> anyhow::Result<Endpoint> {
+        let port = match self {
+            Interface::S3 => 9000,
+            Interface::WebHdfs => 9870,
+            Interface::Http => 8080,
+        };
+        let lacks_host = text.is_empty() || (text.starts_with(':') && !text.starts_with("::"));
+        let full = if lacks_host { format!("127.0.0.1{text}") } else { text.to_owned() };
+        Endpoint::parse(&full, port).ok().filter(|endpoint| endpoint.port().is_some()).with_context(|| {
+            format!("--{} {text}: expected [HOST][:PORT], such as :{port} or 0.0.0.0:{port}", self.name())
+        })
+    }
+}
+
+impl Config {
+    /// Returns the interfaces to serve, with their addresses.
+    pub(crate) fn endpoints(&self) -> anyhow::Result<Vec<(Interface, Endpoint)>> {
+        let given = [&self.s3, &self.webhdfs, &self.http].map(Option::as_deref);
+        let given = if given == [None; 3] { [Some(""); 3] } else { given };
+        let chosen = Interface::ALL.into_iter().zip(given).filter_map(|(which, text)| Some((which, text?)));
+        chosen.map(|(which, text)| Ok((which, which.endpoint(text)?))).collect()
+    }
+
+    /// Validates what clap cannot, without using the network.
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
+        self.endpoints()?;
+        self.admin.check()?;
+        ensure!(!self.upload_expiry.is_zero(), "--upload-expiry must be above zero");
+        self.public_url.iter().try_for_each(|url| check_url("public-url", url))?;
+        self.webhdfs_peer.iter().try_for_each(|url| check_url("webhdfs-peer", url))
+    }
+}
+
+fn check_url(option: &str, text: &str) -> anyhow::Result<()> {
+    match text.parse::<axum::http::Uri>() {
+        Ok(url)
+            if matches!(url.scheme_str(), Some("http" | "https"))
+                && url.path_and_query().is_none_or(|rest| rest == "/") =>
+        {
+            Ok(())
+        }
+        _ => bail!("--{option} {text}: expected a URL without a path, such as https://files.example.com"),
+    }
+}
+
+fn size(text: &str) -> Result<u64, BadValue> {
+    values::size(text, 1)
+}
+
+fn duration(text: &str) -> Result<Duration, BadValue> {
+    values::duration(text, None)
+}

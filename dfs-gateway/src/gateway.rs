@@ -1,0 +1,93 @@
+//! What the interfaces and the commands share: the connection to the cluster, the state and the limits.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use dfs_client::fs::{ConnectOptions, Credentials, Filesystem};
+use tokio::sync::Semaphore;
+
+use crate::accounts::{Accounts, User};
+use crate::config::{ClusterArgs, Config};
+use crate::metrics::Metrics;
+use crate::password::Passwords;
+use crate::server::Peer;
+use crate::staging::Staging;
+use crate::state::State;
+use crate::tools::Tools;
+
+/// A session with a cluster, and the gateways' state in it.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    /// Acts as root on the whole cluster, except for the state directory. Never use it with a path from a request.
+    pub(crate) files: Filesystem,
+    pub(crate) state: State,
+    pub(crate) accounts: Accounts,
+    pub(crate) tools: Tools,
+}
+
+impl Cluster {
+    pub(crate) async fn connect(args: &ClusterArgs, options: &mut ConnectOptions) -> anyhow::Result<Cluster> {
+        if let Some(file) = &args.credential {
+            options.credential(file);
+        }
+        let root = options.connect(&args.master).await?.with_credentials(Credentials::new(0, 0));
+        match Cluster::open(&root, args).await {
+            Ok(cluster) => Ok(cluster),
+            Err(error) => {
+                // Otherwise other clients would wait for the session to expire.
+                drop(root.close().await);
+                Err(error)
+            }
+        }
+    }
+
+    async fn open(root: &Filesystem, args: &ClusterArgs) -> anyhow::Result<Cluster> {
+        let (state, tools) = (State::open(root, &args.state_dir).await?, Tools::new(root));
+        let files = root.hiding(&args.state_dir).await?;
+        Ok(Cluster { accounts: Accounts::new(&state, files.clone()), files, state, tools })
+    }
+}
+
+/// The running daemon.
+#[derive(Debug)]
+pub(crate) struct Gateway {
+    pub(crate) config: Config,
+    pub(crate) cluster: Cluster,
+    pub(crate) staging: Staging,
+    pub(crate) passwords: Passwords,
+    pub(crate) metrics: Metrics,
+    /// The free request slots of each account, by its ID.
+    slots: Mutex<HashMap<String, Arc<Semaphore>>>,
+}
+
+/// An account has reached `--max-requests`. Interfaces answer with status 503 and `Retry-After`.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the account has too many concurrent requests; retry shortly")]
+pub(crate) struct Busy;
+
+impl Gateway {
+    pub(crate) fn new(config: Config, cluster: Cluster) -> Gateway {
+        Gateway {
+            config,
+            staging: Staging::new(&cluster.state),
+            cluster,
+            passwords: Passwords::new(),
+            metrics: Metrics::default(),
+            slots: Mutex::default(),
+        }
+    }
+
+    /// Counts an authenticated request against its account's limit, until its response has been sent.
+    pub(crate) fn admit(&self, user: &User, peer: &Peer) -> Result<(), Busy> {
+        let mut all = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        if !all.contains_key(&user.account.id) {
+            // A permit holds a reference, so this drops exactly the idle accounts.
+            all.retain(|_, slots| Arc::strong_count(slots) > 1);
+        }
+        let slots = all
+            .entry(user.account.id.clone())
+            .or_insert_with(|| Arc::new(Semaphore::new(self.config.max_requests as usize)));
+        peer.hold(Arc::clone(slots).try_acquire_owned().map_err(|_| Busy)?);
+        Ok(())
+    }
+}

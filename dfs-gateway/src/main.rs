@@ -1,0 +1,73 @@
+//! `dfs-gateway`: serves the files of a cluster over S3, WebHDFS and a web interface.
+//!
+//! The master trusts the user IDs that a client sends, so the gateway is the security boundary. Invariants:
+//! - A request reaches user files only through [`accounts::User::fs`], which has the account's credentials and root.
+//! - All lasting state is in the state directory, which that handle cannot see.
+//! - An upload is acknowledged only after its data and its name are durable.
+
+mod accounts;
+mod admin;
+mod clock;
+mod commands;
+mod config;
+mod gateway;
+mod metrics;
+mod password;
+mod run;
+mod s3;
+mod secret;
+mod server;
+mod staging;
+mod state;
+mod tools;
+mod transfer;
+mod web;
+mod webhdfs;
+
+use std::io::Write;
+use std::process::ExitCode;
+
+use clap::CommandFactory;
+use dfs_daemon::settings::Settings;
+use dfs_daemon::{descriptors, logging, pages, reload};
+use dfs_proto::words::printable;
+
+use crate::config::Config;
+
+fn main() -> ExitCode {
+    if let Some(code) = commands::run_if_named() {
+        return code;
+    }
+    match pages::if_asked(|| vec![Config::command()]) {
+        Ok(false) => {}
+        Ok(true) => return ExitCode::SUCCESS,
+        Err(error) => return fail(&error.into()),
+    }
+    let read = match Settings::<Config>::read(std::env::args_os().collect(), None) {
+        Ok(read) => read,
+        Err(wrong) => return wrong.tell("dfs-gateway"),
+    };
+    if let Err(error) = read.args.check() {
+        return fail(&error);
+    }
+    if let Some(printed) = read.printed {
+        print!("{printed}");
+        return ExitCode::SUCCESS;
+    }
+    start(read.args, read.settings).map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
+}
+
+fn start(config: Config, settings: Settings<Config>) -> anyhow::Result<()> {
+    logging::start(&logging::Target::Stderr, &config.file.log_level)?;
+    descriptors::init();
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    reload::on_hangup(runtime.handle(), settings, str::to_owned);
+    let result = runtime.block_on(run::run(config));
+    runtime.shutdown_background();
+    result
+}
+
+fn fail(error: &anyhow::Error) -> ExitCode {
+    drop(writeln!(std::io::stderr(), "dfs-gateway: {}", printable(&format!("{error:#}"))));
+    ExitCode::FAILURE
+}

@@ -1,0 +1,82 @@
+//! Passes one request to its interface, and tracks it until its response has been sent.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::header::{EXPECT, X_CONTENT_TYPE_OPTIONS};
+use axum::http::{HeaderValue, Request, Response};
+use dfs_proto::conn::Activity;
+use hyper::body::Incoming;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+use tower_service::Service;
+
+use super::body::{Received, Sent};
+use crate::config::Interface;
+use crate::gateway::Gateway;
+use crate::metrics::Traffic;
+
+/// The connection of a request.
+#[derive(Clone, Debug)]
+pub(crate) struct Peer {
+    /// The client's address.
+    pub(crate) addr: SocketAddr,
+    /// The address to which it connected.
+    pub(crate) local: SocketAddr,
+    pub(crate) is_tls: bool,
+    slot: Arc<OnceLock<OwnedSemaphorePermit>>,
+}
+
+impl Peer {
+    /// Keeps a permit until the response has been sent.
+    pub(crate) fn hold(&self, permit: OwnedSemaphorePermit) {
+        drop(self.slot.set(permit));
+    }
+}
+
+pub(super) struct Connection {
+    pub(super) gateway: Arc<Gateway>,
+    pub(super) interface: Interface,
+    pub(super) routes: Router,
+    pub(super) activity: Arc<Activity>,
+    pub(super) addr: SocketAddr,
+    pub(super) local: SocketAddr,
+    pub(super) is_tls: bool,
+}
+
+/// A request in progress. It protects its connection from eviction.
+pub(super) struct Exchange {
+    pub(super) connection: Arc<Connection>,
+    peer: Peer,
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        self.connection.activity.end_request();
+    }
+}
+
+impl Connection {
+    pub(super) fn traffic(&self) -> &Traffic {
+        self.gateway.metrics.of(self.interface)
+    }
+
+    pub(super) async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Sent>, Infallible> {
+        self.activity.begin_request();
+        let peer = Peer { addr: self.addr, local: self.local, is_tls: self.is_tls, slot: Arc::default() };
+        let exchange = Exchange { connection: Arc::clone(&self), peer };
+        let (start, method) = (Instant::now(), request.method().clone());
+        let awaits_continue = request.headers().contains_key(EXPECT);
+        let mut request = request.map(|body| Body::new(Received::new(body, Arc::clone(&self), awaits_continue)));
+        request.extensions_mut().insert(exchange.peer.clone());
+        let mut response = self.routes.clone().call(request).await?;
+        response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        self.traffic().record(&method, response.status(), start.elapsed());
+        // Without the URL, which can hold a token.
+        log::debug!("{} {method} from {}: {}", self.interface.name(), self.addr, response.status());
+        Ok(response.map(|body| Sent::new(body, exchange)))
+    }
+}

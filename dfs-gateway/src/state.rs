@@ -1,0 +1,167 @@
+//! The state directory: JSON records that all gateways of a cluster share.
+//!
+//! A record is the file `COLLECTION/ID`. It is replaced atomically and durably, so a reader never needs a lock.
+
+use std::marker::PhantomData;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use dfs_client::fs::{self, Condition, DirBuilder, Filesystem, PublishOptions};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The format of the records. Fields may be added without changing it.
+const VERSION: u32 = 1;
+const ID_MAX: usize = 128;
+
+/// Why a record cannot be read or written. Requests report it as a temporary failure of the server.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("gateway state: {0}")]
+    Cluster(#[from] fs::Error),
+    #[error("gateway state: cannot read the record {path}: {reason}; restore or remove it")]
+    Unreadable { path: String, reason: String },
+}
+
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    version: u32,
+    #[serde(flatten)]
+    record: T,
+}
+
+/// The state directory, accessed as root.
+#[derive(Clone, Debug)]
+pub(crate) struct State {
+    pub(crate) fs: Filesystem,
+    /// This process created the directory.
+    pub(crate) is_new: bool,
+}
+
+impl State {
+    /// Opens the directory, and creates it if necessary. `cluster` must act as root.
+    pub(crate) async fn open(cluster: &Filesystem, path: &Path) -> anyhow::Result<State> {
+        let is_new = match DirBuilder::new().mode(0o700).create(cluster, path).await {
+            Ok(()) => true,
+            Err(_) if matches!(cluster.try_exists(path).await, Ok(true)) => false,
+            Err(error) if matches!(error.errno(), libc::EACCES | libc::EROFS) => {
+                bail!("{error}; the gateway needs a writable credential that does not squash root")
+            }
+            Err(error) => return Err(error).context("cannot create the state directory (--state-dir)"),
+        };
+        let fs = cluster.with_root(path).await?.with_umask(0o077);
+        let dir = fs.metadata("/").await?;
+        ensure!(
+            dir.uid() == 0 && dir.mode() & 0o077 == 0,
+            "the state directory {} holds secrets, but has owner {} and mode {:04o}; it must belong to root and have \
+             mode 0700, and the credential must not squash root",
+            path.display(),
+            dir.uid(),
+            dir.mode() & 0o7777
+        );
+        Ok(State { fs, is_new })
+    }
+
+    /// Returns the records in the subdirectory `dir`, which is created on the first write.
+    pub(crate) fn collection<T>(&self, dir: impl Into<PathBuf>) -> Collection<T> {
+        Collection { fs: self.fs.clone(), dir: dir.into(), of: PhantomData }
+    }
+}
+
+/// Returns whether `id` can name a record. IDs come from requests, so they must not be able to form a path.
+pub(crate) fn is_id(id: &str) -> bool {
+    (1..=ID_MAX).contains(&id.len())
+        && !id.starts_with('.')
+        && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
+}
+
+/// Maps `ENOENT` to `None`.
+pub(crate) fn if_exists<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
+    match result {
+        Err(error) if error.errno() == libc::ENOENT => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Records of one type. Reading or removing a malformed ID finds nothing; writing one is a bug.
+#[derive(Clone, Debug)]
+pub(crate) struct Collection<T> {
+    fs: Filesystem,
+    dir: PathBuf,
+    of: PhantomData<fn() -> T>,
+}
+
+impl<T: Serialize + DeserializeOwned> Collection<T> {
+    pub(crate) async fn get(&self, id: &str) -> Result<Option<T>, Error> {
+        if !is_id(id) {
+            return Ok(None);
+        }
+        let path = self.dir.join(id);
+        let Some(bytes) = if_exists(self.fs.read(&path).await)? else { return Ok(None) };
+        let unreadable = |reason| Error::Unreadable { path: path.display().to_string(), reason };
+        match serde_json::from_slice::<Versioned<T>>(&bytes) {
+            Ok(Versioned { version: VERSION, record }) => Ok(Some(record)),
+            Ok(Versioned { version, .. }) => Err(unreadable(format!("version {version} needs a newer gateway"))),
+            // serde's message can quote a secret.
+            Err(error) => Err(unreadable(format!("invalid JSON or field at column {}", error.column()))),
+        }
+    }
+
+    /// Creates or replaces a record.
+    pub(crate) async fn put(&self, id: &str, record: &T) -> Result<(), Error> {
+        Ok(self.write(id, record, Condition::Any).await?)
+    }
+
+    /// Creates a record. Returns `false` if it exists.
+    pub(crate) async fn insert(&self, id: &str, record: &T) -> Result<bool, Error> {
+        match self.write(id, record, Condition::Absent).await {
+            Err(error) if error.errno() == libc::EEXIST => Ok(false),
+            result => Ok(result.map(|()| true)?),
+        }
+    }
+
+    async fn write(&self, id: &str, record: &T, condition: Condition) -> fs::Result<()> {
+        assert!(is_id(id), "a record's ID is validated or generated before it is written");
+        let bytes = serde_json::to_vec(&Versioned { version: VERSION, record })
+            .expect("records have only string keys");
+        self.fs.create_dir_all(&self.dir).await?;
+        let file = self.fs.create_atomic(self.dir.join(id), 0o600).await?;
+        file.write_all_at(&bytes, 0).await?;
+        file.publish(&PublishOptions { condition, ..PublishOptions::default() }).await?;
+        file.close().await
+    }
+
+    /// Removes a record durably. Returns whether it existed.
+    pub(crate) async fn remove(&self, id: &str) -> Result<bool, Error> {
+        if !is_id(id) || if_exists(self.fs.remove_file(self.dir.join(id)).await)?.is_none() {
+            return Ok(false);
+        }
+        self.fs.sync_dir(&self.dir).await?;
+        Ok(true)
+    }
+
+    /// Returns all records, ordered by ID. Unreadable ones are logged and left out.
+    pub(crate) async fn list(&self) -> Result<Vec<(String, T)>, Error> {
+        let mut records = Vec::new();
+        for id in names(&self.fs, &self.dir).await? {
+            match self.get(&id).await {
+                Ok(record) => records.extend(record.map(|record| (id, record))),
+                Err(error @ Error::Unreadable { .. }) => log::warn!("{error}"),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(records)
+    }
+}
+
+/// Returns the sorted names in a directory of the state, or none if it does not exist.
+pub(crate) async fn names(fs: &Filesystem, dir: &Path) -> fs::Result<Vec<String>> {
+    let mut names = Vec::new();
+    if let Some(mut entries) = if_exists(fs.read_dir(dir).await)? {
+        while let Some(entry) = entries.next_entry().await? {
+            names.extend(entry.file_name().into_string());
+        }
+    }
+    names.sort();
+    Ok(names)
+}

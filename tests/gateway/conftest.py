@@ -1,0 +1,41 @@
+"""Fixtures. Tests share one cluster and one gateway with default settings, and each has its own account."""
+
+import os
+
+import pytest
+from harness import Cluster
+
+# No client may look for credentials or a region anywhere but in the test's own settings.
+os.environ.update(AWS_EC2_METADATA_DISABLED="true", AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
+os.environ.update(NO_PROXY="*", no_proxy="*")
+
+
+@pytest.fixture(scope="session")
+def cluster():
+    """A test that kills a server must start its own cluster: `with Cluster() as cluster`."""
+    with Cluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def gateway(cluster):
+    return cluster.gateway()
+
+
+@pytest.fixture(scope="session")
+def second_gateway(cluster):
+    return cluster.gateway()
+
+
+@pytest.fixture
+def account(cluster):
+    return cluster.account()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    cluster = getattr(item, "funcargs", {}).get("cluster")
+    if report.failed and cluster:
+        report.sections.append(("cluster logs", cluster.logs()))
+    return report

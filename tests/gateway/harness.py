@@ -1,0 +1,153 @@
+"""Starts real clusters and gateways, and creates accounts and clients for them."""
+
+import itertools
+import json
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import boto3
+import botocore.config
+
+BIN = Path(os.environ["DFS_BIN"]).resolve()
+PASSWORD = "a password for tests"
+_numbers = itertools.count(1)
+
+
+def run(*command, check=True, timeout=120, **options):
+    result = subprocess.run([str(word) for word in command], capture_output=True, text=True, timeout=timeout, **options)
+    assert not check or result.returncode == 0, f"{command}: exit {result.returncode}\n{result.stdout}\n{result.stderr}"
+    return result
+
+
+def until(what, check, seconds=30):
+    """Polls `check` and returns its first true result."""
+    deadline = time.monotonic() + seconds
+    while not (result := check()):
+        assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
+        time.sleep(0.05)
+    return result
+
+
+@dataclass
+class Account:
+    name: str
+    uid: int
+    home: Path  # The account's root on the mount.
+    key: str
+    secret: str
+    password: str = PASSWORD
+
+
+class Cluster:
+    """A `dfs dev` cluster with a mount. `options` go to `dfs dev up`."""
+
+    def __init__(self, *options):
+        self.dir = Path(tempfile.mkdtemp(prefix="dfs-gateway-test.", dir=os.environ.get("TMPDIR", "/var/tmp")))
+        self.dir.chmod(0o755)
+        self.mount = self.dir / "mnt"
+        self.gateways = []
+        self.env = {name: value for name, value in os.environ.items() if name not in ("DFS_MASTER", "DFS_CREDENTIAL")}
+        self.env["DFS_STATE_DIR"] = str(self.dir / "state")
+        try:
+            self.dev("up", "--mount", self.mount, *options)
+            self.master = self.dev("addr").strip()
+        except BaseException:
+            self.close()
+            raise
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, failure, *_):
+        if failure:
+            print(self.logs())
+        self.close()
+
+    def dev(self, command, *args):
+        return run(BIN / "dfs", "dev", command, "--dir", self.dir / "cluster", *args, env=self.env).stdout
+
+    def dfs(self, *args, **options):
+        return run(BIN / "dfs", "--master", self.master, *args, env=self.env, **options)
+
+    def gateway(self, *options):
+        """Starts a gateway with all three interfaces on free ports."""
+        gateway = Gateway(self, options)
+        self.gateways.append(gateway)
+        gateway.start()
+        return gateway
+
+    def account(self, *options, uid=None, root=None):
+        """Adds an account with a password and a key. By default it has a new uid and a new, empty root."""
+        number = next(_numbers)
+        name, uid = f"user{number}", 20000 + number if uid is None else uid
+        root = root or f"/home/{name}"
+        self.dfs("user", "add", name, "--uid", uid, "--root", root, "--password-stdin", *options, input=PASSWORD + "\n")
+        key = json.loads(self.dfs("--json", "key", "create", name).stdout)
+        return Account(name, uid, self.mount / root.lstrip("/"), key["access_key_id"], key["secret_access_key"])
+
+    def logs(self):
+        files = sorted([*self.dir.glob("cluster/log/*.log"), *self.dir.glob("gateway*.log")])
+        return "\n".join(f"== {file.name}\n{file.read_text(errors='replace')[-2000:]}" for file in files)
+
+    def close(self):
+        for gateway in self.gateways:
+            gateway.stop()
+        run(BIN / "dfs", "dev", "down", "--dir", self.dir / "cluster", env=self.env, check=False)
+        assert not os.path.ismount(self.mount), f"{self.mount} is still mounted"
+        shutil.rmtree(self.dir)
+
+
+class Gateway:
+    """One `dfs-gateway` process. `s3_url`, `webhdfs_url`, `web_url` and `admin_url` are HTTP(S) URLs."""
+
+    def __init__(self, cluster, options):
+        self.cluster, self.options, self.process = cluster, options, None
+        self.files = cluster.dir / f"gateway{next(_numbers)}"
+        self.log = self.files.with_suffix(".log")
+        self.addresses = {"s3": ":0", "webhdfs": ":0", "http": ":0"}
+
+    def start(self):
+        """Starts the process, on its previous ports if it had any."""
+        urls, admin = self.files.with_suffix(".urls"), self.files.with_suffix(".admin")
+        urls.unlink(missing_ok=True)
+        command = [BIN / "dfs-gateway", "--master", self.cluster.master, "--url-file", urls, *self.options]
+        command += ["--admin", "127.0.0.1:0", "--admin-port-file", admin]
+        command += [f"--{name}={address}" for name, address in self.addresses.items()]
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen([str(word) for word in command], stderr=log, env=self.cluster.env)
+        until("the gateway serves", lambda: urls.exists() or self.process.poll() is not None)
+        assert self.process.poll() is None, self.log.read_text()
+        served = json.loads(urls.read_text())
+        self.addresses = {name: url.split("//")[1] for name, url in served.items()}
+        self.s3_url, self.webhdfs_url, self.web_url = served["s3"], served["webhdfs"], served["http"]
+        self.admin_url = "http://" + admin.read_text().strip()
+
+    def stop(self, how=signal.SIGTERM):
+        if self.process and self.process.poll() is None:
+            self.process.send_signal(how)
+            try:
+                self.process.wait(30)
+            finally:
+                self.process.kill()
+
+    def kill(self):
+        self.stop(signal.SIGKILL)
+
+    def s3(self, account, verify=None, **config):
+        """Returns a boto3 client that does not retry."""
+        config = {"retries": {"total_max_attempts": 1}, "signature_version": "s3v4", **config}
+        return boto3.client(
+            "s3",
+            endpoint_url=self.s3_url,
+            aws_access_key_id=account.key,
+            aws_secret_access_key=account.secret,
+            region_name="us-east-1",
+            verify=verify,
+            config=botocore.config.Config(**config),
+        )
