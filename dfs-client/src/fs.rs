@@ -7,24 +7,32 @@
 pub mod common;
 
 mod access;
+mod atomic;
+mod cache;
 mod connect;
 mod credentials;
 mod dir;
 mod error;
 mod file;
 mod filesystem;
+mod hide;
+mod inspect;
 mod links;
+mod listing;
 mod metadata;
 mod open;
 mod resolve;
 mod session;
 mod space;
 mod view;
+mod xattr;
 
 pub use std::fs::Permissions;
 
 pub use bytes::Bytes;
 
+pub use crate::ChunkLocation;
+pub use atomic::{Condition, PublishOptions};
 pub use connect::ConnectOptions;
 pub use credentials::Credentials;
 pub use dir::{DirBuilder, DirEntry, ReadDir};

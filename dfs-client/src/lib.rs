@@ -71,4 +71,4 @@ pub use lease::{Found, Told, ToldAttr};
 pub use lock::LockAsk;
 pub use metrics::Counts;
 pub use namespace::CAPABILITY;
-pub use ops::Place;
+pub use ops::{ChunkLocation, Place, Publication};

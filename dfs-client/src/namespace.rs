@@ -3,6 +3,7 @@
 //! Owns the list of directories with unsynced changes. May use `prefetch` and the folders below it.
 
 mod attrs;
+mod inspect;
 mod namei;
 mod readdir;
 mod statfs;

@@ -5,7 +5,11 @@
 
 mod copy;
 mod data;
+mod locations;
 mod lock;
 mod open;
+mod publish;
 
 pub use self::copy::Place;
+pub use self::locations::ChunkLocation;
+pub use self::publish::Publication;

@@ -19,6 +19,7 @@ mod names;
 mod files;
 mod lock;
 mod lease;
+mod publish;
 
 pub use attr::*;
 pub use files::*;
@@ -27,6 +28,7 @@ pub use lease::*;
 pub use lock::*;
 pub use name::Name;
 pub use names::*;
+pub use publish::*;
 pub use session::*;
 
 // Release 0.2.0 had the operator's messages here.

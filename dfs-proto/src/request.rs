@@ -95,6 +95,10 @@ ops! {
     StatfsAt = 53;
     Reserve = 54;
     Paused = 55;
+    CreateStaged = 56;
+    Publish = 57;
+    PathOf = 58;
+    ReaddirXattr = 59;
     // Client to master: open files and chunks.
     Open = 64;
     Release = 65;

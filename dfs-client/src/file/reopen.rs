@@ -246,6 +246,8 @@ impl<N: Net> Shared<N> {
         state.handles.bind(new.id, &file.0);
         let seen = old_errors.carry_over(*lock(&old.seen));
         *lock(&new.seen) = seen;
+        let limit = lock(&old.stream).limit();
+        lock(&new.stream).set_limit(limit);
         (binding.open, binding.phase) = (Arc::clone(new), Phase::Open);
         lock(&self.files.suspended).remove(file);
         true

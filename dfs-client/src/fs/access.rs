@@ -1,13 +1,14 @@
 //! The permission checks that the master leaves to a mount's kernel:
 //!
 //! - read permission for listing a directory;
-//! - search permission for `.`, `..`, and names that the client answers from its negative cache;
+//! - search permission for `.`, `..`, and names that the client answers from a cache;
 //! - the restrictions on hard links to another user's files.
 
+use dfs_proto::acl;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 
-use super::common::{GROUP_EXECUTE, READ, SEARCH, SETGID, SETUID, WRITE, current_attr, permits};
+use super::common::{GROUP_EXECUTE, READ, SEARCH, SETGID, SETUID, WRITE, permits_with};
 use super::credentials::Credentials;
 use super::view::View;
 use crate::{Error, Result};
@@ -18,7 +19,7 @@ impl View {
         if self.mapped_user().is_root() {
             return Ok(());
         }
-        let attr = current_attr(self.client(), dir).await?;
+        let attr = self.attr(dir).await?;
         if self.may(&attr, SEARCH).await? { Ok(()) } else { Err(Error::Access) }
     }
 
@@ -35,7 +36,8 @@ impl View {
 
     /// Returns whether the mode and the ACL give the user all of `rights`.
     pub(super) async fn may(&self, attr: &Attr, rights: u16) -> Result<bool> {
-        permits(self.client(), &self.user.credentials, attr, rights).await
+        permits_with(&self.mapped_user(), attr, rights, || Box::pin(self.xattr_of(attr.ino, acl::ACCESS)))
+            .await
     }
 
     /// Returns the user as the master sees it.

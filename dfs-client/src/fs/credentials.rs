@@ -84,7 +84,7 @@ impl GroupTable {
     }
 }
 
-/// The path API has no cache to invalidate.
+/// The caches of the path API check their leases at each use, so nothing needs to be invalidated.
 impl Upcalls for GroupTable {
     fn invalidate(&self, _ino: Ino, done: Ack) {
         done.ack();

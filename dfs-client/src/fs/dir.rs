@@ -1,70 +1,20 @@
 //! Lists directories, and creates and removes directory trees.
 
-use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{self, Attr, FileKind};
+use dfs_proto::meta::{self, Attr, FileKind, Name};
 
-use super::common::{READ, SEARCH};
 use super::error::Result;
 use super::filesystem::Filesystem;
+use super::listing::{Listing, unless_gone};
 use super::metadata::{FileType, Metadata};
 use super::resolve::{Entry, Last};
 use super::view::{Kind, View};
-use crate::{DirHandle, DirPage, Error};
-
-/// A position in a directory, with the entries that were fetched and not yet returned.
-#[derive(Debug)]
-struct Listing {
-    handle: DirHandle,
-    /// Without search permission, a user may see the names but not their attributes.
-    searchable: bool,
-    entries: VecDeque<meta::DirEntry>,
-    /// The cookie of the next page, or `None` at the end.
-    next: Option<u64>,
-}
-
-impl Listing {
-    /// Checks read permission and fetches the first page.
-    async fn open(view: &View, dir: &Attr) -> crate::Result<Listing> {
-        if !view.may(dir, READ).await? {
-            return Err(Error::Access);
-        }
-        let (handle, searchable) = (view.client().opendir(dir.ino), view.may(dir, SEARCH).await?);
-        let page = view.client().readdir(&handle, 0).await?;
-        let mut listing = Listing { handle, searchable, entries: VecDeque::new(), next: None };
-        listing.accept(Some(page));
-        Ok(listing)
-    }
-
-    /// Returns the request for the next page, if one is needed. It yields `None` if the directory was removed.
-    fn refill(&self, view: &View) -> Option<impl Future<Output = crate::Result<Option<DirPage>>> + use<>> {
-        let cookie = self.next.filter(|_| self.entries.is_empty())?;
-        let (client, handle) = (view.client().clone(), self.handle.clone());
-        Some(async move { unless_gone(client.readdir(&handle, cookie).await) })
-    }
-
-    fn accept(&mut self, page: Option<DirPage>) {
-        self.next = page
-            .as_ref()
-            .filter(|page| !page.end)
-            .and_then(|page| page.entries.last())
-            .map(|last| last.cookie);
-        self.entries.extend(page.into_iter().flat_map(|page| page.entries));
-    }
-}
-
-/// Maps the errors of a concurrent removal to `None`.
-fn unless_gone<T>(result: crate::Result<T>) -> crate::Result<Option<T>> {
-    match result {
-        Err(Error::NotFound | Error::Stale) => Ok(None),
-        result => result.map(Some),
-    }
-}
+use crate::Error;
 
 /// The entries of a directory, in no particular order and without `.` and `..`.
 ///
@@ -77,25 +27,23 @@ pub struct ReadDir {
 }
 
 impl ReadDir {
-    pub(super) async fn open(view: View, path: PathBuf) -> crate::Result<ReadDir> {
-        let listing = Listing::open(&view, &view.stat_dir(&path).await?).await?;
+    pub(super) async fn open(view: View, path: PathBuf, xattr: Option<Name>) -> crate::Result<ReadDir> {
+        let listing = Listing::open(&view, &view.stat_dir(&path).await?, xattr).await?;
         Ok(ReadDir { view, path: path.into(), listing })
     }
 
     /// Returns the next entry, or `None` at the end. Cancelling the call loses no entry.
     pub async fn next_entry(&mut self) -> Result<Option<DirEntry>> {
-        if let Some(request) = self.listing.refill(&self.view) {
+        while let Some(request) = self.listing.refill(&self.view) {
             let page = self.view.session.run(request).await.map_err(|cause| cause.at("list", &self.path))?;
-            self.listing.accept(page);
+            self.listing.accept(&self.view, page);
         }
-        Ok(self.listing.entries.pop_front().map(|mut entry| {
-            entry.attr.take_if(|_| !self.listing.searchable);
-            DirEntry {
-                view: self.view.clone(),
-                dir: self.listing.handle.ino(),
-                dir_path: Arc::clone(&self.path),
-                entry,
-            }
+        Ok(self.listing.pop().map(|(entry, xattr)| DirEntry {
+            view: self.view.clone(),
+            dir: self.listing.dir(),
+            dir_path: Arc::clone(&self.path),
+            entry,
+            xattr,
         }))
     }
 }
@@ -107,6 +55,7 @@ pub struct DirEntry {
     dir: Ino,
     dir_path: Arc<Path>,
     entry: meta::DirEntry,
+    xattr: Option<Name>,
 }
 
 impl DirEntry {
@@ -132,6 +81,12 @@ impl DirEntry {
     #[must_use]
     pub fn ino(&self) -> u64 {
         self.entry.ino.0
+    }
+
+    /// Returns the value of the extended attribute that was given to [`Filesystem::read_dir_with_xattr`], if the entry has it.
+    #[must_use]
+    pub fn xattr(&self) -> Option<&[u8]> {
+        self.xattr.as_deref()
     }
 
     /// Returns the entry's attributes. Does not follow a symlink.
@@ -200,7 +155,8 @@ impl View {
             return Err(Error::Exists);
         };
         // mkdir(2) ignores the setuid and setgid bits.
-        self.client().mkdir(dir, &name, self.new_mode(mode & 0o1777), self.caller()).await.map(drop)
+        let created = self.client().mkdir(dir, &name, self.new_mode(mode & 0o1777), self.caller()).await;
+        self.conceal(dir, &name, created).await.map(drop)
     }
 
     async fn create_dir_all(&self, path: &Path, mode: u32) -> crate::Result<()> {
@@ -232,7 +188,10 @@ impl View {
     pub(super) async fn remove_dir(&self, path: &Path) -> crate::Result<()> {
         let entry = self.entry(path).await?;
         match entry.last {
-            Last::Name(name) => self.client().rmdir(entry.dir, &name, self.caller()).await.map(drop),
+            Last::Name(name) => {
+                self.check_not_hidden(entry.dir, &name).await?;
+                self.client().rmdir(entry.dir, &name, self.caller()).await.map(drop)
+            }
             Last::Dot => Err(Error::Invalid),
             Last::DotDot => Err(Error::NotEmpty),
             Last::Root => Err(Error::Busy),
@@ -257,13 +216,13 @@ impl View {
     async fn empty_dir(&self, top: &Attr) -> crate::Result<()> {
         let (client, caller) = (self.client(), self.caller());
         // The directories being emptied, each with its parent and name unless it is `top`.
-        let mut stack = vec![(Listing::open(self, top).await?, None)];
+        let mut stack = vec![(Listing::open(self, top, None).await?, None)];
         while let Some((listing, _)) = stack.last_mut() {
-            if let Some(request) = listing.refill(self) {
-                listing.accept(request.await?);
+            while let Some(request) = listing.refill(self) {
+                listing.accept(self, request.await?);
             }
-            let dir = listing.handle.ino();
-            let Some(entry) = listing.entries.pop_front() else {
+            let dir = listing.dir();
+            let Some((entry, _)) = listing.pop() else {
                 if let Some((_, Some((parent, meta::DirEntry { name, .. })))) = stack.pop() {
                     unless_gone(client.rmdir(parent, &name, caller).await)?;
                 }
@@ -276,7 +235,7 @@ impl View {
             };
             match child.filter(|child| child.kind == FileKind::Dir) {
                 Some(child) => {
-                    let listing = unless_gone(Listing::open(self, &child).await)?;
+                    let listing = unless_gone(Listing::open(self, &child, None).await)?;
                     stack.extend(listing.map(|listing| (listing, Some((dir, entry)))));
                 }
                 None => _ = unless_gone(client.unlink(dir, &entry.name, caller).await)?,

@@ -1,7 +1,9 @@
-//! [`File`]: positional I/O, attributes, sync and close. `stream` adds tokio's traits, and `handle` owns the client's
-//! handle.
+//! [`File`]: positional I/O, attributes, sync and close. `stream` adds tokio's traits, `publish` and `extras` the methods
+//! beyond those of the standard library, and `handle` owns the client's handle.
 
+mod extras;
 mod handle;
+mod publish;
 mod stream;
 
 use std::fs::Permissions;
@@ -16,7 +18,7 @@ use dfs_proto::meta::SetTime;
 use dfs_proto::units::{FILE_SIZE_MAX, IO_MAX};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::common::{current_attr, to_timespec};
+use super::common::to_timespec;
 use super::error::{Cause, Error, Result};
 use super::metadata::Metadata;
 use super::view::{View, permission_bits};
@@ -42,7 +44,8 @@ use stream::Stream;
 ///
 /// # Drop
 /// Dropping a file flushes and releases it in the background. [`Filesystem::close`](super::Filesystem::close) waits for
-/// that and reports its error.
+/// that and reports its error. A file from [`Filesystem::create_atomic`](super::Filesystem::create_atomic) that was not
+/// published is discarded instead, also by [`close`](File::close).
 ///
 /// # Cancellation
 /// A cancelled `read` consumes nothing, and a cancelled `write` writes nothing. A cancelled seek, positional write,
@@ -67,9 +70,16 @@ type Turn = OwnedMutexGuard<Cursor>;
 
 impl File {
     pub(super) fn new(view: View, handle: FileHandle, path: PathBuf, append: bool) -> File {
-        let open =
-            OpenFile { view, handle, path, append, failure: OnceLock::new(), closed: AtomicBool::new(false) };
+        let (closed, staged) = (AtomicBool::new(false), AtomicBool::new(false));
+        let open = OpenFile { view, handle, path, append, failure: OnceLock::new(), closed, staged };
         File { open: Arc::new(open), cursor: Arc::default(), stream: Stream::default() }
+    }
+
+    /// Wraps a file that has no name until it is published as `path`.
+    pub(super) fn staged(view: View, handle: FileHandle, path: PathBuf) -> File {
+        let file = File::new(view, handle, path, false);
+        file.open.staged.store(true, Ordering::SeqCst);
+        file
     }
 
     /// Returns the size that the client last saw.
@@ -112,6 +122,11 @@ impl File {
     /// append mode ignores `offset`.
     pub async fn write_at(&self, buf: &[u8], offset: u64) -> Result<usize> {
         let data = first_piece(buf);
+        self.write_piece(data, offset, || Bytes::copy_from_slice(data)).await
+    }
+
+    /// Writes one request's worth of data. `owned` returns the same data for a write that has to wait.
+    async fn write_piece(&self, data: &[u8], offset: u64, owned: impl FnOnce() -> Bytes) -> Result<usize> {
         let mut turn = self.turn().await;
         self.open.check_writable().map_err(self.error("write"))?;
         if data.is_empty() {
@@ -120,7 +135,7 @@ impl File {
         turn.changes += 1;
         let written = match self.open.try_write(offset, data) {
             Some(written) => written.map_err(Cause::from),
-            None => self.run(turn, Arc::clone(&self.open).write(offset, Bytes::copy_from_slice(data))).await,
+            None => self.run(turn, Arc::clone(&self.open).write(offset, owned())).await,
         };
         written.map_err(self.error("write"))
     }
@@ -171,12 +186,18 @@ impl File {
     /// Returns the file's current attributes, also if it was renamed or removed.
     pub async fn metadata(&self) -> Result<Metadata> {
         drop(self.turn().await);
-        self.open.view.session.run(self.stat()).await.map_err(self.error("stat"))
+        let view = &self.open.view;
+        if let Some(attr) =
+            view.cached_attr(self.open.handle.ino()).filter(|_| view.session.check_open().is_ok())
+        {
+            return Ok(Metadata(attr.attr));
+        }
+        view.session.run(self.stat()).await.map_err(self.error("stat"))
     }
 
     fn stat(&self) -> impl Future<Output = crate::Result<Metadata>> + use<> {
         let open = Arc::clone(&self.open);
-        async move { Ok(Metadata(current_attr(open.view.client(), open.handle.ino()).await?.attr)) }
+        async move { Ok(Metadata(open.view.attr(open.handle.ino()).await?.attr)) }
     }
 
     /// Writes the data and the attributes to the disks of all replicas and of the master, as fsync(2) does.
@@ -206,6 +227,9 @@ impl File {
     /// If any earlier write may have been lost. The file is released regardless.
     pub async fn close(self) -> Result<()> {
         let turn = self.turn().await;
+        if self.open.staged.load(Ordering::SeqCst) {
+            return Ok(());
+        }
         let flushed = match self.open.try_flush() {
             Some(flushed) => flushed.map_err(Cause::from),
             None => self.run(turn, Arc::clone(&self.open).flush()).await,
@@ -239,8 +263,9 @@ impl File {
 impl Drop for File {
     fn drop(&mut self) {
         // A cancelled or background write must not land in the file after a later `create` has emptied it.
-        if self.cursor.try_lock().is_err() {
-            self.open.view.session.abandon(Arc::clone(&self.cursor).lock_owned());
+        if self.cursor.try_lock().is_err() && !self.open.staged.load(Ordering::SeqCst) {
+            let view = &self.open.view;
+            view.session.abandon(view.caller().uid, Arc::clone(&self.cursor).lock_owned());
         }
     }
 }

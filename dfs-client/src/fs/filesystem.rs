@@ -6,9 +6,12 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
+use dfs_proto::meta::{Name, RenameMode, SetTime};
 use dfs_proto::units::IO_MAX;
 
+use super::common::to_timespec;
 use super::connect::ConnectOptions;
 use super::credentials::Credentials;
 use super::dir::{DirBuilder, ReadDir};
@@ -18,6 +21,7 @@ use super::metadata::Metadata;
 use super::open::OpenOptions;
 use super::space::Space;
 use super::view::{Kind, View, permission_bits};
+use super::xattr::check_xattr_name;
 use crate::SetAttrs;
 
 /// A connection to a cluster, with the user, root directory and umask that its operations use.
@@ -37,7 +41,7 @@ use crate::SetAttrs;
 /// # Cancellation
 /// Dropping a future leaks nothing, but an operation that has started still runs to its end. Only [`Filesystem::read`],
 /// [`Filesystem::write`] and [`Filesystem::truncate`], which take several steps, can stop partway. Later changes
-/// wait for a cancelled one, so a retry is never overtaken.
+/// of the same user wait for a cancelled one, so a retry is never overtaken.
 #[derive(Clone, Debug)]
 pub struct Filesystem {
     pub(super) view: View,
@@ -171,7 +175,19 @@ impl Filesystem {
 
     /// Lists a directory.
     pub async fn read_dir(&self, path: impl AsRef<Path>) -> Result<ReadDir> {
-        self.run(Kind::Query, "list", path.as_ref(), ReadDir::open).await
+        self.run(Kind::Query, "list", path.as_ref(), |view, path| ReadDir::open(view, path, None)).await
+    }
+
+    /// Lists a directory with one extended attribute of each entry, which [`DirEntry::xattr`](super::DirEntry::xattr) returns.
+    /// The values need search permission on the directory, and no permission on the entries.
+    pub async fn read_dir_with_xattr(&self, path: impl AsRef<Path>, name: &str) -> Result<ReadDir> {
+        let (path, name) = (path.as_ref(), Name::from(name));
+        check_xattr_name(&name).map_err(|error| Cause::from(error).at("list", path))?;
+        let list = move |view, path| ReadDir::open(view, path, Some(name.clone()));
+        self.view
+            .run(Kind::Query, path, list)
+            .await
+            .map_err(|cause| cause.needing_new_master().at("list", path))
     }
 
     /// Creates a directory. [`DirBuilder`] can set its mode.
@@ -222,7 +238,17 @@ impl Filesystem {
 
     /// Renames a file or directory atomically. Replaces `to` if it exists.
     pub async fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
-        let rename = |view: View, from: PathBuf, to: PathBuf| async move { view.rename(&from, &to).await };
+        let rename = |view: View, from: PathBuf, to: PathBuf| async move {
+            view.rename(&from, &to, RenameMode::Replace).await
+        };
+        self.run_on_two("rename", from.as_ref(), to.as_ref(), rename).await
+    }
+
+    /// Renames a file or directory atomically. Fails with `EEXIST` if `to` exists.
+    pub async fn rename_noreplace(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
+        let rename = |view: View, from: PathBuf, to: PathBuf| async move {
+            view.rename(&from, &to, RenameMode::NoReplace).await
+        };
         self.run_on_two("rename", from.as_ref(), to.as_ref(), rename).await
     }
 
@@ -265,6 +291,18 @@ impl Filesystem {
             .await
     }
 
+    /// Sets the access time, the modification time or both. Only the owner and root may. Follows symlinks.
+    pub async fn set_times(
+        &self,
+        path: impl AsRef<Path>,
+        accessed: Option<SystemTime>,
+        modified: Option<SystemTime>,
+    ) -> Result<()> {
+        let [atime, mtime] = [accessed, modified].map(|time| time.map(to_timespec).map(SetTime::At));
+        self.set_attrs("set the times of", path.as_ref(), SetAttrs { atime, mtime, ..SetAttrs::default() })
+            .await
+    }
+
     async fn set_attrs(&self, verb: &str, path: &Path, set: SetAttrs) -> Result<()> {
         let change = move |view: View, path: PathBuf| async move {
             view.client().setattr(view.stat(&path).await?.ino, None, set, view.caller()).await.map(drop)
@@ -272,7 +310,7 @@ impl Filesystem {
         self.run(Kind::Change, verb, path, change).await
     }
 
-    async fn run<T, F>(
+    pub(super) async fn run<T, F>(
         &self,
         kind: Kind,
         verb: &str,

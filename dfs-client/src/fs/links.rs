@@ -14,7 +14,8 @@ use crate::{Error, Result};
 impl View {
     pub(super) async fn symlink(&self, target: &Path, link: &Path) -> Result<()> {
         let (dir, name) = self.new_name(link).await?;
-        self.client().symlink(dir, &name, target.as_os_str().as_bytes(), self.caller()).await.map(drop)
+        let created = self.client().symlink(dir, &name, target.as_os_str().as_bytes(), self.caller()).await;
+        self.conceal(dir, &name, created).await.map(drop)
     }
 
     pub(super) async fn hard_link(&self, original: &Path, link: &Path) -> Result<()> {
@@ -28,7 +29,9 @@ impl View {
                 Err(error) => error,
             });
         }
-        self.client().link(attr.ino, dir, &name, self.caller()).await.map(drop)
+        self.conceal(dir, &name, self.client().link(attr.ino, dir, &name, self.caller()).await)
+            .await
+            .map(drop)
     }
 
     /// Resolves the name of a new link. A trailing slash is an error, because a link is not a directory.
@@ -51,22 +54,21 @@ impl View {
             let is_dir = self.lookup(dir, &name).await?.kind == FileKind::Dir;
             return Err(if is_dir { Error::IsDir } else { Error::NotDir });
         }
-        self.client().unlink(dir, &name, self.caller()).await.map(drop)
+        self.conceal(dir, &name, self.client().unlink(dir, &name, self.caller()).await).await.map(drop)
     }
 
-    pub(super) async fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+    pub(super) async fn rename(&self, from: &Path, to: &Path, mode: RenameMode) -> Result<()> {
         let (from, to) = (self.entry(from).await?, self.entry(to).await?);
         let (Last::Name(name), Last::Name(new_name)) = (&from.last, &to.last) else {
             return Err(Error::Busy);
         };
+        self.check_not_hidden(from.dir, name).await?;
+        self.check_not_hidden(to.dir, new_name).await?;
         if (from.trailing_slash || to.trailing_slash)
             && self.lookup(from.dir, name).await?.kind != FileKind::Dir
         {
             return Err(Error::NotDir);
         }
-        self.client()
-            .rename((from.dir, name), (to.dir, new_name), RenameMode::Replace, self.caller())
-            .await
-            .map(drop)
+        self.client().rename((from.dir, name), (to.dir, new_name), mode, self.caller()).await.map(drop)
     }
 }

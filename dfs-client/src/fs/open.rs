@@ -158,7 +158,7 @@ impl OpenOptions {
             Ok((_, handle)) => Ok(handle),
             // `View::run` starts over.
             Err(Error::Exists) if !self.create_new => Err(Error::Stale),
-            Err(error) => Err(error),
+            Err(error) => view.conceal(entry.dir, &name, Err(error)).await,
         }
     }
 
@@ -167,7 +167,12 @@ impl OpenOptions {
             return Err(Error::IsDir);
         }
         let client = view.client();
-        let handle = client.open(attr.ino, self.access(), self.truncate, view.caller()).await?;
+        let open = client.open(attr.ino, self.access(), self.truncate, view.caller());
+        let handle = if self.access().write {
+            open.await?
+        } else {
+            tokio::join!(biased; open, view.prefetch_xattr(attr)).0?
+        };
         if self.access().write {
             let flags = view.session.flags.get(client, attr.ino).await;
             flags

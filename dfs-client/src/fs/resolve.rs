@@ -48,6 +48,17 @@ pub(super) struct Walk<'a> {
 impl<'a> Walk<'a> {
     /// Resolves all but the last component of `path`. The walk can continue with [`Walk::follow`].
     pub(super) async fn start(view: &'a View, path: &Path) -> Result<(Walk<'a>, Entry)> {
+        let mut walk = Walk::new(view);
+        let entry = walk.enter(path).await?;
+        Ok((walk, entry))
+    }
+
+    pub(super) fn new(view: &'a View) -> Walk<'a> {
+        Walk { view, dirs: Vec::new(), symlinks: 0 }
+    }
+
+    /// Like [`Walk::start`]. After a failure, [`Walk::dir`] is the last directory that was reached.
+    pub(super) async fn enter(&mut self, path: &Path) -> Result<Entry> {
         let path = path.as_os_str().as_bytes();
         if path.contains(&0) {
             return Err(Error::Invalid);
@@ -58,9 +69,7 @@ impl<'a> Walk<'a> {
         if path.is_empty() {
             return Err(Error::NotFound);
         }
-        let mut walk = Walk { view, dirs: Vec::new(), symlinks: 0 };
-        let entry = walk.descend(path).await?;
-        Ok((walk, entry))
+        self.descend(path).await
     }
 
     /// Continues through the symlink that the previous entry names.
@@ -79,11 +88,10 @@ impl<'a> Walk<'a> {
             if let Last::Name(name) = &last
                 && !pending.is_empty()
             {
-                let attr = self.view.lookup(self.dir(), name).await?;
-                match attr.kind {
-                    FileKind::Dir => self.dirs.push(attr.ino),
-                    FileKind::Symlink => {
-                        let target = self.read_link(attr.ino).await?;
+                match self.view.step(self.dir(), name).await? {
+                    (ino, FileKind::Dir) => self.dirs.push(ino),
+                    (ino, FileKind::Symlink) => {
+                        let target = self.read_link(ino).await?;
                         self.push_components(&target, &mut pending);
                     }
                     _ => return Err(Error::NotDir),
@@ -124,7 +132,7 @@ impl<'a> Walk<'a> {
         self.view.client().readlink(symlink).await
     }
 
-    fn dir(&self) -> Ino {
+    pub(super) fn dir(&self) -> Ino {
         self.dirs.last().copied().unwrap_or(self.view.root)
     }
 }
@@ -156,7 +164,7 @@ impl View {
         let mut needs_dir = false;
         loop {
             let Last::Name(name) = &entry.last else {
-                return Ok(self.client().getattr(entry.dir).await?.attr);
+                return Ok(self.attr(entry.dir).await?.attr);
             };
             needs_dir |= entry.trailing_slash;
             let attr = self.lookup(entry.dir, name).await?;
@@ -170,6 +178,26 @@ impl View {
 
     /// Looks up one name, which requires search permission on `dir`.
     pub(super) async fn lookup(&self, dir: Ino, name: &[u8]) -> Result<Attr> {
+        match self.cached_name(dir, name).and_then(|(ino, _)| self.cached_attr(ino)) {
+            Some(attr) => self.check_cached(dir, attr.ino).await.map(|()| attr.attr),
+            None => self.fetch_name(dir, name).await,
+        }
+    }
+
+    /// Like [`View::lookup`], without attributes. Those of a directory change with its entries, and its name does not.
+    pub(super) async fn step(&self, dir: Ino, name: &[u8]) -> Result<(Ino, FileKind)> {
+        match self.cached_name(dir, name) {
+            Some((ino, kind)) => self.check_cached(dir, ino).await.map(|()| (ino, kind)),
+            None => self.fetch_name(dir, name).await.map(|attr| (attr.ino, attr.kind)),
+        }
+    }
+
+    async fn check_cached(&self, dir: Ino, found: Ino) -> Result<()> {
+        self.check_search(dir).await?;
+        self.check_visible(found)
+    }
+
+    async fn fetch_name(&self, dir: Ino, name: &[u8]) -> Result<Attr> {
         let client = self.client();
         // All users share the negative cache, and it checks no permission. An entry can expire or become valid during the
         // call, so it is tested on both sides.
@@ -179,6 +207,8 @@ impl View {
         if found == Err(Error::NotFound) && (was_cached || is_cached()) {
             self.check_search(dir).await?;
         }
-        Ok(found?.attr)
+        let found = found?;
+        self.cache_name(dir, name, &found);
+        self.check_visible(found.ino).map(|()| found.attr)
     }
 }

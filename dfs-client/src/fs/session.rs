@@ -3,17 +3,20 @@
 //! A future of [`Client`] must not be dropped midway: it may own a batch of buffered writes, or a handle that the master
 //! has already opened. Every operation that can wait therefore runs as a task, and callers cancel only their wait for it.
 //!
-//! A change whose caller has left is *abandoned*. Later changes wait for it: otherwise, the truncation of a cancelled
-//! `create` could empty the file that the retry has just written.
+//! A change whose caller has left is *abandoned*. Later changes of the same user wait for it: otherwise, the
+//! truncation of a cancelled `create` could empty the file that the retry has just written.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use dfs_proto::meta::Name;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
 use tokio::task::{JoinError, JoinHandle};
 
+use super::cache::MetadataCache;
 use super::common::FlagCache;
 use super::credentials::GroupTable;
 use super::error::{Cause, Error, Result};
@@ -27,12 +30,15 @@ pub(super) struct Session {
     pub(super) client: Client<TcpNet>,
     pub(super) groups: Arc<GroupTable>,
     pub(super) flags: FlagCache,
+    pub(super) cache: MetadataCache,
+    /// The extended attribute that was last fetched for an open file.
+    pub(super) last_xattr: Mutex<Option<Name>>,
     runtime: Handle,
     shutdown_limit: Duration,
     /// Each running task holds a receiver.
     tasks: watch::Sender<()>,
-    /// Closes when every change abandoned so far has ended.
-    abandoned: Mutex<watch::Receiver<()>>,
+    /// By uid: closes when every change that the user has abandoned so far has ended.
+    abandoned: Mutex<HashMap<u32, watch::Receiver<()>>>,
     closing: AtomicBool,
     closed: OnceCell<Result<()>>,
     /// The first write error of a file that was dropped without `close`.
@@ -45,10 +51,12 @@ impl Session {
             client,
             groups,
             flags: FlagCache::default(),
+            cache: MetadataCache::default(),
+            last_xattr: Mutex::default(),
             runtime: Handle::current(),
             shutdown_limit,
             tasks: watch::Sender::new(()),
-            abandoned: Mutex::new(watch::channel(()).1),
+            abandoned: Mutex::default(),
             closing: AtomicBool::new(false),
             closed: OnceCell::new(),
             unreported: OnceLock::new(),
@@ -93,26 +101,31 @@ impl Session {
         Ok(joined(self.start(operation)?.await)??)
     }
 
-    /// Like [`Session::run`], but starts only after the changes that were abandoned before this call.
+    /// Like [`Session::run`], but starts only after the changes that this user abandoned before the call.
     pub(super) async fn run_change<T: Send + 'static>(
         &self,
+        uid: u32,
         operation: impl Future<Output = crate::Result<T>> + Send + 'static,
     ) -> Result<T, Cause> {
-        let mut earlier = lock(&self.abandoned).clone();
-        _ = earlier.changed().await;
-        let mut change = Change { session: self, task: Some(self.start(operation)?) };
+        let earlier = lock(&self.abandoned).get(&uid).cloned();
+        ended(earlier).await;
+        let mut change = Change { session: self, uid, task: Some(self.start(operation)?) };
         let result = change.task.as_mut().expect("the task was just set").await;
         change.task = None;
         Ok(joined(result)??)
     }
 
-    /// Makes later changes wait for `end`.
-    pub(super) fn abandon(&self, end: impl Future + Send + 'static) {
-        let (pending, ended) = watch::channel(());
-        let mut earlier = std::mem::replace(&mut *lock(&self.abandoned), ended);
+    /// Makes the user's later changes wait for `end`.
+    pub(super) fn abandon(&self, uid: u32, end: impl Future + Send + 'static) {
+        let (pending, latest) = watch::channel(());
+        let earlier = {
+            let mut abandoned = lock(&self.abandoned);
+            abandoned.retain(|_, changes| changes.has_changed().is_ok());
+            abandoned.insert(uid, latest)
+        };
         self.spawn(async move {
             drop(end.await);
-            _ = earlier.changed().await;
+            ended(earlier).await;
             drop(pending);
         });
     }
@@ -144,16 +157,23 @@ impl Session {
     }
 }
 
+async fn ended(changes: Option<watch::Receiver<()>>) {
+    if let Some(mut changes) = changes {
+        _ = changes.changed().await;
+    }
+}
+
 /// A running change. Dropping it before its end abandons it.
 struct Change<'a, T: Send + 'static> {
     session: &'a Session,
+    uid: u32,
     task: Option<JoinHandle<T>>,
 }
 
 impl<T: Send + 'static> Drop for Change<'_, T> {
     fn drop(&mut self) {
         if let Some(task) = self.task.take() {
-            self.session.abandon(task);
+            self.session.abandon(self.uid, task);
         }
     }
 }

@@ -29,6 +29,11 @@ pub(super) struct View {
     pub(super) user: Arc<User>,
     pub(super) root: Ino,
     pub(super) umask: u16,
+    /// The live inode numbers of the directories that this view must not reach.
+    pub(super) hidden: Arc<[Ino]>,
+    /// Bypasses cached names. They stay valid until the change that removes them returns, which can be after their inode
+    /// is gone.
+    pub(super) is_retry: bool,
 }
 
 impl View {
@@ -44,10 +49,7 @@ impl View {
         NewMode::new(permission_bits(mode), self.umask)
     }
 
-    /// Runs an operation on a path as a task of the session.
-    ///
-    /// Another client can delete an inode between its lookup and its use, for example by renaming a file over it. The
-    /// operation then fails with `Stale`, without effect, and is repeated from the start of the path.
+    /// Runs an operation on a path as a task of the session, with the retries of [`View::until_stable`].
     pub(super) async fn run<T, F>(
         &self,
         kind: Kind,
@@ -59,22 +61,31 @@ impl View {
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let (view, path) = (self.clone(), path.to_owned());
-        let attempts = async move {
-            for _ in 0..ATTEMPTS_MAX {
-                match operation(view.clone(), path.clone()).await {
-                    Err(Error::Stale) => {}
-                    result => return result,
-                }
-                if view.root != Ino::ROOT && view.client().getattr(view.root).await == Err(Error::Stale) {
-                    return Err(Error::NotFound);
-                }
-            }
-            Err(Error::Stale)
-        };
+        let attempts = async move { view.until_stable(move |view| operation(view, path.clone())).await };
         match kind {
             Kind::Query => self.session.run(attempts).await,
-            Kind::Change => self.session.run_change(attempts).await,
+            Kind::Change => self.session.run_change(self.caller().uid, attempts).await,
         }
+    }
+
+    /// Repeats an operation while it fails with `Stale`.
+    ///
+    /// Another client can delete an inode between its lookup and its use, for example by renaming a file over it. The
+    /// operation then fails without effect, and is repeated from the start of the path.
+    pub(super) async fn until_stable<T, F>(&self, operation: impl Fn(View) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        for attempt in 0..ATTEMPTS_MAX {
+            match operation(View { is_retry: attempt > 0, ..self.clone() }).await {
+                Err(Error::Stale) => {}
+                result => return result,
+            }
+            if self.root != Ino::ROOT && self.client().getattr(self.root).await == Err(Error::Stale) {
+                return Err(Error::NotFound);
+            }
+        }
+        Err(Error::Stale)
     }
 }
 

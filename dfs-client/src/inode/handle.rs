@@ -161,6 +161,11 @@ impl FileHandle {
         self.open().inode.lock().size.visible()
     }
 
+    /// Stops reads through this handle from prefetching at or beyond `end`.
+    pub fn limit_read_ahead(&self, end: u64) {
+        lock(&self.open().stream).set_limit(Some(end));
+    }
+
     /// Returns whether the handle has failed permanently: it lost unflushed writes or a lock when its session ended, or its file
     /// was deleted before it could be reopened.
     #[must_use]

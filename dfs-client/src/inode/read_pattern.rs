@@ -15,6 +15,8 @@ pub(crate) struct Stream {
     next: u64,
     /// Bytes read in order so far.
     run: u64,
+    /// The application reads nothing from here on.
+    limit: Option<u64>,
 }
 
 /// What a read makes of its stream.
@@ -24,15 +26,25 @@ pub(crate) struct Plan {
     pub(crate) ahead_to: u64,
     /// Nothing before here will be read again in order.
     pub(crate) behind: u64,
+    /// Nothing from here on is fetched ahead.
+    pub(crate) limit: u64,
 }
 
 impl Stream {
+    pub(crate) fn limit(&self) -> Option<u64> {
+        self.limit
+    }
+
+    pub(crate) fn set_limit(&mut self, limit: Option<u64>) {
+        self.limit = limit;
+    }
+
     /// A read; `None` when it is not in order. `size` is the file's.
     pub(crate) fn read(&mut self, offset: u64, len: u64, size: u64) -> Option<Plan> {
         let end = offset.saturating_add(len).min(size);
         let near = offset <= self.next.saturating_add(SLACK) && self.next <= offset.saturating_add(SLACK);
         if !near {
-            *self = Stream { next: end, run: len };
+            *self = Stream { next: end, run: len, ..*self };
             return None;
         }
         self.run = self.run.saturating_add(len);
@@ -41,8 +53,10 @@ impl Stream {
             return None;
         }
         let step = self.run.saturating_mul(2).clamp(FIRST, FARTHEST);
+        let limit = self.limit.unwrap_or(u64::MAX);
         Some(Plan {
-            ahead_to: self.next.saturating_add(step).min(size),
+            limit,
+            ahead_to: self.next.saturating_add(step).min(size).min(limit),
             behind: self.next.saturating_sub(SLACK),
         })
     }

@@ -263,8 +263,10 @@ impl State {
 
     /// Records that all members of `place` have acknowledged a write that ends at file offset `end`.
     pub(crate) fn note_ack(&mut self, place: &ChunkPlace, end: u64) {
-        self.size.note_acked(place.capability.size_epoch, end);
-        self.sync.note_write(place);
+        if !self.writeback.is_discarded() {
+            self.size.note_acked(place.capability.size_epoch, end);
+            self.sync.note_write(place);
+        }
     }
 
     /// Builds the commit of the size, the mtime and the deferred change.
@@ -358,6 +360,24 @@ impl State {
             self.errors = before;
         }
         freed
+    }
+
+    /// Discards the changes to a file that will never get a name. Batches in flight run to their end, so that no write
+    /// stays in doubt. Returns the bytes freed.
+    #[must_use]
+    pub(crate) fn discard(&mut self) -> u64 {
+        self.writeback.discard();
+        self.sync.forget_unsynced();
+        self.size.forget_acked();
+        self.attrs.discard_uncommitted();
+        self.buffer.truncate(0)
+    }
+
+    /// Takes over the pending mtime update for a publish. A concurrent commit must not move the published mtime.
+    pub(crate) fn begin_publish(&mut self) -> (bool, CommitScope) {
+        let touched = self.attrs.is_touched();
+        self.attrs.clear_touched();
+        (touched, CommitScope { writes: self.writeback.writes(), pending: None })
     }
 
     /// Cancels the mtime update if all writes are flushed, as after fdatasync. Its loss is then not an error.

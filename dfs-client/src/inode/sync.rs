@@ -29,6 +29,8 @@ pub(crate) struct SyncState {
     acks: u64,
     /// The chunks that the master has recorded as synced.
     synced: BTreeMap<ChunkIndex, (ChunkId, ChunkVersion)>,
+    /// The chunks of a staged file that are synced, until the master has recorded that.
+    unrecorded: BTreeMap<ChunkIndex, (ChunkId, ChunkVersion)>,
     /// The write grant under which other clients' writes were synced. While it is held, there are no more of them.
     alone: Option<GrantId>,
     /// The log index of the last acknowledged change to this inode.
@@ -108,13 +110,23 @@ impl SyncState {
     pub(super) fn forget_slots(&mut self, replaced: impl Fn(ChunkIndex) -> bool) {
         self.unsynced.retain(|_, entry| !replaced(entry.index));
         self.synced.retain(|index, _| !replaced(*index));
+        self.unrecorded.retain(|index, _| !replaced(*index));
     }
 
     pub(super) fn forget_unsynced(&mut self) {
         self.unsynced.clear();
     }
 
+    pub(crate) fn note_unrecorded(&mut self, chunks: Vec<SyncedChunk>) {
+        self.unrecorded.extend(chunks);
+    }
+
+    pub(crate) fn unrecorded(&self) -> Vec<SyncedChunk> {
+        self.unrecorded.iter().map(|(index, chunk)| (*index, *chunk)).collect()
+    }
+
     pub(super) fn note_recorded(&mut self, chunks: Vec<SyncedChunk>) {
+        chunks.iter().for_each(|(index, _)| _ = self.unrecorded.remove(index));
         self.synced.extend(chunks);
     }
 

@@ -21,6 +21,8 @@ pub(crate) struct WriteBack {
     writes: u64,
     /// Writes up to this count are on the replicas and committed.
     flushed_writes: u64,
+    /// The file was released without ever getting a name, so failed writes lose nothing.
+    discarded: bool,
 }
 
 impl WriteBack {
@@ -32,6 +34,14 @@ impl WriteBack {
     /// Returns whether the first `writes` writes are on the replicas and committed.
     pub(super) fn has_flushed(&self, writes: u64) -> bool {
         writes <= self.flushed_writes
+    }
+
+    pub(super) fn discard(&mut self) {
+        self.discarded = true;
+    }
+
+    pub(crate) fn is_discarded(&self) -> bool {
+        self.discarded
     }
 
     pub(crate) fn is_flushing(&self) -> bool {

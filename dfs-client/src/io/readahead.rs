@@ -42,7 +42,9 @@ impl<N: Net> Shared<N> {
         self.plan_ahead(inode, state, (offset, len), (owner, plan))
             .into_iter()
             .for_each(|fetch| self.spawn(fetch));
-        self.follow_crowd(inode, state, owner, offset, plan);
+        if plan.limit >= state.size.visible() {
+            self.follow_crowd(inode, state, owner, offset, plan);
+        }
     }
 
     /// The fetches of [`Shared::run_ahead`], not begun. Readers wait for each until it is over or dropped.
@@ -67,8 +69,9 @@ impl<N: Net> Shared<N> {
         let mut at = offset / step;
         while at * step < plan.ahead_to && at - offset / step < SLOTS_MAX {
             let start = at * step;
-            let len = step.min(state.size.visible().saturating_sub(start));
-            let read_now = start >= offset && start + len <= read_end;
+            let len = step.min(state.size.visible().min(plan.limit).saturating_sub(start));
+            // The last window before a limit is useless once this read reaches its end.
+            let read_now = (start >= offset || start + len == plan.limit) && start + len <= read_end;
             let wanted =
                 len > 0 && !read_now && !state.ahead.contains(at) && !state.buffer.overlaps(start, len);
             if wanted {

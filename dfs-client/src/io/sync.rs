@@ -42,7 +42,8 @@ impl<N: Net> Shared<N> {
             let state = inode.lock();
             let (_, durable) = self.session.log_seen();
             let chunks = state.sync.unsynced();
-            let known = chunks.iter().all(|chunk| state.sync.is_recorded(chunk));
+            let known = state.sync.unrecorded().is_empty()
+                && chunks.iter().all(|chunk| state.sync.is_recorded(chunk));
             let grows = state.size.needs_commit();
             let shared = state.is_shared();
             (state.sync.last_change() <= durable, chunks, known, grows, state.attrs.need_commit(), shared)
@@ -61,7 +62,8 @@ impl<N: Net> Shared<N> {
         }
         let (synced, others) = tokio::join!(biased; self.sync_chunks(inode, chunks, until), others);
         others?;
-        self.commit(inode, Extra { durable: true, synced: synced? }, until).await
+        let synced = [inode.lock().sync.unrecorded(), synced?].concat();
+        self.commit(inode, Extra { durable: true, synced }, until).await
     }
 
     /// F3: syncs what other mounts wrote and have not synced. The chunks in `own` are synced by the caller.

@@ -100,6 +100,7 @@ impl<N: Net> Shared<N> {
         let freed = state.complete_batch(flight, bytes);
         match answer {
             Ok(place) => state.note_ack(&place, end),
+            Err(_) if state.writeback.is_discarded() => {}
             Err(refused) => {
                 let error = Error::from(refused);
                 log::error!(
@@ -121,7 +122,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Sends all dirty data and waits until every replica has it.
-    pub(super) async fn drain(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+    pub(crate) async fn drain(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
         if inode.lock().buffer.is_clean() {
             return Ok(());
         }

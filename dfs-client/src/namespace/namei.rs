@@ -98,7 +98,8 @@ impl<N: Net> Client<N> {
         };
         let waits = inode.lock().attrs.need_commit();
         if waits {
-            return self.getattr(attr.ino).await.map(Found::Inode);
+            // Only the lookup's lease covers the name.
+            return Ok(Found::Inode(ToldAttr { attr: self.getattr(attr.ino).await?.attr, told }));
         }
         shared.note_attr(&attr, told);
         let attr = inode.lock().show(attr);

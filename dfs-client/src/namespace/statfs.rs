@@ -37,6 +37,11 @@ impl<N: Net> Client<N> {
 }
 
 impl<N: Net> Shared<N> {
+    /// Fails with `NotSupported` if the master predates staged files, which arrived together with quotas.
+    pub(crate) async fn require_format_7(&self) -> Result<()> {
+        if self.master_has_quotas(self.patience()).await? { Ok(()) } else { Err(Error::NotSupported) }
+    }
+
     /// Returns whether the master knows `StatfsAt`. An older master can close the connection on an unknown operation, so
     /// the client probes once per link for the usage attribute, which arrived in the same version.
     async fn master_has_quotas(&self, until: Until) -> Result<bool> {

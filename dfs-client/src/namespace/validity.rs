@@ -17,6 +17,18 @@ impl<N: Net> Client<N> {
         self.shared.trust(ino, told)
     }
 
+    /// Like [`Client::trust`], but zero if this client has had the file open for writing since. For a cache that, unlike a
+    /// kernel, does not apply this client's writes to the attributes.
+    #[must_use]
+    pub fn trust_unwritten(&self, ino: Ino, told: Told) -> Duration {
+        // First, because a writer is noted in the leases before it leaves the inode.
+        if self.shared.inode(ino).is_some_and(|inode| inode.lock().is_written()) {
+            return Duration::ZERO;
+        }
+        let now = self.shared.now();
+        lock(&self.shared.leases).unwritten(ino, told, now)
+    }
+
     /// Returns how much longer a name that was found or created in `dir` is valid. A recent change by this client does
     /// not shorten that time: the kernel applies such changes to its own cache, and an earlier reply does not undo
     /// them.

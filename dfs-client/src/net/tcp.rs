@@ -129,6 +129,12 @@ impl Client<TcpNet> {
         self.shared.net.inner.holder.is_set()
     }
 
+    /// Returns the client's credential, for further connections of this process.
+    #[must_use]
+    pub fn keyring(&self) -> Keyring {
+        self.shared.net.inner.keyring.clone()
+    }
+
     /// Returns the configured addresses of the masters, followed by those learned from the leader.
     #[must_use]
     pub fn masters(&self) -> Vec<String> {

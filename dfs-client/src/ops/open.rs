@@ -1,7 +1,8 @@
 //! Create, open and release.
 
-use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Access, Create, CreateUnnamed, Created, Name, NewMode};
+use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::meta::{Access, Create, CreateUnnamed, Created, Creds, Name, NewMode, Opened};
+use dfs_proto::request::Request;
 
 use crate::client::Client;
 use crate::config::Caller;
@@ -23,15 +24,26 @@ impl<N: Net> Client<N> {
         access: Access,
         caller: Caller,
     ) -> Result<(ToldAttr, FileHandle)> {
-        let shared = &self.shared;
-        shared.require_format_2().await?;
-        let (mode, until) = (mode.into(), shared.patience());
+        self.shared.require_format_2().await?;
+        let mode = mode.into();
+        let make = |handle, creds| CreateUnnamed { parent, mode, handle, access, creds };
+        self.open_unnamed(parent, access, caller, make).await
+    }
+
+    /// Sends a request that creates and opens a file without a name.
+    pub(super) async fn open_unnamed<R: Request<Reply = Opened>>(
+        &self,
+        parent: Ino,
+        access: Access,
+        caller: Caller,
+        request: impl Fn(Handle, Creds) -> R + Send + Sync,
+    ) -> Result<(ToldAttr, FileHandle)> {
+        let (shared, until) = (&self.shared, self.shared.patience());
         let _turn = OpenTurn::begin(shared);
         // A file whose handle was lost with the connection is invisible and gets freed, so starting over is safe.
         loop {
             let (handle, incarnation) = (shared.session.handle(), shared.session.incarnation());
-            let make = |creds| CreateUnnamed { parent, mode, handle, access, creds };
-            match shared.ask_as(caller, Scope::Any, until, make).await {
+            match shared.ask_as(caller, Scope::Any, until, |creds| request(handle, creds)).await {
                 Ok(answer) => {
                     shared.note_attr(&answer.body.attr, answer.told);
                     let opening = Opening { handle, access, truncate: None };

@@ -136,6 +136,15 @@ impl<N: Net> Shared<N> {
         directory.routes.choose(members, tried, |num| directory.is_local(num), now, &mut rng)
     }
 
+    /// Returns a server's addresses. Asks the master if the server is unknown.
+    pub(crate) async fn server_addr(&self, num: ServerNum) -> Option<Arc<ServerAddr>> {
+        if let Some(addr) = lock(&self.rpc.servers).get(num) {
+            return Some(addr);
+        }
+        Box::pin(self.refresh_servers()).await;
+        lock(&self.rpc.servers).get(num)
+    }
+
     /// One request to a chunk server, whose time is remembered.
     pub(crate) async fn call_server(
         &self,
@@ -143,14 +152,7 @@ impl<N: Net> Shared<N> {
         out: Outgoing,
         deadline: Duration,
     ) -> Result<Frame, NetError> {
-        let known = lock(&self.rpc.servers).get(num);
-        let addr = match known {
-            Some(addr) => addr,
-            None => {
-                Box::pin(self.refresh_servers()).await;
-                lock(&self.rpc.servers).get(num).ok_or(NetError::Unreachable { dead: false })?
-            }
-        };
+        let addr = self.server_addr(num).await.ok_or(NetError::Unreachable { dead: false })?;
         let sent_bytes = out.payload.len();
         lock(&self.rpc.servers).routes.started(num);
         let mut running = Running { shared: self, server: num, ended: false };

@@ -8,6 +8,8 @@ mod size_query;
 pub(crate) mod open;
 mod locate;
 mod commit;
+mod publish;
+mod inspect;
 pub(crate) mod truncate;
 mod reflink;
 mod holes;

@@ -25,6 +25,8 @@ pub mod port {
     pub const CHUNK_SERVER_ADMIN: u16 = 9721;
     /// A mount's admin port, if `--admin` gives only a host.
     pub const MOUNT_ADMIN: u16 = 9731;
+    /// A gateway's admin port.
+    pub const GATEWAY_ADMIN: u16 = 9741;
 }
 
 /// Length of the accept queue. When it overflows, callers wait a second for a retransmission.

@@ -68,6 +68,10 @@ impl Subject {
             | Op::CreateUnnamed
             | Op::LinkUnnamed
             | Op::RenameWhiteout
+            | Op::CreateStaged
+            | Op::Publish
+            | Op::PathOf
+            | Op::ReaddirXattr
             | Op::Readdir
             | Op::Getxattr
             | Op::Setxattr

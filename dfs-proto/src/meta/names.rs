@@ -250,6 +250,38 @@ pub struct DirEntry {
     pub attr: Option<Attr>,
 }
 
+/// Lists a directory like [`Readdir`], with attributes and with one extended attribute of each entry. It grants no lease.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReaddirXattr {
+    pub dir: Ino,
+    pub cookie: u64,
+    /// The extended attribute.
+    pub name: Name,
+}
+request!(ReaddirXattr => XattrListing);
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct XattrListing {
+    /// At most [`READDIR_MAX`] entries, each with its value if it has one. Not empty unless `end`.
+    pub entries: Vec<(DirEntry, Option<Name>)>,
+    /// Nothing follows.
+    pub end: bool,
+}
+
+/// Asks for a path of an inode. `NotFound` if it has no name at or below `root`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PathOf {
+    pub ino: Ino,
+    pub root: Ino,
+}
+request!(PathOf => InodePath);
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct InodePath {
+    /// The components from `root` down. Empty for `root` itself.
+    pub names: Vec<Name>,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Getxattr {
     pub ino: Ino,

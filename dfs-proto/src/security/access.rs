@@ -42,6 +42,7 @@ fn callers(op: Op) -> u8 {
         OpenSession | ResumeSession | CloseSession | KeepAlive
         | Lookup | Getattr | Setattr | Create | Mkdir | Mknod | Symlink | Readlink | Link | Unlink | Rmdir | Rename
         | Readdir | Getxattr | Setxattr | Listxattr | Removexattr | Statfs | CreateUnnamed | LinkUnnamed | RenameWhiteout
+        | CreateStaged | Publish | PathOf | ReaddirXattr
         | Open | Release | MapRead | MapWrite | Commit | Suspect | GrantBack | OpenChunks | DropHoles
         | SetLock | TestLock | CancelLock | CalledBack | TellSize | ShareChunk | StatfsAt | Reserve | Paused
         | Write | Sync | DataMap | CopyRange => CLIENT | ADMIN | PLAINTEXT,

@@ -18,7 +18,22 @@ pub async fn permits<N: Net>(
     attr: &Attr,
     rights: u16,
 ) -> Result<bool> {
-    let user = user.mapped(client.export().squash);
+    let fetch_acl = || async {
+        match client.getxattr(attr.ino, acl::ACCESS).await {
+            Err(Error::NoData) => Ok(None),
+            value => value.map(Some),
+        }
+    };
+    permits_with(&user.mapped(client.export().squash), attr, rights, fetch_acl).await
+}
+
+/// Like [`permits`], for a user that is mapped already. Calls `fetch_acl` only if the inode's ACL can matter.
+pub async fn permits_with<F: Future<Output = Result<Option<Vec<u8>>>>>(
+    user: &Credentials,
+    attr: &Attr,
+    rights: u16,
+    fetch_acl: impl FnOnce() -> F,
+) -> Result<bool> {
     let grants = |bits: u16| bits & rights == rights;
     if user.is_root() {
         return Ok(rights & SEARCH == 0 || attr.kind == FileKind::Dir || attr.mode & 0o111 != 0);
@@ -27,15 +42,12 @@ pub async fn permits<N: Net>(
         return Ok(grants(attr.mode >> 6));
     }
     // Linux ignores an ACL whose mask is empty.
-    if attr.xattrs && attr.mode & 0o070 != 0 {
-        match client.getxattr(attr.ino, acl::ACCESS).await {
-            Ok(value) => {
-                let acl = Acl::read(&value).map_err(|_| Error::Io)?;
-                return Ok(acl_permits(&acl, attr.gid, &user, grants));
-            }
-            Err(Error::NoData) => {}
-            Err(error) => return Err(error),
-        }
+    if attr.xattrs
+        && attr.mode & 0o070 != 0
+        && let Some(value) = fetch_acl().await?
+    {
+        let acl = Acl::read(&value).map_err(|_| Error::Io)?;
+        return Ok(acl_permits(&acl, attr.gid, user, grants));
     }
     Ok(grants(if user.in_group(attr.gid) { attr.mode >> 3 } else { attr.mode }))
 }

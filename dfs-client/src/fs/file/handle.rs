@@ -24,6 +24,8 @@ pub(super) struct OpenFile {
     pub(super) failure: OnceLock<Error>,
     /// `close` has returned the result of the last flush.
     pub(super) closed: AtomicBool,
+    /// The file waits for `publish`, and is discarded without it.
+    pub(super) staged: AtomicBool,
 }
 
 impl OpenFile {
@@ -61,6 +63,12 @@ impl OpenFile {
     }
 
     pub(super) async fn write(self: Arc<Self>, offset: u64, data: Bytes) -> Result<usize> {
+        self.prepare_write().await?;
+        self.view.client().write(&self.handle, offset, data, self.append).await
+    }
+
+    /// Checks the inode flags, and removes the privileges that a file loses when its data changes.
+    pub(super) async fn prepare_write(&self) -> Result<()> {
         let (client, user) = (self.view.client(), self.view.mapped_user());
         let attr = prepare_write(client, &self.view.session.flags, self.handle.ino(), self.append).await?;
         if let Some(attr) = attr.filter(|_| !user.is_root()) {
@@ -71,7 +79,7 @@ impl OpenFile {
                 client.setattr(attr.ino, None, set, client.privileged_caller(&attr)).await?;
             }
         }
-        client.write(&self.handle, offset, data, self.append).await
+        Ok(())
     }
 
     /// Returns the cursor's position after a write that would end at `end` unless it is an append.
@@ -95,6 +103,9 @@ impl OpenFile {
 
 impl Drop for OpenFile {
     fn drop(&mut self) {
+        if self.staged.load(Ordering::SeqCst) {
+            return self.view.client().discard(self.handle.clone());
+        }
         let flushed = if self.closed.load(Ordering::Relaxed) { Some(Ok(())) } else { self.try_flush() };
         let (session, handle) = (Arc::clone(&self.view.session), self.handle.clone());
         let (path, earlier) = (std::mem::take(&mut self.path), self.check_failure());

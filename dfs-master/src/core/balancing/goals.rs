@@ -60,6 +60,15 @@ impl Core {
         self.cluster.request_scan();
     }
 
+    /// Notes the goal that a staged file is about to take from the file that it replaces.
+    pub(crate) fn goal_passes_on(&mut self, publish: &ops::Publish) {
+        let ns = &self.state.ns;
+        let inherited = ns.child(publish.parent, &publish.name).map(|(old, _)| ns.goals.get(old));
+        if let Some(goal) = inherited.filter(|goal| *goal != ns.goals.get(publish.ino)) {
+            self.goals_change(&ops::SetGoal { inos: vec![publish.ino], goal });
+        }
+    }
+
     /// Whether the headers of the chunk's replicas say another goal than its file has. Those of an open one are told when it
     /// is closed.
     pub(crate) fn has_old_note(&self, meta: &ChunkMeta) -> bool {

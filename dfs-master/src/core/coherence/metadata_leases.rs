@@ -196,6 +196,9 @@ impl Touched {
             (_, Answer::Failed(_)) => return Touched::default(),
             (Command::Create { create, .. }, _) => (Vec::new(), vec![name(create.parent, &create.name)]),
             (Command::Commit(file), _) => (vec![file.commit.ino], Vec::new()),
+            (Command::Publish { publish, .. }, _) => {
+                (inos_of(answer), vec![name(publish.parent, &publish.name)])
+            }
             (Command::Ns(ns), _) => match ns {
                 NsCommand::Create(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
                 NsCommand::Mkdir(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
@@ -205,6 +208,7 @@ impl Touched {
                     (vec![op.ino], vec![name(op.parent, &op.name)])
                 }
                 NsCommand::Unlink(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
+                NsCommand::Publish(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
                 NsCommand::Rmdir(op) => (inos_of(answer), vec![name(op.parent, &op.name)]),
                 NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
                     (inos_of(answer), vec![name(op.parent, &op.name), name(op.new_parent, &op.new_name)])
@@ -221,6 +225,7 @@ impl Touched {
                 NsCommand::SetChunk(_)
                 | NsCommand::ClearChunk(_)
                 | NsCommand::FreeInodes(_)
+                | NsCommand::Stage(_)
                 | NsCommand::CreateUnnamed(_) => {
                     return Touched::default();
                 }

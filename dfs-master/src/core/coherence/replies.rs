@@ -3,6 +3,7 @@
 use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{self, Done};
 use dfs_proto::request::Op;
+use dfs_proto::status::Status;
 use serde::Serialize;
 
 use crate::core::Core;
@@ -41,6 +42,16 @@ impl Core {
                     self.state.ns.trash().holds(removed.ino),
                 );
                 self.reply_told_at(caller, removed, [], index, after);
+            }
+            Answer::Renamed(renamed) if caller.op == Op::Publish => {
+                match self.state.ns.getattr(renamed.ino) {
+                    Ok(attr) => {
+                        let published = meta::Published { attr, replaced: renamed.replaced };
+                        self.reply_told_at(caller, &published, [attr.ino], index, after);
+                    }
+                    // A late retry, after the file was deleted and its handle released.
+                    Err(_) => self.fail(caller, Status::BadHandle),
+                }
             }
             Answer::Renamed(renamed) => self.reply_told_at(caller, renamed, [], index, after),
             Answer::Done | Answer::Placed(_) | Answer::Session(_) | Answer::Server(_) | Answer::Intended => {

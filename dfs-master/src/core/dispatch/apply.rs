@@ -72,10 +72,10 @@ impl Core {
         // Every record was encoded by this build or an older one, or was checked when it was recovered.
         let record = Record::decode(&entry.data)
             .unwrap_or_else(|why| panic!("record {} of the log does not decode: {why}", entry.index));
-        if let Command::SetGoal(set) = &record.command
-            && self.dispatcher.leading
-        {
-            self.goals_change(set);
+        match &record.command {
+            Command::SetGoal(set) if self.dispatcher.leading => self.goals_change(set),
+            Command::Publish { publish, .. } if self.dispatcher.leading => self.goal_passes_on(publish),
+            _ => {}
         }
         let last_master = self.state.group.last;
         if let Command::Group(GroupCommand::Remove { node }) = &record.command
@@ -197,7 +197,9 @@ impl Core {
             Command::NewGeneration { .. } => self.register_anew(),
             Command::FreeInodes(_) => self.replication.orphans_freed(),
             Command::Tombstones { .. } => self.replication.tombstones_updated(),
-            Command::Create { first: Some(chunk), .. } => self.allocated(chunk.id),
+            Command::Create { first: Some(chunk), .. } | Command::Stage { first: Some(chunk), .. } => {
+                self.allocated(chunk.id)
+            }
             Command::Allocate { ino, index: at, chunk } => {
                 self.allocated(chunk.id);
                 self.spare_allocated(index, Pointer { ino: *ino, index: at.awaited() }, chunk.id);
@@ -205,12 +207,15 @@ impl Core {
             Command::Dismiss(departure) => self.dismissed(index, departure, &outcome.answer),
             Command::Unshare(unshare) => self.unshared(unshare, &outcome.answer),
             Command::GiveUp(give_up) => self.chunk_given_up(index, give_up, &outcome.answer),
-            Command::Commit(commit) => self.committed_sizes(record.origin, commit),
+            Command::Commit(commit) | Command::Publish { commit, .. } => {
+                self.committed_sizes(record.origin, commit)
+            }
             Command::DropUnused { chunks } => self.unused_dropped(chunks),
             Command::Genesis { .. }
             | Command::SetPolicy(_)
             | Command::SetGoal(_)
             | Command::Create { first: None, .. }
+            | Command::Stage { first: None, .. }
             | Command::Ns(_)
             | Command::OpenSession { .. }
             | Command::RegisterServer(_)

@@ -47,6 +47,10 @@ fn role_of(op: Op) -> Option<Role> {
         | Op::CreateUnnamed
         | Op::LinkUnnamed
         | Op::RenameWhiteout
+        | Op::CreateStaged
+        | Op::Publish
+        | Op::PathOf
+        | Op::ReaddirXattr
         | Op::Readdir
         | Op::Getxattr
         | Op::Setxattr
@@ -268,7 +272,8 @@ impl Core {
         let answer = match session.known(origin.rid) {
             // An unnamed file lost its handle with the connection and may be freed already. The client starts over.
             Known::Answered(Answer::Attr(attr))
-                if client.caller.op == Op::CreateUnnamed && self.may_be_freed(attr) =>
+                if matches!(client.caller.op, Op::CreateUnnamed | Op::CreateStaged)
+                    && self.may_be_freed(attr) =>
             {
                 return Err(Status::Stale);
             }
@@ -313,6 +318,8 @@ impl Core {
             Op::Open => Then::Open(Box::new(OpenFlow::of_open(client, &decode(body)?))),
             Op::Create => Then::Open(Box::new(OpenFlow::of_create(client, &decode(body)?))),
             Op::CreateUnnamed => Then::Open(Box::new(OpenFlow::of_unnamed(client, &decode(body)?))),
+            Op::CreateStaged => Then::Open(Box::new(OpenFlow::of_staged(client, &decode(body)?))),
+            Op::Publish => Then::ReplyDurable(client.caller),
             Op::MapWrite => {
                 let meta::MapWrite { ino, index, only, .. } = decode(body)?;
                 Then::Place { caller: client.caller, session: client.session, ino, index, only }
@@ -329,6 +336,16 @@ impl Core {
             Op::Open => self.open(client, &decode(body)?),
             Op::Create => self.create(client, &decode(body)?),
             Op::CreateUnnamed => self.create_unnamed(client, &decode(body)?),
+            Op::CreateStaged => self.create_staged(client, &decode(body)?),
+            Op::Publish => self.publish(client, decode(body)?),
+            Op::PathOf => self.path_of(client, decode(body)?),
+            Op::ReaddirXattr => {
+                let request: meta::ReaddirXattr = decode(body)?;
+                let mut listing = self.list_with_xattr(client, &request)?;
+                self.confinement(limits, client.session).screen_values(&request.name, &mut listing);
+                self.reply(client.caller, &listing);
+                Ok(())
+            }
             Op::Release => self.release(client, &decode(body)?),
             Op::GrantBack => self.grant_back(client, &decode(body)?),
             Op::MapRead => self.map_read(client, &decode(body)?),

@@ -96,6 +96,8 @@ impl Core {
             | Op::Getxattr
             | Op::Listxattr
             | Op::Readdir
+            | Op::ReaddirXattr
+            | Op::PathOf
             | Op::Statfs
             | Op::StatfsAt
             | Op::Open

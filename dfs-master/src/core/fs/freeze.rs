@@ -1,7 +1,7 @@
 //! Delays the requests that would keep a tree from becoming quiet for a snapshot. Clients retry them.
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Create, Link, Open, Rename};
+use dfs_proto::meta::{Create, Link, Open, Publish, Rename};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
@@ -32,6 +32,7 @@ impl Core {
                 (access.write || truncate) && !handle.is_reopen() && inside(ino)
             }
             Op::Create => inside(decode::<Create>(body)?.parent),
+            Op::Publish => inside(decode::<Publish>(body)?.parent),
             Op::Link | Op::LinkUnnamed => {
                 let Link { ino, parent, .. } = decode(body)?;
                 inside(parent) && !inside(ino)

@@ -77,6 +77,12 @@ impl OpenFlow {
         OpenFlow { allocated: true, ino: None, ..OpenFlow::of_open(client, &open) }
     }
 
+    pub(crate) fn of_staged(client: &Client, request: &meta::CreateStaged) -> OpenFlow {
+        let meta::CreateStaged { parent, mode, handle, creds, .. } = request.clone();
+        let access = Access { read: true, write: true };
+        OpenFlow::of_unnamed(client, &meta::CreateUnnamed { parent, mode, handle, access, creds })
+    }
+
     pub(crate) fn writes(&self) -> bool {
         self.access.write || self.truncate
     }

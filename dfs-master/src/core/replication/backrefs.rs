@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Name};
 use dfs_proto::note::{FileNote, NOTE_PATH_MAX, NotedGoals};
+use dfs_proto::protect::SNAPSHOTS_DIR;
 
 use crate::core::Core;
 use crate::core::state::command::{Answer, Command};
-use crate::core::state::namespace::Namespace;
+use crate::core::state::namespace::{Namespace, snapshots_dir};
 use crate::core::state::ops::{self, NsCommand};
 
 /// Names remembered of directories, and as many of files: what is written within the half minute in which a close
@@ -56,13 +57,19 @@ impl Paths {
         }
     }
 
-    /// The name of an inode in the directory that it lies in, if it has one there and is found soon.
-    fn name_of(&mut self, ns: &Namespace, ino: Ino, kind: FileKind, dir: Ino) -> Option<Box<[u8]>> {
+    /// The name of an inode in the directory that it lies in, if it is remembered or among the first `scan` entries.
+    fn name_of(
+        &mut self,
+        ns: &Namespace,
+        (ino, kind): (Ino, FileKind),
+        dir: Ino,
+        scan: usize,
+    ) -> Option<Box<[u8]>> {
         let known = if kind == FileKind::Dir { self.dirs.get(ino) } else { self.files.get(ino) };
         if let Some(name) = known.filter(|name| ns.child(dir, name).is_some_and(|(found, _)| found == ino)) {
             return Some(name.into());
         }
-        let found = ns.directories.get(dir.0)?.from(0).take(SCAN_MAX).find(|entry| entry.ino == ino)?;
+        let found = ns.entries(dir, 0).take(scan).find(|entry| entry.ino == ino)?;
         self.learn(kind, ino, found.name);
         Some(found.name.into())
     }
@@ -73,7 +80,7 @@ impl Paths {
         let (mut at, mut len) = (ino, 0);
         while at != Ino::ROOT && len <= NOTE_PATH_MAX {
             let Ok(inode) = ns.inode(at) else { break };
-            let Some(name) = self.name_of(ns, at, inode.kind, inode.parent) else { break };
+            let Some(name) = self.name_of(ns, (at, inode.kind), inode.parent, SCAN_MAX) else { break };
             len += name.len() + 1;
             parts.push(name);
             at = inode.parent;
@@ -97,6 +104,16 @@ impl Core {
         if path.starts_with(b"/") || !named() { path } else { [b"/.../", &path[..]].concat() }
     }
 
+    /// Returns the name of an inode in a directory. Searches the whole directory unless the name is remembered.
+    pub(crate) fn name_in(&mut self, dir: Ino, ino: Ino) -> Option<Name> {
+        if ino == snapshots_dir(dir) {
+            return Some(Name::from(SNAPSHOTS_DIR));
+        }
+        let kind = self.state.ns.inode(ino).ok()?.kind;
+        let name = self.replication.backrefs.name_of(&self.state.ns, (ino, kind), dir, usize::MAX)?;
+        Some(Name::from(&name[..]))
+    }
+
     /// What a replica of the file is to keep of it now.
     pub(crate) fn note_of(&mut self, ino: Ino) -> Option<FileNote> {
         let attr = self.state.ns.getattr(ino).ok()?;
@@ -113,6 +130,7 @@ impl Core {
             (Command::Create { create, .. }, Answer::Created(attr)) => (attr.ino, &create.name),
             (Command::Ns(NsCommand::Mkdir(ops::Mkdir { name, .. })), Answer::Attr(attr)) => (attr.ino, name),
             (Command::Ns(NsCommand::Mknod(ops::Mknod { name, .. })), Answer::Attr(attr)) => (attr.ino, name),
+            (Command::Publish { publish, .. }, Answer::Renamed(_)) => (publish.ino, &publish.name),
             (Command::Ns(NsCommand::LinkUnnamed(link)), Answer::Attr(attr)) => (attr.ino, &link.name),
             (
                 Command::Ns(NsCommand::Rename(op) | NsCommand::RenameWhiteout(op)),

@@ -80,8 +80,10 @@ impl Confinement<'_> {
             Op::Getattr => inspect(body, |it: meta::Getattr| self.visible(it.ino)),
             Op::Readlink => inspect(body, |it: meta::Readlink| self.visible(it.ino)),
             Op::Listxattr => inspect(body, |it: meta::Listxattr| self.visible(it.ino)),
-            Op::Getxattr => inspect(body, |it: meta::Getxattr| self.xattr(&it)),
+            Op::Getxattr => inspect(body, |it: meta::Getxattr| self.xattr(it.ino, &it.name)),
             Op::Readdir => inspect(body, |it: meta::Readdir| self.data(it.dir, READ)),
+            Op::ReaddirXattr => inspect(body, |it: meta::ReaddirXattr| self.data(it.dir, READ)),
+            Op::PathOf => inspect(body, |it: meta::PathOf| self.path_of(it)),
 
             Op::Setattr => rewrite(body, |it: &mut meta::Setattr| self.by(&mut it.creds).change(&[it.ino])),
             Op::Setxattr => rewrite(body, |it: &mut meta::Setxattr| self.by(&mut it.creds).change(&[it.ino])),
@@ -91,6 +93,12 @@ impl Confinement<'_> {
             Op::Create => rewrite(body, |it: &mut meta::Create| self.by(&mut it.creds).create(it)),
             Op::CreateUnnamed => {
                 rewrite(body, |it: &mut meta::CreateUnnamed| self.by(&mut it.creds).change(&[it.parent]))
+            }
+            Op::CreateStaged => {
+                rewrite(body, |it: &mut meta::CreateStaged| self.by(&mut it.creds).change(&[it.parent]))
+            }
+            Op::Publish => {
+                rewrite(body, |it: &mut meta::Publish| self.by(&mut it.creds).change(&[it.ino, it.parent]))
             }
             Op::Mkdir => rewrite(body, |it: &mut meta::Mkdir| self.by(&mut it.creds).change(&[it.parent])),
             Op::Mknod => rewrite(body, |it: &mut meta::Mknod| self.by(&mut it.creds).change(&[it.parent])),
@@ -221,11 +229,28 @@ impl Confinement<'_> {
         set.as_mut().map_or(Ok(()), |set| self.by(&mut set.creds).writable())
     }
 
-    fn xattr(self, request: &meta::Getxattr) -> Result<(), Status> {
-        self.visible(request.ino)?;
-        if request.name.starts_with(b"user.") {
-            self.data(request.ino, READ)
-        } else if request.name.starts_with(b"trusted.") && self.limits.squash != Squash::None {
+    /// Checks that the client could find the path by listing its directories.
+    fn path_of(self, meta::PathOf { ino, root }: meta::PathOf) -> Result<(), Status> {
+        self.visible(root)?;
+        // An inode outside `root` gets the same answer as a deleted one.
+        let chain = self.ns.chain(root, ino).ok_or(Status::NotFound)?;
+        chain.iter().rev().skip(1).try_for_each(|dir| self.data(*dir, READ))
+    }
+
+    /// Removes the values of the attribute `name` that the client could not read one by one.
+    pub(crate) fn screen_values(self, name: &[u8], listing: &mut meta::XattrListing) {
+        if self.limits.squash != Squash::None {
+            for (entry, value) in &mut listing.entries {
+                value.take_if(|_| self.xattr(entry.ino, name).is_err());
+            }
+        }
+    }
+
+    fn xattr(self, ino: Ino, name: &[u8]) -> Result<(), Status> {
+        self.visible(ino)?;
+        if name.starts_with(b"user.") {
+            self.data(ino, READ)
+        } else if name.starts_with(b"trusted.") && self.limits.squash != Squash::None {
             Err(Status::NoData)
         } else {
             Ok(())

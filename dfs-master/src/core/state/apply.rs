@@ -13,7 +13,7 @@ use dfs_proto::units::{ChunkIndex, Timespec};
 
 use super::chunks::{ChunkMeta, Members, Pointer};
 use super::command::{Answer, CloseDone, Command, CommitFile, NewChunk, Record, Unshare, Unused};
-use super::ops::{ClearChunk, Create, NsCommand, NsOutcome, SetChunk, Share, TruncateStep};
+use super::ops::{ClearChunk, Create, NsCommand, NsOutcome, Publish, SetChunk, Share, Stage, TruncateStep};
 use super::servers::Maintenance;
 use super::tombstones::Tombstone;
 use super::{Cluster, State, namespace};
@@ -35,7 +35,8 @@ impl Outcome {
     #[must_use]
     pub fn created_by(&self, command: &Command) -> Option<Ino> {
         match (&self.answer, command) {
-            (Answer::Created(attr), _) | (Answer::Attr(attr), Command::Ns(NsCommand::CreateUnnamed(_))) => {
+            (Answer::Created(attr), _)
+            | (Answer::Attr(attr), Command::Ns(NsCommand::CreateUnnamed(_)) | Command::Stage { .. }) => {
                 Some(attr.ino)
             }
             _ => None,
@@ -104,6 +105,8 @@ impl State {
             }
             Command::Ns(command) => self.take_ns(at, command),
             Command::Create { create, first } => self.create(create, first.as_ref()),
+            Command::Stage { stage, first } => self.stage(at, stage, first.as_ref()),
+            Command::Publish { commit, publish } => self.publish(at, commit, publish),
             Command::Allocate { ino, index, chunk } => Outcome::of(self.allocate(*ino, *index, chunk)),
             Command::Commit(commit) => self.commit(at, commit),
             Command::DropUnused { chunks } => {
@@ -273,6 +276,33 @@ impl State {
             Ok(other) => unreachable!("Create came to {other:?}"),
             Err(status) => Answer::Failed(status),
         })
+    }
+
+    fn stage(&mut self, at: At, stage: &Stage, first: Option<&NewChunk>) -> Outcome {
+        // From here on the log has records of format 7, which keeps older masters out of the group.
+        self.ns.uses_protection = true;
+        let outcome = self.take_ns(at, &NsCommand::Stage(stage.clone()));
+        if let (Answer::Attr(attr), Some(chunk)) = (&outcome.answer, first) {
+            self.allocate(attr.ino, ChunkIndex(0), chunk);
+        }
+        outcome
+    }
+
+    fn publish(&mut self, at: At, file: &CommitFile, publish: &Publish) -> Outcome {
+        self.ns.uses_protection = true;
+        let is_in_file = |chunk: &ChunkId| {
+            self.chunks.get(*chunk).is_some_and(|meta| meta.pointers().any(|slot| slot.ino == publish.ino))
+        };
+        if !file.synced.iter().all(is_in_file) {
+            // The record that allocated it was lost, so the file has a hole in place of its data.
+            return Outcome::of(Answer::Failed(Status::Io));
+        }
+        let committed = self.commit(at, file);
+        if matches!(committed.answer, Answer::Failed(_)) {
+            return committed;
+        }
+        let named = self.take_ns(at, &NsCommand::Publish(Box::new(publish.clone())));
+        Outcome { answer: named.answer, ..committed }
     }
 
     fn allocate(&mut self, ino: Ino, index: ChunkIndex, chunk: &NewChunk) -> Answer {

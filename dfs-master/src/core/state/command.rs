@@ -24,7 +24,7 @@ use crate::core::policy::Thresholds;
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
 pub const VERSION: u8 = 7;
-/// The version that introduced quotas, the trash and snapshots.
+/// The version that introduced quotas, the trash, snapshots and staged files.
 pub const PROTECTION_VERSION: u8 = 7;
 /// The version that introduced secure clusters.
 pub const SECURITY_VERSION: u8 = 6;
@@ -214,6 +214,16 @@ pub enum Command {
     Security(SecurityCommand),
     /// A change of quotas, the trash or snapshots.
     Protect(ProtectCommand),
+    /// A new file without a name, and its first chunk if servers can take one.
+    Stage {
+        stage: ops::Stage,
+        first: Option<NewChunk>,
+    },
+    /// A staged file's last commit and its name. The commit stays if the name is refused.
+    Publish {
+        commit: CommitFile,
+        publish: Box<ops::Publish>,
+    },
 }
 
 impl Command {
@@ -222,7 +232,10 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
-            Command::Protect(_) => PROTECTION_VERSION,
+            Command::Protect(_)
+            | Command::Stage { .. }
+            | Command::Publish { .. }
+            | Command::Ns(NsCommand::Stage(_) | NsCommand::Publish(_)) => PROTECTION_VERSION,
             Command::Security(_) => SECURITY_VERSION,
             Command::Group(_) => 5,
             _ => 4,

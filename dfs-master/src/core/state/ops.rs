@@ -19,6 +19,7 @@ mod link;
 mod mkdir;
 mod mknod;
 mod node;
+mod publish;
 mod removal;
 mod rename;
 mod rmdir;
@@ -46,6 +47,7 @@ pub use goal::SetGoal;
 pub use link::Link;
 pub use mkdir::Mkdir;
 pub use mknod::Mknod;
+pub use publish::{Publish, Stage};
 pub use rename::Rename;
 pub use rmdir::Rmdir;
 pub use setattr::Setattr;
@@ -83,6 +85,8 @@ pub enum NsCommand {
     CreateUnnamed(CreateUnnamed),
     LinkUnnamed(Link),
     RenameWhiteout(Rename),
+    Stage(Stage),
+    Publish(Box<Publish>),
 }
 
 /// What came of a command.
@@ -94,7 +98,7 @@ pub enum NsOutcome {
     Attr(Attr),
     /// Unlink, Rmdir. At 0 links the inode is in the trash or an orphan.
     Removed(Removed),
-    /// Rename. A replaced inode with 0 links is in the trash or an orphan.
+    /// Rename, Publish. A replaced inode with 0 links is in the trash or an orphan.
     Renamed(Renamed),
     /// Truncate, TruncateFinal, Share: the chunks that no longer belong to the file.
     Truncated { attr: Attr, dropped: Vec<ChunkId> },
@@ -117,6 +121,7 @@ impl NsCommand {
             NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => one(op.parent),
             NsCommand::Unlink(op) => one(op.parent),
             NsCommand::Rmdir(op) => one(op.parent),
+            NsCommand::Publish(op) => one(op.parent),
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) if op.parent == op.new_parent => {
                 one(op.parent)
             }
@@ -140,6 +145,8 @@ impl NsCommand {
             NsCommand::Removexattr(op) => Some(op.ino),
             NsCommand::Share(op) => Some(op.ino),
             NsCommand::CreateUnnamed(op) => Some(op.parent),
+            NsCommand::Stage(op) => Some(op.parent),
+            NsCommand::Publish(op) => Some(op.ino),
             NsCommand::Create(_)
             | NsCommand::Mkdir(_)
             | NsCommand::Mknod(_)
@@ -173,6 +180,8 @@ impl Namespace {
             NsCommand::Mknod(op) => op.check(self),
             NsCommand::Symlink(op) => op.check(self),
             NsCommand::CreateUnnamed(op) => op.check(self).map(drop),
+            NsCommand::Stage(op) => op.check(self).map(drop),
+            NsCommand::Publish(op) => op.check(self).map(drop),
             NsCommand::Link(op) => op.check(self, false),
             NsCommand::LinkUnnamed(op) => op.check(self, true),
             NsCommand::RenameWhiteout(op) => whiteout::check(op, self).map(drop),
@@ -234,7 +243,8 @@ impl Namespace {
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
                 [child(op.parent, &op.name), child(op.new_parent, &op.new_name)]
             }
-            NsCommand::CreateUnnamed(_) => [Ino(0); 2],
+            NsCommand::Publish(op) => [op.ino, child(op.parent, &op.name)],
+            NsCommand::CreateUnnamed(_) | NsCommand::Stage(_) => [Ino(0); 2],
             // Snapshots do not record atime.
             NsCommand::Commit(op) if !op.writes() => [Ino(0); 2],
             _ => [command.inode().unwrap_or_default(), Ino(0)],
@@ -248,6 +258,8 @@ impl Namespace {
             NsCommand::Mknod(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::Symlink(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::CreateUnnamed(op) => op.apply(self).map(NsOutcome::Attr),
+            NsCommand::Stage(op) => op.apply(self).map(NsOutcome::Attr),
+            NsCommand::Publish(op) => op.apply(self).map(NsOutcome::Renamed),
             NsCommand::Link(op) => op.apply(self, false).map(NsOutcome::Attr),
             NsCommand::LinkUnnamed(op) => op.apply(self, true).map(NsOutcome::Attr),
             NsCommand::RenameWhiteout(op) => whiteout::apply(op, self).map(NsOutcome::Renamed),

@@ -53,9 +53,9 @@ impl State {
 
 fn size_set_by(command: &Command) -> Option<(Ino, u64)> {
     match command {
-        Command::Commit(CommitFile { commit, .. }) | Command::Ns(NsCommand::Commit(commit)) => {
-            Some((commit.ino, commit.size_at_least?))
-        }
+        Command::Commit(CommitFile { commit, .. })
+        | Command::Publish { commit: CommitFile { commit, .. }, .. }
+        | Command::Ns(NsCommand::Commit(commit)) => Some((commit.ino, commit.size_at_least?)),
         Command::Ns(NsCommand::Truncate(truncate)) => Some((truncate.ino, truncate.size)),
         _ => None,
     }

@@ -13,6 +13,9 @@ use dfs_proto::meta::FileKind;
 
 use super::{Inode, Namespace};
 
+/// The most hard links of one inode that [`Namespace::chain`] tries.
+const LINKS_TRIED: usize = 1024;
+
 impl Namespace {
     /// Returns the directories that name a live inode, once per name.
     pub(crate) fn parents(&self, ino: Ino, inode: &Inode) -> impl Iterator<Item = Ino> + use<'_> {
@@ -30,6 +33,30 @@ impl Namespace {
     pub fn is_below(&self, root: Ino, ino: Ino) -> bool {
         let reaches = |dir| root == Ino::ROOT || self.charged_dirs(dir).any(|above| above == root);
         ino == root || self.inodes.get(ino).is_some_and(|inode| self.parents(ino, &inode).any(reaches))
+    }
+
+    /// Returns the inodes on a path from `root` down to `ino`, both included. Of several hard links, the oldest counts.
+    pub(crate) fn chain(&self, root: Ino, ino: Ino) -> Option<Vec<Ino>> {
+        let inode = self.inode(ino).ok().filter(|inode| inode.nlink > 0)?;
+        if ino == root {
+            return Some(vec![root]);
+        }
+        let from = |dir: Ino| {
+            let mut chain = vec![ino];
+            for above in std::iter::once(dir).chain(self.ancestors(dir)) {
+                chain.push(above);
+                if above == root {
+                    chain.reverse();
+                    return Some(chain);
+                }
+            }
+            None
+        };
+        if ino.is_in_snapshot() {
+            from(inode.parent)
+        } else {
+            self.parents(ino, &inode).take(LINKS_TRIED).find_map(from)
+        }
     }
 
     /// Counts a new name of a non-directory in `dir`. The caller stores the inode.

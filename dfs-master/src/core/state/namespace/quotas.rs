@@ -12,7 +12,7 @@ use dfs_proto::units::BLOCK_SIZE;
 
 use super::usage::excess;
 use super::{Caller, Namespace, S_ISGID};
-use crate::core::state::ops::{NsCommand, Rename, Setattr, Share};
+use crate::core::state::ops::{NsCommand, Publish, Rename, Setattr, Share};
 
 impl Namespace {
     /// Returns all quotas in order, including those of directories in the trash.
@@ -87,6 +87,8 @@ impl Namespace {
             NsCommand::Mkdir(op) => self.check_new_inode(op.parent, &op.by),
             NsCommand::Mknod(op) => self.check_new_inode(op.parent, &op.by),
             NsCommand::Symlink(op) => self.check_new_inode(op.parent, &op.by),
+            NsCommand::Stage(op) if op.replaces(self).is_none() => self.check_new_inode(op.parent, &op.by),
+            NsCommand::Publish(op) => self.check_publish(op),
             NsCommand::LinkUnnamed(op) => self.check_first_name(op.ino, op.parent),
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => self.check_move(op),
             NsCommand::Setattr(op) => self.check_new_owner(op),
@@ -109,6 +111,16 @@ impl Namespace {
         } else {
             self.check_room(parent, (inode.uid, inode.gid), self.size_of(ino, &inode))
         }
+    }
+
+    /// Checks the growth over the replaced file, whose owners are charged for the new one.
+    fn check_publish(&self, op: &Publish) -> Result<(), Status> {
+        let Some((old_ino, _)) = self.child(op.parent, &op.name) else {
+            return self.check_first_name(op.ino, op.parent);
+        };
+        let (old, new) = (self.inode(old_ino)?, self.inode(op.ino)?);
+        let freed = if old.nlink == 1 { self.size_of(old_ino, &old) } else { Usage::default() };
+        self.check_room(op.parent, (old.uid, old.gid), excess(self.size_of(op.ino, &new), freed))
     }
 
     /// Returns the usage that leaves `dir` with this name. It is zero if another name carries the charge.

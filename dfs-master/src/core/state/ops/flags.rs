@@ -49,6 +49,8 @@ impl Namespace {
             NsCommand::Setxattr(op) if op.name.as_slice() == InodeFlags::XATTR => Ok(()),
             NsCommand::Setxattr(op) => self.forbid(op.ino, PROTECTED),
             NsCommand::Removexattr(op) => self.forbid(op.ino, PROTECTED),
+            // These check the flags themselves, together with the name.
+            NsCommand::Stage(_) | NsCommand::Publish(_) => Ok(()),
             // These complete calls that were acknowledged before the flag was set.
             NsCommand::TruncateFinal(_)
             | NsCommand::Commit(_)

@@ -1,0 +1,143 @@
+//! Replaces files atomically by path: resolves the target when the file is created, and again when it is published.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Attr, FileKind, Name, Precondition};
+use dfs_proto::units::XATTR_VALUE_MAX;
+
+use super::common::to_timespec;
+use super::error::Result;
+use super::file::File;
+use super::filesystem::Filesystem;
+use super::metadata::Metadata;
+use super::resolve::{Entry, Last, Walk};
+use super::view::{Kind, View};
+use super::xattr::check_xattr_name;
+use crate::{Error, FileHandle, Publication};
+
+/// What the path must name at the moment of [`File::publish`]. The master decides this atomically, across all clients.
+#[derive(Clone, Debug, Default)]
+pub enum Condition {
+    /// Nothing, or any regular file.
+    #[default]
+    Any,
+    /// Nothing. Otherwise the call fails with `EEXIST`.
+    Absent,
+    /// The file with this inode number, size and modification time. Otherwise the call fails with `ESTALE`. Writes that a
+    /// client still buffers count as a change.
+    Unchanged(Metadata),
+}
+
+/// Options of [`File::publish`].
+#[derive(Clone, Debug, Default)]
+pub struct PublishOptions {
+    pub condition: Condition,
+    /// The modification time. The default is that of the last write.
+    pub modified: Option<SystemTime>,
+    /// The name and the value of an extended attribute that appears together with the file. It cannot be an ACL.
+    pub xattr: Option<(String, Vec<u8>)>,
+}
+
+impl PublishOptions {
+    pub(super) fn to_publication(&self) -> crate::Result<Publication> {
+        let condition = match &self.condition {
+            Condition::Any => Precondition::Any,
+            Condition::Absent => Precondition::Absent,
+            Condition::Unchanged(Metadata(old)) => {
+                Precondition::Unchanged { ino: old.ino, size: old.size, mtime: old.mtime }
+            }
+        };
+        if let Some((name, value)) = &self.xattr {
+            check_xattr_name(name.as_bytes())?;
+            if value.len() > XATTR_VALUE_MAX {
+                return Err(Error::ValueTooBig);
+            }
+        }
+        let xattr = self.xattr.as_ref().map(|(name, value)| (Name::from(&name[..]), Name::from(&value[..])));
+        Ok(Publication { condition, mtime: self.modified.map(to_timespec), xattr })
+    }
+}
+
+impl Filesystem {
+    /// Creates a file without a name, open for reading and writing, that [`File::publish`] names `path`. If the file is
+    /// dropped or the process dies before that, nothing remains of it.
+    ///
+    /// This call and `publish` both follow a final symlink, and check what `open(O_CREAT | O_TRUNC)` would: write permission
+    /// on an existing file, or else on the directory. If parents are missing, the nearest existing one takes the directory's
+    /// place here, and they must be created before `publish`. The umask or a default ACL applies to `mode`.
+    ///
+    /// ```no_run
+    /// # use dfs_client::fs::{Condition, Filesystem, PublishOptions};
+    /// # async fn example(fs: Filesystem) -> std::io::Result<()> {
+    /// let file = fs.create_atomic("/jobs/result.json", 0o666).await?;
+    /// file.write_all_at(b"{}", 0).await?;
+    /// file.publish(&PublishOptions { condition: Condition::Absent, ..Default::default() }).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn create_atomic(&self, path: impl AsRef<Path>, mode: u32) -> Result<File> {
+        let path = path.as_ref();
+        let create = move |view: View, path: PathBuf| async move {
+            let handle = view.stage(&path, mode).await?;
+            Ok(File::staged(view, handle, path))
+        };
+        // No other call can see the file, so it needs no order among changes.
+        let created = self.view.run(Kind::Query, path, create).await;
+        created.map_err(|cause| cause.needing_new_master().at("create", path))
+    }
+}
+
+/// Returns the directory and the name that a file would get.
+fn file_name(entry: Entry) -> crate::Result<(Ino, Vec<u8>)> {
+    match entry.last {
+        Last::Name(name) if !entry.trailing_slash => Ok((entry.dir, name)),
+        _ => Err(Error::IsDir),
+    }
+}
+
+// The last component is looked up only after the master has reported a symlink, which saves a round trip in each step.
+impl View {
+    async fn stage(&self, path: &Path, mode: u32) -> crate::Result<FileHandle> {
+        let (client, mode, mut walk) = (self.client(), self.new_mode(mode), Walk::new(self));
+        let mut entry = walk.enter(path).await;
+        loop {
+            let (dir, name) = match entry {
+                Err(Error::NotFound) if !path.as_os_str().is_empty() => {
+                    return client.create_staged(walk.dir(), None, mode, self.caller()).await;
+                }
+                entry => file_name(entry?)?,
+            };
+            match client.create_staged(dir, Some(&name), mode, self.caller()).await {
+                Err(Error::Loop) => entry = walk.follow(self.symlink_at(dir, &name).await?).await,
+                result => return self.conceal(dir, &name, result).await,
+            }
+        }
+    }
+
+    pub(super) async fn publish(
+        &self,
+        file: &FileHandle,
+        path: &Path,
+        how: &Publication,
+    ) -> crate::Result<Attr> {
+        let (mut walk, mut entry) = Walk::start(self, path).await?;
+        loop {
+            let (dir, name) = file_name(entry)?;
+            match self.client().publish(file, (dir, &name), how, self.caller()).await {
+                Err(Error::Loop) => entry = walk.follow(self.symlink_at(dir, &name).await?).await?,
+                result @ Err(Error::IsDir) => return self.conceal(dir, &name, result).await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns the symlink that the master has just reported. `Stale` starts the operation over if it is gone.
+    async fn symlink_at(&self, dir: Ino, name: &[u8]) -> crate::Result<Ino> {
+        match self.client().lookup(dir, name, self.caller()).await {
+            Ok(attr) if attr.kind == FileKind::Symlink => Ok(attr.ino),
+            Ok(_) | Err(Error::NotFound) => Err(Error::Stale),
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The methods of [`File`] that [`std::fs::File`] lacks: extended attributes, copies, and chunk locations.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dfs_proto::meta::Name;
+use dfs_proto::units::{FILE_SIZE_MAX, IO_MAX};
+use tokio::sync::oneshot;
+
+use super::File;
+use crate::fs::error::{Cause, Result};
+use crate::fs::xattr::check_xattr_name;
+use crate::mutex::lock;
+use crate::{ChunkLocation, Error};
+
+impl File {
+    /// Returns the value of an extended attribute, or `None` if there is none. A file that is open for reading needs no
+    /// further permission.
+    pub async fn xattr(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let (open, name) = (Arc::clone(&self.open), Name::from(name));
+        let (view, ino) = (&self.open.view, self.open.handle.ino());
+        let read = async {
+            view.session.check_open()?;
+            check_xattr_name(&name)?;
+            drop(self.turn().await);
+            let is_allowed = open.handle.access().read && view.sees_xattr(&name);
+            if let Some(value) = view.cached_xattr(ino, &name).filter(|_| is_allowed) {
+                return Ok(value);
+            }
+            *lock(&view.session.last_xattr) = Some(name.clone());
+            let fetch = async move {
+                if is_allowed {
+                    return open.view.xattr_of(ino, &name).await;
+                }
+                open.view.read_xattr(&open.view.attr(ino).await?.attr, &name).await
+            };
+            view.session.run(fetch).await
+        };
+        read.await.map_err(self.error("get an attribute of"))
+    }
+
+    /// Writes all of `data` at `offset`, like [`File::write_all_at`]. It saves a copy whenever the write has to wait.
+    pub async fn write_bytes_at(&self, mut data: Bytes, mut offset: u64) -> Result<()> {
+        while !data.is_empty() {
+            let piece = data.split_to(data.len().min(IO_MAX as usize));
+            let len = self.write_piece(&piece, offset, || piece.clone()).await?;
+            offset = offset.saturating_add(len as u64);
+        }
+        Ok(())
+    }
+
+    /// Copies `len` bytes from `source` into this file, as copy_file_range(2) does. Returns the number of bytes, which is less
+    /// only at the end of `source`. Finalized chunks are shared if both offsets are at chunk borders. Otherwise the chunk
+    /// servers copy the data if they can.
+    ///
+    /// Both files must belong to one connection (`EXDEV`). If the call fails or is cancelled, it may have copied a part.
+    pub async fn copy_from(&self, source: &File, source_offset: u64, offset: u64, len: u64) -> Result<u64> {
+        let copied = async {
+            self.check_copy(source, source_offset, offset, len)?;
+            drop(source.turn().await);
+            let mut turn = self.turn().await;
+            turn.changes += 1;
+            let (from, to) = (Arc::clone(&source.open), Arc::clone(&self.open));
+            // Dropping the sender stops the copy.
+            let (_waiting, mut cancelled) = oneshot::channel::<()>();
+            let copy = async move {
+                to.prepare_write().await?;
+                let (len, mut copied) = (len.min(FILE_SIZE_MAX - source_offset), 0);
+                while copied < len {
+                    let (from, at) = ((&from.handle, source_offset + copied), (&to.handle, offset + copied));
+                    let more = to.view.client().copy(from, at, len - copied, &mut cancelled).await?;
+                    copied += more;
+                    if more == 0 || cancelled.is_terminated() {
+                        break;
+                    }
+                }
+                Ok(copied)
+            };
+            self.run(turn, copy).await
+        };
+        copied.await.map_err(self.error("copy to"))
+    }
+
+    fn check_copy(&self, source: &File, source_offset: u64, offset: u64, len: u64) -> Result<(), Cause> {
+        let (from, to) = (&source.open, &self.open);
+        to.check_writable()?;
+        if !from.handle.access().read || to.append {
+            return Err(Error::BadHandle.into());
+        }
+        if !Arc::ptr_eq(&from.view.session, &to.view.session) {
+            return Err(Cause::Other(libc::EXDEV, "the source belongs to another connection"));
+        }
+        let available = len.min(from.handle.known_size().saturating_sub(source_offset));
+        let overlaps = from.handle.ino() == to.handle.ino() && offset.abs_diff(source_offset) < available;
+        if overlaps || offset.max(source_offset) > FILE_SIZE_MAX {
+            Err(Error::Invalid.into())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the chunks that overlap `len` bytes at `offset`, with their servers. The list ends with the file, or after
+    /// 65,536 chunks. It is a hint: replicas can move at any time.
+    pub async fn locations(&self, offset: u64, len: u64) -> Result<Vec<ChunkLocation>> {
+        drop(self.turn().await);
+        let open = Arc::clone(&self.open);
+        let locate =
+            async move { open.view.client().locations(&open.handle, offset.min(FILE_SIZE_MAX), len).await };
+        self.open.view.session.run(locate).await.map_err(self.error("locate the chunks of"))
+    }
+
+    /// Stops reads through this file from prefetching at or beyond `end`. Reading there still works.
+    pub fn limit_read_ahead(&self, end: u64) {
+        self.open.handle.limit_read_ahead(end);
+    }
+}

@@ -1,0 +1,31 @@
+//! Reads that a kernel never asks for: an inode's path, and listings with an extended attribute.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Name, PathOf, ReaddirXattr, XattrListing};
+
+use crate::client::Client;
+use crate::error::Result;
+use crate::net::Net;
+
+impl<N: Net> Client<N> {
+    /// Returns the components of a path from the directory `root` down to `ino`. Checks no permission.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`](crate::Error::NotFound) if the inode has no name at or below `root`.
+    pub async fn path_of(&self, root: Ino, ino: Ino) -> Result<Vec<Name>> {
+        self.shared.require_format_7().await?;
+        Ok(self.shared.ask(&PathOf { ino, root }).await?.names)
+    }
+
+    /// Returns the entries after `cookie`, each with the value of the extended attribute `name`. Checks no permission.
+    /// Files that are being written come without attributes.
+    pub async fn readdir_with_xattr(&self, dir: Ino, cookie: u64, name: &[u8]) -> Result<XattrListing> {
+        let shared = &self.shared;
+        shared.require_format_7().await?;
+        let mut listing = shared.ask(&ReaddirXattr { dir, cookie, name: Name::from(name) }).await?;
+        for (entry, _) in &mut listing.entries {
+            entry.attr.take_if(|attr| shared.inode(attr.ino).is_some_and(|inode| inode.lock().is_written()));
+        }
+        Ok(listing)
+    }
+}

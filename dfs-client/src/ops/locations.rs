@@ -1,0 +1,68 @@
+//! Reports which servers hold a file's chunks, for schedulers that move work to the data.
+
+use std::sync::Arc;
+
+use dfs_proto::meta::MAP_MAX;
+use dfs_proto::units::ChunkIndex;
+
+use crate::client::Client;
+use crate::error::Result;
+use crate::inode::{FileHandle, OpenFile};
+use crate::net::Net;
+
+/// The most chunks of one call: 4 TiB at the default chunk size.
+const LOCATIONS_MAX: u64 = 1 << 16;
+
+/// One chunk of a file.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ChunkLocation {
+    /// The chunk's first byte in the file.
+    pub offset: u64,
+    /// The chunk size, or less for the file's last chunk.
+    pub len: u64,
+    /// `HOST:PORT` of the servers that have it, the primary first. Empty for a hole, and while no server can serve it.
+    pub replicas: Vec<String>,
+}
+
+impl<N: Net> Client<N> {
+    /// Returns the cluster's chunk size in bytes.
+    #[must_use]
+    pub fn chunk_size(&self) -> u64 {
+        self.shared.session.facts().chunk_size.bytes().into()
+    }
+
+    /// Returns the chunks that overlap `len` bytes at `offset`, up to the end of the file and at most 65,536.
+    pub async fn locations(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<Vec<ChunkLocation>> {
+        let locate = |open| self.locations_in_session(open, offset, offset.saturating_add(len));
+        self.shared.across_sessions(handle, self.shared.patience(), locate).await
+    }
+
+    async fn locations_in_session(
+        &self,
+        open: Arc<OpenFile>,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<ChunkLocation>> {
+        let (shared, until, chunk) = (&self.shared, self.shared.patience(), self.chunk_size());
+        shared.settle(&open.inode, until).await?;
+        let stop = end.div_ceil(chunk).min(start / chunk + LOCATIONS_MAX);
+        let mut found = Vec::new();
+        for first in (start / chunk..stop).step_by(MAP_MAX as usize).take_while(|_| start < end) {
+            let count = u32::try_from(stop - first).map_or(MAP_MAX, |count| count.min(MAP_MAX));
+            let map = shared.ask_map(&open.inode, ChunkIndex(first), count, until).await?;
+            for index in first..first + u64::from(count) {
+                let offset = index * chunk;
+                if offset.max(start) >= map.size {
+                    return Ok(found);
+                }
+                let place = map.places.iter().find(|place| place.index.0 == index);
+                let mut replicas = Vec::new();
+                for member in place.map_or(&[][..], |place| &place.members) {
+                    replicas.extend(shared.server_addr(member.server).await.map(|addr| addr.tcp.clone()));
+                }
+                found.push(ChunkLocation { offset, len: chunk.min(map.size - offset), replicas });
+            }
+        }
+        Ok(found)
+    }
+}

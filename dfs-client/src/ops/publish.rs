@@ -1,0 +1,136 @@
+//! Atomic replacement of files: stage, sync, and then publish or discard. A small file costs two requests to the master,
+//! one sync of its chunk and one of the master's log.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{
+    Access, Attr, CreateStaged, Name, NewMode, Precondition, Publish, Published, SetTime, StagedData,
+};
+use dfs_proto::units::Timespec;
+
+use crate::client::Client;
+use crate::config::Caller;
+use crate::error::{Error, Result};
+use crate::inode::FileHandle;
+use crate::net::Net;
+use crate::rpc::{Answer, Scope};
+
+/// The condition and the attributes with which [`Client::publish`] names a file.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Publication {
+    pub condition: Precondition,
+    /// `None` keeps the time of the last write.
+    pub mtime: Option<Timespec>,
+    /// The name and the value of an extended attribute.
+    pub xattr: Option<(Name, Name)>,
+}
+
+impl<N: Net> Client<N> {
+    /// Creates a file without a name and opens it for reading and writing. The caller needs the rights to publish it as
+    /// `name` in `parent`, or without a `name` to create a file there.
+    ///
+    /// # Errors
+    /// [`Error::Loop`] if `name` is a symlink. [`Error::NotSupported`] if a master is too old.
+    pub async fn create_staged(
+        &self,
+        parent: Ino,
+        name: Option<&[u8]>,
+        mode: NewMode,
+        caller: Caller,
+    ) -> Result<FileHandle> {
+        self.shared.require_format_7().await?;
+        let make = |handle, creds| CreateStaged { parent, name: name.map(Name::from), mode, handle, creds };
+        Ok(self.open_unnamed(parent, Access { read: true, write: true }, caller, make).await?.1)
+    }
+
+    /// Makes a staged file's data durable on all replicas. [`Client::publish`] tells the master.
+    pub async fn sync_staged(&self, handle: &FileHandle) -> Result<()> {
+        let (shared, until, open) = (&self.shared, self.shared.patience(), handle.open());
+        shared.drain(&open.inode, until).await?;
+        let chunks = open.inode.lock().sync.unsynced();
+        let synced = shared.sync_chunks(&open.inode, chunks, until).await?;
+        open.inode.lock().sync.note_unrecorded(synced);
+        // Does not consume the error: a file that has lost a write must never be published.
+        open.at_close()?;
+        if open.inode.lock().is_dead() { Err(Error::Io) } else { Ok(()) }
+    }
+
+    /// Syncs a staged file and names it atomically. Returns once the name is durable. The file must not be changed during the
+    /// call, and stays open. After a refusal the call can be repeated.
+    ///
+    /// # Errors
+    /// - [`Error::Exists`] or [`Error::Busy`] if the condition is not met.
+    /// - [`Error::Loop`] if the name is a symlink.
+    /// - [`Error::Io`] if the file's data was lost, or the session ended.
+    pub async fn publish(
+        &self,
+        handle: &FileHandle,
+        (parent, name): (Ino, &[u8]),
+        publication: &Publication,
+        caller: Caller,
+    ) -> Result<Attr> {
+        let (shared, until, open) = (&self.shared, self.shared.patience(), handle.open());
+        let (inode, Publication { condition, mtime, xattr }) = (&open.inode, publication);
+        shared.require_format_7().await?;
+        self.sync_staged(handle).await?;
+        if let Precondition::Unchanged { ino, .. } = condition
+            && let Some(old) = shared.inode(*ino)
+        {
+            // The master recalls only the buffers of other sessions.
+            shared.settle(&old, until).await?;
+        }
+        // Not held during the request: a snapshot can delay that until this client has committed its files.
+        let turn = inode.turn.lock().await;
+        let (written, synced, (touched, scope)) = {
+            let mut state = inode.lock();
+            let (size_at_least, synced) = (state.size.uncommitted_end(), state.sync.unrecorded());
+            let written = StagedData {
+                size: state.size.visible().max(size_at_least.unwrap_or(0)),
+                size_epoch: state.size.epoch(),
+                size_at_least,
+                synced: synced.iter().map(|(_, (chunk, _))| *chunk).collect(),
+            };
+            (written, synced, state.begin_publish())
+        };
+        drop(turn);
+        shared.may_come(parent, name);
+        let make = |creds| Publish {
+            ino: inode.ino,
+            parent,
+            name: Name::from(name),
+            condition: *condition,
+            written: written.clone(),
+            mtime: mtime.map(SetTime::At).or(touched.then_some(SetTime::Now)),
+            xattr: xattr.clone(),
+            creds,
+        };
+        let answer = shared.ask_as(caller, Scope::Session(inode.incarnation), until, make).await;
+        if answer.as_ref().ok().and_then(|answer| shared.note_dirs(answer)).is_none() {
+            // Also after a refusal, which may show that a cached name is about to be revoked.
+            shared.changed_attrs(parent);
+        }
+        let Answer { body: Published { attr, replaced }, index, link, sent, told, .. } = match answer {
+            Ok(answer) => answer,
+            Err(error) => {
+                // After a timeout the file may have its name, and a later commit must not move its mtime.
+                if touched && error != Error::TimedOut {
+                    shared.memory.free(inode.lock().note_write());
+                }
+                return Err(if error == Error::BadHandle { Error::Io } else { error });
+            }
+        };
+        shared.changed_attrs(inode.ino);
+        if let Some(old) = replaced {
+            shared.changed_attrs(old.ino);
+        }
+        inode.lock().end_commit(scope, synced, &Answer { body: attr, index, link, sent, dirs: None, told });
+        Ok(attr)
+    }
+
+    /// Releases a staged file that was not published, and drops its buffered writes. The master frees the file.
+    pub fn discard(&self, handle: FileHandle) {
+        let open = handle.open();
+        self.shared.memory.free(open.inode.lock().discard());
+        open.inode.changed.notify_waiters();
+        self.shared.release(handle);
+    }
+}

@@ -1,0 +1,49 @@
+//! Serves the reads that only path-based clients need: an inode's path, and listings with an extended attribute.
+
+use dfs_proto::meta::{InodePath, Name, PathOf, READDIR_MAX, ReaddirXattr, XattrListing};
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+use crate::core::engine::request::Client;
+use crate::core::state::namespace::Space;
+
+/// A page ends once its values add up to this.
+const PAGE_VALUES_MAX: usize = 1 << 20;
+/// The most components of a path: Linux accepts no longer one.
+const DEPTH_MAX: usize = 2048;
+
+impl Core {
+    pub(crate) fn path_of(&mut self, client: &Client, PathOf { ino, root }: PathOf) -> Result<(), Status> {
+        let chain = self.state.ns.chain(root, ino).ok_or(Status::NotFound)?;
+        if chain.len() > DEPTH_MAX + 1 {
+            return Err(Status::NameTooLong);
+        }
+        let names: Option<_> = chain.windows(2).map(|step| self.name_in(step[0], step[1])).collect();
+        self.reply(client.caller, &InodePath { names: names.ok_or(Status::NotFound)? });
+        Ok(())
+    }
+
+    pub(crate) fn list_with_xattr(
+        &self,
+        client: &Client,
+        request: &ReaddirXattr,
+    ) -> Result<XattrListing, Status> {
+        let ns = &self.state.ns;
+        Space::of(&request.name)?;
+        let page = ns.readdir(request.dir, request.cookie, READDIR_MAX, true)?;
+        let (mut entries, mut bytes) = (Vec::with_capacity(page.entries.len()), 0);
+        for mut entry in page.entries {
+            if bytes >= PAGE_VALUES_MAX {
+                return Ok(XattrListing { entries, end: false });
+            }
+            let value = ns.xattrs_of(entry.ino).and_then(|all| all.get(request.name.as_slice()));
+            bytes += value.map_or(0, |value| value.len());
+            // The client looks such a file up, which asks its writer for the size.
+            entry
+                .attr
+                .take_if(|_| self.coherence.grants().is_open_by_other_writer(entry.ino, client.session));
+            entries.push((entry, value.map(|value| Name::from(&value[..]))));
+        }
+        Ok(XattrListing { entries, end: page.end })
+    }
+}

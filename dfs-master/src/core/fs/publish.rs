@@ -1,0 +1,76 @@
+//! Serves atomic replacements: stages a file with its first chunk, and later commits and names it. Each step is one
+//! record, and only the second waits for the disk.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{self, Precondition, StagedData};
+use dfs_proto::status::Status;
+
+use super::open::OpenFlow;
+use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::{Caller, Client};
+use crate::core::state::command::{Command, CommitFile};
+use crate::core::state::namespace::Caller as By;
+use crate::core::state::ops::{self, NsCommand};
+
+impl Core {
+    pub(crate) fn create_staged(
+        &mut self,
+        client: &Client,
+        request: &meta::CreateStaged,
+    ) -> Result<(), Status> {
+        let flow = OpenFlow::of_staged(client, request);
+        let meta::CreateStaged { parent, name, mode, .. } = request.clone();
+        let stage = ops::Stage { parent, name, mode, now: self.now.wall, by: flow.by().clone() };
+        self.state.ns.check(&NsCommand::Stage(stage.clone()))?;
+        let goal = self.state.goal_at(stage.replaces(&self.state.ns).unwrap_or(parent));
+        // Without servers the file is created all the same, and its first write asks again.
+        let first = self.new_chunk(goal, &[]).ok();
+        self.propose(client.origin, Command::Stage { stage, first }, Then::Open(Box::new(flow)))?;
+        Ok(())
+    }
+
+    pub(crate) fn publish(&mut self, client: &Client, request: meta::Publish) -> Result<(), Status> {
+        let meta::Publish { ino, parent, name, condition, written, mtime, xattr, creds } = request;
+        let StagedData { size, size_epoch, size_at_least, synced } = written;
+        if !self.coherence.grants().is_open(ino, client.session, true) {
+            return Err(Status::BadHandle);
+        }
+        let (ns, now, by) = (&self.state.ns, self.now.wall, By::from(&creds));
+        let commit = ops::Commit {
+            ino,
+            size_epoch,
+            size_at_least,
+            mtime: None,
+            atime: None,
+            clear_privileges: false,
+            now,
+        };
+        ns.check(&NsCommand::Commit(commit.clone()))?;
+        // The final size is checked when the record is applied, after its commit.
+        let publish =
+            ops::Publish { ino, parent, name, condition, size: ns.file(ino)?.size, mtime, xattr, now, by };
+        let checked = ns.check(&NsCommand::Publish(Box::new(publish.clone())));
+        // The committed size and mtime can differ from those that the caller saw, in either direction.
+        if let (Precondition::Unchanged { ino: old, .. }, Ok(()) | Err(Status::Busy)) = (condition, checked)
+            && ns.child(parent, &publish.name).is_some_and(|(found, _)| found == old)
+        {
+            self.recall_buffered_writes(old, client)?;
+        }
+        checked?;
+        let commit = CommitFile { commit, synced, unused: Vec::new(), set: None };
+        let command = Command::Publish { commit, publish: Box::new(ops::Publish { size, ..publish }) };
+        let caller = Caller { dirs: [parent, Ino(0)], ..client.caller };
+        self.propose(client.origin, command, Then::ReplyDurable(caller))?;
+        Ok(())
+    }
+
+    /// Fails with `Recalling` until no other client can have acknowledged writes to the file that are not committed.
+    fn recall_buffered_writes(&mut self, ino: Ino, client: &Client) -> Result<(), Status> {
+        if self.is_in_grace(ino) || self.coherence.grants().hidden_writer(ino, client.session).is_some() {
+            self.clear_grants(ino, client.session, false)?;
+        }
+        self.coherence.end_grant_wait(ino, client.session, false);
+        Ok(())
+    }
+}

@@ -1,0 +1,182 @@
+//! Replaces a file atomically in two steps: [`Stage`] creates a file without a name, and [`Publish`] names it.
+//!
+//! Both check the rights that `open(O_CREAT | O_TRUNC)` needs. The result looks like that of an overwrite, except for the
+//! inode number: the new file takes the old one's owner, group, mode, access ACL and goal.
+
+use dfs_proto::acl::ACCESS;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Attr, FileKind, InodeFlags, Name, NewMode, Precondition, Renamed, SetTime};
+use dfs_proto::protect::Cause;
+use dfs_proto::status::Status;
+use dfs_proto::units::{Timespec, XATTR_VALUE_MAX};
+use serde::{Deserialize, Serialize};
+
+use super::node::{NewNode, add_name, may_add};
+use super::removal::{Victim, remove_name};
+use crate::core::state::namespace::{
+    Caller, Inode, Namespace, Payload, Removal, S_ISGID, S_ISUID, SEARCH, Space, WRITE, Xattrs, check_name,
+    check_time, fits,
+};
+
+/// Creates an orphan that inherits from `parent`, and takes the goal of the file that it is going to replace.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Stage {
+    pub parent: Ino,
+    /// The intended name, if it is directly in `parent`.
+    pub name: Option<Name>,
+    pub mode: NewMode,
+    pub now: Timespec,
+    pub by: Caller,
+}
+
+/// Gives an orphan its first name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Publish {
+    pub ino: Ino,
+    pub parent: Ino,
+    pub name: Name,
+    pub condition: Precondition,
+    /// The size that the file must have.
+    pub size: u64,
+    pub mtime: Option<SetTime>,
+    pub xattr: Option<(Name, Name)>,
+    pub now: Timespec,
+    pub by: Caller,
+}
+
+/// Checks that `by` may put a file under the name. Returns the file that has the name now.
+fn check_target(
+    ns: &Namespace,
+    (parent, name): (Ino, &[u8]),
+    condition: Precondition,
+    by: &Caller,
+) -> Result<Option<Victim>, Status> {
+    check_name(name)?;
+    let dir = ns.dir(parent)?;
+    ns.may(by, parent, &dir, SEARCH)?;
+    let Some((ino, kind)) = ns.child(parent, name) else {
+        if matches!(condition, Precondition::Unchanged { .. }) {
+            return Err(Status::Busy);
+        }
+        ns.forbid(parent, InodeFlags::IMMUTABLE)?;
+        return may_add(ns, parent, &dir, name, by).map(|()| None);
+    };
+    let inode = ns.inode(ino)?;
+    let current = Precondition::Unchanged { ino, size: ns.attr(ino, &inode).size, mtime: inode.mtime };
+    match (kind, condition) {
+        (FileKind::Dir, _) => return Err(Status::IsDir),
+        (FileKind::Symlink, _) => return Err(Status::Loop),
+        (_, Precondition::Absent) => return Err(Status::Exists),
+        (_, Precondition::Unchanged { .. }) if condition != current => return Err(Status::Busy),
+        (FileKind::File, _) => {}
+        _ => return Err(Status::Invalid),
+    }
+    ns.forbid(parent, InodeFlags::PROTECTED)?;
+    ns.forbid(ino, InodeFlags::PROTECTED)?;
+    ns.may(by, ino, &inode, WRITE)?;
+    Ok(Some(Victim { dir, ino, inode }))
+}
+
+impl Stage {
+    fn node(&self) -> NewNode<'_> {
+        let Stage { parent, mode, now, ref by, .. } = *self;
+        NewNode { parent, name: b"", kind: FileKind::File, mode, payload: Payload::Nothing, size: 0, now, by }
+    }
+
+    /// Returns the inode that the new file would replace now.
+    pub(crate) fn replaces(&self, ns: &Namespace) -> Option<Ino> {
+        Some(ns.child(self.parent, self.name.as_ref()?)?.0)
+    }
+
+    pub(super) fn check(&self, ns: &Namespace) -> Result<(Inode, Option<Xattrs>), Status> {
+        check_time(self.now)?;
+        let dir = ns.dir(self.parent)?;
+        match &self.name {
+            Some(name) => _ = check_target(ns, (self.parent, name), Precondition::Any, &self.by)?,
+            None if dir.nlink == 0 => return Err(Status::NotFound),
+            None => {
+                ns.forbid(self.parent, InodeFlags::IMMUTABLE)?;
+                ns.may(&self.by, self.parent, &dir, WRITE | SEARCH)?;
+            }
+        }
+        let (inode, acls) = self.node().inode_in(ns, &dir)?;
+        Ok((Inode { nlink: 0, ..inode }, acls))
+    }
+
+    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Attr, Status> {
+        let (inode, acls) = self.check(ns)?;
+        let ino = self.node().store(ns, &inode, acls);
+        ns.orphans.insert(ino.0, ());
+        if let Some(old) = self.replaces(ns) {
+            let goal = ns.goals.get(old);
+            ns.goals.set(ino, goal);
+        }
+        Ok(ns.attr(ino, &inode))
+    }
+}
+
+impl Publish {
+    fn mtime(&self) -> Option<Timespec> {
+        self.mtime.map(|time| if let SetTime::At(time) = time { time } else { self.now })
+    }
+
+    /// Returns the file that will be replaced.
+    pub(super) fn check(&self, ns: &Namespace) -> Result<Option<Victim>, Status> {
+        self.mtime().into_iter().chain([self.now]).try_for_each(check_time)?;
+        let inode = ns.file(self.ino)?;
+        if inode.nlink > 0 || ns.trash.holds(self.ino) {
+            return Err(Status::Invalid);
+        }
+        if !self.by.owns(&inode) {
+            return Err(Status::NotPermitted);
+        }
+        ns.forbid(self.ino, InodeFlags::PROTECTED)?;
+        if ns.intent(self.ino).is_some() {
+            return Err(Status::Recovering);
+        }
+        self.check_xattr(ns)?;
+        let old = check_target(ns, (self.parent, &self.name), self.condition, &self.by)?;
+        if inode.size == self.size { Ok(old) } else { Err(Status::Io) }
+    }
+
+    /// The file's mode does not matter, because the caller has written all of it.
+    fn check_xattr(&self, ns: &Namespace) -> Result<(), Status> {
+        let Some((name, value)) = &self.xattr else { return Ok(()) };
+        match Space::of(name)? {
+            Space::Acl(_) | Space::Flags => Err(Status::NotSupported),
+            Space::Trusted | Space::Security if !self.by.is_capable() => Err(Status::NotPermitted),
+            _ if value.len() > XATTR_VALUE_MAX => Err(Status::ValueTooBig),
+            _ if !fits(ns.xattrs_of(self.ino), name, value.len()) => Err(Status::NoSpace),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn apply(&self, ns: &mut Namespace) -> Result<Renamed, Status> {
+        let old = self.check(ns)?;
+        let mut inode = ns.inode(self.ino)?;
+        if let Some((name, value)) = &self.xattr {
+            ns.put_xattr(self.ino, &mut inode, name, value);
+        }
+        inode.mtime = self.mtime().unwrap_or(inode.mtime);
+        if let Some(old) = &old {
+            self.inherit(ns, &mut inode, old);
+        }
+        ns.inodes.set(self.ino, &inode);
+        let removal =
+            Removal { parent: self.parent, cause: Cause::Replaced, now: self.now, uid: self.by.uid };
+        let replaced = old.map(|old| remove_name(ns, old, &self.name, removal));
+        add_name(ns, self.ino, self.parent, &self.name, self.now);
+        Ok(Renamed { ino: self.ino, replaced })
+    }
+
+    fn inherit(&self, ns: &mut Namespace, inode: &mut Inode, old: &Victim) {
+        (inode.uid, inode.gid) = (old.inode.uid, old.inode.gid);
+        inode.mode = old.inode.mode & !(S_ISUID | S_ISGID);
+        match ns.xattrs_of(old.ino).and_then(|all| all.get(ACCESS)).cloned() {
+            Some(acl) => ns.put_xattr(self.ino, inode, ACCESS, &acl),
+            None => ns.take_xattr(self.ino, inode, ACCESS),
+        }
+        let goal = ns.goals.get(old.ino);
+        ns.goals.set(self.ino, goal);
+    }
+}

@@ -1,0 +1,74 @@
+//! Atomic replacement of files: a client stages a file without a name, writes and syncs it, and then publishes it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{ChunkId, Handle, Ino, SizeEpoch};
+use crate::meta::{Attr, Creds, Name, NewMode, Opened, Removed, SetTime, request};
+use crate::request::{Op, Request};
+use crate::units::Timespec;
+
+/// Creates a file without a name, with its first chunk, and opens it for reading and writing. The file is freed at its last
+/// close unless [`Publish`] names it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CreateStaged {
+    /// The directory from which the file inherits its group, default ACL and goal.
+    pub parent: Ino,
+    /// The name that the file is meant to get in `parent`. The caller needs the rights that [`Publish`] needs for it now.
+    /// `None` needs write permission on `parent`.
+    pub name: Option<Name>,
+    pub mode: NewMode,
+    pub handle: Handle,
+    pub creds: Creds,
+}
+request!(mut CreateStaged => Opened);
+
+/// What the name must stand for when a [`Publish`] takes effect. The master's log stores this type.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Precondition {
+    Any,
+    /// Otherwise the request fails with `Exists`.
+    Absent,
+    /// Otherwise the request fails with `Busy`.
+    Unchanged {
+        ino: Ino,
+        size: u64,
+        mtime: Timespec,
+    },
+}
+
+/// Commits a staged file's writes and names it, in one log record. The reply is sent once that record is durable.
+///
+/// A new name needs write permission on the directory. Replacing a regular file needs write permission on that file, which
+/// passes on its owner, group, mode, access ACL and goal. A symlink under the name gives `Loop`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Publish {
+    /// The session has it open for writing, and the caller owns it.
+    pub ino: Ino,
+    pub parent: Ino,
+    pub name: Name,
+    pub condition: Precondition,
+    pub written: StagedData,
+    pub mtime: Option<SetTime>,
+    /// The name and the value of an extended attribute to set. It cannot be an ACL or the inode flags.
+    pub xattr: Option<(Name, Name)>,
+    pub creds: Creds,
+}
+request!(mut Publish => Published);
+
+/// The contents of a staged file. [`Publish`] fails with `Io` if the master's view differs, as after a loss of log records.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StagedData {
+    pub size: u64,
+    pub size_epoch: SizeEpoch,
+    /// The end of the writes that are not committed yet.
+    pub size_at_least: Option<u64>,
+    /// Chunks that this session has synced on every member.
+    pub synced: Vec<ChunkId>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Published {
+    pub attr: Attr,
+    /// What the name stood for before.
+    pub replaced: Option<Removed>,
+}
