@@ -2,7 +2,6 @@
 
 mod entries;
 mod list;
-mod plan;
 mod restore;
 
 use std::io::IsTerminal;

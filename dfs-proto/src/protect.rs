@@ -4,6 +4,7 @@
 //! that says why.
 
 mod quota;
+pub mod restore;
 mod snapshot;
 mod trash;
 

@@ -2,24 +2,18 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
 use dfs_proto::meta::Name;
+use dfs_proto::protect::restore::Item;
 use dfs_proto::protect::{ListTrash, TrashEntry};
 use dfs_proto::units::Timespec;
 use dfs_proto::words::shell_word;
 
 use crate::location::Location;
 use crate::output::shown;
-
-/// An entry with its absolute path on this machine.
-#[derive(Debug)]
-pub(super) struct Item {
-    pub(super) path: PathBuf,
-    pub(super) entry: TrashEntry,
-}
 
 pub(super) struct Listing {
     /// Oldest first, so the contents of a deleted directory precede it.

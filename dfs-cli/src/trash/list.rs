@@ -7,8 +7,9 @@ use std::time::Duration;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
 use dfs_proto::protect::Cause;
+use dfs_proto::protect::restore::Item;
 
-use super::entries::{Item, Listing, Retention};
+use super::entries::{Listing, Retention};
 use crate::accounts::user_name;
 use crate::connect::Target;
 use crate::location::{Location, Resolver};

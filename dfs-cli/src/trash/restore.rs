@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
+use dfs_proto::protect::restore::{Found, Obstacle, Request, Step, plan};
 use dfs_proto::protect::{RestoreTrash, TRASH_BATCH, Undelete};
 use dfs_proto::security::CROSS_EXPORT;
 use dfs_proto::status::Status;
 use dfs_proto::words::{in_words, shell_word};
 
 use super::entries::Listing;
-use super::plan::{Found, Obstacle, Request, Step, plan};
 use crate::clock::Deadline;
 use crate::connect::Target;
 use crate::location::{Location, Resolver, make_dir_like, name_of};

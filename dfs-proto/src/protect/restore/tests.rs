@@ -1,9 +1,8 @@
 //! Tests of the restore planner. The live directory `/m` has inode 1.
 
-use dfs_proto::protect::{Cause, TrashEntry};
-use dfs_proto::units::Timespec;
-
 use super::*;
+use crate::protect::Cause;
+use crate::units::Timespec;
 
 /// Builds a trash from (path, inode, parent) in the order of deletion. Ids count from 1. A final slash marks a directory.
 fn trash(entries: &[(&str, u64, u64)]) -> Vec<Item> {

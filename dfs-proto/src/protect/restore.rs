@@ -11,31 +11,38 @@ mod tests;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use dfs_proto::ids::Ino;
-use dfs_proto::meta::FileKind;
+use super::TrashEntry;
+use crate::ids::Ino;
+use crate::meta::FileKind;
 
-use super::entries::Item;
+/// A trash entry with its absolute path, as the caller sees it.
+#[derive(Debug)]
+pub struct Item {
+    pub path: PathBuf,
+    pub entry: TrashEntry,
+}
 
-pub(super) struct Request<'a> {
-    pub(super) path: &'a Path,
+#[derive(Debug)]
+pub struct Request<'a> {
+    pub path: &'a Path,
     /// The entry to use for `path`, instead of the newest.
-    pub(super) id: Option<u64>,
+    pub id: Option<u64>,
     /// A new name for `path`.
-    pub(super) to: Option<&'a Path>,
+    pub to: Option<&'a Path>,
     /// An existing directory at or above the destination.
-    pub(super) existing: &'a Path,
+    pub existing: &'a Path,
 }
 
 /// The present state of a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Found {
+pub enum Found {
     Nothing,
     Directory,
     Other,
 }
 
 #[derive(Debug)]
-pub(super) enum Step<'a> {
+pub enum Step<'a> {
     Restore {
         item: &'a Item,
         to: PathBuf,
@@ -48,18 +55,18 @@ pub(super) enum Step<'a> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Obstacle {
+pub enum Obstacle {
     Exists,
     /// Its directory is neither in place nor in the caller's trash.
     NoDirectory,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Plan<'a> {
+pub struct Plan<'a> {
     /// A directory precedes its contents.
-    pub(super) steps: Vec<Step<'a>>,
+    pub steps: Vec<Step<'a>>,
     /// By destination.
-    pub(super) skipped: Vec<(PathBuf, Obstacle)>,
+    pub skipped: Vec<(PathBuf, Obstacle)>,
 }
 
 /// How a destination directory is provided.
@@ -78,7 +85,7 @@ struct Planner<'a, 'r, P> {
 }
 
 /// Plans a restore. `items` must include the entries of the missing directories above the requested path.
-pub(super) fn plan<'a>(items: &'a [Item], request: &Request, probe: impl Fn(&Path) -> Found) -> Plan<'a> {
+pub fn plan<'a>(items: &'a [Item], request: &Request, probe: impl Fn(&Path) -> Found) -> Plan<'a> {
     let dirs = items.iter().filter(|item| item.entry.kind == FileKind::Dir);
     let deleted_dirs = dirs.map(|item| (item.entry.ino, item)).collect();
     let mut planner =
