@@ -1,5 +1,108 @@
-//! Placeholder, to be replaced by its owner.
-pub(crate) fn routes(_gateway: std::sync::Arc<crate::gateway::Gateway>) -> anyhow::Result<axum::Router> {
-    Ok(axum::Router::new())
+//! The file browser: an embedded single-page application and its JSON API.
+//!
+//! The API is served at `/api` for sessions. The part that a share link's visitor may use is also served at
+//! `/s/TOKEN/api`. [`scope::Scope`] authenticates both, and is the only way in which a handler reaches files.
+
+mod archive;
+mod assets;
+mod download;
+mod edit;
+mod error;
+mod guard;
+mod links;
+mod listing;
+mod names;
+mod resumable;
+mod scope;
+mod session;
+mod snapshots;
+mod trash;
+mod upload;
+mod versions;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+
+use crate::gateway::{Cluster, Gateway};
+use crate::shares::Shares;
+use error::Error;
+
+/// The largest JSON request. Two paths fit, even if every byte is escaped.
+const JSON_MAX: usize = 128 << 10;
+
+/// The state of the handlers.
+#[derive(Debug)]
+struct Web {
+    gateway: Arc<Gateway>,
+    shares: Shares,
+    archives: archive::Memory,
+    completions: resumable::Completions,
 }
-pub(crate) async fn expire(_cluster: &crate::gateway::Cluster) -> anyhow::Result<()> { Ok(()) }
+
+pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
+    let web = Arc::new(Web {
+        shares: Shares::new(&gateway.cluster.state),
+        archives: archive::Memory::new(),
+        completions: resumable::Completions::default(),
+        gateway,
+    });
+    let router = Router::new()
+        .route("/", get(assets::page))
+        .route("/s/{token}", get(assets::page))
+        .route("/assets/{name}", get(assets::asset))
+        .route("/api/session", get(session::show).post(session::log_in).delete(session::log_out))
+        .route("/api/password", post(session::change_password))
+        .route("/api/space", get(listing::space))
+        .route("/api/move", post(edit::rename))
+        .route("/api/delete", post(edit::delete))
+        .route("/api/trash", get(trash::list).delete(trash::empty))
+        .route("/api/trash/restore", post(trash::restore))
+        .route("/api/trash/purge", post(trash::purge))
+        .route("/api/versions", get(versions::list).post(versions::restore))
+        .route("/api/snapshots", get(snapshots::list).post(snapshots::create).delete(snapshots::delete))
+        .route("/api/snapshots/restore", post(snapshots::restore))
+        .route("/api/links", get(links::list).post(links::create).delete(links::revoke))
+        .route("/api/uploads", get(resumable::list))
+        .route("/s/{token}/api/session", get(links::show).post(links::unlock))
+        .merge(shared_routes("/api"))
+        .merge(shared_routes("/s/{token}/api"))
+        .fallback(async || Error::new(StatusCode::NOT_FOUND, "not-found", "there is no such page"))
+        .layer(DefaultBodyLimit::max(JSON_MAX))
+        .layer(axum::middleware::from_fn_with_state(Arc::clone(&web), guard::guard));
+    Ok(router.with_state(web))
+}
+
+/// Returns the routes that both sessions and visitors have.
+fn shared_routes(prefix: &str) -> Router<Arc<Web>> {
+    let at = |name| format!("{prefix}/{name}");
+    let archive = get(archive::of_folder).post(archive::of_selection);
+    let upload =
+        post(resumable::start).get(resumable::show).put(resumable::put_part).delete(resumable::abort);
+    Router::new()
+        .route(&at("stat"), get(listing::stat))
+        .route(&at("list"), get(listing::list))
+        .route(&at("search"), get(listing::search))
+        .route(&at("file"), get(download::get).put(upload::put))
+        .route(&at("zip"), archive.layer(DefaultBodyLimit::max(archive::SELECTION_MAX)))
+        .route(&at("folder"), post(edit::create_folder))
+        .route(&at("upload"), upload)
+        .route(&at("upload/complete"), post(resumable::complete))
+}
+
+/// Deletes expired sessions and share links, and those of removed accounts.
+pub(crate) async fn expire(cluster: &Cluster) -> anyhow::Result<()> {
+    session::expire(cluster).await?;
+    Ok(Shares::new(&cluster.state).expire(&cluster.accounts).await?)
+}
+
+/// Records the file browser's URL, with which `dfs share create` prints links.
+pub(crate) async fn announce(gateway: &Gateway, listening_at: &str) {
+    let url = gateway.config.public_url.as_deref().unwrap_or(listening_at);
+    if let Err(error) = Shares::new(&gateway.cluster.state).set_site(url).await {
+        log::warn!("cannot record the file browser's URL; `dfs share create` may need --url: {error}");
+    }
+}

@@ -1,0 +1,170 @@
+//! `dfs share`: creates, lists and revokes share links.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use dfs_proto::values::{self, BadValue};
+use serde_json::json;
+
+use super::output::{date, print_json, say, table};
+use super::{prompt, user};
+use crate::accounts::Account;
+use crate::gateway::Cluster;
+use crate::password;
+use crate::shares::{self, Shares, Terms};
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Command {
+    /// Create a link to a file or directory, and print its URL. The URL cannot be shown again
+    Create(Create),
+    /// List the links that have not expired
+    List {
+        /// Only this account's links
+        #[arg(long, value_name = "NAME")]
+        user: Option<String>,
+    },
+    /// End a link at once
+    Revoke {
+        /// The link's ID from `dfs share list`, or its URL
+        id: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Create {
+    /// A path in the cluster, such as /home/alice/photos
+    path: PathBuf,
+    /// How long the link works, such as 12h or 30d
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = duration)]
+    expires: Duration,
+    /// Ask for a password that visitors must enter
+    #[arg(long)]
+    password: bool,
+    /// Read that password from standard input
+    #[arg(long)]
+    password_stdin: bool,
+    /// Let visitors add files to the directory. They cannot replace or delete any
+    #[arg(long)]
+    upload: bool,
+    /// The account whose rights the link has. The default is the account with the nearest root above the path
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// The file browser's URL. The default is that of the gateway that started last
+    #[arg(long, value_name = "URL")]
+    url: Option<String>,
+}
+
+fn duration(text: &str) -> Result<Duration, BadValue> {
+    values::duration(text, None)
+}
+
+pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyhow::Result<()> {
+    let shares = Shares::new(&cluster.state);
+    match command {
+        Command::Create(args) => create(cluster, &shares, args, json).await,
+        Command::List { user } => list(cluster, &shares, user.as_deref(), json).await,
+        Command::Revoke { id } => revoke(cluster, &shares, &id, json).await,
+    }
+}
+
+/// Returns the named account, or all.
+async fn accounts(cluster: &Cluster, name: Option<&str>) -> anyhow::Result<Vec<Account>> {
+    let users = &cluster.accounts.users;
+    let Some(name) = name else { return Ok(users.list().await?.into_iter().map(|(_, it)| it).collect()) };
+    Ok(vec![user::find(cluster, name).await?])
+}
+
+/// Returns the account whose root is nearest above `path`.
+async fn owner_of(cluster: &Cluster, path: &Path, name: Option<&str>) -> anyhow::Result<Account> {
+    let mut above = accounts(cluster, name).await?;
+    above.retain(|account| path.starts_with(&account.root));
+    let nearest = above.iter().map(|account| account.root.len()).max();
+    above.retain(|account| Some(account.root.len()) == nearest);
+    ensure!(
+        above.len() < 2,
+        "{} accounts have the root {}; choose one with --user",
+        above.len(),
+        above[0].root
+    );
+    above.pop().with_context(|| {
+        let whose = name.map_or("any account".to_owned(), |name| format!("account {name}"));
+        format!(
+            "{} is not in the root of {whose}; give its path in the cluster, and see `dfs user list`",
+            path.display()
+        )
+    })
+}
+
+async fn create(cluster: &Cluster, shares: &Shares, args: Create, json: bool) -> anyhow::Result<()> {
+    let account = owner_of(cluster, &args.path, args.user.as_deref()).await?;
+    let user = cluster.accounts.owner(&account.owner()).await?;
+    let user = user.with_context(|| format!("account {} was removed", account.name))?;
+    let site = if args.url.is_some() { args.url } else { shares.site().await? };
+    let site = site.context("no gateway has served the file browser yet; start one, or pass --url")?;
+    let mut terms = Terms { lifetime: args.expires, upload: args.upload, password: None };
+    if args.password || args.password_stdin {
+        let ask = move || prompt::password(args.password_stdin).map(|text| password::hash(&text));
+        terms.password = Some(tokio::task::spawn_blocking(ask).await??);
+    }
+    let path = Path::new("/").join(args.path.strip_prefix(&account.root)?);
+    let created = shares.create(&user, &path, terms).await;
+    let (token, stored) =
+        created.with_context(|| format!("cannot share {} as {}", args.path.display(), account.name))?;
+    let (url, expires) = (shares::url(&site, &token), date(stored.link.expires));
+    if json {
+        return print_json(
+            &json!({ "id": stored.id(), "url": url, "user": account.name, "expires": expires }),
+        );
+    }
+    say(&url)
+}
+
+async fn list(cluster: &Cluster, shares: &Shares, name: Option<&str>, json: bool) -> anyhow::Result<()> {
+    let (mut rows, mut objects) = (Vec::new(), Vec::new());
+    for account in accounts(cluster, name).await? {
+        for stored in shares.list(&account.owner()).await? {
+            let link = &stored.link;
+            let path = crate::state::if_exists(cluster.files.path_of(link.ino).await)?;
+            let path = path.map(|path| path.to_string_lossy().into_owned());
+            objects.push(json!({
+                "id": stored.id(), "user": account.name, "path": path, "upload": link.upload,
+                "password": link.password.is_some(), "created": date(link.created), "expires": date(link.expires),
+            }));
+            rows.push(vec![
+                stored.id().to_owned(),
+                account.name.clone(),
+                if link.upload { "upload" } else { "read" }.to_owned(),
+                if link.password.is_some() { "yes" } else { "no" }.to_owned(),
+                date(link.expires),
+                path.unwrap_or_else(|| format!("{} (deleted)", link.name)),
+            ]);
+        }
+    }
+    if json {
+        return print_json(&objects);
+    }
+    if rows.is_empty() {
+        return say("There are no share links; `dfs share create PATH` creates one.");
+    }
+    table(&["ID", "USER", "RIGHTS", "PASSWORD", "EXPIRES", "PATH"], rows)
+}
+
+async fn revoke(cluster: &Cluster, shares: &Shares, given: &str, json: bool) -> anyhow::Result<()> {
+    let id = match given.split_once("/s/") {
+        Some((_, rest)) => {
+            let stored = shares.find(rest.split(['/', '#', '?']).next().unwrap_or(rest)).await?;
+            stored.context("that URL is not a working link; see `dfs share list`")?.id().to_owned()
+        }
+        None => given.to_owned(),
+    };
+    for account in accounts(cluster, None).await? {
+        if shares.revoke(&account.owner(), &id).await? {
+            if json {
+                return print_json(&json!({ "id": id, "user": account.name }));
+            }
+            return say(&format!("Revoked link {id} of {}.", account.name));
+        }
+    }
+    bail!("there is no link {id}; see `dfs share list`")
+}

@@ -1,0 +1,226 @@
+//! Share links: tokens that give visitors access to one file or directory.
+//!
+//! A link is the record `links/DIGEST`, where `DIGEST` is the SHA-256 of its token. The marker
+//! `links-by-account/ACCOUNT_ID/DIGEST` lists it for its owner. The marker is written first and removed last, so no
+//! working link is missing from that list.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use dfs_client::fs;
+use dfs_proto::ids::Ino;
+use serde::{Deserialize, Serialize};
+
+use crate::accounts::{Accounts, Owner, User};
+use crate::state::{self, Collection, State, if_exists, names};
+use crate::{clock, secret};
+
+/// The most links of one account.
+const LINKS_MAX: usize = 1000;
+const LIFETIME_MAX: Duration = Duration::from_secs(3650 * 86_400);
+/// The digits of a digest that identify a link in listings.
+const ID_LEN: usize = 12;
+const INDEX: &str = "links-by-account";
+/// A marker without a link is left alone for this long, because its link may be about to be written.
+const MARKER_GRACE: Duration = Duration::from_secs(3600);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Link {
+    pub(crate) owner: Owner,
+    /// Inode numbers are never reused, so the link cannot come to mean another file.
+    pub(crate) ino: u64,
+    pub(crate) is_dir: bool,
+    /// The name at the time of creation, for listing a link whose target is gone.
+    pub(crate) name: String,
+    /// Visitors may add files and directories.
+    pub(crate) upload: bool,
+    /// An Argon2 hash.
+    pub(crate) password: Option<String>,
+    pub(crate) created: u64,
+    pub(crate) expires: u64,
+}
+
+impl Link {
+    /// Returns the target's current path in the owner's root, or `None` if the owner cannot reach it now.
+    pub(crate) async fn locate(&self, owner: &User) -> fs::Result<Option<PathBuf>> {
+        match owner.fs.path_of(self.ino).await {
+            Err(error) if matches!(error.errno(), libc::ENOENT | libc::EACCES | libc::ESTALE) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+}
+
+/// A link with the name of its record.
+#[derive(Clone, Debug)]
+pub(crate) struct Stored {
+    pub(crate) digest: String,
+    pub(crate) link: Link,
+}
+
+impl Stored {
+    /// Returns the public identifier, from which the token cannot be derived.
+    pub(crate) fn id(&self) -> &str {
+        self.digest.get(..ID_LEN).unwrap_or(&self.digest)
+    }
+}
+
+/// What a new link allows.
+#[derive(Debug)]
+pub(crate) struct Terms {
+    pub(crate) lifetime: Duration,
+    pub(crate) upload: bool,
+    /// An Argon2 hash.
+    pub(crate) password: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    State(#[from] state::Error),
+    #[error(transparent)]
+    Target(#[from] fs::Error),
+    #[error("cannot create the link: {0}")]
+    Invalid(&'static str),
+    #[error("cannot create the link: the account has {LINKS_MAX} links; revoke some")]
+    TooMany,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Marker {}
+
+/// The record `settings/site`.
+#[derive(Debug, Serialize, Deserialize)]
+struct Site {
+    url: String,
+}
+
+#[derive(Debug)]
+pub(crate) struct Shares {
+    state: State,
+    links: Collection<Link>,
+}
+
+impl Shares {
+    pub(crate) fn new(state: &State) -> Shares {
+        Shares { state: state.clone(), links: state.collection("links") }
+    }
+
+    /// Creates a link to `path`, and returns it with its token. The token cannot be recovered later.
+    pub(crate) async fn create(
+        &self,
+        user: &User,
+        path: &Path,
+        terms: Terms,
+    ) -> Result<(String, Stored), Error> {
+        let Terms { lifetime, upload, password } = terms;
+        let target = user.fs.metadata(path).await?;
+        let refusals = [
+            (lifetime.as_secs() == 0 || lifetime > LIFETIME_MAX, "it must expire after 1 s to 3650 days"),
+            (!target.is_dir() && !target.is_file(), "only files and folders can be shared"),
+            (Ino(target.ino()).is_in_snapshot(), "items in snapshots cannot be shared; restore it first"),
+            (upload && !target.is_dir(), "only a folder can accept uploads"),
+        ];
+        if let Some((_, reason)) = refusals.iter().find(|(applies, _)| *applies) {
+            return Err(Error::Invalid(reason));
+        }
+        let (search, write) = (u16::from(target.is_dir()), if upload { 2 } else { 0 });
+        user.fs.access(path, 4 | write | search).await?;
+        let path = user.fs.path_of(target.ino()).await?;
+        let owner = user.account.owner();
+        // Listing removes the expired links.
+        if self.digests(&owner).await?.len() >= LINKS_MAX && self.list(&owner).await?.len() >= LINKS_MAX {
+            return Err(Error::TooMany);
+        }
+        let (token, created) = (secret::token(), clock::unix_now());
+        let (digest, expires) = (secret::digest(&token), created + lifetime.as_secs());
+        let name = path.file_name().map_or(owner.name.clone(), |name| name.to_string_lossy().into_owned());
+        self.markers(&owner).put(&digest, &Marker {}).await?;
+        let (ino, is_dir) = (target.ino(), target.is_dir());
+        let link = Link { owner, ino, is_dir, name, upload, password, created, expires };
+        self.links.put(&digest, &link).await?;
+        Ok((token, Stored { digest, link }))
+    }
+
+    /// Returns the link of a token, unless it has expired or was revoked.
+    pub(crate) async fn find(&self, token: &str) -> Result<Option<Stored>, state::Error> {
+        let digest = secret::digest(token);
+        let link = self.links.get(&digest).await?.filter(|link| clock::unix_now() < link.expires);
+        Ok(link.map(|link| Stored { digest, link }))
+    }
+
+    /// Returns an account's links, newest first, and removes its expired ones.
+    pub(crate) async fn list(&self, owner: &Owner) -> Result<Vec<Stored>, state::Error> {
+        let mut links = Vec::new();
+        for digest in self.digests(owner).await? {
+            match self.links.get(&digest).await {
+                Ok(Some(link)) if clock::unix_now() < link.expires => links.push(Stored { digest, link }),
+                Ok(Some(_)) => drop(self.remove(owner, &digest).await?),
+                Ok(None) => {}
+                Err(error @ state::Error::Unreadable { .. }) => log::warn!("{error}"),
+                Err(error) => return Err(error),
+            }
+        }
+        links.sort_by_key(|stored| std::cmp::Reverse(stored.link.created));
+        Ok(links)
+    }
+
+    /// Revokes one of an account's links by its [`Stored::id`]. Returns whether it existed.
+    pub(crate) async fn revoke(&self, owner: &Owner, id: &str) -> Result<bool, state::Error> {
+        match self.digests(owner).await?.iter().find(|digest| digest.get(..ID_LEN) == Some(id)) {
+            Some(digest) => self.remove(owner, digest).await,
+            None => Ok(false),
+        }
+    }
+
+    /// Deletes expired links, those of removed accounts, and the markers that a crash has left.
+    pub(crate) async fn expire(&self, accounts: &Accounts) -> Result<(), state::Error> {
+        for (digest, link) in self.links.list().await? {
+            let account = accounts.users.get(&link.owner.name).await?;
+            if link.expires <= clock::unix_now() || account.is_none_or(|account| account.id != link.owner.id)
+            {
+                self.remove(&link.owner, &digest).await?;
+            }
+        }
+        let fs = &self.state.fs;
+        for account in names(fs, Path::new(INDEX)).await? {
+            let dir = Path::new(INDEX).join(account);
+            for digest in names(fs, &dir).await? {
+                let Some(marker) = if_exists(fs.metadata(dir.join(&digest)).await)? else { continue };
+                let is_old =
+                    clock::now().duration_since(marker.modified()).is_ok_and(|age| age > MARKER_GRACE);
+                if is_old && !fs.try_exists(Path::new("links").join(&digest)).await? {
+                    if_exists(fs.remove_file(dir.join(&digest)).await)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the file browser's URL, as the gateway that started last has recorded it.
+    pub(crate) async fn site(&self) -> Result<Option<String>, state::Error> {
+        Ok(self.state.collection::<Site>("settings").get("site").await?.map(|site| site.url))
+    }
+
+    pub(crate) async fn set_site(&self, url: &str) -> Result<(), state::Error> {
+        self.state.collection("settings").put("site", &Site { url: url.to_owned() }).await
+    }
+
+    async fn remove(&self, owner: &Owner, digest: &str) -> Result<bool, state::Error> {
+        let existed = self.links.remove(digest).await?;
+        self.markers(owner).remove(digest).await?;
+        Ok(existed)
+    }
+
+    fn markers(&self, owner: &Owner) -> Collection<Marker> {
+        self.state.collection(Path::new(INDEX).join(&owner.id))
+    }
+
+    async fn digests(&self, owner: &Owner) -> Result<Vec<String>, state::Error> {
+        Ok(names(&self.state.fs, &Path::new(INDEX).join(&owner.id)).await?)
+    }
+}
+
+/// Returns the address of a link on the file browser at `site`.
+pub(crate) fn url(site: &str, token: &str) -> String {
+    format!("{}/s/{token}", site.trim_end_matches('/'))
+}

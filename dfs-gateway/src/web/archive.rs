@@ -1,0 +1,274 @@
+//! Streams folders and selections as ZIP archives, without compression.
+//!
+//! The tree is walked first, so an archive that is too large is refused before its first byte. Symlinks to files are
+//! archived as files. Symlinks to directories are not followed, which rules out loops. What is left out is listed in a
+//! text file in the archive. After any other failure the response is aborted, so it never looks complete.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::SystemTime;
+
+use axum::body::Body;
+use axum::extract::Query;
+use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use dfs_client::fs::Metadata;
+use futures_util::{StreamExt, stream};
+use serde::Deserialize;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use zip::write::{SimpleFileOptions, StreamWriter};
+use zip::{CompressionMethod, DateTime, ZipWriter};
+
+use super::download::disposition;
+use super::error::{Error, Result};
+use super::listing::unless_refused;
+use super::names::{WebPath, decode, encode};
+use super::scope::Scope;
+use crate::{clock, transfer};
+
+/// The largest request that names a selection.
+pub(super) const SELECTION_MAX: usize = 2 << 20;
+/// An archive's index stays in memory until its end. This is the memory for the indexes of all archives.
+const MEMORY_MAX: usize = 256 << 20;
+/// The same for one archive: about 200,000 entries.
+const ARCHIVE_MEMORY_MAX: usize = 128 << 20;
+/// The memory of an entry, besides the copies of its name.
+const ENTRY_MEMORY: usize = 512;
+/// Output is collected until it has this size.
+const PIECE_MIN: usize = 64 << 10;
+/// Files from this size on get ZIP64 headers.
+const LARGE_FILE: u64 = 0xFFFF_0000;
+const REPORT: &str = "NOT-INCLUDED.txt";
+
+/// The memory that is free for indexes, in bytes.
+#[derive(Debug)]
+pub(super) struct Memory(Arc<Semaphore>);
+
+impl Memory {
+    pub(super) fn new() -> Memory {
+        Memory(Arc::new(Semaphore::new(MEMORY_MAX)))
+    }
+
+    fn take(&self, bytes: usize) -> Result<OwnedSemaphorePermit> {
+        let taken = Arc::clone(&self.0).try_acquire_many_owned(u32::try_from(bytes).unwrap_or(u32::MAX));
+        taken.map_err(|_| Error::unavailable("too many large archives are being downloaded; try again later"))
+    }
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Selection {
+    path: WebPath,
+    /// Relative paths, separated by NUL. Without any, the archive has the whole folder.
+    #[serde(default)]
+    names: String,
+    /// Only report whether the archive can be made.
+    #[serde(default)]
+    check: bool,
+}
+
+pub(super) async fn of_folder(scope: Scope, Query(selection): Query<Selection>) -> Result<Response> {
+    respond(scope, selection).await
+}
+
+/// Takes the parameters from a form, because a selection can be too long for a URL.
+pub(super) async fn of_selection(scope: Scope, form: String) -> Result<Response> {
+    let mut selection = serde_json::Map::new();
+    for (name, value) in form.split('&').filter_map(|pair| pair.split_once('=')) {
+        let value =
+            percent_encoding::percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned();
+        selection
+            .insert(name.to_owned(), if name == "check" { (value == "true").into() } else { value.into() });
+    }
+    respond(scope, serde_json::from_value(selection.into()).map_err(Error::invalid)?).await
+}
+
+async fn respond(scope: Scope, selection: Selection) -> Result<Response> {
+    let plan = Plan::new(scope, &selection).await?;
+    if selection.check {
+        return Ok(axum::Json(serde_json::json!({ "entries": plan.items.len() })).into_response());
+    }
+    let top =
+        plan.scope.visit.as_ref().map_or(&plan.scope.user.account.name, |visit| &visit.stored.link.name);
+    let mut name = selection.path.file_name().map_or_else(|| OsString::from(top), OsString::from);
+    name.push(".zip");
+    let (pieces, receiver) = mpsc::channel(1);
+    let output = Output::default();
+    let archive = Archive { zip: ZipWriter::new_stream(output.clone()), output, pieces };
+    let task = tokio::spawn(archive.write(plan));
+    let pieces = stream::unfold(receiver, async |mut receiver| Some((Ok(receiver.recv().await?), receiver)));
+    let end = stream::once(async { task.await?.map(|()| Bytes::new()) });
+    let headers = [
+        (CONTENT_TYPE, "application/zip".to_owned()),
+        (CONTENT_DISPOSITION, disposition("attachment", &name)),
+    ];
+    Ok((headers, Body::from_stream(pieces.chain(end))).into_response())
+}
+
+/// The contents of an archive.
+struct Plan {
+    scope: Scope,
+    top: PathBuf,
+    /// Paths relative to `top`, each with whether it is a directory. A directory precedes its contents.
+    items: Vec<(PathBuf, bool)>,
+    /// Lines of the report.
+    omitted: Vec<String>,
+    memory: OwnedSemaphorePermit,
+}
+
+impl Plan {
+    async fn new(scope: Scope, selection: &Selection) -> Result<Plan> {
+        let (top, memory) = (selection.path.to_path_buf(), scope.web.archives.take(0)?);
+        let mut plan = Plan { scope, top, items: Vec::new(), omitted: Vec::new(), memory };
+        let mut chosen = Vec::new();
+        for name in selection.names.split('\0').filter(|name| !name.is_empty()) {
+            let path = WebPath::try_from(name.to_owned()).map_err(Error::invalid)?;
+            chosen.push(path.iter().skip(1).collect::<PathBuf>());
+        }
+        // The matches of a search can contain each other.
+        chosen.sort();
+        chosen.dedup_by(|later, earlier| later.starts_with(earlier));
+        chosen.retain(|path| path != Path::new(""));
+        if chosen.is_empty() {
+            plan.add_contents(Path::new("")).await?;
+        }
+        for path in chosen {
+            let is_dir = plan.scope.stat(&plan.top.join(&path)).await?.is_dir();
+            plan.add(path, is_dir)?;
+        }
+        let mut next = 0;
+        while let Some((path, is_dir)) = plan.items.get(next).cloned() {
+            next += 1;
+            if is_dir {
+                plan.add_contents(&path).await?;
+            }
+        }
+        Ok(plan)
+    }
+
+    async fn add_contents(&mut self, dir: &Path) -> Result<()> {
+        let mut entries = match self.scope.read_dir(&self.top.join(dir)).await {
+            Err(error) if !error.is_outage() && dir != Path::new("") => {
+                self.omitted.push(format!("{}: the folder cannot be read", dir.display()));
+                return Ok(());
+            }
+            result => result?,
+        };
+        while let Some(entry) = entries.next_entry().await? {
+            if !self.scope.hides(&entry.file_name()) {
+                self.add(dir.join(entry.file_name()), entry.file_type().is_dir())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, path: PathBuf, is_dir: bool) -> Result<()> {
+        let cost = ENTRY_MEMORY + 3 * path.as_os_str().len();
+        if self.memory.num_permits() + cost > ARCHIVE_MEMORY_MAX {
+            let count = self.items.len();
+            return Err(Error::too_large(format!(
+                "an archive of more than {count} items is too large; select fewer"
+            )));
+        }
+        self.memory.merge(self.scope.web.archives.take(cost)?);
+        self.items.push((path, is_dir));
+        Ok(())
+    }
+}
+
+/// The bytes that the ZIP writer has produced and that have not been sent.
+#[derive(Clone, Default)]
+struct Output(Arc<Mutex<Vec<u8>>>);
+
+impl Output {
+    fn take(&self, least: usize) -> Option<Bytes> {
+        let mut bytes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        (bytes.len() >= least).then(|| std::mem::take(&mut *bytes).into())
+    }
+
+    async fn send(&self, least: usize, pieces: &mpsc::Sender<Bytes>) -> io::Result<()> {
+        let Some(piece) = self.take(least) else { return Ok(()) };
+        pieces.send(piece).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl Write for Output {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Archive {
+    zip: ZipWriter<StreamWriter<Output>>,
+    output: Output,
+    pieces: mpsc::Sender<Bytes>,
+}
+
+impl Archive {
+    async fn write(mut self, mut plan: Plan) -> io::Result<()> {
+        for (path, is_dir) in &plan.items {
+            let (source, name) = (plan.top.join(path), entry_name(path));
+            if *is_dir {
+                let found = unless_refused(plan.scope.stat(&source).await).map_err(io::Error::other)?;
+                self.zip.add_directory(name, options(found.as_ref()))?;
+            } else if let Some((file, found)) =
+                unless_refused(plan.scope.open(&source).await).map_err(io::Error::other)?
+            {
+                self.zip.start_file(name, options(Some(&found)))?;
+                let mut data = std::pin::pin!(transfer::send(file, 0..found.len(), Some(found)));
+                while let Some(piece) = data.next().await {
+                    self.zip.write_all(&piece?)?;
+                    self.output.send(PIECE_MIN, &self.pieces).await?;
+                }
+            } else {
+                plan.omitted.push(format!("{}: not a readable file", path.display()));
+            }
+            self.output.send(PIECE_MIN, &self.pieces).await?;
+        }
+        if !plan.omitted.is_empty() {
+            let mut name = REPORT.to_owned();
+            while plan.items.iter().any(|(path, _)| *path == decode(&name)) {
+                name.insert(0, '_');
+            }
+            self.zip.start_file(name, options(None))?;
+            plan.omitted.iter().try_for_each(|line| writeln!(self.zip, "{line}"))?;
+        }
+        self.zip.finish()?;
+        self.output.send(1, &self.pieces).await
+    }
+}
+
+/// Windows would take a backslash for a separator and a colon for a drive. They become the private-use characters
+/// that Cygwin and WSL use for them.
+fn entry_name(path: &Path) -> String {
+    encode(path).replace('\\', "\u{F05C}").replace(':', "\u{F03A}")
+}
+
+fn options(found: Option<&Metadata>) -> SimpleFileOptions {
+    let modified = dos_time(found.map_or_else(clock::now, Metadata::modified));
+    let options = SimpleFileOptions::default()
+        .compression_method(CompressionMethod::Stored)
+        .last_modified_time(modified.unwrap_or_default());
+    match found {
+        Some(found) => options.unix_permissions(found.mode() & 0o777).large_file(found.len() >= LARGE_FILE),
+        None => options,
+    }
+}
+
+/// Converts a time, in UTC. ZIP holds only the years from 1980 to 2107.
+fn dos_time(time: SystemTime) -> Option<DateTime> {
+    // The formatter fails beyond the year 9999.
+    if !(1..1 << 33).contains(&clock::unix(time)) {
+        return None;
+    }
+    let text = humantime::format_rfc3339_seconds(time).to_string();
+    let two = |at: usize| text.get(at..at + 2)?.parse().ok();
+    DateTime::from_date_and_time(text.get(..4)?.parse().ok()?, two(5)?, two(8)?, two(11)?, two(14)?, two(17)?)
+        .ok()
+}

@@ -1,0 +1,154 @@
+// Starts the application, and shows the page that the URL names.
+
+import { accountMenu, loginPage, logo, showKeys } from "./account.js";
+import { get, hasCode, isVisitor } from "./api.js";
+import { attempt, button, explain, fill, h, pageHead, placeholder } from "./dom.js";
+import { acceptDrops, filePage, folderPage, searchPage } from "./files.js";
+import { date, parentOf, size } from "./format.js";
+import { icon } from "./icons.js";
+import { linksPage } from "./links.js";
+import { closePreview } from "./preview.js";
+import { current, href, withPreview } from "./route.js";
+import { snapshotsPage } from "./snapshots.js";
+import { trashPage } from "./trash.js";
+import { findInterrupted, isUploading, panel } from "./uploads.js";
+
+/** @typedef {import("./route.js").View} View */
+/** @typedef {{name: string, folder: boolean, owner: string, upload: boolean, expires: number}} Link */
+
+const SECTIONS = /** @type {const} */ ([
+  ["files", "Files", "folder"],
+  ["links", "Shared links", "link"],
+  ["snapshots", "Snapshots", "snapshot"],
+  ["trash", "Trash", "trash"],
+]);
+const PAGES = new Map(Object.entries({ search: searchPage, ...(!isVisitor && { links: linksPage, snapshots: snapshotsPage, trash: trashPage }) }));
+
+const app = /** @type {HTMLElement} */ (document.getElementById("app"));
+const main = h("main", { tabindex: -1 });
+const search = h("input", { type: "search", placeholder: "Search by name", "aria-label": "Search by name", maxlength: 80 });
+const quota = h("div", { class: "quota" });
+const tabs = SECTIONS.map(([page, label, name]) => h("a", { href: href(page) }, icon(name), h("span", {}, label)));
+
+/** @type {{user?: string | null, link?: Link | null}} */
+let session = {};
+/** @type {View | undefined} */
+let view;
+/** The address of the page that is shown, without its preview. */
+let shownPlace = "";
+let loading = new AbortController();
+
+async function showQuota() {
+  const { used, available } = await get("space", { path: "/" });
+  const bar = used !== null && h("progress", { max: used + available || 1, value: used, "aria-label": "Storage used" });
+  quota.classList.toggle("full", available < used / 9);
+  fill(quota, bar, h("small", {}, used === null ? `${size(available)} free` : `${size(used)} of ${size(used + available)} used`));
+}
+
+/**
+ * @param {unknown} error
+ * @returns {View}
+ */
+function failure(error) {
+  const title = hasCode(error, "link-gone") ? "This link does not work" : "Cannot open this page";
+  const again = button({ label: "Try again", run: () => (main.isConnected ? render() : start()) });
+  const top = current().path !== "/" && h("a", { href: href("files") }, "Go to the top folder");
+  return { title, content: [pageHead(h("div")), placeholder("warning", title, explain(error), !hasCode(error, "link-gone") && again, top)] };
+}
+
+/** Loads the current page and shows it. The previous one stays until then. */
+async function render() {
+  if (!main.isConnected) return;
+  loading.abort();
+  const { signal } = (loading = new AbortController());
+  const [route, place, { link }] = [current(), withPreview(null), session];
+  const page = PAGES.get(route.page) ?? folderPage;
+  main.setAttribute("aria-busy", "true");
+  const loaded = await (link?.folder === false ? filePage(link.name, signal) : page(route, signal, link?.name ?? "Files")).catch(failure);
+  if (signal.aborted || place !== withPreview(null)) return;
+
+  const [isReload, focused] = [place === shownPlace, document.activeElement];
+  const focusedTitle = isReload && main.contains(focused) && focused?.getAttribute("title");
+  if (!isReload) {
+    closePreview();
+    search.value = route.params.get("q") ?? "";
+  }
+  [view, shownPlace] = [loaded, place];
+  document.title = `${view.title} – dfs`;
+  fill(main, ...view.content).removeAttribute("aria-busy");
+  SECTIONS.forEach(([name], at) => (tabs[at].ariaCurrent = name === (page === folderPage || page === searchPage ? "files" : route.page) ? "page" : null));
+  if (!document.querySelector("dialog[open]") && (!isReload || document.activeElement === document.body || focused === main)) {
+    const same = [...main.querySelectorAll("button")].find((it) => focusedTitle && it.title === focusedTitle && !it.closest(".selection"));
+    focusContent(same);
+  }
+  if (!isReload || !document.querySelector("dialog.preview")) view.update?.(current());
+  if (!isVisitor) showQuota().catch(() => fill(quota));
+}
+
+/** @param {HTMLElement} [preferred] */
+function focusContent(preferred) {
+  (preferred ?? document.getElementById("grid") ?? main).focus({ preventScroll: true });
+}
+
+/** Returns the frame around the pages. */
+function frame() {
+  const { user, link } = session;
+  const finder = h("form", { class: "search", role: "search" }, icon("search"), search);
+  finder.addEventListener("submit", (event) => {
+    event.preventDefault();
+    const [{ page, path }, q] = [current(), search.value.trim()];
+    const folder = page === "files" || page === "search" ? path : "/";
+    location.hash = q ? href("search", folder, { q }) : href("files", folder);
+  });
+  const skip = button({ label: "Skip to the list", style: "skip", run: () => focusContent() });
+  const brand = h("a", { class: "brand", href: href("files"), "aria-label": "dfs: top folder" }, logo(), h("span", {}, "dfs"));
+  const about = link && h("small", { class: "about" }, `Shared by ${link.owner} until ${date(link.expires * 1000)}`);
+  const header = h("header", { class: "top" }, skip, brand, link?.folder !== false && finder, about, user && accountMenu(user));
+  const side = user && h("aside", {}, h("nav", { "aria-label": "Sections" }, ...tabs), quota);
+  return h("div", { class: "frame" }, header, side, main, panel);
+}
+
+function showLogin() {
+  if (app.querySelector(".card form")) return;
+  closePreview();
+  document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
+  document.title = "Log in – dfs";
+  fill(app, loginPage(start)).querySelector("input")?.focus();
+}
+
+async function start() {
+  const previous = session.user;
+  try {
+    session = await get("session");
+  } catch (error) {
+    fill(app, h("main", { class: "card" }, ...failure(error).content));
+    return;
+  }
+  if (!session.user && !session.link) return showLogin();
+  // The uploads of the previous user must not continue in another account.
+  if (previous && previous !== session.user) return location.reload();
+  shownPlace = "";
+  fill(app, frame());
+  fill(main);
+  await render();
+  if (session.user || session.link?.upload) await attempt(findInterrupted);
+}
+
+addEventListener("hashchange", () => (withPreview(null) === shownPlace && !main.hasAttribute("aria-busy") ? view?.update?.(current()) : render()));
+addEventListener("refresh", render);
+addEventListener("logged-out", showLogin);
+addEventListener("beforeunload", (event) => isUploading() && event.preventDefault());
+// Other clients may have changed the folder meanwhile.
+document.addEventListener("visibilitychange", () => !document.hidden && session.link?.folder !== false && render());
+addEventListener("keydown", (event) => {
+  const isTyping = event.target instanceof HTMLInputElement && event.target.type !== "checkbox";
+  if (isTyping || event.ctrlKey || event.metaKey || event.altKey || !main.isConnected || document.querySelector("dialog[open]")) return;
+  const { page, path } = current();
+  if (event.key === "/") search.focus();
+  else if (event.key === "?") showKeys();
+  else if (event.key === "Backspace" && page === "files") location.hash = href("files", parentOf(path).replace(/\/\.snapshots$/, "") || "/");
+  else return;
+  event.preventDefault();
+});
+acceptDrops(() => (main.isConnected ? view?.folder : undefined));
+start();

@@ -1,0 +1,98 @@
+// Creates, lists and revokes share links.
+
+import { forEach } from "./actions.js";
+import { get, post, remove } from "./api.js";
+import { ask, inform } from "./dialogs.js";
+import { button, field, h, pageHead, placeholder, toast } from "./dom.js";
+import { count, date, folderLabel, nameOf, parentOf, subject, typeOf } from "./format.js";
+import { Grid } from "./grid.js";
+import { href } from "./route.js";
+
+/** @typedef {{id: string, path: string | null, name: string, folder: boolean, upload: boolean, password: boolean, expires: number}} Link */
+
+const LIFETIMES = { "1 hour": 1, "1 day": 24, "7 days": 7 * 24, "30 days": 30 * 24, "1 year": 365 * 24 };
+
+/** @param {Link} link */
+const rights = ({ upload, password }) => (upload ? "View and upload" : "View") + (password ? ", with password" : "");
+
+/** @param {Link & {url: string}} link */
+function showAddress(link) {
+  const address = h("input", { readonly: true, value: link.url, "aria-label": "Link" });
+  async function copy() {
+    address.select();
+    await navigator.clipboard.writeText(link.url);
+    toast("Copied the link.");
+  }
+  const note = `It works until ${date(link.expires * 1000)}. Copy it now: the server keeps only a hash, and cannot show it again.`;
+  const line = h("div", { class: "line" }, address, button({ label: "Copy", icon: "copy", style: "primary labelled", run: copy }));
+  inform("Your link is ready", h("p", {}, note), line);
+  address.select();
+}
+
+/** @param {Pick<import("./format.js").Entry, "name" | "path" | "kind">} entry */
+export async function share(entry) {
+  const { path, kind } = entry;
+  const lifetimes = Object.entries(LIFETIMES).map(([label, hours]) => h("option", { value: hours * 3600, selected: label === "7 days" }, label));
+  const lifetime = h("select", {}, ...lifetimes);
+  const password = h("input", { type: "password", minlength: 8, autocomplete: "new-password" });
+  const upload = h("input", { type: "checkbox" });
+  const note =
+    kind === "folder"
+      ? "Anyone with the link can view and download everything in this folder."
+      : "Anyone with the link can view and download this file, until it is deleted or replaced.";
+  /** @type {(Link & {url: string}) | undefined} */
+  let link;
+  await ask({
+    title: `Share ${subject([entry])}`,
+    confirm: "Create link",
+    fields: [
+      h("p", {}, note),
+      field("Expires after", lifetime),
+      field("Password (optional)", password),
+      kind === "folder" && field("Let visitors add files", upload),
+    ],
+    async submit() {
+      const terms = { expires_in: Number(lifetime.value), password: password.value || null, upload: upload.checked };
+      link = await post("links", { path, ...terms });
+    },
+  });
+  if (link) showAddress(link);
+}
+
+/** @param {Link[]} links */
+async function revoke(links) {
+  const title = links.length === 1 ? `Revoke the link to ${subject(links)}?` : `Revoke ${count(links.length, "link")}?`;
+  if (await ask({ title, fields: [h("p", {}, "Visitors lose access at once. Your files stay.")], confirm: "Revoke", danger: true })) {
+    await forEach(links, "Revoking", ({ id }) => remove("links", { id }), (done) => `Revoked ${count(done.length, "link")}.`);
+  }
+}
+
+/**
+ * @param {import("./route.js").Route} _route
+ * @param {AbortSignal} signal
+ * @returns {Promise<import("./route.js").View>}
+ */
+export async function linksPage(_route, signal) {
+  /** @type {{links: Link[]}} */
+  const { links } = await get("links", {}, signal);
+  const place = (/** @type {Link} */ { path }) => (path === null ? "Deleted or replaced" : folderLabel(parentOf(path)));
+  const grid = new Grid({
+    label: "Shared links",
+    place: href("links"),
+    rows: links.map((link) => ({ ...link, name: nameOf(link.path ?? "") || link.name })),
+    columns: [
+      { label: "Folder", text: place, order: place },
+      { label: "Access", text: rights, order: rights },
+      { label: "Expires", text: (link) => date(link.expires * 1000), order: (link) => link.expires },
+    ],
+    key: (link) => link.id,
+    icon: ({ name, folder, path }) => (path === null ? "other" : typeOf({ name, kind: folder ? "folder" : "file" })),
+    href({ path, folder }) {
+      if (path === null) return undefined;
+      return folder ? href("files", path) : href("files", parentOf(path), { preview: nameOf(path) });
+    },
+    actions: (some) => [{ label: "Revoke", icon: "close", key: "Delete", style: "danger labelled", run: () => revoke(some) }],
+    empty: placeholder("link", "No shared links", "Select a file or folder, and choose Share."),
+  });
+  return { title: "Shared links", content: [pageHead("Shared links"), ...grid.content] };
+}

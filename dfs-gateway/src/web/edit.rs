@@ -1,0 +1,83 @@
+//! Creates folders, and moves and deletes entries. Each change is durable when it is acknowledged.
+
+use axum::Json;
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::ListSnapshots;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::error::{Error, Result};
+use super::listing::unless_refused;
+use super::names::{self, At, WebPath, encode};
+use super::scope::Scope;
+use crate::state::if_exists;
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Folder {
+    path: WebPath,
+    /// Also create missing parents, and accept an existing folder.
+    #[serde(default)]
+    parents: bool,
+}
+
+pub(super) async fn create_folder(
+    scope: Scope,
+    Json(Folder { path, parents }): Json<Folder>,
+) -> Result<Json<Value>> {
+    scope.check_upload(&path)?;
+    if parents { scope.fs().create_dir_all(&*path).await } else { scope.fs().create_dir(&*path).await }?;
+    scope.fs().sync_dir(names::split(&path)?.0).await?;
+    Ok(Json(json!({ "path": path })))
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Move {
+    from: WebPath,
+    to: WebPath,
+    /// If `to` exists, choose a free name instead of failing.
+    #[serde(default)]
+    keep_both: bool,
+}
+
+/// Never overwrites.
+pub(super) async fn rename(
+    scope: Scope,
+    Json(Move { from, to, keep_both }): Json<Move>,
+) -> Result<Json<Value>> {
+    let (fs, from_dir, to_dir) = (scope.fs(), names::split(&from)?.0, names::split(&to)?.0);
+    if to_dir.starts_with(&*from) {
+        return Err(Error::invalid(format!("cannot move {} into itself", from.display())));
+    }
+    let mut target = to.to_path_buf();
+    if keep_both && if_exists(fs.symlink_metadata(&target).await)?.is_some() {
+        target = names::free_variant(fs, &to, None).await?;
+    }
+    fs.rename_noreplace(&*from, &target).await?;
+    fs.sync_dir(to_dir).await?;
+    if from_dir != to_dir {
+        fs.sync_dir(from_dir).await?;
+    }
+    Ok(Json(json!({ "path": encode(target) })))
+}
+
+/// Deletes a file, a symlink, or a folder with its contents.
+pub(super) async fn delete(scope: Scope, Json(At { path }): Json<At>) -> Result<Json<Value>> {
+    let (fs, dir) = (scope.fs(), names::split(&path)?.0);
+    let found = fs.symlink_metadata(&*path).await?;
+    if found.is_dir() {
+        // Both would otherwise be refused only after the folder has been emptied.
+        fs.access(dir, 2 | 1).await?;
+        let snapshots = scope.call(&ListSnapshots { dir: Ino(found.ino()), recursive: true, from: 0 }).await;
+        if unless_refused(snapshots)?.is_some_and(|list| !list.snapshots.is_empty()) {
+            return Err(Error::conflict(format!(
+                "cannot delete {}: it has snapshots; delete those first",
+                path.display()
+            )));
+        }
+        fs.remove_dir_all(&*path).await?;
+    } else {
+        fs.remove_file(&*path).await?;
+    }
+    fs.sync_dir(dir).await?;
+    Ok(Json(json!({})))
+}

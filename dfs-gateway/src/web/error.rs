@@ -1,0 +1,170 @@
+//! The API's errors: a status, a stable code for programs, and a message for people.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use axum::Json;
+use axum::http::header::RETRY_AFTER;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use dfs_client::fs;
+use serde_json::json;
+
+use crate::gateway::Busy;
+use crate::password::Throttled;
+use crate::transfer::ReceiveError;
+use crate::{accounts, shares, staging, state, tools};
+
+pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct Error {
+    status: StatusCode,
+    code: &'static str,
+    message: String,
+    retry_after: Option<Duration>,
+}
+
+impl Error {
+    pub(super) fn new(status: StatusCode, code: &'static str, message: impl Display) -> Error {
+        let retry_after = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(Duration::from_secs(1));
+        Error { status, code, message: message.to_string(), retry_after }
+    }
+
+    pub(super) fn invalid(message: impl Display) -> Error {
+        Error::new(StatusCode::BAD_REQUEST, "invalid", message)
+    }
+
+    pub(super) fn denied(message: impl Display) -> Error {
+        Error::new(StatusCode::FORBIDDEN, "denied", message)
+    }
+
+    pub(super) fn not_found(message: impl Display) -> Error {
+        Error::new(StatusCode::NOT_FOUND, "not-found", message)
+    }
+
+    pub(super) fn conflict(message: impl Display) -> Error {
+        Error::new(StatusCode::CONFLICT, "conflict", message)
+    }
+
+    pub(super) fn too_large(message: impl Display) -> Error {
+        Error::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", message)
+    }
+
+    /// A temporary failure, after which clients repeat the request.
+    pub(super) fn unavailable(message: impl Display) -> Error {
+        Error::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
+    }
+
+    pub(super) fn of_errno(errno: i32, message: impl Display) -> Error {
+        match errno {
+            libc::ENOENT => Error::not_found(message),
+            libc::EACCES | libc::EPERM | libc::EROFS => Error::denied(message),
+            libc::EEXIST => Error::new(StatusCode::CONFLICT, "exists", message),
+            libc::ENOTDIR | libc::EISDIR | libc::ENOTEMPTY | libc::EBUSY | libc::EXDEV | libc::ELOOP => {
+                Error::conflict(message)
+            }
+            libc::ESTALE | libc::EMLINK => Error::conflict(message),
+            libc::EINVAL | libc::ENAMETOOLONG | libc::EOPNOTSUPP | libc::ENXIO => Error::invalid(message),
+            libc::EFBIG | libc::E2BIG => Error::too_large(message),
+            libc::EDQUOT | libc::ENOSPC => Error::new(StatusCode::INSUFFICIENT_STORAGE, "no-space", message),
+            libc::EIO => Error::new(StatusCode::INTERNAL_SERVER_ERROR, "failed", message),
+            _ => Error::unavailable(message),
+        }
+    }
+
+    /// Returns whether the cluster has failed, as opposed to refusing this request.
+    pub(super) fn is_outage(&self) -> bool {
+        self.status.is_server_error()
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        let body = Json(json!({ "code": self.code, "message": self.message }));
+        let mut response = (self.status, body).into_response();
+        if let Some(wait) = self.retry_after {
+            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(wait.as_secs().max(1)));
+        }
+        response
+    }
+}
+
+impl From<fs::Error> for Error {
+    fn from(error: fs::Error) -> Error {
+        Error::of_errno(error.errno(), error)
+    }
+}
+
+impl From<tools::Error> for Error {
+    fn from(error: tools::Error) -> Error {
+        Error::of_errno(error.errno(), error)
+    }
+}
+
+/// Keeps the paths of the state directory out of the response.
+impl From<state::Error> for Error {
+    fn from(error: state::Error) -> Error {
+        log::warn!("{error}");
+        match error {
+            state::Error::Cluster(error) if matches!(error.errno(), libc::ENOSPC | libc::EDQUOT) => {
+                Error::of_errno(error.errno(), "the storage cluster is full; ask an administrator")
+            }
+            _ => Error::unavailable("the storage cluster is unavailable; try again shortly"),
+        }
+    }
+}
+
+impl From<accounts::Error> for Error {
+    fn from(error: accounts::Error) -> Error {
+        match error {
+            accounts::Error::State(error) => error.into(),
+            error => Error::denied(error),
+        }
+    }
+}
+
+impl From<staging::Error> for Error {
+    fn from(error: staging::Error) -> Error {
+        match error {
+            staging::Error::State(error) => error.into(),
+            staging::Error::NoSpace { .. } => Error::of_errno(libc::EDQUOT, error),
+            staging::Error::TooMany => Error::conflict(error),
+        }
+    }
+}
+
+impl From<shares::Error> for Error {
+    fn from(error: shares::Error) -> Error {
+        match error {
+            shares::Error::State(error) => error.into(),
+            shares::Error::Target(error) => error.into(),
+            shares::Error::Invalid(_) => Error::invalid(error),
+            shares::Error::TooMany => Error::conflict(error),
+        }
+    }
+}
+
+impl From<ReceiveError<axum::Error>> for Error {
+    fn from(error: ReceiveError<axum::Error>) -> Error {
+        match error {
+            ReceiveError::Body(_) => Error::invalid(error),
+            ReceiveError::TooLarge(_) => Error::too_large(error),
+            ReceiveError::File(error) => error.into(),
+        }
+    }
+}
+
+impl From<Busy> for Error {
+    fn from(busy: Busy) -> Error {
+        Error::unavailable(busy)
+    }
+}
+
+impl From<Throttled> for Error {
+    fn from(Throttled(wait): Throttled) -> Error {
+        let message = format!("too many attempts; try again in {} s", wait.as_secs().max(1));
+        Error { retry_after: Some(wait), ..Error::new(StatusCode::TOO_MANY_REQUESTS, "throttled", message) }
+    }
+}

@@ -1,0 +1,201 @@
+//! Describes files: one entry, a directory, the matches of a search, and the free space.
+//!
+//! A directory is streamed unsorted, and the application sorts it. The gateway therefore keeps no listing in memory.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::Query;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::IntoResponse;
+use dfs_client::fs::{DirEntry, Metadata, ReadDir};
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::ListTrash;
+use futures_util::{StreamExt, stream};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::error::{Error, Result};
+use super::names::{At, WebPath, encode};
+use super::scope::Scope;
+use crate::transfer;
+
+/// The most entries in a listing. Browsers cannot scroll through many more rows.
+const LIST_MAX: usize = 250_000;
+/// Entries in one piece of a listing.
+const BATCH: usize = 512;
+const MATCHES_MAX: usize = 500;
+const SEARCHED_MAX: usize = 500_000;
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
+/// The most bytes in the paths of directories that wait to be searched.
+const SEARCH_QUEUE_MAX: usize = 4 << 20;
+
+#[derive(Debug, Serialize)]
+pub(super) struct Entry {
+    name: String,
+    /// `file`, `folder` or `other`. A symlink has the kind of its target.
+    kind: &'static str,
+    size: u64,
+    /// Milliseconds since 1970.
+    modified: i64,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    symlink: bool,
+    /// Only in the matches of a search.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path: Option<String>,
+}
+
+impl Entry {
+    /// Without attributes, the entry is of the kind `other`.
+    fn new(name: String, found: Option<&Metadata>) -> Entry {
+        let (kind, size) = match found {
+            Some(found) if found.is_file() => ("file", found.len()),
+            Some(found) if found.is_dir() => ("folder", 0),
+            _ => ("other", 0),
+        };
+        let modified = found.and_then(|it| i64::try_from(transfer::nanos(it.modified()) / 1_000_000).ok());
+        Entry { name, kind, size, modified: modified.unwrap_or(0), symlink: false, path: None }
+    }
+
+    async fn of(scope: &Scope, dir: &Path, entry: &DirEntry) -> Result<Entry> {
+        let (name, symlink) = (entry.file_name(), entry.file_type().is_symlink());
+        let found = if symlink {
+            scope.stat(&dir.join(&name)).await
+        } else {
+            entry.metadata().await.map_err(Error::from)
+        };
+        Ok(Entry { symlink, ..Entry::new(encode(name), unless_refused(found)?.as_ref()) })
+    }
+}
+
+/// Maps the errors that concern only one file to `None`.
+pub(super) fn unless_refused<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if !error.is_outage() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+pub(super) async fn stat(scope: Scope, Query(At { path }): Query<At>) -> Result<Json<Entry>> {
+    let found = scope.stat(&path).await?;
+    Ok(Json(Entry::new(encode(path.file_name().unwrap_or_default()), Some(&found))))
+}
+
+/// A listing that is being sent.
+struct Listing {
+    scope: Scope,
+    path: WebPath,
+    entries: ReadDir,
+    sent: usize,
+}
+
+impl Listing {
+    /// Returns the next piece of the JSON text, and the listing unless that piece is the last.
+    async fn next(mut self) -> Result<(Vec<u8>, Option<Listing>)> {
+        let mut text = Vec::new();
+        for _ in 0..BATCH {
+            let entry = self.entries.next_entry().await?;
+            let Some(entry) = entry.as_ref().filter(|_| self.sent < LIST_MAX) else {
+                text.extend(format!("],\"truncated\":{}}}", entry.is_some()).bytes());
+                return Ok((text, None));
+            };
+            if self.scope.hides(&entry.file_name()) {
+                continue;
+            }
+            if self.sent > 0 {
+                text.push(b',');
+            }
+            let entry = Entry::of(&self.scope, &self.path, entry).await?;
+            serde_json::to_writer(&mut text, &entry).expect("an entry has only strings and numbers");
+            self.sent += 1;
+        }
+        Ok((text, Some(self)))
+    }
+}
+
+pub(super) async fn list(scope: Scope, Query(At { path }): Query<At>) -> Result<impl IntoResponse> {
+    let snapshot = Ino(scope.stat(&path).await?.ino()).is_in_snapshot();
+    let entries = scope.read_dir(&path).await?;
+    let writable = !snapshot
+        && scope.may_upload()
+        && unless_refused(scope.fs().access(&*path, 2 | 1).await.map_err(Error::from))?.is_some();
+    let head = format!("{{\"writable\":{writable},\"snapshot\":{snapshot},\"entries\":[").into_bytes();
+    let rest = stream::try_unfold(Some(Listing { scope, path, entries, sent: 0 }), |listing| async {
+        match listing {
+            Some(listing) => listing.next().await.map(Some),
+            None => Ok(None),
+        }
+    });
+    Ok(([(CONTENT_TYPE, "application/json")], Body::from_stream(stream::iter([Ok(head)]).chain(rest))))
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Search {
+    path: WebPath,
+    q: String,
+}
+
+/// Finds the names that contain every word, whatever their case, nearest first. Follows no symlink.
+pub(super) async fn search(scope: Scope, Query(Search { path, q }): Query<Search>) -> Result<Json<Value>> {
+    let words: Vec<String> = q.split_whitespace().map(str::to_lowercase).collect();
+    if words.is_empty() || q.len() > dfs_proto::units::NAME_MAX {
+        return Err(Error::invalid("a search needs a word, and at most 255 bytes"));
+    }
+    let deadline = Instant::now() + SEARCH_TIME_MAX;
+    let (mut matches, mut searched, mut truncated) = (Vec::new(), 0, false);
+    let (mut queue, mut queued) = (VecDeque::from([path.to_path_buf()]), path.as_os_str().len());
+    'search: while let Some(dir) = queue.pop_front() {
+        queued -= dir.as_os_str().len();
+        if Instant::now() > deadline {
+            truncated = true;
+            break;
+        }
+        let opened = scope.read_dir(&dir).await;
+        let opened = if dir == *path { Some(opened?) } else { unless_refused(opened)? };
+        let Some(mut entries) = opened else { continue };
+        while let Some(entry) = entries.next_entry().await? {
+            let (name, is_dir) = (entry.file_name(), entry.file_type().is_dir());
+            let lower = name.to_string_lossy().to_lowercase();
+            let is_match = !scope.hides(&name) && words.iter().all(|word| lower.contains(word));
+            searched += 1;
+            if searched > SEARCHED_MAX
+                || (is_match && matches.len() == MATCHES_MAX)
+                || Instant::now() > deadline
+            {
+                truncated = true;
+                break 'search;
+            }
+            if is_match {
+                let path = Some(encode(dir.join(&name)));
+                matches.push(Entry { path, ..Entry::of(&scope, &dir, &entry).await? });
+            }
+            if is_dir && queued < SEARCH_QUEUE_MAX {
+                let below = dir.join(&name);
+                queued += below.as_os_str().len();
+                queue.push_back(below);
+            } else {
+                truncated |= is_dir;
+            }
+        }
+    }
+    Ok(Json(json!({ "entries": matches, "truncated": truncated })))
+}
+
+/// Returns for how many seconds the trash keeps deletions in a directory, or 0 if it is off.
+pub(super) async fn retention(scope: &Scope, dir: &Path) -> Result<u64> {
+    let dir = Ino(scope.stat(dir).await?.ino());
+    Ok(scope.call(&ListTrash { dir, rest: Vec::new(), from: u64::MAX }).await?.keep_s)
+}
+
+pub(super) async fn space(scope: Scope, Query(At { path }): Query<At>) -> Result<Json<Value>> {
+    let available = scope.fs().space(&*path).await?.available_bytes();
+    let usage = unless_refused(scope.fs().xattr(&*path, "dfs.usage").await.map_err(Error::from))?.flatten();
+    let usage = String::from_utf8(usage.unwrap_or_default()).unwrap_or_default();
+    let used = usage.split_whitespace().find_map(|field| field.strip_prefix("bytes=")?.parse::<u64>().ok());
+    let trash_keep = unless_refused(retention(&scope, &path).await)?;
+    Ok(Json(json!({ "used": used, "available": available, "trash_keep": trash_keep })))
+}

@@ -1,0 +1,228 @@
+//! Uploads in parts, which survive a lost connection, a closed page and a restart of the gateway.
+//!
+//! A part is a file in the staging area that is named by its number. It appears atomically, once it is durable.
+//! Completion copies the parts into an unnamed file and publishes that.
+
+use std::collections::HashSet;
+use std::sync::{Mutex, PoisonError};
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::Query;
+use dfs_client::fs::{self, PublishOptions};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::error::{Error, Result};
+use super::scope::Scope;
+use super::upload::{Conflict, Target};
+use crate::staging::Staged;
+use crate::state::{self, names};
+use crate::transfer;
+
+const KIND: &str = "web";
+/// The part size of files up to [`SMALL_FILE_MAX`]. An interruption loses at most one part.
+const SMALL_PART: u64 = 8 << 20;
+/// Larger files have parts of whole chunks, which completion can share instead of copying.
+const SMALL_FILE_MAX: u64 = 1 << 30;
+const PARTS_MAX: u64 = 10_000;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Info {
+    target: Target,
+    size: u64,
+    part_size: u64,
+    /// The digest of the link through which a visitor started it.
+    link: Option<String>,
+}
+
+impl Info {
+    fn parts(&self) -> u64 {
+        self.size.div_ceil(self.part_size)
+    }
+
+    fn len_of(&self, part: u64) -> u64 {
+        self.part_size.min(self.size - part * self.part_size)
+    }
+}
+
+fn part_size(size: u64, chunk_size: u64) -> u64 {
+    if size <= SMALL_FILE_MAX { SMALL_PART } else { size.div_ceil(PARTS_MAX).next_multiple_of(chunk_size) }
+}
+
+/// The uploads that this gateway is completing. A client that has lost its connection must not start a second copy.
+#[derive(Debug, Default)]
+pub(super) struct Completions(Mutex<HashSet<String>>);
+
+struct Completion<'a>(&'a Completions, &'a str);
+
+impl Completions {
+    fn begin<'a>(&'a self, id: &'a str) -> Result<Completion<'a>> {
+        if !self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id.to_owned()) {
+            return Err(Error::unavailable("the upload is being completed"));
+        }
+        Ok(Completion(self, id))
+    }
+}
+
+impl Drop for Completion<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).remove(self.1);
+    }
+}
+
+fn link_of(scope: &Scope) -> Option<String> {
+    scope.visit.as_ref().map(|visit| visit.stored.digest.clone())
+}
+
+fn no_upload() -> Error {
+    Error::not_found("the upload has been completed or cancelled, or has expired")
+}
+
+/// Converts an error about a part. Its message would name the state directory.
+fn staging_error(error: fs::Error) -> Error {
+    if error.errno() == libc::ENOENT { no_upload() } else { state::Error::from(error).into() }
+}
+
+async fn find(scope: &Scope, id: &str) -> Result<Staged<Info>> {
+    let upload = scope.gateway().staging.get::<Info>(&scope.user, KIND, id).await?;
+    upload.filter(|upload| upload.info.link == link_of(scope)).ok_or_else(no_upload)
+}
+
+/// Returns the numbers of the stored parts, in order.
+async fn stored_parts(scope: &Scope, upload: &Staged<Info>) -> Result<Vec<u64>> {
+    let names = names(scope.gateway().staging.fs(), &upload.dir).await.map_err(staging_error)?;
+    let mut parts: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
+    parts.sort_unstable();
+    Ok(parts)
+}
+
+async fn describe(scope: &Scope, upload: &Staged<Info>) -> Result<Value> {
+    let Info { target, size, part_size, .. } = &upload.info;
+    Ok(json!({
+        "id": upload.id, "path": target.path, "modified": target.modified, "conflict": target.conflict,
+        "size": size, "part_size": part_size, "parts": stored_parts(scope, upload).await?,
+    }))
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Start {
+    #[serde(flatten)]
+    target: Target,
+    size: u64,
+}
+
+pub(super) async fn start(scope: Scope, Json(Start { target, size }): Json<Start>) -> Result<Json<Value>> {
+    let staging = &scope.gateway().staging;
+    // Refuses now what completion would refuse.
+    let (file, path) = target.open(&scope, size).await?;
+    file.close().await?;
+    staging.check_space(&scope.user, &path, size).await?;
+    let info =
+        Info { target, size, part_size: part_size(size, scope.fs().chunk_size()), link: link_of(&scope) };
+    let upload = staging.create(&scope.user, KIND, info).await?;
+    describe(&scope, &upload).await.map(Json)
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Which {
+    id: String,
+}
+
+pub(super) async fn show(scope: Scope, Query(Which { id }): Query<Which>) -> Result<Json<Value>> {
+    describe(&scope, &find(&scope, &id).await?).await.map(Json)
+}
+
+pub(super) async fn list(scope: Scope) -> Result<Json<Value>> {
+    let mut uploads = Vec::new();
+    for upload in scope.gateway().staging.list(&scope.user, KIND).await? {
+        uploads.push(describe(&scope, &upload).await?);
+    }
+    Ok(Json(json!({ "uploads": uploads })))
+}
+
+pub(super) async fn abort(scope: Scope, Query(Which { id }): Query<Which>) -> Result<Json<Value>> {
+    scope.gateway().staging.remove(&find(&scope, &id).await?).await?;
+    Ok(Json(json!({})))
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Part {
+    id: String,
+    /// Counted from 0.
+    part: u64,
+}
+
+pub(super) async fn put_part(
+    scope: Scope,
+    Query(Part { id, part }): Query<Part>,
+    body: Body,
+) -> Result<Json<Value>> {
+    let (staging, upload) = (&scope.gateway().staging, find(&scope, &id).await?);
+    if part >= upload.info.parts() {
+        return Err(Error::invalid(format!("the upload has {} parts, counted from 0", upload.info.parts())));
+    }
+    let (len, path) = (upload.info.len_of(part), upload.dir.join(part.to_string()));
+    // A repeated part replaces itself, and needs no further space.
+    if !staging.fs().try_exists(&path).await.map_err(staging_error)? {
+        staging.check_space(&scope.user, &upload.info.target.path, len).await?;
+    }
+    let file = staging.fs().create_atomic(&path, 0o600).await.map_err(staging_error)?;
+    let received = match transfer::receive(&file, 0, body.into_data_stream(), len).await {
+        Err(transfer::ReceiveError::File(error)) => return Err(staging_error(error)),
+        result => result?,
+    };
+    if received != len {
+        return Err(Error::invalid(format!("part {part} must have {len} bytes, but has {received}")));
+    }
+    file.publish(&PublishOptions::default()).await.map_err(staging_error)?;
+    file.close().await.map_err(staging_error)?;
+    Ok(Json(json!({})))
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Complete {
+    id: String,
+    /// Overrides the choice that was made at the start.
+    conflict: Option<Conflict>,
+}
+
+pub(super) async fn complete(
+    scope: Scope,
+    Json(Complete { id, conflict }): Json<Complete>,
+) -> Result<Json<Value>> {
+    let _completion = scope.web.completions.begin(&id)?;
+    let (staging, upload) = (&scope.gateway().staging, find(&scope, &id).await?);
+    let (info, stored) = (&upload.info, stored_parts(&scope, &upload).await?);
+    if let Some(missing) = (0..info.parts()).find(|part| stored.binary_search(part).is_err()) {
+        return Err(Error::conflict(format!("part {missing} of the upload is missing; send it first")));
+    }
+    let target = Target { conflict: conflict.unwrap_or(info.target.conflict), ..info.target.clone() };
+    let (file, path) = target.open(&scope, info.size).await?;
+    for part in 0..info.parts() {
+        let source = staging.fs().open(upload.dir.join(part.to_string())).await.map_err(staging_error)?;
+        let len = info.len_of(part);
+        if file.copy_from(&source, 0, part * info.part_size, len).await? != len {
+            return Err(Error::conflict(format!("part {part} of the upload is incomplete; send it again")));
+        }
+    }
+    let published = target.publish(&scope, file, path).await?;
+    if let Err(error) = staging.remove(&upload).await {
+        log::warn!("cannot delete the parts of a completed upload, which will expire: {error}");
+    }
+    Ok(published)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_files_have_a_bounded_number_of_whole_chunks() {
+        let chunk = 64 << 20;
+        assert_eq!(part_size(SMALL_FILE_MAX, chunk), SMALL_PART);
+        assert_eq!(part_size(SMALL_FILE_MAX + 1, chunk), chunk);
+        assert_eq!(part_size(PARTS_MAX * chunk, chunk), chunk);
+        assert_eq!(part_size(PARTS_MAX * chunk + 1, chunk), 2 * chunk);
+    }
+}

@@ -1,0 +1,167 @@
+//! Authenticates a request, and decides which files it reaches.
+//!
+//! A visitor acts as the link's owner, with the shared directory as the root, so neither `..` nor a symlink leads out.
+//! Snapshots are inside that root but are not shared. They are refused by inode number, because a symlink can name them.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use dfs_client::fs::{File, Filesystem, Metadata};
+use dfs_proto::ids::Ino;
+use dfs_proto::request::Request;
+
+use super::error::{Error, Result};
+use super::guard::Site;
+use super::{Web, links, names, session};
+use crate::accounts::{Account, User};
+use crate::gateway::Gateway;
+use crate::server::Peer;
+use crate::shares::Stored;
+
+/// An authenticated request: that of a session, or that of a link's visitor.
+#[derive(Clone, Debug)]
+pub(super) struct Scope {
+    pub(super) web: Arc<Web>,
+    pub(super) user: Arc<User>,
+    pub(super) visit: Option<Arc<Visit>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Visit {
+    pub(super) stored: Stored,
+    /// For a link to a file, the only path that exists. The root is then the file's directory.
+    only: Option<PathBuf>,
+}
+
+impl FromRequestParts<Arc<Web>> for Scope {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, web: &Arc<Web>) -> Result<Scope> {
+        let site = parts.extensions.get::<Site>().expect("the guard adds the site");
+        let scope = match parts.uri.path().strip_prefix("/s/").and_then(|rest| rest.split('/').next()) {
+            Some(token) => {
+                let (stored, owner, path) = links::open(web, token).await?;
+                links::require_unlocked(&stored, &parts.headers)?;
+                Scope::of_visitor(web, stored, &owner, &path).await?
+            }
+            None => {
+                let user = session::require(web, site, &parts.headers).await?;
+                Scope { web: Arc::clone(web), user, visit: None }
+            }
+        };
+        web.gateway.admit(&scope.user, parts.extensions.get::<Peer>().expect("the server adds the peer"))?;
+        Ok(scope)
+    }
+}
+
+impl Scope {
+    async fn of_visitor(web: &Arc<Web>, stored: Stored, owner: &User, path: &Path) -> Result<Scope> {
+        let (root, only) = if stored.link.is_dir {
+            (path, None)
+        } else {
+            let (dir, name) = names::split(path)?;
+            (dir, Some(Path::new("/").join(name)))
+        };
+        let fs = owner.fs.with_root(root).await.map_err(|error| links::hide(error.into()))?;
+        // The path may have come to mean something else since it was found.
+        let target = fs.symlink_metadata(only.as_deref().unwrap_or(Path::new("/"))).await;
+        if target.map_err(|error| links::hide(error.into()))?.ino() != stored.link.ino {
+            return Err(links::gone());
+        }
+        // With an ID of their own, visitors use up neither the owner's request slots nor its unfinished uploads.
+        let account = Account { id: format!("{}.visitors", owner.account.id), ..owner.account.clone() };
+        let (user, visit) = (Arc::new(User { account, fs }), Some(Arc::new(Visit { stored, only })));
+        Ok(Scope { web: Arc::clone(web), user, visit })
+    }
+
+    pub(super) fn gateway(&self) -> &Gateway {
+        &self.web.gateway
+    }
+
+    /// Returns the handle for changes, and for handlers that visitors do not reach. Reads use the methods below.
+    pub(super) fn fs(&self) -> &Filesystem {
+        &self.user.fs
+    }
+
+    /// Sends a tool request as the account's user.
+    pub(super) async fn call<R: Request>(&self, request: &R) -> Result<R::Reply> {
+        assert!(self.visit.is_none(), "no route of a visitor uses the trash or snapshots");
+        Ok(self.gateway().cluster.tools.call(Some(&self.user.account), request).await?)
+    }
+
+    /// Returns the path in the cluster of one in the account's root.
+    pub(super) fn cluster_path(&self, path: &Path) -> PathBuf {
+        Path::new(&self.user.account.root).join(path.strip_prefix("/").unwrap_or(path))
+    }
+
+    pub(super) fn state_dir(&self) -> PathBuf {
+        Path::new("/").join(&self.gateway().config.cluster.state_dir)
+    }
+
+    pub(super) fn may_upload(&self) -> bool {
+        self.visit.as_ref().is_none_or(|visit| visit.stored.link.upload)
+    }
+
+    /// Fails unless the link, if any, allows creating `path`. The filesystem checks the user's permissions.
+    pub(super) fn check_upload(&self, path: &Path) -> Result<()> {
+        if !self.may_upload() {
+            return Err(Error::denied("this link does not allow uploads"));
+        }
+        names::split(path)?;
+        self.check_path(path)
+    }
+
+    /// Returns whether listings leave out an entry of this name.
+    pub(super) fn hides(&self, name: &std::ffi::OsStr) -> bool {
+        self.visit.is_some() && names::is_snapshots_dir(name)
+    }
+
+    fn check_path(&self, path: &Path) -> Result<()> {
+        let only = self.visit.as_ref().and_then(|visit| visit.only.as_deref());
+        if only.is_some_and(|only| only != path) || path.iter().any(|name| self.hides(name)) {
+            return Err(not_shared(path));
+        }
+        Ok(())
+    }
+
+    fn check_inode(&self, path: &Path, found: Metadata) -> Result<Metadata> {
+        let Some(visit) = &self.visit else { return Ok(found) };
+        let is_other_file = visit.only.is_some() && found.ino() != visit.stored.link.ino;
+        if is_other_file || Ino(found.ino()).is_in_snapshot() { Err(not_shared(path)) } else { Ok(found) }
+    }
+
+    /// Returns the attributes of a path. Follows symlinks.
+    pub(super) async fn stat(&self, path: &Path) -> Result<Metadata> {
+        self.check_path(path)?;
+        self.check_inode(path, self.fs().metadata(path).await?)
+    }
+
+    /// Opens a regular file for reading.
+    pub(super) async fn open(&self, path: &Path) -> Result<(File, Metadata)> {
+        self.check_path(path)?;
+        let file = self.fs().open(path).await?;
+        let found = self.check_inode(path, file.metadata().await?)?;
+        if !found.is_file() {
+            return Err(Error::conflict(format!("{} is not a regular file", path.display())));
+        }
+        Ok((file, found))
+    }
+
+    /// Lists a directory. The caller leaves out the names that [`Scope::hides`].
+    pub(super) async fn read_dir(&self, path: &Path) -> Result<dfs_client::fs::ReadDir> {
+        if self.visit.is_none() {
+            return Ok(self.fs().read_dir(path).await?);
+        }
+        self.check_path(path)?;
+        // The handle pins the directory, so the check and the listing concern the same one.
+        let dir = self.fs().with_root(path).await?;
+        self.check_inode(path, dir.metadata("/").await?)?;
+        Ok(dir.read_dir("/").await?)
+    }
+}
+
+fn not_shared(path: &Path) -> Error {
+    Error::not_found(format!("{} is not part of this link", path.display()))
+}

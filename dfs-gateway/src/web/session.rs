@@ -1,0 +1,204 @@
+//! Logs users in and out, and changes their passwords.
+//!
+//! The cookie is `ACCOUNT_ID.TOKEN`, and the session is the record `sessions/ACCOUNT_ID/DIGEST`, so every gateway
+//! accepts it. The record holds a digest of the password hash, so any change of the password ends the session.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header::SET_COOKIE;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::IntoResponse;
+use axum::{Extension, Json};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::Web;
+use super::error::{Error, Result};
+use super::guard::{self, Site};
+use super::scope::Scope;
+use crate::accounts::{Account, Owner, User};
+use crate::gateway::Cluster;
+use crate::server::Peer;
+use crate::state::{self, Collection, is_id, names};
+use crate::{clock, password, secret};
+
+const DIR: &str = "sessions";
+const LIFETIME_S: u64 = 14 * 86_400;
+/// The most sessions of one account. A login ends the oldest beyond that.
+const SESSIONS_MAX: usize = 100;
+const PASSWORD_MIN: usize = 8;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Session {
+    owner: Owner,
+    /// The [`fingerprint`] of the password with which it was opened.
+    password: String,
+    expires: u64,
+}
+
+impl Session {
+    fn is_valid_for(&self, account: &Account) -> bool {
+        clock::unix_now() < self.expires
+            && account.id == self.owner.id
+            && fingerprint(account) == self.password
+    }
+}
+
+fn fingerprint(account: &Account) -> String {
+    secret::digest(account.password.as_deref().unwrap_or_default())
+}
+
+fn sessions(cluster: &Cluster, account_id: &str) -> Collection<Session> {
+    cluster.state.collection(Path::new(DIR).join(account_id))
+}
+
+/// Returns the collection and the ID of the record that the request's cookie names.
+fn record_of(web: &Web, site: &Site, headers: &HeaderMap) -> Option<(Collection<Session>, String)> {
+    let (account_id, token) = guard::cookie(headers, site.session_cookie())?.rsplit_once('.')?;
+    is_id(account_id).then(|| (sessions(&web.gateway.cluster, account_id), secret::digest(token)))
+}
+
+async fn find(web: &Web, site: &Site, headers: &HeaderMap) -> Result<Option<Arc<User>>> {
+    let accounts = &web.gateway.cluster.accounts;
+    let Some((sessions, digest)) = record_of(web, site, headers) else { return Ok(None) };
+    let Some(session) = sessions.get(&digest).await? else { return Ok(None) };
+    let user = accounts.owner(&session.owner).await?;
+    if let Some(user) = user.filter(|user| session.is_valid_for(&user.account)) {
+        return Ok(Some(user));
+    }
+    // The session can be newer than the cached account.
+    match accounts.users.get(&session.owner.name).await?.filter(|account| session.is_valid_for(account)) {
+        Some(account) => Ok(Some(Arc::new(User { fs: accounts.enter(&account).await?, account }))),
+        None => Ok(None),
+    }
+}
+
+/// Returns the user of the request's session.
+pub(super) async fn require(web: &Web, site: &Site, headers: &HeaderMap) -> Result<Arc<User>> {
+    let ended = || Error::new(StatusCode::UNAUTHORIZED, "login", "you are not logged in");
+    find(web, site, headers).await?.ok_or_else(ended)
+}
+
+/// Opens a session, and returns the response that sets its cookie.
+async fn open(cluster: &Cluster, site: &Site, account: &Account) -> Result<impl IntoResponse + use<>> {
+    let sessions = sessions(cluster, &account.id);
+    let digests = names(&cluster.state.fs, &Path::new(DIR).join(&account.id)).await;
+    if digests.map_err(state::Error::from)?.len() >= SESSIONS_MAX {
+        let mut all = sessions.list().await?;
+        all.sort_by_key(|(_, session)| std::cmp::Reverse(session.expires));
+        for (digest, _) in all.iter().skip(SESSIONS_MAX - 1) {
+            sessions.remove(digest).await?;
+        }
+    }
+    let (token, expires) = (secret::token(), clock::unix_now() + LIFETIME_S);
+    let session = Session { owner: account.owner(), password: fingerprint(account), expires };
+    sessions.put(&secret::digest(&token), &session).await?;
+    let cookie = site.set_cookie(site.session_cookie(), &format!("{}.{token}", account.id), "/", LIFETIME_S);
+    Ok(([(SET_COOKIE, cookie)], Json(json!({ "user": account.name }))))
+}
+
+pub(super) async fn show(
+    State(web): State<Arc<Web>>,
+    Extension(site): Extension<Site>,
+    headers: HeaderMap,
+) -> Result<Json<Value>> {
+    let user = find(&web, &site, &headers).await?;
+    Ok(Json(json!({ "user": user.as_ref().map(|user| &user.account.name) })))
+}
+
+/// Returns the account if the password is right.
+async fn verify(web: &Web, peer: &Peer, name: &str, password: &str) -> Result<Option<Account>> {
+    let account = web.gateway.cluster.accounts.users.get(name).await?;
+    let (subject, stored) = (format!("user {name}"), account.as_ref().and_then(|it| it.password.as_deref()));
+    let is_right = web.gateway.passwords.verify(&subject, peer.addr.ip(), password, stored).await?;
+    Ok(account.filter(|_| is_right))
+}
+
+pub(super) fn wrong_password(message: &str) -> Error {
+    Error::new(StatusCode::FORBIDDEN, "wrong-password", message)
+}
+
+#[derive(Deserialize)]
+pub(super) struct Login {
+    name: String,
+    password: String,
+}
+
+pub(super) async fn log_in(
+    State(web): State<Arc<Web>>,
+    Extension(site): Extension<Site>,
+    Extension(peer): Extension<Peer>,
+    Json(login): Json<Login>,
+) -> Result<impl IntoResponse> {
+    let account = verify(&web, &peer, &login.name, &login.password).await?;
+    let account = account.ok_or_else(|| wrong_password("the name or the password is wrong"))?;
+    // Reports an unusable root now, and not on every page.
+    web.gateway.cluster.accounts.enter(&account).await?;
+    open(&web.gateway.cluster, &site, &account).await
+}
+
+pub(super) async fn log_out(
+    State(web): State<Arc<Web>>,
+    Extension(site): Extension<Site>,
+    headers: HeaderMap,
+) -> Result<impl IntoResponse> {
+    if let Some((sessions, digest)) = record_of(&web, &site, &headers) {
+        sessions.remove(&digest).await?;
+    }
+    Ok(([(SET_COOKIE, site.set_cookie(site.session_cookie(), "", "/", 0))], Json(json!({}))))
+}
+
+/// Checks the length of a new password, and hashes it.
+pub(super) async fn hash_new(web: &Web, password: &str) -> Result<String> {
+    if password.chars().count() < PASSWORD_MIN || password.len() > password::LENGTH_MAX {
+        let most = password::LENGTH_MAX;
+        return Err(Error::invalid(format!(
+            "a password needs at least {PASSWORD_MIN} characters and at most {most} bytes"
+        )));
+    }
+    Ok(web.gateway.passwords.hash(password).await?)
+}
+
+#[derive(Deserialize)]
+pub(super) struct Change {
+    current: String,
+    new: String,
+}
+
+/// Ends all of the account's sessions, and gives the caller a new one.
+pub(super) async fn change_password(
+    scope: Scope,
+    Extension(site): Extension<Site>,
+    Extension(peer): Extension<Peer>,
+    Json(change): Json<Change>,
+) -> Result<impl IntoResponse> {
+    let (cluster, name) = (&scope.gateway().cluster, &scope.user.account.name);
+    let verified = verify(&scope.web, &peer, name, &change.current).await?;
+    let verified = verified.ok_or_else(|| wrong_password("the current password is wrong"))?;
+    let hash = hash_new(&scope.web, &change.new).await?;
+    // Hashing takes long, and an administrator may have changed or removed the account meanwhile.
+    let account = cluster.accounts.users.get(name).await?;
+    let account =
+        account.filter(|account| account.id == verified.id && account.password == verified.password);
+    let mut account =
+        account.ok_or_else(|| Error::conflict("the account was changed meanwhile; log in again"))?;
+    account.password = Some(hash);
+    cluster.accounts.users.put(name, &account).await?;
+    open(cluster, &site, &account).await
+}
+
+/// Deletes the sessions that have ended.
+pub(super) async fn expire(cluster: &Cluster) -> Result<(), state::Error> {
+    for account_id in names(&cluster.state.fs, Path::new(DIR)).await? {
+        let sessions = sessions(cluster, &account_id);
+        for (digest, session) in sessions.list().await? {
+            let account = cluster.accounts.users.get(&session.owner.name).await?;
+            if account.is_none_or(|account| !session.is_valid_for(&account)) {
+                sessions.remove(&digest).await?;
+            }
+        }
+    }
+    Ok(())
+}

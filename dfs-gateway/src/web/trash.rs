@@ -1,0 +1,243 @@
+//! Lists, restores and purges deleted files.
+//!
+//! The master checks who owns an entry, but knows nothing of account roots. An ID from a request is therefore used only
+//! after it was found in a listing below the account's root.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::Query;
+use dfs_client::fs::common::errno;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{FileKind, Name};
+use dfs_proto::protect::restore::{Found, Item, Request, Step, plan};
+use dfs_proto::protect::{Cause, ListTrash, PurgeTrash, RestoreTrash, TRASH_BATCH, TrashEntry, Undelete};
+use dfs_proto::status::Status;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::error::{Error, Result};
+use super::names::{self, WebPath, encode};
+use super::scope::Scope;
+use crate::state::if_exists;
+
+/// The most entries that a request holds in memory.
+const ITEMS_MAX: usize = 200_000;
+/// The most rows in a listing.
+const ROWS_MAX: usize = 10_000;
+/// How often a batch is sent while the master defers some of its entries.
+const DEFERRED_MAX: u32 = 100;
+const DEFERRED_PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) fn name_of(name: &OsStr) -> Name {
+    Name::from(name.as_bytes())
+}
+
+/// Reads the user's entries at or below a path, page by page.
+struct Pages<'a> {
+    scope: &'a Scope,
+    path: PathBuf,
+    request: Option<ListTrash>,
+}
+
+impl<'a> Pages<'a> {
+    async fn new(scope: &'a Scope, path: &Path) -> Result<Pages<'a>> {
+        let (dir, rest) =
+            (Ino(scope.stat(Path::new("/")).await?.ino()), path.iter().skip(1).map(name_of).collect());
+        Ok(Pages { scope, path: path.to_owned(), request: Some(ListTrash { dir, rest, from: 0 }) })
+    }
+
+    async fn next(&mut self) -> Result<Option<Vec<Item>>> {
+        let Some(request) = self.request.take() else { return Ok(None) };
+        let (page, state_dir) = (self.scope.call(&request).await?, self.scope.state_dir());
+        self.request = page.next.map(|from| ListTrash { from, ..request });
+        let items = page.entries.into_iter().map(|entry| {
+            let path = self.path.iter().chain(Path::new(OsStr::from_bytes(&entry.path))).collect();
+            Item { path, entry }
+        });
+        Ok(Some(items.filter(|item| !self.scope.cluster_path(&item.path).starts_with(&state_dir)).collect()))
+    }
+}
+
+/// Returns the newest entries at or below a path, oldest first, and whether there are further ones.
+pub(super) async fn fetch(scope: &Scope, path: &Path) -> Result<(Vec<Item>, bool)> {
+    let (mut pages, mut items, mut truncated) = (Pages::new(scope, path).await?, VecDeque::new(), false);
+    while let Some(page) = pages.next().await? {
+        items.extend(page);
+        truncated |= items.len() > ITEMS_MAX;
+        items.drain(..items.len().saturating_sub(ITEMS_MAX));
+    }
+    Ok((items.into(), truncated))
+}
+
+/// Returns whether the entry holds the earlier contents of a file, as opposed to a deleted one.
+fn is_version(entry: &TrashEntry) -> bool {
+    matches!(entry.cause, Cause::Replaced | Cause::Truncated)
+}
+
+pub(super) fn describe(Item { path, entry }: &Item) -> Value {
+    let (kind, size) = match entry.kind {
+        FileKind::File => ("file", entry.size),
+        FileKind::Dir => ("folder", 0),
+        _ => ("other", 0),
+    };
+    json!({
+        "id": entry.id, "path": encode(path), "kind": kind, "size": size,
+        "modified": entry.mtime.sec.saturating_mul(1000).saturating_add(i64::from(entry.mtime.nsec / 1_000_000)),
+        "deleted": entry.deleted.sec, "expires_in": entry.expires_in_s,
+    })
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct List {
+    /// The ID of a deleted folder, whose contents are then listed.
+    within: Option<u64>,
+}
+
+/// Lists deletions, newest first. A deleted folder is one row.
+pub(super) async fn list(scope: Scope, Query(List { within }): Query<List>) -> Result<Json<Value>> {
+    let (mut items, truncated) = fetch(&scope, Path::new("/")).await?;
+    let versions = items.iter().filter(|item| is_version(&item.entry)).count();
+    items.retain(|item| !is_version(&item.entry));
+    let dirs: HashSet<Ino> =
+        items.iter().filter(|it| it.entry.kind == FileKind::Dir).map(|it| it.entry.ino).collect();
+    let folder = within.map(|id| find(&items, id)).transpose()?;
+    let mut rows = items.iter().rev().filter(|item| match folder {
+        Some(folder) => item.entry.parent == folder.entry.ino,
+        None => !dirs.contains(&item.entry.parent),
+    });
+    let entries: Vec<Value> = rows.by_ref().take(ROWS_MAX).map(describe).collect();
+    let (truncated, folder) = (truncated || rows.next().is_some(), folder.map(|folder| encode(&folder.path)));
+    let keep = super::listing::retention(&scope, Path::new("/")).await?;
+    Ok(Json(
+        json!({ "entries": entries, "truncated": truncated, "folder": folder, "versions": versions, "keep": keep }),
+    ))
+}
+
+pub(super) fn find(items: &[Item], id: u64) -> Result<&Item> {
+    let gone = || Error::not_found("the item is no longer in the trash");
+    items.iter().find(|item| item.entry.id == id).ok_or_else(gone)
+}
+
+/// An entry. Its path limits the search for it.
+#[derive(Debug, Deserialize)]
+pub(super) struct Which {
+    pub(super) id: u64,
+    pub(super) path: WebPath,
+}
+
+/// Sends one batch, and returns the result of each entry.
+pub(super) async fn undelete(scope: &Scope, entries: Vec<Undelete>) -> Result<Vec<Status>> {
+    let (request, mut attempts) = (RestoreTrash { entries }, 1);
+    loop {
+        let results = scope.call(&request).await?.results;
+        if !results.contains(&Status::Recovering) || attempts == DEFERRED_MAX {
+            return Ok(results);
+        }
+        attempts += 1;
+        tokio::time::sleep(DEFERRED_PAUSE).await;
+    }
+}
+
+pub(super) fn restore_error(path: &Path, status: Status) -> Error {
+    Error::of_errno(errno(status), format!("cannot restore {}: {}", path.display(), status.text()))
+}
+
+/// Restores an entry with its contents and its missing parents. If its name is taken, it gets another.
+pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>) -> Result<Json<Value>> {
+    let fs = scope.fs();
+    // The nearest existing directory, and the path below it at which the restore begins.
+    let (mut existing, mut top) = (names::split(&path)?.0, &*path);
+    while if_exists(fs.metadata(existing).await)?.is_none() {
+        (existing, top) = (names::split(existing)?.0, existing);
+    }
+    let (items, truncated) = fetch(&scope, top).await?;
+    if truncated {
+        let message = format!("cannot restore more than {ITEMS_MAX} items here; `dfs trash restore` can");
+        return Err(Error::too_large(message));
+    }
+    if find(&items, id)?.path != *path {
+        return Err(Error::conflict("the item's folder has moved; reload the trash"));
+    }
+    let mut to = path.to_path_buf();
+    if if_exists(fs.symlink_metadata(&to).await)?.is_some() {
+        to = names::free_variant(fs, &path, Some("restored")).await?;
+    }
+    // Nothing exists below a free name, and the master never overwrites.
+    let plan =
+        plan(&items, &Request { path: &path, id: Some(id), to: Some(&to), existing }, |_| Found::Nothing);
+    let mut dirs = HashMap::from([(existing.to_owned(), Ino(fs.metadata(existing).await?.ino()))]);
+    let (mut batch, mut results) = (Vec::new(), Vec::new());
+    for step in &plan.steps {
+        match step {
+            Step::MakeDir { at, .. } => {
+                results.extend(undelete(&scope, std::mem::take(&mut batch)).await?);
+                fs.create_dir_all(at).await?;
+                dirs.insert(at.clone(), Ino(fs.metadata(at).await?.ino()));
+            }
+            Step::Restore { item: Item { entry, .. }, to } => {
+                let (dir, name) = names::split(to)?;
+                let parent = *dirs.get(dir).ok_or_else(|| restore_error(to, Status::NotFound))?;
+                batch.push(Undelete { id: entry.id, ino: entry.ino, parent, name: name_of(name) });
+                dirs.extend((entry.kind == FileKind::Dir).then(|| (to.clone(), entry.ino)));
+            }
+        }
+        if batch.len() == TRASH_BATCH {
+            results.extend(undelete(&scope, std::mem::take(&mut batch)).await?);
+        }
+    }
+    results.extend(undelete(&scope, batch).await?);
+    let failed = results.iter().filter(|status| **status != Status::Ok).count() + plan.skipped.len();
+    if failed > 0 && if_exists(fs.symlink_metadata(&to).await)?.is_none() {
+        let first = results.iter().copied().find(|status| *status != Status::Ok);
+        return Err(restore_error(&path, first.unwrap_or(Status::NotFound)));
+    }
+    Ok(Json(json!({ "path": encode(to), "skipped": failed })))
+}
+
+async fn purge_items(scope: &Scope, items: impl Iterator<Item = &Item>) -> Result<()> {
+    let ids: Vec<u64> = items.map(|item| item.entry.id).collect();
+    for ids in ids.chunks(TRASH_BATCH) {
+        scope.call(&PurgeTrash { ids: ids.to_vec() }).await?;
+    }
+    Ok(())
+}
+
+/// Deletes an entry permanently, with its contents and with the earlier versions of the deleted file.
+pub(super) async fn purge(scope: Scope, Json(Which { id, path }): Json<Which>) -> Result<Json<Value>> {
+    let (items, truncated) = fetch(&scope, &path).await?;
+    if truncated {
+        let message = format!("cannot purge more than {ITEMS_MAX} items here; empty the trash instead");
+        return Err(Error::too_large(message));
+    }
+    let top = find(&items, id)?;
+    let is_same_name = |item: &Item| item.path == top.path && item.entry.parent == top.entry.parent;
+    // Versions from before the previous deletion of this name belong to another file.
+    let previous = items.iter().rfind(|it| it.entry.id < id && is_same_name(it) && !is_version(&it.entry));
+    let history = previous.map_or(0, |item| item.entry.id + 1)..id;
+    let (mut dirs, mut doomed) = (HashSet::new(), Vec::new());
+    // A directory is deleted after its contents, so this order finds it first.
+    for item in items.iter().rev() {
+        let is_history = !is_version(&top.entry) && is_same_name(item) && history.contains(&item.entry.id);
+        if item.entry.id == id || is_history || dirs.contains(&item.entry.parent) {
+            dirs.insert(item.entry.ino);
+            doomed.push(item);
+        }
+    }
+    doomed.reverse();
+    purge_items(&scope, doomed.into_iter()).await?;
+    Ok(Json(json!({})))
+}
+
+/// Deletes all entries permanently, including earlier versions.
+pub(super) async fn empty(scope: Scope) -> Result<Json<Value>> {
+    let mut pages = Pages::new(&scope, Path::new("/")).await?;
+    while let Some(page) = pages.next().await? {
+        purge_items(&scope, page.iter()).await?;
+    }
+    Ok(Json(json!({})))
+}
