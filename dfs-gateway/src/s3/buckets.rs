@@ -1,0 +1,149 @@
+//! Buckets: the directories in an account's root whose names are valid bucket names.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use dfs_client::fs::Metadata;
+use s3s::dto;
+
+use super::dirs;
+use super::error::{Error, Result, ensure, error, if_present, is_missing};
+use super::multipart;
+use super::object::timestamp;
+use super::service::Call;
+use crate::accounts::User;
+
+/// The most buckets in one response.
+const PAGE_MAX: usize = 10_000;
+
+fn path(bucket: &str) -> String {
+    format!("/{bucket}")
+}
+
+fn missing(bucket: &str) -> Error {
+    error!(NoSuchBucket, "the bucket {bucket} does not exist")
+}
+
+/// Returns a bucket's directory, or fails with `NoSuchBucket`.
+pub(super) async fn check(user: &User, bucket: &str) -> Result<Metadata> {
+    if_present(user.fs.metadata(path(bucket)).await)?.filter(Metadata::is_dir).ok_or_else(|| missing(bucket))
+}
+
+/// Makes this gateway's changes durable, or fails with `NoSuchBucket`. The master's log is one sequence, so the sync of
+/// one directory covers all.
+pub(super) async fn sync(user: &User, bucket: &str) -> Result<()> {
+    if_present(user.fs.sync_dir(path(bucket)).await)?.ok_or_else(|| missing(bucket))
+}
+
+/// Returns the account as the owner of everything that it sees.
+pub(super) fn owner(user: &User) -> dto::Owner {
+    dto::Owner { display_name: Some(user.account.name.clone()), id: Some(user.account.name.clone()) }
+}
+
+pub(super) async fn list(call: &Call<'_>, input: dto::ListBucketsInput) -> Result<dto::ListBucketsOutput> {
+    let max = input.max_buckets.map_or(PAGE_MAX, |max| usize::try_from(max).unwrap_or(0));
+    ensure!((1..=PAGE_MAX).contains(&max), InvalidArgument, "max-buckets must be 1 to {PAGE_MAX}");
+    let (prefix, after) =
+        (input.prefix.as_deref().unwrap_or_default(), input.continuation_token.unwrap_or_default());
+    let (mut entries, mut found, mut is_truncated) =
+        (call.user.fs.read_dir("/").await?, BTreeMap::new(), false);
+    while let Some(entry) = entries.next_entry().await? {
+        let Ok(name) = entry.file_name().into_string() else { continue };
+        if !s3s::path::check_bucket_name(&name) || !name.starts_with(prefix) || name <= after {
+            continue;
+        }
+        let is_symlink = entry.file_type().is_symlink();
+        match if is_symlink { call.user.fs.metadata(entry.path()).await } else { entry.metadata().await } {
+            Ok(dir) if dir.is_dir() => drop(found.insert(name, dir.created())),
+            Err(error) if !is_missing(&error) && error.errno() != libc::EACCES => return Err(error.into()),
+            _ => {}
+        }
+        if found.len() > max {
+            is_truncated = found.pop_last().is_some();
+        }
+    }
+    let continuation_token = found.keys().next_back().filter(|_| is_truncated).cloned();
+    let buckets = found.into_iter().map(|(name, created)| dto::Bucket {
+        name: Some(name),
+        creation_date: Some(timestamp(created)),
+        bucket_region: None,
+    });
+    let owner = Some(owner(&call.user));
+    Ok(dto::ListBucketsOutput {
+        buckets: Some(buckets.collect()),
+        continuation_token,
+        owner,
+        prefix: input.prefix,
+    })
+}
+
+pub(super) async fn create(
+    call: &Call<'_>,
+    input: dto::CreateBucketInput,
+) -> Result<dto::CreateBucketOutput> {
+    ensure!(
+        input
+            .create_bucket_configuration
+            .is_none_or(|given| given.bucket.is_none() && given.location.is_none()),
+        NotImplemented,
+        "directory buckets are not supported"
+    );
+    let (fs, bucket) = (&call.user.fs, &input.bucket);
+    match fs.create_dir(path(bucket)).await {
+        Err(error) if error.errno() == libc::EEXIST => Err(match check(&call.user, bucket).await {
+            Ok(_) => error!(BucketAlreadyOwnedByYou, "the bucket {bucket} already exists"),
+            Err(_) => {
+                error!(BucketAlreadyExists, "the name {bucket} is taken by something that is not a directory")
+            }
+        }),
+        result => {
+            result?;
+            fs.sync_dir("/").await?;
+            Ok(dto::CreateBucketOutput { location: Some(path(bucket)) })
+        }
+    }
+}
+
+pub(super) async fn head(call: &Call<'_>, input: dto::HeadBucketInput) -> Result<dto::HeadBucketOutput> {
+    check(&call.user, &input.bucket).await?;
+    // A bucket is in every region, so no client is sent elsewhere.
+    Ok(dto::HeadBucketOutput { bucket_region: call.region.clone(), ..Default::default() })
+}
+
+pub(super) async fn location(
+    call: &Call<'_>,
+    input: dto::GetBucketLocationInput,
+) -> Result<dto::GetBucketLocationOutput> {
+    check(&call.user, &input.bucket).await?;
+    let region = call.region.clone().filter(|region| region != "us-east-1");
+    Ok(dto::GetBucketLocationOutput { location_constraint: region.map(Into::into) })
+}
+
+pub(super) async fn delete(
+    call: &Call<'_>,
+    input: dto::DeleteBucketInput,
+) -> Result<dto::DeleteBucketOutput> {
+    let (fs, bucket, dir) = (&call.user.fs, &input.bucket, path(&input.bucket));
+    check(&call.user, bucket).await?;
+    let mut result = fs.remove_dir(&dir).await;
+    if result.as_ref().is_err_and(|error| error.errno() == libc::ENOTEMPTY)
+        && dirs::remove_leftovers(call, Path::new(&dir)).await.unwrap_or(false)
+    {
+        result = fs.remove_dir(&dir).await;
+    }
+    match result.as_ref().map_err(|error| error.errno()) {
+        Err(libc::ENOTEMPTY) => {
+            return Err(error!(BucketNotEmpty, "the directory of bucket {bucket} is not empty"));
+        }
+        Err(libc::ENOTDIR) => {
+            return Err(error!(InvalidRequest, "{bucket} is a symlink; remove it on a mount"));
+        }
+        Err(libc::ENOENT) => return Err(missing(bucket)),
+        _ => result?,
+    }
+    fs.sync_dir("/").await?;
+    for upload in multipart::uploads_in(call, bucket).await? {
+        call.service.gateway.staging.remove(&upload).await?;
+    }
+    Ok(dto::DeleteBucketOutput::default())
+}

@@ -1,0 +1,163 @@
+//! `CopyObject` and `UploadPartCopy`. Chunk servers share or copy the data; the gateway reads it only to hash it.
+
+use std::ops::Range;
+
+use dfs_client::fs::File;
+use dfs_proto::units::IO_MAX;
+use s3s::dto::{self, CopySource};
+
+use super::checksum::{Algorithm, Checksum, Digests, Hasher, with_checksum};
+use super::conditions::{self, Outcome};
+use super::error::{Error, Result, ensure, error};
+use super::location::Location;
+use super::multipart::{NewPart, find_upload};
+use super::object::{Object, timestamp};
+use super::record::Headers;
+use super::service::Call;
+use super::supported;
+use super::write::{self, Draft};
+use crate::{clock, transfer};
+
+pub(super) async fn object(call: &Call<'_>, input: dto::CopyObjectInput) -> Result<dto::CopyObjectOutput> {
+    let location = Location::new(&input.bucket, &input.key)?;
+    let (bucket, key) = source_name(&input.copy_source)?;
+    let source = open_source(call, bucket, key).await?;
+    let algorithm = Algorithm::requested(&call.headers);
+    let headers = match input.metadata_directive.as_ref().map_or("COPY", |directive| directive.as_str()) {
+        "REPLACE" => Headers::of_request(&call.headers)?,
+        "COPY" => {
+            ensure!(
+                (bucket, key) != (location.bucket, location.key)
+                    || algorithm.is_some()
+                    || input.storage_class.is_some(),
+                InvalidRequest,
+                "copying an object to itself changes nothing; use the metadata directive REPLACE"
+            );
+            source.headers.clone()
+        }
+        other => {
+            return Err(error!(InvalidArgument, "the metadata directive {other:?} is not COPY or REPLACE"));
+        }
+    };
+    let (len, mut content) = (source.len(), source.content.clone());
+    call.check_size(len)?;
+    let (etag, modified) = if location.is_marker() {
+        ensure!(
+            len == 0,
+            InvalidArgument,
+            "a key that ends with a slash is a directory, and cannot have data"
+        );
+        (write::put_marker(call, &location, headers).await?, clock::now())
+    } else {
+        write::check_early(call, &location).await?;
+        let draft = Draft::new(call, &location).await?;
+        copy(&source, 0..len, &draft.file).await?;
+        let is_known =
+            content.checksum.as_ref().is_some_and(|sum| Some(sum.algorithm) == algorithm && sum.parts == 0);
+        if algorithm.is_some() && !is_known {
+            content = hash(&source, 0..len, algorithm).await?.into();
+        }
+        check_unchanged(&source).await?;
+        let published = draft.publish(len, content.clone(), headers).await?;
+        (content.etag(&published), published.modified())
+    };
+    let result = dto::CopyObjectResult {
+        e_tag: Some(etag),
+        last_modified: Some(timestamp(modified)),
+        checksum_type: content.checksum.as_ref().map(Checksum::kind),
+        ..Default::default()
+    };
+    let result = with_checksum!(result, content.checksum.as_ref());
+    Ok(dto::CopyObjectOutput { copy_object_result: Some(result), ..Default::default() })
+}
+
+pub(super) async fn part(
+    call: &Call<'_>,
+    input: dto::UploadPartCopyInput,
+) -> Result<dto::UploadPartCopyOutput> {
+    let upload = find_upload(call, &input.bucket, &input.key, &input.upload_id).await?;
+    let (bucket, key) = source_name(&input.copy_source)?;
+    let source = open_source(call, bucket, key).await?;
+    let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
+        None => 0..source.len(),
+        Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < source.len() => first..last + 1,
+        Some(_) => {
+            let len = source.len();
+            return Err(error!(
+                InvalidArgument,
+                "the source range must be bytes=FIRST-LAST within {len} bytes"
+            ));
+        }
+    };
+    let part = NewPart::new(call, &upload, input.part_number, range.end - range.start).await?;
+    let hashed = hash(&source, range.clone(), upload.info.algorithm);
+    let ((), digests) = tokio::try_join!(copy(&source, range, &part.file), hashed)?;
+    check_unchanged(&source).await?;
+    let part = part.publish(digests).await?;
+    let result = dto::CopyPartResult {
+        e_tag: Some(part.etag()),
+        last_modified: Some(timestamp(part.metadata.modified())),
+        ..Default::default()
+    };
+    let result = with_checksum!(result, part.content.checksum.as_ref());
+    Ok(dto::UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() })
+}
+
+fn source_name(source: &CopySource) -> Result<(&str, &str)> {
+    let CopySource::Bucket { bucket, key, version_id } = source else {
+        return Err(error!(NotImplemented, "access points and outposts are not supported"));
+    };
+    supported::check_version(version_id.as_deref())?;
+    Ok((bucket, key))
+}
+
+async fn open_source(call: &Call<'_>, bucket: &str, key: &str) -> Result<Object> {
+    let source = Object::open(&call.user, bucket, key).await?;
+    let outcome =
+        conditions::evaluate(&call.headers, "x-amz-copy-source-", &source.etag(), source.modified());
+    ensure!(
+        outcome == Outcome::Passed,
+        PreconditionFailed,
+        "the source does not meet the request's conditions"
+    );
+    Ok(source)
+}
+
+fn changed() -> Error {
+    error!(ServiceUnavailable, "the source was modified during the copy; retry").retry_later()
+}
+
+/// Fails if the source was written in place, so that no copy mixes two versions.
+async fn check_unchanged(source: &Object) -> Result<()> {
+    match &source.file {
+        Some(file) if transfer::version(&file.metadata().await?) != transfer::version(&source.metadata) => {
+            Err(changed())
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn copy(source: &Object, range: Range<u64>, target: &File) -> Result<()> {
+    let len = range.end - range.start;
+    match &source.file {
+        Some(file) if len > 0 && target.copy_from(file, range.start, 0, len).await? != len => Err(changed()),
+        _ => Ok(()),
+    }
+}
+
+async fn hash(source: &Object, mut range: Range<u64>, algorithm: Option<Algorithm>) -> Result<Digests> {
+    let mut hasher = Hasher::new(algorithm);
+    if let Some(file) = &source.file {
+        file.limit_read_ahead(range.end);
+        while !range.is_empty() {
+            let len = usize::try_from((range.end - range.start).min(IO_MAX.into())).unwrap_or(usize::MAX);
+            let piece = file.read_bytes_at(len, range.start).await?;
+            if piece.is_empty() {
+                return Err(changed());
+            }
+            hasher.update(&piece);
+            range.start += piece.len() as u64;
+        }
+    }
+    Ok(hasher.finish())
+}

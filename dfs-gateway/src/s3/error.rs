@@ -1,0 +1,178 @@
+//! S3 errors, and their mapping from errnos and from the errors of the gateway's core.
+
+use axum::body::Body;
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use dfs_client::fs;
+use s3s::{S3Error, S3ErrorCode};
+
+use crate::gateway::Busy;
+use crate::{accounts, staging, state};
+
+pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// An [`S3Error`] into which `?` can convert other errors.
+#[derive(Debug)]
+pub(super) struct Error(S3Error);
+
+/// Builds an [`Error`] from the name of its code and a format string.
+macro_rules! error {
+    ($code:ident, $($message:tt)+) => {
+        $crate::s3::error::Error::new(s3s::S3ErrorCode::$code, format!($($message)+))
+    };
+}
+
+/// Returns an [`Error`] unless the condition holds.
+macro_rules! ensure {
+    ($condition:expr, $($error:tt)+) => {
+        let holds: bool = $condition;
+        if !holds {
+            return Err($crate::s3::error::error!($($error)+));
+        }
+    };
+}
+
+pub(super) use {ensure, error};
+
+impl Error {
+    pub(super) fn new(code: S3ErrorCode, message: String) -> Error {
+        Error(S3Error::with_message(code, message))
+    }
+
+    /// Builds an error with a code that `s3s` does not know.
+    pub(super) fn custom(code: &'static str, status: StatusCode, message: String) -> Error {
+        let mut error = S3Error::with_message(S3ErrorCode::Custom(code.into()), message);
+        error.set_status_code(status);
+        Error(error)
+    }
+
+    /// Reports a key that needs a file where there is a directory, or the reverse.
+    pub(super) fn key_conflict(cause: impl std::fmt::Display) -> Error {
+        let message = format!("{cause}; keys are paths, so one name cannot be both a file and a directory");
+        Error::custom("KeyConflict", StatusCode::CONFLICT, message)
+    }
+
+    pub(super) fn with_headers(mut self, mut headers: HeaderMap) -> Error {
+        // s3s replaces all of its own headers.
+        if self.0.status_code() != Some(StatusCode::NOT_MODIFIED) {
+            headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+        }
+        self.0.set_headers(headers);
+        self
+    }
+
+    /// Asks the client to repeat the request.
+    pub(super) fn retry_later(self) -> Error {
+        self.with_headers(HeaderMap::from_iter([(RETRY_AFTER, HeaderValue::from_static("1"))]))
+    }
+
+    pub(super) fn code(&self) -> &S3ErrorCode {
+        self.0.code()
+    }
+
+    pub(super) fn message(&self) -> &str {
+        self.0.message().unwrap_or_default()
+    }
+
+    pub(super) fn into_response(self) -> Response {
+        match self.0.to_http_response() {
+            Ok(response) => response.map(Body::new),
+            Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+        }
+    }
+
+    fn from_errno(errno: i32, message: String) -> Error {
+        match errno {
+            libc::EACCES | libc::EPERM | libc::EROFS => error!(AccessDenied, "{message}"),
+            libc::ENOENT => error!(NoSuchKey, "{message}"),
+            libc::EISDIR | libc::ENOTDIR | libc::EEXIST | libc::ELOOP => Error::key_conflict(message),
+            libc::ENAMETOOLONG => error!(KeyTooLongError, "{message}"),
+            libc::EFBIG => error!(EntityTooLarge, "{message}"),
+            libc::EINVAL | libc::EMLINK => error!(InvalidRequest, "{message}"),
+            libc::EDQUOT => Error::custom("QuotaExceeded", StatusCode::FORBIDDEN, message),
+            libc::ENOSPC => Error::custom("InsufficientStorage", StatusCode::INSUFFICIENT_STORAGE, message),
+            libc::ETIMEDOUT | libc::ENOTCONN | libc::ESTALE | libc::EAGAIN | libc::EBUSY | libc::EINTR => {
+                error!(ServiceUnavailable, "{message}; retry shortly").retry_later()
+            }
+            _ => {
+                log::warn!("S3 request failed: {message}");
+                error!(InternalError, "{message}")
+            }
+        }
+    }
+}
+
+impl From<Error> for S3Error {
+    fn from(error: Error) -> S3Error {
+        error.0
+    }
+}
+
+impl From<fs::Error> for Error {
+    fn from(error: fs::Error) -> Error {
+        Error::from_errno(error.errno(), error.to_string())
+    }
+}
+
+impl From<std::io::Error> for Error {
+    fn from(error: std::io::Error) -> Error {
+        match error.downcast::<fs::Error>() {
+            Ok(error) => error.into(),
+            Err(error) => Error::from_errno(libc::EAGAIN, error.to_string()),
+        }
+    }
+}
+
+impl From<state::Error> for Error {
+    fn from(error: state::Error) -> Error {
+        match error {
+            state::Error::Cluster(error) if matches!(error.errno(), libc::ENOSPC | libc::EDQUOT) => {
+                Error::from_errno(error.errno(), "there is no space for unfinished uploads".to_owned())
+            }
+            // The message can name an access key, and the request may be unauthenticated.
+            error => {
+                log::warn!("S3 request failed: {error}");
+                Error::from_errno(libc::EAGAIN, "the gateway cannot access its state".to_owned())
+            }
+        }
+    }
+}
+
+impl From<accounts::Error> for Error {
+    fn from(error: accounts::Error) -> Error {
+        match error {
+            accounts::Error::State(error) => error.into(),
+            accounts::Error::Root { .. } => error!(AccessDenied, "{error}"),
+        }
+    }
+}
+
+impl From<staging::Error> for Error {
+    fn from(error: staging::Error) -> Error {
+        match error {
+            staging::Error::State(error) => error.into(),
+            staging::Error::TooMany => error!(InvalidRequest, "{error}"),
+            staging::Error::NoSpace { .. } => Error::from_errno(libc::EDQUOT, error.to_string()),
+        }
+    }
+}
+
+impl From<Busy> for Error {
+    fn from(busy: Busy) -> Error {
+        error!(SlowDown, "{busy}").retry_later()
+    }
+}
+
+/// Returns whether a failure means that the path names nothing.
+pub(super) fn is_missing(error: &fs::Error) -> bool {
+    matches!(error.errno(), libc::ENOENT | libc::ENOTDIR | libc::ELOOP)
+}
+
+/// Maps the failures of [`is_missing`] to `None`.
+pub(super) fn if_present<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
+    match result {
+        Err(error) if is_missing(&error) => Ok(None),
+        result => result.map(Some),
+    }
+}

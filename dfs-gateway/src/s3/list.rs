@@ -1,0 +1,150 @@
+//! `ListObjects` and `ListObjectsV2`, and the paging and encoding that they share with the multipart listings.
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use s3s::dto::{self, EncodingType, ObjectStorageClass};
+
+use super::buckets;
+use super::checksum::Checksum;
+use super::error::{Result, ensure, error};
+use super::object::{signed, size, timestamp};
+use super::record::Content;
+use super::service::Call;
+use super::sorted::{Entry, Kind};
+use super::walk::{self, Selection};
+use crate::secret;
+
+/// The most keys, uploads or parts in one response.
+const PAGE_MAX: u16 = 1000;
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'*');
+
+pub(super) fn page_size(requested: Option<i32>) -> Result<u16> {
+    ensure!(requested.is_none_or(|max| max >= 0), InvalidArgument, "the page size must not be negative");
+    Ok(requested.and_then(|max| u16::try_from(max).ok()).map_or(PAGE_MAX, |max| max.min(PAGE_MAX)))
+}
+
+/// How a response writes keys. XML cannot hold every character.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Encoding {
+    is_url: bool,
+}
+
+impl Encoding {
+    pub(super) const URL: Encoding = Encoding { is_url: true };
+
+    pub(super) fn new(requested: Option<&EncodingType>) -> Result<Encoding> {
+        ensure!(
+            requested.is_none_or(|name| name.as_str() == "url"),
+            InvalidArgument,
+            "encoding-type must be url"
+        );
+        Ok(Encoding { is_url: requested.is_some() })
+    }
+
+    pub(super) fn apply(self, key: &str) -> String {
+        if self.is_url { utf8_percent_encode(key, ESCAPED).to_string() } else { key.to_owned() }
+    }
+
+    /// Encodes a parameter that the response repeats unless it is empty.
+    pub(super) fn optional(self, key: Option<&str>) -> Option<String> {
+        key.filter(|key| !key.is_empty()).map(|key| self.apply(key))
+    }
+
+    pub(super) fn prefixes(self, prefixes: &[String]) -> Vec<dto::CommonPrefix> {
+        prefixes.iter().map(|prefix| dto::CommonPrefix { prefix: Some(self.apply(prefix)) }).collect()
+    }
+}
+
+fn objects(listed: Vec<(String, Entry)>, encoding: Encoding, owner: Option<&dto::Owner>) -> Vec<dto::Object> {
+    let describe = |(key, entry): (String, Entry)| {
+        let content = if let Kind::File(content) = entry.kind { content } else { Content::empty() };
+        dto::Object {
+            key: Some(encoding.apply(&key)),
+            size: Some(signed(size(&entry.metadata))),
+            last_modified: Some(timestamp(entry.metadata.modified())),
+            e_tag: Some(content.etag(&entry.metadata)),
+            checksum_algorithm: content.checksum.as_ref().map(|checksum| vec![checksum.algorithm.dto()]),
+            checksum_type: content.checksum.as_ref().map(Checksum::kind),
+            storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
+            owner: owner.cloned(),
+            restore_status: None,
+        }
+    };
+    listed.into_iter().map(describe).collect()
+}
+
+pub(super) async fn v1(call: &Call<'_>, input: dto::ListObjectsInput) -> Result<dto::ListObjectsOutput> {
+    let (encoding, max) = (Encoding::new(input.encoding_type.as_ref())?, page_size(input.max_keys)?);
+    let (prefix, marker) = (input.prefix.unwrap_or_default(), input.marker.unwrap_or_default());
+    let selection = Selection {
+        bucket: &input.bucket,
+        prefix: &prefix,
+        delimiter: input.delimiter.as_deref().unwrap_or_default(),
+        after: marker.clone(),
+        max: max.into(),
+        listing: None,
+        continues: !marker.is_empty(),
+    };
+    let page = walk::page(call, selection).await?;
+    Ok(dto::ListObjectsOutput {
+        name: Some(input.bucket),
+        prefix: Some(encoding.apply(&prefix)),
+        marker: Some(encoding.apply(&marker)),
+        delimiter: encoding.optional(input.delimiter.as_deref()),
+        max_keys: Some(max.into()),
+        is_truncated: Some(page.next.is_some()),
+        next_marker: encoding.optional(page.next.as_deref()),
+        contents: Some(objects(page.objects, encoding, Some(&buckets::owner(&call.user)))),
+        common_prefixes: Some(encoding.prefixes(&page.prefixes)),
+        encoding_type: input.encoding_type,
+        ..Default::default()
+    })
+}
+
+pub(super) async fn v2(call: &Call<'_>, input: dto::ListObjectsV2Input) -> Result<dto::ListObjectsV2Output> {
+    let (encoding, max) = (Encoding::new(input.encoding_type.as_ref())?, page_size(input.max_keys)?);
+    let token = input.continuation_token.as_deref().filter(|token| !token.is_empty());
+    let (listing, after) = match token {
+        Some(token) => {
+            parse_token(token).ok_or_else(|| error!(InvalidArgument, "the continuation token is invalid"))?
+        }
+        None => (secret::random(), input.start_after.clone().unwrap_or_default()),
+    };
+    let prefix = input.prefix.unwrap_or_default();
+    let selection = Selection {
+        bucket: &input.bucket,
+        prefix: &prefix,
+        delimiter: input.delimiter.as_deref().unwrap_or_default(),
+        after,
+        max: max.into(),
+        listing: Some(listing),
+        continues: token.is_some(),
+    };
+    let page = walk::page(call, selection).await?;
+    let owner = (input.fetch_owner == Some(true)).then(|| buckets::owner(&call.user));
+    Ok(dto::ListObjectsV2Output {
+        name: Some(input.bucket),
+        prefix: Some(encoding.apply(&prefix)),
+        start_after: encoding.optional(input.start_after.as_deref()),
+        delimiter: encoding.optional(input.delimiter.as_deref()),
+        max_keys: Some(max.into()),
+        key_count: i32::try_from(page.objects.len() + page.prefixes.len()).ok(),
+        is_truncated: Some(page.next.is_some()),
+        continuation_token: input.continuation_token,
+        next_continuation_token: page
+            .next
+            .map(|next| BASE64_URL_SAFE_NO_PAD.encode([&listing, next.as_bytes()].concat())),
+        contents: Some(objects(page.objects, encoding, owner.as_ref())),
+        common_prefixes: Some(encoding.prefixes(&page.prefixes)),
+        encoding_type: input.encoding_type,
+        ..Default::default()
+    })
+}
+
+/// A token holds the listing's random ID and its position, so any gateway can continue it.
+fn parse_token(token: &str) -> Option<([u8; 8], String)> {
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).ok()?;
+    let (listing, after) = bytes.split_first_chunk()?;
+    Some((*listing, str::from_utf8(after).ok()?.to_owned()))
+}

@@ -1,0 +1,292 @@
+//! Multipart uploads up to their completion: creating, listing and aborting them, and storing their parts.
+//!
+//! A part is a file in the upload's staging directory. Its name is its number, and its record holds its digests.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use dfs_client::fs::{self, Condition, File, Metadata};
+use s3s::dto::{self, ChecksumType, ETag, StorageClass};
+use serde::{Deserialize, Serialize};
+
+use super::buckets;
+use super::checksum::{Algorithm, Digests, checksum_type, with_checksum};
+use super::error::{Error, Result, ensure, error};
+use super::list::{Encoding, page_size};
+use super::location::Location;
+use super::object::{signed, timestamp};
+use super::payload::Payload;
+use super::record::{Content, Headers, Record, XATTR};
+use super::service::Call;
+use super::walk::common_prefix;
+use super::write::{Draft, recorded};
+use crate::clock;
+use crate::staging::Staged;
+
+const KIND: &str = "s3";
+const PARTS_MAX: u16 = 10_000;
+const PART_SIZE_MAX: u64 = 5 << 30;
+
+/// The record of an upload.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Info {
+    bucket: String,
+    key: String,
+    initiated: SystemTime,
+    pub(super) headers: Headers,
+    pub(super) algorithm: Option<Algorithm>,
+    /// The object gets a checksum of its parts' checksums, not one of its data.
+    pub(super) is_composite: bool,
+}
+
+impl Info {
+    pub(super) fn checksum_type(&self) -> Option<ChecksumType> {
+        self.algorithm.map(|_| checksum_type(self.is_composite))
+    }
+}
+
+pub(super) type Upload = Staged<Info>;
+
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) metadata: Metadata,
+    pub(super) content: Content,
+}
+
+impl Part {
+    pub(super) fn etag(&self) -> ETag {
+        self.content.etag(&self.metadata)
+    }
+}
+
+pub(super) fn part_number(number: i32) -> Result<u16> {
+    let number = u16::try_from(number).ok().filter(|number| (1..=PARTS_MAX).contains(number));
+    number.ok_or_else(|| error!(InvalidArgument, "a part number must be 1 to {PARTS_MAX}"))
+}
+
+pub(super) fn part_path(upload: &Upload, number: u16) -> PathBuf {
+    upload.dir.join(number.to_string())
+}
+
+fn no_upload() -> Error {
+    error!(NoSuchUpload, "the upload does not exist; it may have been completed or aborted, or have expired")
+}
+
+/// Converts an error in an upload's directory.
+pub(super) fn staging_error(error: fs::Error) -> Error {
+    if error.errno() == libc::ENOENT { no_upload() } else { crate::state::Error::from(error).into() }
+}
+
+pub(super) async fn find_upload(call: &Call<'_>, bucket: &str, key: &str, id: &str) -> Result<Upload> {
+    let upload = call.service.gateway.staging.get::<Info>(&call.user, KIND, id).await?;
+    upload.filter(|upload| upload.info.bucket == bucket && upload.info.key == key).ok_or_else(no_upload)
+}
+
+/// Returns the account's uploads to a bucket, oldest first.
+pub(super) async fn uploads_in(call: &Call<'_>, bucket: &str) -> Result<Vec<Upload>> {
+    let mut uploads = call.service.gateway.staging.list::<Info>(&call.user, KIND).await?;
+    uploads.retain(|upload| upload.info.bucket == bucket);
+    Ok(uploads)
+}
+
+pub(super) async fn parts(call: &Call<'_>, upload: &Upload) -> Result<BTreeMap<u16, Part>> {
+    let read = async {
+        let mut entries = call.service.gateway.staging.fs().read_dir_with_xattr(&upload.dir, XATTR).await?;
+        let mut parts = BTreeMap::new();
+        while let Some(entry) = entries.next_entry().await? {
+            let Some(number) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
+                continue;
+            };
+            let metadata = entry.metadata().await?;
+            if let Some((content, _)) = Record::of_file(entry.xattr(), &metadata) {
+                parts.insert(number, Part { metadata, content });
+            }
+        }
+        Ok(parts)
+    };
+    read.await.map_err(staging_error)
+}
+
+/// A part that is being written. It replaces the part with its number atomically.
+pub(super) struct NewPart {
+    pub(super) file: File,
+    len: u64,
+}
+
+impl NewPart {
+    pub(super) async fn new(call: &Call<'_>, upload: &Upload, number: i32, len: u64) -> Result<NewPart> {
+        let (staging, path) = (&call.service.gateway.staging, part_path(upload, part_number(number)?));
+        ensure!(len <= PART_SIZE_MAX, EntityTooLarge, "a part must not exceed {PART_SIZE_MAX} bytes");
+        call.check_size(len)?;
+        staging
+            .check_space(&call.user, Location::new(&upload.info.bucket, &upload.info.key)?.path(), len)
+            .await?;
+        Ok(NewPart { file: staging.fs().create_atomic(path, 0o600).await.map_err(staging_error)?, len })
+    }
+
+    pub(super) async fn publish(self, digests: Digests) -> Result<Part> {
+        let content = Content::from(digests);
+        let options = recorded(self.len, content.clone(), Headers::default(), Condition::Any);
+        Ok(Part { metadata: self.file.publish(&options).await.map_err(staging_error)?, content })
+    }
+}
+
+pub(super) async fn create(
+    call: &Call<'_>,
+    input: dto::CreateMultipartUploadInput,
+) -> Result<dto::CreateMultipartUploadOutput> {
+    let location = Location::new(&input.bucket, &input.key)?;
+    ensure!(
+        !location.is_marker(),
+        InvalidArgument,
+        "a key that ends with a slash is a directory, and cannot have parts"
+    );
+    let (headers, algorithm) = (Headers::of_request(&call.headers)?, Algorithm::requested(&call.headers));
+    let is_composite = match (input.checksum_type.as_ref().map(ChecksumType::as_str), algorithm) {
+        (None, algorithm) => algorithm != Some(Algorithm::Crc64Nvme),
+        (Some(ChecksumType::COMPOSITE), Some(algorithm)) if algorithm != Algorithm::Crc64Nvme => true,
+        (Some(ChecksumType::FULL_OBJECT), Some(algorithm)) if algorithm.crc().is_some() => false,
+        (Some(kind), _) => {
+            return Err(error!(InvalidRequest, "the checksum type {kind} needs another algorithm"));
+        }
+    };
+    buckets::check(&call.user, &input.bucket).await?;
+    // Parts are written as root, so the user's right to the key is checked here, and again at completion.
+    drop(Draft::new(call, &location).await?);
+    let (bucket, key) = (input.bucket, input.key);
+    let info = Info { bucket, key, initiated: clock::now(), headers, algorithm, is_composite };
+    let Upload { id, info, .. } = call.service.gateway.staging.create(&call.user, KIND, info).await?;
+    Ok(dto::CreateMultipartUploadOutput {
+        checksum_algorithm: algorithm.map(Algorithm::dto),
+        checksum_type: info.checksum_type(),
+        bucket: Some(info.bucket),
+        key: Some(info.key),
+        upload_id: Some(id),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn put_part(call: &Call<'_>, input: dto::UploadPartInput) -> Result<dto::UploadPartOutput> {
+    let mut payload = Payload::new(call, input.body)?;
+    let upload = find_upload(call, &input.bucket, &input.key, &input.upload_id).await?;
+    if let Some(algorithm) = upload.info.algorithm {
+        let sent = *payload.claims.algorithm.get_or_insert(algorithm);
+        ensure!(
+            sent == algorithm,
+            InvalidRequest,
+            "the upload uses {}, not {}",
+            algorithm.name(),
+            sent.name()
+        );
+    }
+    let part = NewPart::new(call, &upload, input.part_number, payload.len).await?;
+    let digests = payload.write_to(&part.file).await?;
+    let part = part.publish(digests).await?;
+    let output = dto::UploadPartOutput { e_tag: Some(part.etag()), ..Default::default() };
+    Ok(with_checksum!(output, part.content.checksum.as_ref()))
+}
+
+pub(super) async fn abort(
+    call: &Call<'_>,
+    input: dto::AbortMultipartUploadInput,
+) -> Result<dto::AbortMultipartUploadOutput> {
+    let (staging, upload) =
+        (&call.service.gateway.staging, find_upload(call, &input.bucket, &input.key, &input.upload_id));
+    staging.remove(&upload.await?).await?;
+    staging.fs().sync_dir("/").await.map_err(staging_error)?;
+    Ok(dto::AbortMultipartUploadOutput::default())
+}
+
+fn initiator(call: &Call<'_>) -> dto::Initiator {
+    let dto::Owner { display_name, id } = buckets::owner(&call.user);
+    dto::Initiator { display_name, id }
+}
+
+pub(super) async fn list_parts(call: &Call<'_>, input: dto::ListPartsInput) -> Result<dto::ListPartsOutput> {
+    let (max, after) = (page_size(input.max_parts)?, input.part_number_marker.unwrap_or(0));
+    let upload = find_upload(call, &input.bucket, &input.key, &input.upload_id).await?;
+    let mut rest = parts(call, &upload).await?.into_iter().filter(|(number, _)| i32::from(*number) > after);
+    let describe = |(number, part): (u16, Part)| {
+        let output = dto::Part {
+            part_number: Some(number.into()),
+            size: Some(signed(part.metadata.len())),
+            e_tag: Some(part.etag()),
+            last_modified: Some(timestamp(part.metadata.modified())),
+            ..Default::default()
+        };
+        with_checksum!(output, part.content.checksum.as_ref())
+    };
+    let page: Vec<_> = rest.by_ref().take(max.into()).map(describe).collect();
+    Ok(dto::ListPartsOutput {
+        bucket: Some(input.bucket),
+        key: Some(input.key),
+        upload_id: Some(input.upload_id),
+        checksum_algorithm: upload.info.algorithm.map(Algorithm::dto),
+        checksum_type: upload.info.checksum_type(),
+        initiator: Some(initiator(call)),
+        owner: Some(buckets::owner(&call.user)),
+        storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
+        max_parts: Some(max.into()),
+        part_number_marker: Some(after),
+        is_truncated: Some(max > 0 && rest.next().is_some()),
+        next_part_number_marker: page.last().and_then(|part| part.part_number),
+        parts: Some(page),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn list_uploads(
+    call: &Call<'_>,
+    input: dto::ListMultipartUploadsInput,
+) -> Result<dto::ListMultipartUploadsOutput> {
+    let (encoding, max) = (Encoding::new(input.encoding_type.as_ref())?, page_size(input.max_uploads)?);
+    let [prefix, delimiter, key_marker, id_marker] =
+        [&input.prefix, &input.delimiter, &input.key_marker, &input.upload_id_marker]
+            .map(|parameter| parameter.as_deref().unwrap_or_default());
+    buckets::check(&call.user, &input.bucket).await?;
+    let all = uploads_in(call, &input.bucket).await?;
+    // By key or common prefix, and upload ID. A common prefix has no upload.
+    let mut sorted = BTreeMap::new();
+    for upload in all.iter().filter(|upload| upload.info.key.starts_with(prefix)) {
+        let (position, upload) = match common_prefix(&upload.info.key, prefix, delimiter) {
+            Some(common) => ((common, ""), None),
+            None => ((upload.info.key.as_str(), upload.id.as_str()), Some(upload)),
+        };
+        if position > (key_marker, id_marker) && (position.0 > key_marker || !id_marker.is_empty()) {
+            sorted.insert(position, upload);
+        }
+    }
+    let last = sorted.keys().take(max.into()).next_back().filter(|_| sorted.len() > max.into());
+    let (mut uploads, mut prefixes) = (Vec::new(), Vec::new());
+    for ((name, _), upload) in sorted.iter().take(max.into()) {
+        match upload {
+            None => prefixes.push((*name).to_owned()),
+            Some(upload) => uploads.push(dto::MultipartUpload {
+                key: Some(encoding.apply(name)),
+                upload_id: Some(upload.id.clone()),
+                initiated: Some(timestamp(upload.info.initiated)),
+                initiator: Some(initiator(call)),
+                owner: Some(buckets::owner(&call.user)),
+                storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
+                checksum_algorithm: upload.info.algorithm.map(Algorithm::dto),
+                checksum_type: upload.info.checksum_type(),
+            }),
+        }
+    }
+    Ok(dto::ListMultipartUploadsOutput {
+        bucket: Some(input.bucket.clone()),
+        prefix: Some(encoding.apply(prefix)),
+        delimiter: encoding.optional(Some(delimiter)),
+        key_marker: Some(encoding.apply(key_marker)),
+        upload_id_marker: Some(id_marker.to_owned()),
+        max_uploads: Some(max.into()),
+        is_truncated: Some(last.is_some()),
+        next_key_marker: last.map(|(key, _)| encoding.apply(key)),
+        next_upload_id_marker: last.map(|(_, id)| (*id).to_owned()),
+        uploads: Some(uploads),
+        common_prefixes: Some(encoding.prefixes(&prefixes)),
+        encoding_type: input.encoding_type.clone(),
+        ..Default::default()
+    })
+}

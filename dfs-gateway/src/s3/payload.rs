@@ -1,0 +1,142 @@
+//! Receives the data of an object or part, and verifies its length and digests.
+
+use std::fmt::Display;
+
+use axum::http::StatusCode;
+use bytes::Bytes;
+use dfs_client::fs::File;
+use futures_util::{Stream, StreamExt, TryStreamExt};
+use s3s::dto::StreamingBlob;
+use s3s::stream::ByteStream;
+use s3s::{StdError, TrailingHeaders};
+use tokio::sync::mpsc;
+
+use super::checksum::{Algorithm, Claims, Digests, Hasher};
+use super::error::{Error, Result, ensure, error};
+use super::guard::header;
+use super::service::Call;
+use crate::transfer::{self, ReceiveError};
+
+/// Above this size, an upload is worth checking in advance and hashing in a task of its own.
+const SMALL_MAX: u64 = 1 << 20;
+/// The most pieces that wait to be hashed.
+const HASH_QUEUE_MAX: usize = 4;
+
+pub(super) fn incomplete(cause: impl Display) -> Error {
+    error!(IncompleteBody, "cannot receive the whole body: {cause}")
+}
+
+pub(super) fn sha256_mismatch() -> Error {
+    let message = "the body does not match x-amz-content-sha256".to_owned();
+    Error::custom("XAmzContentSHA256Mismatch", StatusCode::BAD_REQUEST, message)
+}
+
+/// Classifies an error of the body by its text, because `s3s` does not export its types.
+fn body_error(cause: StdError) -> Error {
+    match cause.to_string() {
+        text if text.ends_with("Sha256Mismatch") => sha256_mismatch(),
+        text if text.ends_with("SignatureMismatch") => {
+            error!(SignatureDoesNotMatch, "a chunk has a wrong signature")
+        }
+        text => incomplete(text),
+    }
+}
+
+/// A request's body that has not been read yet.
+pub(super) struct Payload {
+    body: StreamingBlob,
+    pub(super) len: u64,
+    pub(super) claims: Claims,
+    trailers: Option<TrailingHeaders>,
+}
+
+impl Payload {
+    pub(super) fn new(call: &Call<'_>, body: Option<StreamingBlob>) -> Result<Payload> {
+        let body = body.unwrap_or_else(|| s3s::Body::empty().into());
+        let len = body.remaining_length().exact();
+        let len =
+            len.ok_or_else(|| error!(MissingContentLength, "the header Content-Length is required"))? as u64;
+        call.check_size(len)?;
+        // Otherwise the framing would be stored as data.
+        let is_framed =
+            header(&call.headers, "content-encoding").is_some_and(|names| names.contains("aws-chunked"));
+        ensure!(
+            !is_framed || call.trailers.is_some(),
+            InvalidRequest,
+            "an aws-chunked body needs a STREAMING value in x-amz-content-sha256"
+        );
+        Ok(Payload { body, len, claims: Claims::of(&call.headers)?, trailers: call.trailers.clone() })
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.len > SMALL_MAX
+    }
+
+    /// Writes the body to a file, which must not be published unless this succeeds.
+    pub(super) async fn write_to(self, file: &File) -> Result<Digests> {
+        let (is_large, algorithm) = (self.is_large(), self.claims.algorithm);
+        let body = self.body.map_err(body_error);
+        let digests = if is_large {
+            write_and_hash_concurrently(file, body, self.len, algorithm).await?
+        } else {
+            let mut hasher = Hasher::new(algorithm);
+            write(file, body.inspect_ok(|piece| hasher.update(piece)), self.len).await?;
+            hasher.finish()
+        };
+        self.claims.verify(&digests, self.trailers.and_then(|trailers| trailers.take()))?;
+        Ok(digests)
+    }
+
+    /// Verifies the body of a directory marker.
+    pub(super) async fn expect_empty(mut self) -> Result<Digests> {
+        let is_empty = self.len == 0 && self.body.try_next().await.map_err(body_error)?.is_none();
+        ensure!(
+            is_empty,
+            InvalidArgument,
+            "a key that ends with a slash is a directory, and cannot have data"
+        );
+        let digests = Hasher::new(self.claims.algorithm).finish();
+        self.claims.verify(&digests, self.trailers.and_then(|trailers| trailers.take()))?;
+        Ok(digests)
+    }
+}
+
+/// Reads the body to its end, where `s3s` verifies it. `s3s` does not check the length of an `aws-chunked` body.
+async fn write(file: &File, body: impl Stream<Item = Result<Bytes>>, len: u64) -> Result<()> {
+    match transfer::receive(file, 0, body, len).await {
+        Ok(received) if received == len => Ok(()),
+        Ok(received) => Err(incomplete(format!("it has {received} bytes instead of {len}"))),
+        Err(ReceiveError::TooLarge(_)) => {
+            Err(error!(IncompleteBody, "the body exceeds its stated {len} bytes"))
+        }
+        Err(ReceiveError::Body(error)) => Err(error),
+        Err(ReceiveError::File(error)) => Err(error.into()),
+    }
+}
+
+/// MD5 is the slowest step of an upload, so it gets a core of its own.
+async fn write_and_hash_concurrently(
+    file: &File,
+    body: impl Stream<Item = Result<Bytes>>,
+    len: u64,
+    algorithm: Option<Algorithm>,
+) -> Result<Digests> {
+    let (sender, mut queue) = mpsc::channel::<Bytes>(HASH_QUEUE_MAX);
+    let hashing = tokio::spawn(async move {
+        let mut hasher = Hasher::new(algorithm);
+        while let Some(piece) = queue.recv().await {
+            hasher.update(&piece);
+            tokio::task::yield_now().await;
+        }
+        hasher.finish()
+    });
+    let failed = || error!(InternalError, "cannot hash the body");
+    let body = body.then(|piece| async {
+        let piece = piece?;
+        sender.send(piece.clone()).await.map_err(|_| failed())?;
+        Ok(piece)
+    });
+    write(file, body, len).await?;
+    drop(sender);
+    hashing.await.map_err(|_| failed())
+}

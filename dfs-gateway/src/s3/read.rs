@@ -1,0 +1,206 @@
+//! `GetObject`, `HeadObject`, `GetObjectAttributes` and `GetObjectTagging`.
+
+use std::ops::Range;
+
+use axum::body::Body;
+use axum::http::header::{
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG,
+    EXPIRES, IntoHeaderName, LAST_MODIFIED,
+};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use s3s::S3Response;
+use s3s::dto::{self, StorageClass, StreamingBlob};
+
+use super::checksum::{Checksum, with_checksum};
+use super::conditions::{self, Outcome};
+use super::error::{Error, Result, ensure, error};
+use super::guard::header;
+use super::multipart::part_number;
+use super::object::{Object, signed, timestamp};
+use super::record::CONTENT_HEADERS;
+use super::service::Call;
+use crate::transfer;
+
+pub(super) async fn get(
+    call: &Call<'_>,
+    input: dto::GetObjectInput,
+) -> Result<S3Response<dto::GetObjectOutput>> {
+    let object = Object::open(&call.user, &input.bucket, &input.key).await?;
+    let (range, headers) = describe(call, &object, input.range, input.part_number)?;
+    let mut output = dto::GetObjectOutput::default();
+    if let Some(file) = object.file {
+        let len = range.end - range.start;
+        let mut pieces = Box::pin(transfer::send(file, range, Some(object.metadata)));
+        // Until the headers are sent, a failure can still be reported as an S3 error.
+        let first = pieces.try_next().await?.unwrap_or_default();
+        output.body = Some(StreamingBlob::from(if first.len() as u64 == len {
+            s3s::Body::from(first)
+        } else {
+            s3s::Body::http_body_unsync(Body::from_stream(stream::iter([Ok(first)]).chain(pieces)))
+        }));
+    }
+    Ok(S3Response::with_headers(output, headers))
+}
+
+pub(super) async fn head(
+    call: &Call<'_>,
+    input: dto::HeadObjectInput,
+) -> Result<S3Response<dto::HeadObjectOutput>> {
+    let object = Object::open(&call.user, &input.bucket, &input.key).await?;
+    let (_, headers) = describe(call, &object, input.range, input.part_number)?;
+    Ok(S3Response::with_headers(dto::HeadObjectOutput::default(), headers))
+}
+
+pub(super) async fn attributes(
+    call: &Call<'_>,
+    input: dto::GetObjectAttributesInput,
+) -> Result<dto::GetObjectAttributesOutput> {
+    let object = Object::open(&call.user, &input.bucket, &input.key).await?;
+    check_conditions(call, &object, &HeaderMap::new())?;
+    let names = || input.object_attributes.iter().flat_map(|list| list.as_str().split(','));
+    let wants = |name: &str| names().any(|wanted| wanted.trim() == name);
+    // This operation gives a composite checksum without the number of parts.
+    let checksum = object.content.checksum.as_ref().filter(|_| wants("Checksum")).map(|checksum| {
+        let output = dto::Checksum { checksum_type: Some(checksum.kind()), ..Default::default() };
+        with_checksum!(output, Some(&Checksum { parts: 0, ..checksum.clone() }))
+    });
+    let parts = object.content.multipart.as_ref().filter(|_| wants("ObjectParts")).map(|multipart| {
+        dto::GetObjectAttributesParts {
+            total_parts_count: Some(multipart.parts.into()),
+            ..Default::default()
+        }
+    });
+    Ok(dto::GetObjectAttributesOutput {
+        checksum,
+        e_tag: wants("ETag").then(|| object.etag()),
+        last_modified: Some(timestamp(object.modified())),
+        object_parts: parts,
+        object_size: wants("ObjectSize").then(|| signed(object.len())),
+        storage_class: wants("StorageClass").then(|| StorageClass::from_static(StorageClass::STANDARD)),
+        ..Default::default()
+    })
+}
+
+/// Reports that an object has no tags. Version 2 of the AWS CLI asks before each multipart copy.
+pub(super) async fn tagging(
+    call: &Call<'_>,
+    input: dto::GetObjectTaggingInput,
+) -> Result<dto::GetObjectTaggingOutput> {
+    Object::open(&call.user, &input.bucket, &input.key).await?;
+    Ok(dto::GetObjectTaggingOutput::default())
+}
+
+fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: String) {
+    if let Ok(value) = HeaderValue::try_from(value) {
+        headers.insert(name, value);
+    }
+}
+
+/// Returns the bytes to send and the headers of the response.
+fn describe(
+    call: &Call<'_>,
+    object: &Object,
+    range: Option<dto::Range>,
+    part: Option<i32>,
+) -> Result<(Range<u64>, HeaderMap)> {
+    let mut headers = HeaderMap::with_capacity(16);
+    object.headers.add_to(&mut headers);
+    override_headers(call, &mut headers)?;
+    disarm(&mut headers);
+    let (etag, len) = (object.etag(), object.len());
+    set(&mut headers, ETAG, format!("\"{}\"", etag.value()));
+    set(&mut headers, LAST_MODIFIED, httpdate::fmt_http_date(object.modified()));
+    check_conditions(call, object, &headers)?;
+
+    let range = range.filter(|_| conditions::range_applies(&call.headers, &etag, object.modified()));
+    let selected = match (range, part) {
+        (Some(_), Some(_)) => return Err(error!(InvalidRequest, "Range and partNumber exclude each other")),
+        (Some(range), None) => {
+            Some(range.check(len).ok().filter(|range| !range.is_empty()).ok_or_else(|| {
+                let mut headers = HeaderMap::new();
+                set(&mut headers, CONTENT_RANGE, format!("bytes */{len}"));
+                error!(InvalidRange, "the range is outside the object, which has {len} bytes")
+                    .with_headers(headers)
+            })?)
+        }
+        (None, Some(part)) => Some(part_range(object, part_number(part)?)?),
+        (None, None) => None,
+    };
+    if let Some(range) = selected.as_ref().filter(|range| !range.is_empty()) {
+        set(&mut headers, CONTENT_RANGE, format!("bytes {}-{}/{len}", range.start, range.end - 1));
+    }
+    if let (Some(_), Some(multipart)) = (part, &object.content.multipart) {
+        headers.insert("x-amz-mp-parts-count", multipart.parts.into());
+    }
+    let range = selected.unwrap_or(0..len);
+    if let Some(checksum) = &object.content.checksum
+        && range == (0..len)
+        && header(&call.headers, "x-amz-checksum-mode")
+            .is_some_and(|mode| mode.eq_ignore_ascii_case("ENABLED"))
+    {
+        set(&mut headers, checksum.algorithm.header(), checksum.text());
+        set(&mut headers, "x-amz-checksum-type", checksum.kind().as_str().to_owned());
+    }
+    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    headers.insert(CONTENT_LENGTH, (range.end - range.start).into());
+    Ok((range, headers))
+}
+
+fn check_conditions(call: &Call<'_>, object: &Object, response: &HeaderMap) -> Result<()> {
+    match conditions::evaluate(&call.headers, "", &object.etag(), object.modified()) {
+        Outcome::Passed => Ok(()),
+        Outcome::Failed => {
+            Err(error!(PreconditionFailed, "the object does not meet the request's conditions"))
+        }
+        Outcome::NotModified => {
+            let kept = [ETAG, LAST_MODIFIED, CACHE_CONTROL, EXPIRES].into_iter();
+            let kept = kept.filter_map(|name| response.get(&name).map(|value| (name, value.clone())));
+            Err(error!(NotModified, "the object has not changed").with_headers(kept.collect()))
+        }
+    }
+}
+
+/// Applies the `response-*` parameters.
+fn override_headers(call: &Call<'_>, headers: &mut HeaderMap) -> Result<()> {
+    for (parameter, value) in &call.query.0 {
+        let wanted = parameter.strip_prefix("response-");
+        if let Some(name) = CONTENT_HEADERS.into_iter().find(|name| Some(name.as_str()) == wanted) {
+            let invalid = |_| error!(InvalidArgument, "the value of {parameter} is not valid in a header");
+            headers.insert(name, HeaderValue::try_from(value).map_err(invalid)?);
+        }
+    }
+    Ok(())
+}
+
+/// Makes a browser download the types in which it would run scripts.
+fn disarm(headers: &mut HeaderMap) {
+    let kind = headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("binary/octet-stream"));
+    let kind = String::from_utf8_lossy(kind.as_bytes()).to_ascii_lowercase();
+    // Browsers accept a list of types.
+    let is_active = kind.split([',', ';']).map(str::trim).any(|kind| {
+        ["/html", "/xml", "+xml", "/xsl"].iter().any(|end| kind.ends_with(end))
+            || kind.starts_with("multipart/x-mixed")
+    });
+    if is_active {
+        let disposition = header(headers, CONTENT_DISPOSITION).unwrap_or_default();
+        let disposition = format!("attachment{}", disposition.find(';').map_or("", |at| &disposition[at..]));
+        set(headers, CONTENT_DISPOSITION, disposition);
+    }
+}
+
+fn part_range(object: &Object, number: u16) -> Result<Range<u64>> {
+    let whole = [(1, object.len())];
+    let runs = object.content.multipart.as_ref().map_or(&whole[..], |multipart| &multipart.runs);
+    ensure!(!runs.is_empty(), NotImplemented, "the sizes of this object's parts are not stored; use Range");
+    let (mut before, mut start) = (u64::from(number) - 1, 0_u64);
+    for &(count, size) in runs {
+        start = start.saturating_add(size.saturating_mul(before.min(count.into())));
+        if before < count.into() {
+            return Ok(start.min(object.len())..start.saturating_add(size).min(object.len()));
+        }
+        before -= u64::from(count);
+    }
+    let message = format!("the object has no part {number}");
+    Err(Error::custom("InvalidPartNumber", StatusCode::RANGE_NOT_SATISFIABLE, message))
+}

@@ -1,0 +1,205 @@
+//! Walks a bucket in the byte order of its keys, only as far as one page needs.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use dfs_client::fs::{self, Metadata};
+
+use super::buckets;
+use super::error::{Result, if_present};
+use super::location::{KEY_MAX, Location};
+use super::service::Call;
+use super::sorted::{Entry, Kind, Scope, Window, if_visible};
+
+/// The most directories that one page reads. A page ends early rather than search a large tree that yields no keys.
+const DIRS_MAX: usize = 5000;
+
+/// What to list.
+#[derive(Debug)]
+pub(super) struct Selection<'a> {
+    pub(super) bucket: &'a str,
+    pub(super) prefix: &'a str,
+    /// Empty for none.
+    pub(super) delimiter: &'a str,
+    /// Only keys and common prefixes above this one are listed.
+    pub(super) after: String,
+    pub(super) max: usize,
+    pub(super) listing: Option<[u8; 8]>,
+    /// The request follows an earlier page.
+    pub(super) continues: bool,
+}
+
+/// Returns the common prefix that stands for a key, which must start with `prefix`.
+pub(super) fn common_prefix<'k>(key: &'k str, prefix: &str, delimiter: &str) -> Option<&'k str> {
+    let at = key[prefix.len()..].find(delimiter).filter(|_| !delimiter.is_empty())?;
+    Some(&key[..prefix.len() + at + delimiter.len()])
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Page {
+    pub(super) objects: Vec<(String, Entry)>,
+    pub(super) prefixes: Vec<String>,
+    /// Where to continue, if the page is truncated.
+    pub(super) next: Option<String>,
+}
+
+/// A directory that is being walked.
+struct Frame {
+    /// Empty for the bucket. Otherwise it ends with a slash.
+    key: String,
+    scope: Scope,
+    dir: Metadata,
+    window: Arc<Window>,
+    next: usize,
+}
+
+struct Walk<'a> {
+    call: &'a Call<'a>,
+    /// Its field `after` advances with the page.
+    selection: Selection<'a>,
+    stack: Vec<Frame>,
+    dirs_read: usize,
+    page: Page,
+}
+
+pub(super) async fn page(call: &Call<'_>, selection: Selection<'_>) -> Result<Page> {
+    let (bucket, prefix) = (selection.bucket, selection.prefix);
+    let (key, name_prefix) = prefix.split_at(prefix.rfind('/').map_or(0, |slash| slash + 1));
+    let top = if key.is_empty() {
+        let metadata = buckets::check(&call.user, bucket).await?;
+        Some(Entry { name: String::new(), metadata, kind: Kind::Implicit, is_symlink: false })
+    } else if let Ok(location) = Location::new(bucket, key) {
+        if_present(Entry::at(&call.user.fs, location.path(), "").await)?.flatten()
+    } else {
+        None
+    };
+    let mut walk = Walk { call, selection, stack: Vec::new(), dirs_read: 0, page: Page::default() };
+    let is_wanted = walk.selection.max > 0 && walk.reaches(key);
+    let entered = match top.filter(|top| top.metadata.is_dir() && is_wanted) {
+        Some(top) => if_present(walk.enter(key.to_owned(), top, name_prefix).await)?,
+        None => None,
+    };
+    match entered {
+        Some(()) => walk.run().await?,
+        None => drop(buckets::check(&call.user, bucket).await?),
+    }
+    if walk.page.next.is_some() {
+        walk.stack.into_iter().for_each(|frame| call.service.windows.keep(frame.scope, frame.window));
+    }
+    Ok(walk.page)
+}
+
+impl Walk<'_> {
+    async fn run(&mut self) -> fs::Result<()> {
+        while self.page.next.is_none()
+            && let Some((key, entry)) = self.next_entry().await?
+        {
+            let Selection { prefix, delimiter, .. } = self.selection;
+            if key.len() > KEY_MAX || !self.reaches(&key) {
+                continue;
+            }
+            if entry.is_symlink && entry.metadata.is_dir() && self.is_loop(&key, &entry.metadata).await? {
+                continue;
+            }
+            if let Some(common) = common_prefix(&key, prefix, delimiter) {
+                if self.advance(common) {
+                    self.page.prefixes.push(common.to_owned());
+                }
+            } else if !entry.metadata.is_dir() {
+                self.add(key, entry);
+            } else {
+                let position =
+                    (self.dirs_read >= DIRS_MAX && key > self.selection.after).then(|| key.clone());
+                if_visible(self.enter(key, entry, "").await)?;
+                self.page.next = self.page.next.take().or(position);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a key, or one below it, can be above the position.
+    fn reaches(&self, key: &str) -> bool {
+        key > self.selection.after.as_str() || self.selection.after.starts_with(key)
+    }
+
+    /// Moves to a key or common prefix, and returns whether it belongs on the page.
+    fn advance(&mut self, name: &str) -> bool {
+        if name <= self.selection.after.as_str() {
+            return false;
+        }
+        if self.page.objects.len() + self.page.prefixes.len() == self.selection.max {
+            self.page.next = Some(self.selection.after.clone());
+            return false;
+        }
+        name.clone_into(&mut self.selection.after);
+        true
+    }
+
+    fn add(&mut self, key: String, entry: Entry) {
+        if self.advance(&key) {
+            self.page.objects.push((key, entry));
+        }
+    }
+
+    /// Lists a directory's own key if it has one, and continues the walk inside it.
+    async fn enter(&mut self, key: String, entry: Entry, name_prefix: &str) -> fs::Result<()> {
+        let (user, windows) = (&self.call.user, &self.call.service.windows);
+        let scope = Scope {
+            account: user.account.id.clone(),
+            listing: self.selection.listing,
+            dir: format!("/{}/{key}", self.selection.bucket),
+            name_prefix: name_prefix.to_owned(),
+        };
+        let rest = self.selection.after.strip_prefix(&key).unwrap_or_default();
+        let from = rest.split_inclusive('/').next().unwrap_or_default().to_owned();
+        if matches!(entry.kind, Kind::Marker) && name_prefix.is_empty() {
+            self.add(key.clone(), entry.clone());
+        }
+        self.dirs_read += 1;
+        let resumed =
+            if self.selection.continues { windows.resume(&user.fs, &scope, &from).await? } else { None };
+        let window = match resumed {
+            Some(window) => window,
+            None => Arc::new(windows.read(&user.fs, &scope, &entry.metadata, &from).await?),
+        };
+        if matches!(entry.kind, Kind::Plain) && name_prefix.is_empty() && window.entries.is_empty() {
+            self.add(key.clone(), entry.clone());
+        }
+        let next = window.entries.partition_point(|entry| entry.name < from);
+        self.stack.push(Frame { key, scope, dir: entry.metadata, window, next });
+        Ok(())
+    }
+
+    async fn next_entry(&mut self) -> fs::Result<Option<(String, Entry)>> {
+        while let Some(frame) = self.stack.last_mut() {
+            if let Some(entry) = frame.window.entries.get(frame.next) {
+                frame.next += 1;
+                return Ok(Some((format!("{}{}", frame.key, entry.name), entry.clone())));
+            }
+            let following = match frame.window.entries.last().filter(|_| !frame.window.is_last) {
+                Some(last) => {
+                    let (windows, from) = (&self.call.service.windows, format!("{}\0", last.name));
+                    if_visible(windows.read(&self.call.user.fs, &frame.scope, &frame.dir, &from).await)?
+                }
+                None => None,
+            };
+            match following {
+                Some(window) => (frame.window, frame.next) = (Arc::new(window), 0),
+                None => drop(self.stack.pop()),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether a symlink leads to a directory on its own path.
+    async fn is_loop(&self, key: &str, target: &Metadata) -> fs::Result<bool> {
+        let path = format!("/{}/{key}", self.selection.bucket);
+        for dir in Path::new(&path).ancestors().skip(1) {
+            if if_visible(self.call.user.fs.metadata(dir).await)?.is_some_and(|dir| dir.ino() == target.ino())
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

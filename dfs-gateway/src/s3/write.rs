@@ -1,0 +1,167 @@
+//! `PutObject`, and the atomic, conditional publication that it shares with copies and multipart uploads.
+
+use axum::http::StatusCode;
+use dfs_client::fs::{Condition, File, Metadata, PublishOptions};
+use s3s::dto::{self, ETag};
+
+use super::checksum::{Checksum, with_checksum};
+use super::error::{Error, Result, ensure, error};
+use super::guard::header;
+use super::location::Location;
+use super::object::Object;
+use super::payload::Payload;
+use super::record::{Content, Headers, Record, XATTR};
+use super::service::Call;
+use super::{buckets, conditions, dirs};
+use crate::{clock, transfer};
+
+/// The mode of a new file, before the umask or a default ACL applies.
+const MODE: u32 = 0o666;
+
+pub(super) async fn put(call: &Call<'_>, input: dto::PutObjectInput) -> Result<dto::PutObjectOutput> {
+    let location = Location::new(&input.bucket, &input.key)?;
+    let (headers, payload) = (Headers::of_request(&call.headers)?, Payload::new(call, input.body)?);
+    let (content, etag) = if location.is_marker() {
+        let content = Content::from(payload.expect_empty().await?);
+        (content, put_marker(call, &location, headers).await?)
+    } else {
+        if payload.is_large() {
+            check_early(call, &location).await?;
+        }
+        let (draft, len) = (Draft::new(call, &location).await?, payload.len);
+        let content = Content::from(payload.write_to(&draft.file).await?);
+        let etag = content.etag(&draft.publish(len, content.clone(), headers).await?);
+        (content, etag)
+    };
+    let checksum = content.checksum.as_ref();
+    let output = dto::PutObjectOutput {
+        e_tag: Some(etag),
+        checksum_type: checksum.map(Checksum::kind),
+        ..Default::default()
+    };
+    Ok(with_checksum!(output, checksum))
+}
+
+/// Creates a directory marker, and returns its entity tag.
+pub(super) async fn put_marker(call: &Call<'_>, location: &Location<'_>, headers: Headers) -> Result<ETag> {
+    ensure!(
+        ["if-match", "if-none-match"].iter().all(|name| header(&call.headers, *name).is_none()),
+        NotImplemented,
+        "conditional writes of directory markers are not supported"
+    );
+    dirs::put_marker(call, location, headers).await?;
+    Ok(ETag::Strong(hex::encode(Content::empty().md5.unwrap_or_default())))
+}
+
+/// Finds the failures that would otherwise show only after all data has been written.
+pub(super) async fn check_early(call: &Call<'_>, location: &Location<'_>) -> Result<()> {
+    buckets::check(&call.user, location.bucket).await?;
+    let must_be_new = header(&call.headers, "if-none-match").is_some();
+    if must_be_new && call.user.fs.metadata(location.path()).await.is_ok_and(|found| found.is_file()) {
+        return Err(exists(location));
+    }
+    Ok(())
+}
+
+fn exists(location: &Location<'_>) -> Error {
+    error!(PreconditionFailed, "the key {:?} already exists", location.key)
+}
+
+/// Translates `If-Match` and `If-None-Match` into a condition that the master decides.
+async fn condition(call: &Call<'_>, location: &Location<'_>) -> Result<Condition> {
+    match (header(&call.headers, "if-match"), header(&call.headers, "if-none-match")) {
+        (None, None) => Ok(Condition::Any),
+        (None, Some(_)) => Ok(Condition::Absent),
+        (Some(tags), None) => {
+            let object = Object::open(&call.user, location.bucket, location.key).await?;
+            ensure!(
+                conditions::matches(tags, &object.etag()),
+                PreconditionFailed,
+                "the object has another ETag"
+            );
+            Ok(Condition::Unchanged(object.metadata))
+        }
+        (Some(_), Some(_)) => Err(error!(NotImplemented, "If-Match cannot be combined with If-None-Match")),
+    }
+}
+
+/// Returns the options that give a file its record.
+pub(super) fn recorded(
+    size: u64,
+    content: Content,
+    headers: Headers,
+    condition: Condition,
+) -> PublishOptions {
+    let modified = clock::now();
+    let record = Record::File { size, modified: transfer::nanos(modified), content, headers };
+    PublishOptions { condition, modified: Some(modified), xattr: Some((XATTR.to_owned(), record.encode())) }
+}
+
+/// An object that is being written. Dropping it leaves nothing behind.
+pub(super) struct Draft<'a> {
+    call: &'a Call<'a>,
+    location: &'a Location<'a>,
+    condition: Condition,
+    pub(super) file: File,
+}
+
+impl<'a> Draft<'a> {
+    /// Fails unless the user may write the key.
+    pub(super) async fn new(call: &'a Call<'a>, location: &'a Location<'a>) -> Result<Draft<'a>> {
+        let condition = condition(call, location).await?;
+        let create = || call.user.fs.create_atomic(location.path(), MODE);
+        let created = match create().await {
+            Err(error) if error.errno() == libc::EISDIR && dirs::make_room(call, location.path()).await => {
+                create().await
+            }
+            created => created,
+        };
+        match created {
+            Ok(file) => Ok(Draft { call, location, condition, file }),
+            Err(error) => {
+                buckets::check(&call.user, location.bucket).await?;
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Makes the object visible and durable, if the request's conditions still hold.
+    pub(super) async fn publish(self, size: u64, content: Content, headers: Headers) -> Result<Metadata> {
+        let Draft { call, location, condition: expected, file } = self;
+        let options = recorded(size, content, headers, expected);
+        let mut made_parents = false;
+        let published = async {
+            for _ in 0..dirs::ATTEMPTS_MAX {
+                let error = match file.publish(&options).await {
+                    Ok(metadata) => return Ok(metadata),
+                    Err(error) => error,
+                };
+                match (error.errno(), &options.condition) {
+                    (libc::EEXIST, Condition::Absent) => return Err(exists(location)),
+                    (libc::ESTALE | libc::ENOENT, Condition::Unchanged(_)) => {
+                        condition(call, location).await?;
+                        let message = "the object was replaced during the request; retry".to_owned();
+                        return Err(Error::custom(
+                            "ConditionalRequestConflict",
+                            StatusCode::CONFLICT,
+                            message,
+                        ));
+                    }
+                    (libc::ENOENT, _) => {
+                        // Syncing first keeps the time short in which the new directories are empty.
+                        file.sync_data().await?;
+                        made_parents = true;
+                        dirs::create_parents(call, location).await?;
+                    }
+                    _ => return Err(error.into()),
+                }
+            }
+            Err(dirs::still_missing(call, location).await)
+        };
+        let published = published.await;
+        if published.is_err() && made_parents {
+            dirs::prune(call, location).await;
+        }
+        published
+    }
+}
