@@ -16,8 +16,8 @@ const OFF: &str = "off";
 pub struct AdminArgs {
     /// Address of the admin port (/healthz, /readyz, /metrics), or `off`. In an open cluster it shows file and server
     /// names without a login, so expose it only to a trusted network. The default port is 9401 for a master, 9721 for a
-    /// chunk server and 9731 for a mount; port 0 takes a free one. Without this option, masters and chunk servers try
-    /// 127.0.0.1 and mounts open no port
+    /// chunk server, 9731 for a mount and 9741 for a gateway; port 0 takes a free one. Without this option, mounts open no
+    /// port and the others try 127.0.0.1
     #[arg(long, value_name = "HOST[:PORT]")]
     pub admin: Option<String>,
     /// Write the admin port's address to this file

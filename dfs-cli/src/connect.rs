@@ -40,6 +40,8 @@ pub(crate) struct Target {
     pub(crate) master: Option<String>,
     pub(crate) json: bool,
     credential: Option<PathBuf>,
+    /// The command reads or writes file data, which needs an admin or client credential.
+    needs_files: bool,
     /// By the mount point of the command's path. A command must not switch clusters or credentials between two requests.
     leaders: Mutex<BTreeMap<Option<PathBuf>, Leader>>,
 }
@@ -53,7 +55,7 @@ struct Route {
 
 impl Target {
     pub(crate) fn new(master: Option<String>, credential: Option<PathBuf>, json: bool) -> Target {
-        Target { master, json, credential, leaders: Mutex::default() }
+        Target { master, json, credential, needs_files: false, leaders: Mutex::default() }
     }
 
     /// Returns the target of `--master MASTERS --credential CREDENTIAL`.
@@ -64,6 +66,11 @@ impl Target {
     /// Returns the same target without `--master`.
     pub(crate) fn without_master(&self) -> Target {
         Target::new(None, self.credential.clone(), self.json)
+    }
+
+    /// Returns the same target for a program that reads and writes files.
+    pub(crate) fn for_files(&self) -> Target {
+        Target { needs_files: true, ..Target::new(self.master.clone(), self.credential.clone(), self.json) }
     }
 
     /// Asks the leader of the masters that `--master` or `DFS_MASTER` names, or else of the mount that holds `path`.
@@ -155,7 +162,7 @@ impl Target {
     fn route(&self, masters: MasterList, mount: Option<&mounts::Mount>) -> anyhow::Result<Route> {
         match &self.credential {
             Some(path) => Ok(Route { masters, credential: Credential::named(path)? }),
-            None => choice::route(masters, mount),
+            None => choice::route(masters, mount, self.needs_files),
         }
     }
 

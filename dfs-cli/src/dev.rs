@@ -3,6 +3,7 @@
 
 mod cluster;
 mod demo;
+mod env;
 mod member;
 mod process;
 mod status;
@@ -64,6 +65,11 @@ pub(crate) enum Command {
         #[command(flatten)]
         dir: Dir,
     },
+    /// Print shell exports with the gateway's addresses, access key and password: eval "$(dfs dev env --dir DIR)"
+    Env {
+        #[command(flatten)]
+        dir: Dir,
+    },
     /// Print the address of a process's admin port
     Admin(Who),
     /// List the processes and their state. With --json, also where each looks for its credential
@@ -86,7 +92,7 @@ pub(crate) struct Dir {
 pub(crate) struct Who {
     #[command(flatten)]
     dir: Dir,
-    /// Process name: master (in a group: master1, master2, ...), mount, cs1, cs2, ... With `leader`, the commands
+    /// Process name: master (in a group: master1, master2, ...), mount, gateway, cs1, cs2, ... With `leader`, the commands
     /// kill, stop and pause select the leading master and print its name
     member: Selector,
 }
@@ -110,7 +116,8 @@ pub(crate) struct UpArgs {
     /// Mount point
     #[arg(long)]
     mount: Option<PathBuf>,
-    /// Master port. Chunk servers use the following ports, and further masters those from 65 above it (default: any free ports)
+    /// Master port. Chunk servers use the following ports, further masters those from 65 above it, and the gateway
+    /// those from 70 above it (default: any free ports)
     #[arg(long)]
     base_port: Option<u16>,
     /// Chunk size: a power of two from 64KiB to 64MiB (default: 64MiB). Fixed at creation. A bare number is bytes
@@ -123,6 +130,9 @@ pub(crate) struct UpArgs {
     /// for the cluster's owner. Fixed at creation
     #[arg(long)]
     secure: bool,
+    /// Also run dfs-gateway (S3, WebHDFS and the file browser), with an account that acts as root on all files
+    #[arg(long)]
+    gateway: bool,
     /// Use TCP instead of Unix sockets between the processes
     #[arg(long)]
     tcp: bool,
@@ -149,6 +159,7 @@ pub(crate) fn run(command: &Command, json: bool) -> anyhow::Result<()> {
             println!("{}", Cluster::load(&dir.dir)?.master_addr()?);
             Ok(())
         }
+        Command::Env { dir } => env::run(&Cluster::load(&dir.dir)?, json),
         Command::Admin(who) => {
             let (cluster, member) = who.select()?;
             println!("{}", cluster.admin_addr(member)?);
@@ -203,7 +214,11 @@ fn up(args: &UpArgs) -> anyhow::Result<()> {
             || admin_credential(&args.dir.dir).is_some(),
         "--secure: this cluster was created open; start it without the flag and convert it with `dfs secure begin`"
     );
-    let cluster = Cluster::prepare(&args.dir.dir, spec(args, before)?)?;
+    let spec = spec(args, before)?;
+    if spec.gateway {
+        crate::gateway::find()?;
+    }
+    let cluster = Cluster::prepare(&args.dir.dir, spec)?;
     cluster.up()?;
     let master = cluster.master_addr()?;
     wait_for_takers(&cluster.target()?)?;
@@ -219,7 +234,7 @@ fn up(args: &UpArgs) -> anyhow::Result<()> {
         None => println!("status  http://{}/", cluster.admin_addr(cluster.leader()?)?),
     }
     println!("logs    {}", shown(args.dir.dir.join("log")));
-    Ok(())
+    if cluster.has_gateway() { env::summarise(&cluster, &args.dir.dir) } else { Ok(()) }
 }
 
 /// Waits until every server that can take replicas does. A file made before would begin with fewer than its goal, and a
@@ -254,6 +269,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         base_port: None,
         mount_options: None,
         secure: args.secure,
+        gateway: false,
         tcp: false,
         master_options: Vec::new(),
         cs_options: Vec::new(),
@@ -289,6 +305,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         mount: mount.or(old.mount),
         base_port: args.base_port.or(old.base_port),
         mount_options: args.mount_options.clone().or(old.mount_options),
+        gateway: args.gateway || old.gateway,
         tcp: args.tcp || old.tcp,
         master_options: or_old(master_options, old.master_options),
         cs_options: or_old(cs_options, old.cs_options),
@@ -341,9 +358,11 @@ mod tests {
 
     #[test]
     fn a_made_cluster_stays_what_it_was() {
-        let made =
-            spec(&asked("--masters 3 --servers 5 --replicas 3 --mount /m --tcp -- cs --io-threads 2"), None)
-                .unwrap();
+        let made = spec(
+            &asked("--masters 3 --servers 5 --replicas 3 --mount /m --gateway --tcp -- cs --io-threads 2"),
+            None,
+        )
+        .unwrap();
         assert_eq!((made.servers, made.replicas), (5, 3));
         let again = spec(&asked(""), Some(made.clone())).unwrap();
         assert_eq!(format!("{made:?}"), format!("{again:?}"));

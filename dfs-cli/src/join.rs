@@ -177,6 +177,12 @@ fn advise(role: PrincipalRole, path: &Path, masters: &MasterList) {
             say!("A running server that looks for this file switches to it by itself.");
             advise_owner(path, "dfs-chunkserver");
         }
+        PrincipalRole::Client if path == Path::new(crate::gateway::SERVICE_CREDENTIAL) => {
+            say!(
+                "Next: set `master` in /etc/dfs/gateway.toml, and run `systemctl enable --now dfs-gateway`."
+            );
+            advise_owner(path, "dfs-gateway");
+        }
         PrincipalRole::Client => {
             say!("Next: mount with `dfs-fuse --master {masters}{option} DIR`, fstab or the service.");
             say!("A running mount that looks for this file switches to it by itself.");

@@ -19,6 +19,7 @@ mod events;
 mod file;
 mod from_servers;
 mod fsck;
+mod gateway;
 mod goal;
 mod heat;
 mod join;
@@ -158,6 +159,12 @@ enum Command {
     /// Explain a chunk's replica count
     #[command(subcommand)]
     Chunk(chunk::Command),
+    /// Manage the gateway's accounts. Needs dfs-gateway, and root or an admin credential
+    User(gateway::Args<gateway::user::Command>),
+    /// Manage the accounts' access keys for S3 and WebHDFS. Needs the same as `dfs user`
+    Key(gateway::Args<gateway::key::Command>),
+    /// Manage the file browser's share links. Needs the same as `dfs user`
+    Share(gateway::Args<gateway::share::Command>),
     /// Diagnose this machine and its cluster. Exit code: 0 no errors, 1 errors found
     Doctor(doctor::Args),
     /// Collect cluster status, configuration and logs into an archive for a bug report
@@ -241,6 +248,9 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Snapshot(command) => snapshot::run(&target, &command),
         Command::Clone(args) => clone::run(&target, &args),
         Command::Chunk(command) => chunk::run(&target, &command),
+        Command::User(args) => gateway::run(&target, &args),
+        Command::Key(args) => gateway::run(&target, &args),
+        Command::Share(args) => gateway::run(&target, &args),
         Command::Dev(command) => dev::run(&command, target.json),
     };
     output::ended(result.map(|()| ExitCode::SUCCESS), ExitCode::FAILURE)

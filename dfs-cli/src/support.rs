@@ -184,6 +184,7 @@ fn daemons(etc: &Path, bundle: &mut Bundle) {
             Some("master") => ("dfs-master", Some("127.0.0.1"), port::MASTER_ADMIN),
             Some("chunkserver") => ("dfs-chunkserver", Some("127.0.0.1"), port::CHUNK_SERVER_ADMIN),
             Some("fuse") => ("dfs-fuse", None, port::MOUNT_ADMIN),
+            Some("gateway") => ("dfs-gateway", Some("127.0.0.1"), port::GATEWAY_ADMIN),
             _ => continue,
         };
         let file = etc.join("dfs").join(format!("{name}.toml"));
@@ -239,7 +240,7 @@ fn machine(since: &str, bundle: &mut Bundle) {
         (
             "unit-files.txt",
             "systemctl",
-            &["cat", "--no-pager", "dfs-master", "dfs-chunkserver@", "dfs-fuse@"],
+            &["cat", "--no-pager", "dfs-master", "dfs-chunkserver@", "dfs-fuse@", "dfs-gateway"],
         ),
         (
             "journal.txt",

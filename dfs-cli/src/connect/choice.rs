@@ -21,7 +21,8 @@ pub(super) fn default() -> anyhow::Result<Credential> {
 }
 
 /// Returns the way to the cluster at `masters`. `mount` holds the command's path, if it has one.
-pub(super) fn route(masters: MasterList, mount: Option<&Mount>) -> anyhow::Result<Route> {
+/// `needs_files` rules out the master's socket, which gives no access to chunk servers.
+pub(super) fn route(masters: MasterList, mount: Option<&Mount>, needs_files: bool) -> anyhow::Result<Route> {
     let defaults = defaults();
     let of_mount = mount.and_then(Mount::credential);
     let is_plain_mount = of_mount.as_deref() == Some(Path::new(NONE));
@@ -53,11 +54,14 @@ pub(super) fn route(masters: MasterList, mount: Option<&Mount>) -> anyhow::Resul
     found.extend(local.iter().flat_map(admin_credentials));
     found.splice(0..0, of_mount);
     found.retain(|credential| authority.is_none() || credential.authority() == authority);
-    let best =
-        found.into_iter().min_by_key(|credential| rank(credential, mount.is_some())).unwrap_or_default();
+    let best = found
+        .into_iter()
+        .min_by_key(|credential| rank(credential, mount.is_some() || needs_files))
+        .unwrap_or_default();
 
     let names_socket = masters.endpoints().iter().all(|endpoint| endpoint.port().is_none());
-    if (names_socket || best.role() != Some(PrincipalRole::Admin))
+    if !needs_files
+        && (names_socket || best.role() != Some(PrincipalRole::Admin))
         && let Some(socket) = local.iter().find_map(leaders_socket)
     {
         return plaintext(socket);

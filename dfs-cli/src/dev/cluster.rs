@@ -4,12 +4,14 @@
 //! DIR/dev.json   what it is (Spec) and where its processes listen
 //! DIR/master     the master's log and snapshots        DIR/csN/disk, disk2, ...  a chunk server's disks
 //! DIR/run        pid files, port files, Unix sockets   DIR/log       what the processes say
-//! DIR/admin.credential   with --secure                 DIR/credentials/NAME      a chunk server's or the mount's credential
+//! DIR/admin.credential   with --secure                 DIR/credentials/NAME      the credential of a process
+//! DIR/gateway    the password, key and token file of the gateway's account
 //! ```
 //!
 //! A group has `DIR/master1` to `DIR/masterN` in place of `DIR/master`.
 
 mod credentials;
+mod gateway;
 mod masters;
 
 use std::collections::hash_map::RandomState;
@@ -25,6 +27,7 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::credentials::admin_credential;
+pub(crate) use self::gateway::Access;
 use self::masters::is_made;
 use crate::dev::member::{Member, Selector};
 use crate::dev::process::{Daemon, dfs_write};
@@ -53,6 +56,8 @@ pub(crate) struct Spec {
     /// Whether it was created secure. An open cluster can also be converted.
     #[serde(default)]
     pub(crate) secure: bool,
+    #[serde(default)]
+    pub(crate) gateway: bool,
     pub(crate) tcp: bool,
     pub(crate) master_options: Vec<String>,
     pub(crate) cs_options: Vec<String>,
@@ -205,6 +210,7 @@ impl Cluster {
             Member::Master | Member::GroupMaster(_) => self.start_master(&daemon, member),
             Member::Server(n) => self.enrol(member).and_then(|()| self.start_server(&daemon, n)),
             Member::Mount => self.enrol(member).and_then(|()| self.start_mount(&daemon)),
+            Member::Gateway => self.enrol(member).and_then(|()| self.start_gateway(&daemon)),
         }
     }
 
@@ -219,7 +225,11 @@ impl Cluster {
 
     /// Returns the address at which a process listens or last listened.
     pub(crate) fn addr(&self, member: Member) -> Option<String> {
-        let text = std::fs::read_to_string(self.port_file(&member.to_string())).ok()?;
+        self.addr_of(&member.to_string())
+    }
+
+    fn addr_of(&self, name: &str) -> Option<String> {
+        let text = std::fs::read_to_string(self.port_file(name)).ok()?;
         Some(text.trim().to_owned())
     }
 
@@ -240,6 +250,7 @@ impl Cluster {
         let mut all = self.masters();
         all.extend((1..=self.spec.servers).map(Member::Server));
         all.extend(self.spec.mount.is_some().then_some(Member::Mount));
+        all.extend(self.spec.gateway.then_some(Member::Gateway));
         all
     }
 
@@ -258,6 +269,7 @@ impl Cluster {
                 Member::Master | Member::GroupMaster(_) => "dfs-master",
                 Member::Server(_) => "dfs-chunkserver",
                 Member::Mount => "dfs-fuse",
+                Member::Gateway => crate::gateway::PROGRAM,
             },
             pid_file: self.dir.join(format!("run/{name}.pid")),
             log_file: self.dir.join(format!("log/{name}.log")),
@@ -286,8 +298,8 @@ impl Cluster {
     /// Where a process listens: where it did before (others know it there), else its port of the base, else one that is
     /// free.
     fn listen(&self, name: &str, n: u16) -> anyhow::Result<String> {
-        if let Ok(text) = std::fs::read_to_string(self.port_file(name)) {
-            return Ok(text.trim().to_owned());
+        if let Some(addr) = self.addr_of(name) {
+            return Ok(addr);
         }
         let port = match self.spec.base_port {
             Some(base) => base.checked_add(n).ok_or_else(|| {

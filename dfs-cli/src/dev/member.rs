@@ -12,6 +12,7 @@ pub(crate) enum Member {
     GroupMaster(u16),
     Server(u16),
     Mount,
+    Gateway,
 }
 
 /// A process as the command line names it.
@@ -37,10 +38,11 @@ impl FromStr for Selector {
             "leader" => return Ok(Selector::Leader),
             "master" => Some(Member::Master),
             "mount" => Some(Member::Mount),
+            "gateway" => Some(Member::Gateway),
             _ => number("cs").map(Member::Server).or_else(|| number("master").map(Member::GroupMaster)),
         };
         member.map(Selector::Named).ok_or_else(|| {
-            format!("{text:?}: expected master, master1, master2, ..., leader, mount, cs1, cs2, ...")
+            format!("{text:?}: expected master, master1, master2, ..., leader, mount, gateway, cs1, cs2, ...")
         })
     }
 }
@@ -52,6 +54,7 @@ impl fmt::Display for Member {
             Member::GroupMaster(n) => write!(f, "master{n}"),
             Member::Server(n) => write!(f, "cs{n}"),
             Member::Mount => f.write_str("mount"),
+            Member::Gateway => f.write_str("gateway"),
         }
     }
 }
@@ -62,7 +65,7 @@ mod tests {
 
     #[test]
     fn members_have_names() {
-        for text in ["master", "master1", "master5", "cs1", "cs12", "mount"] {
+        for text in ["master", "master1", "master5", "cs1", "cs12", "mount", "gateway"] {
             assert!(
                 matches!(text.parse(), Ok(Selector::Named(member)) if member.to_string() == text),
                 "{text}"

@@ -11,10 +11,11 @@ use super::Findings;
 
 /// Programs whose processes are looked at, and how many files each may have to open on a busy machine: what its unit gives it, but
 /// for a chunk server, which goes on with fewer and opens them again and again.
-const DAEMONS: [(&str, u64); 5] = [
+const DAEMONS: [(&str, u64); 6] = [
     ("dfs-master", 4_096),
     ("dfs-chunkserver", 65_536),
     ("dfs-fuse", 4_096),
+    ("dfs-gateway", 4_096),
     ("mount.dfs", 4_096),
     ("mount.fuse.dfs", 4_096),
 ];

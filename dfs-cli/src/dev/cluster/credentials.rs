@@ -1,4 +1,4 @@
-//! The credentials of a dev cluster. Each chunk server and the mount has its own default location, so that the machine's
+//! The credentials of a dev cluster. Each process but the masters has its own default location, so that the machine's
 //! credentials never affect it. In a secure cluster, a process without a valid credential joins before it starts.
 
 use std::path::{Path, PathBuf};
@@ -95,6 +95,6 @@ fn role(member: Member) -> PrincipalRole {
     match member {
         Member::Master | Member::GroupMaster(_) => PrincipalRole::Master,
         Member::Server(_) => PrincipalRole::ChunkServer,
-        Member::Mount => PrincipalRole::Client,
+        Member::Mount | Member::Gateway => PrincipalRole::Client,
     }
 }

@@ -1,0 +1,141 @@
+//! `dfs key`: creates, lists and revokes the access keys for S3 and WebHDFS.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, ensure};
+use clap::Subcommand;
+use dfs_auth::secret_file;
+use dfs_proto::conn::Endpoint;
+use serde_json::json;
+
+use super::output::{date, note, pairs, print_json, say, table};
+use super::user;
+use crate::accounts::{Account, Key};
+use crate::gateway::Cluster;
+use crate::{clock, secret, state, webhdfs};
+
+const DEFAULT_SERVICE: &str = "localhost:9870";
+
+/// An access key ID and its record.
+pub(super) type Entry = (String, Key);
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    Create {
+        name: String,
+        #[arg(long)]
+        hadoop: Option<PathBuf>,
+        #[arg(long, requires = "hadoop", default_value = DEFAULT_SERVICE, value_parser = service)]
+        service: Vec<String>,
+    },
+    List {
+        name: Option<String>,
+    },
+    Revoke {
+        id: String,
+    },
+}
+
+/// A token file to write, and the addresses to which Hadoop will send its token.
+struct TokenFile {
+    path: PathBuf,
+    services: Vec<String>,
+}
+
+fn service(text: &str) -> anyhow::Result<String> {
+    let is_valid = match text.split_once(':') {
+        Some(("ha-webhdfs" | "ha-swebhdfs", name)) => state::is_id(name),
+        _ => Endpoint::parse(text, 0)
+            .is_ok_and(|at| !at.is_wildcard() && at.port().is_some_and(|port| port != 0)),
+    };
+    ensure!(is_valid, "use HOST:PORT as in Hadoop's URLs, ha-webhdfs:NAME or ha-swebhdfs:NAME");
+    Ok(text.to_owned())
+}
+
+pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyhow::Result<()> {
+    match command {
+        Command::Create { name, hadoop, service } => {
+            create(cluster, &name, hadoop.map(|path| TokenFile { path, services: service }), json).await
+        }
+        Command::List { name } => list(cluster, name.as_deref(), json).await,
+        Command::Revoke { id } => {
+            ensure!(
+                cluster.accounts.keys.remove(&id).await?,
+                "there is no access key {id}; see `dfs key list`"
+            );
+            if json {
+                print_json(&json!({ "revoked": id }))
+            } else {
+                say(&format!("revoked access key {id}"))
+            }
+        }
+    }
+}
+
+/// Returns the IDs of an account's keys.
+pub(super) fn ids_of(account: &Account, keys: &[Entry]) -> Vec<String> {
+    keys.iter().filter(|(_, key)| key.owner.id == account.id).map(|(id, _)| id.clone()).collect()
+}
+
+/// Deletes the keys of removed accounts with this name.
+pub(super) async fn remove_orphans(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    let keys = cluster.accounts.keys.list().await?;
+    let successor = cluster.accounts.users.get(name).await?.map(|account| account.id);
+    for (id, key) in keys {
+        if key.owner.name == name && Some(key.owner.id) != successor {
+            cluster.accounts.keys.remove(&id).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn create(cluster: &Cluster, name: &str, hadoop: Option<TokenFile>, json: bool) -> anyhow::Result<()> {
+    let account = user::find(cluster, name).await?;
+    // Some clients insist on AWS's lengths of 20 and 40 characters.
+    let id = format!("DK{}", hex::encode_upper(secret::random::<9>()));
+    let secret = hex::encode(secret::random::<20>());
+    let key = Key { owner: account.owner(), secret, created: clock::unix_now() };
+    ensure!(cluster.accounts.keys.insert(&id, &key).await?, "access key {id} already exists; try again");
+    let delivered = deliver(&id, &key, hadoop, json);
+    if delivered.is_err() && cluster.accounts.keys.remove(&id).await.is_err() {
+        note(&format!("the unused key remains; run `dfs key revoke {id}`"));
+    }
+    delivered
+}
+
+/// Hands the secret to the user, which no later command does.
+fn deliver(id: &str, key: &Key, hadoop: Option<TokenFile>, json: bool) -> anyhow::Result<()> {
+    if let Some(TokenFile { path, services }) = &hadoop {
+        let failed = || format!("cannot write the token file {}", path.display());
+        // The file is replaced by a rename, which must not hit a device or a link such as /dev/stdout.
+        ensure!(!path.symlink_metadata().is_ok_and(|old| !old.is_file()), "{}: not a regular file", failed());
+        secret_file::write(path, &webhdfs::token_file(id, &key.secret, services)).with_context(failed)?;
+    }
+    if json {
+        let (account, created) = (&key.owner.name, date(key.created));
+        return print_json(
+            &json!({ "access_key_id": id, "secret_access_key": key.secret, "account": account, "created": created }),
+        );
+    }
+    let lines = [("access key ID", id.to_owned()), ("secret access key", key.secret.clone())];
+    let file = hadoop.map(|file| format!("{} (for {})", file.path.display(), file.services.join(", ")));
+    pairs(lines.into_iter().chain(file.map(|file| ("Hadoop token file", file))))?;
+    note("store the secret now; it is not shown again");
+    Ok(())
+}
+
+async fn list(cluster: &Cluster, name: Option<&str>, json: bool) -> anyhow::Result<()> {
+    let accounts = match name {
+        Some(name) => vec![user::find(cluster, name).await?],
+        None => cluster.accounts.users.list().await?.into_iter().map(|(_, account)| account).collect(),
+    };
+    let mut keys = cluster.accounts.keys.list().await?;
+    keys.retain(|(_, key)| accounts.iter().any(|account| account.id == key.owner.id));
+    keys.sort_by_key(|(_, key)| (key.owner.name.clone(), key.created));
+    let rows = keys.into_iter().map(|(id, key)| [id, key.owner.name, date(key.created)]);
+    if json {
+        let entry = |[id, account, created]: [String; 3]| json!({ "access_key_id": id, "account": account, "created": created });
+        return print_json(&rows.map(entry).collect::<Vec<_>>());
+    }
+    table(&["ACCESS KEY ID", "ACCOUNT", "CREATED"], rows.map(Vec::from).collect())
+}

@@ -1,0 +1,239 @@
+//! `dfs user`: adds, shows, changes and removes accounts.
+
+use anyhow::{Context, ensure};
+use clap::{Args, Subcommand};
+use serde::Serialize;
+
+use super::output::{date, note, pairs, print_json, say, table};
+use super::{home, key, prompt};
+use crate::accounts::Account;
+use crate::gateway::Cluster;
+use crate::{clock, password, secret, state, web};
+
+/// The most supplementary groups of an account.
+const GROUPS_MAX: usize = 1024;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    Add {
+        name: String,
+        #[command(flatten)]
+        settings: Settings,
+        #[arg(long)]
+        password: bool,
+        #[arg(long)]
+        password_stdin: bool,
+    },
+    List,
+    Show {
+        name: String,
+    },
+    Set {
+        name: String,
+        #[command(flatten)]
+        settings: Settings,
+    },
+    Passwd {
+        name: String,
+        #[arg(long)]
+        password_stdin: bool,
+        #[arg(long, conflicts_with = "password_stdin")]
+        delete: bool,
+    },
+    Remove {
+        name: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Settings {
+    #[arg(long, value_parser = id)]
+    uid: Option<u32>,
+    #[arg(long, value_parser = id)]
+    gid: Option<u32>,
+    #[arg(long, value_parser = groups)]
+    groups: Option<Groups>,
+    #[arg(long, value_parser = home::normalise)]
+    root: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+struct Groups(Vec<u32>);
+
+fn id(text: &str) -> anyhow::Result<u32> {
+    // chown(2) takes the highest value for "unchanged".
+    text.parse().ok().filter(|id| *id != u32::MAX).context("use a number from 0 to 4294967294")
+}
+
+fn groups(text: &str) -> anyhow::Result<Groups> {
+    let mut groups = text.split_terminator(',').map(id).collect::<anyhow::Result<Vec<_>>>()?;
+    groups.sort_unstable();
+    groups.dedup();
+    ensure!(groups.len() <= GROUPS_MAX, "an account has at most {GROUPS_MAX} groups");
+    Ok(Groups(groups))
+}
+
+impl Settings {
+    fn apply(self, account: Account) -> Account {
+        Account {
+            uid: self.uid.unwrap_or(account.uid),
+            gid: self.gid.unwrap_or(account.gid),
+            groups: self.groups.map_or(account.groups, |groups| groups.0),
+            root: self.root.unwrap_or(account.root),
+            ..account
+        }
+    }
+}
+
+/// An account without its secrets.
+#[derive(Serialize)]
+struct Report {
+    name: String,
+    uid: u32,
+    gid: u32,
+    groups: Vec<u32>,
+    root: String,
+    has_password: bool,
+    /// Access key IDs.
+    keys: Vec<String>,
+    created: String,
+}
+
+impl Report {
+    fn new(account: Account, keys: &[key::Entry]) -> Report {
+        let keys = key::ids_of(&account, keys);
+        let Account { name, uid, gid, groups, root, password, created, .. } = account;
+        Report {
+            name,
+            uid,
+            gid,
+            groups,
+            root,
+            has_password: password.is_some(),
+            keys,
+            created: date(created),
+        }
+    }
+
+    fn fields(self, keys: String) -> [(&'static str, String); 8] {
+        let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
+        [
+            ("name", self.name),
+            ("uid", self.uid.to_string()),
+            ("gid", self.gid.to_string()),
+            ("groups", or_dash(self.groups.iter().map(u32::to_string).collect::<Vec<_>>().join(","))),
+            ("root", self.root),
+            ("password", if self.has_password { "set" } else { "none" }.to_owned()),
+            ("keys", or_dash(keys)),
+            ("created", self.created),
+        ]
+    }
+}
+
+pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyhow::Result<()> {
+    let account = match command {
+        Command::Add { name, settings, password, password_stdin } => {
+            add(cluster, name, settings, (password || password_stdin).then_some(password_stdin)).await?
+        }
+        Command::List => return list(cluster, json).await,
+        Command::Show { name } => find(cluster, &name).await?,
+        Command::Set { name, settings } => {
+            let account = settings.apply(find(cluster, &name).await?);
+            home::prepare(cluster, &account).await?;
+            let Account { uid, gid, groups, root, .. } = account;
+            update(cluster, &name, |account| Account { uid, gid, groups, root, ..account }).await?
+        }
+        Command::Passwd { name, password_stdin, delete } => {
+            find(cluster, &name).await?;
+            let password = (!delete).then(|| new_hash(password_stdin)).transpose()?;
+            update(cluster, &name, |account| Account { password, ..account }).await?
+        }
+        Command::Remove { name } => return remove(cluster, &name, json).await,
+    };
+    let report = Report::new(account, &cluster.accounts.keys.list().await?);
+    let keys = report.keys.join(" ");
+    if json { print_json(&report) } else { pairs(report.fields(keys)) }
+}
+
+/// Returns the account with this name.
+pub(super) async fn find(cluster: &Cluster, name: &str) -> anyhow::Result<Account> {
+    let account = cluster.accounts.users.get(name).await?;
+    account.with_context(|| format!("there is no account {name}; see `dfs user list`"))
+}
+
+fn new_hash(from_stdin: bool) -> anyhow::Result<String> {
+    Ok(password::hash(&prompt::password(from_stdin)?))
+}
+
+/// Adds an account. `from_stdin` is `None` for one without a password.
+async fn add(
+    cluster: &Cluster,
+    name: String,
+    settings: Settings,
+    from_stdin: Option<bool>,
+) -> anyhow::Result<Account> {
+    ensure!(
+        state::is_id(&name) && !name.starts_with('-'),
+        "invalid account name {name:?}: use up to 128 ASCII letters, digits and `-_.@`, and start with neither `-` nor `.`"
+    );
+    let uid = settings.uid.context("--uid is required")?;
+    let taken = format!("account {name} already exists; change it with `dfs user set`");
+    ensure!(cluster.accounts.users.get(&name).await?.is_none(), taken);
+    let account = settings.apply(Account {
+        id: secret::token(),
+        uid,
+        gid: uid,
+        groups: Vec::new(),
+        root: format!("/home/{name}"),
+        password: from_stdin.map(new_hash).transpose()?,
+        created: clock::unix_now(),
+        name,
+    });
+    home::prepare(cluster, &account).await?;
+    ensure!(cluster.accounts.users.insert(&account.name, &account).await?, taken);
+    Ok(account)
+}
+
+/// Rereads the account after the slow part of a command, so that changes and removals meanwhile are not undone.
+async fn update(
+    cluster: &Cluster,
+    name: &str,
+    change: impl FnOnce(Account) -> Account,
+) -> anyhow::Result<Account> {
+    let account = change(find(cluster, name).await?);
+    cluster.accounts.users.put(name, &account).await?;
+    Ok(account)
+}
+
+async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+    let (accounts, keys) = (cluster.accounts.users.list().await?, cluster.accounts.keys.list().await?);
+    let reports: Vec<_> = accounts.into_iter().map(|(_, account)| Report::new(account, &keys)).collect();
+    if json {
+        return print_json(&reports);
+    }
+    let row = |report: Report| {
+        let keys = report.keys.len().to_string();
+        report.fields(keys).map(|(_, value)| value).to_vec()
+    };
+    let heads = ["NAME", "UID", "GID", "GROUPS", "ROOT", "PASSWORD", "KEYS", "CREATED"];
+    table(&heads, reports.into_iter().map(row).collect())
+}
+
+async fn remove(cluster: &Cluster, name: &str, json: bool) -> anyhow::Result<()> {
+    // Keys, sessions and links are valid only with this record, so removing it ends them all at once.
+    // It is not read first, so that an unreadable one can be removed too.
+    ensure!(cluster.accounts.users.remove(name).await?, "there is no account {name}; see `dfs user list`");
+    let clean_up = async {
+        key::remove_orphans(cluster, name).await?;
+        anyhow::Ok(web::expire(cluster).await?)
+    };
+    if let Err(error) = clean_up.await {
+        note(&format!(
+            "cannot delete the account's keys, sessions and links, which no longer work: {error:#}"
+        ));
+    }
+    if json {
+        return print_json(&serde_json::json!({ "removed": name }));
+    }
+    say(&format!("removed account {name} with its keys, sessions and share links; its files remain"))
+}
