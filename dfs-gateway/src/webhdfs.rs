@@ -1,4 +1,176 @@
-//! Placeholder, to be replaced by its owner.
-pub(crate) fn routes(_gateway: std::sync::Arc<crate::gateway::Gateway>) -> anyhow::Result<axum::Router> {
-    Ok(axum::Router::new())
+//! The WebHDFS interface, through which unmodified Hadoop and Spark use `webhdfs://` URLs.
+//!
+//! A request is `METHOD /webhdfs/v1/PATH?op=OPERATION&...`. OPEN, CREATE and APPEND take two steps: the first checks
+//! the request and redirects it, and the second, which has `data=true`, transfers the data.
+
+mod attributes;
+mod auth;
+mod error;
+mod list;
+mod names;
+mod pending;
+mod query;
+mod read;
+mod redirect;
+mod snapshots;
+mod status;
+mod token;
+mod usage;
+mod write;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method};
+use axum::response::Response;
+use axum::{Extension, Router};
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+
+use crate::accounts::User;
+use crate::gateway::Gateway;
+use crate::server::Peer;
+use crate::tools::Tools;
+use error::{Error, Kind, Result};
+use pending::Pending;
+use query::Query;
+use redirect::PeerGateway;
+pub(crate) use token::token_file;
+
+#[derive(Debug)]
+struct Service {
+    gateway: Arc<Gateway>,
+    peers: Vec<PeerGateway>,
+    pending: Pending,
+    large_listings: Arc<Semaphore>,
+}
+
+/// An authenticated request.
+struct Call {
+    service: Arc<Service>,
+    user: Arc<User>,
+    peer: Peer,
+    request: Parts,
+    /// Absolute below the account's root, without `.` and `..`.
+    path: PathBuf,
+    query: Query,
+}
+
+impl Call {
+    fn tools(&self) -> &Tools {
+        &self.service.gateway.cluster.tools
+    }
+}
+
+pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
+    let service = Service {
+        peers: PeerGateway::all(&gateway.config)?,
+        pending: Pending::new(&gateway.cluster.state),
+        large_listings: Arc::new(Semaphore::new(list::LARGE_LISTINGS_MAX)),
+        gateway,
+    };
+    Ok(Router::new().fallback(handle).with_state(Arc::new(service)))
+}
+
+async fn handle(
+    State(service): State<Arc<Service>>,
+    Extension(peer): Extension<Peer>,
+    request: Request,
+) -> Response {
+    let mut response = serve(service, peer, request).await.unwrap_or_else(Error::into_response);
+    response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+async fn serve(service: Arc<Service>, peer: Peer, request: Request) -> Result<Response> {
+    let (request, body) = request.into_parts();
+    let path = query::path_of_url(request.uri.path())?;
+    let query = Query::parse(request.uri.query().unwrap_or_default());
+    let user = auth::authenticate(&service.gateway, &request, &query).await?;
+    service.gateway.admit(&user, &peer)?;
+    let op = query.text("op")?.ok_or_else(|| query::invalid("op", "an operation, such as LISTSTATUS"))?;
+    let op = op.to_ascii_uppercase();
+    if request.method == Method::GET {
+        let path = snapshots::resolve_alias(&user.fs, path).await?;
+        return Box::pin(inspect(Arc::new(Call { service, user, peer, request, path, query }), &op)).await;
+    }
+    // A task of its own finishes the change even if the client disconnects.
+    let call = Call { service, user, peer, request, path, query };
+    let task = tokio::spawn(async move { Box::pin(change(&call, &op, body)).await });
+    task.await.map_err(|error| Kind::Failed.because(error))?
+}
+
+async fn inspect(call: Arc<Call>, op: &str) -> Result<Response> {
+    match op {
+        "OPEN" => read::open(&call).await,
+        "GETFILEBLOCKLOCATIONS" => read::block_locations(&call).await,
+        "GET_BLOCK_LOCATIONS" => read::located_blocks(&call).await,
+        "LISTSTATUS" => list::list(call, false).await,
+        "LISTSTATUS_BATCH" => list::list(call, true).await,
+        "GETFILESTATUS" => status::file_status(&call).await,
+        "GETFILELINKSTATUS" => status::link_status(&call).await,
+        "GETLINKTARGET" => status::link_target(&call).await,
+        "CHECKACCESS" => status::check_access(&call).await,
+        "GETSERVERDEFAULTS" => status::server_defaults(&call).await,
+        "GETHOMEDIRECTORY" => Ok(status::home(&call, "")),
+        "GETTRASHROOT" => Ok(status::home(&call, "/.Trash")),
+        "GETCONTENTSUMMARY" => usage::content_summary(&call).await,
+        "GETQUOTAUSAGE" => usage::quota_usage(&call).await,
+        "GETSTATUS" => usage::status(&call).await,
+        "GETSNAPSHOTLIST" => snapshots::list(&call).await,
+        // The reply of an HDFS without Kerberos: no token is issued, and the client keeps its credentials.
+        "GETDELEGATIONTOKEN" => Ok(reply(&json!({ "Token": null }))),
+        _ => Err(unsupported(&call, op)),
+    }
+}
+
+async fn change(call: &Call, op: &str, body: Body) -> Result<Response> {
+    match (call.request.method.as_str(), op) {
+        ("PUT", "CREATE") => write::create(call, body).await,
+        ("POST", "APPEND") => write::append(call, body).await,
+        ("POST", "TRUNCATE") => write::truncate(call).await,
+        ("PUT", "MKDIRS") => names::mkdirs(call).await,
+        ("PUT", "CREATESYMLINK") => names::symlink(call).await,
+        ("PUT", "RENAME") => names::rename(call).await,
+        ("DELETE", "DELETE") => names::delete(call).await,
+        ("PUT", "SETPERMISSION") => attributes::set_permission(call).await,
+        ("PUT", "SETOWNER") => attributes::set_owner(call).await,
+        ("PUT", "SETTIMES") => attributes::set_times(call).await,
+        ("PUT", "SETREPLICATION") => attributes::set_replication(call).await,
+        ("PUT", "ALLOWSNAPSHOT") => snapshots::allow(call).await,
+        ("PUT", "CREATESNAPSHOT") => snapshots::create(call).await,
+        ("DELETE", "DELETESNAPSHOT") => snapshots::delete(call).await,
+        _ => Err(unsupported(call, op)),
+    }
+}
+
+fn unsupported(call: &Call, op: &str) -> Error {
+    let advice = match op {
+        "GETFILECHECKSUM" => "; give DistCp -skipcrccheck",
+        "SETQUOTA" => "; use `dfs quota set`",
+        _ if op.contains("ACL") => "; use getfacl and setfacl on a mount",
+        _ if op.contains("XATTR") => "; use getfattr and setfattr on a mount",
+        _ if op.contains("DELEGATIONTOKEN") => "; a token is valid until its access key is revoked",
+        _ => "",
+    };
+    Kind::Unsupported
+        .because(format_args!("dfs does not support {} with op={op}{advice}", call.request.method))
+}
+
+/// Returns JSON without a `Content-Type`. The Hadoop in Spark 4.3 lacks the class that parses that header.
+fn reply(body: &Value) -> Response {
+    Response::new(body.to_string().into())
+}
+
+fn boolean(value: bool) -> Response {
+    reply(&json!({ "boolean": value }))
+}
+
+fn done() -> Response {
+    Response::new(Body::empty())
 }

@@ -1,0 +1,106 @@
+//! SETPERMISSION, SETOWNER, SETTIMES and SETREPLICATION. A replication factor is a goal.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::time::{Duration, SystemTime};
+
+use axum::response::Response;
+use dfs_client::fs::File;
+use dfs_proto::admin::{GOAL_MAX, Goal, SetGoal};
+use dfs_proto::ids::Ino;
+
+use super::error::{Kind, Result, found};
+use super::names::sync;
+use super::pending::Changes;
+use super::query::invalid;
+use super::{Call, boolean, done};
+use crate::accounts::Account;
+
+const SETGID: u32 = 0o2000;
+
+pub(super) async fn set_permission(call: &Call) -> Result<Response> {
+    let (fs, mode) = (&call.user.fs, call.query.mode("permission")?.unwrap_or(0o755));
+    let changed = async {
+        // Hadoop does not know the setgid bit. Like chmod(1), keep that of a directory.
+        let old = fs.metadata(&call.path).await?;
+        let kept = if old.is_dir() { old.mode() & SETGID } else { 0 };
+        fs.set_permissions(&call.path, Permissions::from_mode(mode | kept)).await
+    };
+    let exists = found(changed.await)?.is_some();
+    let changes = Changes { permission: Some(mode), replication: None };
+    if !call.service.pending.change(call, changes, exists).await? && !exists {
+        return Err(Kind::NotFound.because(format_args!("File does not exist: {}", call.path.display())));
+    }
+    sync(call, &call.path).await?;
+    Ok(done())
+}
+
+pub(super) async fn set_owner(call: &Call) -> Result<Response> {
+    let uid = id(call, "owner", |account| account.uid).await?;
+    let gid = id(call, "group", |account| account.gid).await?;
+    if uid.or(gid).is_none() {
+        return Err(invalid("owner", "an owner, a group or both"));
+    }
+    call.user.fs.chown(&call.path, uid, gid).await?;
+    sync(call, &call.path).await?;
+    Ok(done())
+}
+
+/// Converts the name of an account, `root` or a number.
+async fn id(call: &Call, parameter: &str, of: fn(&Account) -> u32) -> Result<Option<u32>> {
+    let Some(name) = call.query.text(parameter)? else { return Ok(None) };
+    let account = call.service.gateway.cluster.accounts.users.get(name).await?;
+    let id = account.as_ref().map(of).or((name == "root").then_some(0)).or(name.parse().ok());
+    let id = id.filter(|id| *id != u32::MAX);
+    id.map(Some).ok_or_else(|| invalid(parameter, "a number or the name of an account"))
+}
+
+pub(super) async fn set_times(call: &Call) -> Result<Response> {
+    let time = |name| {
+        let convert = |text: &str| match text.parse::<i64>().ok()? {
+            -1 => Some(None),
+            millis => {
+                SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(millis.try_into().ok()?)).map(Some)
+            }
+        };
+        call.query.get(name, "milliseconds since 1970, or -1", convert).map(Option::flatten)
+    };
+    call.user.fs.set_times(&call.path, time("accesstime")?, time("modificationtime")?).await?;
+    sync(call, &call.path).await?;
+    Ok(done())
+}
+
+pub(super) async fn set_replication(call: &Call) -> Result<Response> {
+    let wanted = call.query.replication()?.ok_or_else(|| invalid("replication", "a number of replicas"))?;
+    let file = found(call.user.fs.metadata(&call.path).await)?;
+    if let Some(file) = &file {
+        if !file.is_file() {
+            return Ok(boolean(false));
+        }
+        replicate(call, Some(&call.user.account), file.ino(), wanted).await?;
+    }
+    let changes = Changes { permission: None, replication: Some(wanted) };
+    Ok(boolean(call.service.pending.change(call, changes, file.is_some()).await? || file.is_some()))
+}
+
+/// Sets the goal of a file that this request has created, and that the user therefore owns.
+pub(super) async fn replicate_own(call: &Call, file: &File, wanted: u8) -> Result<()> {
+    replicate(call, None, file.metadata().await?.ino(), wanted).await
+}
+
+/// Sets a goal. Hadoop asks for 3 or 10 replicas whatever the cluster's size, so it is limited to the number of servers.
+async fn replicate(call: &Call, account: Option<&Account>, ino: u64, wanted: u8) -> Result<()> {
+    let now = call.goal(ino).await?;
+    // Servers that are down for the moment must not lower the goal.
+    let goal =
+        wanted.min(u8::try_from(now.servers).unwrap_or(GOAL_MAX).clamp(now.goal, GOAL_MAX.max(now.goal)));
+    if goal == now.goal {
+        return Ok(());
+    }
+    let goal = Goal { goal: Some(goal), max: now.own.max.map(|max| max.max(goal)) };
+    let set = call.tools().call(account, &SetGoal { ino: Ino(ino), goal, below: None }).await?;
+    set.refused.map_or(Ok(()), |why| {
+        Err(Kind::Refused
+            .because(format_args!("cannot set the replication of {}: {why}", call.path.display())))
+    })
+}

@@ -1,0 +1,62 @@
+//! Finds the account of a request: by a delegation token, by HTTP Basic, or if that is enabled by `user.name`.
+
+use std::sync::Arc;
+
+use axum::http::Method;
+use axum::http::header::{AUTHORIZATION, ORIGIN};
+use axum::http::request::Parts;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+
+use super::error::{Kind, Result};
+use super::query::Query;
+use super::token;
+use crate::accounts::User;
+use crate::gateway::Gateway;
+use crate::secret;
+
+const HOW: &str = "pass delegation=ACCESS_KEY_ID:SECRET or use HTTP Basic. Hadoop needs HADOOP_TOKEN_FILE_LOCATION to \
+                   name a file from `dfs key create NAME --hadoop FILE --service HOST:PORT`, with the HOST:PORT of its URL";
+
+pub(super) async fn authenticate(gateway: &Gateway, request: &Parts, query: &Query) -> Result<Arc<User>> {
+    if query.bytes("doas").is_some() {
+        return Err(
+            Kind::Denied.because("impersonation (doas) is not supported; use the other account's own key")
+        );
+    }
+    // A browser would add cached Basic credentials to a form that another site submits.
+    if request.method != Method::GET && request.headers.contains_key(ORIGIN) {
+        return Err(Kind::Denied.because("web pages may not change files through WebHDFS"));
+    }
+    let accounts = &gateway.cluster.accounts;
+    let key = match (query.text("delegation")?, request.headers.get(AUTHORIZATION), query.text("user.name")?)
+    {
+        (Some(text), _, _) => token::parse(text),
+        (None, Some(header), _) => header.to_str().ok().and_then(basic),
+        (None, None, Some(name)) if gateway.config.webhdfs_trust_user_name => {
+            let unknown =
+                || Kind::Denied.because(format_args!("there is no account {name:?}; see `dfs user list`"));
+            return accounts.user(name).await?.ok_or_else(unknown);
+        }
+        // Hadoop sends this if it finds no token. It would not show the message of a 401.
+        (None, None, Some(_)) => {
+            return Err(Kind::Denied.because(format_args!("user.name is not trusted; {HOW}")));
+        }
+        (None, None, None) => {
+            return Err(Kind::Unauthenticated.because(format_args!("no credentials; {HOW}")));
+        }
+    };
+    let (id, given) =
+        key.ok_or_else(|| Kind::Denied.because(format_args!("malformed credentials; {HOW}")))?;
+    let user = match accounts.key(&id).await? {
+        Some(key) if secret::equal(key.secret.as_bytes(), &given) => accounts.owner(&key.owner).await?,
+        _ => None,
+    };
+    user.ok_or_else(|| Kind::Denied.because("the access key is unknown or revoked, or its secret is wrong"))
+}
+
+fn basic(header: &str) -> Option<(String, Vec<u8>)> {
+    let (_, encoded) = header.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+    let pair = String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    pair.split_once(':').map(|(id, secret)| (id.to_owned(), secret.into()))
+}

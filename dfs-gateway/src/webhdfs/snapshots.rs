@@ -1,0 +1,97 @@
+//! Creates, lists and deletes the snapshots of a directory.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use axum::response::Response;
+use dfs_client::fs::Filesystem;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::Name;
+use dfs_proto::protect::{CreateSnapshot, DeleteSnapshot, ListSnapshots, SNAPSHOTS_DIR, SnapshotReport};
+use serde_json::json;
+
+use super::error::{Kind, Result, found};
+use super::query::invalid;
+use super::{Call, done, reply};
+use crate::{clock, secret};
+
+/// HDFS's name for [`SNAPSHOTS_DIR`].
+const ALIAS: &str = ".snapshot";
+
+/// Replaces a `.snapshot` in a path with `.snapshots`, unless there is a real entry of that name.
+pub(super) async fn resolve_alias(fs: &Filesystem, path: PathBuf) -> Result<PathBuf> {
+    let Some(alias) = path.ancestors().find(|above| above.ends_with(ALIAS)) else { return Ok(path) };
+    if found(fs.symlink_metadata(alias).await)?.is_some() {
+        return Ok(path);
+    }
+    let real = alias.with_file_name(OsStr::from_bytes(SNAPSHOTS_DIR));
+    Ok(real.iter().chain(path.iter().skip(alias.iter().count())).collect())
+}
+
+async fn directory(call: &Call) -> Result<Ino> {
+    let dir = call.user.fs.metadata(&call.path).await?;
+    if !dir.is_dir() {
+        return Err(Kind::Refused.because(format_args!("{} is not a directory", call.path.display())));
+    }
+    Ok(Ino(dir.ino()))
+}
+
+fn path_of(dir: &Path, name: &[u8]) -> PathBuf {
+    dir.join(OsStr::from_bytes(SNAPSHOTS_DIR)).join(OsStr::from_bytes(name))
+}
+
+/// ALLOWSNAPSHOT. Every directory allows them.
+pub(super) async fn allow(call: &Call) -> Result<Response> {
+    directory(call).await.map(|_| done())
+}
+
+pub(super) async fn create(call: &Call) -> Result<Response> {
+    // As in HDFS: s20260131-235959.123
+    let time = humantime::format_rfc3339_millis(clock::now()).to_string();
+    let default = format!("s{}", time.replace(['-', ':', 'Z'], "").replace('T', "-"));
+    let name = call.query.bytes("snapshotname").unwrap_or(default.as_bytes());
+    let token = u64::from_le_bytes(secret::random());
+    let request = CreateSnapshot { root: directory(call).await?, name: Some(Name::from(name)), token };
+    call.tools().call(Some(&call.user.account), &request).await?;
+    Ok(reply(&json!({ "Path": path_of(&call.path, name).to_string_lossy() })))
+}
+
+/// Returns the directory's snapshots, of which the master allows a bounded number.
+async fn all(call: &Call) -> Result<Vec<SnapshotReport>> {
+    let (mut request, mut all) =
+        (ListSnapshots { dir: directory(call).await?, recursive: false, from: 0 }, Vec::new());
+    loop {
+        let page = call.tools().call(Some(&call.user.account), &request).await?;
+        all.extend(page.snapshots);
+        let Some(next) = page.next else { return Ok(all) };
+        request.from = next;
+    }
+}
+
+pub(super) async fn delete(call: &Call) -> Result<Response> {
+    let name =
+        call.query.bytes("snapshotname").ok_or_else(|| invalid("snapshotname", "a snapshot's name"))?;
+    let Some(snapshot) = all(call).await?.into_iter().find(|snapshot| snapshot.name[..] == *name) else {
+        let (dir, name) = (call.path.display(), String::from_utf8_lossy(name));
+        return Err(Kind::NotFound.because(format_args!("the snapshot {name} of {dir} does not exist")));
+    };
+    call.tools().call(Some(&call.user.account), &DeleteSnapshot { id: snapshot.id }).await?;
+    Ok(done())
+}
+
+pub(super) async fn list(call: &Call) -> Result<Response> {
+    let mut list = Vec::new();
+    for SnapshotReport { id, name, .. } in all(call).await? {
+        let path = path_of(&call.path, &name);
+        let Some(dir) = found(call.user.fs.metadata(&path).await)? else { continue };
+        let status = call.describe(&path, &dir, &String::from_utf8_lossy(&name)).await?;
+        // Hadoop derives the directory from this path, and expects its own name in it.
+        let path = call.path.join(ALIAS).join(OsStr::from_bytes(&name));
+        let path = path.to_string_lossy();
+        list.push(
+            json!({ "snapshotID": id, "deletionStatus": "ACTIVE", "fullPath": path, "dirStatus": status }),
+        );
+    }
+    Ok(reply(&json!({ "SnapshotList": list })))
+}

@@ -1,0 +1,110 @@
+//! Describes files as Hadoop's `FileStatus`, and answers the other queries about one path.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use axum::response::Response;
+use dfs_client::fs::Metadata;
+use dfs_proto::admin::{GoalReport, ShowGoal};
+use dfs_proto::ids::Ino;
+use serde_json::{Value, json};
+
+use super::error::Result;
+use super::query::invalid;
+use super::{Call, done, reply};
+use crate::transfer::nanos;
+
+impl Call {
+    /// Returns the `FileStatus` of the file at `path`. `suffix` is its name in a listing, and otherwise empty.
+    pub(super) async fn describe(&self, path: &Path, file: &Metadata, suffix: &str) -> Result<Value> {
+        let (replication, block_size) = if file.is_file() {
+            (self.goal(file.ino()).await?.goal, self.user.fs.chunk_size())
+        } else {
+            (0, 0)
+        };
+        let mut status = json!({
+            "pathSuffix": suffix,
+            "type": if file.is_dir() { "DIRECTORY" } else { "FILE" },
+            "length": if file.is_file() { file.len() } else { 0 },
+            "owner": self.owner_name(file.uid()),
+            "group": file.gid().to_string(),
+            "permission": format!("{:o}", file.mode() & 0o1777),
+            "accessTime": millis(file.accessed()),
+            "modificationTime": millis(file.modified()),
+            "blockSize": block_size,
+            "replication": replication,
+            "fileId": file.ino().cast_signed(),
+        });
+        if file.is_symlink() {
+            status["type"] = "SYMLINK".into();
+            status["symlink"] = self.user.fs.read_link(path).await?.to_string_lossy().into();
+        }
+        Ok(status)
+    }
+
+    /// Hadoop compares the owner of a job's staging directory with its own user name, so that must not be a number.
+    fn owner_name(&self, uid: u32) -> String {
+        match uid {
+            _ if uid == self.user.account.uid => self.user.account.name.clone(),
+            0 => "root".to_owned(),
+            _ => uid.to_string(),
+        }
+    }
+
+    /// Returns the goal of an inode that the user has reached. Reading a goal needs no further right.
+    pub(super) async fn goal(&self, ino: u64) -> Result<GoalReport> {
+        Ok(self.tools().call(None, &ShowGoal { ino: Ino(ino) }).await?)
+    }
+}
+
+fn millis(time: SystemTime) -> i64 {
+    let millis = nanos(time).div_euclid(1_000_000);
+    i64::try_from(millis).unwrap_or(if millis < 0 { i64::MIN } else { i64::MAX })
+}
+
+pub(super) async fn file_status(call: &Call) -> Result<Response> {
+    let file = call.user.fs.metadata(&call.path).await?;
+    Ok(reply(&json!({ "FileStatus": call.describe(&call.path, &file, "").await? })))
+}
+
+pub(super) async fn link_status(call: &Call) -> Result<Response> {
+    let file = call.user.fs.symlink_metadata(&call.path).await?;
+    Ok(reply(&json!({ "FileStatus": call.describe(&call.path, &file, "").await? })))
+}
+
+pub(super) async fn link_target(call: &Call) -> Result<Response> {
+    Ok(reply(&json!({ "Path": call.user.fs.read_link(&call.path).await?.to_string_lossy() })))
+}
+
+pub(super) async fn check_access(call: &Call) -> Result<Response> {
+    const EXPECTED: &str = "a form such as rwx or r--";
+    let rights = call.query.get("fsaction", EXPECTED, |text| match text.as_bytes() {
+        actions @ [b'r' | b'-', b'w' | b'-', b'x' | b'-'] => {
+            Some(actions.iter().fold(0, |rights, action| rights << 1 | u16::from(*action != b'-')))
+        }
+        _ => None,
+    });
+    call.user.fs.access(&call.path, rights?.ok_or_else(|| invalid("fsaction", EXPECTED))?).await?;
+    Ok(done())
+}
+
+/// Returns the home directory, followed by `rest`. Hadoop resolves relative paths there, whatever the server says.
+pub(super) fn home(call: &Call, rest: &str) -> Response {
+    reply(&json!({ "Path": format!("/user/{}{rest}", call.user.account.name) }))
+}
+
+pub(super) async fn server_defaults(call: &Call) -> Result<Response> {
+    let root = call.user.fs.metadata("/").await?;
+    // Clients need the sizes of HDFS's own protocol to be present, and these are its defaults.
+    Ok(reply(&json!({ "FsServerDefaults": {
+        "blockSize": call.user.fs.chunk_size(),
+        "replication": call.goal(root.ino()).await?.goal,
+        "bytesPerChecksum": 512,
+        "writePacketSize": 65536,
+        "fileBufferSize": 4096,
+        "checksumType": 2,
+        "encryptDataTransfer": false,
+        "trashInterval": 0,
+        "keyProviderUri": "",
+    }})))
+}
