@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The programs that are packed and measured, in target/optimised/bin: a release build that a profile guides. They are built with
-# counters, run as a cluster on this machine, and built again with what was counted. As root; it takes two release builds' time, and
+# counters, run as a cluster on this machine, and built again with what was counted. As root; it takes three release builds' time, and
 # seconds when nothing has changed. What it gains: docs/bench/small-files.md.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -80,3 +80,8 @@ fi
 build guided "-Cprofile-use=$profile"
 mkdir -p "$out/bin"
 (cd "$bin" && ln -f -t "$out/bin" "${programs[@]}")
+
+# Without the profile: the training uses neither HTTP nor TLS, so their code would be built for size.
+say "building dfs-gateway"
+CARGO_PROFILE_RELEASE_DEBUG=false cargo build --release --quiet --locked --target-dir "$out/gateway" -p dfs-gateway
+ln -f -t "$out/bin" "$out/gateway/release/dfs-gateway"

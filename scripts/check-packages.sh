@@ -12,7 +12,7 @@ files() { (cd "$1" && find . ! -type d -printf '%P %M %l\n' | LC_ALL=C sort); }
 # same DEB RPM: the trees they were unpacked to.
 same() { diff <(files "$1") <(files "$2") && diff -r --no-dereference "$1" "$2"; }
 
-for name in dfs-master dfs-chunkserver dfs-client dfs-tools; do
+for name in dfs-master dfs-chunkserver dfs-client dfs-gateway dfs-tools; do
   deb=("$packages/$name"_*.deb) rpm=("$packages/$name"-*.rpm)
   [ ${#deb[@]} = 1 ] && [ -e "${deb[0]}" ] || die "no $name.deb, or several: run scripts/package.sh"
   [ ${#rpm[@]} = 1 ] && [ -e "${rpm[0]}" ] || die "no $name.rpm, or several: run scripts/package.sh"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The units under packaging/systemd: systemd finds nothing wrong with them, what they may do is rated 2.0 or less for
-# the master and the chunk server, and the mount's makes no mount namespace. Then tests the alert rules.
+# the master, the chunk server and the gateway, and the mount's makes no mount namespace. Then tests the alert rules.
 . "$(dirname "$0")/lib.sh"
 need_packages systemd
 most=20 # in tenths
@@ -10,8 +10,8 @@ mkdir -p "$stage/usr/lib/systemd" "$stage/usr/bin" "$stage/bin" "$stage/etc/syst
 # Units that ours refer to. An instance of each template, as an operator would have it.
 cp -a /usr/lib/systemd/system "$stage/usr/lib/systemd/"
 install -m 644 "$root"/packaging/systemd/*.service "$stage/usr/lib/systemd/system/"
-units=(dfs-master.service dfs-chunkserver@a.service dfs-fuse@a.service)
-for program in usr/bin/dfs-master usr/bin/dfs-chunkserver usr/bin/dfs-fuse bin/kill; do
+units=(dfs-master.service dfs-chunkserver@a.service dfs-fuse@a.service dfs-gateway.service)
+for program in usr/bin/dfs-master usr/bin/dfs-chunkserver usr/bin/dfs-fuse usr/bin/dfs-gateway bin/kill; do
   install -m 755 /bin/true "$stage/$program"
 done
 

@@ -41,12 +41,12 @@ need_built_tool() {
 
 need_fuse() { [ -c /dev/fuse ] || die "/dev/fuse is missing: load the fuse module, or give the container the device"; }
 
-# build_daemons: builds the daemons and the `dfs` command with the quick profile, showing progress. Sets $bin.
+# build_daemons [CARGO ARGUMENT...]: builds the daemons and the `dfs` command with the quick profile, showing progress. Sets $bin.
 build_daemons() {
   [ -z "${DFS_BIN:-}" ] || return 0
   command -v cargo >/dev/null || die "cargo was not found: install Rust 1.95 or later, for example with rustup"
   say "building dfs; the first build takes a few minutes"
-  (cd "$root" && cargo build --profile quick --locked --target-dir target -p dfs-master -p dfs-chunkserver -p dfs-fuse -p dfs-cli)
+  (cd "$root" && cargo build --profile quick --locked --target-dir target -p dfs-master -p dfs-chunkserver -p dfs-fuse -p dfs-cli "$@")
   bin=$root/target/quick
 }
 

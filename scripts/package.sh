@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Debian and RPM packages of the master, the chunk server, the client and the tools, in target/packages.
+# Debian and RPM packages of the master, the chunk server, the client, the gateway and the tools, in target/packages.
 # Usage: scripts/package.sh [REVISION [DIR]]      (DIR: of target/packages)
 # DFS_BIN: a directory of programs to pack instead of building them.
 # What is in a package is said once, by `package.metadata.deb` of its crate and packaging/deb; both kinds are made of the
@@ -14,7 +14,7 @@ out=$root/target/packages${2:+/$2}
 stage=$root/target/packages/stage
 rm -rf "$out" "$stage"
 mkdir -p "$out" "$stage/bin" "$stage/pages"
-for program in dfs-master dfs-chunkserver dfs-fuse dfs; do
+for program in dfs-master dfs-chunkserver dfs-fuse dfs-gateway dfs; do
   install -m 755 "$bin/$program" "$stage/bin/"
   # Names of functions stay, for backtraces; line tables are nine tenths of the file.
   strip --strip-debug "$stage/bin/$program"
@@ -24,7 +24,7 @@ done
 # Pages of dfs's subcommands have names like those of the daemons' pages.
 mkdir "$stage/pages/man-dfs"
 for page in "$stage"/pages/man/dfs-*.8; do
-  case ${page##*/} in dfs-master*|dfs-chunkserver*|dfs-fuse*) ;; *) mv "$page" "$stage/pages/man-dfs/" ;; esac
+  case ${page##*/} in dfs-master*|dfs-chunkserver*|dfs-fuse*|dfs-gateway*) ;; *) mv "$page" "$stage/pages/man-dfs/" ;; esac
 done
 ln -s ../bin/dfs-fuse "$stage/mount.dfs"
 metadata=$(cargo metadata --no-deps --offline --locked --format-version 1)
@@ -118,7 +118,7 @@ make_deb() {
   dpkg-deb --root-owner-group -Zxz -z1 --build "$tree" "$out/" >/dev/null
 }
 
-for crate in dfs-master dfs-chunkserver dfs-fuse dfs-cli; do
+for crate in dfs-master dfs-chunkserver dfs-fuse dfs-gateway dfs-cli; do
   about=$(jq --arg crate "$crate" '.packages[] | select(.name == $crate)' <<<"$metadata")
   name=$(of .metadata.deb.name)
   version=$(of .version)

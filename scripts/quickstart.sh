@@ -37,6 +37,11 @@ The cluster is mounted at $mnt. Try:
   dfs dev start --dir $dir/cluster cs1
   dfs dev down  --dir $dir/cluster          # stops it, keeps the data; --wipe deletes it
 
+For S3, WebHDFS and the file browser, build the gateway and restart with it:
+
+  (cd $root && cargo build --profile quick --locked --target-dir target -p dfs-gateway)
+  dfs dev down --dir $dir/cluster && dfs dev up --dir $dir/cluster --gateway
+
 Status page: http://$(dfs dev admin --dir "$dir/cluster" master)/
 This build is only partly optimised. Use the packages or cargo build --release for production and benchmarks.
 T

@@ -49,6 +49,7 @@ TEXT
   help_of dfs-master
   help_of dfs-chunkserver
   help_of dfs-fuse
+  help_of dfs-gateway
 }
 
 # metrics_of HEADING MEMBER
@@ -64,9 +65,10 @@ page_metrics() {
   metrics_of Master master
   metrics_of "Chunk server" cs1
   metrics_of Client mount
+  metrics_of Gateway gateway
 }
 
-start_cluster --replicas 3
+start_cluster --replicas 3 --gateway
 echo data >"$mnt/file"
 sync "$mnt/file"
 for page in cli configuration metrics; do

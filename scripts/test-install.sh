@@ -35,6 +35,9 @@ grep -q 'Compiling dfs-master' output || die "the quickstart showed no progress"
 curl -fsS --noproxy '*' -o page.html "$(sed -n 's/^Status page: //p' output)"
 grep -qi '<html' page.html || die "the status page URL does not open the page"
 dfs dev down --dir "$state/cluster"
+[ ! -e clone/target/quick/dfs-gateway ] || die "the quickstart built the gateway"
+if PATH=$work/clone/target/quick dfs dev up --dir "$state/cluster" --gateway 2>output; then die "a gateway started without its program"; fi
+grep -q 'cargo build --profile quick .*-p dfs-gateway' output || die "no advice on building the gateway: $(cat output)"
 
 say "cargo install"
 install=$(grep -m 1 '^cargo install ' clone/README.md | sed 's/ *#.*//')

@@ -15,10 +15,10 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 GUIDE = ROOT / "docs/guide"
 HOSTS = "master1 master2 master3 chunk1 chunk2 chunk3 chunk4 client1 client2 laptop".split()
-# These pages share one cluster and run in this order. All others run beside them, on the laptop.
+# These pages share one cluster and run in this order. All others, and all blocks for the laptop alone, run beside them.
 CLUSTER_PAGES = [
     GUIDE / f"{name}.md"
-    for name in "install mounting replication monitoring security operations troubleshooting disaster-recovery masters".split()
+    for name in "install mounting replication monitoring security operations troubleshooting disaster-recovery masters gateway".split()
 ]
 DATA_LANGUAGES = {"text", "toml", "ini", "yaml", "json", "fstab"}
 # Commands that build or install, by prefix, and the test that must contain the whole command.
@@ -27,6 +27,7 @@ DELEGATED = {
     "scripts/quickstart.sh": "scripts/test-install.sh",
     "cargo install ": "scripts/test-install.sh",
     "scripts/package.sh": "scripts/test-systemd.sh",
+    "dpkg -i dfs-gateway_": "scripts/systemd/gateway.sh",
     "dpkg -i ": "scripts/test-systemd.sh",
 }
 CRATES = {"dfs-client": "dfs-fuse", "dfs-tools": "dfs-cli"}
@@ -129,7 +130,8 @@ def check_coverage(page: Path, blocks: list[Block]) -> list[str]:
             # No further arguments may follow, except a directory or a package revision.
             if not re.search(re.escape(example.command) + r'(?m:"? *($|[>|;&)"\d]))', script_code(test)):
                 errors.append(f"{example.where}: {test} does not run `{example.command}`")
-            if test != ".ci/run" and test not in script_code("scripts/test.sh") + script_code(".ci/run"):
+            callers = "".join(map(script_code, [".ci/run", "scripts/test.sh", "scripts/test-systemd.sh"]))
+            if test != ".ci/run" and test.removeprefix("scripts") not in callers:
                 errors.append(f"{example.where}: CI does not run {test}")
         elif page not in CLUSTER_PAGES and example.hosts != ["laptop"]:
             errors.append(f"{example.where}: the page uses the cluster; add it to CLUSTER_PAGES")
@@ -164,7 +166,7 @@ def check_links() -> list[str]:
 def check_inline_commands(page: Path, binaries: Path) -> list[str]:
     """Checks that the subcommands and flags named in running text exist."""
     errors = []
-    for command, rest in sorted(set(re.findall(r"`(dfs(?:-master|-chunkserver|-fuse)?(?:\s+[a-z][a-z-]+){0,2})(\s[^`]*)?`", prose(page)))):
+    for command, rest in sorted(set(re.findall(r"`(dfs(?:-master|-chunkserver|-fuse|-gateway)?(?:\s+[a-z][a-z-]+){0,2})(\s[^`]*)?`", prose(page)))):
         program, *words = command.split()
         usage = subprocess.run([binaries / program, *words, "--help"], capture_output=True, text=True, check=False)
         if usage.returncode or set(re.findall(r"--[a-z-]+", rest)) - set(re.findall(r"--[a-z-]+", usage.stdout)):
@@ -257,6 +259,16 @@ class Lab:
         return errors
 
 
+def lanes(pages: dict[Path, list[Block]]) -> list[list[Block]]:
+    """Returns the blocks for the cluster and those for the laptop, each in order. A page may have both."""
+    cluster: list[Block] = []
+    laptop: list[Block] = []
+    for page in [*CLUSTER_PAGES, *(page for page in pages if page not in CLUSTER_PAGES)]:
+        for block in pages.get(page, []):
+            (laptop if all(example.hosts == ["laptop"] for example in block.examples) else cluster).append(block)
+    return [cluster, laptop]
+
+
 def update_samples(page: Path, blocks: list[Block], source: str) -> None:
     if page.read_text() != source:
         raise Failure(f"{page} changed during the run and was not updated")
@@ -272,18 +284,20 @@ def main() -> None:
     parser.add_argument("--bin", type=Path)
     parser.add_argument("--hosts", nargs="+", metavar="NAME=PID")
     parser.add_argument("--update", nargs="*", default=[], type=lambda name: Path(name).resolve())
+    parser.add_argument("--only", nargs="+", default=[], type=lambda name: Path(name).resolve())
     args = parser.parse_args()
-    pages = {page: parse_page(page) for page in [ROOT / "README.md", *sorted(GUIDE.rglob("*.md"))]}
-    if unknown := {*args.update, *CLUSTER_PAGES} - set(pages):
+    known = [ROOT / "README.md", *sorted(GUIDE.rglob("*.md"))]
+    if unknown := {*args.update, *args.only, *CLUSTER_PAGES} - set(known):
         raise Failure(f"{min(unknown)} is not a page of the guide")
+    setup = CLUSTER_PAGES[:1] if set(args.only) & set(CLUSTER_PAGES) else []
+    pages = {page: parse_page(page) for page in known if not args.only or page in [*setup, *args.only]}
     sources = {page: page.read_text() for page in args.update}
     errors = check_links() + [error for page, blocks in pages.items() for error in check_coverage(page, blocks)]
     if args.hosts:
         errors += [error for page in pages for error in check_inline_commands(page, args.bin)]
         lab = Lab(dict(host.split("=") for host in args.hosts), args.bin)
-        lanes = [CLUSTER_PAGES, [page for page in pages if page not in CLUSTER_PAGES]]
         with ThreadPoolExecutor() as pool:
-            for failures in pool.map(lab.run, [[block for page in lane for block in pages[page]] for lane in lanes]):
+            for failures in pool.map(lab.run, lanes(pages)):
                 errors += failures
         for page, source in sources.items():
             update_samples(page, pages[page], source)

@@ -4,18 +4,19 @@
 # Usage: scripts/test-manual.sh
 #        scripts/test-manual.sh check            only check links and that every example is covered
 #        scripts/test-manual.sh update PAGE...   also replace the sample output on these pages
+#        scripts/test-manual.sh only PAGE...     run only these pages, after install.md if they use its cluster
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 # shellcheck source=scripts/machines.sh
 . "$(dirname "$0")/machines.sh"
-[[ ${1:-} =~ ^(|check|update)$ ]] || die "usage: scripts/test-manual.sh [check | update PAGE...]"
+[[ ${1:-} =~ ^(|check|update|only)$ ]] || die "usage: scripts/test-manual.sh [check | update PAGE... | only PAGE...]"
 need_packages python3
 runner=$root/scripts/test-manual.py
 [ "${1:-}" != check ] || exec python3 "$runner"
 [ "$(id -u)" = 0 ] || die "run as root: the test boots containers"
-need_packages curl jq e2fsprogs util-linux
+need_packages curl jq openssl e2fsprogs util-linux
 need_fuse
-build_daemons
+build_daemons -p dfs-gateway
 make_tree
 mkdir -p "$root/target/packages"
 
@@ -40,14 +41,14 @@ done
 add_disk chunk2 /dev/sdc1
 add_disk laptop /dev/sdb1
 on laptop mount /dev/sdb1 /var/tmp
-install -t "$work/laptop/root/usr/bin" "$bin"/dfs{,-master,-chunkserver,-fuse}
+install -t "$work/laptop/root/usr/bin" "$bin"/dfs{,-master,-chunkserver,-fuse,-gateway}
 
-# The minimal Debian tree lacks curl, jq and the name localhost.
-mapfile -t libraries < <(ldd /usr/bin/{curl,jq} | awk '$2 == "=>" { sub("^/lib", "/usr/lib", $3); print $3 }' | sort -u)
+# The minimal Debian tree lacks curl, jq, openssl and the name localhost.
+mapfile -t libraries < <(ldd /usr/bin/{curl,jq,openssl} | awk '$2 == "=>" { sub("^/lib", "/usr/lib", $3); print $3 }' | sort -u)
 hosts=()
 for host in "${machines[@]}"; do
-  tar -chP /usr/bin/{curl,jq} "${libraries[@]}" | on "$host" tar -xP --skip-old-files
+  tar -chP /usr/bin/{curl,jq,openssl} /usr/lib/ssl/openssl.cnf "${libraries[@]}" | on "$host" tar -xP --skip-old-files
   echo "127.0.0.1 localhost" >>"$work/$host/root/etc/hosts"
   hosts+=("$host=${leader[$host]}")
 done
-python3 "$runner" --bin "$bin" --hosts "${hosts[@]}" --update "${@:2}"
+python3 "$runner" --bin "$bin" --hosts "${hosts[@]}" "--${1:-update}" "${@:2}"

@@ -2,7 +2,7 @@
 # From packages to a cluster of five machines that boot real systemd: a master, three chunk servers and a client on a
 # private network. Installs, mounts by fstab and by a unit, copies a tree; kills daemons, reboots machines one by one,
 # upgrades from the version before this one, converts the cluster to a secure one, and purges, and looks at the tree after each.
-# Then RPM packages over what the purge left, upgrade and removal. Last, a new secure cluster is set up as in the manual.
+# Then RPM packages over what the purge left, upgrade and removal. Last, a new secure cluster is set up as in the manual, with a gateway.
 # Mounts that systemd makes when somebody goes in have a machine of their own (test-automount.sh): it takes a kernel that has them.
 # As root, with /dev/fuse.
 # Usage: scripts/test-systemd.sh [prepare | five | group]
@@ -10,6 +10,7 @@
 # DFS_BIN packs these programs instead of making a release build. For five and group, DFS_PACKAGES replaces target/packages.
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/machines.sh"
+. "$(dirname "$0")/systemd/gateway.sh"
 cd "$root"
 [ "$(id -u)" = 0 ] || die "run as root: it boots machines"
 need_packages procps util-linux
@@ -302,4 +303,6 @@ on client sh -ec "umount /mnt/dfs; systemctl stop $mount
 generation=$(on master dfs --json credential list | jq '.credentials[] | select(.role == "client").generation')
 await - 20 "renewal by dfs-fuse@b" renewed client 1 $((generation + 1))
 on client cmp /etc/os-release /mnt/dfs/os-release
+step "the gateway: installation, upgrade and purge"
+test_gateway client master
 step "all passed"

@@ -149,3 +149,17 @@ tests:
       - {expr: *firing, eval_time: 57m, exp_samples: [{labels: '{alertname="DfsSnapshotScheduleFailing"}', value: 1}]}
       - {expr: *firing, eval_time: 75m, exp_samples: [{labels: '{alertname="DfsTrashPurgedEarly"}', value: 1}]}
       - {expr: *firing, eval_time: 135m, exp_samples: []}
+
+  - name: a gateway fails 2 % of its requests, then 10 %, and later loses its session
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x70}
+      - {series: 'dfs_gateway_session_left_seconds{instance="g"}', values: 25x59 0x10}
+      - {series: 'dfs_gateway_responses_total{instance="g", interface="s3", status="2xx"}', values: 0+900x70}
+      - {series: 'dfs_gateway_responses_total{instance="g", interface="s3", status="5xx"}', values: 0+20x19 400+100x19 2400x30}
+      - {series: 'dfs_gateway_responses_total{instance="g", interface="http", status="5xx"}', values: 0x70}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 25m, exp_samples: []}
+      - {expr: *firing, eval_time: 38m, exp_samples: [{labels: '{alertname="DfsGatewayErrors", instance="g"}', value: 1}]}
+      - {expr: *firing, eval_time: 55m, exp_samples: []}
+      - {expr: *firing, eval_time: 65m, exp_samples: [{labels: '{alertname="DfsGatewayWithoutSession", instance="g"}', value: 1}]}

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. See docs/reference/alerts.md for causes and remedies.
-# Scrape the admin ports of every master, of every chunk server and of the clients that have one.
+# Scrape the admin ports of every master, chunk server and gateway, and of the clients that have one.
 #
 # Cluster metrics come from the leader, so a failover moves them to another instance. Rules therefore drop that label.
 # Rules that wait 5 minutes or longer also use last_over_time, so that a scrape without a leader does not restart the wait.
@@ -215,3 +215,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} dfs snapshot schedules have been failing for 15 minutes"
+      - alert: DfsGatewayWithoutSession
+        expr: dfs_gateway_session_left_seconds == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The gateway at {{ $labels.instance }} has no session
+      - alert: DfsGatewayErrors
+        expr: >-
+          sum without (status) (rate(dfs_gateway_responses_total{status="5xx"}[5m]))
+          > 0.05 * sum without (status) (rate(dfs_gateway_responses_total[5m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Over 5 % of the {{ $labels.interface }} requests to the gateway at {{ $labels.instance }} fail

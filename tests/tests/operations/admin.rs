@@ -79,7 +79,7 @@ fn is_there(all: &BTreeMap<String, Family>, name: &str) -> bool {
 
 #[test]
 fn every_daemon_has_sound_figures_and_those_that_the_rules_and_the_dashboard_name() {
-    let cluster = up();
+    let cluster = Cluster::up(&["--servers", "3", "--replicas", "2", "--chunk-size", "65536", "--gateway"]);
     work(&cluster);
     let mut all = figures(&cluster, "master");
     let created =
@@ -106,6 +106,9 @@ fn every_daemon_has_sound_figures_and_those_that_the_rules_and_the_dashboard_nam
     }
     assert!(mount["dfs_mount_session_left_seconds"].samples[0].value > 0.0);
     all.extend(mount);
+    let gateway = figures(&cluster, "gateway");
+    assert!(gateway["dfs_gateway_session_left_seconds"].samples[0].value > 0.0);
+    all.extend(gateway);
     for file in ["packaging/prometheus/dfs.rules.yml", "packaging/grafana/dfs.json"] {
         let text = fs::read_to_string(root().join(file)).unwrap();
         let names = named(&text);
