@@ -34,9 +34,9 @@ mod write;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::{Request, State};
-use axum::http::header::{CONTENT_RANGE, CONTENT_SECURITY_POLICY};
+use axum::http::header::{CONNECTION, CONTENT_RANGE, CONTENT_SECURITY_POLICY, EXPECT};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use s3s::service::{S3Service, S3ServiceBuilder};
@@ -57,6 +57,8 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
 }
 
 async fn handle(State(service): State<S3Service>, mut request: Request) -> Response {
+    let (awaits_continue, is_empty) =
+        (request.headers().contains_key(EXPECT), request.body().is_end_stream());
     let mut response = if request.method().is_safe() {
         respond(service, request).await
     } else {
@@ -66,6 +68,11 @@ async fn handle(State(service): State<S3Service>, mut request: Request) -> Respo
         keep_alive.wait_for(tokio::spawn(respond(service, request))).await
     };
     response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    // hyper sends `100 Continue` only when a body is read. After a response without one, botocore misreads the next
+    // response on the same connection.
+    if awaits_continue && (is_empty || !response.status().is_success()) {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
     response
 }
 

@@ -2,8 +2,10 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use dfs_client::fs::{self, Metadata};
+use tokio::time::Instant;
 
 use super::buckets;
 use super::error::{Result, if_present};
@@ -11,8 +13,8 @@ use super::location::{KEY_MAX, Location};
 use super::service::Call;
 use super::sorted::{Entry, Kind, Scope, Window, if_visible};
 
-/// The most directories that one page reads. A page ends early rather than search a large tree that yields no keys.
-const DIRS_MAX: usize = 5000;
+/// After this time a page ends at the next directory, so that a tree with few keys does not make the client time out.
+const PAGE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// What to list.
 #[derive(Debug)]
@@ -58,12 +60,12 @@ struct Walk<'a> {
     /// Its field `after` advances with the page.
     selection: Selection<'a>,
     stack: Vec<Frame>,
-    dirs_read: usize,
+    deadline: Instant,
     page: Page,
 }
 
 pub(super) async fn page(call: &Call<'_>, selection: Selection<'_>) -> Result<Page> {
-    let (bucket, prefix) = (selection.bucket, selection.prefix);
+    let (bucket, prefix, deadline) = (selection.bucket, selection.prefix, Instant::now() + PAGE_TIME_MAX);
     let (key, name_prefix) = prefix.split_at(prefix.rfind('/').map_or(0, |slash| slash + 1));
     let top = if key.is_empty() {
         let metadata = buckets::check(&call.user, bucket).await?;
@@ -73,7 +75,7 @@ pub(super) async fn page(call: &Call<'_>, selection: Selection<'_>) -> Result<Pa
     } else {
         None
     };
-    let mut walk = Walk { call, selection, stack: Vec::new(), dirs_read: 0, page: Page::default() };
+    let mut walk = Walk { call, selection, stack: Vec::new(), deadline, page: Page::default() };
     let is_wanted = walk.selection.max > 0 && walk.reaches(key);
     let entered = match top.filter(|top| top.metadata.is_dir() && is_wanted) {
         Some(top) => if_present(walk.enter(key.to_owned(), top, name_prefix).await)?,
@@ -109,7 +111,7 @@ impl Walk<'_> {
                 self.add(key, entry);
             } else {
                 let position =
-                    (self.dirs_read >= DIRS_MAX && key > self.selection.after).then(|| key.clone());
+                    (Instant::now() >= self.deadline && key > self.selection.after).then(|| key.clone());
                 if_visible(self.enter(key, entry, "").await)?;
                 self.page.next = self.page.next.take().or(position);
             }
@@ -155,7 +157,6 @@ impl Walk<'_> {
         if matches!(entry.kind, Kind::Marker) && name_prefix.is_empty() {
             self.add(key.clone(), entry.clone());
         }
-        self.dirs_read += 1;
         let resumed =
             if self.selection.continues { windows.resume(&user.fs, &scope, &from).await? } else { None };
         let window = match resumed {

@@ -109,20 +109,20 @@ impl<'a> Draft<'a> {
     /// Fails unless the user may write the key.
     pub(super) async fn new(call: &'a Call<'a>, location: &'a Location<'a>) -> Result<Draft<'a>> {
         let condition = condition(call, location).await?;
-        let create = || call.user.fs.create_atomic(location.path(), MODE);
-        let created = match create().await {
-            Err(error) if error.errno() == libc::EISDIR && dirs::make_room(call, location.path()).await => {
-                create().await
-            }
-            created => created,
-        };
-        match created {
-            Ok(file) => Ok(Draft { call, location, condition, file }),
-            Err(error) => {
-                buckets::check(&call.user, location.bucket).await?;
-                Err(error.into())
+        for _ in 0..dirs::ATTEMPTS_MAX {
+            match call.user.fs.create_atomic(location.path(), MODE).await {
+                Ok(file) => return Ok(Draft { call, location, condition, file }),
+                // The nearest directory was pruned just now.
+                Err(error) if error.errno() == libc::ENOENT => {}
+                Err(error)
+                    if error.errno() == libc::EISDIR && dirs::make_room(call, location.path()).await => {}
+                Err(error) => {
+                    buckets::check(&call.user, location.bucket).await?;
+                    return Err(error.into());
+                }
             }
         }
+        Err(dirs::still_missing(call, location).await)
     }
 
     /// Makes the object visible and durable, if the request's conditions still hold.
