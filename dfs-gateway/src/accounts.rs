@@ -136,7 +136,9 @@ impl Accounts {
             Ok((fs, path)) if path == Path::new(&account.root) => Ok(fs),
             // Whoever can write to a directory above the root could otherwise point it anywhere.
             Ok(_) => Err(unusable(format!("{} leads through a symlink", account.root))),
-            Err(error) if matches!(error.errno(), libc::ENOENT | libc::ENOTDIR | libc::EACCES | libc::ELOOP) => {
+            Err(error)
+                if matches!(error.errno(), libc::ENOENT | libc::ENOTDIR | libc::EACCES | libc::ELOOP) =>
+            {
                 Err(unusable(error.to_string()))
             }
             Err(error) => Err(state::Error::from(error).into()),

@@ -128,12 +128,28 @@ impl Config {
 
     /// Validates what clap cannot, without using the network.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
-        self.endpoints()?;
+        for (interface, endpoint) in self.endpoints()? {
+            // Names are checked when they are bound.
+            if let Endpoint::Literal(_) = endpoint {
+                check_exposure(interface, &endpoint, self.tls_cert.is_some())?;
+            }
+        }
         self.admin.check()?;
         ensure!(!self.upload_expiry.is_zero(), "--upload-expiry must be above zero");
         self.public_url.iter().try_for_each(|url| check_url("public-url", url))?;
         self.webhdfs_peer.iter().try_for_each(|url| check_url("webhdfs-peer", url))
     }
+}
+
+/// Fails if an interface would be reachable from other hosts without TLS.
+pub(crate) fn check_exposure(interface: Interface, endpoint: &Endpoint, tls: bool) -> anyhow::Result<()> {
+    let option = format!("--{} {endpoint}", interface.name());
+    let addrs = endpoint.socket_addrs().with_context(|| format!("{option}: cannot resolve it"))?;
+    ensure!(
+        tls || addrs.iter().all(|addr| addr.ip().to_canonical().is_loopback()),
+        "{option}: TLS is required beyond loopback; pass --tls-cert and --tls-key, or listen on 127.0.0.1"
+    );
+    Ok(())
 }
 
 fn check_url(option: &str, text: &str) -> anyhow::Result<()> {

@@ -42,7 +42,8 @@ impl Cluster {
     }
 
     async fn open(root: &Filesystem, args: &ClusterArgs) -> anyhow::Result<Cluster> {
-        let (state, tools) = (State::open(root, &args.state_dir).await?, Tools::new(root));
+        let tools = Tools::new(root);
+        let state = State::open(root, &tools, &args.state_dir).await?;
         let files = root.hiding(&args.state_dir).await?;
         Ok(Cluster { accounts: Accounts::new(&state, files.clone()), files, state, tools })
     }

@@ -17,6 +17,7 @@ mod run;
 mod s3;
 mod secret;
 mod server;
+mod shares;
 mod staging;
 mod state;
 mod tools;
@@ -34,6 +35,9 @@ use dfs_proto::words::printable;
 
 use crate::config::Config;
 
+/// The exit code of a wrong configuration, after which systemd does not restart the gateway.
+const NO_RESTART: u8 = 2;
+
 fn main() -> ExitCode {
     if let Some(code) = commands::run_if_named() {
         return code;
@@ -48,7 +52,8 @@ fn main() -> ExitCode {
         Err(wrong) => return wrong.tell("dfs-gateway"),
     };
     if let Err(error) = read.args.check() {
-        return fail(&error);
+        fail(&error);
+        return ExitCode::from(NO_RESTART);
     }
     if let Some(printed) = read.printed {
         print!("{printed}");

@@ -50,7 +50,9 @@ impl Metrics {
         page.times("dfs_gateway_request_seconds", "Time from a request to its response headers", latencies)?;
         let responses = all().into_iter().flat_map(|(label, traffic)| {
             let rows = CLASSES.iter().zip(&traffic.responses);
-            rows.map(move |(class, count)| (vec![label.clone(), ("status", (*class).to_owned())], count.get()))
+            rows.map(move |(class, count)| {
+                (vec![label.clone(), ("status", (*class).to_owned())], count.get())
+            })
         });
         page.counters("dfs_gateway_responses", "Responses, by class of status", responses)?;
         let received = all().map(|(label, traffic)| (vec![label], traffic.received.get()));

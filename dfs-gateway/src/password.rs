@@ -74,7 +74,8 @@ impl Passwords {
         password: &str,
         stored: Option<&str>,
     ) -> Result<bool, Throttled> {
-        let counters = [(secret::digest(subject), FAILURES_PER_SUBJECT), (from.to_string(), FAILURES_PER_ADDRESS)];
+        let counters =
+            [(secret::digest(subject), FAILURES_PER_SUBJECT), (from.to_string(), FAILURES_PER_ADDRESS)];
         // Counted in advance, so that concurrent guesses cannot exceed the limit.
         self.count(&counters)?;
         if password.len() > LENGTH_MAX {
@@ -118,7 +119,10 @@ impl Passwords {
         Ok(())
     }
 
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Throttled> {
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Throttled> {
         let busy = Throttled(Duration::from_secs(1));
         let _waiting = self.waiting.try_acquire().map_err(|_| busy)?;
         let turn = Arc::clone(&self.hashing).acquire_owned().await.map_err(|_| busy)?;

@@ -30,7 +30,8 @@ const CHECK_STATE_EVERY: Duration = Duration::from_secs(2);
 pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let tls = config.tls_cert.as_deref().zip(config.tls_key.as_deref());
     let tls = tls.map(|(cert, key)| Tls::load(cert, key)).transpose()?;
-    let listeners = config.endpoints()?.into_iter().map(|(which, at)| Listeners::bind(which, &at, tls.is_some()));
+    let listeners =
+        config.endpoints()?.into_iter().map(|(which, at)| Listeners::bind(which, &at, tls.is_some()));
     let listeners = listeners.collect::<anyhow::Result<Vec<_>>>()?;
     let admin_port = config.admin.bind(Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port::GATEWAY_ADMIN))))?;
 
@@ -64,6 +65,9 @@ async fn serve(gateway: &Arc<Gateway>, server: &Server, listeners: Vec<Listeners
             Interface::WebHdfs => webhdfs::routes(Arc::clone(gateway))?,
             Interface::Http => web::routes(Arc::clone(gateway))?,
         };
+        if listeners.interface == Interface::Http {
+            web::announce(gateway, &listeners.url).await;
+        }
         urls.insert(listeners.interface.name(), listeners.url.clone());
         server.serve(listeners, &routes)?;
     }

@@ -9,7 +9,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use axum::Router;
 use dfs_proto::conn::{Activity, ConnLimit, Endpoint};
 use hyper::server::conn::http1;
@@ -20,11 +20,11 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::config::Interface;
+use crate::config::{Interface, check_exposure};
 use crate::gateway::Gateway;
 use exchange::Connection;
 pub(crate) use exchange::Peer;
-use stream::Guarded;
+use stream::{Guarded, MayPause};
 pub(crate) use tls::Tls;
 
 /// How long a client may make no progress: on an idle connection, or within a request or a response.
@@ -46,12 +46,9 @@ pub(crate) struct Listeners {
 impl Listeners {
     pub(crate) fn bind(interface: Interface, endpoint: &Endpoint, tls: bool) -> anyhow::Result<Listeners> {
         let option = format!("--{} {endpoint}", interface.name());
-        let addrs = endpoint.socket_addrs().with_context(|| format!("{option}: cannot resolve it"))?;
-        ensure!(
-            tls || addrs.iter().all(|addr| addr.ip().to_canonical().is_loopback()),
-            "{option}: TLS is required beyond loopback; pass --tls-cert and --tls-key, or listen on 127.0.0.1"
-        );
-        let sockets = endpoint.bind().with_context(|| format!("{option}: cannot listen; choose another address"))?;
+        check_exposure(interface, endpoint, tls)?;
+        let sockets =
+            endpoint.bind().with_context(|| format!("{option}: cannot listen; choose another address"))?;
         let addr = sockets[0].local_addr()?;
         let authority = match endpoint {
             Endpoint::Name(host, _) => format!("{host}:{}", addr.port()),
@@ -126,12 +123,14 @@ impl Server {
         routes: Router,
         activity: Arc<Activity>,
     ) -> anyhow::Result<()> {
-        stream.set_nodelay(true)?;
         let (gateway, local, is_tls) = (Arc::clone(&self.gateway), stream.local_addr()?, self.tls.is_some());
-        let connection = Arc::new(Connection { gateway, interface, routes, activity, addr, local, is_tls });
+        let may_pause = MayPause::default();
+        let stream = Guarded::new(stream, &may_pause)?;
+        let connection =
+            Arc::new(Connection { gateway, interface, routes, activity, addr, local, is_tls, may_pause });
         match &self.tls {
-            Some(tls) => self.converse(timeout(HANDSHAKE_MAX, tls.accept(Guarded::new(stream))).await??, connection).await,
-            None => self.converse(Guarded::new(stream), connection).await,
+            Some(tls) => self.converse(timeout(HANDSHAKE_MAX, tls.accept(stream)).await??, connection).await,
+            None => self.converse(stream, connection).await,
         }
     }
 

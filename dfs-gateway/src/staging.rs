@@ -26,7 +26,9 @@ pub(crate) enum Error {
     State(#[from] state::Error),
     #[error("the account has {UPLOADS_MAX} unfinished uploads; complete or abort some")]
     TooMany,
-    #[error("not enough space or quota: unfinished uploads need {needed} bytes, and {available} are available")]
+    #[error(
+        "not enough space or quota: unfinished uploads need {needed} bytes, and {available} are available"
+    )]
     NoSpace { needed: u64, available: u64 },
 }
 
@@ -163,5 +165,10 @@ fn account_dir(user: &User) -> PathBuf {
 
 /// Reads the field `length` of the attribute `dfs.usage`.
 fn used_bytes(usage: &[u8]) -> Option<u64> {
-    str::from_utf8(usage).ok()?.split_whitespace().find_map(|field| field.strip_prefix("length="))?.parse().ok()
+    str::from_utf8(usage)
+        .ok()?
+        .split_whitespace()
+        .find_map(|field| field.strip_prefix("length="))?
+        .parse()
+        .ok()
 }

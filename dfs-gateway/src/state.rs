@@ -7,8 +7,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use dfs_client::fs::{self, Condition, DirBuilder, Filesystem, PublishOptions};
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::{ListTrash, SetTrash};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use crate::tools::{self, Tools};
 
 /// The format of the records. Fields may be added without changing it.
 const VERSION: u32 = 1;
@@ -34,21 +38,24 @@ struct Versioned<T> {
 #[derive(Clone, Debug)]
 pub(crate) struct State {
     pub(crate) fs: Filesystem,
-    /// This process created the directory.
-    pub(crate) is_new: bool,
 }
 
 impl State {
     /// Opens the directory, and creates it if necessary. `cluster` must act as root.
-    pub(crate) async fn open(cluster: &Filesystem, path: &Path) -> anyhow::Result<State> {
-        let is_new = match DirBuilder::new().mode(0o700).create(cluster, path).await {
-            Ok(()) => true,
-            Err(_) if matches!(cluster.try_exists(path).await, Ok(true)) => false,
+    pub(crate) async fn open(cluster: &Filesystem, tools: &Tools, path: &Path) -> anyhow::Result<State> {
+        // Even a mkdir that fails would wait for the leases of a gateway that has crashed.
+        let created = match cluster.metadata(path).await {
+            Ok(_) => Ok(()),
+            Err(_) => DirBuilder::new().mode(0o700).create(cluster, path).await,
+        };
+        match created {
+            Ok(()) => {}
+            Err(error) if error.errno() == libc::EEXIST => {}
             Err(error) if matches!(error.errno(), libc::EACCES | libc::EROFS) => {
                 bail!("{error}; the gateway needs a writable credential that does not squash root")
             }
             Err(error) => return Err(error).context("cannot create the state directory (--state-dir)"),
-        };
+        }
         let fs = cluster.with_root(path).await?.with_umask(0o077);
         let dir = fs.metadata("/").await?;
         ensure!(
@@ -59,13 +66,25 @@ impl State {
             dir.uid(),
             dir.mode() & 0o7777
         );
-        Ok(State { fs, is_new })
+        turn_trash_off(tools, Ino(dir.ino()))
+            .await
+            .context("cannot turn the trash off in the state directory")?;
+        Ok(State { fs })
     }
 
     /// Returns the records in the subdirectory `dir`, which is created on the first write.
     pub(crate) fn collection<T>(&self, dir: impl Into<PathBuf>) -> Collection<T> {
         Collection { fs: self.fs.clone(), dir: dir.into(), of: PhantomData }
     }
+}
+
+/// Keeps revoked keys and the parts of finished uploads out of the trash.
+async fn turn_trash_off(tools: &Tools, dir: Ino) -> Result<(), tools::Error> {
+    let trash = tools.call(None, &ListTrash { dir, rest: Vec::new(), from: u64::MAX }).await?;
+    if trash.is_inherited || trash.keep_s != 0 {
+        tools.call(None, &SetTrash { dir, keep_s: Some(0) }).await?;
+    }
+    Ok(())
 }
 
 /// Returns whether `id` can name a record. IDs come from requests, so they must not be able to form a path.
@@ -101,7 +120,9 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         let unreadable = |reason| Error::Unreadable { path: path.display().to_string(), reason };
         match serde_json::from_slice::<Versioned<T>>(&bytes) {
             Ok(Versioned { version: VERSION, record }) => Ok(Some(record)),
-            Ok(Versioned { version, .. }) => Err(unreadable(format!("version {version} needs a newer gateway"))),
+            Ok(Versioned { version, .. }) => {
+                Err(unreadable(format!("version {version} needs a newer gateway")))
+            }
             // serde's message can quote a secret.
             Err(error) => Err(unreadable(format!("invalid JSON or field at column {}", error.column()))),
         }

@@ -37,7 +37,7 @@ pub(super) struct Received {
 
 impl Received {
     pub(super) fn new(body: Incoming, connection: Arc<Connection>, awaits_continue: bool) -> Received {
-        Received { body: Some(body), connection, awaits_continue, stall: Stall::default() }
+        Received { body: Some(body), stall: Stall::new(&connection.may_pause), connection, awaits_continue }
     }
 }
 

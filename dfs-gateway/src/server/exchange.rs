@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use tower_service::Service;
 
 use super::body::{Received, Sent};
+use super::stream::MayPause;
 use crate::config::Interface;
 use crate::gateway::Gateway;
 use crate::metrics::Traffic;
@@ -27,10 +28,17 @@ pub(crate) struct Peer {
     /// The address to which it connected.
     pub(crate) local: SocketAddr,
     pub(crate) is_tls: bool,
+    may_pause: MayPause,
     slot: Arc<OnceLock<OwnedSemaphorePermit>>,
 }
 
 impl Peer {
+    /// Lets the client pause this request's transfer for hours. Only for authenticated requests, which count against
+    /// their account's limit.
+    pub(crate) fn allow_pauses(&self) {
+        self.may_pause.set(true);
+    }
+
     /// Keeps a permit until the response has been sent.
     pub(crate) fn hold(&self, permit: OwnedSemaphorePermit) {
         drop(self.slot.set(permit));
@@ -45,6 +53,7 @@ pub(super) struct Connection {
     pub(super) addr: SocketAddr,
     pub(super) local: SocketAddr,
     pub(super) is_tls: bool,
+    pub(super) may_pause: MayPause,
 }
 
 /// A request in progress. It protects its connection from eviction.
@@ -64,13 +73,24 @@ impl Connection {
         self.gateway.metrics.of(self.interface)
     }
 
-    pub(super) async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Sent>, Infallible> {
+    pub(super) async fn handle(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> Result<Response<Sent>, Infallible> {
         self.activity.begin_request();
-        let peer = Peer { addr: self.addr, local: self.local, is_tls: self.is_tls, slot: Arc::default() };
+        self.may_pause.set(false);
+        let peer = Peer {
+            addr: self.addr,
+            local: self.local,
+            is_tls: self.is_tls,
+            may_pause: self.may_pause.clone(),
+            slot: Arc::default(),
+        };
         let exchange = Exchange { connection: Arc::clone(&self), peer };
         let (start, method) = (Instant::now(), request.method().clone());
         let awaits_continue = request.headers().contains_key(EXPECT);
-        let mut request = request.map(|body| Body::new(Received::new(body, Arc::clone(&self), awaits_continue)));
+        let mut request =
+            request.map(|body| Body::new(Received::new(body, Arc::clone(&self), awaits_continue)));
         request.extensions_mut().insert(exchange.peer.clone());
         let mut response = self.routes.clone().call(request).await?;
         response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

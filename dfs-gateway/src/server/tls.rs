@@ -23,7 +23,9 @@ impl Tls {
         let contents = files.read()?;
         let tls = Tls(Arc::new(RwLock::new(files.parse(&contents)?)));
         let shared = tls.clone();
-        std::thread::Builder::new().name("certificate".to_owned()).spawn(move || shared.follow(&files, contents))?;
+        std::thread::Builder::new()
+            .name("certificate".to_owned())
+            .spawn(move || shared.follow(&files, contents))?;
         Ok(tls)
     }
 
@@ -61,22 +63,25 @@ struct Files {
 
 impl Files {
     fn read(&self) -> anyhow::Result<Contents> {
-        let read = |path: &Path| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
+        let read =
+            |path: &Path| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
         Ok([read(&self.cert)?, read(&self.key)?])
     }
 
     fn parse(&self, [cert, key]: &Contents) -> anyhow::Result<Arc<ServerConfig>> {
         let (cert_path, key_path) = (self.cert.display(), self.key.display());
-        let chain: Vec<_> = CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>().unwrap_or_default();
+        let chain: Vec<_> =
+            CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>().unwrap_or_default();
         ensure!(!chain.is_empty(), "--tls-cert {cert_path}: expected certificates in PEM format");
-        let key = PrivateKeyDer::from_pem_slice(key)
-            .ok()
-            .with_context(|| format!("--tls-key {key_path}: expected an unencrypted private key in PEM format"))?;
-        let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(chain, key)
-            .with_context(|| format!("cannot use the certificate {cert_path} with the key {key_path}"))?;
+        let key = PrivateKeyDer::from_pem_slice(key).ok().with_context(|| {
+            format!("--tls-key {key_path}: expected an unencrypted private key in PEM format")
+        })?;
+        let mut config =
+            ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+                .with_safe_default_protocol_versions()?
+                .with_no_client_auth()
+                .with_single_cert(chain, key)
+                .with_context(|| format!("cannot use the certificate {cert_path} with the key {key_path}"))?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Arc::new(config))
     }
