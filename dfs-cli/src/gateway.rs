@@ -21,6 +21,7 @@ pub(crate) const PROGRAM: &str = "dfs-gateway";
 pub(crate) const SERVICE_CREDENTIAL: &str = "/var/lib/dfs-gateway/client.credential";
 
 #[derive(Debug, clap::Args)]
+#[command(arg_required_else_help = true)]
 pub(crate) struct Args<C: Subcommand> {
     /// The gateways' state directory in the cluster, if they do not use the default, /.dfs-gateway
     #[arg(long, global = true, value_name = "PATH")]

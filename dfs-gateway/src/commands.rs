@@ -17,7 +17,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use dfs_client::fs::ConnectOptions;
 use dfs_daemon::logging;
-use dfs_proto::words::wrong_usage;
+use dfs_proto::words::{in_words, wrong_usage};
 
 use crate::config::ClusterArgs;
 use crate::gateway::Cluster;
@@ -57,7 +57,7 @@ pub(crate) fn run_if_named() -> Option<ExitCode> {
     };
     let Err(error) = run(line) else { return Some(ExitCode::SUCCESS) };
     if error.downcast_ref::<io::Error>().is_none_or(|error| error.kind() != ErrorKind::BrokenPipe) {
-        output::note(&format!("{error:#}"));
+        output::note(&in_words(error.as_ref()));
     }
     Some(ExitCode::FAILURE)
 }

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
+use dfs_proto::words::in_words;
 use serde::Serialize;
 
 use super::output::{date, note, pairs, print_json, say, table};
@@ -228,9 +229,8 @@ async fn remove(cluster: &Cluster, name: &str, json: bool) -> anyhow::Result<()>
         anyhow::Ok(web::expire(cluster).await?)
     };
     if let Err(error) = clean_up.await {
-        note(&format!(
-            "cannot delete the account's keys, sessions and links, which no longer work: {error:#}"
-        ));
+        let error = in_words(error.as_ref());
+        note(&format!("cannot delete the account's keys, sessions and links, which no longer work: {error}"));
     }
     if json {
         return print_json(&serde_json::json!({ "removed": name }));
