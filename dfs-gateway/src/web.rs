@@ -26,6 +26,7 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
+use tokio::sync::Semaphore;
 
 use crate::gateway::{Cluster, Gateway};
 use crate::shares::Shares;
@@ -41,6 +42,8 @@ struct Web {
     shares: Shares,
     archives: archive::Memory,
     completions: resumable::Completions,
+    /// Turns for the requests that hold trash entries in memory.
+    trash_turns: Semaphore,
 }
 
 pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
@@ -48,6 +51,7 @@ pub(crate) fn routes(gateway: Arc<Gateway>) -> anyhow::Result<Router> {
         shares: Shares::new(&gateway.cluster.state),
         archives: archive::Memory::new(),
         completions: resumable::Completions::default(),
+        trash_turns: Semaphore::new(trash::REQUESTS_MAX),
         gateway,
     });
     let router = Router::new()

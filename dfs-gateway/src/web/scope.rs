@@ -140,7 +140,10 @@ impl Scope {
 
     /// Opens a regular file for reading.
     pub(super) async fn open(&self, path: &Path) -> Result<(File, Metadata)> {
-        self.check_path(path)?;
+        if self.visit.is_some() {
+            // The error of `open` would tell what a snapshot has at that path.
+            self.stat(path).await?;
+        }
         let file = self.fs().open(path).await?;
         let found = self.check_inode(path, file.metadata().await?)?;
         if !found.is_file() {

@@ -27,6 +27,8 @@ use crate::state::if_exists;
 
 /// The most entries that a request holds in memory.
 const ITEMS_MAX: usize = 200_000;
+/// The most such requests at a time. Further ones wait.
+pub(super) const REQUESTS_MAX: usize = 4;
 /// The most rows in a listing.
 const ROWS_MAX: usize = 10_000;
 /// How often a batch is sent while the master defers some of its entries.
@@ -100,6 +102,7 @@ pub(super) struct List {
 
 /// Lists deletions, newest first. A deleted folder is one row.
 pub(super) async fn list(scope: Scope, Query(List { within }): Query<List>) -> Result<Json<Value>> {
+    let _turn = scope.web.trash_turns.acquire().await;
     let (mut items, truncated) = fetch(&scope, Path::new("/")).await?;
     let versions = items.iter().filter(|item| is_version(&item.entry)).count();
     items.retain(|item| !is_version(&item.entry));
@@ -155,6 +158,7 @@ pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>)
     while if_exists(fs.metadata(existing).await)?.is_none() {
         (existing, top) = (names::split(existing)?.0, existing);
     }
+    let _turn = scope.web.trash_turns.acquire().await;
     let (items, truncated) = fetch(&scope, top).await?;
     if truncated {
         let message = format!("cannot restore more than {ITEMS_MAX} items here; `dfs trash restore` can");
@@ -209,6 +213,7 @@ async fn purge_items(scope: &Scope, items: impl Iterator<Item = &Item>) -> Resul
 
 /// Deletes an entry permanently, with its contents and with the earlier versions of the deleted file.
 pub(super) async fn purge(scope: Scope, Json(Which { id, path }): Json<Which>) -> Result<Json<Value>> {
+    let _turn = scope.web.trash_turns.acquire().await;
     let (items, truncated) = fetch(&scope, &path).await?;
     if truncated {
         let message = format!("cannot purge more than {ITEMS_MAX} items here; empty the trash instead");

@@ -13,6 +13,8 @@ import { href, refresh } from "./route.js";
 /** Work that takes longer than this shows its progress. */
 const PATIENCE_MS = 600;
 const FAILURES_SHOWN_MAX = 20;
+/** The most folders whose retention is read before a deletion. */
+const RETENTIONS_MAX = 20;
 
 /**
  * Applies `work` to each item, with progress and a way to stop. Then reports the result and reloads the page.
@@ -159,7 +161,7 @@ export async function remove(entries) {
   // A folder can have a retention of its own.
   const places = entries.flatMap((it) => [parentOf(it.path), ...(it.kind === "folder" && !it.symlink ? [it.path] : [])]);
   let keep = Infinity;
-  for (const place of [...new Set(places)].slice(0, FAILURES_SHOWN_MAX)) keep = Math.min(keep, await retention(place));
+  for (const place of [...new Set(places)].slice(0, RETENTIONS_MAX)) keep = Math.min(keep, await retention(place));
   const text = keep
     ? `You can restore your own files from the trash for ${span(keep)}.`
     : "The trash is off here, so this cannot be undone.";

@@ -2,7 +2,7 @@
 
 import { accountMenu, loginPage, logo, showKeys } from "./account.js";
 import { get, hasCode, isVisitor } from "./api.js";
-import { attempt, button, explain, fill, h, pageHead, placeholder } from "./dom.js";
+import { attempt, button, explain, fill, focusContent, h, pageHead, placeholder } from "./dom.js";
 import { acceptDrops, filePage, folderPage, searchPage } from "./files.js";
 import { date, parentOf, size } from "./format.js";
 import { icon } from "./icons.js";
@@ -37,6 +37,8 @@ let view;
 /** The address of the page that is shown, without its preview. */
 let shownPlace = "";
 let loading = new AbortController();
+/** Whether the files have changed since the current load began. */
+let isStale = false;
 
 async function showQuota() {
   const { used, available } = await get("space", { path: "/" });
@@ -60,6 +62,7 @@ function failure(error) {
 async function render() {
   if (!main.isConnected) return;
   loading.abort();
+  isStale = false;
   const { signal } = (loading = new AbortController());
   const [route, place, { link }] = [current(), withPreview(null), session];
   const page = PAGES.get(route.page) ?? folderPage;
@@ -79,15 +82,18 @@ async function render() {
   SECTIONS.forEach(([name], at) => (tabs[at].ariaCurrent = name === (page === folderPage || page === searchPage ? "files" : route.page) ? "page" : null));
   if (!document.querySelector("dialog[open]") && (!isReload || document.activeElement === document.body || focused === main)) {
     const same = [...main.querySelectorAll("button")].find((it) => focusedTitle && it.title === focusedTitle && !it.closest(".selection"));
-    focusContent(same);
+    if (same) same.focus();
+    else focusContent();
   }
   if (!isReload || !document.querySelector("dialog.preview")) view.update?.(current());
-  if (!isVisitor) showQuota().catch(() => fill(quota));
+  if (isStale) render();
+  else if (!isVisitor) showQuota().catch(() => fill(quota));
 }
 
-/** @param {HTMLElement} [preferred] */
-function focusContent(preferred) {
-  (preferred ?? document.getElementById("grid") ?? main).focus({ preventScroll: true });
+/** Loads the page again. A load in progress finishes first, so that frequent changes cannot starve a slow one. */
+function reload() {
+  if (main.hasAttribute("aria-busy")) isStale = true;
+  else render();
 }
 
 /** Returns the frame around the pages. */
@@ -100,7 +106,7 @@ function frame() {
     const folder = page === "files" || page === "search" ? path : "/";
     location.hash = q ? href("search", folder, { q }) : href("files", folder);
   });
-  const skip = button({ label: "Skip to the list", style: "skip", run: () => focusContent() });
+  const skip = button({ label: "Skip to the list", style: "skip", run: focusContent });
   const brand = h("a", { class: "brand", href: href("files"), "aria-label": "dfs: top folder" }, logo(), h("span", {}, "dfs"));
   const about = link && h("small", { class: "about" }, `Shared by ${link.owner} until ${date(link.expires * 1000)}`);
   const header = h("header", { class: "top" }, skip, brand, link?.folder !== false && finder, about, user && accountMenu(user));
@@ -121,6 +127,8 @@ async function start() {
   try {
     session = await get("session");
   } catch (error) {
+    // The account's root is unusable. Logging in again explains that, and lets the user choose another account.
+    if (hasCode(error, "denied")) return showLogin();
     fill(app, h("main", { class: "card" }, ...failure(error).content));
     return;
   }
@@ -135,12 +143,14 @@ async function start() {
 }
 
 addEventListener("hashchange", () => (withPreview(null) === shownPlace && !main.hasAttribute("aria-busy") ? view?.update?.(current()) : render()));
-addEventListener("refresh", render);
+addEventListener("refresh", reload);
 addEventListener("logged-out", showLogin);
 addEventListener("beforeunload", (event) => isUploading() && event.preventDefault());
 // Other clients may have changed the folder meanwhile.
-document.addEventListener("visibilitychange", () => !document.hidden && session.link?.folder !== false && render());
+document.addEventListener("visibilitychange", () => !document.hidden && session.link?.folder !== false && reload());
+addEventListener("pointerdown", () => document.body.classList.remove("keyboard"));
 addEventListener("keydown", (event) => {
+  document.body.classList.add("keyboard");
   const isTyping = event.target instanceof HTMLInputElement && event.target.type !== "checkbox";
   if (isTyping || event.ctrlKey || event.metaKey || event.altKey || !main.isConnected || document.querySelector("dialog[open]")) return;
   const { page, path } = current();

@@ -1,6 +1,6 @@
 // Modal dialogs and menus. The `dialog` element keeps the focus inside, closes on Escape, and returns the focus.
 
-import { attempt, button, field, form, h } from "./dom.js";
+import { attempt, button, field, focusContent, form, h } from "./dom.js";
 
 /** @typedef {import("./dom.js").Child} Child */
 /** @typedef {import("./dom.js").Action} Action */
@@ -16,6 +16,8 @@ export function present(dialog) {
   return new Promise((resolve) => {
     dialog.addEventListener("close", () => {
       dialog.remove();
+      // The page may have been reloaded meanwhile, and the opener with it.
+      if (document.activeElement === document.body) focusContent();
       resolve();
     });
   });

@@ -81,6 +81,11 @@ export async function attempt(work) {
   }
 }
 
+/** Moves the focus to the page's list, or to the page if it has none. */
+export function focusContent() {
+  (document.getElementById("grid") ?? document.querySelector("main"))?.focus({ preventScroll: true });
+}
+
 /** @param {Action} action */
 export function button({ label, icon: name, run, style = "" }) {
   const title = name ? label : undefined;

@@ -90,7 +90,10 @@ export class Grid {
     const observer = new ResizeObserver(() => {
       if (!this.element.isConnected) return observer.disconnect();
       if (!isPlaced) this.element.scrollTop = this.state.scroll;
-      if (this.state.reveal) this.moveTo(this.state.index);
+      if (this.state.reveal) {
+        this.moveTo(this.state.index);
+        this.element.classList.add("revealed");
+      }
       isPlaced = true;
       this.state.reveal = false;
       this.draw();
@@ -251,6 +254,7 @@ export class Grid {
   moveTo(wanted) {
     const { element, state } = this;
     const height = this.head.offsetHeight;
+    element.classList.remove("revealed");
     state.index = Math.max(0, Math.min(wanted, this.rows.length - 1));
     state.cursor = this.options.key(this.rows[state.index]);
     const least = (state.index + 2) * height - element.clientHeight;
@@ -287,20 +291,21 @@ export class Grid {
     const page = Math.max(1, Math.floor(this.element.clientHeight / this.head.offsetHeight) - 2);
     const step = { ArrowDown: 1, ArrowUp: -1, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity }[key];
     const isCommand = event.ctrlKey || event.metaKey;
+    const actions = () => this.options.actions(this.state.selected.size ? this.selection() : [row]);
     if (event.altKey) return;
     if (step !== undefined) {
       this.moveTo(index + step);
       if (event.shiftKey) this.selectRange();
       else this.anchor = this.state.index;
     } else if (key === "ContextMenu" || (key === "F10" && event.shiftKey)) {
-      this.showMenu(row, this.rendered.get(index)?.lastElementChild ?? this.element);
+      menu("Actions", actions(), this.rendered.get(index)?.lastElementChild ?? this.element);
     } else if (key === "a" && isCommand) this.select(this.rows);
     else if (key === " ") this.toggle(row);
     else if (key === "Escape") this.select([]);
     else if (key === "Enter") this.open(row);
     else if (/^[\p{L}\p{N}._-]$/u.test(key) && !isCommand) this.seek(key, event.timeStamp);
     else {
-      const action = ["Delete", "F2"].includes(key) && this.options.actions(this.targets(row)).find((it) => it.key === key);
+      const action = ["Delete", "F2"].includes(key) && actions().find((it) => it.key === key);
       if (!action) return;
       attempt(action.run);
     }

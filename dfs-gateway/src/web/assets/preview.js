@@ -43,7 +43,7 @@ export function viewer(entry) {
     return fill(stage, media);
   }
   if (type === "pdf") {
-    // The browser's viewer does not run in a sandboxed frame, and a frame without the sandbox would be active content.
+    // The browser's own viewer shows it, outside this page and under the file's sandboxing policy.
     const open = h("a", { class: "button primary", href: src, target: "_blank", rel: "noopener noreferrer" }, "Open in a new tab");
     return fill(stage, placeholder("pdf", "PDF document", open));
   }

@@ -3,7 +3,7 @@
 import { retention } from "./actions.js";
 import { hasCode, isVisitor, post } from "./api.js";
 import { askConflict } from "./dialogs.js";
-import { attempt, button, explain, fill, h } from "./dom.js";
+import { attempt, button, explain, fill, focusContent, h } from "./dom.js";
 import { count, date, join, nameOf, parentOf, shown, size, span, typeOf } from "./format.js";
 import { icon } from "./icons.js";
 import { refresh } from "./route.js";
@@ -49,7 +49,7 @@ export function clear() {
   uploads.filter(isOpen).forEach(cancel);
   [uploads, interrupted, nextIndex] = [[], [], 0];
   draw();
-  document.getElementById("grid")?.focus();
+  focusContent();
 }
 
 /** @param {Upload} upload */
