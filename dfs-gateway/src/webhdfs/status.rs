@@ -9,7 +9,7 @@ use dfs_proto::admin::{GoalReport, ShowGoal};
 use dfs_proto::ids::Ino;
 use serde_json::{Value, json};
 
-use super::error::Result;
+use super::error::{Result, found};
 use super::query::invalid;
 use super::{Call, done, reply};
 use crate::transfer::nanos;
@@ -88,9 +88,32 @@ pub(super) async fn check_access(call: &Call) -> Result<Response> {
     Ok(done())
 }
 
-/// Returns the home directory, followed by `rest`. Hadoop resolves relative paths there, whatever the server says.
-pub(super) fn home(call: &Call, rest: &str) -> Response {
-    reply(&json!({ "Path": format!("/user/{}{rest}", call.user.account.name) }))
+/// Returns the home directory. Hadoop resolves relative paths there, whatever the server says.
+pub(super) fn home(call: &Call) -> String {
+    format!("/user/{}", call.user.account.name)
+}
+
+/// Returns the directory to which Hadoop moves deleted files if its own trash is enabled.
+pub(super) fn trash_root(call: &Call) -> String {
+    home(call) + "/.Trash"
+}
+
+/// GETTRASHROOTS. It lists only the account's own, even with `allusers`.
+pub(super) async fn trash_roots(call: &Call) -> Result<Response> {
+    let (path, mut roots) = (trash_root(call), Vec::new());
+    if let Some(dir) = found(call.user.fs.metadata(&path).await)? {
+        // This reply has its own names for the fields.
+        roots.push(json!({
+            "path": path,
+            "isdir": dir.is_dir(),
+            "modification_time": millis(dir.modified()),
+            "access_time": millis(dir.accessed()),
+            "permission": format!("{:o}", dir.mode() & 0o1777),
+            "owner": call.owner_name(dir.uid()),
+            "group": dir.gid().to_string(),
+        }));
+    }
+    Ok(reply(&json!({ "Paths": roots })))
 }
 
 pub(super) async fn server_defaults(call: &Call) -> Result<Response> {
