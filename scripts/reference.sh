@@ -57,7 +57,7 @@ metrics_of() {
   printf '\n## %s\n\n| Metric | Type | Meaning |\n|---|---|---|\n' "$1"
   curl -fsS --noproxy '*' "http://$(dev admin "$2")/metrics" | awk '
     $2 == "HELP" { help = $0; sub(/^# HELP [^ ]+ /, "", help) }
-    $2 == "TYPE" { printf "| `%s%s` | %s | %s |\n", $3, ($4 == "counter" ? "_total" : ""), $4, help }' | sort -u
+    $2 == "TYPE" { printf "| `%s` | %s | %s |\n", $3, $4, help }' | sort -u
 }
 
 page_metrics() {

@@ -20,7 +20,8 @@ CLUSTER_PAGES = [
     GUIDE / f"{name}.md"
     for name in "install mounting replication monitoring security operations troubleshooting disaster-recovery masters gateway".split()
 ]
-DATA_LANGUAGES = {"text", "toml", "ini", "yaml", "json", "fstab"}
+# Blocks that are not run here. The tests in tests/gateway run the Python ones.
+DATA_LANGUAGES = {"text", "toml", "ini", "yaml", "json", "fstab", "python"}
 # Commands that build or install, by prefix, and the test that must contain the whole command.
 DELEGATED = {
     "scripts/test.sh": ".ci/run",
