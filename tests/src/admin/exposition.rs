@@ -12,6 +12,7 @@ const UNITS: &[&str] = &[
     "bytes_per_second",
     "changes",
     "chunks",
+    "connections",
     "directories",
     "disks",
     "entries",
@@ -27,6 +28,7 @@ const UNITS: &[&str] = &[
     "records",
     "replicas",
     "requests",
+    "responses",
     "schedules",
     "seconds",
     "sectors",
@@ -36,6 +38,7 @@ const UNITS: &[&str] = &[
     "state",
     "syncs",
     "term",
+    "uploads",
     "writes",
 ];
 
