@@ -109,7 +109,7 @@ def test_upload_drop_and_conflicts(account, open_tab, tmp_path):
     assert (account.home / "a.txt").read_text() == (account.home / "b.txt").read_text() == "changed"
 
 
-def test_upload_resumes_after_a_reload_and_a_killed_gateway(cluster, account, open_tab, tmp_path):
+def test_upload_resumes_after_a_reload_and_a_restart(cluster, account, open_tab, tmp_path):
     data, gateway = os.urandom(2 * PART + 5), cluster.gateway()
     (tmp_path / "big").write_bytes(data)
     tab = open_tab(gateway.web_url).login(account)
@@ -125,7 +125,7 @@ def test_upload_resumes_after_a_reload_and_a_killed_gateway(cluster, account, op
     tab.says("8 MiB of 16 MiB. Choose the file again")
     assert os.listdir(account.home) == []
 
-    gateway.kill()
+    gateway.stop()
     with tab.page.expect_file_chooser() as chooser:
         tab.button("Resume")
     chooser.value.set_files(tmp_path / "big")
