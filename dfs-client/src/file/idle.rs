@@ -38,6 +38,17 @@ impl<N: Net> Shared<N> {
         self.spawn(async move { shared.give_up(oldest).await });
     }
 
+    /// Evicts the inodes that are still idle under these numbers.
+    pub(super) fn evict_idle(self: &Arc<Self>, numbers: &[u64]) {
+        let inodes: Vec<_> = {
+            let mut idle = lock(&self.files.idle);
+            numbers.iter().filter_map(|number| idle.remove_entry(number)).collect()
+        };
+        if !inodes.is_empty() {
+            self.spawn(Arc::clone(self).give_up(inodes));
+        }
+    }
+
     /// Forgets idle inodes and gives their grants back. One that has still to be settled may wait for long: the
     /// others don't wait for it.
     async fn give_up(self: Arc<Self>, idle: Vec<(u64, Arc<Inode>)>) {

@@ -149,6 +149,8 @@ impl<N: Net> Shared<N> {
         drop(inodes);
         self.io.restore_unsynced(attr.ino, &mut state);
         let grant = self.grant_after(attr.ino, state.grant.current(), grant);
+        // A publish that timed out may have named a file that was then discarded.
+        state.writeback.set_discarded(false);
         let held = state.grant.note_open();
         let lost = state.grant.kind() == GrantKind::Write && grant.kind != GrantKind::Write;
         // An inode that was given up meanwhile took its closed gate with it.

@@ -26,6 +26,9 @@ const RELEASE_BATCH: usize = 1024;
 pub(super) struct Releases {
     list: Mutex<Vec<(Ino, Handle, Option<u64>)>>,
     wake: Notify,
+    /// The idle numbers of published files among them. Their write grants follow the release, because any other client's first
+    /// read would have to recall them, and would wait for the session's end if this client died.
+    published: Mutex<Vec<u64>>,
 }
 
 impl Releases {
@@ -83,6 +86,9 @@ impl<N: Net> Shared<N> {
             let number = self.number();
             state.handles.mark_idle(number);
             lock(&self.files.idle).insert(number, Arc::clone(inode));
+            if state.handles.is_published() && state.may_buffer() {
+                lock(&self.files.releases.published).push(number);
+            }
         } else {
             self.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
         }
@@ -119,7 +125,9 @@ impl<N: Net> Shared<N> {
             if lock(&self.files.releases.list).len() < RELEASE_BATCH {
                 tokio::time::sleep(RELEASE_GATHER).await;
             }
+            let published = std::mem::take(&mut *lock(&self.files.releases.published));
             self.release_now().await;
+            self.evict_idle(&published);
         }
     }
 

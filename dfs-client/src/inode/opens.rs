@@ -12,6 +12,8 @@ use crate::inode::handle::{Descriptor, FileHandle};
 
 #[derive(Debug, Default)]
 pub(crate) struct Handles {
+    /// The file was published here, and is unlikely to be written again.
+    published: bool,
     /// The handles that the master considers open.
     open: BTreeMap<Handle, Access>,
     /// The handle whose close is deferred. No application holds it.
@@ -25,6 +27,14 @@ pub(crate) struct Handles {
 }
 
 impl Handles {
+    pub(crate) fn note_published(&mut self) {
+        self.published = true;
+    }
+
+    pub(crate) fn is_published(&self) -> bool {
+        self.published
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.open.is_empty()
     }

@@ -366,7 +366,7 @@ impl State {
     /// stays in doubt. Returns the bytes freed.
     #[must_use]
     pub(crate) fn discard(&mut self) -> u64 {
-        self.writeback.discard();
+        self.writeback.set_discarded(true);
         self.sync.forget_unsynced();
         self.size.forget_acked();
         self.attrs.discard_uncommitted();

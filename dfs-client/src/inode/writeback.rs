@@ -36,8 +36,8 @@ impl WriteBack {
         writes <= self.flushed_writes
     }
 
-    pub(super) fn discard(&mut self) {
-        self.discarded = true;
+    pub(crate) fn set_discarded(&mut self, discarded: bool) {
+        self.discarded = discarded;
     }
 
     pub(crate) fn is_discarded(&self) -> bool {

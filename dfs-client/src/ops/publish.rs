@@ -122,7 +122,9 @@ impl<N: Net> Client<N> {
         if let Some(old) = replaced {
             shared.changed_attrs(old.ino);
         }
-        inode.lock().end_commit(scope, synced, &Answer { body: attr, index, link, sent, dirs: None, told });
+        let mut state = inode.lock();
+        state.handles.note_published();
+        state.end_commit(scope, synced, &Answer { body: attr, index, link, sent, dirs: None, told });
         Ok(attr)
     }
 

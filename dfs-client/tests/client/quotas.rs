@@ -163,3 +163,17 @@ async fn statfs_falls_back_on_an_older_master() {
         assert_eq!(net.take_log(), [Op::Getxattr, op, op]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_older_master_is_sent_no_operation_that_it_does_not_know() {
+    let (net, client, _file) = limited(false).await;
+    net.world().master.protection.is_old = true;
+    net.cut_links();
+    sleep(Duration::from_millis(100)).await;
+    net.take_log();
+    let staged = client.create_staged(Ino::ROOT, None, 0o644.into(), WHO).await.map(drop);
+    let path = client.path_of(Ino::ROOT, Ino::ROOT).await.map(drop);
+    let listing = client.readdir_with_xattr(Ino::ROOT, 0, b"user.a").await.map(drop);
+    assert_eq!([staged, path, listing], [Err(Error::NotSupported); 3]);
+    assert_eq!(net.take_log(), [Op::Getxattr]);
+}

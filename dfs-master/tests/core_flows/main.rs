@@ -79,5 +79,6 @@ mod group {
     mod failover;
     mod harness;
     mod members;
+    mod publish;
     mod versions;
 }

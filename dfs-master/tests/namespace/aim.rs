@@ -1,9 +1,9 @@
 //! Turns random commands into ones that mostly hit: numbers become inodes that are there, of the kind that
 //! the command wants, and names ones that their directory has.
 
-use dfs_master::core::state::ops::NsCommand;
+use dfs_master::core::state::ops::{NsCommand, Publish, Stage};
 use dfs_proto::ids::{Ino, SizeEpoch};
-use dfs_proto::meta::{FileKind, Name};
+use dfs_proto::meta::{FileKind, Name, Precondition};
 
 use crate::model::Model;
 
@@ -65,6 +65,33 @@ fn aim_chunk(model: &Model, op: &mut dfs_master::core::state::ops::Share) {
     }
 }
 
+fn aim_stage(model: &Model, op: &mut Stage) {
+    aim_ino(model, &mut op.parent, Wanted::Dir);
+    op.name.iter_mut().for_each(|name| aim_name(model, op.parent, name));
+}
+
+/// Most publishes get a file without a name, and half of them a regular file to replace, which most conditions match.
+fn aim_publish(model: &Model, op: &mut Publish) {
+    let pick = op.ino.0;
+    let is_file = |ino: &u64| model.nodes[ino].kind == FileKind::File;
+    aim_ino(model, &mut op.ino, Wanted::File);
+    aim_ino(model, &mut op.parent, Wanted::Dir);
+    aim_name(model, op.parent, &mut op.name);
+    let orphan = model.nodes.keys().rfind(|ino| is_file(ino) && model.nlink(**ino) == 0);
+    if let Some(orphan) = orphan.filter(|_| pick % 8 != 7) {
+        op.ino = Ino(*orphan);
+    }
+    if let Some(((dir, name), old)) = model.names.iter().find(|(_, ino)| is_file(ino)).filter(|_| pick < 32) {
+        (op.parent, op.name) = (Ino(*dir), name.clone().into());
+        if let Precondition::Unchanged { ino, size, mtime } = &mut op.condition {
+            let (attr, wrong) = (model.attr(*old), ino.0 % 8);
+            *ino = Ino(*old + u64::from(wrong == 0));
+            *size = attr.size + u64::from(wrong == 1);
+            *mtime = if wrong == 2 { *mtime } else { attr.mtime };
+        }
+    }
+}
+
 pub(crate) fn aim(model: &Model, mut command: NsCommand) -> NsCommand {
     let dir = |ino: &mut Ino| aim_ino(model, ino, Wanted::Dir);
     let file = |ino: &mut Ino| aim_ino(model, ino, Wanted::File);
@@ -72,6 +99,8 @@ pub(crate) fn aim(model: &Model, mut command: NsCommand) -> NsCommand {
     match &mut command {
         NsCommand::Create(op) => dir(&mut op.parent),
         NsCommand::CreateUnnamed(op) => dir(&mut op.parent),
+        NsCommand::Stage(op) => aim_stage(model, op),
+        NsCommand::Publish(op) => aim_publish(model, op),
         NsCommand::Mkdir(op) => dir(&mut op.parent),
         NsCommand::Mknod(op) => dir(&mut op.parent),
         NsCommand::Symlink(op) => dir(&mut op.parent),

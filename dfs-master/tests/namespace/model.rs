@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_master::core::state::namespace::Caller;
 use dfs_master::core::state::ops::*;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
-use dfs_proto::meta::{Attr, FileKind, Removed, RenameMode, Renamed, SetTime, SetxattrMode};
+use dfs_proto::meta::{Attr, FileKind, Precondition, Removed, RenameMode, Renamed, SetTime, SetxattrMode};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
@@ -391,6 +391,79 @@ impl Model {
         Ok(NsOutcome::Attr(self.attr(ino.0)))
     }
 
+    /// Returns the file that a publish replaces.
+    fn check_target(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        condition: Precondition,
+        by: &Caller,
+    ) -> Result<Option<u64>, Status> {
+        check_name(name)?;
+        may(by, self.dir(parent)?, 1)?;
+        let old = self.named(parent, name).map(|ino| self.attr(ino));
+        ensure(old.is_none_or(|old| old.kind != FileKind::Dir), Status::IsDir)?;
+        ensure(old.is_none_or(|old| old.kind != FileKind::Symlink), Status::Loop)?;
+        match condition {
+            Precondition::Any => {}
+            Precondition::Absent => ensure(old.is_none(), Status::Exists)?,
+            Precondition::Unchanged { ino, size, mtime } => {
+                ensure(
+                    old.is_some_and(|old| (old.ino, old.size, old.mtime) == (ino, size, mtime)),
+                    Status::Busy,
+                )?;
+            }
+        }
+        let Some(old) = old else { return self.may_add(parent, by).map(|()| None) };
+        self.node(old.ino)?.check_file()?;
+        may(by, self.node(old.ino)?, 2).map(|()| Some(old.ino.0))
+    }
+
+    fn stage(&mut self, op: &Stage) -> Result<NsOutcome, Status> {
+        let Stage { parent, name, mode, now, by } = op.clone();
+        valid(&[now])?;
+        let dir = self.dir(parent)?.clone();
+        if let Some(name) = name {
+            self.check_target(parent, &name, Precondition::Any, &by)?;
+            // These rights take the place of those to the directory.
+            let open = self.node_mut(parent);
+            open.mode |= 0o777;
+            open.xattrs.remove(acl::ACCESS);
+        }
+        let staged = self.create_unnamed(&CreateUnnamed { parent, mode, now, by });
+        *self.node_mut(parent) = dir;
+        staged
+    }
+
+    fn publish(&mut self, op: &Publish) -> Result<NsOutcome, Status> {
+        let mtime = op.mtime.map(|time| resolve(time, op.now));
+        valid(&[op.now, mtime.unwrap_or(op.now)])?;
+        let mut node = self.node(op.ino)?.clone();
+        node.check_file()?;
+        ensure(self.nlink(op.ino.0) == 0, Status::Invalid)?;
+        ensure(op.by.uid == 0 || op.by.uid == node.uid, Status::NotPermitted)?;
+        ensure(node.intent.is_none(), Status::Recovering)?;
+        if let Some((name, value)) = &op.xattr {
+            Self::check_xattr_name(name)?;
+            ensure(!name.starts_with(b"system."), Status::NotSupported)?;
+            ensure(op.by.uid == 0 || name.starts_with(b"user."), Status::NotPermitted)?;
+            node.xattrs.insert(name.to_vec(), value.to_vec());
+        }
+        let old = self.check_target(op.parent, &op.name, op.condition, &op.by)?;
+        ensure(node.size == op.size, Status::Io)?;
+        if let Some(old) = old.map(|old| &self.nodes[&old]) {
+            (node.uid, node.gid, node.mode) = (old.uid, old.gid, old.mode & 0o1777);
+            node.xattrs.remove(acl::ACCESS);
+            node.xattrs.extend(old.xattrs.get(acl::ACCESS).map(|list| (acl::ACCESS.to_vec(), list.clone())));
+        }
+        (node.mtime, node.ctime) = (mtime.unwrap_or(node.mtime), op.now);
+        *self.node_mut(op.ino) = node;
+        let replaced = old.map(|_| self.remove(op.parent, &op.name, op.now));
+        self.names.insert((op.parent.0, op.name.to_vec()), op.ino.0);
+        self.touch(op.parent, op.now);
+        Ok(NsOutcome::Renamed(Renamed { ino: op.ino, replaced }))
+    }
+
     fn rename_whiteout(&mut self, op: &Rename) -> Result<NsOutcome, Status> {
         ensure(op.mode != RenameMode::Exchange, Status::Invalid)?;
         let renamed = self.rename(op)?;
@@ -681,6 +754,8 @@ impl Model {
             NsCommand::Link(op) => self.link(op, false),
             NsCommand::LinkUnnamed(op) => self.link(op, true),
             NsCommand::CreateUnnamed(op) => self.create_unnamed(op),
+            NsCommand::Stage(op) => self.stage(op),
+            NsCommand::Publish(op) => self.publish(op),
             NsCommand::RenameWhiteout(op) => self.rename_whiteout(op),
             NsCommand::Unlink(op) => self.unlink(op),
             NsCommand::Rmdir(op) => self.rmdir(op),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use dfs_master::core::state::namespace::{Caller, Namespace};
 use dfs_master::core::state::ops::*;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
-use dfs_proto::meta::{FileKind, Name, NewMode, RenameMode, SetTime, SetxattrMode};
+use dfs_proto::meta::{FileKind, Name, NewMode, Precondition, RenameMode, SetTime, SetxattrMode};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX, Timespec};
 use proptest::prelude::*;
@@ -189,6 +189,38 @@ fn any_data_command() -> BoxedStrategy<NsCommand> {
     .boxed()
 }
 
+fn any_staging_command() -> BoxedStrategy<NsCommand> {
+    let place = || (any_ino(), any_name(), any_time(), any_caller());
+    let unchanged =
+        (any_ino(), any_time()).prop_map(|(ino, mtime)| Precondition::Unchanged { ino, size: 0, mtime });
+    let condition =
+        prop_oneof![2 => Just(Precondition::Any), 1 => Just(Precondition::Absent), 2 => unchanged];
+    let xattr =
+        prop_oneof![5 => any_xattr_name(), 1 => any_acl_name()].prop_map(|name| (name, Name::from("v")));
+    let details = (condition, any_set_time(), proptest::option::weighted(0.3, xattr));
+    prop_oneof![
+        (place(), any_new_mode(), any::<bool>()).prop_map(|((parent, name, now, by), mode, is_named)| {
+            NsCommand::Stage(Stage { parent, name: is_named.then_some(name), mode, now, by })
+        }),
+        (place(), any_ino(), details).prop_map(
+            |((parent, name, now, by), ino, (condition, mtime, xattr))| {
+                NsCommand::Publish(Box::new(Publish {
+                    ino,
+                    parent,
+                    name,
+                    condition,
+                    size: 0,
+                    mtime,
+                    xattr,
+                    now,
+                    by,
+                }))
+            }
+        ),
+    ]
+    .boxed()
+}
+
 fn any_command() -> impl Strategy<Value = NsCommand> {
     let variants = any_names_command().prop_map(|command| match command {
         NsCommand::Create(Create { parent, mode, now, by, .. }) => {
@@ -198,7 +230,7 @@ fn any_command() -> impl Strategy<Value = NsCommand> {
         NsCommand::Rename(rename) => NsCommand::RenameWhiteout(rename),
         other => other,
     });
-    prop_oneof![4 => any_names_command(), 2 => variants, 2 => any_inode_command(), 3 => any_data_command()]
+    prop_oneof![4 => any_names_command(), 2 => variants, 2 => any_inode_command(), 3 => any_data_command(), 2 => any_staging_command()]
 }
 
 /// The caller of a command, if it has one.
@@ -206,6 +238,8 @@ fn caller_of(command: &mut NsCommand) -> Option<&mut Caller> {
     Some(match command {
         NsCommand::Create(op) => &mut op.by,
         NsCommand::CreateUnnamed(op) => &mut op.by,
+        NsCommand::Stage(op) => &mut op.by,
+        NsCommand::Publish(op) => &mut op.by,
         NsCommand::Mkdir(op) => &mut op.by,
         NsCommand::Mknod(op) => &mut op.by,
         NsCommand::Symlink(op) => &mut op.by,

@@ -10,6 +10,7 @@ mod inspect;
 mod journal;
 pub(in crate::sim) mod locks;
 pub(super) mod names;
+mod publish;
 mod shared;
 
 use std::sync::Arc;
@@ -423,6 +424,9 @@ async fn run_programs(shared: &Arc<Shared>, slot: u16, new: &NewClient) {
         for stream in [20, 21] {
             programs.spawn(appends::run(program(stream, &mut rng)));
         }
+    }
+    if rng.below(3) == 0 {
+        programs.spawn(publish::run(program(6, &mut rng)));
     }
     drop(closed);
     while programs.join_next().await.is_some() {}

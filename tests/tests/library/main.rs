@@ -4,18 +4,23 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+mod atomic;
+mod caching;
 mod data;
 mod failures;
+mod hiding;
 mod lifetime;
 mod oracle;
 mod paths;
+mod serving;
 
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use dfs_client::fs::Filesystem;
+use dfs_client::fs::{Condition, Credentials, File, Filesystem, Metadata, PublishOptions, Result};
+use dfs_tests::admin::{get, parse};
 use dfs_tests::cluster::Cluster;
 
 const MIB: usize = 1 << 20;
@@ -26,6 +31,39 @@ fn address(cluster: &Cluster) -> String {
 
 async fn connect(cluster: &Cluster) -> Filesystem {
     Filesystem::connect(&address(cluster)).await.unwrap()
+}
+
+/// Returns a handle for a user whose group has the same number.
+fn as_user(fs: &Filesystem, uid: u32) -> Filesystem {
+    fs.with_credentials(Credentials::new(uid, uid))
+}
+
+/// Returns 0 for success.
+fn errno<T>(result: Result<T>) -> i32 {
+    result.map_or_else(|error| error.errno(), |_| 0)
+}
+
+async fn staged(fs: &Filesystem, path: &str, data: impl AsRef<[u8]>) -> Result<File> {
+    let file = fs.create_atomic(path, 0o666).await?;
+    file.write_all_at(data.as_ref(), 0).await?;
+    Ok(file)
+}
+
+fn only_if(condition: Condition) -> PublishOptions {
+    PublishOptions { condition, ..PublishOptions::default() }
+}
+
+/// Replaces a file atomically, and stores the text also in its attribute `user.tag`.
+async fn put(fs: &Filesystem, path: &str, text: &str) -> Result<Metadata> {
+    let xattr = Some(("user.tag".to_owned(), text.into()));
+    staged(fs, path, text).await?.publish(&PublishOptions { xattr, ..PublishOptions::default() }).await
+}
+
+/// Returns how many requests of these operations the master has answered.
+fn requests(cluster: &Cluster, ops: &[&str]) -> f64 {
+    let text = get(cluster.dev("admin", &["master"]).trim(), "/metrics").unwrap().body;
+    let family = &parse(&text).unwrap()["dfs_master_request_seconds"];
+    ops.iter().map(|op| family.sum("dfs_master_request_seconds_count", &[("op", op)])).sum()
 }
 
 /// Returns bytes whose period is a prime, so that data at a wrong offset differs.

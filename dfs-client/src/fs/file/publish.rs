@@ -22,6 +22,7 @@ impl File {
     /// - `EEXIST`, `ESTALE`: the [`Condition`](crate::fs::Condition) is not met.
     /// - `ENOENT`: a parent directory is missing.
     /// - `EIO`: written data was lost, or the session expired.
+    /// - `ETIMEDOUT`: the file may have been published. It accepts no further write or `publish`.
     /// - `EINVAL`: the file has a name already.
     ///
     /// # Cancellation
@@ -49,9 +50,11 @@ impl File {
                     async move { view.publish(&open.handle, &open.path, publication).await }
                 };
                 let published = open.view.until_stable(attempt).await;
-                // After a timeout the file may have its name, so later writes must not be discarded.
-                if matches!(published, Ok(_) | Err(Error::TimedOut)) {
-                    open.staged.store(false, Ordering::SeqCst);
+                match published {
+                    Ok(_) => open.staged.store(false, Ordering::SeqCst),
+                    // The file may have its name, so a later write could be neither kept nor discarded.
+                    Err(Error::TimedOut) => _ = open.failure.set(Error::TimedOut),
+                    Err(_) => {}
                 }
                 published
             };

@@ -22,7 +22,7 @@ use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, NodeId, OpenNum,
     OsBootId, PrincipalId, RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
 };
-use dfs_proto::meta::{Name, SetxattrMode};
+use dfs_proto::meta::{Name, Precondition, SetTime, SetxattrMode};
 use dfs_proto::protect::{Limit, Schedule, SnapshotKind, Subject, Undelete};
 use dfs_proto::security::{Bootstrap, DataPath, Fingerprint, Mode, PrincipalRole, Squash};
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
@@ -34,7 +34,7 @@ fn set_while_making(now: Timespec, by: Caller) -> ops::Setattr {
         uid: None,
         gid: Some(7),
         atime: None,
-        mtime: Some(dfs_proto::meta::SetTime::At(now)),
+        mtime: Some(SetTime::At(now)),
         now,
         by,
     }
@@ -95,7 +95,7 @@ fn samples() -> Vec<Command> {
         ino: Ino(9),
         size_epoch: SizeEpoch(3),
         size_at_least: Some(1000),
-        mtime: Some(dfs_proto::meta::SetTime::Now),
+        mtime: Some(SetTime::Now),
         atime: None,
         clear_privileges: false,
         now,
@@ -321,9 +321,39 @@ fn protection_samples() -> Vec<ProtectCommand> {
     quotas.into_iter().chain((1..).zip(kinds).map(snapshot)).chain(others).collect()
 }
 
+fn staging_samples() -> Vec<Command> {
+    let (parent, ino, now, name) = (Ino::ROOT, Ino(9), Timespec { sec: 1, nsec: 5 }, || Name::from("n"));
+    let by = || Caller { uid: 1, gid: 2, groups: None };
+    let stage = ops::Stage { parent, name: Some(name()), mode: 0o644.into(), now, by: by() };
+    let first = Some(NewChunk { id: ChunkId(77), members: vec![ServerNum(1)] });
+    let publish = |condition| {
+        let (size_epoch, size_at_least) = (SizeEpoch(3), Some(10));
+        let commit = ops::Commit {
+            ino,
+            size_epoch,
+            size_at_least,
+            mtime: None,
+            atime: None,
+            clear_privileges: false,
+            now,
+        };
+        let commit = CommitFile { commit, synced: vec![ChunkId(77)], unused: Vec::new(), set: None };
+        let (mtime, xattr) = (Some(SetTime::Now), Some(("user.a".into(), "v".into())));
+        let publish =
+            ops::Publish { ino, parent, name: name(), condition, size: 10, mtime, xattr, now, by: by() };
+        Command::Publish { commit, publish: Box::new(publish) }
+    };
+    let conditions = [
+        Precondition::Any,
+        Precondition::Absent,
+        Precondition::Unchanged { ino: Ino(8), size: 4, mtime: now },
+    ];
+    [Command::Stage { stage, first }].into_iter().chain(conditions.map(publish)).collect()
+}
+
 #[test]
 fn protection_records_match_their_fixture() {
-    let commands = protection_samples().into_iter().map(Command::Protect);
+    let commands = protection_samples().into_iter().map(Command::Protect).chain(staging_samples());
     assert_eq!(include_str!("../../fixtures/record.v7"), hex_lines(7, commands));
 }
 

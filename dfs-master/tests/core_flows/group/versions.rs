@@ -1,19 +1,26 @@
-//! A group with a member from before quotas, the trash and snapshots.
+//! A group with a member from before quotas, the trash, snapshots and staged files.
 
 use dfs_master::core::state::command::VERSION;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::Ino;
+use dfs_proto::meta::CloseSession;
 use dfs_proto::protect::{CreateSnapshot, Limit, Schedule, SetQuota, SetSchedule, SetTrash, Subject};
 use dfs_proto::status::Status;
 
 use super::harness::Group;
+use super::publish::stage;
 
 const OLD_VERSION: u8 = 6;
 
-fn new_commands(group: &mut Group) -> [Result<(), Status>; 4] {
+fn new_commands(group: &mut Group) -> [Result<(), Status>; 5] {
     let (tool, dir) = (group.connect(group.leader(), Role::Tool), Ino::ROOT);
     let limit = Limit { bytes: Some(1), inodes: None };
+    let (client, _) = group.session();
+    let staged = group.ask(client, &stage(1)).map(drop);
+    // A snapshot would wait for this client.
+    group.ask(client, &CloseSession { settled: true }).unwrap();
     [
+        staged,
         group.ask(tool, &SetQuota { subject: Subject::User(5), limit }).map(drop),
         group.ask(tool, &SetTrash { dir, keep_s: Some(60) }).map(drop),
         group
@@ -29,11 +36,11 @@ fn protection_commands_are_refused_until_every_member_is_upgraded() {
     (0..2).for_each(|_| assert_eq!(group.join(OLD_VERSION), None));
     group.run(3_000);
     for id in [1, 2, 3] {
-        assert_eq!(new_commands(&mut group), [Err(Status::NotSupported); 4], "before master {id}");
+        assert_eq!(new_commands(&mut group), [Err(Status::NotSupported); 5], "before master {id}");
         group.restart(id, |config| config.record_version = VERSION);
         group.run(5_000);
     }
-    assert_eq!(new_commands(&mut group), [Ok(()); 4]);
+    assert_eq!(new_commands(&mut group), [Ok(()); 5]);
 }
 
 #[test]

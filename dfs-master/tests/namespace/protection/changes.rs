@@ -4,7 +4,7 @@ use dfs_master::core::state::command::{BlockCount, CloseDone, Command, NewChunk,
 use dfs_master::core::state::ops::*;
 use dfs_master::core::state::protect::{NewSnapshot, ProtectCommand};
 use dfs_proto::ids::{ChunkId, Ino, OpenNum, ServerNum};
-use dfs_proto::meta::{FileKind, Name, RenameMode, SetTime, SetxattrMode};
+use dfs_proto::meta::{FileKind, Name, Precondition, RenameMode, SetTime, SetxattrMode};
 use dfs_proto::protect::{Limit, SnapshotKind, Subject, Undelete};
 use dfs_proto::units::ChunkIndex;
 
@@ -62,7 +62,8 @@ impl Machine {
         match self.rng.below(64) {
             0..12 => self.create(),
             12..16 => self.link(),
-            16..25 => self.rename(),
+            16 | 17 => self.publish(),
+            18..25 => self.rename(),
             25..30 => self.remove(),
             30..34 => self.change_attributes(),
             34..41 => self.write(),
@@ -102,6 +103,36 @@ impl Machine {
         } else {
             NsCommand::Link(link)
         })
+    }
+
+    /// Publishes a file without a name, which has data if it was deleted earlier. Most replace an entry.
+    fn publish(&mut self) -> Option<()> {
+        let (parent, name) = match self.any_entry() {
+            Some((parent, name, _)) if self.rng.below(4) > 0 => (parent, name),
+            _ => self.any_place()?,
+        };
+        let stage =
+            Stage { parent, name: Some(name.clone()), mode: 0o777.into(), now: self.now(), by: root() };
+        self.ns(NsCommand::Stage(stage))?;
+        let ns = &self.state.ns;
+        let files: Vec<_> = ns
+            .orphans()
+            .map(|ino| ns.getattr(ino).unwrap())
+            .filter(|attr| attr.kind == FileKind::File)
+            .collect();
+        let (file, condition, now) = (self.pick(files)?, Precondition::Any, self.now());
+        let (ino, size, xattr) = (file.ino, file.size, Some(("user.tag".into(), name.clone())));
+        self.ns(NsCommand::Publish(Box::new(Publish {
+            ino,
+            parent,
+            name,
+            condition,
+            size,
+            mtime: None,
+            xattr,
+            now,
+            by: root(),
+        })))
     }
 
     fn rename(&mut self) -> Option<()> {

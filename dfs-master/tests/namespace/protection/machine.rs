@@ -134,6 +134,10 @@ impl Machine {
 
     /// Checks that a command refused with `Quota` would have exceeded one.
     fn check_refusal(&self, command: &Command) {
+        if matches!(command, Command::Ns(NsCommand::Stage(_))) {
+            // It is refused early, for the inode that its publish would add.
+            return;
+        }
         let (mut state, mut parents) = (self.state.clone(), self.parents.clone());
         for subject in self.quotas.keys().copied() {
             take(
@@ -162,6 +166,10 @@ impl Machine {
             Command::Ns(NsCommand::Rename(op)) => {
                 let mut entries = old.get(&op.new_parent).into_iter().flat_map(|dir| &dir.entries);
                 !entries.any(|(name, ino)| *name == op.new_name && old[ino].attr.nlink > 1)
+            }
+            Command::Ns(NsCommand::Publish(op)) => {
+                let mut entries = old.get(&op.parent).into_iter().flat_map(|dir| &dir.entries);
+                !entries.any(|(name, ino)| *name == op.name && old[ino].attr.nlink > 1)
             }
             // Quotas do not limit the extension of a file, which makes its former last chunk count in full.
             Command::Ns(NsCommand::Share(op)) => old[&op.ino].attr.size >= op.index.0 * CHUNK,
@@ -200,6 +208,7 @@ impl Machine {
             Command::Ns(NsCommand::Rename(op) | NsCommand::RenameWhiteout(op)) if is_kept(op.new_parent) => {
                 removed.zip(Some(Cause::Replaced))
             }
+            Command::Ns(NsCommand::Publish(op)) if is_kept(op.parent) => removed.zip(Some(Cause::Replaced)),
             Command::Protect(ProtectCommand::Copy { .. }) => removed.zip(Some(Cause::SnapshotRestore)),
             Command::Ns(NsCommand::Truncate(op))
                 if self.parents.above(op.ino).next().is_some_and(is_kept) =>

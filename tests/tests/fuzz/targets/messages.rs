@@ -56,7 +56,7 @@ pub(crate) const CODECS: &[Codec] = codecs! {
         Getattr Getxattr GrantBack KeepAlive Link LinkUnnamed Listxattr LocationsChanged LockGiven Lookup
         MapRead MapWrite Mkdir Mknod Open OpenChunks OpenSession Readdir Readlink Recall Release Removexattr
         Rename RenameWhiteout ResumeSession Rmdir SetLock Setattr Setxattr ShareChunk Statfs Suspect Symlink
-        TellSize TestLock Unlink;
+        TellSize TestLock Unlink CreateStaged PathOf Publish ReaddirXattr;
     protect: CopyTree CreateSnapshot DeleteSnapshot ListQuotas ListSnapshots ListTrash Pause Paused PurgeTrash
         Reserve RestoreTrash SetQuota SetSchedule SetTrash ShowUsage StatfsAt Unpause;
     security: CreateToken ExportAuthority IssueTicket Join ListCredentials Renew Revoke SetSecurity TrustChanged

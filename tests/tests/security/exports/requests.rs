@@ -5,10 +5,11 @@ use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Handle, Ino, SizeEpoch};
 use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{
-    CancelLock, Commit, Create, CreateUnnamed, DropHoles, FileKind, Getattr, Getxattr, Link, LinkUnnamed,
-    Listxattr, Lookup, MapRead, MapWrite, Mkdir, Mknod, Open, OpenChunks, Readdir, Readlink, Removexattr,
-    Rename, RenameMode, RenameWhiteout, Rmdir, SetLock, SetTime, Setattr, Setxattr, SetxattrMode, ShareChunk,
-    Symlink, TellSize, TestLock, Unlink,
+    CancelLock, Commit, Create, CreateStaged, CreateUnnamed, DropHoles, FileKind, Getattr, Getxattr, Link,
+    LinkUnnamed, Listxattr, Lookup, MapRead, MapWrite, Mkdir, Mknod, Open, OpenChunks, PathOf, Precondition,
+    Publish, Readdir, ReaddirXattr, Readlink, Removexattr, Rename, RenameMode, RenameWhiteout, Rmdir,
+    SetLock, SetTime, Setattr, Setxattr, SetxattrMode, ShareChunk, StagedData, Symlink, TellSize, TestLock,
+    Unlink,
 };
 use dfs_proto::protect::{ListQuotas, ListSnapshots, ListTrash, Reserve, ShowUsage, StatfsAt, Subject};
 use dfs_proto::units::ChunkIndex;
@@ -51,6 +52,8 @@ impl Tree {
             message(&Getattr { ino: dir }),
             message(&Readlink { ino: symlink }),
             message(&readdir(dir)),
+            message(&readdir_xattr(dir)),
+            message(&PathOf { ino, root: dir }),
             message(&Getxattr { ino, name: "user.a".into() }),
             message(&Listxattr { ino }),
             message(&StatfsAt { ino: dir }),
@@ -81,6 +84,7 @@ impl Tree {
             message(&Removexattr { ino, name: name("user.b"), creds: creds() }),
             message(&create(parent, "created")),
             message(&CreateUnnamed { parent, mode: mode.into(), handle: handle(), access, creds: creds() }),
+            message(&stage(parent, "staged")),
             message(&Mkdir { parent, name: name("made"), mode, umasked, creds: creds() }),
             message(&Mknod {
                 parent,
@@ -107,6 +111,7 @@ impl Tree {
             message(&rename((self.dir, "spare"), (to.dir, "moved"))),
             message(&RenameWhiteout(rename((self.dir, "symlink"), (to.dir, "moved-with-whiteout")))),
             message(&share(self.file, to.file)),
+            message(&publish(self.file, to.dir, "published")),
         ]
     }
 
@@ -139,6 +144,26 @@ impl Tree {
 
 pub(super) fn readdir(dir: Ino) -> Readdir {
     Readdir { dir, cookie: 0, max: 100, plus: true }
+}
+
+pub(super) fn readdir_xattr(dir: Ino) -> ReaddirXattr {
+    ReaddirXattr { dir, cookie: 0, name: "user.a".into() }
+}
+
+pub(super) fn stage(parent: Ino, name: &str) -> CreateStaged {
+    CreateStaged {
+        parent,
+        name: Some(name.into()),
+        mode: 0o644.into(),
+        handle: Handle(unique()),
+        creds: ROOT,
+    }
+}
+
+pub(super) fn publish(ino: Ino, parent: Ino, name: &str) -> Publish {
+    let written = StagedData { size: 0, size_epoch: SizeEpoch(0), size_at_least: None, synced: Vec::new() };
+    let (name, condition) = (name.into(), Precondition::Any);
+    Publish { ino, parent, name, condition, written, mtime: None, xattr: None, creds: ROOT }
 }
 
 pub(super) fn lock(ino: Ino, kind: LockKind) -> SetLock {

@@ -2,15 +2,17 @@
 
 use dfs_proto::ids::{Handle, Ino, SizeEpoch};
 use dfs_proto::meta::{
-    Commit, CommitSet, Create, Creds, DropHoles, FileKind, Getxattr, Lookup, MapRead, Mknod, Open, Setattr,
-    Setxattr, SetxattrMode, Unlink,
+    Commit, CommitSet, Create, CreateStaged, Creds, DropHoles, FileKind, Getxattr, Lookup, MapRead, Mknod,
+    Open, PathOf, Publish, Setattr, Setxattr, SetxattrMode, Unlink,
 };
 use dfs_proto::security::NOBODY;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 use dfs_tests::cluster::{Cluster, sh};
 
-use super::requests::{Tree, create, grow, map_write, readdir, setattr, share};
+use super::requests::{
+    Tree, create, grow, map_write, publish, readdir, readdir_xattr, setattr, share, stage,
+};
 use super::{SMALL, assert_all, snapshot, tool};
 use crate::protocol::{Message, Peer, READ, READ_WRITE, ROOT, ino, message, unique};
 
@@ -27,6 +29,7 @@ fn privileged(private: Tree, creds: &Creds) -> Vec<Message> {
         message(&Lookup { parent, name: "file".into(), creds: creds() }),
         message(&Open { ino, handle: Handle(unique()), access: READ, truncate: false, creds: creds() }),
         message(&Create { creds: creds(), ..create(parent, "new") }),
+        message(&CreateStaged { creds: creds(), ..stage(parent, "file") }),
         message(&Unlink { parent, name: "spare".into(), creds: creds() }),
         message(&Setattr { size: Some(0), creds: creds(), ..setattr(ino) }),
         message(&Setattr { size: Some(0), handle: Some(Handle(unique())), creds: creds(), ..setattr(ino) }),
@@ -54,8 +57,10 @@ fn escalations(parent: Ino, ino: Ino, creds: &Creds) -> Vec<Message> {
 }
 
 /// Returns the reads that carry no user, and that an honest client sends only after a permission check.
-fn anonymous_reads(tree: Tree) -> [Message; 3] {
+fn anonymous_reads(tree: Tree) -> [Message; 5] {
     [
+        message(&readdir_xattr(tree.dir)),
+        message(&PathOf { ino: tree.file, root: tree.dir }),
         message(&MapRead { ino: tree.file, first: ChunkIndex(0), count: 1 }),
         message(&readdir(tree.dir)),
         message(&Getxattr { ino: tree.file, name: "user.a".into() }),
@@ -79,6 +84,7 @@ fn a_squashed_client_has_none_of_roots_rights() {
     let cluster = Cluster::secure(&SMALL);
     let [private, public] = ["a/roots/private", "a/roots/public"].map(|path| Tree::create(&cluster, path));
     sh(&cluster.mount(), "chmod -R go=u,o= a/roots/private; chmod -R go=rX a/roots/public; chmod 777 a");
+    sh(&cluster.path("a/roots/public"), "setfattr -n user.a -v secret spare; chmod 600 spare");
     let (root, before) = (ino(&cluster, "a"), snapshot(&cluster, "a/roots"));
     for (name, options, owner) in [
         ("by-default", &["--path", "/a"][..], (NOBODY, NOBODY)),
@@ -93,7 +99,13 @@ fn a_squashed_client_has_none_of_roots_rights() {
         assert_all(&client, &anonymous_writes(own.ino), Status::Ok);
         assert_all(&client, &anonymous_reads(public), Status::Ok);
 
+        let listed = client.call(&readdir_xattr(public.dir)).unwrap().entries;
+        assert_eq!(Vec::from_iter(listed.into_iter().filter_map(|(_, value)| value)), ["1".into()]);
+        let staged = client.call(&stage(root, "staged")).unwrap().attr.ino;
+
         for creds in ways_to_be_root() {
+            let replace = Publish { creds: creds.clone(), ..publish(staged, public.dir, "file") };
+            assert_denied(&client, &[message(&replace)]);
             assert_denied(&client, &privileged(private, &creds));
             assert_denied(&client, &escalations(root, own.ino, &creds));
             let tool = tool(&cluster, &credential, Some(creds));

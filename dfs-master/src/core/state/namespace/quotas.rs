@@ -119,8 +119,20 @@ impl Namespace {
             return self.check_first_name(op.ino, op.parent);
         };
         let (old, new) = (self.inode(old_ino)?, self.inode(op.ino)?);
-        let freed = if old.nlink == 1 { self.size_of(old_ino, &old) } else { Usage::default() };
-        self.check_room(op.parent, (old.uid, old.gid), excess(self.size_of(op.ino, &new), freed))
+        let (size, old_size) = (self.size_of(op.ino, &new), self.size_of(old_ino, &old));
+        // Another hard link keeps the old file charged: to its owners, and to the oldest directory that is left.
+        let mut dirs: Vec<Ino> = self.parents(old_ino, &old).collect();
+        let charged = dirs.first().copied();
+        if let Some(newest) = dirs.iter().rposition(|dir| *dir == op.parent) {
+            dirs.remove(newest);
+        }
+        let counts = |dir: Option<Ino>, subject| {
+            dir.is_some_and(|dir| self.quotas_on(dir, old.uid, old.gid).any(|other| other == subject))
+        };
+        self.quotas_on(op.parent, old.uid, old.gid).try_for_each(|subject| {
+            let is_freed = counts(charged, subject) && !counts(dirs.first().copied(), subject);
+            self.check_fits([subject], if is_freed { excess(size, old_size) } else { size })
+        })
     }
 
     /// Returns the usage that leaves `dir` with this name. It is zero if another name carries the charge.

@@ -11,8 +11,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::{Timespec, XATTR_VALUE_MAX};
 use serde::{Deserialize, Serialize};
 
-use super::node::{NewNode, add_name, may_add};
-use super::removal::{Victim, remove_name};
+use super::node::{NewNode, may_add};
+use super::removal::{Victim, lose_name};
 use crate::core::state::namespace::{
     Caller, Inode, Namespace, Payload, Removal, S_ISGID, S_ISUID, SEARCH, Space, WRITE, Xattrs, check_name,
     check_time, fits,
@@ -161,11 +161,19 @@ impl Publish {
         if let Some(old) = &old {
             self.inherit(ns, &mut inode, old);
         }
+        inode.ctime = self.now;
+        ns.add_link(self.ino, &mut inode, self.parent);
+        ns.orphans.remove(self.ino.0);
         ns.inodes.set(self.ino, &inode);
+        // A replaced entry keeps its cookie, so a concurrent listing returns the name once.
+        ns.edit_entry(self.parent, &self.name, |entries| match old {
+            Some(_) => entries.replace(&self.name, self.ino, FileKind::File),
+            None => entries.insert(&self.name, self.ino, FileKind::File),
+        });
+        ns.update(self.parent, |dir| dir.touch(self.now));
         let removal =
             Removal { parent: self.parent, cause: Cause::Replaced, now: self.now, uid: self.by.uid };
-        let replaced = old.map(|old| remove_name(ns, old, &self.name, removal));
-        add_name(ns, self.ino, self.parent, &self.name, self.now);
+        let replaced = old.map(|old| lose_name(ns, old, &self.name, removal));
         Ok(Renamed { ino: self.ino, replaced })
     }
 

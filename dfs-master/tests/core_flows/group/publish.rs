@@ -1,0 +1,59 @@
+//! Publishes that are in flight together, or whose file lacks what its client wrote.
+
+use dfs_proto::ids::{ChunkId, Handle, Ino, SizeEpoch};
+use dfs_proto::meta::{CreateStaged, Creds, Lookup, Precondition, Publish, StagedData};
+use dfs_proto::status::Status;
+
+use super::harness::{Group, Link};
+
+pub(super) fn stage(handle: u64) -> CreateStaged {
+    let (name, handle) = (Some("f".into()), Handle(handle));
+    CreateStaged { parent: Ino::ROOT, name, mode: 0o644.into(), handle, creds: Creds::default() }
+}
+
+fn staged(group: &mut Group, link: Link) -> Publish {
+    Publish {
+        ino: group.ask(link, &stage(1)).unwrap().attr.ino,
+        parent: Ino::ROOT,
+        name: "f".into(),
+        condition: Precondition::Absent,
+        written: StagedData { size: 0, size_epoch: SizeEpoch(0), size_at_least: None, synced: Vec::new() },
+        mtime: None,
+        xattr: None,
+        creds: Creds::default(),
+    }
+}
+
+fn named(group: &mut Group, link: Link) -> Result<Ino, Status> {
+    group
+        .ask(link, &Lookup { parent: Ino::ROOT, name: "f".into(), creds: Creds::default() })
+        .map(|attr| attr.ino)
+}
+
+/// Both pass the leader's check, because the first record is not committed yet.
+#[test]
+fn the_condition_is_decided_in_log_order() {
+    let mut group = Group::of(3);
+    let ((one, _), (two, _)) = (group.session(), group.session());
+    let (first, second) = (staged(&mut group, one), staged(&mut group, two));
+    group.isolated.insert(one.0);
+    let request = group.send(one, &first);
+    group.isolated.clear();
+    assert!(!group.is_answered(request));
+    assert_eq!(group.ask(two, &second), Err(Status::Exists));
+    assert_eq!(named(&mut group, two), Ok(first.ino));
+}
+
+#[test]
+fn an_incomplete_or_foreign_file_gets_no_name() {
+    let mut group = Group::of(3);
+    let ((link, _), (other, _)) = (group.session(), group.session());
+    let publish = staged(&mut group, link);
+    let empty = || publish.written.clone();
+    for written in [StagedData { size: 1, ..empty() }, StagedData { synced: vec![ChunkId(77)], ..empty() }] {
+        assert_eq!(group.ask(link, &Publish { written, ..publish.clone() }), Err(Status::Io));
+    }
+    assert_eq!(group.ask(other, &publish), Err(Status::BadHandle));
+    assert_eq!(named(&mut group, link), Err(Status::NotFound));
+    assert_eq!(group.ask(link, &publish).unwrap().attr.nlink, 1);
+}
