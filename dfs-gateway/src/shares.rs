@@ -202,6 +202,10 @@ impl Shares {
     }
 
     pub(crate) async fn set_site(&self, url: &str) -> Result<(), state::Error> {
+        // A write would wait for the session of a gateway that was killed.
+        if self.site().await.is_ok_and(|known| known.as_deref() == Some(url)) {
+            return Ok(());
+        }
         self.state.collection("settings").put("site", &Site { url: url.to_owned() }).await
     }
 

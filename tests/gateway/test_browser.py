@@ -34,7 +34,7 @@ def test_login_deep_link_history_search_and_password(gateway, account, open_tab)
     markup = "<img src=x onerror=alert(1)> #?%20"
     create(account, {f"{markup}/File 10": b"1", f"{markup}/file 9": b"22", f"{markup}/z": None, "top": b""})
     tab = open_tab(f"{gateway.web_url}/#/files/%3Cimg%20src%3Dx%20onerror%3Dalert(1)%3E%20%23%3F%2520")
-    tab.allowed = ["403", "401"]
+    tab.allowed = ["403", "401", "404"]
     tab.page.get_by_label("Name").fill(account.name)
     tab.page.get_by_label("Password").fill("wrong")
     tab.button("Log in")
@@ -66,6 +66,8 @@ def test_login_deep_link_history_search_and_password(gateway, account, open_tab)
     tab.link("z")
     account.password = "12345678"
     tab.login(account).says("This folder is empty")
+    tab.page.evaluate("location.hash = '#/files/missing'")
+    tab.says("This folder does not exist")
     tab.button(account.name)
     tab.page.get_by_role("menuitem", name="Log out").click()
     tab.says("Log in to dfs")

@@ -64,6 +64,15 @@ def test_purge_takes_contents_and_versions(account, web):
     assert web.get("versions", path="kept")["versions"] == []
 
 
+def test_file_from_another_users_deleted_folder(account, web):
+    (account.home / "roots").mkdir()
+    create(account, {"roots/mine": b"mine"})
+    shutil.rmtree(account.home / "roots")
+    (row,) = trash(web).values()
+    assert web.post("trash/restore", **row) == {"path": "/roots/mine", "skipped": 0}
+    assert web.read("roots/mine") == b"mine"
+
+
 def test_same_uid_with_another_root_sees_nothing(cluster, gateway, account, web):
     twin = Web.login(gateway, cluster.account(uid=account.uid))
     for client in (web, twin):

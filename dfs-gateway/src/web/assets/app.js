@@ -52,10 +52,13 @@ async function showQuota() {
  * @returns {View}
  */
 function failure(error) {
-  const title = hasCode(error, "link-gone") ? "This link does not work" : "Cannot open this page";
+  const isFolder = current().page === "files";
+  let [title, detail] = ["Cannot open this page", explain(error)];
+  if (hasCode(error, "link-gone")) title = "This link does not work";
+  if (isFolder && hasCode(error, "not-found")) [title, detail] = ["This folder does not exist", "It may have been moved or deleted."];
   const again = button({ label: "Try again", run: () => (main.isConnected ? render() : start()) });
   const top = current().path !== "/" && h("a", { href: href("files") }, "Go to the top folder");
-  return { title, content: [pageHead(h("div")), placeholder("warning", title, explain(error), !hasCode(error, "link-gone") && again, top)] };
+  return { title, content: [pageHead(h("div")), placeholder("warning", title, detail, !hasCode(error, "link-gone") && again, top)] };
 }
 
 /** Loads the current page and shows it. The previous one stays until then. */
@@ -150,8 +153,9 @@ addEventListener("beforeunload", (event) => isUploading() && event.preventDefaul
 document.addEventListener("visibilitychange", () => !document.hidden && session.link?.folder !== false && reload());
 addEventListener("pointerdown", () => document.body.classList.remove("keyboard"));
 addEventListener("keydown", (event) => {
-  document.body.classList.add("keyboard");
   const isTyping = event.target instanceof HTMLInputElement && event.target.type !== "checkbox";
+  // A phone's keyboard types too, but does not move the list's cursor.
+  if (!isTyping || event.key === "Tab") document.body.classList.add("keyboard");
   if (isTyping || event.ctrlKey || event.metaKey || event.altKey || !main.isConnected || document.querySelector("dialog[open]")) return;
   const { page, path } = current();
   if (event.key === "/") search.focus();

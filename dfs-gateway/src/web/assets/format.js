@@ -19,7 +19,7 @@ const TYPE_OF = new Map(
 export function size(bytes) {
   const power = Math.min(UNITS.length - 1, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
   const value = bytes / 1024 ** power;
-  return `${value.toLocaleString(undefined, { maximumFractionDigits: value < 100 ? 1 : 0 })} ${UNITS[power]}`;
+  return `${value.toLocaleString(undefined, { maximumFractionDigits: value < 100 ? 1 : 0 })}\u00A0${UNITS[power]}`;
 }
 
 /** @param {number} ms Milliseconds since 1970. */
