@@ -77,6 +77,7 @@ def spark(cluster, gateway, account, url, tls_address):
         patch.setenv("HADOOP_TOKEN_FILE_LOCATION", str(token))
         patch.setenv("HADOOP_USER_NAME", account.name)
         patch.setenv("DFS_WEBHDFS_URL", url)
+        patch.setenv("LC_ALL", "C.UTF-8")
         patch.setenv("SPARK_LOCAL_IP", "127.0.0.1")
         patch.setenv("PYSPARK_PYTHON", sys.executable)
         session = SparkSession.builder.config(map=settings).getOrCreate()
@@ -119,6 +120,22 @@ def test_the_guides_examples(spark, account, capsys):
     unchecked = {"fs.file.impl": "org.apache.hadoop.fs.RawLocalFileSystem", "fs.file.impl.disable.cache": "true"}
     spark.range(10).write.options(**unchecked).parquet(f"file://{account.home}/raw")
     assert list(account.home.glob("numbers/.*.crc")) and not list(account.home.glob("raw/.*.crc"))
+
+
+def test_unusual_names_survive_redirects_and_renames(fs, hadoop, account):
+    directory = "/names/é😀 +%41#?;&="
+    stream = fs.create(hadoop.fs.Path(directory + "/ü"))
+    stream.writeByte(1)
+    stream.close()
+    assert fs.rename(hadoop.fs.Path(directory + "/ü"), hadoop.fs.Path(directory + "/文"))
+    (listed,) = fs.listStatus(hadoop.fs.Path(directory))
+    stream = fs.append(listed.getPath())
+    stream.writeByte(2)
+    stream.close()
+    stream = fs.open(listed.getPath())
+    assert stream.readShort() == 0x0102 and (account.home / directory[1:] / "文").read_bytes() == b"\1\2"
+    stream.close()
+    assert len(os.listdir(account.home / "names")) == 1
 
 
 def test_tls_and_a_logical_name(hadoop, tls_address, account):

@@ -236,6 +236,11 @@ def test_usage_quotas_and_snapshots(web, cluster, account):
     assert summary == {**summary, **counts}
     assert web.error("DELETE", "/d/.snapshots/s/a", "DELETE") == "IOException"
     web.ok("DELETE", "/d", "DELETESNAPSHOT", snapshotname="s")
+    web.ok("PUT", "/d/e", "CREATESNAPSHOT")
+    for path in "/d", "/d/e":
+        assert web.error("DELETE", path, "DELETE", recursive="true") == "SnapshotException"
+    assert (web.names("/d"), web.names("/d/e")) == (["e", "empty"], ["b", "f"])
+    assert web.boolean("DELETE", "/d/e/f", "DELETE", recursive="true")
     assert web.get("/d", "GETSNAPSHOTLIST") == []
     assert web.error("DELETE", "/d", "DELETESNAPSHOT", snapshotname="s") == "FileNotFoundException"
 

@@ -26,6 +26,7 @@ pub(super) enum Kind {
     ParentNotDirectory,
     NotEmpty,
     Quota,
+    Snapshot,
     EndOfFile,
     /// Any other refusal.
     Refused,
@@ -48,6 +49,7 @@ impl Kind {
             Kind::ParentNotDirectory => (403, "org.apache.hadoop.fs.ParentNotDirectoryException"),
             Kind::NotEmpty => (403, "org.apache.hadoop.fs.PathIsNotEmptyDirectoryException"),
             Kind::Quota => (403, "org.apache.hadoop.hdfs.protocol.QuotaExceededException"),
+            Kind::Snapshot => (403, "org.apache.hadoop.hdfs.protocol.SnapshotException"),
             Kind::EndOfFile => (403, "java.io.EOFException"),
             Kind::Refused => (403, "java.io.IOException"),
             Kind::Failed => (500, "java.io.IOException"),

@@ -4,9 +4,10 @@ use std::path::Path;
 
 use axum::response::Response;
 use dfs_client::fs::{self, DirBuilder, Filesystem};
+use dfs_proto::ids::Ino;
 
 use super::error::{Error, Kind, Result, found};
-use super::{Call, boolean, done};
+use super::{Call, boolean, done, snapshots};
 
 /// Returns the directory of a path. That of the root is the root.
 pub(super) fn parent(path: &Path) -> &Path {
@@ -117,6 +118,9 @@ pub(super) async fn delete(call: &Call) -> Result<Response> {
     // As in HDFS, the root is neither deleted nor emptied.
     let file = found(fs.symlink_metadata(path).await)?.filter(|_| path.parent().is_some());
     let Some(file) = file else { return Ok(boolean(false)) };
+    if file.is_dir() {
+        snapshots::check_none_below(call, Ino(file.ino())).await?;
+    }
     let removed = match (file.is_dir(), recursive) {
         (true, true) => fs.remove_dir_all(path).await,
         (true, false) => fs.remove_dir(path).await,

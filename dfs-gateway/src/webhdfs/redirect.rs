@@ -9,6 +9,7 @@ use axum::http::header::{HOST, LOCATION};
 use axum::http::uri::Authority;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
+use percent_encoding::{CONTROLS, utf8_percent_encode};
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -88,6 +89,11 @@ impl PeerGateway {
     }
 }
 
+/// Escapes the rest of a URL. Java sends the names in a path as raw UTF-8, but reads response headers as Latin-1.
+pub(super) fn ascii(url: &str) -> String {
+    utf8_percent_encode(url, CONTROLS).to_string()
+}
+
 /// Returns the host of `HOST:PORT`.
 pub(super) fn host_of(address: &str) -> &str {
     unbracketed(address.rsplit_once(':').map_or(address, |(host, _)| host))
@@ -136,7 +142,8 @@ impl Call {
         let is_kept =
             |pair: &&str| !matches!(query::parameter(pair).0.as_str(), "noredirect" | "data" | "upload");
         let kept: Vec<_> = self.request.uri.query().unwrap_or_default().split('&').filter(is_kept).collect();
-        let location = format!("{base}{}?{}&data=true{extra}", self.request.uri.path(), kept.join("&"));
+        let location =
+            ascii(&format!("{base}{}?{}&data=true{extra}", self.request.uri.path(), kept.join("&")));
         if self.query.flag("noredirect")? == Some(true) {
             return Ok(reply(&json!({ "Location": location })));
         }

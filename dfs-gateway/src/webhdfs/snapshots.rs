@@ -41,6 +41,22 @@ fn path_of(dir: &Path, name: &[u8]) -> PathBuf {
     dir.join(OsStr::from_bytes(SNAPSHOTS_DIR)).join(OsStr::from_bytes(name))
 }
 
+/// Refuses to delete a tree with snapshots. Its files would be deleted, and only then would its directory fail.
+pub(super) async fn check_none_below(call: &Call, dir: Ino) -> Result<()> {
+    if dir.is_in_snapshot() {
+        return Ok(());
+    }
+    // As root, because snapshots that the user cannot reach are in the way too. None of them is named.
+    match call.tools().call(None, &ListSnapshots { dir, recursive: true, from: 0 }).await {
+        Ok(list) if !list.snapshots.is_empty() => Err(Kind::Snapshot.because(format_args!(
+            "cannot delete {}: it or a directory in it has snapshots; delete them first, with DELETESNAPSHOT",
+            call.path.display()
+        ))),
+        Err(error) if error.errno() != libc::ENOENT => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
 /// ALLOWSNAPSHOT. Every directory allows them.
 pub(super) async fn allow(call: &Call) -> Result<Response> {
     directory(call).await.map(|_| done())

@@ -15,6 +15,7 @@ use futures_util::StreamExt;
 use super::error::{Error, Kind, Result, found};
 use super::pending::Changes;
 use super::query::{PREFIX, invalid};
+use super::redirect::ascii;
 use super::{Call, attributes, auth, boolean, done, names};
 use crate::transfer::{self, ReceiveError};
 
@@ -53,7 +54,7 @@ pub(super) async fn create(call: &Call, body: Body) -> Result<Response> {
     *response.status_mut() = StatusCode::CREATED;
     let path = call.request.uri.path().strip_prefix(PREFIX).unwrap_or_default();
     let url = format!("{}webhdfs://{}{path}", if call.peer.is_tls { "s" } else { "" }, call.authority());
-    response.headers_mut().extend(HeaderValue::try_from(url).ok().map(|url| (LOCATION, url)));
+    response.headers_mut().extend(HeaderValue::try_from(ascii(&url)).ok().map(|url| (LOCATION, url)));
     Ok(response)
 }
 
