@@ -92,6 +92,9 @@ async fn respond(service: S3Service, request: Request) -> Response {
             if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
                 *response.status_mut() = StatusCode::PARTIAL_CONTENT;
             }
+            if response.status().is_client_error() {
+                error::explain(response.body_mut());
+            }
             response.map(Body::new)
         }
         (None, Err(cause)) => error!(InternalError, "cannot encode the response: {cause:?}").into_response(),

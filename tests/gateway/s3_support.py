@@ -25,6 +25,8 @@ def refused(code, status=None):
         yield
     response = caught.value.response
     assert response["Error"]["Code"] == code, response["Error"]
+    # A response to HEAD has no document.
+    assert code.isdigit() or response["Error"].get("Message")
     assert status in (None, response["ResponseMetadata"]["HTTPStatusCode"])
 
 

@@ -18,7 +18,7 @@ def bucket(gateway, account):
     return Bucket(gateway, account)
 
 
-def test_buckets_are_the_directories_of_the_root(bucket):
+def test_buckets_are_the_directories_of_the_root(bucket, cluster):
     s3, home = bucket.s3, bucket.account.home
     for name in ["from-mount", "Not_A_Bucket"]:
         (home / name).mkdir()
@@ -33,10 +33,16 @@ def test_buckets_are_the_directories_of_the_root(bucket):
         bucket.create_bucket()
     with refused("BucketAlreadyExists"):
         s3.create_bucket(Bucket="a-file")
+    with refused("InvalidBucketName"):
+        s3.create_bucket(Bucket="Not_A_Bucket")
     bucket.put("a/b/c")
     with refused("BucketNotEmpty"):
         bucket.delete_bucket()
     (bucket.dir / "a/b/c").unlink()
+    cluster.dfs("snapshot", "create", bucket.dir, "kept")
+    with pytest.raises(ClientError, match=r"BucketNotEmpty.*snapshots"):
+        bucket.delete_bucket()
+    cluster.dfs("snapshot", "delete", bucket.dir, "kept")
     bucket.delete_bucket()
     with refused("404"):
         bucket.head_bucket()
@@ -310,6 +316,16 @@ def test_batch_delete(bucket):
     assert "Deleted" not in bucket.delete_objects(Delete={"Objects": many[:1000], "Quiet": True})
     with refused("MalformedXML"):
         bucket.delete_objects(Delete={"Objects": many})
+
+
+def test_a_key_that_xml_cannot_hold_breaks_no_response(bucket):
+    key = "control\x01"
+    bucket.complete_multipart_upload(**bucket.upload(key, [b"data"]))
+    assert bucket.keys() == [key]
+    with refused("KeyConflict"):
+        bucket.put(f"{key}/below")
+    assert bucket.delete_objects(Delete={"Objects": [{"Key": key}]})["Deleted"] == [{"Key": "control%01"}]
+    assert bucket.keys() == []
 
 
 def test_one_of_32_conditional_puts_through_two_gateways_wins(bucket, second_gateway):

@@ -56,7 +56,9 @@ def shell(gateway, account, tmp_path):
 
 
 def test_aws_cli(shell, account):
-    assert "2026/trip ü+/a&b.jpg" in shell.example("AWS CLI")
+    output = shell.example("AWS CLI")
+    assert "2026/trip ü+/a&b.jpg" in output
+    assert requests.get(output.split()[-1]).content == (shell.photos / "large.raw").read_bytes()
     assert files(account.home / "photos/2026") == files(shell.photos)
     shell.sh("aws s3 mv --recursive s3://photos/2026 s3://photos/moved; aws s3 sync s3://photos/moved back")
     assert files(shell.dir / "back") == files(shell.photos)
@@ -91,7 +93,7 @@ def test_rclone(shell, account):
     (shell.photos / "large.raw").write_bytes(random.randbytes(6 * MIB))
     shell.sh("rclone sync --s3-upload-cutoff 5M photos dfs:albums/2026; rclone move dfs:albums/2026 dfs:albums/moved")
     (account.home / "albums/moved/from-mount").write_bytes(b"data")
-    shell.sh("rclone sync dfs:albums/moved back; rclone purge dfs:albums")
+    assert "ERROR" not in shell.sh("rclone sync dfs:albums/moved back; rclone purge dfs:albums 2>&1")
     assert files(shell.dir / "back") == {**files(shell.photos), "from-mount": b"data"}
     assert os.listdir(account.home) == []
 

@@ -76,7 +76,6 @@ def test_unsupported_features_are_refused_and_change_nothing(bucket):
         with refused("NotImplemented", 501):
             bucket.put("key", b"new", **header)
     for call in [
-        bucket.get_bucket_versioning,
         bucket.get_bucket_policy,
         bucket.get_object_lock_configuration,
         bucket.list_object_versions,
@@ -96,6 +95,7 @@ def test_unsupported_features_are_refused_and_change_nothing(bucket):
         assert bucket.raw(method, f"/data/key?{query}").code == "NotImplemented"
     assert (bucket.keys(), bucket.get("key", VersionId="null")) == (["key"], b"old")
     assert bucket.get_object_tagging(Key="key")["TagSet"] == []
+    assert "Status" not in bucket.get_bucket_versioning()
 
 
 def test_no_key_or_symlink_leaves_the_root(bucket, cluster):
@@ -215,7 +215,7 @@ def test_a_quota_refuses_objects_and_parts(bucket, cluster):
     with refused("QuotaExceeded", 403):
         bucket.put("key", bytes(3 * MIB))
     with refused("QuotaExceeded", 403):
-        bucket.upload("key", [bytes(3 * MIB)])
+        bucket.upload("key", [bytes(MIB * 3 // 4)] * 2)
     assert bucket.get("key") == b"old"
 
 

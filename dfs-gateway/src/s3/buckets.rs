@@ -119,6 +119,15 @@ pub(super) async fn location(
     Ok(dto::GetBucketLocationOutput { location_constraint: region.map(Into::into) })
 }
 
+/// Reports that versioning was never enabled. rclone asks before it purges a bucket.
+pub(super) async fn versioning(
+    call: &Call<'_>,
+    input: dto::GetBucketVersioningInput,
+) -> Result<dto::GetBucketVersioningOutput> {
+    check(&call.user, &input.bucket).await?;
+    Ok(dto::GetBucketVersioningOutput::default())
+}
+
 pub(super) async fn delete(
     call: &Call<'_>,
     input: dto::DeleteBucketInput,
@@ -133,7 +142,10 @@ pub(super) async fn delete(
     }
     match result.as_ref().map_err(|error| error.errno()) {
         Err(libc::ENOTEMPTY) => {
-            return Err(error!(BucketNotEmpty, "the directory of bucket {bucket} is not empty"));
+            return Err(error!(
+                BucketNotEmpty,
+                "the bucket {bucket} has objects, snapshots, or files that S3 does not list"
+            ));
         }
         Err(libc::ENOTDIR) => {
             return Err(error!(InvalidRequest, "{bucket} is a symlink; remove it on a mount"));

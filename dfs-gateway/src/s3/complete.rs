@@ -8,7 +8,7 @@ use s3s::dto::{self, CompletedPart, ETag};
 use super::checksum::{Algorithm, Checksum, Hasher, with_checksum};
 use super::error::{Result, ensure, error};
 use super::guard::header;
-use super::list::Encoding;
+use super::list::{Encoding, echoed};
 use super::location::Location;
 use super::multipart::{self, Part, Upload, part_number, part_path, staging_error};
 use super::object::{Object, signed};
@@ -56,7 +56,7 @@ pub(super) async fn complete(
     let output = dto::CompleteMultipartUploadOutput {
         location: Some(format!("/{}/{}", input.bucket, Encoding::URL.apply(&input.key))),
         bucket: Some(input.bucket),
-        key: Some(input.key),
+        key: Some(echoed(&input.key)),
         e_tag: Some(etag),
         checksum_type: content.checksum.as_ref().map(Checksum::kind),
         ..Default::default()

@@ -4,6 +4,7 @@ use futures_util::{FutureExt, StreamExt, stream};
 use s3s::dto;
 
 use super::error::{Result, ensure, if_present};
+use super::list::echoed;
 use super::location::Location;
 use super::service::Call;
 use super::{buckets, dirs, supported};
@@ -33,7 +34,7 @@ pub(super) async fn many(
     buckets::sync(&call.user, bucket).await?;
     let (mut deleted, mut errors) = (Vec::new(), Vec::new());
     for (object, result) in objects.into_iter().zip(results) {
-        let (key, version_id) = (Some(object.key), object.version_id);
+        let (key, version_id) = (Some(echoed(&object.key)), object.version_id);
         match result {
             Ok(()) if quiet == Some(true) => {}
             Ok(()) => deleted.push(dto::DeletedObject { key, version_id, ..Default::default() }),

@@ -80,7 +80,7 @@ pub(super) async fn put_marker(call: &Call<'_>, location: &Location<'_>, headers
             let _lock = lock(call, dir).await;
             match fs.create_dir(dir).await {
                 // The trailing slash gives ENOTDIR for a file.
-                Err(error) if error.errno() == libc::EEXIST => drop(fs.metadata(dir.join("")).await?),
+                Err(error) if error.errno() == libc::EEXIST => _ = fs.metadata(dir.join("")).await?,
                 result => result?,
             }
             fs.set_xattr(dir, XATTR, &record).await?;

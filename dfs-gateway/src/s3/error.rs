@@ -164,6 +164,34 @@ impl From<Busy> for Error {
     }
 }
 
+/// Messages for the errors that `s3s` sends without one.
+const EXPLANATIONS: [(&str, &str); 6] = [
+    (
+        "SignatureDoesNotMatch",
+        "the signature is wrong; check the secret key, and that no proxy changes the host, path or signed headers",
+    ),
+    (
+        "InvalidBucketName",
+        "a bucket name must have 3 to 63 lower-case letters, digits, dots and hyphens, must start and end with a \
+         letter or digit, and must not be an IP address",
+    ),
+    ("KeyTooLongError", "the key exceeds 1024 bytes"),
+    ("InvalidURI", "the path is not valid UTF-8"),
+    ("MalformedXML", "the request body is not the XML document that this operation needs"),
+    ("MissingContentLength", "the header Content-Length is required"),
+];
+
+/// Adds a message to an error document that has only a code.
+pub(super) fn explain(document: &mut s3s::Body) {
+    let Some(bytes) = document.bytes() else { return };
+    let Some(head) = str::from_utf8(&bytes).ok().and_then(|text| text.strip_suffix("</Code></Error>")) else {
+        return;
+    };
+    if let Some((_, message)) = EXPLANATIONS.iter().find(|(code, _)| head.ends_with(code)) {
+        *document = format!("{head}</Code><Message>{message}</Message></Error>").into();
+    }
+}
+
 /// Returns whether a failure means that the path names nothing.
 pub(super) fn is_missing(error: &fs::Error) -> bool {
     matches!(error.errno(), libc::ENOENT | libc::ENOTDIR | libc::ELOOP)

@@ -56,6 +56,13 @@ impl Encoding {
     }
 }
 
+/// Returns a key that a response only repeats. It is URL-encoded if it would make the XML unreadable.
+pub(super) fn echoed(key: &str) -> String {
+    let is_forbidden =
+        |c| matches!(c, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
+    Encoding { is_url: key.contains(is_forbidden) }.apply(key)
+}
+
 fn objects(listed: Vec<(String, Entry)>, encoding: Encoding, owner: Option<&dto::Owner>) -> Vec<dto::Object> {
     let describe = |(key, entry): (String, Entry)| {
         let content = if let Kind::File(content) = entry.kind { content } else { Content::empty() };

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::buckets;
 use super::checksum::{Algorithm, Digests, checksum_type, with_checksum};
 use super::error::{Error, Result, ensure, error};
-use super::list::{Encoding, page_size};
+use super::list::{Encoding, echoed, page_size};
 use super::location::Location;
 use super::object::{signed, timestamp};
 use super::payload::Payload;
@@ -161,7 +161,7 @@ pub(super) async fn create(
         checksum_algorithm: algorithm.map(Algorithm::dto),
         checksum_type: info.checksum_type(),
         bucket: Some(info.bucket),
-        key: Some(info.key),
+        key: Some(echoed(&info.key)),
         upload_id: Some(id),
         ..Default::default()
     })
@@ -220,7 +220,7 @@ pub(super) async fn list_parts(call: &Call<'_>, input: dto::ListPartsInput) -> R
     let page: Vec<_> = rest.by_ref().take(max.into()).map(describe).collect();
     Ok(dto::ListPartsOutput {
         bucket: Some(input.bucket),
-        key: Some(input.key),
+        key: Some(echoed(&input.key)),
         upload_id: Some(input.upload_id),
         checksum_algorithm: upload.info.algorithm.map(Algorithm::dto),
         checksum_type: upload.info.checksum_type(),

@@ -92,6 +92,7 @@ operations! {
     create_bucket(CreateBucketInput) -> CreateBucketOutput = buckets::create;
     head_bucket(HeadBucketInput) -> HeadBucketOutput = buckets::head;
     get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput = buckets::location;
+    get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput = buckets::versioning;
     delete_bucket(DeleteBucketInput) -> DeleteBucketOutput = buckets::delete;
     list_objects(ListObjectsInput) -> ListObjectsOutput = list::v1;
     list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output = list::v2;

@@ -26,6 +26,7 @@ fn parameters(operation: &str) -> Option<&'static [&'static str]> {
         "CreateBucket" | "HeadBucket" | "DeleteBucket" | "PutObject" | "CopyObject" => &[],
         "ListBuckets" => &["bucket-region", "continuation-token", "max-buckets", "prefix"],
         "GetBucketLocation" => &["location"],
+        "GetBucketVersioning" => &["versioning"],
         "ListObjects" => &["delimiter", "encoding-type", "marker", "max-keys", "prefix"],
         "ListObjectsV2" => &[
             "continuation-token",

@@ -83,7 +83,7 @@ pub(super) async fn page(call: &Call<'_>, selection: Selection<'_>) -> Result<Pa
     };
     match entered {
         Some(()) => walk.run().await?,
-        None => drop(buckets::check(&call.user, bucket).await?),
+        None => _ = buckets::check(&call.user, bucket).await?,
     }
     if walk.page.next.is_some() {
         walk.stack.into_iter().for_each(|frame| call.service.windows.keep(frame.scope, frame.window));
