@@ -14,7 +14,7 @@ need_packages python3
 runner=$root/scripts/test-manual.py
 [ "${1:-}" != check ] || exec python3 "$runner"
 [ "$(id -u)" = 0 ] || die "run as root: the test boots containers"
-need_packages curl jq openssl e2fsprogs util-linux
+need_packages acl curl jq openssl e2fsprogs util-linux
 need_fuse
 build_daemons -p dfs-gateway
 make_tree
@@ -43,11 +43,11 @@ add_disk laptop /dev/sdb1
 on laptop mount /dev/sdb1 /var/tmp
 install -t "$work/laptop/root/usr/bin" "$bin"/dfs{,-master,-chunkserver,-fuse,-gateway}
 
-# The minimal Debian tree lacks curl, jq, openssl and the name localhost.
-mapfile -t libraries < <(ldd /usr/bin/{curl,jq,openssl} | awk '$2 == "=>" { sub("^/lib", "/usr/lib", $3); print $3 }' | sort -u)
+# The minimal Debian tree lacks curl, jq, openssl, setfacl and the name localhost.
+mapfile -t libraries < <(ldd /usr/bin/{curl,jq,openssl,setfacl} | awk '$2 == "=>" { sub("^/lib", "/usr/lib", $3); print $3 }' | sort -u)
 hosts=()
 for host in "${machines[@]}"; do
-  tar -chP /usr/bin/{curl,jq,openssl} /usr/lib/ssl/openssl.cnf "${libraries[@]}" | on "$host" tar -xP --skip-old-files
+  tar -chP /usr/bin/{curl,jq,openssl,setfacl} /usr/lib/ssl/openssl.cnf "${libraries[@]}" | on "$host" tar -xP --skip-old-files
   echo "127.0.0.1 localhost" >>"$work/$host/root/etc/hosts"
   hosts+=("$host=${leader[$host]}")
 done

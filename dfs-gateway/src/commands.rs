@@ -14,6 +14,7 @@ use std::io::{self, ErrorKind};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use clap::{Args, Parser, Subcommand};
 use dfs_client::fs::ConnectOptions;
 use dfs_daemon::logging;
@@ -21,6 +22,7 @@ use dfs_proto::words::{in_words, wrong_usage};
 
 use crate::config::ClusterArgs;
 use crate::gateway::Cluster;
+use crate::shares;
 
 /// How long a request is retried during an outage. It covers an election.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -67,7 +69,20 @@ fn run(line: Line) -> anyhow::Result<()> {
     match line {
         Line::User(group) => group.run(user::run),
         Line::Key(group) => group.run(key::run),
-        Line::Share(group) => group.run(share::run),
+        Line::Share(group) => group.run(share::run).map_err(explain_missing_target),
+    }
+}
+
+/// Other `dfs` commands take paths on a mount, which makes such a path the likely mistake.
+fn explain_missing_target(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref() {
+        Some(shares::Error::Target(cause)) if cause.errno() == libc::ENOENT => {
+            anyhow!(
+                "{}; use a path from the cluster's root, without the mount point",
+                in_words(error.as_ref())
+            )
+        }
+        _ => error,
     }
 }
 

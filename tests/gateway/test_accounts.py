@@ -98,8 +98,8 @@ def test_unusable_roots_are_refused(cluster):
         "/unusable/file": "not a directory",
         "/unusable/link/home": "/unusable/link is a symlink",
         "/unusable/locked/home": "search permission",
-        "/.dfs-gateway": "permission denied",
-        "/.dfs-gateway/users/home": "permission denied",
+        "/.dfs-gateway": "state directory",
+        "/.dfs-gateway/users/home": "state directory",
     }
     for root, reason in reasons.items():
         assert reason in refusal(cluster, "user", "add", "homeless", "--uid", 31002, "--root", root), root
@@ -182,11 +182,28 @@ def test_token_file_is_private_and_an_undelivered_key_is_dropped(cluster, accoun
     assert token.read_bytes().startswith(b"HDTS") and b"127.0.0.1:9871" in token.read_bytes()
     assert "HOST:PORT" in refusal(cluster, *create, "--hadoop", token, "--service", "127.0.0.1")
     assert "not a regular file" in refusal(cluster, *create, "--hadoop", tmp_path)
+    assert "directory does not exist" in refusal(cluster, *create, "--hadoop", tmp_path / "missing/token")
     with open("/dev/full", "w") as full:
         command = [BIN / "dfs", "--master", cluster.master, *create]
         lost = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, env=cluster.env, timeout=60, check=False)
     assert lost.returncode == 1 and b"standard output" in lost.stderr
     assert set(report(cluster, "user", "show", account.name)["keys"]) == {account.key, key["access_key_id"]}
+
+
+def test_group_shares_a_root_with_a_default_acl(cluster, gateway):
+    run("install", "-d", "-g", 500, "-m", 2770, cluster.mount / "team")
+    run("setfacl", "-d", "-m", "g::rwx", cluster.mount / "team")
+    first, second = (gateway.s3(cluster.account("--groups", 500, root="/team")) for _ in range(2))
+    first.create_bucket(Bucket="shared")
+    first.put_object(Bucket="shared", Key="dir/file", Body=b"first")
+    for key in ["dir/file", "dir/other"]:
+        second.put_object(Bucket="shared", Key=key, Body=b"second")
+        assert first.get_object(Bucket="shared", Key=key)["Body"].read() == b"second"
+
+
+def test_sharing_a_path_on_a_mount_is_explained(cluster, account):
+    command = ["share", "create", "--user", account.name, "--url", "http://localhost"]
+    assert "without the mount point" in refusal(cluster, *command, f"/home/{account.name}{cluster.mount}")
 
 
 def test_state_directories_are_separate(cluster, account):

@@ -14,7 +14,7 @@ import pytest
 from harness import BIN, Cluster, run
 
 OWNER, STRANGER = 31100, 31101
-VARIABLES = """AWS_ENDPOINT_URL AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_REGION AWS_DEFAULT_REGION DFS_WEBHDFS_URL
+VARIABLES = """DFS_MASTER AWS_ENDPOINT_URL AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_REGION AWS_DEFAULT_REGION DFS_WEBHDFS_URL
     HADOOP_TOKEN_FILE_LOCATION DFS_WEB_URL DFS_WEB_USER DFS_WEB_PASSWORD""".split()
 
 
@@ -78,6 +78,7 @@ def test_ordinary_user_runs_a_gateway_that_others_cannot_manage():
             dev("down")
             summary = dev("up", "--gateway").stdout
             env, master = evaluated(dev("env").stdout), dev("addr").stdout.strip()
+            assert env["DFS_MASTER"] == master
             assert env == json.loads(dev("env", "--json").stdout)
             assert re.fullmatch(r"http://127\.0\.0\.1:\d+", env["AWS_ENDPOINT_URL"])
             assert env["DFS_WEB_URL"] in summary and "dfs dev env" in summary and env["DFS_WEB_PASSWORD"] not in summary

@@ -16,7 +16,8 @@ const REGION: &str = "us-east-1";
 
 pub(super) fn run(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     let Access { s3, webhdfs, http, login, token_file } = cluster.gateway_access()?;
-    let variables: [(&str, OsString); 10] = [
+    let variables: [(&str, OsString); 11] = [
+        ("DFS_MASTER", cluster.master_addr()?.into()),
         ("AWS_ENDPOINT_URL", format!("http://{s3}").into()),
         ("AWS_ACCESS_KEY_ID", login.key.access_key_id.into()),
         ("AWS_SECRET_ACCESS_KEY", login.key.secret_access_key.into()),
@@ -42,7 +43,7 @@ pub(super) fn run(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
 /// Quotes a value for any POSIX shell, if necessary. A path can hold any bytes.
 fn quoted(value: &OsStr) -> Vec<u8> {
     let bytes = value.as_bytes();
-    if bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/:._-".contains(byte)) {
+    if bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/:._-,".contains(byte)) {
         return bytes.to_vec();
     }
     let parts: Vec<&[u8]> = bytes.split(|byte| *byte == b'\'').collect();

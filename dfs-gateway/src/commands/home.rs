@@ -52,7 +52,13 @@ async fn create(files: &Filesystem, account: &Account) -> anyhow::Result<bool> {
     let mut reached = Path::new("/").to_owned();
     for name in account.root.split('/').filter(|name| !name.is_empty()) {
         reached.push(name);
-        let existing = if_exists(dir.symlink_metadata(name).await)?;
+        let existing = match if_exists(dir.symlink_metadata(name).await) {
+            // Root is denied nothing else.
+            Err(error) if error.errno() == libc::EACCES => {
+                bail!("{} is the gateways' state directory; choose another path", reached.display())
+            }
+            found => found?,
+        };
         is_new = existing.is_none();
         if let Some(existing) = existing {
             ensure!(

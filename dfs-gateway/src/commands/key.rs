@@ -107,6 +107,7 @@ async fn create(cluster: &Cluster, name: &str, hadoop: Option<TokenFile>, json: 
 fn deliver(id: &str, key: &Key, hadoop: Option<TokenFile>, json: bool) -> anyhow::Result<()> {
     if let Some(TokenFile { path, services }) = &hadoop {
         let failed = || format!("cannot write the token file {}", path.display());
+        ensure!(secret_file::parent(path).is_dir(), "{}: its directory does not exist", failed());
         // The file is replaced by a rename, which must not hit a device or a link such as /dev/stdout.
         ensure!(!path.symlink_metadata().is_ok_and(|old| !old.is_file()), "{}: not a regular file", failed());
         secret_file::write(path, &webhdfs::token_file(id, &key.secret, services)).with_context(failed)?;
