@@ -122,6 +122,8 @@ impl Cluster {
         };
         self.manage::<IgnoredAny>("user", set_password, &password)?;
         let token_file = self.token_file();
+        let private = secret_file::parent(&token_file);
+        secret_file::create_dir(private).with_context(|| format!("cannot create {}", shown(private)))?;
         let key =
             self.manage("key", &[&"create", &ACCOUNT, &"--hadoop", &token_file, &"--service", &webhdfs], "")?;
         let login = Login { user: ACCOUNT.to_owned(), password, key, webhdfs: webhdfs.to_owned() };
