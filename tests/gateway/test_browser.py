@@ -273,7 +273,7 @@ def test_keyboard_alone(account, open_tab, tmp_path):
     expect(tab.dialog.locator("pre")).to_have_text("2")
     tab.keys("Escape")
     expect(grid).to_be_focused()
-    tab.keys("Shift+ArrowUp", "Shift+F10", "ArrowDown", "Enter")
+    tab.keys("Shift+ArrowUp", "ContextMenu", "ArrowDown", "Enter")
     expect(tab.dialog.get_by_role("button", name="box")).to_be_focused()
     tab.keys("Enter")
     tab.says("No folders here.")
