@@ -85,6 +85,7 @@ cargo test --workspace --locked --quiet --doc; took "examples in docs done"
 beside dependencies idly scripts/check-dependencies.sh
 # What was built is packed; a release build would take longer than the rest of it.
 beside packages scripts/test-systemd.sh prepare
+beside gateway-clients scripts/test-gateway.sh prepare
 beside simulated-clusters idly simulate
 beside posix-and-databases mounted
 say "tests"
@@ -97,6 +98,8 @@ done
 [ -z "$failed" ] || die "tests failed"
 took "tests done"
 hear_of packages
+hear_of gateway-clients
+beside gateway scripts/test-gateway.sh
 beside reference scripts/reference.sh --check
 beside automount scripts/test-automount.sh
 beside compatibility scripts/test-compat.sh

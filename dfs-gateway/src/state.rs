@@ -52,7 +52,7 @@ impl State {
             Ok(()) => {}
             Err(error) if error.errno() == libc::EEXIST => {}
             Err(error) if matches!(error.errno(), libc::EACCES | libc::EROFS) => {
-                bail!("{error}; the gateway needs a writable credential that does not squash root")
+                bail!("{error}; the gateway needs a writable credential: create its token with --squash none")
             }
             Err(error) => return Err(error).context("cannot create the state directory (--state-dir)"),
         }
@@ -61,7 +61,7 @@ impl State {
         ensure!(
             dir.uid() == 0 && dir.mode() & 0o077 == 0,
             "the state directory {} holds secrets, but has owner {} and mode {:04o}; it must belong to root and have \
-             mode 0700, and the credential must not squash root",
+             mode 0700, and the token of a credential needs --squash none",
             path.display(),
             dir.uid(),
             dir.mode() & 0o7777

@@ -70,8 +70,9 @@ impl Files {
 
     fn parse(&self, [cert, key]: &Contents) -> anyhow::Result<Arc<ServerConfig>> {
         let (cert_path, key_path) = (self.cert.display(), self.key.display());
-        let chain: Vec<_> =
-            CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>().unwrap_or_default();
+        let chain = CertificateDer::pem_slice_iter(cert)
+            .collect::<Result<Vec<_>, _>>()
+            .with_context(|| format!("--tls-cert {cert_path}: malformed PEM"))?;
         ensure!(!chain.is_empty(), "--tls-cert {cert_path}: expected certificates in PEM format");
         let key = PrivateKeyDer::from_pem_slice(key).ok().with_context(|| {
             format!("--tls-key {key_path}: expected an unencrypted private key in PEM format")
