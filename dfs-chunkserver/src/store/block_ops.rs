@@ -130,12 +130,20 @@ impl<D: Disk> Store<D> {
             }
             if header != state.header && durability == Durability::Later && self.suspect() {
                 state.header = header.clone();
-                state.header_unwritten = true;
+                state.unwritten = Some(Box::new(header.clone()));
             } else if header != state.header {
                 self.open_body(&chunk, &mut state)?;
                 header.extent = state.header.extent;
                 state.header = header.clone();
-                self.header_to_file(&mut state)?;
+                match self.header_to_file(&mut state) {
+                    // The replica's next record carries it, and no sync succeeds without one.
+                    Err(StoreError::NoSpace) => {
+                        state.header = header.clone();
+                        state.unwritten = Some(Box::new(header.clone()));
+                        state.writes += 1;
+                    }
+                    written => written?,
+                }
             }
             header
         };

@@ -92,8 +92,8 @@ pub(super) struct State<F> {
     pub(super) packed: Option<Packed>,
     /// The index has the summary of its own file.
     pub(super) indexed: bool,
-    /// The header changed in memory only, because the disk is suspect.
-    pub(super) header_unwritten: bool,
+    /// The header changed in memory only, because the disk is suspect or has no room for a record.
+    pub(super) unwritten: Option<Box<Header>>,
     pub(super) body: Option<Body<F>>,
 }
 
@@ -142,7 +142,7 @@ impl<F> Chunk<F> {
             sectors_kept: false,
             packed: None,
             indexed: false,
-            header_unwritten: false,
+            unwritten: None,
             body: None,
             header,
         };
@@ -222,6 +222,7 @@ impl<F: DiskFile> State<F> {
         self.writes += 1;
         file.write_at(&[IoSlice::new(&bytes)], SLOTS[slot])?;
         self.slots = slots;
+        self.unwritten = None;
         self.slot_version = self.header.version;
         Ok(())
     }

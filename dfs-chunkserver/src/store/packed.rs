@@ -143,6 +143,7 @@ impl<D: Disk> Store<D> {
             *locked(view) = View::new(Some(pack), data);
         }
         state.blocks = body.table.extent();
+        state.unwritten = None;
         state.slot_version = state.header.version;
         // Compaction syncs its own copies.
         state.writes += u64::from(!matches!(cause, Cause::Relocate { .. }));
@@ -157,6 +158,7 @@ impl<D: Disk> Store<D> {
         };
         match self.packed_body(state.header.chunk, location) {
             Ok((header, body)) => {
+                let header = state.unwritten.as_deref().cloned().unwrap_or(header);
                 // A fence may be ahead of the record.
                 state.header = Header { version: state.header.version, failed: false, ..header };
                 state.body = Some(body);
@@ -275,6 +277,7 @@ impl<D: Disk> Store<D> {
         if let Some(body) = &mut state.body {
             (body.file, body.stream) = (Arc::new(file), Stream::default());
         }
+        state.unwritten = None;
         state.writes += 1;
         if durable {
             if let Err(error) = self.disk.sync_dir(&chunk_dir(id)) {

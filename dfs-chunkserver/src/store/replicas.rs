@@ -105,7 +105,7 @@ impl Location {
 /// Returns whether the disk has all that is known of a replica.
 fn can_rest<F>(state: &State<F>) -> bool {
     let durable = state.named && !state.dirty() && state.durable_version == state.header.version;
-    state.place == Place::Here && summary::is_idle(&state.header) && durable && !state.header_unwritten
+    state.place == Place::Here && summary::is_idle(&state.header) && durable && state.unwritten.is_none()
 }
 
 impl<D: Disk> Store<D> {

@@ -106,6 +106,9 @@ impl<D: Disk> Store<D> {
         }
         self.open_body(chunk, &mut state)?;
         let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(None) };
+        if state.packed.is_some() && state.unwritten.is_some() {
+            self.header_to_file(&mut state)?;
+        }
         if let Some(seq) = seq
             && (state.header.seq_synced != seq || state.slot_version != state.header.version)
         {

@@ -1,9 +1,9 @@
 //! Packed replicas: the size limit, space, corruption, full disks and failed syncs.
 
-use dfs_chunkserver::store::{Damage, Store, StoreConfig, StoreError, survey};
+use dfs_chunkserver::store::{Damage, Durability, HeaderChange, Store, StoreConfig, StoreError, survey};
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
-use dfs_proto::ids::{ChunkId, Seq, SizeEpoch};
+use dfs_proto::ids::{ChunkId, ConfigNum, Seq, SizeEpoch};
 
 use super::support::*;
 
@@ -224,6 +224,23 @@ fn a_full_disk_refuses_writes_but_deletes_and_compacts() {
     let store = restart(&disk, store);
     assert_eq!(store.count(), 100);
     assert!((0..400).step_by(4).all(|n| contents(&store, id(n), 1024) == pattern(n, 1024)));
+}
+
+#[test]
+fn a_header_without_room_is_kept_until_a_sync_can_write_it() {
+    let disk = sim(1);
+    let store = filled(&disk, 1);
+    leave_free(&disk, 0);
+    // These use up the last page.
+    for config in 2..40 {
+        let change = HeaderChange { config: Some(ConfigNum(config)), ..HeaderChange::default() };
+        store.set_header(id(0), &change, Durability::Later).unwrap();
+    }
+    assert!(matches!(write(&store, id(0), 0, &[1; 4096]), Err(StoreError::NoSpace)));
+    assert!(matches!(store.sync(id(0), Seq(2)), Err(StoreError::NoSpace)));
+    leave_free(&disk, 1 << 20);
+    store.sync(id(0), Seq(2)).unwrap();
+    assert_eq!(restart(&disk, store).header(id(0)).unwrap().config, ConfigNum(39));
 }
 
 #[test]
