@@ -416,7 +416,7 @@ impl Bench {
             ReadStart::Wait => Err(Status::Busy),
             ReadStart::Go(ticket) => {
                 let Range { offset, len } = ticket.range;
-                let blocks = node.store.read(CHUNK, offset, len, ReadMode::MayBlock);
+                let blocks = node.store.read(ticket.chunk, offset, len, ReadMode::MayBlock);
                 let result = blocks.as_ref().map(|_| ()).map_err(exec::fault_of);
                 let mut effects = Vec::new();
                 let end = node.core.end_read(now, &ticket, result, &mut effects);

@@ -34,8 +34,7 @@ impl Core {
         request: &Inventory,
     ) -> Result<(), Status> {
         let live = self.cluster.servers().get(server).filter(|live| live.boot == Some(request.boot));
-        // A late part of an earlier registration must not complete the inventory of this one.
-        live.filter(|live| live.last_conn == caller.conn).ok_or(Status::NotServing)?;
+        live.ok_or(Status::NotServing)?;
         for replica in &request.replicas {
             match self.state.chunks.get(replica.chunk) {
                 Some(meta) => self.inventoried(server, replica, &meta),
