@@ -77,12 +77,13 @@ impl Files {
         let key = PrivateKeyDer::from_pem_slice(key).ok().with_context(|| {
             format!("--tls-key {key_path}: expected an unencrypted private key in PEM format")
         })?;
-        let mut config =
-            ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_safe_default_protocol_versions()?
-                .with_no_client_auth()
-                .with_single_cert(chain, key)
-                .with_context(|| format!("cannot use the certificate {cert_path} with the key {key_path}"))?;
+        #[expect(deprecated, reason = "the other provider adds minutes of C to every build")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .with_context(|| format!("cannot use the certificate {cert_path} with the key {key_path}"))?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Arc::new(config))
     }
