@@ -106,8 +106,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         tokio::spawn(listener.serve(acceptor.clone()));
     }
     tokio::spawn(link.run(reports_out));
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let is_serving = tokio::select! {
         // Fails only together with the link, which runs for ever.
         ready = async { wait_ready.wait_for(|ready| *ready).await.is_ok() } => ready,

@@ -318,10 +318,7 @@ impl FakeServer {
                 replicas.retain(|replica| chunks.contains(&replica.chunk));
                 encode(&ReportedReplicas { replicas })
             }
-            Op::Look => {
-                let look: Look = decode(body);
-                encode(&self.look(look.from))
-            }
+            Op::Look => encode(&self.look(decode::<Look>(body).from)),
             Op::Examine => {
                 let examine: Examine = decode(body);
                 encode(&self.examine(examine.chunk))

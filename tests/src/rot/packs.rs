@@ -70,6 +70,7 @@ pub fn packed_on(cluster: &Cluster, server: &str) -> BTreeMap<u64, Packed> {
 
 /// Flips a bit in the data of one replica of each of some small files, and in a head of another. Checks that a scrub
 /// repairs all of them. Returns the number of files.
+#[allow(clippy::disallowed_methods, reason = "the files are written through the mount, and synced below")]
 pub(super) fn flip_small_files(cluster: &Cluster, rng: &mut Rng) -> anyhow::Result<u64> {
     let contents = |n: u64| [block(n), block(n + 1)].concat()[..5000].to_vec();
     let path = |n: u64| cluster.path(&format!("small{n}"));

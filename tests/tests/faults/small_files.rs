@@ -1,6 +1,7 @@
 //! Many small files share a few packs on the servers, survive a kill, and give their space back when deleted.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::disallowed_methods, reason = "tests use plain file writes")]
 
 use std::fs;
 

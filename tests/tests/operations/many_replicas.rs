@@ -1,5 +1,7 @@
 //! Restarts of servers whose inventories take many parts.
 
+#![allow(clippy::disallowed_methods, reason = "tests use plain file writes")]
+
 use std::fs;
 
 use dfs_proto::control::{COMMAND_BATCH, PACED_INVENTORY_PART};
