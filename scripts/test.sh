@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Installs what the tests need and runs all of them: the checks, the unit, model and crash tests, seeds of the simulator,
 # the mounted and kill tests with real processes, the status page in a browser, power cuts on loop-mounted filesystems, faults in
-# network namespaces, the POSIX and stress suites, databases through kills, and packages on machines that boot systemd. As root, with
-# /dev/fuse, loop devices, network namespaces and a cgroup hierarchy.
+# network namespaces, the POSIX suites, databases through kills, the gateway, and packages on machines that boot systemd. As root, with
+# /dev/fuse, loop devices, network namespaces and a cgroup hierarchy. scripts/test-long.sh has the runs that do not fit into an hour.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount file systems"
@@ -46,7 +46,7 @@ hear_of() {
 }
 # As many at a time as there are processors: one is a single thread.
 simulate() {
-  local seeds=${SEEDS:-1500} jobs job first next runs=() failed=0
+  local seeds=${SEEDS:-500} jobs job first next runs=() failed=0
   jobs=$(nproc)
   for job in $(seq 0 $((jobs - 1))); do
     first=$((1 + seeds * job / jobs)) next=$((1 + seeds * (job + 1) / jobs))
@@ -55,7 +55,7 @@ simulate() {
   for job in "${runs[@]}"; do wait "$job" || failed=1; done
   [ $failed = 0 ] || die "the simulator found violations"
 }
-mounted() { scripts/posix.sh && scripts/databases.sh 6 && MASTERS=3 scripts/databases.sh 6 && scripts/stress.sh; }
+mounted() { scripts/posix.sh && scripts/databases.sh 6; }
 # Prints a line of arguments for run_program per job. Programs that start clusters take the longest, so they come first, with a job
 # for each module.
 test_programs() (
@@ -108,7 +108,6 @@ beside lints idly scripts/check.sh
 others=("${!beside[@]}")
 beside quickstart-and-cargo-install idly scripts/test-install.sh
 scripts/test-systemd.sh five; took "machines done"
-scripts/test-systemd.sh group; took "group of masters done"
 for name in "${others[@]}"; do hear_of "$name"; done
 scripts/test-manual.sh; took "manual done"
 hear_of quickstart-and-cargo-install

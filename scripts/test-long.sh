@@ -1,0 +1,19 @@
+#!/usr/bin/env bash
+# Runs the tests that do not fit into CI's hour. Run it before a release, and after changing replication, the store or groups of masters.
+# Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1500).
+# shellcheck source=scripts/lib.sh
+. "$(dirname "$0")/lib.sh"
+cd "$root"
+[ "$(id -u)" = 0 ] || die "run as root: the tests mount filesystems"
+build_for_tests
+say "simulator"
+# After the seeds of scripts/test.sh.
+"$bin/simulate" --seed 501 --seeds "${SEEDS:-1500}"
+say "stress tools"
+scripts/stress.sh
+say "databases on a group of masters"
+MASTERS=3 scripts/databases.sh 6
+say "a group of masters under systemd"
+scripts/test-systemd.sh prepare
+scripts/test-systemd.sh group
+say "all passed"
