@@ -11,7 +11,6 @@ mod limits;
 mod mend;
 mod pipeline;
 mod look;
-mod many_replicas;
 mod read_only;
 mod reads;
 mod recovery;

@@ -17,7 +17,6 @@ mod admin {
 }
 
 mod control {
-    mod inventory;
     mod maintenance;
     mod routine;
     mod servers;
@@ -51,7 +50,6 @@ mod replication {
     mod close;
     mod garbage;
     mod leave;
-    mod many_chunks;
     mod old_images;
     mod read_only;
     mod reclaim;

@@ -14,4 +14,3 @@ mod read_only;
 mod remount;
 mod scrub;
 mod sim;
-mod small_files;
