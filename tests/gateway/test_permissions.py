@@ -8,6 +8,7 @@ import pytest
 import requests
 from botocore.exceptions import ClientError
 from harness import run
+from web_client import Web
 
 OWNER, MEMBER, NAMED, STRANGER, GROUP = 31001, 31002, 31003, 31004, 31900
 # Mode and ACL of a directory, then of the file in it. Both belong to OWNER and GROUP.
@@ -88,6 +89,25 @@ def over_webhdfs(gateway, account):
     return allowed
 
 
+def in_browser(gateway, account):
+    web = Web.login(gateway, account)
+
+    def allowed(operation, directory):
+        path = f"/tree/{directory}"
+        method, route, options = {
+            "list": ("GET", "list", {"params": {"path": path}}),
+            "read": ("GET", "file", {"params": {"path": f"{path}/file"}}),
+            "overwrite": ("PUT", "file", {"params": {"path": f"{path}/file", "conflict": "replace"}, "data": b"new"}),
+            "create": ("PUT", "file", {"params": {"path": f"{path}/other"}, "data": b"new"}),
+            "delete": ("POST", "delete", {"json": {"path": f"{path}/file"}}),
+        }[operation]
+        response = web.send(method, route, None, **options)
+        assert response.status_code in (200, 403), response.text
+        return response.ok
+
+    return allowed
+
+
 def build(tree):
     """Creates a directory for each combination, and returns their names."""
     names, acls = [], {}
@@ -125,6 +145,6 @@ def test_modes_groups_and_acls_apply_as_on_a_mount(cluster, gateway, uid):
     account = cluster.account(*options, uid=uid)
     expected = outcomes(account, on_mount(account, groups))
     assert {is_allowed for is_allowed, _ in expected.values()} == {True, False}
-    for interface in (over_s3, over_webhdfs):
+    for interface in (over_s3, over_webhdfs, in_browser):
         account = cluster.account(*options, uid=uid)
         assert outcomes(account, interface(gateway, account)) == expected, interface.__name__
