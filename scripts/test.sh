@@ -105,12 +105,11 @@ beside automount scripts/test-automount.sh
 beside compatibility scripts/test-compat.sh
 # The machines leave a processor free, and nothing else needs cargo's lock any more.
 beside lints idly scripts/check.sh
-others=("${!beside[@]}")
 beside quickstart-and-cargo-install idly scripts/test-install.sh
 scripts/test-systemd.sh five; took "machines done"
-for name in "${others[@]}"; do hear_of "$name"; done
+hear_of gateway
 scripts/test-manual.sh; took "manual done"
-hear_of quickstart-and-cargo-install
+for name in "${!beside[@]}"; do hear_of "$name"; done
 # Runs alone: other load would move the bottlenecks that it sets up.
 scripts/test-load.sh; took "load-adaptive replication done"
 # Runs alone: emulation needs both processors.
