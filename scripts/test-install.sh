@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests the README's ways to build dfs, from the committed HEAD and outside the checkout: the quickstart in a fresh
 # clone, then `cargo install --git`. scripts/test-systemd.sh tests the packages.
+# Usage: scripts/test-install.sh [quickstart]     With the argument, only the quickstart.
 # lib.sh sets $root.
 # shellcheck disable=SC1091,SC2154
 . "$(dirname "$0")/lib.sh"
@@ -38,6 +39,7 @@ dfs dev down --dir "$state/cluster"
 [ ! -e clone/target/quick/dfs-gateway ] || die "the quickstart built the gateway"
 if PATH=$work/clone/target/quick dfs dev up --dir "$state/cluster" --gateway 2>output; then die "a gateway started without its program"; fi
 grep -q 'cargo build --profile quick .*-p dfs-gateway' output || die "no advice on building the gateway: $(cat output)"
+[ "${1:-}" != quickstart ] || exit 0
 
 say "cargo install"
 install=$(grep -m 1 '^cargo install ' clone/README.md | sed 's/ *#.*//')

@@ -16,4 +16,5 @@ MASTERS=3 scripts/databases.sh 6
 say "a group of masters under systemd"
 scripts/test-systemd.sh prepare
 scripts/test-systemd.sh group
+scripts/test-install.sh
 say "all passed"

@@ -105,7 +105,7 @@ beside automount scripts/test-automount.sh
 beside compatibility scripts/test-compat.sh
 # The machines leave a processor free, and nothing else needs cargo's lock any more.
 beside lints idly scripts/check.sh
-beside quickstart-and-cargo-install idly scripts/test-install.sh
+beside quickstart idly scripts/test-install.sh quickstart
 scripts/test-systemd.sh five; took "machines done"
 hear_of gateway
 scripts/test-manual.sh; took "manual done"
