@@ -134,7 +134,7 @@ impl Accounts {
         };
         match opened.await {
             Ok((fs, path)) if path == Path::new(&account.root) => Ok(fs),
-            // Whoever can write to a directory above the root could otherwise point it anywhere.
+            // A user with write access to a parent directory could otherwise redirect the root.
             Ok(_) => Err(unusable(format!("{} leads through a symlink", account.root))),
             Err(error)
                 if matches!(error.errno(), libc::ENOENT | libc::ENOTDIR | libc::EACCES | libc::ELOOP) =>
