@@ -60,6 +60,7 @@ pub use crate::core::damage::DamageCounts;
 pub use crate::core::data::copy_range as relay;
 pub use crate::core::data::read::{ReadEnd, ReadStart, ReadTicket};
 pub use crate::core::integrity::scrub::PERIOD_MS as SCRUB_PERIOD_MS;
+pub use crate::core::replica::table::RECENT_MAX;
 
 /// The state of one chunk server process. Only the module that defines a part can access that part's fields.
 #[derive(Debug)]
@@ -78,9 +79,13 @@ pub struct Core {
 }
 
 impl Core {
-    /// Creates the core of this process from its disks and the replicas found on them.
+    /// Creates the core of this process from its disks and the replicas found on them. Ascending ids load fastest.
     #[must_use]
-    pub fn new(identity: Identity, disks: Vec<DiskSetup>, found: &[FoundReplica]) -> Core {
+    pub fn new(
+        identity: Identity,
+        disks: Vec<DiskSetup>,
+        found: impl IntoIterator<Item = FoundReplica>,
+    ) -> Core {
         Core {
             membership: Membership::default(),
             data: DataPath::default(),

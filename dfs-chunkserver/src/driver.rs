@@ -10,6 +10,7 @@ pub(crate) mod requests;
 pub(crate) mod reads;
 pub(crate) mod headers;
 pub(crate) mod disks;
+pub(crate) mod maintenance;
 pub(crate) mod peers;
 pub(crate) mod heartbeat;
 pub(crate) mod load;

@@ -425,7 +425,7 @@ mod tests {
         let label = Label { cluster, generation: Generation(1), disk: DiskId(3), server };
         Store::init(&disk, &label).unwrap();
         let expect = Expect { cluster, server: None, os_boot: CONTEXT.os_boot };
-        let config = StoreConfig { chunk_size: ChunkSize::DEFAULT, open_files: 10 };
+        let config = StoreConfig { chunk_size: ChunkSize::DEFAULT, open_files: 10, ..StoreConfig::default() };
         let (store, _) = Store::open(disk, expect, config).unwrap();
         let zero = |header: ReplicaHeader| DiskOp::Zero {
             chunk: CHUNK,

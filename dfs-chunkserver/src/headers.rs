@@ -118,9 +118,9 @@ pub(crate) fn listed_disk(path: &Path, whose: &Whose) -> ListedDisk {
 
 pub(crate) fn listed(disk: &Path, header: Header) -> ListedReplica {
     let file = std::fs::metadata(disk.join(chunk_file(header.chunk)));
-    // A file that was there a moment ago and can't be asked any more is as good as one without a time.
+    // A packed replica has no file, and keeps the time in its header.
     let modified = file.map_or_else(
-        |_| Timespec::default(),
+        |_| Timespec { sec: header.written_s.into(), nsec: 0 },
         |file| Timespec { sec: file.mtime(), nsec: u32::try_from(file.mtime_nsec()).unwrap_or(0) },
     );
     ListedReplica {

@@ -18,10 +18,11 @@ use crate::admin;
 use crate::clock;
 use crate::config::Config;
 use crate::core::Core;
-use crate::core::io::{DiskSetup, FoundReplica, Identity, Input};
+use crate::core::io::{DiskSetup, Identity, Input};
 use crate::driver::disks::DiskHandle;
 use crate::driver::heartbeat::{Link, say_goodbye, since};
 use crate::driver::load::{At, LoadMeter, probe};
+use crate::driver::maintenance;
 use crate::driver::peers::Peers;
 use crate::driver::requests::Public;
 use crate::driver::saved_masters;
@@ -105,20 +106,23 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         tokio::spawn(listener.serve(acceptor.clone()));
     }
     tokio::spawn(link.run(reports_out));
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    tokio::select! {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let is_serving = tokio::select! {
         // Fails only together with the link, which runs for ever.
-        _ = async { wait_ready.wait_for(|ready| *ready).await.is_ok() } => tell_ready(&config, &addr, &missing)?,
-        _ = terminate.recv() => return stop(&server, None, ids).await,
-        _ = interrupt.recv() => return stop(&server, None, ids).await,
-        () = wait_for_master(&config, &startup) => {}
+        ready = async { wait_ready.wait_for(|ready| *ready).await.is_ok() } => ready,
+        _ = terminate.recv() => false,
+        _ = interrupt.recv() => false,
+        () = wait_for_master(&config, &startup) => false,
+    };
+    if is_serving {
+        tell_ready(&config, &addr, &missing)?;
+        drop(startup);
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
     }
-    drop(startup);
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
+    // A server that is still sending its inventory has a lease to give back too.
     let conn = master.borrow().clone();
     stop(&server, conn, ids).await
 }
@@ -132,6 +136,7 @@ pub fn needs_credential(error: &anyhow::Error) -> bool {
 fn start_background_tasks(server: &Arc<Server>, cluster: ClusterId, masters: &Masters) {
     for (at, disk) in server.disks.iter().enumerate() {
         tokio::spawn(saved_masters::keep_current(disk.path.clone(), cluster, masters.learned()));
+        tokio::spawn(maintenance::run(Arc::clone(disk)));
         measure(server, at);
     }
     server.look_at_disks();
@@ -175,7 +180,7 @@ fn mirrors(server: &Server, cluster: ClusterId) -> anyhow::Result<MirrorSet<Real
     Ok(MirrorSet::open(disks, cluster))
 }
 
-/// Takes the disks: what was found on them, some hundred bytes a replica, is the core's from here on.
+/// Starts the disks' threads, and builds the core from the replicas found on the disks.
 fn make_server(
     config: &Config,
     ids: Ids,
@@ -185,17 +190,17 @@ fn make_server(
     let runtime = tokio::runtime::Handle::current();
     let mut disks = Vec::with_capacity(stores.len());
     let mut setups = Vec::with_capacity(stores.len());
-    let mut found: Vec<FoundReplica> = Vec::new();
+    let mut lists = Vec::with_capacity(stores.len());
     let mut marks = Mhwm::default();
     let incomplete = stores.len() < config.disks.len() || stores.iter().any(|(_, _, opened)| opened.unlisted);
-    for (at, (path, store, opened)) in stores.into_iter().enumerate() {
+    for (path, store, opened) in stores {
         marks = marks.raised_to(store.mhwm());
         setups.push(DiskSetup {
             id: store.label().disk,
             free_bytes: store.space().map_or(0, |space| space.free),
             scrub: exec::scrub_mark(&store, clock::wall_s()),
         });
-        found.extend(exec::found(&opened, disk_ix(at), ids.os_boot));
+        lists.push(opened);
         let disk = DiskHandle::start(store, path, ids.os_boot, config.io_threads, &runtime)
             .context("cannot start the disk I/O threads")?;
         disks.push(Arc::new(disk));
@@ -206,7 +211,9 @@ fn make_server(
     });
     let Mhwm { generation, max_term, max_meta_index: max_index } = marks;
     let identity = Identity { boot: ids.boot, generation, max_term, max_index };
-    let mut core = Core::new(identity, setups, &found);
+    let found =
+        lists.iter().enumerate().flat_map(|(at, opened)| exec::found(opened, disk_ix(at), ids.os_boot));
+    let mut core = Core::new(identity, setups, found);
     core.set_scrub_period_ms(config.scrub_period_ms);
     if incomplete {
         core.lacks_a_disk();

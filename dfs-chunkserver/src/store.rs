@@ -6,9 +6,9 @@
 //! in parallel, reads of one chunk too. Calls may wait for the disk, but for a read with
 //! [`ReadMode::CachedOnly`].
 //!
-//! Lock order: a chunk's `syncing`, the fence log, a chunk's `state`, the evidence, then any of the small ones
-//! (a shard of the index, the list of open files, the pool), which are held for a moment and under which nothing
-//! is locked.
+//! Lock order: a chunk's `syncing`, the fence log, a chunk's `state`, the evidence, the index, the packs, then any of the
+//! small ones (a shard of the replica table, the list of open files, the pool), which are held for a moment and under
+//! which nothing is locked. `maintaining` comes before all of them.
 //!
 //! Invariants kept here: I2 (versions), I12 and I13 (checksums), I22 (failed syncs).
 
@@ -17,16 +17,21 @@ mod block_ops;
 mod chunk;
 mod clone;
 mod close;
+mod compact;
 mod compare;
 mod error;
 mod evidence;
 mod fence;
+mod file;
 mod disk_set;
 mod header;
+mod index;
 mod layout;
 mod repair;
 mod metrics;
 mod open_files;
+mod pack;
+mod packed;
 mod pieces;
 mod pool;
 mod progress;
@@ -34,7 +39,10 @@ mod punch;
 mod read;
 mod record;
 mod recover;
+mod replicas;
+mod resting;
 mod space;
+mod summary;
 mod scan;
 mod scrub;
 mod header_scan;
@@ -44,9 +52,8 @@ mod trash;
 mod syncfs;
 mod write;
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 
 use dfs_disk::Disk;
 use dfs_proto::ids::{ChunkId, OsBootId};
@@ -62,6 +69,7 @@ pub use self::header_scan::{Survey, Whose, survey, survey_label};
 pub(crate) use self::layout::LABEL;
 pub use self::layout::chunk_path as chunk_file;
 pub use self::metrics::Metrics;
+pub use self::packed::Stored;
 pub use self::pieces::Write;
 pub use self::progress::Progress;
 pub use self::read::{ReadBlocks, ReadMode, TableCopy, Verified};
@@ -73,14 +81,18 @@ pub use self::scrub::Scrubbed;
 pub(crate) use self::space::reserve_of;
 pub use self::trash::StoreSpace;
 
-use self::chunk::{Chunk, Place, Shared, locked};
+use self::chunk::{Chunk, Place, locked};
 pub(crate) use self::error::is_ours;
 use self::evidence::Ring;
 use self::fence::Fences;
 use self::header::Slots;
+use self::index::Index;
 use self::metrics::Counters;
 use self::open_files::OpenFiles;
+use self::pack::Packs;
+use self::packed::Removals;
 use self::pool::Pool;
+use self::replicas::Replicas;
 use self::space::Room;
 use self::syncfs::WholeSync;
 use self::trash::Trash;
@@ -92,22 +104,23 @@ pub struct StoreConfig {
     /// Chunk files kept open. For a moment there may be twice as many: leave room under the limit of
     /// descriptors.
     pub open_files: usize,
+    /// A replica whose bytes end within this limit is stored in a pack. At most 64 KiB; 0 creates no packed replicas.
+    pub pack_limit: u32,
+    /// The size at which a pack is full, from 32 KiB to 64 MiB.
+    pub pack_size: u32,
 }
 
 impl Default for StoreConfig {
     fn default() -> StoreConfig {
         // A table of a small chunk is 512 bytes and of a full one 64 KiB: between 4 and 512 MiB. Fewer would
         // have the disk synced more often than the kernel would by itself, while many small files are made.
-        StoreConfig { chunk_size: ChunkSize::DEFAULT, open_files: 8192 }
+        StoreConfig {
+            chunk_size: ChunkSize::DEFAULT,
+            open_files: 8192,
+            pack_limit: 64 << 10,
+            pack_size: 16 << 20,
+        }
     }
-}
-
-/// Parts of the index with a lock each, so that threads seldom meet at one.
-const SHARDS: usize = 64;
-type Shards<F> = Vec<RwLock<BTreeMap<ChunkId, Shared<F>>>>;
-
-fn shard_of(id: ChunkId) -> usize {
-    usize::try_from(id.0 % SHARDS as u64).expect("below the number of shards")
 }
 
 /// One disk's replicas.
@@ -115,7 +128,14 @@ pub struct Store<D: Disk> {
     disk: D,
     label: Label,
     config: StoreConfig,
-    chunks: Shards<D::File>,
+    replicas: Replicas<D::File>,
+    packs: Packs<D>,
+    index: Index<D>,
+    removals: Removals,
+    /// Held during maintenance. Counts its rounds.
+    maintaining: Mutex<u64>,
+    /// Wall-clock seconds at the last maintenance.
+    now_s: AtomicU32,
     open: OpenFiles<D::File>,
     fences: Mutex<Fences<D::File>>,
     mhwm: Mutex<Mhwm>,
@@ -161,7 +181,7 @@ impl<D: Disk> Store<D> {
         Ok((store, opened))
     }
 
-    /// Takes the disk's lock, checks whose it is, and lists its replicas, by reading headers only. That can take long, and
+    /// Takes the disk's lock, checks whose it is, and lists its replicas. Without an index that can take long, and
     /// whoever is killed meanwhile leaves the disk as clean as it was: it may be read, and not written before
     /// [`Store::begin`].
     ///
@@ -202,18 +222,18 @@ impl<D: Disk> Store<D> {
     /// `Exists` when there is one.
     pub fn create(&self, header: Header) -> Result<(), StoreError> {
         let id = header.chunk;
-        let mut shard = self.shard(id).write().unwrap_or_else(PoisonError::into_inner);
-        if shard.contains_key(&id) {
+        let mut entries = self.replicas.shard(id).write();
+        if entries.contains(id) {
             return Err(StoreError::Exists(id));
         }
-        shard.insert(id, Arc::new(Chunk::new(header, Place::Unborn, Slots::NONE, 0)));
+        entries.active.insert(id, Arc::new(Chunk::new(header, Place::Unborn, Slots::NONE, 0)));
         Ok(())
     }
 
     /// Whether the replica is known here, with or without a file.
     #[must_use]
     pub fn contains(&self, id: ChunkId) -> bool {
-        self.find(id).is_ok()
+        self.replicas.shard(id).read().contains(id)
     }
 
     /// Whether the replica has a file: something was written to it.
@@ -231,31 +251,42 @@ impl<D: Disk> Store<D> {
     /// that somebody removed does not count. One that only zeros were written to needs none.
     #[must_use]
     pub fn is_on_disk(&self, id: ChunkId) -> bool {
-        match self.has_file(id) {
-            Ok(true) => self.disk.exists(&layout::chunk_path(id)).unwrap_or(false),
-            Ok(false) => true,
-            Err(_) => false,
-        }
+        let is_there = |path: &str| self.disk.exists(path).unwrap_or(false);
+        let location = match self.replicas.active(id) {
+            Some(chunk) => {
+                let state = chunk.read();
+                if state.place != Place::Here {
+                    return state.place == Place::Unborn;
+                }
+                state.location()
+            }
+            None if self.contains(id) => self.location_of(id),
+            None => return false,
+        };
+        let Some(location) = location else { return is_there(&layout::chunk_path(id)) };
+        let packs_exist =
+            [location.pack, location.data_pack].iter().all(|pack| is_there(&layout::pack_path(*pack)));
+        // A compaction may have moved the replica meanwhile.
+        packs_exist || (self.location_of(id) != Some(location) && self.is_on_disk(id))
     }
 
     /// How many replicas there are.
     #[must_use]
     pub fn count(&self) -> u64 {
-        self.chunks
-            .iter()
-            .map(|shard| shard.read().unwrap_or_else(PoisonError::into_inner).len() as u64)
-            .sum()
+        let (active, resting) = self.replicas.counts();
+        active + resting
+    }
+
+    /// Returns how many replicas have only a compact entry in memory.
+    #[must_use]
+    pub fn resting(&self) -> u64 {
+        self.replicas.counts().1
     }
 
     /// The ids of all replicas, in order.
     #[must_use]
     pub fn ids(&self) -> Vec<ChunkId> {
-        let mut ids = Vec::new();
-        for shard in &self.chunks {
-            ids.extend(shard.read().unwrap_or_else(PoisonError::into_inner).keys());
-        }
-        ids.sort_unstable();
-        ids
+        self.replicas.ids(ChunkId(0), usize::MAX)
     }
 
     /// Highest term and index heard of.
@@ -307,7 +338,9 @@ impl<D: Disk> Store<D> {
             let source = std::io::ErrorKind::ReadOnlyFilesystem.into();
             return Err(StoreError::Io { what: "cannot mark a clean shutdown after a failed sync", source });
         }
+        self.packs.sync().inspect_err(|_| self.distrust()).map_err(StoreError::io("cannot sync a pack"))?;
         self.sync_open_files()?;
+        self.prepare_next_start()?;
         record::mark_clean(&self.disk, self.hb_ctr())
             .map_err(StoreError::io("cannot update the clean-shutdown marker"))
     }
@@ -332,9 +365,5 @@ impl<D: Disk> Store<D> {
     #[must_use]
     pub fn metrics(&self) -> Metrics {
         self.counters.snapshot()
-    }
-
-    fn shard(&self, id: ChunkId) -> &RwLock<BTreeMap<ChunkId, Shared<D::File>>> {
-        &self.chunks[shard_of(id)]
     }
 }

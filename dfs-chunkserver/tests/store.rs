@@ -26,3 +26,12 @@ mod mend;
 
 #[path = "store/failed_filesystem.rs"]
 mod failed_filesystem;
+
+#[path = "store/packs.rs"]
+mod packs;
+
+#[path = "store/pack_crash.rs"]
+mod pack_crash;
+
+#[path = "store/index.rs"]
+mod index;

@@ -63,6 +63,10 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn create_dir_all(&self, path: &str) -> io::Result<()>;
     /// What is in a directory. One entry that the filesystem can't look at does not hide the others.
     fn list(&self, dir: &str) -> io::Result<Vec<Entry>>;
+    /// Like [`Disk::list`], but may leave the lengths 0, so that it need not read an inode for each entry.
+    fn names(&self, dir: &str) -> io::Result<Vec<Entry>> {
+        self.list(dir)
+    }
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, path: &str) -> io::Result<()>;
     fn exists(&self, path: &str) -> io::Result<bool>;

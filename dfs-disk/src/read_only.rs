@@ -33,6 +33,10 @@ impl<D: Disk> Disk for ReadOnly<D> {
         self.0.list(dir)
     }
 
+    fn names(&self, dir: &str) -> io::Result<Vec<Entry>> {
+        self.0.names(dir)
+    }
+
     fn rename(&self, _from: &str, _to: &str) -> io::Result<()> {
         Ok(())
     }

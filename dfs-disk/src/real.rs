@@ -72,6 +72,34 @@ impl RealDisk {
         retry(|| rustix::fs::openat(&self.0.dir, path, flags, mode))
     }
 
+    fn entries(&self, dir: &str, lengths: bool) -> io::Result<Vec<Entry>> {
+        let fd = self.open_dir(dir)?;
+        let mut entries = Vec::new();
+        for item in retry(|| rustix::fs::Dir::read_from(&fd))? {
+            let item = item?;
+            let Ok(name) = item.file_name().to_str() else { continue };
+            if name == "." || name == ".." {
+                continue;
+            }
+            if !lengths && item.file_type() != FileType::Unknown {
+                entries.push(Entry { name: name.to_owned(), is_dir: item.file_type().is_dir(), len: 0 });
+                continue;
+            }
+            let (kind, size) = match rustix::fs::statat(&fd, name, AtFlags::SYMLINK_NOFOLLOW) {
+                Ok(stat) => (FileType::from_raw_mode(stat.st_mode), stat.st_size),
+                // Removed between the listing and the look.
+                Err(Errno::NOENT) => continue,
+                // An inode that rotted. Its name is there, and whoever opens it is told.
+                Err(_) => (item.file_type(), 0),
+            };
+            let is_dir = kind.is_dir();
+            let len = if is_dir { 0 } else { u64::try_from(size).unwrap_or(0) };
+            entries.push(Entry { name: name.to_owned(), is_dir, len });
+        }
+        entries.sort_unstable();
+        Ok(entries)
+    }
+
     fn open_dir(&self, dir: &str) -> io::Result<OwnedFd> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Ok(self.open_at(relative(dir)?, flags, Mode::empty())?)
@@ -167,27 +195,11 @@ impl Disk for RealDisk {
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<Entry>> {
-        let fd = self.open_dir(dir)?;
-        let mut entries = Vec::new();
-        for item in retry(|| rustix::fs::Dir::read_from(&fd))? {
-            let item = item?;
-            let Ok(name) = item.file_name().to_str() else { continue };
-            if name == "." || name == ".." {
-                continue;
-            }
-            let (kind, size) = match rustix::fs::statat(&fd, name, AtFlags::SYMLINK_NOFOLLOW) {
-                Ok(stat) => (FileType::from_raw_mode(stat.st_mode), stat.st_size),
-                // Removed between the listing and the look.
-                Err(Errno::NOENT) => continue,
-                // An inode that rotted. Its name is there, and whoever opens it is told.
-                Err(_) => (item.file_type(), 0),
-            };
-            let is_dir = kind.is_dir();
-            let len = if is_dir { 0 } else { u64::try_from(size).unwrap_or(0) };
-            entries.push(Entry { name: name.to_owned(), is_dir, len });
-        }
-        entries.sort_unstable();
-        Ok(entries)
+        self.entries(dir, true)
+    }
+
+    fn names(&self, dir: &str) -> io::Result<Vec<Entry>> {
+        self.entries(dir, false)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -2,6 +2,7 @@
 //! scrub` says of it. [`flips`] does it by the thousand, `tests/scrub.rs` in the ways that need a look of their own.
 
 pub mod flips;
+pub mod packs;
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -64,7 +65,7 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// Where a server keeps the chunk.
+/// Returns the file of a chunk that is too large for a pack.
 #[must_use]
 pub fn chunk_file(cluster: &Cluster, server: &str, chunk: u64) -> PathBuf {
     let disk = cluster.local("cluster").join(server).join("disk");

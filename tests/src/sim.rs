@@ -74,6 +74,10 @@ pub struct Outcome {
     pub parallel_copies: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
+    /// Changes of replicas that were packed.
+    pub unpackings: u64,
+    /// Heartbeats between the parts of an inventory, not counting those after failovers.
+    pub beats_during_inventory: u64,
     /// Changes of the serving master.
     pub failovers: u64,
     /// Calls of revoked clients that had to fail.

@@ -25,7 +25,7 @@ pub(super) fn of(server: Arc<Server>) -> Figures {
     let said = server.with_core(|core| Said {
         has_lease: core.has_lease(now),
         scrub: core.scrub_report(now),
-        replicas: core.count_replicas(now),
+        replicas: core.count_replicas(),
     });
     Box::new(move |page| {
         requests(page, &server)?;

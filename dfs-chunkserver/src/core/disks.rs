@@ -68,10 +68,6 @@ impl Disks {
         self.0.get_mut(usize::from(disk.0))
     }
 
-    pub(crate) fn count(&self) -> usize {
-        self.0.len()
-    }
-
     pub(crate) fn all(&self) -> impl Iterator<Item = DiskIx> + use<> {
         (0..=u16::MAX).take(self.0.len()).map(DiskIx)
     }

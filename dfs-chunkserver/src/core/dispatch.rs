@@ -55,6 +55,7 @@ impl Core {
             Input::Tick => self.tick(now, out),
             Input::Stop => self.stop(now, out),
         }
+        self.replicas.pack_excess();
     }
 
     /// Returns when [`Input::Tick`] is due, or `None` if no timer is set.
@@ -92,8 +93,7 @@ impl Core {
         self.keep_scrubs(now, out);
         self.keep_high_water(out);
         self.tell_committed(out);
-        let chunks: Vec<ChunkId> = self.replicas.values().map(|replica| replica.chunk).collect();
-        for chunk in chunks {
+        for chunk in self.replicas.in_use() {
             self.replicas.step_down(chunk, Status::NotServing, out);
         }
     }

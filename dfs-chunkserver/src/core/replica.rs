@@ -1,8 +1,8 @@
 //! Per-replica state, and the table of all replicas.
 //!
 //! [`Replica`] is the record that the folders above share: its configuration, role, and applied and pending writes. The
-//! table and the state machines of backfill, repair and comparison have private fields. May use `node` and the layers
-//! below it.
+//! table and the state machines of backfill, repair and comparison have private fields. The table keeps idle replicas
+//! packed ([`map`]). May use `node` and the layers below it.
 //!
 //! A replica's version and configuration never decrease (I2). Only a replica in [`Standing::Active`] serves.
 
@@ -16,6 +16,10 @@ pub(super) mod blocks;
 pub(super) mod dedup;
 pub(super) mod seq_window;
 mod recently_removed;
+pub(super) mod map;
+mod packed;
+mod pages;
+mod interner;
 
 use dfs_proto::chunk::{ForwardKind, ForwardMeta, Given, Member, Range};
 use dfs_proto::control::{ActiveConfig, OpRecord, ReplicaClass};

@@ -11,6 +11,7 @@ mod limits;
 mod mend;
 mod pipeline;
 mod look;
+mod many_replicas;
 mod read_only;
 mod reads;
 mod recovery;

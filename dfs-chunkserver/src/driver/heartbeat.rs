@@ -1,7 +1,7 @@
-//! The connection to the master: connects, registers, sends the inventory, then sends reports and one heartbeat per
-//! second.
+//! The connection to the master: connects, registers, then sends reports and one heartbeat per second.
 //!
-//! After a failover, heartbeats begin at once and the inventory follows in small parts. Any failure restarts the sequence.
+//! The inventory is sent in small parts beside the heartbeats, so its size never costs the lease. Any failure restarts the
+//! sequence.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,8 +10,8 @@ use std::time::Duration;
 use dfs_daemon::notify;
 use dfs_proto::conn::{CallError, Conn, DialError, Hello, Keyring, LeaderDial, Masters, PeerAddr, Role};
 use dfs_proto::control::{
-    DiskReport, GracefulStop, Heartbeat, INVENTORY_PART, Inventory, LearnerReady, Register, Registered,
-    ReplicaInfo, ServerLoad,
+    COMMAND_BATCH, DiskReport, GracefulStop, Heartbeat, Inventory, LearnerReady, PACED_INVENTORY_PART,
+    Register, Registered, ServerLoad,
 };
 use dfs_proto::ids::{ChunkId, ClusterId};
 use dfs_proto::meta::GetServers;
@@ -43,6 +43,14 @@ const INVENTORY_PAUSE: Duration = Duration::from_millis(1);
 /// Busiest chunks named in a heartbeat.
 const HOT_MAX: usize = 64;
 
+/// Whether the master has events left after a heartbeat.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Events {
+    NoneKnown,
+    /// The reply was full and did not renew the lease, so the next heartbeat follows at once.
+    MoreWaiting,
+}
+
 /// What the master has to be told, and how to reach it.
 pub(crate) struct Link {
     pub(crate) server: Arc<Server>,
@@ -53,7 +61,7 @@ pub(crate) struct Link {
     pub(crate) keyring: Keyring,
     /// Where this server listens.
     pub(crate) addr: PeerAddr,
-    /// Turns true once it is registered and leased.
+    /// Turns true once it is leased and its inventory is complete.
     pub(crate) ready: watch::Sender<bool>,
     /// The connection that stands.
     pub(crate) conn: watch::Sender<Option<Conn>>,
@@ -159,29 +167,30 @@ impl Link {
             peers.set_hello(self.hello());
         }
         self.fetch_servers(conn).await?;
-        if !registered.continued {
-            // The list must cover all unconfirmed replicas, so it is taken after the registration.
-            self.send_inventory(conn, self.server.with_core(|core| core.inventory())).await?;
-        }
         Ok(registered)
     }
 
-    async fn send_inventory(&self, conn: &Conn, all: Vec<ReplicaInfo>) -> Result<(), CallError> {
-        let parts: Vec<&[ReplicaInfo]> =
-            if all.is_empty() { vec![&[]] } else { all.chunks(INVENTORY_PART).collect() };
-        for (at, part) in parts.iter().enumerate() {
-            let last = at + 1 == parts.len();
-            let part = Inventory { boot: self.ids.boot, replicas: part.to_vec(), last };
-            conn.call(&part, CALL_LIMIT).await?;
-        }
-        Ok(())
-    }
-
-    /// Sends one part of a continued registration's inventory. Returns where the next one begins.
+    /// Sends one part of the inventory. Returns where the next one begins.
     async fn send_inventory_part(&self, conn: &Conn, upto: ChunkId) -> Result<Option<ChunkId>, CallError> {
-        let (replicas, next) = self.server.with_core(|core| core.inventory_part(upto));
+        let (replicas, next) = self.server.with_core(|core| core.inventory_part(upto, PACED_INVENTORY_PART));
         conn.call(&Inventory { boot: self.ids.boot, replicas, last: next.is_none() }, CALL_LIMIT).await?;
         Ok(next)
+    }
+
+    /// Sends the inventory from `next` on. One part is in flight at a time, so the master's replies set the pace.
+    async fn send_inventory(
+        &self,
+        conn: &Conn,
+        mut next: Option<ChunkId>,
+        paced: bool,
+    ) -> Result<(), CallError> {
+        while let Some(upto) = next {
+            if paced {
+                tokio::time::sleep(INVENTORY_PAUSE).await;
+            }
+            next = self.send_inventory_part(conn, upto).await?;
+        }
+        Ok(())
     }
 
     /// `Ok` when the master wants a new registration.
@@ -191,14 +200,29 @@ impl Link {
         registered: &Registered,
         reports: &mut mpsc::Receiver<Report>,
     ) -> Result<(), CallError> {
+        let mut next = Some(ChunkId(u64::MAX));
+        if !registered.continued {
+            // The newest chunks can put the master on hold (I20), which must happen before this server has a lease.
+            next = self.send_inventory_part(conn, ChunkId(u64::MAX)).await?;
+        }
+        let mut is_listed = next.is_none();
+        let mut inventory = std::pin::pin!(self.send_inventory(conn, next, registered.continued));
         let mut ticks = tokio::time::interval(Duration::from_millis(registered.heartbeat_ms.max(10)));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut beats = 0u32;
-        let mut unlisted = registered.continued.then_some(ChunkId(u64::MAX));
         loop {
+            if is_listed
+                && !*self.ready.borrow()
+                && self.server.with_core(|core| core.has_lease(clock::now()))
+            {
+                self.ready.send_replace(true);
+            }
             tokio::select! {
+                () = conn.wait_closed() => return Err(CallError::Closed),
                 _ = ticks.tick() => {
-                    self.beat(conn).await?;
+                    if self.beat(conn).await? == Events::MoreWaiting {
+                        ticks.reset_immediately();
+                    }
                     if self.server.reregister.load(Ordering::Relaxed) {
                         return Ok(());
                     }
@@ -207,17 +231,15 @@ impl Link {
                         self.fetch_servers(conn).await?;
                     }
                 }
-                () = tokio::time::sleep(INVENTORY_PAUSE), if unlisted.is_some() => {
-                    if let Some(upto) = unlisted {
-                        unlisted = self.send_inventory_part(conn, upto).await?;
-                    }
+                sent = &mut inventory, if !is_listed => {
+                    sent?;
+                    is_listed = true;
                 }
                 report = reports.recv() => match report {
                     Some(report) => self.send_report(conn, report),
                     None => return Err(CallError::Closed),
                 },
                 () = self.servers_wanted() => self.fetch_servers(conn).await?,
-                () = conn.wait_closed() => return Err(CallError::Closed),
             }
         }
     }
@@ -229,7 +251,7 @@ impl Link {
         }
     }
 
-    async fn beat(&self, conn: &Conn) -> Result<(), CallError> {
+    async fn beat(&self, conn: &Conn) -> Result<Events, CallError> {
         self.server.look_at_disks();
         let t_send = clock::now();
         let load = self.load(t_send);
@@ -250,14 +272,14 @@ impl Link {
         });
         match conn.call(&heartbeat, BEAT_LIMIT).await {
             Ok(reply) => {
+                let is_full = reply.body.events.len() >= COMMAND_BATCH;
                 self.server.input(Input::Heartbeat(reply.body));
-                if !*self.ready.borrow() && self.server.with_core(|core| core.has_lease(clock::now())) {
-                    self.ready.send_replace(true);
-                }
-                Ok(())
+                // A stopping server applies no events, and would receive the same ones again.
+                let has_advanced = self.server.with_core(|core| core.applied_events()) > heartbeat.applied;
+                Ok(if is_full && has_advanced { Events::MoreWaiting } else { Events::NoneKnown })
             }
             // The master is slow, or busy: the next heartbeat may do better while the lease runs on.
-            Err(CallError::Deadline | CallError::Status(Status::Overloaded, _)) => Ok(()),
+            Err(CallError::Deadline | CallError::Status(Status::Overloaded, _)) => Ok(Events::NoneKnown),
             Err(error) => Err(error),
         }
     }
@@ -270,7 +292,7 @@ impl Link {
     }
 
     fn disk_reports(&self) -> Vec<DiskReport> {
-        let counts = self.server.with_core(|core| core.count_replicas(clock::now()));
+        let counts = self.server.with_core(|core| core.count_replicas());
         let disks = self.server.disks.iter().zip(counts);
         let reports = disks.map(|(disk, replicas)| disk_report(disk, replicas));
         reports.chain(self.missing.iter().cloned()).collect()

@@ -12,6 +12,7 @@ use super::chunk::{Holes, State};
 use super::error::{Damage, StoreError};
 use super::header::{Header, HeaderChange};
 use super::layout::BLOCK;
+use super::packed::Cause;
 use super::read::{ReadMode, fill, matches};
 use super::table::{HOLE, entry_of, sector_of};
 use super::write::write_sectors;
@@ -27,8 +28,11 @@ pub enum Durability {
 impl<D: Disk> Store<D> {
     /// Writes the header, if the chunk has a file.
     pub(super) fn header_to_file(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
+        if state.packed.is_some() {
+            return self.commit(state, Cause::Update);
+        }
         let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(()) };
-        match state.put_header(&file, self.label.cluster) {
+        match self.write_slot(state, &file) {
             Ok(()) => Ok(()),
             Err(err) => Err(self.fail(state, "cannot write a header", err)),
         }
@@ -92,7 +96,7 @@ impl<D: Disk> Store<D> {
                 Err(StoreError::NoSpace)
             }
             Err(err) => Err(self.fail(state, "cannot write a chunk's checksums", err)),
-            Ok(()) => Ok(()),
+            Ok(()) => self.commit(state, Cause::Repair),
         }
     }
 
@@ -126,11 +130,20 @@ impl<D: Disk> Store<D> {
             }
             if header != state.header && durability == Durability::Later && self.suspect() {
                 state.header = header.clone();
+                state.unwritten = Some(Box::new(header.clone()));
             } else if header != state.header {
                 self.open_body(&chunk, &mut state)?;
                 header.extent = state.header.extent;
                 state.header = header.clone();
-                self.header_to_file(&mut state)?;
+                match self.header_to_file(&mut state) {
+                    // The replica's next record carries it, and no sync succeeds without one.
+                    Err(StoreError::NoSpace) => {
+                        state.header = header.clone();
+                        state.unwritten = Some(Box::new(header.clone()));
+                        state.writes += 1;
+                    }
+                    written => written?,
+                }
             }
             header
         };

@@ -6,14 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use dfs_disk::{Disk, DiskFile, Open};
-use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, ConfigNum, OpenNum};
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
 use super::error::StoreError;
 use super::evidence::BadPart;
+use super::file::ChunkFile;
 use super::header::{self, Header, Slots};
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, small};
+use super::pack::Location;
 use super::repair::evidence_of;
 use super::table::Table;
 
@@ -54,6 +56,17 @@ pub(super) enum Holes {
     Dirty,
 }
 
+/// The state of a replica that is stored in a pack.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Packed {
+    /// `None` until its first record is written.
+    pub(super) location: Option<Location>,
+    /// Client writes since its state was built.
+    pub(super) writes: u8,
+    /// A sync has begun, and may be acknowledged at any time.
+    pub(super) sync_begun: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct State<F> {
     pub(super) header: Header,
@@ -75,13 +88,19 @@ pub(super) struct State<F> {
     pub(super) durable_version: ChunkVersion,
     /// Damaged sectors of its table were kept as evidence.
     pub(super) sectors_kept: bool,
+    /// `None` if it has its own file, or no bytes yet.
+    pub(super) packed: Option<Packed>,
+    /// The index has the summary of its own file.
+    pub(super) indexed: bool,
+    /// The header changed in memory only, because the disk is suspect or has no room for a record.
+    pub(super) unwritten: Option<Box<Header>>,
     pub(super) body: Option<Body<F>>,
 }
 
 /// What is kept of an open file.
 #[derive(Debug)]
 pub(super) struct Body<F> {
-    pub(super) file: Arc<F>,
+    pub(super) file: Arc<ChunkFile<F>>,
     pub(super) table: Table,
     pub(super) stream: Stream,
 }
@@ -121,6 +140,9 @@ impl<F> Chunk<F> {
             slot_version: if place == Place::Unborn { ChunkVersion(0) } else { header.version },
             durable_version: if place == Place::Unborn { ChunkVersion(0) } else { header.version },
             sectors_kept: false,
+            packed: None,
+            indexed: false,
+            unwritten: None,
             body: None,
             header,
         };
@@ -130,6 +152,24 @@ impl<F> Chunk<F> {
             syncing: Mutex::new(()),
             state: RwLock::new(state),
         }
+    }
+
+    /// Builds a packed replica from its record's header.
+    pub(super) fn packed(header: Header, location: Location) -> Chunk<F> {
+        let place = if header.failed { Place::Failed } else { Place::Here };
+        let chunk = Chunk::new(header, place, Slots::NONE, 0);
+        let mut state = chunk.write();
+        (state.packed, state.ahead) = (Some(Packed { location: Some(location), ..Packed::default() }), false);
+        drop(state);
+        chunk
+    }
+
+    /// Builds a replica whose header cannot be read.
+    pub(super) fn unread(id: ChunkId, location: Option<Location>) -> Chunk<F> {
+        let header = Header { failed: true, ..Header::new(id, ChunkVersion(0), ConfigNum(0), OpenNum(0)) };
+        let chunk = Chunk::new(header, Place::Unread, Slots::NONE, 0);
+        chunk.write().packed = location.map(|_| Packed { location, ..Packed::default() });
+        chunk
     }
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, State<F>> {
@@ -151,6 +191,10 @@ impl<F> State<F> {
         }
     }
 
+    pub(super) fn location(&self) -> Option<Location> {
+        self.packed?.location
+    }
+
     pub(super) fn dirty(&self) -> bool {
         self.writes != self.synced
     }
@@ -158,7 +202,7 @@ impl<F> State<F> {
 
 impl<F: DiskFile> State<F> {
     /// Writes the header as it is now into the slot whose turn it is.
-    pub(super) fn put_header(&mut self, file: &F, cluster: ClusterId) -> io::Result<()> {
+    fn put_header(&mut self, file: &ChunkFile<F>, cluster: ClusterId) -> io::Result<()> {
         match self.put_slot(file, cluster, self.slots.next()) {
             // A power cut left a hole there, and the disk has no block for it. The other is a sector, and is not torn.
             Err(err) if err.kind() == io::ErrorKind::StorageFull => {
@@ -168,21 +212,30 @@ impl<F: DiskFile> State<F> {
         }
     }
 
-    fn put_slot(&mut self, file: &F, cluster: ClusterId, (slot, slots): (usize, Slots)) -> io::Result<()> {
+    fn put_slot(
+        &mut self,
+        file: &ChunkFile<F>,
+        cluster: ClusterId,
+        (slot, slots): (usize, Slots),
+    ) -> io::Result<()> {
         let bytes = header::encode(&self.header, cluster, slots.slot_gen);
         self.writes += 1;
         file.write_at(&[IoSlice::new(&bytes)], SLOTS[slot])?;
         self.slots = slots;
+        self.unwritten = None;
         self.slot_version = self.header.version;
         Ok(())
     }
 }
 
 impl<D: Disk> Store<D> {
-    /// The replica, if this disk has it.
-    pub(super) fn find(&self, id: ChunkId) -> Result<Shared<D::File>, StoreError> {
-        let shard = self.shard(id).read().unwrap_or_else(PoisonError::into_inner);
-        shard.get(&id).cloned().ok_or(StoreError::NoChunk(id))
+    /// Writes the header of an own file, after withdrawing the index's copy.
+    pub(super) fn write_slot(&self, state: &mut State<D::File>, file: &ChunkFile<D::File>) -> io::Result<()> {
+        if state.indexed {
+            self.index.before_change(&self.packs, state.header.chunk)?;
+            state.indexed = false;
+        }
+        state.put_header(file, self.label.cluster)
     }
 
     /// Opens the chunk's file and reads its table, unless that is done or there is no file yet.
@@ -193,6 +246,15 @@ impl<D: Disk> Store<D> {
     ) -> Result<(), StoreError> {
         chunk.used.store(true, Ordering::Relaxed);
         if state.body.is_some() || state.place == Place::Unborn {
+            return Ok(());
+        }
+        if let Some(location) = state.location() {
+            let (_, body) =
+                self.packed_body(chunk.id, location).map_err(StoreError::io("cannot read a packed chunk"))?;
+            state.blocks = body.table.extent();
+            state.body = Some(body);
+            self.counters.opened.add(1);
+            self.open.add(chunk);
             return Ok(());
         }
         let path = chunk_path(chunk.id);
@@ -208,7 +270,7 @@ impl<D: Disk> Store<D> {
             self.keep_sectors(state, &bytes);
         }
         state.header.extent = extent_of(&state.header, &table);
-        state.body = Some(Body { file: Arc::new(file), table, stream: Stream::default() });
+        state.body = Some(Body { file: Arc::new(ChunkFile::Own(file)), table, stream: Stream::default() });
         self.counters.opened.add(1);
         self.open.add(chunk);
         Ok(())
@@ -249,9 +311,12 @@ impl<D: Disk> Store<D> {
             state.place = Place::Failed;
             state.header.failed = true;
             state.header.os_boot = self.os_boot;
-            if let Some(body) = state.body.take() {
+            let body = state.body.take();
+            if state.packed.is_some() {
+                self.record_failure(state);
+            } else if let Some(body) = body {
                 // The best that can be done for a disk that fails: neither outcome changes what is said.
-                let _ = state.put_header(&body.file, self.label.cluster);
+                let _ = self.write_slot(state, &body.file);
                 let _ = body.file.sync_data();
             }
         }

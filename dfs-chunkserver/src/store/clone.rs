@@ -11,6 +11,7 @@ use super::Store;
 use super::error::StoreError;
 use super::header::Header;
 use super::layout::data_at;
+use super::packed::Cause;
 use super::read::ReadMode;
 use super::table::{HOLE, Table};
 
@@ -22,6 +23,7 @@ impl<D: Disk> Store<D> {
     /// `Exists` when it is there. `NoSpace`, and its file is gone again. `Io`: it has failed for good.
     pub fn clone_chunk(&self, from: ChunkId, header: Header) -> Result<(), StoreError> {
         let source = self.find(from)?;
+        // A packed replica's view follows its compaction.
         let (file, table, extent) = {
             let state = self.with_body(&source, ReadMode::MayBlock)?;
             // One that only zeros were ever written to has no file.
@@ -37,7 +39,7 @@ impl<D: Disk> Store<D> {
         {
             let mut state = chunk.write();
             state.usable()?;
-            self.create_file(&chunk, &mut state)?;
+            self.create_file(&chunk, &mut state, file.view().is_some())?;
             let Some(body) = &mut state.body else { return Err(StoreError::NoChunk(id)) };
             let (to, end) = (body.file.clone(), table.extent());
             state.writes += 1;
@@ -52,6 +54,7 @@ impl<D: Disk> Store<D> {
                 }
                 Err(err) => return Err(self.fail(&mut state, "cannot copy a chunk", err)),
             }
+            self.commit(&mut state, Cause::Write)?;
         }
         self.limit_open_files();
         Ok(())

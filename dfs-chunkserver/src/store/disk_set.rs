@@ -6,7 +6,7 @@
 use dfs_disk::Disk;
 use dfs_proto::ids::{ClusterId, OsBootId};
 
-use super::layout::CHUNKS;
+use super::layout::{CHUNKS, PACKS};
 use super::record::read_label;
 use super::{Expect, OpenError, Opened, Pace, Store, StoreConfig};
 
@@ -62,5 +62,5 @@ pub fn load_all<D: Disk>(
 fn has_chunks<D: Disk>(disk: &D) -> bool {
     let has_some =
         |low: u8| disk.list(&format!("{CHUNKS}/{low:02x}")).is_ok_and(|entries| !entries.is_empty());
-    (0..=u8::MAX).any(has_some)
+    (0..=u8::MAX).any(has_some) || disk.exists(PACKS).unwrap_or(false)
 }

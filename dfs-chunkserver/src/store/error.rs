@@ -103,7 +103,7 @@ pub enum OpenError {
     ForeignCluster { found: ClusterId, expected: ClusterId },
     #[error("belongs to server {found}, not {expected}")]
     ForeignServer { found: ServerId, expected: ServerId },
-    #[error("unsupported disk format {found}; this version supports format {known}")]
+    #[error("unsupported disk format {found}; this version supports formats up to {known}")]
     Format { found: u32, known: u32 },
     /// A bit rotted or someone edited it. Never guessed around.
     #[error("{file} is corrupt")]

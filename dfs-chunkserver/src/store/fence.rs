@@ -229,7 +229,9 @@ impl<D: Disk> Store<D> {
             return Ok(());
         }
         let mut kept = log.kept.clone();
-        kept.retain(|id, version| self.find(*id).is_ok_and(|chunk| chunk.read().durable_version < *version));
+        kept.retain(|id, version| {
+            self.replicas.active(*id).is_some_and(|chunk| chunk.read().durable_version < *version)
+        });
         match Fences::start(&self.disk, kept).map_err(StoreError::full_or_io(WRITE)) {
             Ok(short) => {
                 short.keep_room();

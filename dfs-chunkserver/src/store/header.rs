@@ -4,6 +4,9 @@
 //! that the last sync covered is never the one written next. It carries enough (inode, index, path) to
 //! rebuild a namespace from the servers alone. It decides nothing.
 
+use std::mem::offset_of;
+use std::ops::Range;
+
 use dfs_proto::checksum::{Digest, crc32c};
 use dfs_proto::control::ReplicaInfo;
 use dfs_proto::ids::{
@@ -56,6 +59,8 @@ pub struct Header {
     pub members: u8,
     /// The file as the master last told of it, for people and rescue.
     pub note: Option<FileNote>,
+    /// Wall-clock seconds of a packed replica's last change. 0 for an own file, which has its mtime.
+    pub written_s: u32,
 }
 
 impl Header {
@@ -79,6 +84,7 @@ impl Header {
             extent: 0,
             members: 0,
             note: None,
+            written_s: 0,
         }
     }
 
@@ -276,8 +282,50 @@ pub(super) fn decode(bytes: &[u8; SECTOR], cluster: ClusterId, chunk: ChunkId) -
         extent: raw.extent.get(),
         members: raw.members,
         note,
+        written_s: 0,
     };
     SlotContent::Valid { header, slot_gen: raw.slot_gen.get() }
+}
+
+/// The bytes of a slot that a pack's record keeps before the path: the flags, `version` to `digest`, and `extent` to
+/// `size_as_of`.
+const COMPACT: [Range<usize>; 3] = [
+    offset_of!(RawHeader, flags)..offset_of!(RawHeader, cluster),
+    offset_of!(RawHeader, version)..offset_of!(RawHeader, slot_gen),
+    offset_of!(RawHeader, extent)..PATH_AT,
+];
+const PATH_AT: usize = offset_of!(RawHeader, path);
+
+fn path_len(header: &Header) -> usize {
+    header.note.as_ref().map_or(0, |note| note.path.len().min(NOTE_PATH_MAX))
+}
+
+pub(super) fn compact_len(header: &Header) -> usize {
+    COMPACT.iter().map(Range::len).sum::<usize>() + path_len(header)
+}
+
+/// Appends the header as a pack's record holds it.
+pub(super) fn encode_compact(header: &Header, out: &mut Vec<u8>) {
+    let slot = encode(header, ClusterId(0), 0);
+    COMPACT.into_iter().for_each(|range| out.extend_from_slice(&slot[range]));
+    out.extend_from_slice(&slot[PATH_AT..PATH_AT + path_len(header)]);
+}
+
+/// Decodes it by rebuilding the slot, so that headers have one validator.
+pub(super) fn decode_compact(mut bytes: &[u8], chunk: ChunkId) -> Option<Header> {
+    let mut slot = encode(&Header::new(chunk, ChunkVersion(0), ConfigNum(0), OpenNum(0)), ClusterId(0), 0);
+    for range in COMPACT {
+        let field = bytes.split_off(..range.len())?;
+        slot[range].copy_from_slice(field);
+    }
+    let path = &bytes[..bytes.len().min(NOTE_PATH_MAX)];
+    slot[PATH_AT..PATH_AT + path.len()].copy_from_slice(path);
+    let crc = crc32c(&slot[..SECTOR - 4]).0;
+    slot[SECTOR - 4..].copy_from_slice(&crc.to_le_bytes());
+    match decode(&slot, ClusterId(0), chunk) {
+        SlotContent::Valid { header, .. } => Some(header),
+        SlotContent::Empty | SlotContent::Damaged => None,
+    }
 }
 
 /// Generations wrap around, so that any value read from a disk has a successor.

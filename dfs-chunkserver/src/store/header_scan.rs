@@ -2,6 +2,8 @@
 //!
 //! Writes nothing and reads no data. A checksum table is read only if a crash left its header outdated.
 
+use std::collections::BTreeSet;
+
 use dfs_disk::read_only::ReadOnly;
 use dfs_disk::{Disk, Open};
 
@@ -9,10 +11,12 @@ use dfs_proto::ids::ChunkId;
 
 use super::Store;
 use super::chunk::{Place, State, extent_of, read_table};
-use super::error::OpenError;
+use super::error::{OpenError, StoreError, is_ours};
 use super::fence::Fences;
 use super::header::Header;
-use super::layout::{BLOCK, chunk_path};
+use super::index::Summaries;
+use super::layout::{BLOCK, chunk_path, pack_path};
+use super::pack::Packs;
 use super::record::{self, Label, Mhwm};
 use super::recover::take_lock;
 use super::scan::{Found, Pace, Scan, Unfit};
@@ -48,19 +52,35 @@ pub fn survey<D: Disk>(disk: D) -> Result<Survey, OpenError> {
     let whose = survey_label(&disk)?;
     let fences = Fences::read(&disk)?;
     let scan = Scan { disk: &disk, cluster: whose.label.cluster, os_boot: None };
-    let Found { replicas: found, strays, damaged_slots } = scan.run(Pace::ALONE)?;
+    let Found { replicas: found, strays, damaged_slots, .. } = scan.run(&Summaries::new(), Pace::ALONE)?;
     if strays.iter().any(|stray| stray.is_dir && stray.unfit == Unfit::Unreadable) {
         let source = std::io::Error::other("see the preceding errors");
         return Err(OpenError::Io { what: "cannot list all chunks", source });
     }
-    let unfit = strays.into_iter().map(|stray| (stray.path, stray.unfit)).collect();
+    let mut unfit: Vec<_> = strays.into_iter().map(|stray| (stray.path, stray.unfit)).collect();
     let mut replicas = Vec::with_capacity(found.len());
     for chunk in found {
         let state = chunk.read();
-        let mut header = state.header.clone();
-        header.version = fences.get(&chunk.id).copied().unwrap_or_default().max(header.version);
-        header.extent = extent_on(&disk, &state)?;
-        replicas.push(header);
+        replicas.push(Header { extent: extent_on(&disk, &state)?, ..state.header.clone() });
+    }
+    let own: BTreeSet<ChunkId> = replicas.iter().map(|header| header.chunk).collect();
+    let (packs, mut packed) = Packs::load(&disk, whose.label, 0, false, &|| {})?;
+    packed.sort_unstable_by_key(|listed| (listed.location.pack, listed.location.at));
+    // Holds the last pack open for the next record.
+    let mut _pack = None;
+    for listed in packed.iter().filter(|listed| !own.contains(&listed.summary.chunk())) {
+        let (id, location) = (listed.summary.chunk(), listed.location);
+        match packs.read(id, location) {
+            Ok((record, file)) => {
+                _pack = Some(file);
+                replicas.push(record.header);
+            }
+            Err(error) if is_ours(&error) => return Err(OpenError::io("cannot read a pack")(error)),
+            Err(_) => unfit.push((format!("{}, chunk {id}", pack_path(location.pack)), Unfit::Header)),
+        }
+    }
+    for header in &mut replicas {
+        header.version = fences.get(&header.chunk).copied().unwrap_or_default().max(header.version);
     }
     replicas.sort_unstable_by_key(|header| header.chunk);
     Ok(Survey { whose, replicas, unfit, damaged_slots })
@@ -95,17 +115,18 @@ impl<D: Disk> Store<D> {
         from: ChunkId,
         most: usize,
     ) -> Result<(Vec<Header>, Option<ChunkId>), OpenError> {
-        let mut ids: Vec<ChunkId> = Vec::new();
-        for shard in &self.chunks {
-            let shard = shard.read().unwrap_or_else(std::sync::PoisonError::into_inner);
-            ids.extend(shard.range(from..).map(|(id, _)| *id).take(most + 1));
-        }
-        ids.sort_unstable();
+        let ids = self.replicas.ids(from, most + 1);
         let next = ids.get(most).copied();
         let mut headers = Vec::new();
         for id in ids.into_iter().take(most) {
-            // One that went meanwhile is none.
-            let Ok(chunk) = self.find(id) else { continue };
+            let chunk = match self.peek(id) {
+                Ok(chunk) => chunk,
+                Err(StoreError::Io { what, source }) if is_ours(&source) => {
+                    return Err(OpenError::Io { what, source });
+                }
+                // It went meanwhile, or has no valid header.
+                Err(_) => continue,
+            };
             let state = chunk.read();
             if matches!(state.place, Place::Unborn | Place::Unread | Place::Gone) {
                 continue;
@@ -124,7 +145,7 @@ impl<D: Disk> Store<D> {
 fn extent_on<D: Disk>(disk: &D, state: &State<D::File>) -> Result<u32, OpenError> {
     let header = &state.header;
     let said = header.extent.div_ceil(super::layout::small(BLOCK));
-    if !header.open || state.blocks <= said {
+    if !header.open || state.packed.is_some() || state.blocks <= said {
         return Ok(header.extent);
     }
     let file =

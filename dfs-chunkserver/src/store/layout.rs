@@ -39,6 +39,10 @@ pub(super) const SUSPECT: &str = "suspect-";
 pub(super) const SCRUB: &str = "scrub";
 pub(super) const EVIDENCE: &str = "evidence.log";
 pub(super) const CHUNKS: &str = "chunks";
+pub(super) const PACKS: &str = "packs";
+/// Allocated and empty. A full disk gives it up for deletions and compaction.
+pub(super) const PACK_RESERVE: &str = "packs/reserve";
+pub(super) const INDEX: &str = "index";
 pub(super) const TRASH: &str = "trash";
 /// Of our own: what mkfs calls `lost+found` is root's, and nobody else may move anything there.
 pub(super) const STRAYS: &str = "strays";
@@ -70,6 +74,20 @@ pub fn chunk_path(id: ChunkId) -> String {
     format!("{CHUNKS}/{:02x}/{id}.chunk", id.0 & 0xff)
 }
 
+pub(super) fn pack_path(number: u32) -> String {
+    format!("{PACKS}/{number:016x}.pack")
+}
+
+/// Returns the number of a file in `packs`, from 1. `None` for any other name.
+pub(super) fn pack_number(name: &str) -> Option<u32> {
+    u32::try_from(parse_id(name.strip_suffix(".pack")?)?.0).ok().filter(|number| *number > 0)
+}
+
+/// Returns a pack's name in the trash, like [`trash_name`].
+pub(super) fn trashed_pack_name(at_s: u64, pack: u32, n: u64) -> String {
+    format!("{at_s:016x}-{pack:016x}-{n:x}.pack")
+}
+
 /// The chunk that a file of the directory `chunks/XX` is named for. `None` for any other name.
 pub(super) fn chunk_of(dir: u8, name: &str) -> Option<ChunkId> {
     let id = parse_id(name.strip_suffix(".chunk")?)?;
@@ -86,7 +104,7 @@ pub(super) fn trash_number(name: &str) -> Option<u64> {
     let (time, rest) = name.split_once('-')?;
     let (id, n) = rest.split_once('-')?;
     parse_id(time).and(parse_id(id))?;
-    u64::from_str_radix(n.strip_suffix(".chunk")?, 16).ok()
+    u64::from_str_radix(n.strip_suffix(".chunk").or(n.strip_suffix(".pack"))?, 16).ok()
 }
 
 /// Exactly 16 lower-case hex digits.

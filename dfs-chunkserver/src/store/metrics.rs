@@ -36,6 +36,10 @@ counters! {
     /// Blocks of which a write brought a part only.
     merges,
     chunks_created,
+    /// Packed replicas that moved to their own file.
+    unpacked,
+    /// Packs removed by compaction.
+    compactions,
     syncs,
     /// Syncs of the whole disk for a batch.
     batch_syncs,

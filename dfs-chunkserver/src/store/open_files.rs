@@ -50,6 +50,21 @@ impl<F> OpenFiles<F> {
         locked(&self.ring).iter().cloned().collect()
     }
 
+    /// Closes packed replicas that were unused since the previous call, and drops entries of closed ones.
+    pub(super) fn close_unused_packed(&self) -> u64 {
+        let mut closed = 0;
+        let mut ring = locked(&self.ring);
+        ring.retain(|chunk| {
+            let Ok(mut state) = chunk.state.try_write() else { return true };
+            if state.packed.is_some() && !chunk.used.swap(false, Ordering::Relaxed) {
+                closed += u64::from(state.body.take().is_some());
+            }
+            state.body.is_some()
+        });
+        self.count.store(ring.len(), Ordering::Relaxed);
+        closed
+    }
+
     /// Goes round until the number is within the limit, twice at most: the first round pardons the
     /// recently used. Says how many were closed.
     fn close_some(&self, limit: usize) -> u64 {
@@ -67,7 +82,8 @@ impl<F> OpenFiles<F> {
                 continue;
             }
             let keep = match chunk.state.try_write() {
-                Ok(mut state) if !state.dirty() || state.body.is_none() => {
+                // A pack keeps its own descriptor until it is synced.
+                Ok(mut state) if !state.dirty() || state.packed.is_some() || state.body.is_none() => {
                     state.body = None;
                     closed += 1;
                     false

@@ -16,6 +16,7 @@ use super::Store;
 use super::chunk::{Place, Shared, State};
 use super::error::StoreError;
 use super::layout::BLOCK;
+use super::packed::Cause;
 use super::table::HOLE;
 use super::zero::{holes_within, punch, ragged_ends, write_zeros};
 
@@ -75,7 +76,7 @@ impl<D: Disk> Store<D> {
                 return Err(self.fail(state, "cannot punch a hole", err));
             }
         }
-        Ok(())
+        self.commit(state, Cause::Update)
     }
 
     /// Makes the file of a chunk that has nothing but holes.
@@ -84,13 +85,13 @@ impl<D: Disk> Store<D> {
         chunk: &Shared<D::File>,
         state: &mut State<D::File>,
     ) -> Result<(), StoreError> {
-        self.create_file(chunk, state)?;
+        self.create_file(chunk, state, self.fits_pack(state.header.extent))?;
         let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(()) };
         state.writes += 1;
         match self.write_birth(state, &file) {
             Err(err) if err.kind() == io::ErrorKind::StorageFull => Err(self.no_space(chunk, state, true)),
             Err(err) => Err(self.fail(state, "cannot write a header", err)),
-            Ok(()) => Ok(()),
+            Ok(()) => self.commit(state, Cause::Write),
         }
     }
 }

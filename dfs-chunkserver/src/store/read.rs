@@ -63,8 +63,13 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// `Corrupt` names the first block that does not match; nothing of a damaged range is returned.
     pub fn read(&self, id: ChunkId, offset: u32, len: u32, mode: ReadMode) -> Result<ReadBlocks, StoreError> {
-        let chunk = self.find(id)?;
-        let result = self.read_chunk(&chunk, offset, len, mode);
+        let chunk = match (mode, self.replicas.active(id)) {
+            (_, Some(chunk)) => Ok(chunk),
+            (ReadMode::MayBlock, None) => self.find(id),
+            (ReadMode::CachedOnly, None) if self.contains(id) => Err(StoreError::WouldBlock),
+            (ReadMode::CachedOnly, None) => Err(StoreError::NoChunk(id)),
+        };
+        let result = chunk.and_then(|chunk| self.read_chunk(&chunk, offset, len, mode));
         match &result {
             Ok(blocks) => {
                 self.counters.reads.add(1);

@@ -10,7 +10,9 @@ use super::error::OpenError;
 use super::layout::{BOOT, CLEAN, LABEL, MHWM, SUSPECT};
 
 /// The label's format: raised when a build lays a disk out in a way that an older one would misread.
-pub(super) const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
+/// A disk keeps this format until it gets its first pack or index.
+const FORMAT_FILES_ONLY: u32 = 1;
 /// A label is under 300 bytes; a longer file is not one.
 const LABEL_MAX: usize = 4096;
 /// Bytes of a record: 8 of magic, three words, 4 of checksum.
@@ -82,10 +84,24 @@ fn render(label: &Label, format: u32) -> Vec<u8> {
 }
 
 pub(super) fn write_label<D: Disk>(disk: &D, label: &Label) -> Result<(), OpenError> {
-    replace_file(disk, LABEL, &render(label, FORMAT)).map_err(OpenError::io("cannot write disk.json"))
+    replace_file(disk, LABEL, &render(label, FORMAT_FILES_ONLY))
+        .map_err(OpenError::io("cannot write disk.json"))
+}
+
+pub(super) fn upgrade_label<D: Disk>(disk: &D, label: &Label) -> std::io::Result<()> {
+    replace_file(disk, LABEL, &render(label, FORMAT))
 }
 
 pub(super) fn read_label<D: Disk>(disk: &D) -> Result<Label, OpenError> {
+    Ok(read_label_and_format(disk)?.0)
+}
+
+/// Returns whether the disk may have packs and an index.
+pub(super) fn is_upgraded<D: Disk>(disk: &D) -> Result<bool, OpenError> {
+    Ok(read_label_and_format(disk)?.1 == FORMAT)
+}
+
+fn read_label_and_format<D: Disk>(disk: &D) -> Result<(Label, u32), OpenError> {
     let damaged = || OpenError::Damaged { file: LABEL };
     if !disk.exists(LABEL).map_err(OpenError::io("cannot stat disk.json"))? {
         return Err(OpenError::NoLabel);
@@ -103,10 +119,10 @@ pub(super) fn read_label<D: Disk>(disk: &D) -> Result<Label, OpenError> {
     if render(&label, file.format) != bytes {
         return Err(damaged());
     }
-    if file.format != FORMAT {
+    if !(FORMAT_FILES_ONLY..=FORMAT).contains(&file.format) {
         return Err(OpenError::Format { found: file.format, known: FORMAT });
     }
-    Ok(label)
+    Ok((label, file.format))
 }
 
 fn encode(magic: [u8; 8], words: [u64; 3]) -> Vec<u8> {
@@ -244,5 +260,8 @@ mod tests {
         assert_eq!(String::from_utf8(label).unwrap(), include_str!("../../tests/fixtures/disk-v1.json"));
         let mhwm: String = read_file(&disk, MHWM, 64).unwrap().iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(mhwm, include_str!("../../tests/fixtures/mhwm-v1.hex").trim());
+        upgrade_label(&disk, &read_label(&disk).unwrap()).unwrap();
+        let label = read_file(&disk, LABEL, 4096).unwrap();
+        assert_eq!(String::from_utf8(label).unwrap(), include_str!("../../tests/fixtures/disk-v2.json"));
     }
 }

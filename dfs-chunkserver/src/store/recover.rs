@@ -4,22 +4,28 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex};
 
 use dfs_disk::{Disk, replace_file};
-use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, ConfigNum, OpenNum, OsBootId, ServerId};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, OsBootId, ServerId};
 use dfs_proto::planted;
 
-use super::chunk::{Chunk, Holes, Place, Shared, blocks_of_len};
-use super::error::OpenError;
+use super::chunk::{Chunk, Holes, Shared};
+use super::error::{OpenError, is_ours};
 use super::fence::Fences;
-use super::header::{Header, Slots};
-use super::layout::{CHUNKS, FENCES, STRAYS, TRASH, trash_number};
+use super::header::Header;
+use super::index::Index;
+use super::layout::{CHUNKS, FENCES, PACKS, STRAYS, TRASH, trash_number};
 use super::metrics::Counters;
 use super::open_files::OpenFiles;
+use super::pack::{Listed, Packs};
 use super::record::{self, Label, Mhwm};
+use super::replicas::Replicas;
+use super::resting::Home;
 use super::scan::{Found, Pace, Scan, Stray, Unfit};
-use super::{Shards, Store, StoreConfig};
+use super::summary::Summary;
+use super::trash::trashed_bytes;
+use super::{Store, StoreConfig};
 
 /// What a disk must be to be opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,7 +40,8 @@ pub struct Expect {
 /// What opening a disk found.
 #[derive(Clone, Debug)]
 pub struct Opened {
-    /// Every replica's header, in the order of their ids. Failed ones are marked so.
+    /// Every replica's header, in the order of their ids. Failed ones are marked so. Those of idle replicas may lack
+    /// the note, the extent and the member count; [`Store::header`] has them.
     pub replicas: Vec<Header>,
     /// Everything written before was synced: the last server said so when it ended.
     pub clean: bool,
@@ -58,6 +65,9 @@ pub(super) fn init<D: Disk>(disk: &D, label: &Label) -> Result<(), OpenError> {
         Err(OpenError::NoLabel) => {}
         Ok(found) => return Err(OpenError::AlreadyInitialised(found.cluster)),
         Err(other) => return Err(other),
+    }
+    if disk.exists(PACKS).map_err(OpenError::io("cannot list a directory"))? {
+        return Err(OpenError::ChunksWithoutLabel);
     }
     disk.create_dir_all(TRASH).map_err(OpenError::io("cannot create a directory"))?;
     for low in 0..=u8::MAX {
@@ -130,12 +140,21 @@ pub(super) fn load<D: Disk>(
         }
     }
     let mut fences = Fences::read(&disk)?;
-    let found = Scan { disk: &disk, cluster: label.cluster, os_boot: Some(expect.os_boot) }.run(pace)?;
-    let Found { replicas: mut chunks, strays, damaged_slots } = found;
+    let (index, mut summaries) = Index::load(&disk, label.disk)?;
+    let scan = Scan { disk: &disk, cluster: label.cluster, os_boot: Some(expect.os_boot) };
+    let Found { replicas: mut chunks, idle, strays, damaged_slots } = scan.run(&summaries, pace)?;
+    for summary in &idle {
+        summaries.remove(&summary.chunk());
+    }
+    summaries.into_keys().for_each(|removed| index.forget(removed));
     let Apart { quarantined, left, failed, ill } = set_apart(&disk, strays);
     chunks.extend(failed);
-    let mut replicas: Vec<Header> = chunks.iter().map(|chunk| chunk.read().header.clone()).collect();
-    replicas.sort_unstable_by_key(|header| header.chunk);
+    if !clean {
+        // A write that was cut short may have left bytes where the tables have holes.
+        chunks.iter().for_each(|chunk| chunk.write().holes = Holes::Dirty);
+    }
+    let (packs, packed) = Packs::load(&disk, label, config.pack_size, suspect, pace.step)?;
+    let (table, mut replicas) = gather(chunks, &idle, &packs, &packed, expect.os_boot)?;
     // Headers written since may say as much: those fences have served. Not of replicas that can't be looked at now.
     let lags = |id: &ChunkId, version: &ChunkVersion| {
         let found = replicas.binary_search_by_key(id, |header| header.chunk);
@@ -145,7 +164,12 @@ pub(super) fn load<D: Disk>(
     Fences::lend_room(&disk);
     let log = Fences::start(&disk, fences.clone()).map_err(OpenError::io("cannot write the fence log"))?;
     let store = Store {
-        chunks: shards_of(chunks),
+        replicas: table,
+        packs,
+        index,
+        removals: Default::default(),
+        maintaining: Mutex::new(0),
+        now_s: Default::default(),
         label,
         mhwm: Mutex::new(mhwm),
         hb_ctr: Mutex::new(hb_ctr),
@@ -164,9 +188,6 @@ pub(super) fn load<D: Disk>(
         disk,
     };
     store.trash.bytes.store(trash_bytes(&store.disk), Ordering::Relaxed);
-    if !clean {
-        store.distrust_holes();
-    }
     store.apply_fences(&fences, &mut replicas);
     if ill {
         // What is there is read, and nothing new comes to it.
@@ -175,13 +196,61 @@ pub(super) fn load<D: Disk>(
     Ok((store, Opened { replicas, clean, suspect, quarantined, left, unlisted: ill, damaged_slots }))
 }
 
-fn shards_of<F>(chunks: Vec<Shared<F>>) -> Shards<F> {
-    let mut shards: Shards<F> = (0..super::SHARDS).map(|_| RwLock::default()).collect();
-    for chunk in chunks {
-        let shard = shards[super::shard_of(chunk.id)].get_mut();
-        shard.unwrap_or_else(PoisonError::into_inner).insert(chunk.id, chunk);
+/// Builds the replica table from own files and packed replicas. Also returns all headers, in id order.
+fn gather<D: Disk>(
+    opened: Vec<Shared<D::File>>,
+    idle: &[Summary],
+    packs: &Packs<D>,
+    packed: &[Listed],
+    os_boot: OsBootId,
+) -> Result<(Replicas<D::File>, Vec<Header>), OpenError> {
+    let table = Replicas::new();
+    let mut headers = Vec::with_capacity(opened.len() + idle.len() + packed.len());
+    let activate = |chunk: Shared<D::File>| {
+        let header = chunk.read().header.clone();
+        table.shard(chunk.id).write().active.insert(chunk.id, chunk);
+        header
+    };
+    let rest = |summary: &Summary, home| {
+        table.shard(summary.chunk()).write().resting.insert(summary.chunk(), home);
+        summary.header()
+    };
+    headers.extend(opened.into_iter().map(activate));
+    headers
+        .extend(idle.iter().map(|summary| rest(summary, Home::File { fingerprint: summary.fingerprint() })));
+    // Holds the last pack open, because neighbouring ids mostly share one.
+    let mut _pack = None;
+    for listed in packed {
+        let (id, location) = (listed.summary.chunk(), listed.location);
+        let has_own_file = table.shard(id).read().contains(id);
+        packs.adopt(listed, has_own_file);
+        if has_own_file {
+            continue;
+        }
+        if listed.idle && !listed.lost_writes {
+            headers.push(rest(&listed.summary, Home::Pack(location)));
+            continue;
+        }
+        let chunk = match packs.read(id, location) {
+            Ok((mut record, file)) => {
+                _pack = Some(file);
+                record.header.failed &= record.header.os_boot == os_boot;
+                if listed.lost_writes {
+                    // As after a reboot: writes that were acknowledged without a sync may be missing.
+                    record.header.os_boot = OsBootId(0);
+                }
+                Chunk::packed(record.header, location)
+            }
+            Err(error) if is_ours(&error) => return Err(OpenError::io("cannot read a pack")(error)),
+            Err(error) => {
+                log::error!(chunk:% = id; "{error}; the replica has failed");
+                Chunk::unread(id, Some(location))
+            }
+        };
+        headers.push(activate(Arc::new(chunk)));
     }
-    shards
+    headers.sort_unstable_by_key(|header| header.chunk);
+    Ok((table, headers))
 }
 
 /// What the trash would give back. It is only a figure: a trash that can't be listed is none.
@@ -191,7 +260,7 @@ fn trash_bytes<D: Disk>(disk: &D) -> u64 {
         Vec::new()
     });
     let ours = entries.iter().filter(|entry| trash_number(&entry.name).is_some());
-    ours.map(|entry| u64::from(blocks_of_len(entry.len)) * u64::from(dfs_proto::units::BLOCK_SIZE)).sum()
+    ours.map(trashed_bytes).sum()
 }
 
 /// What became of files that are no replicas.
@@ -218,9 +287,7 @@ fn set_apart<D: Disk>(disk: &D, strays: Vec<Stray>) -> Apart<D::File> {
             continue;
         }
         if let Some(id) = chunk.filter(|_| !is_dir) {
-            let header =
-                Header { failed: true, ..Header::new(id, ChunkVersion(0), ConfigNum(0), OpenNum(0)) };
-            apart.failed.push(Arc::new(Chunk::new(header, Place::Unread, Slots::NONE, 0)));
+            apart.failed.push(Arc::new(Chunk::unread(id, None)));
         }
         apart.ill |= is_dir && unfit == Unfit::Unreadable;
         apart.left.push((path, unfit));
@@ -258,15 +325,6 @@ pub(super) fn make_strays<D: Disk>(disk: &D) -> io::Result<()> {
 }
 
 impl<D: Disk> Store<D> {
-    /// After an unclean end: a write that was cut short may have left bytes where the tables have holes.
-    fn distrust_holes(&self) {
-        for id in self.ids() {
-            if let Ok(chunk) = self.find(id) {
-                chunk.write().holes = Holes::Dirty;
-            }
-        }
-    }
-
     /// Brings the headers in memory up to what the fence log says. Their slots follow with the next sync.
     fn apply_fences(&self, fences: &BTreeMap<ChunkId, ChunkVersion>, replicas: &mut [Header]) {
         for header in replicas {

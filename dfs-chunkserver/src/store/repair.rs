@@ -17,6 +17,7 @@ use super::chunk::{Body, Holes, State};
 use super::error::StoreError;
 use super::evidence::{BadPart, Evidence};
 use super::layout::{BLOCK, data_at, index, small};
+use super::packed::Cause;
 use super::read::{ReadMode, fill, matches};
 use super::table::{HOLE, UNKNOWN, entry_of, sector_of};
 use super::write::write_sectors;
@@ -170,7 +171,7 @@ impl<D: Disk> Store<D> {
         if patches.iter().any(|patch| patch.entry == HOLE) {
             state.holes = Holes::Dirty;
         }
-        Ok(())
+        self.commit(state, Cause::Repair)
     }
 }
 

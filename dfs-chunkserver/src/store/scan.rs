@@ -1,8 +1,9 @@
-//! The pass over all chunk files of a disk: what is there is learned from names and headers alone. Nothing is changed
+//! The pass over all chunk files of a disk: what is there is learned from names, the index and headers. Nothing is changed
 //! here.
 //!
 //! An error of one file is that file's, and one of a directory is that directory's: the others are found all the same.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
@@ -12,7 +13,9 @@ use dfs_proto::ids::{ChunkId, ClusterId, OsBootId};
 use super::chunk::{Chunk, Place, Shared, blocks_of_len};
 use super::error::{OpenError, is_ours};
 use super::header::{self, SlotContent, Slots};
+use super::index::Summaries;
 use super::layout::{CHUNKS, SECTOR, SLOTS, chunk_of, chunk_path};
+use super::summary::Summary;
 
 /// Why a file under `chunks/` is not a replica of this server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -65,6 +68,8 @@ pub(super) struct Stray {
 #[derive(Debug)]
 pub(super) struct Found<F> {
     pub(super) replicas: Vec<Shared<F>>,
+    /// Files that the index describes. They were not opened.
+    pub(super) idle: Vec<Summary>,
     pub(super) strays: Vec<Stray>,
     /// Header slots found damaged; the chunk's other slot served.
     pub(super) damaged_slots: u32,
@@ -72,13 +77,14 @@ pub(super) struct Found<F> {
 
 impl<F> Default for Found<F> {
     fn default() -> Found<F> {
-        Found { replicas: Vec::new(), strays: Vec::new(), damaged_slots: 0 }
+        Found { replicas: Vec::new(), idle: Vec::new(), strays: Vec::new(), damaged_slots: 0 }
     }
 }
 
 impl<F> Found<F> {
     fn add(&mut self, other: Found<F>) {
         self.replicas.extend(other.replicas);
+        self.idle.extend(other.idle);
         self.strays.extend(other.strays);
         self.damaged_slots += other.damaged_slots;
     }
@@ -94,13 +100,13 @@ pub(super) struct Scan<'a, D: Disk> {
 impl<D: Disk> Scan<'_, D> {
     /// # Errors
     /// What is no single file's: there are no chunks at all, this process may open no more files, or has no memory.
-    pub(super) fn run(&self, pace: Pace<'_>) -> Result<Found<D::File>, OpenError> {
+    pub(super) fn run(&self, index: &Summaries, pace: Pace<'_>) -> Result<Found<D::File>, OpenError> {
         self.disk.list(CHUNKS).map_err(OpenError::io("cannot list the chunks"))?;
         let next = AtomicU16::new(0);
         let work = || -> Result<Found<D::File>, OpenError> {
             let mut found = Found::default();
             while let Ok(low) = u8::try_from(next.fetch_add(1, Ordering::Relaxed)) {
-                self.look_through(low, &mut found)?;
+                self.look_through(low, index, &mut found)?;
                 (pace.step)();
             }
             Ok(found)
@@ -122,9 +128,9 @@ impl<D: Disk> Scan<'_, D> {
         })
     }
 
-    fn look_through(&self, low: u8, found: &mut Found<D::File>) -> Result<(), OpenError> {
+    fn look_through(&self, low: u8, index: &Summaries, found: &mut Found<D::File>) -> Result<(), OpenError> {
         let dir = format!("{CHUNKS}/{low:02x}");
-        let entries = match self.disk.list(&dir) {
+        let entries = match self.disk.names(&dir) {
             Ok(entries) => entries,
             Err(error) if is_ours(&error) => return Err(OpenError::io("cannot list a directory")(error)),
             Err(error) => {
@@ -135,12 +141,18 @@ impl<D: Disk> Scan<'_, D> {
         };
         for Entry { name, is_dir, .. } in entries {
             let chunk = chunk_of(low, &name);
+            if let Some(summary) = chunk.and_then(|id| index.get(&id)).filter(|_| !is_dir) {
+                found.idle.push(*summary);
+                continue;
+            }
             let looked = match chunk {
-                Some(id) if !is_dir => self.look(id, found)?,
+                Some(id) if !is_dir => {
+                    self.look(id, &mut found.damaged_slots).map_err(OpenError::io("cannot open a chunk"))?
+                }
                 Some(_) | None => Err(Unfit::Name),
             };
             match looked {
-                Ok(replica) => found.replicas.push(replica),
+                Ok(replica) => found.replicas.push(Arc::new(replica)),
                 Err(unfit) => {
                     found.strays.push(Stray { path: format!("{dir}/{name}"), is_dir, chunk, unfit });
                 }
@@ -150,16 +162,16 @@ impl<D: Disk> Scan<'_, D> {
     }
 
     /// Reads a chunk file's header slots.
-    fn look(
+    pub(super) fn look(
         &self,
         id: ChunkId,
-        found: &mut Found<D::File>,
-    ) -> Result<Result<Shared<D::File>, Unfit>, OpenError> {
+        damaged_slots: &mut u32,
+    ) -> io::Result<Result<Chunk<D::File>, Unfit>> {
         let path = chunk_path(id);
         let opened = self.disk.open(&path, Open::Existing).and_then(|file| Ok((file.len()?, file)));
         let (len, file) = match opened {
             Ok(opened) => opened,
-            Err(error) if is_ours(&error) => return Err(OpenError::io("cannot open a chunk")(error)),
+            Err(error) if is_ours(&error) => return Err(error),
             Err(error) => {
                 log::error!(file:% = path; "{error}");
                 return Ok(Err(Unfit::Unreadable));
@@ -179,13 +191,13 @@ impl<D: Disk> Scan<'_, D> {
         let (header, damaged) = Slots::choose(slots);
         if damaged > 0 {
             log::error!(file:% = path, slots = damaged; "header slots are corrupt; the scrub will rewrite them");
-            found.damaged_slots += damaged;
+            *damaged_slots += damaged;
         }
         Ok(match header {
             Some((mut header, slots)) => {
                 header.failed &= self.os_boot.is_none_or(|now| now == header.os_boot);
                 let place = if header.failed { Place::Failed } else { Place::Here };
-                Ok(Arc::new(Chunk::new(header, place, slots, blocks_of_len(len))))
+                Ok(Chunk::new(header, place, slots, blocks_of_len(len)))
             }
             None if unreadable => Err(Unfit::Unreadable),
             None if empty => Err(Unfit::NoHeader),

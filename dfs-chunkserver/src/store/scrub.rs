@@ -6,17 +6,20 @@
 //! when they were read and kept since.
 
 use std::io;
+use std::sync::Arc;
 
 use dfs_disk::{Disk, DiskFile};
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::{Body, Place, Shared, State};
+use super::chunk::{Body, Place, Shared, State, locked};
 use super::error::StoreError;
 use super::evidence::{BadPart, Evidence};
+use super::file::ChunkFile;
 use super::header::{self, SlotContent};
-use super::layout::{BLOCK, SECTOR, SECTOR_ENTRIES, SLOTS, TABLE_AT, chunk_path, data_at, index};
+use super::layout::{BLOCK, SECTOR, SECTOR_ENTRIES, SLOTS, TABLE_AT, chunk_path, data_at, index, pack_path};
+use super::packed::Cause;
 use super::read::{ReadMode, fill, matches};
 use super::repair::evidence_of;
 use super::table::{HOLE, UNKNOWN};
@@ -73,8 +76,16 @@ impl<D: Disk> Store<D> {
 
     fn bad_head(&self, state: &State<D::File>, body: &Body<D::File>) -> Result<BadHead, StoreError> {
         let id = state.header.chunk;
-        let file = self.open_past_cache(id)?;
         let mut bad = BadHead::default();
+        if let Some(location) = state.location() {
+            let pack = self.open_past_cache(id, &pack_path(location.pack))?;
+            for (slot, copy) in [(0, 0), (1, 1)] {
+                bad.slots
+                    .extend(self.packs.read_copy(&pack, id, location, copy).err().map(|bytes| (slot, bytes)));
+            }
+            return Ok(bad);
+        }
+        let file = self.open_past_cache(id, &chunk_path(id))?;
         for (slot, at) in SLOTS.into_iter().enumerate() {
             let bytes = read_or_none(&file, at, SECTOR);
             let decoded = bytes.as_deref().and_then(|bytes| bytes.try_into().ok());
@@ -134,9 +145,10 @@ impl<D: Disk> Store<D> {
             chunk:% = chunk.id, slots = bad.slots.len(), sectors = bad.sectors.len();
             "rewrote corrupt header slots and checksum table sectors"
         );
+        let slots = if state.packed.is_some() { 1 } else { SLOTS.len() };
         drop(state);
         // One slot after the other, each with its sync: until the first is durable the other may be all there is.
-        for _ in &SLOTS[..if bad.slots.is_empty() { 0 } else { SLOTS.len() }] {
+        for _ in &SLOTS[..if bad.slots.is_empty() { 0 } else { slots }] {
             self.header_to_file(&mut chunk.write())?;
             self.sync(chunk.id, seq)?;
         }
@@ -157,7 +169,12 @@ impl<D: Disk> Store<D> {
             return Ok(scrubbed);
         };
         let end = first.saturating_add(STEP).min(body.table.extent());
-        let file = self.open_past_cache(id)?;
+        let file = match body.file.view().map(|view| locked(view).data) {
+            Some(data) => {
+                ChunkFile::packed(Some(Arc::new(self.open_past_cache(id, &pack_path(data.pack))?)), data)
+            }
+            None => ChunkFile::Own(self.open_past_cache(id, &chunk_path(id))?),
+        };
         let mut buffer = self.pool.take(index(end - first) * BLOCK);
         let whole = read_full(&file, data_at(first), buffer.as_mut());
         let mut only_on_disk = Vec::new();
@@ -207,6 +224,7 @@ impl<D: Disk> Store<D> {
                 return Err(self.fail(&mut state, "cannot rewrite a block", err));
             }
             state.writes += 1;
+            self.commit(&mut state, Cause::Repair)?;
             rewritten += 1;
             seq = Some(state.header.seq_synced);
             log::error!(
@@ -221,8 +239,8 @@ impl<D: Disk> Store<D> {
         Ok(rewritten)
     }
 
-    fn open_past_cache(&self, id: ChunkId) -> Result<D::File, StoreError> {
-        self.disk.open_past_cache(&chunk_path(id)).map_err(|err| match err.kind() {
+    fn open_past_cache(&self, id: ChunkId, path: &str) -> Result<D::File, StoreError> {
+        self.disk.open_past_cache(path).map_err(|err| match err.kind() {
             io::ErrorKind::NotFound => StoreError::NoChunk(id),
             _ => StoreError::Io { what: "cannot open a chunk", source: err },
         })

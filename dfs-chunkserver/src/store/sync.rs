@@ -11,6 +11,7 @@ use dfs_proto::planted;
 use super::Store;
 use super::chunk::{Place, Shared, State, locked};
 use super::error::StoreError;
+use super::file::ChunkFile;
 use super::layout::chunk_dir;
 
 /// From so many chunks on, one sync of the whole disk is cheaper than one for each: a small chunk's
@@ -31,7 +32,7 @@ fn mark<F>(state: &State<F>) -> Mark {
 
 /// A sync that was begun: its header is written, the rest waits for the disk.
 struct Begun<F> {
-    file: Arc<F>,
+    file: Arc<ChunkFile<F>>,
     named: bool,
     mark: Mark,
 }
@@ -52,10 +53,8 @@ impl<D: Disk> Store<D> {
         let _one = locked(&chunk.syncing);
         let Some(Begun { file, named, mark }) = self.begin_sync(&chunk, seq)? else { return Ok(()) };
         self.counters.syncs.add(1);
-        let mut result = if planted!(SkipDataSync) { Ok(()) } else { self.sync_file(&file) };
-        if result.is_ok() && !named && !planted!(SkipDirSync) {
-            result = self.disk.sync_dir(&chunk_dir(id));
-        }
+        let result =
+            if file.view().is_some() { self.sync_packed(id, named) } else { self.sync_own(id, &file, named) };
         let mut state = chunk.write();
         match result {
             Ok(()) => {
@@ -73,6 +72,13 @@ impl<D: Disk> Store<D> {
                 Err(self.fail(&mut state, "cannot sync a chunk", err))
             }
         }
+    }
+
+    fn sync_own(&self, id: ChunkId, file: &ChunkFile<D::File>, named: bool) -> io::Result<()> {
+        if !planted!(SkipDataSync) {
+            self.sync_file(file)?;
+        }
+        if named || planted!(SkipDirSync) { Ok(()) } else { self.disk.sync_dir(&chunk_dir(id)) }
     }
 
     /// Writes the header that goes with the sync. `None` when there is nothing to sync.
@@ -100,13 +106,21 @@ impl<D: Disk> Store<D> {
         }
         self.open_body(chunk, &mut state)?;
         let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(None) };
+        if state.packed.is_some() && state.unwritten.is_some() {
+            self.header_to_file(&mut state)?;
+        }
         if let Some(seq) = seq
             && (state.header.seq_synced != seq || state.slot_version != state.header.version)
         {
             state.header.seq_synced = seq;
-            if let Err(err) = state.put_header(&file, self.label.cluster) {
-                return Err(self.fail(&mut state, "cannot write a header", err));
+            match self.header_to_file(&mut state) {
+                // A full disk has no room for a packed replica's header. The old one only understates what is durable.
+                Ok(()) | Err(StoreError::NoSpace) => {}
+                Err(error) => return Err(error),
             }
+        }
+        if let Some(packed) = &mut state.packed {
+            packed.sync_begun = true;
         }
         Ok(Some(Begun { file, named: state.named, mark: mark(&state) }))
     }
@@ -132,36 +146,42 @@ impl<D: Disk> Store<D> {
     }
 
     pub(super) fn sync_each(&self, chunks: &[(ChunkId, Option<Seq>)]) -> Vec<Result<(), StoreError>> {
-        if chunks.len() < BATCH_MIN {
+        let own = chunks.iter().filter(|(id, _)| self.location_of(*id).is_none()).count();
+        if own < BATCH_MIN && chunks.len() - own <= 1 {
             return chunks.iter().map(|(id, seq)| self.sync_one(*id, *seq)).collect();
         }
-        let begun: Vec<_> = chunks
+        let begun: Vec<Result<_, StoreError>> = chunks
             .iter()
             .map(|(id, seq)| {
                 let chunk = self.find(*id)?;
                 let begun = self.begin_sync(&chunk, *seq)?;
-                Ok(begun.map(|begun| (chunk, begun.mark)))
+                Ok(begun.map(|begun| (chunk, begun.mark, begun.named, begun.file.view().is_some())))
             })
             .collect();
-        let synced = self.sync_disk();
-        begun
-            .into_iter()
-            .map(|begun| match begun? {
-                Some((chunk, mark)) => self.end_batch(&chunk, mark, &synced),
-                None => Ok(()),
-            })
-            .collect()
+        let packed = begun.iter().flatten().flatten().filter(|(.., packed)| *packed);
+        let packs = self.sync_all_packed(packed.map(|(chunk, _, named, _)| (chunk.id, *named)));
+        let disk = (own >= BATCH_MIN).then(|| self.sync_disk());
+        let end = |(begun, (id, seq)): (Result<_, _>, &(ChunkId, Option<Seq>))| match (begun?, &disk) {
+            (Some((chunk, mark, _, true)), _) => self.end_batch(&chunk, mark, &packs),
+            (Some((chunk, mark, _, false)), Some(disk)) => self.end_batch(&chunk, mark, disk),
+            (Some(_), None) => self.sync_one(*id, *seq),
+            (None, _) => Ok(()),
+        };
+        begun.into_iter().zip(chunks).map(end).collect()
     }
 
     /// Syncs one chunk's file. Whoever it fails for, the disk is trusted no more.
-    pub(super) fn sync_file(&self, file: &D::File) -> io::Result<()> {
+    pub(super) fn sync_file(&self, file: &ChunkFile<D::File>) -> io::Result<()> {
         file.sync_data().inspect_err(|_| self.distrust())
     }
 
     fn sync_disk(&self) -> io::Result<()> {
         self.whole_sync.after_now(|| {
             self.counters.batch_syncs.add(1);
-            self.disk.sync_all().inspect_err(|_| self.distrust())
+            self.disk.sync_all().inspect_err(|_| {
+                self.packs.fail();
+                self.distrust();
+            })
         })
     }
 
@@ -184,12 +204,12 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Syncs everything that is open and unsynced, so that it can be closed.
+    /// Syncs all own files that are open and unsynced, so that they can be closed.
     pub(super) fn sync_open_files(&self) -> Result<(), StoreError> {
         let mut dirty = Vec::new();
         for chunk in self.open.all() {
             let state = chunk.read();
-            if state.place == Place::Here && state.dirty() {
+            if state.place == Place::Here && state.dirty() && state.packed.is_none() {
                 let mark = mark(&state);
                 drop(state);
                 dirty.push((chunk, mark));

@@ -1,14 +1,15 @@
 //! Taking replicas away: into the trash, from which they are unlinked later, or into quarantine, from
 //! which only a person takes them. That they may go is the caller's knowledge (I17); nothing here infers.
 
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError, TryLockError};
+use std::sync::{Mutex, TryLockError};
 
-use dfs_disk::{Disk, Space};
+use dfs_disk::{Disk, Entry, Space};
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::chunk::{Place, locked};
+use super::chunk::{Place, blocks_of_len, locked};
 use super::error::StoreError;
 use super::layout::{STRAYS, TRASH, chunk_dir, chunk_path, trash_name, trash_number};
 use super::recover::make_strays;
@@ -35,14 +36,21 @@ pub(super) struct Trash {
     emptying: Mutex<()>,
 }
 
+/// Returns the bytes that a file in the trash counts for.
+pub(super) fn trashed_bytes(entry: &Entry) -> u64 {
+    let blocks = u64::from(blocks_of_len(entry.len));
+    if entry.name.ends_with(".pack") { entry.len } else { blocks * u64::from(dfs_proto::units::BLOCK_SIZE) }
+}
+
 impl<D: Disk> Store<D> {
     /// Moves the replica into the trash. `now_s`, a wall-clock time, tells people when that was.
+    /// A packed replica gets there with its pack, when that is compacted.
     /// After a power cut it may be back: the deletion is then ordered again.
     ///
     /// # Errors
     /// When it is not here, or could not be moved: it then stays.
     pub fn trash(&self, id: ChunkId, now_s: u64) -> Result<(), StoreError> {
-        let blocks = self.take_away(id, &format!("{TRASH}/{}", self.new_name(now_s, id)))?.unwrap_or(0);
+        let blocks = self.take_away(id, &format!("{TRASH}/{}", self.new_name(now_s, id)), true)?.unwrap_or(0);
         self.trash
             .bytes
             .fetch_add(u64::from(blocks) * u64::from(dfs_proto::units::BLOCK_SIZE), Ordering::Relaxed);
@@ -55,7 +63,7 @@ impl<D: Disk> Store<D> {
     /// When it is not here, or could not be moved: it then stays. One that could be moved goes with the trash.
     pub fn discard(&self, id: ChunkId) -> Result<(), StoreError> {
         let name = format!("{TRASH}/{}", self.new_name(0, id));
-        if self.take_away(id, &name)?.is_none() {
+        if self.take_away(id, &name, false)?.is_none() {
             return Ok(());
         }
         // As in `empty_trash`.
@@ -70,14 +78,27 @@ impl<D: Disk> Store<D> {
     pub fn quarantine(&self, id: ChunkId) -> Result<(), StoreError> {
         let name = format!("{STRAYS}/{}", self.new_name(0, id));
         make_strays(&self.disk).map_err(StoreError::io("cannot create a directory"))?;
-        self.take_away(id, &name)?;
+        let chunk = self.find_to_remove(id)?;
+        let mut state = chunk.write();
+        if state.packed.is_some() {
+            state.usable()?;
+            self.open_body(&chunk, &mut state)?;
+            self.unpack(&mut state)?;
+        }
+        drop(state);
+        self.take_away(id, &name, true)?;
+        self.packs.sync().inspect_err(|_| self.distrust()).map_err(StoreError::io("cannot sync a pack"))?;
         log::warn!(chunk:% = id, file = name; "moved a replica to quarantine");
         self.disk.sync_dir(STRAYS).map_err(StoreError::io("cannot sync a directory"))
     }
 
     /// A name that no file that was taken away has.
     fn new_name(&self, at_s: u64, id: ChunkId) -> String {
-        trash_name(at_s, id, self.hb_ctr() << 32 | self.trash.next.fetch_add(1, Ordering::Relaxed))
+        trash_name(at_s, id, self.next_trash_number())
+    }
+
+    pub(super) fn next_trash_number(&self) -> u64 {
+        self.hb_ctr() << 32 | self.trash.next.fetch_add(1, Ordering::Relaxed)
     }
 
     /// What is put into the trash from now on has this number or a higher one; all that is there has a lower one.
@@ -86,24 +107,38 @@ impl<D: Disk> Store<D> {
         self.hb_ctr() << 32 | self.trash.next.load(Ordering::Relaxed)
     }
 
-    /// Its blocks, if there was a file: a copy that was broken off may have brought nothing.
-    fn take_away(&self, id: ChunkId, to: &str) -> Result<Option<u32>, StoreError> {
-        let chunk = self.find(id)?;
+    /// Its blocks, if it had its own file: a copy that was broken off may have brought nothing.
+    fn take_away(&self, id: ChunkId, to: &str, keep: bool) -> Result<Option<u32>, StoreError> {
+        let chunk = self.find_to_remove(id)?;
         let _one = locked(&chunk.syncing);
         let mut state = chunk.write();
         if state.place == Place::Gone {
             return Err(StoreError::NoChunk(id));
         }
-        let moved = state.place != Place::Unborn;
+        if let Some(location) = state.location() {
+            self.packs
+                .delete(id, location, keep)
+                .map_err(StoreError::full_or_io("cannot delete a packed chunk"))?;
+        }
+        let moved = state.packed.take().is_none() && state.place != Place::Unborn;
         if moved {
+            // A failing disk must still delete. If a record comes back, the deletion is ordered again.
+            if let Err(error) = self.packs.sync_moved() {
+                log::warn!(chunk:% = id; "cannot sync the packs before a deletion: {error}");
+                self.check_packs();
+            }
             self.disk
                 .rename(&chunk_path(id), to)
                 .map_err(StoreError::full_or_io("cannot move a chunk file"))?;
+            self.removals.add(id);
+            if state.indexed {
+                self.index.forget(id);
+            }
         }
         state.place = Place::Gone;
         state.body = None;
         state.synced = state.writes;
-        self.shard(id).write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.replicas.shard(id).write().active.remove(&id);
         Ok(moved.then_some(state.blocks))
     }
 
@@ -126,8 +161,7 @@ impl<D: Disk> Store<D> {
                 self.disk
                     .remove(&format!("{TRASH}/{}", entry.name))
                     .map_err(StoreError::io("cannot unlink a chunk"))?;
-                let data = u64::from(super::chunk::blocks_of_len(entry.len))
-                    * u64::from(dfs_proto::units::BLOCK_SIZE);
+                let data = trashed_bytes(&entry);
                 let less = |bytes: u64| Some(bytes.saturating_sub(data));
                 let _ = self.trash.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
                 gone += 1;
@@ -156,7 +190,13 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// When the sync fails.
     pub fn sync_removal(&self, id: ChunkId) -> Result<(), StoreError> {
-        self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
-        self.disk.sync_dir(&chunk_dir(id)).map_err(StoreError::io("cannot sync a chunk directory"))
+        self.sync_moves(id).map_err(StoreError::io("cannot sync a chunk directory"))?;
+        self.packs.sync().inspect_err(|_| self.distrust()).map_err(StoreError::io("cannot sync a pack"))
+    }
+
+    /// Makes the removal of files from a chunk's directory durable.
+    pub(super) fn sync_moves(&self, id: ChunkId) -> io::Result<()> {
+        self.disk.sync_dir(TRASH)?;
+        self.disk.sync_dir(&chunk_dir(id))
     }
 }

@@ -15,10 +15,13 @@ use dfs_proto::planted;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::{Body, Holes, Place, Shared, State, Stream};
+use super::chunk::{Body, Holes, Packed, Place, Shared, State, Stream};
 use super::error::{Damage, StoreError};
+use super::file::ChunkFile;
 use super::header;
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, data_at};
+use super::pack::Data;
+use super::packed::Cause;
 use super::pieces::{Piece, Write};
 use super::read::{ReadMode, fill, matches};
 use super::table::{HOLE, Table, entry_of, sector_of};
@@ -50,9 +53,11 @@ impl<D: Disk> Store<D> {
             let mut state = chunk.write();
             state.usable()?;
             self.open_body(&chunk, &mut state)?;
+            let end = write.ranges.iter().map(|range| range.end()).max().unwrap_or(0);
+            self.unpack_for(&mut state, end)?;
             // Before, because the header of a new file is written with its first bytes.
             let extent = state.header.extent;
-            state.header.extent = write.ranges.iter().map(|range| range.end()).fold(extent, u32::max);
+            state.header.extent = extent.max(end);
             if let Err(error) = self.apply(&chunk, &mut state, &pieces) {
                 state.header.extent = extent;
                 return Err(error);
@@ -62,6 +67,7 @@ impl<D: Disk> Store<D> {
         self.counters.writes.add(1);
         self.counters.written_bytes.add(write.data.len() as u64);
         self.limit_open_files();
+        self.limit_unsealed();
         Ok(())
     }
 
@@ -78,7 +84,7 @@ impl<D: Disk> Store<D> {
         self.room.take(&self.disk, new_bytes).inspect_err(|_| self.counters.no_space.add(1))?;
         let born = state.place == Place::Unborn;
         if born {
-            self.create_file(chunk, state)?;
+            self.create_file(chunk, state, self.fits_pack(state.header.extent))?;
         } else if state.holes != Holes::Clean && fills_hole(state, pieces) {
             self.clean_holes(state)?;
         }
@@ -112,7 +118,7 @@ impl<D: Disk> Store<D> {
         }
         let end = pieces.iter().map(|piece| piece.block() + piece.blocks()).max().unwrap_or(0);
         state.blocks = state.blocks.max(end);
-        Ok(())
+        self.commit(state, Cause::Write)
     }
 
     /// The blocks of which `pieces` bring parts, old bytes verified before new ones go over them.
@@ -160,14 +166,23 @@ impl<D: Disk> Store<D> {
         Err(StoreError::Corrupt { chunk, block, damage })
     }
 
-    /// Makes the chunk's file. Its header and table follow in one write, after the data.
+    /// Makes the chunk's file, or the view of a packed one. Its header and table follow in one write, after the data.
     pub(super) fn create_file(
         &self,
         chunk: &Shared<D::File>,
         state: &mut State<D::File>,
+        packed: bool,
     ) -> Result<(), StoreError> {
-        let created = self.disk.open(&chunk_path(chunk.id), Open::New);
-        let file = created.map_err(StoreError::full_or_io("cannot create a chunk"))?;
+        let file = if packed {
+            state.packed = Some(Packed::default());
+            ChunkFile::packed(None, Data::default())
+        } else {
+            let created = self
+                .index
+                .before_create(&self.packs, chunk.id)
+                .and_then(|()| self.disk.open(&chunk_path(chunk.id), Open::New));
+            ChunkFile::Own(created.map_err(StoreError::full_or_io("cannot create a chunk"))?)
+        };
         state.body = Some(Body { file: Arc::new(file), table: Table::default(), stream: Stream::default() });
         state.place = Place::Here;
         state.named = false;
@@ -199,6 +214,7 @@ impl<D: Disk> Store<D> {
         state.body = None;
         match self.disk.remove(&chunk_path(chunk.id)) {
             Ok(()) => {
+                self.removals.add(chunk.id);
                 state.place = Place::Unborn;
                 state.writes = state.synced;
             }
@@ -207,8 +223,12 @@ impl<D: Disk> Store<D> {
     }
 
     /// Header, twice, and table of a new file, in one call: a small file costs three.
-    pub(super) fn write_birth(&self, state: &mut State<D::File>, file: &D::File) -> io::Result<()> {
-        let Some(body) = &state.body else { return Ok(()) };
+    pub(super) fn write_birth(
+        &self,
+        state: &mut State<D::File>,
+        file: &ChunkFile<D::File>,
+    ) -> io::Result<()> {
+        let (Some(body), ChunkFile::Own(file)) = (&state.body, file) else { return Ok(()) };
         let head = index_of(TABLE_AT);
         let mut bytes = Vec::with_capacity(head + body.table.sectors() * SECTOR);
         bytes.resize(head, 0);
@@ -232,7 +252,7 @@ impl<D: Disk> Store<D> {
     /// Allocates ahead of a sequential writer and starts write-back behind it. All of it is help that
     /// may fail without harm.
     fn follow_stream(&self, state: &mut State<D::File>, ranges: &[Range]) {
-        let (Some(body), [range]) = (&mut state.body, ranges) else { return };
+        let (Some(body), [range], None) = (&mut state.body, ranges, state.packed) else { return };
         let stream = &mut body.stream;
         if range.offset != stream.next || stream.next == 0 {
             // Perhaps the first of a stream. A file that fits one write is left alone.

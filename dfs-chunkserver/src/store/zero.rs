@@ -47,6 +47,13 @@ impl<D: Disk> Store<D> {
             state.header.extent = state.header.extent.min(from);
         }
         self.header_to_file(&mut state)?;
+        // A packed replica's zeros and epoch are one record.
+        if let Some(packed) = &mut state.packed {
+            packed.sync_begun = true;
+            if let Err(error) = self.sync_packed(id, state.named) {
+                return Err(self.fail(&mut state, "cannot zero a truncated range", error));
+            }
+        }
         Ok(true)
     }
 
@@ -69,7 +76,15 @@ impl<D: Disk> Store<D> {
         state.writes += 1;
         let holes = holes_within(body, from, to);
         let written = write_zeros(chunk.id, body, std::slice::from_ref(&holes), &merged);
-        if let Err(err) = written.and_then(|()| self.sync_file(&body.file)) {
+        if state.packed.is_some() {
+            let staged =
+                written.and_then(|()| if holes.is_empty() { Ok(()) } else { punch(&*body.file, holes) });
+            return staged.map_err(|err| self.fail(state, "cannot zero a truncated range", err));
+        }
+        // If a power cut takes the file's name, the packed replica that it came from must not return.
+        let moved = if state.named { Ok(()) } else { self.packs.sync_moved() };
+        self.check_packs();
+        if let Err(err) = written.and(moved).and_then(|()| self.sync_file(&body.file)) {
             return Err(self.fail(state, "cannot zero a truncated range", err));
         }
         let (writes, slot_gen) = (state.writes, state.slots.slot_gen);
@@ -97,7 +112,8 @@ impl<D: Disk> Store<D> {
 
     /// Sees to it that the file has zeros, durably, wherever the table has holes.
     pub(super) fn clean_holes(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
-        let Some(body) = &state.body else { return Ok(()) };
+        // A record is never partly written.
+        let (Some(body), None) = (&state.body, state.packed) else { return Ok(()) };
         let dirty = match state.holes {
             Holes::Clean => return Ok(()),
             Holes::Punched { writes } if writes <= state.synced => false,

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use dfs_chunkserver::store::{Damage, Durability, Header, HeaderChange, Mhwm, Store, StoreError, ToClose};
+use dfs_chunkserver::store::{
+    Damage, Durability, Header, HeaderChange, Mhwm, Store, StoreConfig, StoreError, ToClose,
+};
 use dfs_disk::sim::{Rng, SimDisk};
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Generation, LogIndex, OpenNum, Seq, SizeEpoch, Term};
@@ -80,6 +82,8 @@ impl Oracle {
 
 struct World {
     rng: Rng,
+    /// 0 gives every replica its own file.
+    pack_limit: u32,
     store: Option<Store<SimDisk>>,
     disk: SimDisk,
     chunks: BTreeMap<ChunkId, Oracle>,
@@ -96,6 +100,7 @@ impl World {
         let disk = sim(seed);
         World {
             rng: Rng::new(seed),
+            pack_limit: [0, SIZE / 2, SIZE][usize::try_from(seed % 3).unwrap()],
             store: None,
             disk,
             chunks: BTreeMap::new(),
@@ -111,7 +116,11 @@ impl World {
 
     fn open(&mut self) -> Outcome {
         self.store = None;
-        let opened = Store::open(self.disk.clone(), EXPECT, config(SIZE, 2));
+        let opened = Store::open(
+            self.disk.clone(),
+            EXPECT,
+            StoreConfig { pack_limit: self.pack_limit, ..config(SIZE, 2) },
+        );
         // Refused only because the power is gone.
         let (store, _) = opened.map_err(|_| StoreError::WouldBlock)?;
         self.hb_ctr = store.hb_ctr();
@@ -206,6 +215,7 @@ impl World {
         self.open()?;
         for round in 0..14 {
             let chunk = id(self.rng.below(3));
+            self.store().maintain(round + 1)?;
             self.write(chunk)?;
             if self.rng.below(3) == 0 {
                 self.punch(chunk)?;
@@ -269,6 +279,8 @@ impl World {
                 assert!(gone, "{what}: {chunk} is gone");
                 continue;
             };
+            let listed = opened.replicas.iter().find(|listed| listed.chunk == *chunk).unwrap();
+            assert_eq!(listed.info(LABEL.disk), header.info(LABEL.disk), "{what}: the index is stale");
             let least =
                 if power { oracle.durable_version } else { oracle.version - u32::from(!oracle.acked) };
             assert!(
@@ -327,7 +339,13 @@ impl World {
 
 /// The world after a crash: what was found is settled and synced, and is what the next crash must leave.
 fn next_life(world: &World, disk: SimDisk, seed: u64) -> World {
-    let mut next = World { rng: Rng::new(seed), disk, mhwm: world.mhwm, ..World::new(seed) };
+    let mut next = World {
+        rng: Rng::new(seed),
+        disk,
+        mhwm: world.mhwm,
+        pack_limit: world.pack_limit,
+        ..World::new(seed)
+    };
     let (store, _) = open(&next.disk, config(SIZE, 100));
     next.hb_ctr = store.hb_ctr();
     for (chunk, oracle) in &world.chunks {
@@ -386,7 +404,7 @@ fn stop_at(seed: u64, stop: u64, cuts: u64) -> bool {
 
 #[test]
 fn a_crash_at_every_operation() {
-    for seed in 0..5 {
+    for seed in 0..6 {
         let mut stop = 0;
         while !stop_at(seed, stop, 3) {
             stop += 1;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_chunkserver::store::{Durability, Header, HeaderChange, ReadMode, Store};
+use dfs_chunkserver::store::{Durability, Header, HeaderChange, ReadMode, Store, StoreConfig};
 use dfs_disk::sim::SimDisk;
 use dfs_proto::checksum::{Crc, crc32c};
 use dfs_proto::chunk::Range;
@@ -28,6 +28,8 @@ enum Step {
     Fence { chunk: u64 },
     Header { chunk: u64 },
     Trash { chunk: u64 },
+    Close { chunk: u64 },
+    Maintain,
     Kill,
     Stop,
 }
@@ -54,6 +56,7 @@ impl Model {
 /// Offsets cluster at block and sector borders and near the start, where most of the cases are.
 fn offset() -> impl Strategy<Value = u32> {
     prop_oneof![
+        6 => 0..9000u32,
         4 => 0..40_000u32,
         2 => (0..BLOCKS).prop_map(|block| block * 4096),
         1 => (0..8u32, 0..9000u32).prop_map(|(sector, at)| (sector * 126 * 4096 + at).min(SIZE - 1)),
@@ -62,7 +65,7 @@ fn offset() -> impl Strategy<Value = u32> {
 }
 
 fn len() -> impl Strategy<Value = u32> {
-    prop_oneof![1..100u32, Just(4096), 1..20_000u32, Just(65_536)]
+    prop_oneof![3 => 1..100u32, 2 => Just(4096), 2 => 1..20_000u32, 1 => Just(65_536)]
 }
 
 /// Stretches in order, without common bytes.
@@ -95,6 +98,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => chunk.clone().prop_map(|chunk| Step::Trim { chunk }),
         1 => chunk.clone().prop_map(|chunk| Step::Fence { chunk }),
         1 => chunk.clone().prop_map(|chunk| Step::Header { chunk }),
+        3 => chunk.clone().prop_map(|chunk| Step::Close { chunk }),
+        4 => Just(Step::Maintain),
         1 => chunk.prop_map(|chunk| Step::Trash { chunk }),
         1 => Just(Step::Kill),
         1 => Just(Step::Stop),
@@ -103,6 +108,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 struct World {
     disk: SimDisk,
+    config: StoreConfig,
     store: Option<Store<SimDisk>>,
     models: BTreeMap<ChunkId, Model>,
     /// Versions of replicas that went: one that comes back is not older, for fences may outlive it.
@@ -130,7 +136,7 @@ impl World {
         }
         self.store = None;
         self.disk.crash_process();
-        let (store, opened) = open(&self.disk, config(SIZE, 2));
+        let (store, opened) = open(&self.disk, self.config);
         assert_eq!(opened.clean, clean);
         assert!(opened.quarantined.is_empty() && opened.damaged_slots == 0);
         // What never got a byte was known to the last process only.
@@ -146,6 +152,11 @@ impl World {
     }
 
     fn apply(&mut self, step: &Step) {
+        if let Step::Write { chunk, .. } | Step::Zero { chunk, .. } | Step::Punch { chunk, .. } = step {
+            self.model(*chunk);
+            let reopen = HeaderChange { open: Some(true), ..HeaderChange::default() };
+            self.store().set_header(id(*chunk), &reopen, Durability::Later).unwrap();
+        }
         match step {
             Step::Write { chunk, parts, fill } => self.write(*chunk, parts, *fill),
             Step::Zero { chunk, from, to } => self.zero(*chunk, *from, *to),
@@ -183,6 +194,11 @@ impl World {
                 self.gone.insert(id(*chunk), model.version);
                 assert!(!self.store().contains(id(*chunk)));
             }
+            Step::Close { chunk } => {
+                self.model(*chunk);
+                close(self.store(), &[id(*chunk)]);
+            }
+            Step::Maintain => maintain(self.store(), 4),
             Step::Kill => self.reopen(false),
             Step::Stop => self.reopen(true),
         }
@@ -273,14 +289,15 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_store_is_an_array_of_bytes(steps in prop::collection::vec(step(), 1..60), seed: u64) {
+    fn the_store_is_an_array_of_bytes(steps in prop::collection::vec(step(), 1..60), seed: u64, pack_limit in prop_oneof![Just(0), Just(8192), Just(65_536), Just(65_536)]) {
+        let config = StoreConfig { pack_limit, ..config(SIZE, 2) };
         let disk = sim(seed);
-        let (store, opened) = open(&disk, config(SIZE, 2));
+        let (store, opened) = open(&disk, config);
         assert!(opened.clean && opened.replicas.is_empty());
-        let mut world = World { disk, store: Some(store), models: BTreeMap::new(), gone: BTreeMap::new() };
+        let mut world = World { disk, config, store: Some(store), models: BTreeMap::new(), gone: BTreeMap::new() };
         for step in &steps {
             world.apply(step);
         }

@@ -1,14 +1,16 @@
 //! What every test of the store needs: a disk, a store on it, a write with its checksums.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use dfs_chunkserver::store::{
-    Expect, Header, Label, Opened, ReadBlocks, ReadMode, Store, StoreConfig, StoreError, Write,
+    Expect, Header, Label, Opened, ReadBlocks, ReadMode, Store, StoreConfig, StoreError, ToClose, Write,
 };
 use dfs_disk::Disk;
 use dfs_disk::sim::SimDisk;
 use dfs_proto::checksum::crc32c;
 use dfs_proto::chunk::Range;
 use dfs_proto::ids::{
-    ChunkId, ChunkVersion, ClusterId, ConfigNum, DiskId, Generation, OpenNum, OsBootId, ServerId,
+    ChunkId, ChunkVersion, ClusterId, ConfigNum, DiskId, Generation, OpenNum, OsBootId, Seq, ServerId,
 };
 use dfs_proto::units::ChunkSize;
 
@@ -19,8 +21,14 @@ pub(crate) const LABEL: Label =
 pub(crate) const EXPECT: Expect =
     Expect { cluster: CLUSTER, server: Some(ServerId(0x51)), os_boot: OsBootId(7) };
 
+/// Stores every replica in its own file.
 pub(crate) fn config(chunk_size: u32, open_files: usize) -> StoreConfig {
-    StoreConfig { chunk_size: ChunkSize::try_from(chunk_size).unwrap(), open_files }
+    StoreConfig {
+        chunk_size: ChunkSize::try_from(chunk_size).unwrap(),
+        open_files,
+        pack_limit: 0,
+        pack_size: 32 << 10,
+    }
 }
 
 /// Enough for 64 KiB chunks.
@@ -98,4 +106,32 @@ pub(crate) fn read_whole<D: Disk>(store: &Store<D>, id: ChunkId, size: u32) -> R
     let mut bytes = read(store, id, 0, size)?.data.to_vec();
     bytes.resize(size as usize, 0);
     Ok(bytes)
+}
+
+/// Returns bytes without zeros that differ for each `n`.
+pub(crate) fn pattern(n: u64, len: usize) -> Vec<u8> {
+    (0..len).map(|at| n.to_le_bytes()[at % 3].wrapping_add((at / 3).to_le_bytes()[0]).max(1)).collect()
+}
+
+/// Creates replica `n` with `len` bytes of its pattern.
+pub(crate) fn put<D: Disk>(store: &Store<D>, n: u64, len: usize) {
+    store.create(header(id(n))).unwrap();
+    write(store, id(n), 0, &pattern(n, len)).unwrap();
+}
+
+/// Finalizes replicas.
+pub(crate) fn close<D: Disk>(store: &Store<D>, ids: &[ChunkId]) {
+    let one = |chunk: &ChunkId| ToClose { chunk: *chunk, open_num: OpenNum(1), seq: Seq(1), note: None };
+    for closed in store.close_many(&ids.iter().map(one).collect::<Vec<_>>()) {
+        assert!(closed.unwrap().is_some());
+    }
+}
+
+/// Runs rounds of maintenance, each to its end.
+pub(crate) fn maintain<D: Disk>(store: &Store<D>, rounds: u64) {
+    static CLOCK: AtomicU64 = AtomicU64::new(1_000_000);
+    for _ in 0..rounds {
+        let now_s = CLOCK.fetch_add(1, Ordering::Relaxed);
+        assert!((0..1000).any(|_| !store.maintain(now_s).unwrap()), "maintenance does not end");
+    }
 }

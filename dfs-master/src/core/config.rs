@@ -60,6 +60,8 @@ pub struct CoreConfig {
     pub repair_delay_ms: u64,
     /// How long a chunk is written no more before it is closed.
     pub close_after_ms: u64,
+    /// Chunks that the pass over all chunks examines in one tick.
+    pub scan_slice: usize,
     /// How long a recovery that would lose acknowledged bytes waits for members that are away.
     pub lossy_wait_ms: u64,
     /// How long a tombstone waits before its replicas are deleted.
@@ -116,6 +118,8 @@ impl CoreConfig {
             promise_ms: 8_000,
             repair_delay_ms: 25_000,
             close_after_ms: 30_000,
+            // About two milliseconds.
+            scan_slice: 4096,
             // Half of the minute within which a cluster is to be of use again after a power cut.
             lossy_wait_ms: 30_000,
             gc_delay_ms: 3_600_000,

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 use dfs_proto::ids::ServerNum;
 
+use self::inventory::HeldReply;
 use self::server_events::Observed;
 use self::unknown::Unknown;
 
@@ -22,6 +23,8 @@ pub(crate) struct Control {
     /// The last state of each server that the event log reported.
     observed: BTreeMap<ServerNum, Observed>,
     unknown: Unknown,
+    /// At most one inventory reply per server, delayed until the events have drained.
+    held: BTreeMap<ServerNum, HeldReply>,
 }
 
 impl Control {

@@ -2,7 +2,13 @@
 //! re-replication, removal of a replica or finalization, and publishes cluster-wide counts. No request waits
 //! for it.
 //!
-//! Owns the pass in progress. May use `fs` and the folders below it.
+//! A pass over many chunks takes minutes, so the urgent work has two shorter passes of its own: [`open`] and [`lost`].
+//!
+//! Owns the passes in progress. May use `fs` and the folders below it.
+
+mod attendance;
+mod lost;
+mod open;
 
 use std::collections::BTreeSet;
 
@@ -10,25 +16,32 @@ use dfs_proto::admin::ServerStake;
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::{BLOCK_SIZE, Micros};
 
+use self::attendance::Attendance;
+use self::lost::Searches;
+use self::open::OpenPass;
 use crate::core::Core;
 use crate::core::balancing::rebalance::Offers;
 use crate::core::cluster::census::Counts;
 use crate::core::cluster::liveness::{Inventory, Standing};
 use crate::core::placement::{self, NoPlace};
-use crate::core::replication::recovery::MemberStanding;
 use crate::core::state::chunks::{ChunkMeta, Pointer};
 use crate::core::state::command::Command;
 
-/// Chunks looked at in one tick: about two milliseconds.
-const SLICE: usize = 4096;
 /// A pass begins so long after the last one, unless something happened.
 const REST_MS: u64 = 2_000;
 /// The same while all is well: each new file is looked at by every pass until it is closed.
 const CALM_REST_MS: u64 = 10_000;
 
-/// The walk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scan {
+    full: FullPass,
+    open: OpenPass,
+    lost: Searches,
+}
+
+/// The pass over all chunks.
+#[derive(Clone, Debug, Default)]
+struct FullPass {
     /// Where the pass under way goes on.
     cursor: Option<ChunkId>,
     next: Micros,
@@ -73,7 +86,7 @@ enum Need {
     Departure,
 }
 
-impl Scan {
+impl FullPass {
     fn stake_mut(&mut self, server: ServerNum) -> &mut ServerStake {
         let at = usize::from(server.0);
         if self.staking.len() <= at {
@@ -85,17 +98,23 @@ impl Scan {
 
 impl Core {
     pub(crate) fn scan_slice(&mut self) {
+        self.scan_full_slice();
+        self.scan_lost_slice();
+        self.scan_open_slice();
+    }
+
+    fn scan_full_slice(&mut self) {
         let now = self.now.mono;
-        if self.scan.cursor.is_none() {
-            let rests = now < self.scan.next || (now < self.scan.calm_until && self.is_well());
+        if self.scan.full.cursor.is_none() {
+            let rests = now < self.scan.full.next || (now < self.scan.full.calm_until && self.is_well());
             if rests && !self.cluster.census().is_stale() {
                 return;
             }
             self.cluster.scan_started();
             self.balancing.begin_scan_pass();
-            self.scan = Scan { cursor: Some(ChunkId(0)), next: now, ..Scan::default() };
+            self.scan.full = FullPass { cursor: Some(ChunkId(0)), next: now, ..FullPass::default() };
         }
-        let from = self.scan.cursor.unwrap_or_default();
+        let from = self.scan.full.cursor.unwrap_or_default();
         let mut needs = Vec::new();
         let mut last = None;
         let all = self.state.servers.iter().map(|server| server.num);
@@ -103,9 +122,9 @@ impl Core {
         let idle_up =
             all.filter(|server| takes_nothing(server) && self.cluster.servers().is_up(*server, now)).count();
         let takers = self.cluster.servers().up(now) - idle_up;
-        let mut scan = std::mem::take(&mut self.scan);
+        let mut scan = std::mem::take(&mut self.scan.full);
         let mut open = Vec::new();
-        for (chunk, meta) in self.state.chunks.iter_from(from).take(SLICE) {
+        for (chunk, meta) in self.state.chunks.iter_from(from).take(self.config.scan_slice) {
             last = Some(chunk);
             if self.cluster.census().passes() == 0 && meta.open {
                 open.push((meta.ino, chunk));
@@ -119,19 +138,19 @@ impl Core {
         let left_over = std::mem::take(&mut scan.left_over);
         let noted_wrong = std::mem::take(&mut scan.noted_wrong);
         self.cluster.scan_progressed(scan.counting.below_goal);
-        self.scan = scan;
+        self.scan.full = scan;
         open.into_iter().for_each(|(ino, chunk)| self.unsettle_from_before(ino, chunk));
         self.give_back(&left_over);
         self.tell_anew(&noted_wrong);
         for (chunk, meta, need) in needs {
-            self.scan.busy |= !matches!(need, Need::Close);
+            self.scan.full.busy |= !matches!(need, Need::Close);
             match need {
                 Need::Recovery => self.recover_in_background(chunk, &meta),
                 Need::Repair { urgent } => self.replication.request_repair(chunk, meta.members.len(), urgent),
                 Need::Close => {
                     let due = self.now.mono.plus_ms(self.config.close_after_ms);
                     // Of those for which there was no room a pass has to come by again.
-                    self.scan.busy |= !self.replication.schedule_finalize(chunk, due);
+                    self.scan.full.busy |= !self.replication.schedule_finalize(chunk, due);
                 }
                 Need::Learner(server) => self.adopt_learner(chunk, &meta, server),
                 Need::HandOver => self.recover_in_background(chunk, &meta),
@@ -142,7 +161,7 @@ impl Core {
             }
         }
         match last {
-            Some(last) if last.0 < u64::MAX => self.scan.cursor = Some(ChunkId(last.0 + 1)),
+            Some(last) if last.0 < u64::MAX => self.scan.full.cursor = Some(ChunkId(last.0 + 1)),
             Some(_) | None => self.end_pass(),
         }
     }
@@ -162,46 +181,19 @@ impl Core {
             && self.state.servers.iter().all(|server| stays(server.num))
     }
 
-    fn look(&self, chunk: ChunkId, meta: &ChunkMeta, takers: usize, scan: &mut Scan) -> Option<Need> {
-        let now = self.now.mono;
+    fn look(&self, chunk: ChunkId, meta: &ChunkMeta, takers: usize, scan: &mut FullPass) -> Option<Need> {
         let goal = self.state.goal_of(meta);
-        let (mut gone, mut unconfirmed, mut overdue, mut kept) = (0, false, false, false);
-        let mut serve = Vec::with_capacity(meta.members.len());
-        for (at, server) in meta.members.iter().enumerate() {
-            match self.member_standing(chunk, meta, at, server) {
-                MemberStanding::Serving(_) => serve.push(server),
-                MemberStanding::Waiting => {
-                    scan.unsettled.insert(server);
-                }
-                MemberStanding::Unconfirmed => {
-                    scan.unsettled.insert(server);
-                    unconfirmed = true;
-                }
-                MemberStanding::Gone => {
-                    gone += 1;
-                    let live = self.cluster.servers().get(server);
-                    // One that is to be emptied is not expected back.
-                    let late = self.state.servers.is_draining(server)
-                        || live.is_none_or(|live| now.ms_since(live.heard) >= self.config.repair_delay_ms);
-                    if self.is_maintained(server) {
-                        kept |= late;
-                    } else {
-                        overdue |= late;
-                    }
-                }
-            }
-        }
-        // What a server in maintenance has is waited for, as long as enough is elsewhere.
-        overdue |= kept && meta.members.len() - gone < self.state.min_write(meta);
+        let Attendance { serving, unsettled, gone, needs_recovery } = self.attendance(chunk, meta);
+        scan.unsettled.extend(unsettled.iter());
         let bytes = self.chunk_bytes(meta);
-        self.note_stakes(meta, bytes, &serve, scan);
+        self.note_stakes(meta, bytes, serving.as_slice(), scan);
         self.count_chunk(chunk, meta, bytes, &mut scan.counting);
         self.note_space(chunk, meta, bytes, &mut scan.offers);
-        let serving = serve.len();
+        let serving = serving.len();
         scan.counting.below_goal += u64::from(meta.members.len() - gone < goal);
         scan.counting.unavailable += u64::from(serving == 0);
         self.look_at_goal(chunk, meta, scan);
-        if !meta.is_active() || unconfirmed || overdue {
+        if needs_recovery {
             return Some(Need::Recovery);
         }
         if let Some(learner) = meta.learners.first() {
@@ -237,7 +229,7 @@ impl Core {
     }
 
     /// What a goal that was changed leaves to be done, and what other changes left.
-    fn look_at_goal(&self, chunk: ChunkId, meta: &ChunkMeta, scan: &mut Scan) {
+    fn look_at_goal(&self, chunk: ChunkId, meta: &ChunkMeta, scan: &mut FullPass) {
         if self.has_old_note(meta) {
             scan.noted_wrong.push(chunk);
         }
@@ -271,7 +263,7 @@ impl Core {
     }
 
     /// Records how much depends on each of the chunk's members.
-    fn note_stakes(&self, meta: &ChunkMeta, bytes: u64, serve: &[ServerNum], scan: &mut Scan) {
+    fn note_stakes(&self, meta: &ChunkMeta, bytes: u64, serve: &[ServerNum], scan: &mut FullPass) {
         for server in meta.members.iter() {
             // What is away itself is no help.
             let others =
@@ -297,18 +289,18 @@ impl Core {
 
     fn end_pass(&mut self) {
         let now = self.now.mono;
-        let unsettled = std::mem::take(&mut self.scan.unsettled);
-        let began = self.scan.next;
-        self.cluster.scan_finished(self.scan.counting, std::mem::take(&mut self.scan.staking));
+        let unsettled = std::mem::take(&mut self.scan.full.unsettled);
+        let began = self.scan.full.next;
+        self.cluster.scan_finished(self.scan.full.counting, std::mem::take(&mut self.scan.full.staking));
         self.observe_repair_end(began);
-        let offers = std::mem::take(&mut self.scan.offers);
+        let offers = std::mem::take(&mut self.scan.full.offers);
         self.balance(&offers);
-        self.scan.cursor = None;
+        self.scan.full.cursor = None;
         // A pass over many chunks takes a while, and then rests in proportion.
-        self.scan.next = now.plus_ms(REST_MS.max(2 * now.ms_since(began)));
-        if !self.scan.busy && unsettled.is_empty() {
+        self.scan.full.next = now.plus_ms(REST_MS.max(2 * now.ms_since(began)));
+        if !self.scan.full.busy && unsettled.is_empty() {
             // What is to be closed after a second is not to wait for ten.
-            self.scan.calm_until = now.plus_ms(CALM_REST_MS.min(self.config.close_after_ms / 3));
+            self.scan.full.calm_until = now.plus_ms(CALM_REST_MS.min(self.config.close_after_ms / 3));
         }
         if self.cluster.census().is_stale() {
             // Something changed behind the pass's back: the next one decides.

@@ -20,8 +20,8 @@ use dfs_proto::ids::{
     ChunkId, ClusterId, Handle, Ino, KeyId, LogIndex, OsBootId, RequestId, ServerNum, SessionId, Term,
 };
 use dfs_proto::meta::{
-    Access, Attr, Callback, CalledBack, ChunkPlace, Commit, Create, Created, Creds, KeepAlive, MapWrite,
-    Open, OpenClaim, OpenSession, Opened, ResumeSession, SessionOpened, Setattr,
+    Access, Attr, Callback, CalledBack, ChunkPlace, CloseSession, Commit, Create, Created, Creds, KeepAlive,
+    MapWrite, Open, OpenClaim, OpenSession, Opened, ResumeSession, SessionOpened, Setattr,
 };
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
@@ -473,6 +473,27 @@ impl Cluster {
         let place = created.opened.first.expect("servers are up");
         self.write(&place, 1, 11);
         (created.opened.attr, place)
+    }
+
+    /// Creates files of one committed chunk each, in a session that then ends. Returns the chunks.
+    pub(crate) fn idle_files(&mut self, prefix: &str, count: usize) -> Vec<ChunkId> {
+        let client = self.client();
+        let mut file = |number: usize| {
+            let (attr, place) = self.written_file(client, &format!("{prefix}{number}"));
+            self.commit_synced(client, &attr, &place, 100);
+            place.chunk()
+        };
+        let chunks = (0..count).map(&mut file).collect();
+        self.ask(client.conn, &CloseSession { settled: true }).unwrap();
+        self.clients.pop();
+        chunks
+    }
+
+    /// Calls [`Cluster::idle_files`] and waits until the chunks are finalized.
+    pub(crate) fn finalized_files(&mut self, prefix: &str, count: usize) -> Vec<ChunkId> {
+        let chunks = self.idle_files(prefix, count);
+        self.until(60_000, |cluster| chunks.iter().all(|chunk| !cluster.meta(*chunk).open));
+        chunks
     }
 
     /// A write reaches every member of the place.

@@ -9,8 +9,9 @@ use dfs_proto::chunk::Member;
 use dfs_proto::control::{
     AddLearner, Applied, Apply, ChunkHeat, CloneChunk, Close, CloseAnswer, CloseChunk, Closed, CopyReport,
     Delete, Deleted, DiskReport, Examine, Examined, Fence, FenceAnswer, Fenced, HeldReplica, HeldState,
-    Holdings, Look, Reconcile, Reconciled, Register, ReplicaClass, ReplicaInfo, ReplicaState, ScrubReport,
-    ServerEvent, ServerLoad, Settle, StartScrub, Withdraw, WithdrawChunk, Withdrawn, Zero,
+    Holdings, Look, Reconcile, Reconciled, Register, ReplicaClass, ReplicaInfo, ReplicaState, ReportReplicas,
+    ReportedReplicas, ScrubReport, ServerEvent, ServerLoad, Settle, StartScrub, Withdraw, WithdrawChunk,
+    Withdrawn, Zero,
 };
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ConfigNum, DiskId, Generation, Ino, LogIndex, OpenNum, OsBootId, Seq,
@@ -311,10 +312,13 @@ impl FakeServer {
                 self.scrubs_asked += 1;
                 encode(&Done {})
             }
-            Op::Look => {
-                let look: Look = decode(body);
-                encode(&self.look(look.from))
+            Op::ReportReplicas => {
+                let ReportReplicas { chunks, .. } = decode(body);
+                let mut replicas = self.inventory();
+                replicas.retain(|replica| chunks.contains(&replica.chunk));
+                encode(&ReportedReplicas { replicas })
             }
+            Op::Look => encode(&self.look(decode::<Look>(body).from)),
             Op::Examine => {
                 let examine: Examine = decode(body);
                 encode(&self.examine(examine.chunk))

@@ -17,6 +17,7 @@ mod admin {
 }
 
 mod control {
+    mod inventory;
     mod maintenance;
     mod routine;
     mod servers;
@@ -50,6 +51,7 @@ mod replication {
     mod close;
     mod garbage;
     mod leave;
+    mod many_chunks;
     mod old_images;
     mod read_only;
     mod reclaim;

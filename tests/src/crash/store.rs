@@ -55,6 +55,8 @@ pub enum StoreStep {
         chunk: ChunkId,
     },
     SyncAll,
+    /// Seals and compacts packs, which must change no replica.
+    Maintain,
     Fence {
         chunk: ChunkId,
         version: ChunkVersion,
@@ -72,7 +74,12 @@ pub enum StoreStep {
 
 fn config() -> anyhow::Result<StoreConfig> {
     // Fewer than the chunks: files are closed and opened again.
-    Ok(StoreConfig { chunk_size: ChunkSize::try_from(SIZE)?, open_files: 3 })
+    Ok(StoreConfig {
+        chunk_size: ChunkSize::try_from(SIZE)?,
+        open_files: 3,
+        pack_limit: SIZE / 2,
+        pack_size: 64 << 10,
+    })
 }
 
 /// An empty disk.
@@ -110,7 +117,9 @@ impl Work<'_> {
     fn write(&mut self, chunk: ChunkId) -> anyhow::Result<()> {
         let make = !self.chunks.contains_key(&chunk);
         self.chunks.entry(chunk).or_insert((1, 0));
-        let at = u32::try_from(self.rng.below(u64::from(SIZE)))?;
+        // Odd chunks stay within the pack limit.
+        let span = if chunk.0 % 2 == 1 { SIZE / 8 } else { SIZE };
+        let at = u32::try_from(self.rng.below(u64::from(span)))?;
         let offset = if self.rng.coin() { at / 4096 * 4096 } else { at };
         let len = (1 + u32::try_from(self.rng.below(5 * 4096))?).min(SIZE - offset);
         let fill = self.rng.bits();
@@ -192,7 +201,7 @@ impl Work<'_> {
             }
             11 => self.sync_all(),
             12 if round.is_multiple_of(5) => self.restart(),
-            _ => Ok(()),
+            _ => self.step(StoreStep::Maintain, |store| store.maintain(round).map(drop)),
         }
     }
 }
@@ -206,7 +215,7 @@ fn write(store: &Store<RealDisk>, chunk: ChunkId, offset: u32, bytes: &[u8]) -> 
     store.write(chunk, &Write { ranges: &[Range { offset, len }], data: bytes, crcs: &crcs })
 }
 
-/// `rounds` of writes, syncs, truncations, fences and restarts.
+/// `rounds` of writes, syncs, truncations, fences, compactions and restarts.
 ///
 /// # Errors
 /// The failing call's.

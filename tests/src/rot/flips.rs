@@ -141,10 +141,14 @@ impl Round {
             check(bodies(cluster, held) == *sound, format!("chunk {:x} is not as it was", held.chunk));
         }
         self.read_anew(&mut check)?;
-        report.data += flipped.data;
+        let packed = super::packs::flip_small_files(cluster, rng).unwrap_or_else(|error| {
+            check(false, format!("packed replicas: {error:#}"));
+            0
+        });
+        report.data += flipped.data + packed;
         report.tables += flipped.tables;
-        report.headers += flipped.headers;
-        report.mended += mended;
+        report.headers += flipped.headers + packed;
+        report.mended += mended + packed;
         report.rewritten += rewritten;
         report.refused += gone;
         Ok(())

@@ -156,6 +156,9 @@ pub struct Fabric {
     /// Servers say that they have disks of so many bytes, and twice as many every other one: what files have there is a
     /// good part of it, and replicas move.
     pub disks_of: Option<u64>,
+    /// Counters for the run's [`Outcome`](super::Outcome), which outlive the servers' processes.
+    pub unpackings: u64,
+    pub beats_during_inventory: u64,
     /// An invariant that a node was seen to break, and how: the world ends the run.
     pub broken: Option<(&'static str, String)>,
 }
@@ -178,6 +181,8 @@ impl Fabric {
             reported_tail_loss: false,
             heat: false,
             disks_of: None,
+            unpackings: 0,
+            beats_during_inventory: 0,
             broken: None,
         }
     }

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
+use dfs_chunkserver::core::RECENT_MAX;
 use dfs_disk::sim::Rng;
+use dfs_proto::control::PACED_INVENTORY_PART;
 use dfs_proto::units::{BLOCK_SIZE, CHUNK_SIZE_MAX, CHUNK_SIZE_MIN, ChunkSize, IO_MAX};
 
 use crate::model::stamp::SECTOR;
@@ -28,6 +30,15 @@ pub struct Geometry {
     pub keepalive: Duration,
     /// The timeout of a `soft` mount.
     pub soft_timeout: Duration,
+    /// Replicas in one part of an inventory.
+    pub inventory_part: usize,
+    /// Recently changed replicas that a server leaves unpacked until its next heartbeat.
+    pub recent_replicas: usize,
+    /// Chunks that the master's scan examines in one tick.
+    pub scan_slice: usize,
+    /// The largest chunk that a store packs, and the size of its packs.
+    pub pack_limit: u32,
+    pub pack_size: u32,
 }
 
 fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
@@ -58,6 +69,11 @@ impl Geometry {
             chunk_deadline: Duration::from_millis(1_000 + rng.below(1_000)),
             keepalive: Duration::from_millis(1_200 + rng.below(800)),
             soft_timeout: Duration::from_millis(2_000 + rng.below(2_000)),
+            inventory_part: pick(rng, &[1, 2, 5, PACED_INVENTORY_PART]),
+            recent_replicas: pick(rng, &[0, 0, 2, RECENT_MAX]),
+            scan_slice: pick(rng, &[1, 4, 4096, 4096]),
+            pack_limit: pick(rng, &[0, 4 << 10, 16 << 10, 64 << 10]),
+            pack_size: pick(rng, &[32 << 10, 256 << 10]),
         }
     }
 

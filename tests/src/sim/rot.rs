@@ -8,12 +8,10 @@ use dfs_proto::ids::ChunkId;
 use super::fabric::Node;
 use super::world::World;
 
-const HEADERS: [u64; 2] = [0, 4096];
 const TABLE_AT: u64 = 8192;
 const TABLE_SECTOR: u64 = 512;
 /// Bytes of data whose checksums fill one table sector.
 const TABLE_SECTOR_SPAN: u64 = 126 * 4096;
-const DATA_AT: u64 = 128 << 10;
 
 /// Flips bits of a file's chunks.
 pub(super) fn flip(world: &mut World, report: &FileReport) {
@@ -33,14 +31,21 @@ fn flip_one(world: &mut World, chunk: &ChunkReport) {
     if extent == 0 {
         return;
     }
+    let Some(stored) = server.store().and_then(|store| store.stored(chunk.chunk).ok()) else { return };
     let rng = &mut world.fabric.rng;
-    let at = match rng.below(4) {
-        0 => HEADERS[usize::from(rng.coin())] + rng.below(TABLE_SECTOR),
-        1 => TABLE_AT + rng.below(TABLE_SECTOR * u64::from(extent).div_ceil(TABLE_SECTOR_SPAN)),
-        _ => DATA_AT + rng.below(u64::from(extent)),
+    let data_len = (stored.data.end - stored.data.start).min(extent.into());
+    let (path, at) = match rng.below(4) {
+        1 if !stored.packed => {
+            let table_len = TABLE_SECTOR * u64::from(extent).div_ceil(TABLE_SECTOR_SPAN);
+            (stored.head_file, TABLE_AT + rng.below(table_len))
+        }
+        2 | 3 if data_len > 0 => (stored.data_file, stored.data.start + rng.below(data_len)),
+        _ => {
+            let head = &stored.heads[usize::from(rng.coin())];
+            (stored.head_file, head.start + rng.below(head.end - head.start))
+        }
     };
     let bit = u32::try_from(rng.below(8)).unwrap_or(0);
-    let path = format!("chunks/{:02x}/{}.chunk", chunk.chunk.0 & 0xff, chunk.chunk);
     let flipped = world.servers[usize::from(num)].disk().flip_bit(&path, at, bit);
     world.note([70, chunk.chunk.0, at], || {
         format!("server {num}: bit {bit} at {at} of {path} flips: {flipped}")

@@ -30,9 +30,10 @@ use dfs_proto::ids::{
 use dfs_proto::request::{Op, Request};
 use dfs_proto::security::Trust;
 use dfs_proto::status::Status;
-use dfs_proto::units::{ChunkSize, Micros};
+use dfs_proto::units::Micros;
 
 use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Happening, Links, Node, Who};
+use super::geometry::Geometry;
 use super::world::DISK_BYTES;
 use master_link::MasterLink;
 use oracle::Oracle;
@@ -41,13 +42,15 @@ use oracle::Oracle;
 const PEER_DEADLINE_US: u64 = 2_000_000;
 /// That of a learner which fetches from members.
 const PULL_DEADLINE_US: u64 = 8_000_000;
+/// The simulated time that a store takes for a second.
+const MAINTENANCE_ROUND_US: u64 = 200_000;
 
 /// What never changes about a server.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
     pub num: u16,
     pub cluster: ClusterId,
-    pub chunk_size: ChunkSize,
+    pub geometry: Geometry,
 }
 
 /// A chunk server across its restarts.
@@ -104,7 +107,9 @@ enum Todo {
     Wake,
     Heartbeat,
     Redial,
-    Inventory,
+    Maintain,
+    /// The next part for this registration.
+    Inventory(u64),
 }
 
 #[derive(Debug)]
@@ -251,7 +256,8 @@ impl Server {
             false => fabric.new_clock(),
         };
         let expect = Expect { cluster: self.setup.cluster, server: Some(self.id), os_boot: self.os_boot };
-        let config = StoreConfig { chunk_size: self.setup.chunk_size, ..StoreConfig::default() };
+        let Geometry { chunk_size, pack_limit, pack_size, .. } = self.setup.geometry;
+        let config = StoreConfig { chunk_size, pack_limit, pack_size, ..StoreConfig::default() };
         let (store, opened) = Store::open(self.disk.reopen(), expect, config)
             .map_err(|error| format!("{}: {error}", self.num()))?;
         fabric.start(self.node, clock);
@@ -263,7 +269,8 @@ impl Server {
         let space = store.space().map_err(|error| error.to_string())?;
         let scrub = exec::scrub_mark(&store, fabric.now_us() / 1_000_000);
         let disks = vec![DiskSetup { id: disk_id, free_bytes: space.free, scrub }];
-        let core = Core::new(identity, disks, &exec::found(&opened, DiskIx(0), self.os_boot));
+        let mut core = Core::new(identity, disks, exec::found(&opened, DiskIx(0), self.os_boot));
+        core.set_recent_max(self.setup.geometry.recent_replicas);
         let who = Who {
             node: self.node,
             role: Role::ChunkServer,
@@ -284,7 +291,7 @@ impl Server {
             server: self.id,
             cluster: self.setup.cluster,
             boot,
-            master: MasterLink::default(),
+            master: MasterLink::new(self.setup.geometry.inventory_part),
             trust: Trust::default(),
             peers: Links::default(),
             peer_calls: BTreeMap::new(),
@@ -299,6 +306,7 @@ impl Server {
         if let Some(running) = &mut self.running {
             running.look_at_disk(fabric);
             running.measure(fabric);
+            running.maintain(fabric);
             running.dial_master(fabric);
         }
         Ok(())
@@ -360,7 +368,9 @@ impl Running {
     fn step(&mut self, fabric: &mut Fabric, input: Input) {
         let now = self.now(fabric);
         let mut effects = Vec::new();
+        let unpackings = self.core.unpackings();
         self.core.step(now, input, &mut effects);
+        fabric.unpackings += self.core.unpackings() - unpackings;
         for effect in effects {
             self.perform(fabric, effect);
         }
@@ -388,8 +398,19 @@ impl Running {
         }
     }
 
+    /// Runs a step of the store's background work. Its clock runs fast, so that packs age and compact within a run.
+    fn maintain(&mut self, fabric: &mut Fabric) {
+        // As in the real server, a failed step is retried.
+        let has_more = self.store.maintain(fabric.now_us() / MAINTENANCE_ROUND_US).unwrap_or(false);
+        self.look_at_disk(fabric);
+        let delay = fabric.between(1_000, if has_more { 20_000 } else { 2 * MAINTENANCE_ROUND_US });
+        self.later(fabric, delay, Todo::Maintain);
+    }
+
     fn due(&mut self, fabric: &mut Fabric, todo: Todo) {
-        if matches!(todo, Todo::Disk(_) | Todo::Read(..)) && fabric.now_us() < self.hangs_until {
+        if matches!(todo, Todo::Disk(_) | Todo::Read(..) | Todo::Maintain)
+            && fabric.now_us() < self.hangs_until
+        {
             // Short steps: it may end before its time.
             let delay = fabric.between(1_000, 100_000);
             return self.later(fabric, delay, todo);
@@ -417,7 +438,8 @@ impl Running {
                 self.step(fabric, Input::Tick);
             }
             Todo::Heartbeat => self.heartbeat(fabric),
-            Todo::Inventory => self.send_inventory_part(fabric),
+            Todo::Inventory(registration) => self.send_inventory_part(fabric, registration),
+            Todo::Maintain => self.maintain(fabric),
             Todo::Redial => self.dial_master(fabric),
         }
     }

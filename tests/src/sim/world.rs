@@ -196,6 +196,7 @@ fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
     CoreConfig {
         chunk_size: shape.geometry.chunk_size,
         inflight_max: shape.geometry.inflight_max,
+        scan_slice: shape.geometry.scan_slice,
         goal: shape.goal,
         // A third of the defaults, so that a run has three times as many of everything that ends.
         server_lease_ms: 2_000,
@@ -224,7 +225,6 @@ impl World {
         fabric.disks_of = shape.small_disks.then_some(16 * u64::from(shape.geometry.chunk_size.bytes()));
         let config = core_config(&mut fabric, shape);
         let cluster = config.cluster;
-        let chunk_size = config.chunk_size;
         let mut violations = Vec::new();
         let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
         let first =
@@ -232,7 +232,7 @@ impl World {
         let mut servers = Vec::new();
         for num in 0..shape.servers {
             let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
-            let setup = Setup { num, cluster, chunk_size };
+            let setup = Setup { num, cluster, geometry: shape.geometry };
             match Server::init(setup, disk, &mut fabric) {
                 Ok(server) => servers.push(server),
                 Err(why) => violations.push(Violation::new("start", None, why)),
@@ -656,6 +656,8 @@ impl World {
             copies_met: self.copies.met,
             parallel_copies: self.copies.parallel,
             calls_after_reopen: self.calls_after_reopen,
+            unpackings: self.fabric.unpackings,
+            beats_during_inventory: self.fabric.beats_during_inventory,
             failovers: self.masters.failovers,
             revoked_calls: self.revocations.late_calls,
             judged: self.protection.judged,

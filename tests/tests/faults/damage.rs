@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use dfs_tests::cluster::{Cluster, binaries, sh};
 use dfs_tests::real::clock;
+use dfs_tests::rot::{self, packs::packed_on};
 use serde_json::Value;
 
 const CHUNK: usize = 65_536;
@@ -219,13 +220,9 @@ fn a_rotten_block_of_the_only_replica_costs_that_block() {
     let chunk = chunk_name(&info, 1);
     let holder = members(&cluster, &path)[1][0].clone();
     cluster.dev("stop", &["mount"]);
-    let file =
-        fs::OpenOptions::new().read(true).write(true).open(replica(&cluster, &holder, &chunk)).unwrap();
-    for block in [5_u64, 6, 9] {
-        let at = 131_072 + block * BLOCK as u64 + 17;
-        let mut byte = [0];
-        file.read_exact_at(&mut byte, at).unwrap();
-        file.write_all_at(&[byte[0] ^ 4], at).unwrap();
+    let packed = &packed_on(&cluster, &holder)[&u64::from_str_radix(&chunk, 16).unwrap()];
+    for block in [5, 6, 9] {
+        rot::flip(&packed.data_file, packed.data_at + block * rot::BLOCK + 17, 2).unwrap();
     }
     cluster.dev("start", &["mount"]);
     read_at(&path, CHUNK + 5 * BLOCK, BLOCK).unwrap_err();
@@ -269,10 +266,11 @@ fn fsck_sums_up_chunks_below_their_goal() {
 
 #[test]
 fn fsck_finds_a_file_that_somebody_removed_and_changes_nothing() {
-    let cluster = Cluster::up(&["--chunk-size", "65536"]);
+    // Too large for packs.
+    let cluster = Cluster::up(&["--chunk-size", "131072"]);
     let path = cluster.path("file");
     sh(&cluster.mount(), "mkdir -p a/b && ln -s a/b link && touch a/one && ln a/one a/two");
-    write(&path, &bytes(5 * CHUNK));
+    write(&path, &bytes(10 * CHUNK));
     let (code, text) = dfs(&cluster, &["fsck", "--verbose"], "");
     assert!(code == 0 && text.contains("clean: ") && text.contains("10 replicas"), "{code}: {text}");
     let info = cluster.json(&["file", "info", &path.display().to_string()]);

@@ -14,3 +14,4 @@ mod read_only;
 mod remount;
 mod scrub;
 mod sim;
+mod small_files;

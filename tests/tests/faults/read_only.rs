@@ -228,11 +228,11 @@ fn goes_elsewhere(fault: Fault, writers: usize) {
     let rig = on_faulty(cluster, &["cs1"], "disk2");
     let cluster = &rig.cluster;
     until_closed(cluster);
-    let chunks = cluster.local("cluster/cs1/under/chunks");
+    let packed = dfs_tests::rot::packs::packed(&cluster.local("cluster/cs1/under"));
     let on_it = |name: &String| {
         let info = cluster.json(&["file", "info", &cluster.path(name).display().to_string()]);
         let id = info["chunks"][0]["chunk"].as_str().unwrap();
-        chunks.join(&id[14..]).join(format!("{id}.chunk")).exists()
+        packed.contains_key(&u64::from_str_radix(id, 16).unwrap())
     };
     let stranded: Vec<&String> = names.iter().filter(|name| on_it(name)).collect();
     let holds = |name: &String| cluster.holders(&cluster.path(name)).contains(&"cs1".to_owned());

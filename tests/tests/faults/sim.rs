@@ -19,12 +19,15 @@ fn a_seed_is_one_run() {
 fn seeds_keep_every_promise() {
     let (mut calls_after_reopen, mut parallel_copies, mut failovers, mut revoked_calls) = (0, 0, 0, 0);
     let mut judged = Judged::default();
+    let (mut unpackings, mut beats_during_inventory) = (0, 0);
     for seed in 1..=SEEDS {
         let outcome = sim::run(seed, &Options::default());
         let replay = format!("cargo run --release -p dfs-tests --bin simulate -- --seed {seed}");
         assert!(outcome.violations.is_empty(), "{replay}\n{:#?}", outcome.violations);
         calls_after_reopen += outcome.calls_after_reopen;
         judged += outcome.judged;
+        unpackings += outcome.unpackings;
+        beats_during_inventory += outcome.beats_during_inventory;
         failovers += outcome.failovers;
         revoked_calls += outcome.revoked_calls;
         parallel_copies += outcome.parallel_copies;
@@ -34,6 +37,8 @@ fn seeds_keep_every_promise() {
         judged.snapshots > 0 && judged.clones > 0 && judged.restores > 0,
         "an oracle was idle: {judged:?}"
     );
+    assert!(unpackings > 0, "no seed changed a packed replica");
+    assert!(beats_during_inventory > 0, "no seed had a heartbeat during an inventory");
     assert!(failovers > 0, "no seed changed its leader");
     assert!(revoked_calls > 0, "no seed had a request from a revoked client");
     assert!(parallel_copies > 0, "no seed had several learners of one chunk");

@@ -8,6 +8,7 @@ mod chunks;
 mod frames;
 mod log;
 mod metadata;
+mod packs;
 mod sample;
 mod tokens;
 pub(crate) mod memory;
@@ -43,6 +44,7 @@ pub(crate) const TARGETS: &[Target] = &[
     },
     Target { name: "state", run: checkpoints::run_state, seeds: checkpoints::state_seeds, test_runs: 2_000 },
     Target { name: "chunks", run: chunks::run, seeds: chunks::seeds, test_runs: 200 },
+    Target { name: "packs", run: packs::run, seeds: packs::seeds, test_runs: 200 },
 ];
 
 /// The bit of an input's first byte that leaves its checksums as they are.

@@ -6,6 +6,7 @@ mod drain;
 mod goals;
 mod load;
 mod maintenance;
+mod many_replicas;
 mod masters;
 mod rebalance;
 mod routine;

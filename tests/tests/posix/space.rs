@@ -9,6 +9,7 @@ use std::path::Path;
 
 use dfs_tests::admin::get;
 use dfs_tests::cluster::{Cluster, sh};
+use dfs_tests::rot::packs::packed_on;
 use rustix::fs::{FallocateFlags, SeekFrom, copy_file_range, fallocate, seek};
 use rustix::process::Signal;
 
@@ -30,13 +31,15 @@ fn file(path: &Path) -> File {
     fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).unwrap()
 }
 
-/// What the servers' disks hold in chunk files, in bytes.
+/// What the servers' disks hold in chunk files and packed replicas, in bytes.
 fn on_disks(cluster: &Cluster) -> u64 {
     let text = sh(
         &cluster.local("cluster"),
         "find cs*/ -name '*.chunk' -printf '%b\\n' | awk '{ sum += $1 } END { print sum + 0 }'",
     );
-    text.trim().parse::<u64>().unwrap() * 512
+    let packed =
+        ["cs1", "cs2", "cs3"].into_iter().flat_map(|server| packed_on(cluster, server).into_values());
+    text.trim().parse::<u64>().unwrap() * 512 + packed.map(|replica| replica.data_len).sum::<u64>()
 }
 
 /// Where lseek(2) finds data: from, to.
@@ -85,7 +88,8 @@ fn lseek_finds_data_and_holes_where_a_local_filesystem_does() {
 
 #[test]
 fn a_hole_reads_as_zeros_gives_its_space_back_and_stays() {
-    let cluster = Cluster::up(&SMALL_CHUNKS);
+    // Too large for packs, which give space back only when they are compacted.
+    let cluster = Cluster::up(&["--chunk-size", "131072"]);
     let path = cluster.path("file");
     let open = file(&path);
     let mut model = noise(4 << 20, 1);
@@ -130,7 +134,8 @@ fn a_hole_reads_as_zeros_gives_its_space_back_and_stays() {
 /// Replicas on the servers' disks, but for those in the trash.
 fn chunk_files(cluster: &Cluster) -> u64 {
     let text = sh(&cluster.local("cluster"), "find cs*/ -name '*.chunk' -not -path '*/trash/*' | wc -l");
-    text.trim().parse().unwrap()
+    let packed = ["cs1", "cs2", "cs3"].map(|server| packed_on(cluster, server).len() as u64);
+    text.trim().parse::<u64>().unwrap() + packed.iter().sum::<u64>()
 }
 
 fn blocks(path: &Path) -> u64 {

@@ -82,7 +82,7 @@ impl Core {
         self.node.obey_while_serving(now, body.term)?;
         let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&body.chunk).ok_or(Status::NoChunk)?;
-        check_standing(replica, body.version)?;
+        check_standing(&replica, body.version)?;
         if !replica.is_primary(me.server) {
             return Err(Status::Redirect);
         }
@@ -193,7 +193,7 @@ impl Core {
         let learner = fill.learner();
         let Some(replica) = self.replicas.get(&chunk) else { return };
         for record in records {
-            let meta = ForwardMeta { create: vec![learner], ..opening(replica, Some(record)) };
+            let meta = ForwardMeta { create: vec![learner], ..opening(&replica, Some(record)) };
             self.work.forward(learner, PeerWork::Fill(id), meta, Bytes::new(), out);
         }
         self.work.disk(replica.disk, DiskWork::FillDigest(id), DiskOp::Digest { chunk }, out);
@@ -224,7 +224,7 @@ impl Core {
     fn report_learner(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let Some(learner) = replica.reported_learner() else { return };
-        out.push(Effect::LearnerReady(ready(replica, learner, true)));
+        out.push(Effect::LearnerReady(ready(&replica, learner, true)));
         self.remind_later(now, chunk);
     }
 
@@ -289,7 +289,7 @@ impl Core {
     fn end_fill(&mut self, now: Micros, id: FillId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&id.chunk) else { return };
         let Some(fill) = replica.fill(id) else { return };
-        out.push(Effect::LearnerReady(ready(replica, fill.learner(), false)));
+        out.push(Effect::LearnerReady(ready(&replica, fill.learner(), false)));
         self.drop_fill(now, id, out);
     }
 

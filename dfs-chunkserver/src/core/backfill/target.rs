@@ -28,6 +28,7 @@ impl Core {
             return refuse(call, Status::WrongChunkVersion, out);
         }
         let there = self.replicas.get(&chunk);
+        let there = there.as_deref();
         if meta.op.0 != 0 {
             let fits =
                 there.is_some_and(|old| old.standing == Standing::Learner && old.version == meta.version);
@@ -69,7 +70,7 @@ impl Core {
     fn start_learner(&mut self, call: CallToken, meta: &ForwardMeta, disk: DiskIx, out: &mut Vec<Effect>) {
         let chunk = meta.chunk;
         let old = self.replicas.get(&chunk).filter(|old| old.made);
-        let keep = old.is_some_and(|old| old.disk == disk && may_start_from(old));
+        let keep = old.is_some_and(|old| old.disk == disk && may_start_from(&old));
 
         self.replicas.step_down(chunk, Status::WrongChunkVersion, out);
         self.faults.replica_replaced(chunk);

@@ -13,6 +13,7 @@ use crate::core::Core;
 use crate::core::heat::Access;
 use crate::core::io::{CallToken, DiskFault, DiskIx, Effect};
 use crate::core::replica::blocks::Blocks;
+use crate::core::replica::map::ReplicaRef;
 use crate::core::replica::primary_state::PARKED_MAX;
 use crate::core::replica::{Replica, check_standing};
 
@@ -125,9 +126,9 @@ impl Core {
         if cap.rights.read { Ok(stamp) } else { Err(Status::BadCapability) }
     }
 
-    fn readable(&self, cap: &Capability) -> Result<&Replica, Status> {
+    fn readable(&self, cap: &Capability) -> Result<ReplicaRef<'_>, Status> {
         let replica = self.replicas.get(&cap.chunk).ok_or_else(|| self.why_missing(cap))?;
-        check_standing(replica, cap.version)?;
+        check_standing(&replica, cap.version)?;
         // The reader has the size of before a truncation, behind which somebody may be writing. The epochs of another file
         // that has the chunk say nothing, and nobody writes it then.
         let of_file = (cap.ino, cap.index) == (replica.ino, replica.index);
@@ -167,7 +168,7 @@ impl Core {
         let Some(replica) = self.replicas.get(&ticket.chunk) else {
             return ReadEnd::Refused(Status::NoChunk);
         };
-        if let Err(status) = check_standing(replica, ticket.version) {
+        if let Err(status) = check_standing(&replica, ticket.version) {
             return ReadEnd::Refused(status);
         }
         if replica.begun.since(ticket.begun, &ticket.blocks) && !planted!(OvertakenRead) {

@@ -112,7 +112,7 @@ impl Core {
         self.node.check_capability(now, cap)?;
         let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&cap.chunk).ok_or_else(|| self.why_missing(cap))?;
-        check_standing(replica, cap.version)?;
+        check_standing(&replica, cap.version)?;
         if !replica.is_primary(me.server) {
             return Err(Status::Redirect);
         }

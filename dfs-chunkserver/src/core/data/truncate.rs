@@ -53,7 +53,7 @@ impl Core {
         self.node.obey_while_serving(now, body.term)?;
         let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&body.chunk).ok_or(Status::NoChunk)?;
-        check_standing(replica, body.version)?;
+        check_standing(&replica, body.version)?;
         if !replica.is_primary(me.server) {
             return Err(Status::Redirect);
         }

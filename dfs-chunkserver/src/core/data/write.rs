@@ -134,7 +134,7 @@ impl Core {
             self.make_new(cap, &meta.create, meta.note.as_ref())?;
         }
         let replica = self.replicas.get(&cap.chunk).ok_or(Status::NoChunk)?;
-        check_standing(replica, cap.version)?;
+        check_standing(&replica, cap.version)?;
         if !replica.is_primary(me.server) {
             return Err(Status::Redirect);
         }
@@ -142,7 +142,7 @@ impl Core {
             // A write must reach the members of the newest config.
             return Err(Status::Recovering);
         }
-        check_epoch(replica, cap)?;
+        check_epoch(&replica, cap)?;
         self.check_writable(cap.chunk)
     }
 
@@ -238,7 +238,7 @@ impl Core {
     /// Whether the chunk still takes the write, and another number.
     fn check_room(&self, cap: &Capability) -> Result<(), Status> {
         let replica = self.replicas.get(&cap.chunk).ok_or(Status::NoChunk)?;
-        check_epoch(replica, cap)?;
+        check_epoch(&replica, cap)?;
         self.check_writable(cap.chunk)?;
         let lead = replica.lead.as_ref().ok_or(Status::NotServing)?;
         let span = lead.flights.first_key_value().map_or(0, |(first, _)| lead.last.0 - first.0);

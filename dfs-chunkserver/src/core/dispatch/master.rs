@@ -54,6 +54,7 @@ impl Core {
         if self.node.raise_durable_index(body.durable) {
             self.timers.add(now.plus_ms(HIGH_WATER_MS), Timer::HighWater);
         }
+        self.replicas.pack_idle();
         self.forget_what_is_over(now);
     }
 

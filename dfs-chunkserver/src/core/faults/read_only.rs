@@ -19,7 +19,7 @@ const TELL_EVERY_MS: u64 = 1_000;
 /// Replicas that nobody writes to, told at once and looked at for it, and how long it takes until the first is told again:
 /// what it is told is gone with its process, and nobody answers.
 const STRANDED_BATCH: usize = 512;
-const STRANDED_LOOK: usize = 65_536;
+const STRANDED_LOOK: usize = 8_192;
 const STRANDED_AGAIN_MS: u64 = 30_000;
 
 impl Core {
@@ -35,9 +35,9 @@ impl Core {
     pub(crate) fn tell_stranded(&mut self, now: Micros, out: &mut Vec<Effect>) {
         let looked: Vec<(ChunkId, DiskIx)> = self
             .replicas
-            .range(self.faults.stranded_cursor..)
+            .ascending(self.faults.stranded_cursor)
             .take(STRANDED_LOOK)
-            .map(|(&chunk, replica)| (chunk, replica.disk))
+            .map(|replica| (replica.chunk, replica.disk))
             .collect();
         let told = looked.iter().filter(|(_, disk)| self.disks.has_failed(*disk)).map(|(chunk, _)| *chunk);
         let told: Vec<ChunkId> = told.take(STRANDED_BATCH).collect();

@@ -34,7 +34,8 @@ const ASKS_MAX: usize = 64;
 impl Core {
     /// Tries again later, ever later while nothing helps and nobody waits.
     fn mend_again(&mut self, now: Micros, chunk: ChunkId) {
-        let lead = self.replicas.get(&chunk).and_then(|replica| replica.lead.as_ref());
+        let replica = self.replicas.get(&chunk);
+        let lead = replica.as_ref().and_then(|replica| replica.lead.as_ref());
         let waits =
             lead.is_some_and(|lead| lead.flights.values().any(|flight| flight.local == Local::Damaged));
         let tries = self.damage.tried(chunk).min(16);
@@ -141,7 +142,7 @@ impl Core {
         let Some(mend) = replica.lead.as_ref().and_then(|lead| lead.mend.as_ref()) else { return };
         let Some(source) = mend.source() else { return };
         let meta =
-            ForwardMeta { kind: ForwardKind::Fetch, ranges: vec![mend.range()], ..opening(replica, None) };
+            ForwardMeta { kind: ForwardKind::Fetch, ranges: vec![mend.range()], ..opening(&replica, None) };
         let work = PeerWork::Fetch { chunk, version: replica.version };
         self.work.forward(source, work, meta, Bytes::new(), out);
     }
@@ -255,7 +256,7 @@ impl Core {
             return self.end_mending(now, chunk, out);
         }
         let kind = ForwardKind::Mend;
-        let meta = ForwardMeta { kind, ranges: vec![range], crcs: entries, seq, ..opening(replica, None) };
+        let meta = ForwardMeta { kind, ranges: vec![range], crcs: entries, seq, ..opening(&replica, None) };
         self.work.forward(member, PeerWork::Mend { chunk, version }, meta, data, out);
     }
 

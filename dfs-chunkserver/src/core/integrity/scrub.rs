@@ -7,7 +7,6 @@
 //! not serving at its turn, for example during a recovery, is retried at the end of the pass.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
 
 use dfs_proto::control::{BLOCKS_REPORTED, DiskScrub, ScrubReport, StartScrub};
 use dfs_proto::ids::{ChunkId, Seq};
@@ -30,6 +29,10 @@ const PLANNED_PERCENT: u64 = 90;
 const BEHIND_PERCENT: u64 = 10;
 /// Between two steps: at most 50 MiB/s, of a disk that has nothing else to do.
 const PAUSE_MS: u64 = 20;
+/// Most replicas that one step passes over in search of the disk's next one.
+const SEARCH_MAX: usize = 2048;
+/// The pause after passing over that many, if some did not serve. It lets a new registration's confirmations catch up.
+const UNCONFIRMED_PAUSE_MS: u64 = 1_000;
 /// How often the plan is looked at again: the number of replicas changes.
 const LOOK_MS: u64 = 60_000;
 /// How long a pass that somebody asked for waits at its end for replicas that do not serve.
@@ -206,6 +209,10 @@ impl Core {
             self.timers.add(now.plus_ms(due_in.min(LOOK_MS)), Timer::Scrub { disk });
             return;
         }
+        if let Some(pause_ms) = self.pass_over_unfit(disk) {
+            self.timers.add(now.plus_ms(pause_ms), Timer::Scrub { disk });
+            return;
+        }
         let Some((chunk, from)) = self.next_to_scrub(disk) else {
             if self.lingers(now, disk) {
                 self.timers.add(now.plus_ms(LINGER_LOOK_MS), Timer::Scrub { disk });
@@ -233,18 +240,32 @@ impl Core {
         total
     }
 
+    /// Moves the cursor past the next [`SEARCH_MAX`] replicas if the disk can scrub none of them. Returns the pause
+    /// before the search continues.
+    fn pass_over_unfit(&mut self, disk: DiskIx) -> Option<u64> {
+        let pass = self.scrubs.disks.get_mut(usize::from(disk.0)).filter(|pass| pass.at.is_none())?;
+        let ahead = self.replicas.ascending(ChunkId(pass.kept.cursor.0.checked_add(1)?)).take(SEARCH_MAX);
+        let unfit: Vec<_> = ahead.take_while(|replica| replica.disk != disk || !may_scrub(replica)).collect();
+        pass.kept.cursor = unfit.get(SEARCH_MAX - 1)?.chunk;
+        let before = pass.skipped.len();
+        pass.skipped.extend(unfit.iter().filter(|replica| replica.disk == disk).map(|replica| replica.chunk));
+        Some(if pass.skipped.len() > before { UNCONFIRMED_PAUSE_MS } else { PAUSE_MS })
+    }
+
     fn next_to_scrub(&mut self, disk: DiskIx) -> Option<(ChunkId, Option<u32>)> {
         let pass = self.scrubs.disks.get_mut(usize::from(disk.0))?;
         let fits = |replica: &Replica| replica.disk == disk && may_scrub(replica);
-        let serves = |chunk: &ChunkId| self.replicas.get(chunk).is_some_and(fits);
+        let serves = |chunk: &ChunkId| self.replicas.get(chunk).as_deref().is_some_and(fits);
         if let Some((chunk, from)) = pass.at.take() {
             if serves(&chunk) {
                 return Some((chunk, from));
             }
             pass.skipped.insert(chunk);
         }
-        for (&chunk, replica) in self.replicas.range((Bound::Excluded(pass.kept.cursor), Bound::Unbounded)) {
-            if fits(replica) {
+        let cursor = pass.kept.cursor;
+        for replica in self.replicas.ascending(cursor).skip_while(|replica| replica.chunk == cursor) {
+            let chunk = replica.chunk;
+            if fits(&replica) {
                 return Some((chunk, None));
             }
             if replica.disk == disk {
@@ -348,7 +369,9 @@ impl Core {
     fn scrub_failed(&mut self, chunk: ChunkId, fault: DiskFault, out: &mut Vec<Effect>) {
         match fault {
             // Its file is gone, or its disk can't read it.
-            DiskFault::Missing | DiskFault::Io if self.replicas.get(&chunk).is_some_and(may_scrub) => {
+            DiskFault::Missing | DiskFault::Io
+                if self.replicas.get(&chunk).as_deref().is_some_and(may_scrub) =>
+            {
                 self.fail_replica(chunk, fault, out);
             }
             // No room for evidence: it is found again.

@@ -58,7 +58,7 @@ impl Core {
             return Err(Status::Busy);
         }
         let source = self.replicas.get(&body.from).ok_or(Status::NoChunk)?;
-        check_standing(source, body.version)?;
+        check_standing(&source, body.version)?;
         if !source.made || source.digest != Some(body.digest) {
             return Err(Status::Recovering);
         }

@@ -175,7 +175,7 @@ impl Core {
                 _ => Err(DiskFault::Io),
             };
             let state = match result {
-                Ok(_) if self.replicas.get(&chunk).is_some_and(Replica::is_unverified) => {
+                Ok(_) if self.replicas.get(&chunk).as_deref().is_some_and(Replica::is_unverified) => {
                     self.verify(chunk, out);
                     FenceState::Verifying
                 }
@@ -216,7 +216,7 @@ impl Core {
                 return;
             }
             let Some(chunk) = queue.waiting.pop() else { return };
-            if self.replicas.get(&chunk).is_some_and(Replica::is_unverified) {
+            if self.replicas.get(&chunk).as_deref().is_some_and(Replica::is_unverified) {
                 queue.running = Some(chunk);
                 return self.work.disk(
                     on,

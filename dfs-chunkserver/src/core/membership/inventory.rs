@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::control::{
-    Examine, Examined, HOLDINGS_MAX, HeldReplica, HeldState, Holdings, Look, PACED_INVENTORY_PART,
-    ReplicaClass, ReplicaInfo, ReportReplicas, ReportedReplicas, runs_of,
+    Examine, Examined, HOLDINGS_MAX, HeldReplica, HeldState, Holdings, Look, ReplicaClass, ReplicaInfo,
+    ReportReplicas, ReportedReplicas, runs_of,
 };
 use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::status::Status;
@@ -27,26 +27,28 @@ pub(super) struct LookJob {
 }
 
 impl Core {
-    /// Lists the usable replicas, for registration.
-    #[must_use]
-    pub fn inventory(&self) -> Vec<ReplicaInfo> {
-        self.replicas.values().filter_map(|replica| self.listed(replica)).collect()
+    /// Lists all usable replicas.
+    #[cfg(test)]
+    pub(crate) fn inventory(&self) -> Vec<ReplicaInfo> {
+        self.replicas.ascending(ChunkId(0)).filter_map(|replica| self.listed(&replica)).collect()
     }
 
     /// Returns the highest chunk that the inventory would list.
     #[must_use]
     pub fn newest_chunk(&self) -> Option<ChunkId> {
-        self.replicas.range(..).rev().find_map(|(_, replica)| self.listed(replica)).map(|info| info.chunk)
+        let mut replicas = self.replicas.descending(ChunkId(u64::MAX));
+        replicas.find_map(|replica| self.listed(&replica)).map(|info| info.chunk)
     }
 
-    /// Lists the next part of a continued registration's inventory, newest chunks first. Returns it and the `upto` of the
-    /// following part. Replicas that the master has confirmed meanwhile are omitted.
+    /// Lists the usable ones among the `most` replicas from `upto` downwards. Returns them and the `upto` of the next
+    /// part. Replicas that the master has confirmed since the registration are omitted.
+    ///
+    /// The newest chunks come first, because they reveal a master whose log was rolled back.
     #[must_use]
-    pub fn inventory_part(&self, upto: ChunkId) -> (Vec<ReplicaInfo>, Option<ChunkId>) {
-        let mut rest = self.replicas.range(..=upto).rev().map(|(_, replica)| replica);
-        let unconfirmed =
-            rest.by_ref().take(PACED_INVENTORY_PART).filter(|replica| replica.standing != Standing::Active);
-        let part = unconfirmed.filter_map(|replica| self.listed(replica)).collect();
+    pub fn inventory_part(&self, upto: ChunkId, most: usize) -> (Vec<ReplicaInfo>, Option<ChunkId>) {
+        let mut rest = self.replicas.descending(upto);
+        let unconfirmed = rest.by_ref().take(most).filter(|replica| replica.standing != Standing::Active);
+        let part = unconfirmed.filter_map(|replica| self.listed(&replica)).collect();
         (part, rest.next().map(|replica| replica.chunk))
     }
 
@@ -59,7 +61,7 @@ impl Core {
             return refuse(call, Status::NotServing, out);
         }
         let replicas =
-            body.chunks.iter().filter_map(|chunk| self.listed(self.replicas.get(chunk)?)).collect();
+            body.chunks.iter().filter_map(|chunk| self.listed(&*self.replicas.get(chunk)?)).collect();
         answer(call, Reply::Reported(ReportedReplicas { replicas }), out);
     }
 
@@ -82,14 +84,15 @@ impl Core {
         if let Err(status) = self.node.obey(body.term) {
             return refuse(call, status, out);
         }
-        let mut list = self.replicas.range(body.from..).map(|(_, replica)| replica);
-        let part: Vec<&Replica> = list.by_ref().take(HOLDINGS_MAX).collect();
+        let mut list = self.replicas.ascending(body.from);
+        let part: Vec<_> = list.by_ref().take(HOLDINGS_MAX).collect();
         let next = list.next().map(|replica| replica.chunk);
         let mut on_disk: BTreeMap<DiskIx, Vec<ChunkId>> = BTreeMap::new();
         for replica in part.iter().filter(|replica| state(replica) == HeldState::Present) {
             on_disk.entry(replica.disk).or_default().push(replica.chunk);
         }
-        let held = Holdings { replicas: part.into_iter().map(held).collect(), next };
+        let held = Holdings { replicas: part.into_iter().map(|replica| held(&replica)).collect(), next };
+        drop(list);
         let job = self.membership.look_jobs.add(LookJob { call, held, waits: on_disk.len() });
         for (disk, chunks) in on_disk {
             let work = DiskWork::Look { job, chunks: chunks.clone() };
@@ -113,7 +116,7 @@ impl Core {
             let replica = self.replicas.get(chunk);
             if let Ok(at) = job.held.replicas.binary_search_by_key(chunk, |held| held.chunk) {
                 job.held.replicas[at].state = match replica {
-                    Some(replica) if there || !replica.made => state(replica),
+                    Some(replica) if there || !replica.made => state(&replica),
                     Some(_) | None => HeldState::Gone,
                 };
             }
@@ -135,7 +138,7 @@ impl Core {
             return refuse(call, status, out);
         }
         let chunk = body.chunk;
-        match self.replicas.get(&chunk) {
+        match self.replicas.get(&chunk).as_deref() {
             Some(replica) if state(replica) == HeldState::Present => {
                 let disk = replica.disk;
                 self.work.disk(disk, DiskWork::Examine { call, chunk }, DiskOp::Examine { chunk }, out);
@@ -151,7 +154,7 @@ impl Core {
         done: DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        let mut report = examined(self.replicas.get(&chunk));
+        let mut report = examined(self.replicas.get(&chunk).as_deref());
         match done {
             DiskDone::Examined { synced, good, bad, .. } => {
                 (report.synced, report.good_blocks, report.bad) = (synced, good, runs_of(&bad));

@@ -53,6 +53,11 @@ pub(crate) struct Begun {
 }
 
 impl Begun {
+    /// Returns a list in which `count` writes have begun, whose blocks are no longer known.
+    pub(super) fn after(count: u64) -> Begun {
+        Begun { count, last: VecDeque::new() }
+    }
+
     pub(crate) fn count(&self) -> u64 {
         self.count
     }

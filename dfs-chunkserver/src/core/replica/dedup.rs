@@ -106,6 +106,16 @@ impl OpTable {
         fresh
     }
 
+    /// Returns each session with its `done` and its applied writes, for packing.
+    pub(super) fn parts(&self) -> impl Iterator<Item = (SessionId, OpId, &[(OpId, Done)])> {
+        self.sessions.iter().map(|(session, ops)| (*session, ops.done, ops.applied.as_slice()))
+    }
+
+    /// Adds one of the [`OpTable::parts`] of another table.
+    pub(super) fn restore(&mut self, session: SessionId, done: OpId, applied: Vec<(OpId, Done)>) {
+        self.sessions.insert(session, SessionOps { done, applied });
+    }
+
     pub(crate) fn forget(&mut self, session: SessionId) {
         self.sessions.remove(&session);
     }

@@ -149,10 +149,15 @@ impl Lead {
         self.flights.is_empty() && self.queue.is_empty() && self.fills.is_empty() && self.mend.is_none()
     }
 
+    /// Returns whether it holds nothing but `last` and `told`.
+    pub(super) fn is_idle(&self) -> bool {
+        let waits = !self.parked.is_empty() || !self.asks.is_empty() || self.comparison.is_some();
+        self.is_at_rest() && !waits && self.unmade.is_empty()
+    }
+
     /// Whether one that begins at `seq` is no different.
     pub(crate) fn is_as_begun(&self, seq: Seq) -> bool {
-        let waits = !self.parked.is_empty() || !self.asks.is_empty() || self.comparison.is_some();
-        self.is_at_rest() && !waits && self.unmade.is_empty() && (self.last, self.told) == (seq, seq)
+        self.is_idle() && (self.last, self.told) == (seq, seq)
     }
 
     /// Whether a write in flight touches `blocks`.

@@ -36,6 +36,11 @@ impl SeqWindow {
         self.highest
     }
 
+    /// Returns whether every number up to the highest is known to be applied.
+    pub(super) fn is_gapless(&self) -> bool {
+        (self.floor.0..self.highest.0).all(|before| self.look(Seq(before + 1)) == Seen::Applied)
+    }
+
     pub(crate) fn look(&self, seq: Seq) -> Seen {
         if seq <= self.floor {
             return Seen::Applied;
@@ -89,6 +94,9 @@ mod tests {
         assert_eq!(window.look(Seq(11)), Seen::Applied);
         assert_eq!(window.look(Seq(12)), Seen::New);
         assert_eq!(window.highest(), Seq(13));
+        assert!(!window.is_gapless());
+        window.mark(Seq(12));
+        assert!(window.is_gapless());
     }
 
     #[test]

@@ -1,8 +1,6 @@
 //! The table of this server's replicas, with their fences, stale files, recent removals and session index.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeBounds;
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, Seq, SessionId};
 use dfs_proto::status::Status;
@@ -11,21 +9,21 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::io::{CallToken, DiskIx, DiskSetup, Effect, FoundReplica, refuse};
 use crate::core::replica::dedup::Done;
+use crate::core::replica::map::{ReplicaMap, ReplicaRef};
 use crate::core::replica::primary_state::{Lead, Waiting};
 use crate::core::replica::pull::Filling;
 use crate::core::replica::recently_removed::RecentlyRemoved;
 use crate::core::replica::{Replica, Standing};
 use crate::core::work::AppliedOp;
 
-/// Fewer replicas than this are counted at every heartbeat. Counting blocks the core, so a larger count is cached.
-const COUNT_AT_ONCE: usize = 10_000;
-const COUNT_EVERY_MS: u64 = 60_000;
+/// Most replicas that stay unpacked only because they were changed since the last heartbeat.
+pub const RECENT_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(crate) struct Replicas {
-    replicas: BTreeMap<ChunkId, Replica>,
-    /// Replicas per disk, and when they were counted.
-    counted: (Vec<usize>, Micros),
+    replicas: ReplicaMap,
+    /// See [`RECENT_MAX`].
+    recent_max: usize,
     /// Stale files of chunks that have a newer replica on another disk. They are deleted with that replica at the
     /// latest.
     older: BTreeSet<(ChunkId, DiskIx)>,
@@ -33,8 +31,6 @@ pub(crate) struct Replicas {
     incomplete: bool,
     /// Versions below which a chunk is refused, whether or not it has a replica here.
     fences: BTreeMap<ChunkId, ChunkVersion>,
-    /// Chunks whose op tables name a session.
-    session_chunks: BTreeMap<SessionId, BTreeSet<ChunkId>>,
     /// An older capability must not be told that these chunks were never written.
     removed: RecentlyRemoved,
     /// Chunks whose files are being deleted. No new replica may replace them until that is done.
@@ -42,60 +38,103 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    pub(crate) fn new(disks: &[DiskSetup], found: &[FoundReplica]) -> Replicas {
-        let (replicas, older) = newest(disks, found);
-        Replicas { replicas, older, ..Replicas::default() }
+    pub(crate) fn new(disks: &[DiskSetup], found: impl IntoIterator<Item = FoundReplica>) -> Replicas {
+        let mut table = Replicas { recent_max: RECENT_MAX, ..Replicas::default() };
+        found.into_iter().for_each(|found| table.add_found(Replica::found(&found)));
+        for (disk, setup) in disks.iter().enumerate() {
+            let replicas = table.older.iter().filter(|(_, on)| usize::from(on.0) == disk).count();
+            if replicas > 0 {
+                log::warn!(
+                    disk:% = setup.id, replicas;
+                    "ignoring stale replicas: another disk of this server has newer versions"
+                );
+            }
+        }
+        table
     }
 
-    pub(crate) fn get(&self, chunk: &ChunkId) -> Option<&Replica> {
-        self.replicas.get(chunk)
+    /// Keeps the newest replica of a chunk, and lists the stale files. A disk that failed and came back has stale files
+    /// if another disk took its place. A failed replica still wins over an older one, which lacks the writes synced since.
+    fn add_found(&mut self, found: Replica) {
+        let age = |replica: &Replica| (replica.version, replica.config, replica.standing != Standing::Failed);
+        match self.replicas.get(found.chunk).map(|kept| (kept.disk, age(&kept))) {
+            None => self.replicas.insert_packed(&found),
+            Some((disk, _)) if disk == found.disk => {}
+            Some((disk, kept)) if age(&found) > kept => {
+                self.older.insert((found.chunk, disk));
+                self.replicas.insert(found);
+                self.replicas.pack_queued(0);
+            }
+            Some(_) => drop(self.older.insert((found.chunk, found.disk))),
+        }
+    }
+
+    pub(crate) fn get(&self, chunk: &ChunkId) -> Option<ReplicaRef<'_>> {
+        self.replicas.get(*chunk)
     }
 
     pub(crate) fn get_mut(&mut self, chunk: &ChunkId) -> Option<&mut Replica> {
-        self.replicas.get_mut(chunk)
+        self.replicas.get_mut(*chunk)
+    }
+
+    /// Packs all idle replicas.
+    pub(crate) fn pack_idle(&mut self) {
+        self.replicas.pack_queued(0);
+    }
+
+    /// Packs the idle replicas beyond [`RECENT_MAX`].
+    pub(crate) fn pack_excess(&mut self) {
+        self.replicas.pack_queued(self.recent_max);
     }
 
     /// Returns a learner's pull state.
     pub(crate) fn filling(&mut self, chunk: ChunkId) -> Option<&mut Filling> {
-        self.replicas.get_mut(&chunk)?.filling.as_deref_mut()
+        self.get_mut(&chunk)?.filling.as_deref_mut()
     }
 
     pub(crate) fn contains(&self, chunk: ChunkId) -> bool {
-        self.replicas.contains_key(&chunk)
+        self.get(&chunk).is_some()
     }
 
-    pub(crate) fn values(&self) -> impl Iterator<Item = &Replica> {
-        self.replicas.values()
+    /// Returns the replicas from `first` on, by ascending id.
+    pub(crate) fn ascending(&self, first: ChunkId) -> impl Iterator<Item = ReplicaRef<'_>> {
+        self.replicas.ascending(first)
     }
 
-    pub(crate) fn range(
-        &self,
-        chunks: impl RangeBounds<ChunkId>,
-    ) -> std::collections::btree_map::Range<'_, ChunkId, Replica> {
-        self.replicas.range(chunks)
+    /// Returns the replicas up to `last`, by descending id.
+    pub(crate) fn descending(&self, last: ChunkId) -> impl Iterator<Item = ReplicaRef<'_>> {
+        self.replicas.descending(last)
+    }
+
+    /// Returns the chunks that may have work in progress.
+    pub(crate) fn in_use(&self) -> Vec<ChunkId> {
+        self.replicas.unpacked().map(|replica| replica.chunk).collect()
     }
 
     /// Returns the chunk's replica. If there is none, adds one without a file on `disk`.
     pub(crate) fn get_or_insert_empty(&mut self, chunk: ChunkId, disk: DiskIx) -> &mut Replica {
-        self.replicas.entry(chunk).or_insert_with(|| Replica::empty(chunk, disk))
+        if self.get_mut(&chunk).is_none() {
+            self.insert(Replica::empty(chunk, disk));
+        }
+        self.get_mut(&chunk).expect("it was there or has just been added")
     }
 
     pub(crate) fn insert(&mut self, replica: Replica) {
-        self.replicas.insert(replica.chunk, replica);
+        self.replicas.insert(replica);
     }
 
     /// Replaces the chunk's replica with a learner. A file on another disk stays until the learner is a member, because
     /// it may be the last copy of some data.
     pub(crate) fn insert_learner(&mut self, learner: Replica) {
         let (chunk, disk) = (learner.chunk, learner.disk);
-        let old = self.replicas.insert(chunk, learner);
+        let old = self.replicas.insert(learner);
         self.older.extend(old.filter(|old| old.made).map(|old| (chunk, old.disk)));
         self.older.remove(&(chunk, disk));
     }
 
     /// Removes a replica. The caller must delete its file and then call [`Replicas::file_deleted`].
     pub(crate) fn remove(&mut self, now: Micros, chunk: ChunkId) -> Option<Replica> {
-        let replica = self.replicas.remove(&chunk)?;
+        let replica = self.replicas.remove(chunk)?;
         self.removed.add(chunk, now);
         self.trashing.insert(chunk);
         Some(replica)
@@ -148,60 +187,47 @@ impl Replicas {
 
     /// Stops all replicas from serving until the master confirms them again.
     pub(crate) fn require_confirmation(&mut self) {
-        for replica in self.replicas.values_mut() {
-            if replica.standing == Standing::Active {
-                replica.standing = Standing::Unsure;
-            }
-        }
+        self.replicas.require_confirmation();
     }
 
     pub(crate) fn disk_op_over(&mut self, chunk: ChunkId) {
-        if let Some(replica) = self.replicas.get_mut(&chunk) {
+        if let Some(replica) = self.get_mut(&chunk) {
             replica.disk_ops = replica.disk_ops.saturating_sub(1);
         }
     }
 
     /// Records an applied write in the replica's op table.
     pub(crate) fn record_op(&mut self, chunk: ChunkId, op: AppliedOp, seq: Seq) {
-        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
+        let Some(replica) = self.get_mut(&chunk) else { return };
         let done = Done { seq, size_epoch: op.size_epoch };
         if replica.ops.insert(op.session, op.op, op.done, done) {
-            self.session_chunks.entry(op.session).or_default().insert(chunk);
+            self.index_sessions(chunk);
         }
     }
 
     /// Adds the replica's op table to the session index.
     pub(crate) fn index_sessions(&mut self, chunk: ChunkId) {
-        for session in self.replicas.get(&chunk).into_iter().flat_map(|replica| replica.ops.sessions()) {
-            self.session_chunks.entry(session).or_default().insert(chunk);
-        }
+        self.replicas.index_sessions(chunk);
     }
 
     /// Removes the replica's op table from the session index, before the table is dropped or replaced.
     pub(crate) fn forget_sessions(&mut self, chunk: ChunkId) {
-        let sessions = self.replicas.get(&chunk).into_iter().flat_map(|replica| replica.ops.sessions());
-        for session in sessions {
-            if let Entry::Occupied(mut chunks) = self.session_chunks.entry(session) {
-                chunks.get_mut().remove(&chunk);
-                if chunks.get().is_empty() {
-                    chunks.remove();
-                }
-            }
-        }
+        self.replicas.forget_sessions(chunk);
     }
 
     /// Removes a session from all op tables.
     pub(crate) fn end_session(&mut self, session: SessionId) {
-        for chunk in self.session_chunks.remove(&session).unwrap_or_default() {
-            if let Some(replica) = self.replicas.get_mut(&chunk) {
-                replica.ops.forget(session);
-            }
-        }
+        self.replicas.end_session(session);
     }
 
     #[cfg(test)]
     pub(crate) fn session_chunks(&self) -> &BTreeMap<SessionId, BTreeSet<ChunkId>> {
-        &self.session_chunks
+        self.replicas.session_chunks()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn packed_bytes(&self) -> usize {
+        self.replicas.packed_bytes()
     }
 
     /// Ends this server's role as primary or learner, and fails all waiting requests with `status`. Disk operations may
@@ -254,53 +280,26 @@ impl Core {
         self.replicas.incomplete
     }
 
-    /// Returns the number of replicas on each disk. Large counts may be a minute old.
-    pub fn count_replicas(&mut self, now: Micros) -> Vec<usize> {
-        let Replicas { replicas, counted, .. } = &mut self.replicas;
-        let is_old = now.ms_since(counted.1) >= COUNT_EVERY_MS || replicas.len() < COUNT_AT_ONCE;
-        if is_old || counted.0.is_empty() {
-            let mut counts = vec![0; self.disks.count()];
-            for replica in replicas.values().filter(|replica| replica.made) {
-                if let Some(count) = counts.get_mut(usize::from(replica.disk.0)) {
-                    *count += 1;
-                }
-            }
-            *counted = (counts, now);
-        }
-        counted.0.clone()
+    /// Returns the number of replicas on each disk.
+    #[must_use]
+    pub fn count_replicas(&self) -> Vec<usize> {
+        self.disks.all().map(|disk| self.replicas_on(disk)).collect()
     }
 
     /// Counts the replicas on a disk.
     #[must_use]
     pub fn replicas_on(&self, disk: DiskIx) -> usize {
-        self.replicas.values().filter(|replica| replica.made && replica.disk == disk).count()
+        self.replicas.replicas.count_on(disk)
     }
-}
 
-/// Picks the newest replica of each chunk, and lists the stale files. A disk that failed and came back has stale files
-/// if another disk took its place. A failed replica still wins over an older one, which lacks the writes synced since.
-fn newest(
-    disks: &[DiskSetup],
-    found: &[FoundReplica],
-) -> (BTreeMap<ChunkId, Replica>, BTreeSet<(ChunkId, DiskIx)>) {
-    let age = |found: &FoundReplica| (found.version, found.config, !found.failed);
-    let mut newest: BTreeMap<ChunkId, &FoundReplica> = BTreeMap::new();
-    let mut older = BTreeSet::new();
-    for one in found {
-        let kept = newest.entry(one.chunk).or_insert(one);
-        if kept.disk != one.disk {
-            let old = if age(one) > age(kept) { std::mem::replace(kept, one) } else { one };
-            older.insert((old.chunk, old.disk));
-        }
+    /// Replaces [`RECENT_MAX`]. With 0, tests pack every idle replica after every step.
+    pub fn set_recent_max(&mut self, replicas: usize) {
+        self.replicas.recent_max = replicas;
     }
-    for (disk, setup) in disks.iter().enumerate() {
-        let replicas = older.iter().filter(|(_, on)| usize::from(on.0) == disk).count();
-        if replicas > 0 {
-            log::warn!(
-                disk:% = setup.id, replicas;
-                "ignoring stale replicas: another disk of this server has newer versions"
-            );
-        }
+
+    /// Returns how often a packed replica was unpacked for a change. For test oracles.
+    #[must_use]
+    pub fn unpackings(&self) -> u64 {
+        self.replicas.replicas.unpackings()
     }
-    (newest.into_iter().map(|(chunk, found)| (chunk, Replica::found(found))).collect(), older)
 }

@@ -166,7 +166,12 @@ impl Bench {
         if fresh {
             Store::init(&disk, &label).unwrap();
         }
-        let config = StoreConfig { chunk_size: self.chunk_size, open_files: 100 };
+        let config = StoreConfig {
+            chunk_size: self.chunk_size,
+            open_files: 100,
+            pack_limit: 0,
+            ..StoreConfig::default()
+        };
         let expect = Expect { cluster: CLUSTER, server: None, os_boot: CONTEXT.os_boot };
         let (store, opened) = Store::open(disk.clone(), expect, config).unwrap();
         let found = exec::found(&opened, DiskIx(0), CONTEXT.os_boot);
@@ -174,7 +179,8 @@ impl Bench {
             Identity { boot, generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
         let scrub = exec::scrub_mark(&store, CONTEXT.now_s);
         let setup = DiskSetup { id: label.disk, free_bytes: 1 << 30, scrub };
-        let core = Core::new(identity, vec![setup], &found);
+        let mut core = Core::new(identity, vec![setup], found);
+        core.set_recent_max(0);
         self.nodes.insert(server, Node { core, store, disk, boot, events: 0, told_read_only: false });
         self.register(server);
         self.beat(server);
@@ -410,7 +416,7 @@ impl Bench {
             ReadStart::Wait => Err(Status::Busy),
             ReadStart::Go(ticket) => {
                 let Range { offset, len } = ticket.range;
-                let blocks = node.store.read(CHUNK, offset, len, ReadMode::MayBlock);
+                let blocks = node.store.read(ticket.chunk, offset, len, ReadMode::MayBlock);
                 let result = blocks.as_ref().map(|_| ()).map_err(exec::fault_of);
                 let mut effects = Vec::new();
                 let end = node.core.end_read(now, &ticket, result, &mut effects);

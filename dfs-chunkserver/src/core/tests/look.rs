@@ -72,7 +72,7 @@ fn a_paced_inventory_lists_each_unconfirmed_replica_once_newest_first() {
 
     let (mut listed, mut next) = (Vec::new(), Some(ChunkId(u64::MAX)));
     while let Some(upto) = next {
-        let (part, rest) = bench.nodes[&num(1)].core.inventory_part(upto);
+        let (part, rest) = bench.nodes[&num(1)].core.inventory_part(upto, PACED_INVENTORY_PART);
         assert!(part.len() <= PACED_INVENTORY_PART);
         listed.extend(part.iter().map(|replica| replica.chunk));
         next = rest;

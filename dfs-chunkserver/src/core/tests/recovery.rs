@@ -322,6 +322,7 @@ fn a_disk_reads_one_fenced_replica_after_the_other() {
 #[test]
 fn sessions_are_forgotten_with_the_chunks_they_wrote() {
     let mut bench = Bench::new(1);
+    bench.nodes.get_mut(&num(1)).unwrap().core.set_recent_max(1);
     bench.create(&[1]);
     assert_eq!(bench.nodes[&num(1)].core.replicas.session_chunks().len(), 1);
     let chunks = vec![DeleteChunk { chunk: CHUNK, up_to: None, tombstone: LogIndex(1), surplus: false }];

@@ -25,7 +25,7 @@ fn core(found: &[FoundReplica]) -> Core {
     let identity =
         Identity { boot: BOOT, generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
     let disk = |id| DiskSetup { id: DiskId(id), free_bytes: TOTAL, scrub: ScrubMark::default() };
-    Core::new(identity, vec![disk(10), disk(11)], found)
+    Core::new(identity, vec![disk(10), disk(11)], found.to_vec())
 }
 
 fn found(disk: u16, version: u32, config: u32) -> FoundReplica {

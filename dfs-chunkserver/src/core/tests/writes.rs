@@ -360,7 +360,7 @@ fn a_disk_that_hangs_gets_a_new_replica_only_if_no_other_can() {
     let identity =
         Identity { boot: BootId(1), generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
     let disk = |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, scrub: ScrubMark::default() };
-    let mut core = Core::new(identity, vec![disk(1), disk(2)], &[]);
+    let mut core = Core::new(identity, vec![disk(1), disk(2)], []);
     let space = |disk, free_bytes| Input::DiskSpace { disk: DiskIx(disk), total_bytes: 1 << 30, free_bytes };
     let hangs = |disk| Input::DiskHangs { disk: DiskIx(disk) };
     let mut next = |inputs: Vec<Input>| {

@@ -75,7 +75,7 @@ async fn a_disk_that_hangs_is_left_out_while_another_works_and_until_it_answers(
     let setup = |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, scrub: ScrubMark::default() };
     let load = LoadMeter::new(None, At { now: clock::now(), cpu: clock::cpu(), ..At::default() });
     let (reports, _reports) = tokio::sync::mpsc::channel(1);
-    let core = Core::new(identity, vec![setup(1), setup(2)], &[]);
+    let core = Core::new(identity, vec![setup(1), setup(2)], []);
     let server = Arc::new(Server::new(core, disks.clone(), load, reports, Handle::current()));
     let failed = || {
         server.look_at_disks();

@@ -42,6 +42,11 @@ impl EventQueue {
         while self.waiting.pop_front_if(|waiting| waiting.number <= number).is_some() {}
     }
 
+    /// Returns the number of events that the server is not known to have applied.
+    pub(crate) fn backlog(&self) -> usize {
+        self.waiting.len()
+    }
+
     /// What has not been pushed yet, at most a batch.
     pub(super) fn next_push(&mut self) -> Option<EventBatch> {
         let from = self.pushed;

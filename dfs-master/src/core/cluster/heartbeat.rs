@@ -95,6 +95,7 @@ impl Core {
             live.conn = Some(caller.conn);
             live.lease = live.lease.renewed(now, lease_ms);
             (live.heard, live.spoke) = (now, true);
+            live.reports_on_demand |= live.inventory == liveness::Inventory::Awaited;
             (live.load, live.disks, live.scrub) =
                 (request.load, take(&mut request.disks), take(&mut request.scrub));
             live.copy = take(&mut request.copy);
@@ -126,6 +127,7 @@ impl Core {
         let key = self.key_of(server);
         let live = self.cluster.servers.expect(server);
         live.continued = self.state.group.is_replicated() && !boot_is_new;
+        live.reports_on_demand = live.continued;
         live.key = Some(key);
         let same = live.boot == Some(boot);
         live.registered(conn, boot, boot_is_new);

@@ -52,6 +52,9 @@ pub(crate) struct LiveServer {
     pub(crate) inventory: Inventory,
     /// It serves before its inventory is complete; see [`dfs_proto::control::Registered::continued`].
     pub(crate) continued: bool,
+    /// It can report replicas ahead of its inventory. A 0.2.0 server cannot, and sends no heartbeat until its inventory is
+    /// complete.
+    pub(crate) reports_on_demand: bool,
     pub(crate) events: EventQueue,
     /// What capabilities are sealed with for it: the newest key that it is known to have.
     pub(crate) key: Option<IssuedKey>,
@@ -95,6 +98,7 @@ impl LiveServer {
             copy: CopyReport::default(),
             inventory: Inventory::Awaited,
             continued: false,
+            reports_on_demand: false,
             events: EventQueue::default(),
             key: None,
             dead_boots: BTreeSet::new(),

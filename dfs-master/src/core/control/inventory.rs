@@ -1,13 +1,30 @@
 //! Compares a chunk server's inventory with the chunk map.
+//!
+//! Each replica causes an event for its server, and after a restart for the other members too. A heartbeat renews a lease
+//! only if its reply can carry all waiting events (L5). The reply to a part, which lets the server send the next one,
+//! therefore waits until the queues are short.
 
-use dfs_proto::control::{Inventory, ReplicaInfo};
+use dfs_proto::control::{Inventory, PACED_INVENTORY_PART, ReplicaInfo};
 use dfs_proto::ids::ServerNum;
 use dfs_proto::meta::Done;
 use dfs_proto::planted;
 use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::engine::request::Caller;
+
+/// Most waiting events of a server with which an inventory continues.
+const BACKLOG_MAX: usize = PACED_INVENTORY_PART;
+/// Longest delay of a reply, well below the server's deadline for it.
+const HOLD_MAX_MS: u64 = 1_000;
+
+/// A delayed reply to an inventory part.
+#[derive(Debug)]
+pub(super) struct HeldReply {
+    caller: Caller,
+    since: Micros,
+}
 
 impl Core {
     pub(crate) fn inventory(
@@ -29,8 +46,27 @@ impl Core {
             self.replication.forget_reports(server);
             self.cluster.inventory_completed(server);
         }
-        self.reply(caller, &Done {});
+        if let Some(earlier) = self.control.held.insert(server, HeldReply { caller, since: self.now.mono }) {
+            self.reply(earlier.caller, &Done {});
+        }
         Ok(())
+    }
+
+    /// Replies to the inventory parts whose successors may be sent.
+    pub(crate) fn release_inventories(&mut self) {
+        if self.control.held.is_empty() {
+            return;
+        }
+        let (now, servers) = (self.now.mono, self.cluster.servers());
+        let is_backlogged = servers.iter().any(|(server, live)| {
+            let matters = servers.is_up(server, now) || self.control.held.contains_key(&server);
+            live.events.backlog() > BACKLOG_MAX && matters
+        });
+        let is_due =
+            |_: &ServerNum, held: &mut HeldReply| !is_backlogged || now.ms_since(held.since) >= HOLD_MAX_MS;
+        for (_, held) in self.control.held.extract_if(.., is_due).collect::<Vec<_>>() {
+            self.reply(held.caller, &Done {});
+        }
     }
 
     /// A replica of a chunk that is not in the map.

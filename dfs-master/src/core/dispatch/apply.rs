@@ -52,6 +52,7 @@ impl Core {
                 self.recovery_pump();
                 self.send_report_requests();
                 self.push_events();
+                self.release_inventories();
                 self.answer_drops();
                 quiet &= !(self.is_serving() && self.snapshot_pump());
             }

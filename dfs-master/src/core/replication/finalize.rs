@@ -27,8 +27,8 @@ use crate::core::io::After;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{BlockCount, CloseDone, Command};
 
-/// Chunks waited for to stay idle; a scan names the others again.
-const IDLE_MAX: usize = 1 << 16;
+/// Chunks waited for to stay idle; a scan names the others again. With the default delay, 8,700 a second can be finalized.
+const IDLE_MAX: usize = 1 << 18;
 /// Closes under way at once: a wave of them is a batch of each primary.
 const JOBS_MAX: usize = COMMAND_BATCH;
 /// A close that failed is tried again after this.

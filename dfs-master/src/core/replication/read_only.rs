@@ -91,6 +91,12 @@ impl Core {
         let incarnation = live.incarnation;
         if self.is_member(chunk, server) && self.note(chunk, server, (incarnation, Refuses::Writes)) {
             self.cluster.request_scan();
+            // The copy does not wait for the scan to reach the chunk.
+            if let Some(meta) = self.state.chunks.get(chunk)
+                && self.cluster.candidates().iter().any(|candidate| !meta.members.contains(candidate.server))
+            {
+                self.replication.request_repair(chunk, meta.members.len(), false);
+            }
         }
     }
 

@@ -125,10 +125,10 @@ impl Recovery {
         self.jobs.contains_key(&chunk)
     }
 
-    /// How many are under way.
+    /// Returns how many more recoveries a scan may start.
     #[must_use]
-    fn running(&self) -> usize {
-        self.jobs.len()
+    pub(crate) fn background_room(&self) -> usize {
+        BACKGROUND_JOBS_MAX.saturating_sub(self.jobs.len())
     }
 
     pub(crate) fn forget(&mut self, chunk: ChunkId) {
@@ -200,7 +200,7 @@ impl Core {
 
     /// A scan found that the chunk needs it.
     pub(crate) fn recover_in_background(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        let room = self.replication.recovery.running() < BACKGROUND_JOBS_MAX;
+        let room = self.replication.recovery.background_room() > 0;
         if room && !self.replication.recovery.is_running(chunk) && self.can_recover(chunk, meta) {
             self.replication.recovery.start(chunk);
         }

@@ -1,6 +1,6 @@
 //! Asks chunk servers for the replicas that clients wait for, ahead of their inventories.
 //!
-//! After a failover, an inventory of millions of replicas takes seconds. A report confirms a replica under the same
+//! After a restart or a failover, an inventory of millions of replicas takes seconds. A report confirms a replica under the same
 //! rules as an inventory (L5), so reads and writes continue meanwhile.
 
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ impl Core {
     pub(super) fn request_reports(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         for (at, server) in meta.members.iter().enumerate() {
             let live = self.cluster.servers().get(server);
-            if live.is_some_and(|live| live.continued && live.inventory == Inventory::Awaited)
+            if live.is_some_and(|live| live.reports_on_demand && live.inventory == Inventory::Awaited)
                 && self.member_standing(chunk, meta, at, server) == MemberStanding::Waiting
             {
                 let reports = &mut self.replication.reports;

@@ -305,7 +305,34 @@ impl Chunks {
 
     /// Returns the chunks that are not finalized, without visiting the others.
     pub fn open(&self) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
-        self.open.iter().filter_map(|(id, ())| Some((ChunkId(id), self.get(ChunkId(id))?)))
+        self.open_from(ChunkId(0))
+    }
+
+    /// Returns the same from `from` on, by rising id.
+    pub fn open_from(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
+        self.open.iter_from(from.0).filter_map(|(id, ())| Some((ChunkId(id), self.get(ChunkId(id))?)))
+    }
+
+    /// Finds up to `most` chunks of which `server` is a member, among the `compared` chunks from `from` on. Also returns
+    /// the chunk at which to continue.
+    #[must_use]
+    pub fn find_member(
+        &self,
+        server: ServerNum,
+        from: ChunkId,
+        compared: usize,
+        most: usize,
+    ) -> (Vec<ChunkId>, Option<ChunkId>) {
+        let mut found = Vec::new();
+        for (count, (id, packed)) in self.table.iter_from(from.0).enumerate() {
+            if count == compared || found.len() == most {
+                return (found, Some(ChunkId(id)));
+            }
+            if packed.has_member(server, || self.rest.get(id)) {
+                found.push(ChunkId(id));
+            }
+        }
+        (found, None)
     }
 
     /// Those that are shared, by rising id, without a look at all others.
@@ -430,6 +457,21 @@ mod tests {
         assert!(chunks.remove(ChunkId(9)).is_some());
         assert!(chunks.remove(ChunkId(9)).is_none());
         assert_eq!(chunks.len(), 1);
+    }
+
+    #[test]
+    fn member_search_stops_at_either_bound() {
+        let mut chunks = Chunks::default();
+        for (id, members) in (1..).zip([&[1, 2][..], &[2], &[2, 3, 4, 5, 1], &[2, 3, 4, 5], &[1]]) {
+            chunks.insert(ChunkId(id), &ChunkMeta::new(Ino(2), ChunkIndex(id), servers(members)));
+        }
+        let find = |compared, most| {
+            let (found, next) = chunks.find_member(ServerNum(1), ChunkId(0), compared, most);
+            (found.iter().map(|chunk| chunk.0).collect::<Vec<_>>(), next.map(|chunk| chunk.0))
+        };
+        assert_eq!([find(5, 3), find(6, 4)], [(vec![1, 3, 5], None), (vec![1, 3, 5], None)]);
+        assert_eq!([find(4, 3), find(5, 2)], [(vec![1, 3], Some(5)), (vec![1, 3], Some(4))]);
+        assert_eq!(find(5, 0), (vec![], Some(1)));
     }
 
     #[test]

@@ -107,15 +107,18 @@ impl Oracle {
             StoreStep::Fence { chunk, version } | StoreStep::Version { chunk, version } => {
                 self.chunk(*chunk).version = version.0;
             }
-            StoreStep::Sync { .. } | StoreStep::SyncAll | StoreStep::Marks(_) | StoreStep::Restart { .. } => {
-            }
+            StoreStep::Sync { .. }
+            | StoreStep::SyncAll
+            | StoreStep::Maintain
+            | StoreStep::Marks(_)
+            | StoreStep::Restart { .. } => {}
         }
     }
 
     /// It was acknowledged.
     fn must(&mut self, step: &StoreStep) {
         match step {
-            StoreStep::Write { .. } | StoreStep::Version { .. } => {}
+            StoreStep::Write { .. } | StoreStep::Version { .. } | StoreStep::Maintain => {}
             // Zeros are durable on return, and with them all other bytes. The file's name need not be.
             StoreStep::Zero { chunk, .. } => self.chunk(*chunk).bytes_synced(),
             StoreStep::Sync { chunk } => self.chunk(*chunk).synced(),

@@ -20,6 +20,8 @@ use crate::rot;
 /// Bits flipped, and the time between two.
 const FLIPS: u64 = 1_000;
 const FLIP_EVERY: Duration = Duration::from_millis(8);
+/// The packs are read again after this many flips.
+const FLIPS_PER_LISTING: u64 = 100;
 /// A scrub of everything, or replicas that leave, take at most this.
 const DONE: Duration = Duration::from_secs(60);
 /// Rounds of a storm.
@@ -27,10 +29,13 @@ const ROUNDS: u64 = 8;
 
 /// Bits rot on one server's disk, in data, tables and headers alike, while programs use what is there.
 pub(super) fn rot_away(rig: &mut Rig) -> anyhow::Result<Bounds> {
-    let chunks = rig.disk_under(0).join("chunks");
+    let (disk, mut packed) = (rig.disk_under(0), Vec::new());
     let (mut rng, mut flipped) = (Rng::new(rig.rng.bits()), 0);
-    for _ in 0..FLIPS {
-        flipped += u64::from(flip_any(&chunks, &mut rng)?);
+    for flip in 0..FLIPS {
+        if flip.is_multiple_of(FLIPS_PER_LISTING) {
+            packed = rot::packs::packed(&disk).into_values().collect();
+        }
+        flipped += u64::from(flip_any(&disk.join("chunks"), &packed, &mut rng)?);
         sleep(FLIP_EVERY);
     }
     ensure!(flipped > FLIPS / 2, "only {flipped} bits could be flipped");
@@ -49,14 +54,21 @@ pub(super) fn rot_away(rig: &mut Rig) -> anyhow::Result<Bounds> {
 }
 
 /// Whether there was something to flip: files come and go.
-fn flip_any(chunks: &Path, rng: &mut Rng) -> anyhow::Result<bool> {
+fn flip_any(chunks: &Path, packed: &[rot::packs::Packed], rng: &mut Rng) -> anyhow::Result<bool> {
     let mut files: Vec<PathBuf> = Vec::new();
     for dir in fs::read_dir(chunks)? {
         files.extend(fs::read_dir(dir?.path())?.filter_map(|entry| Some(entry.ok()?.path())));
     }
     // In the order that a directory has them, the same seed would flip others.
     files.sort();
-    let at = usize::try_from(rng.below(files.len().max(1) as u64))?;
+    let at = usize::try_from(rng.below((files.len() + packed.len()).max(1) as u64))?;
+    if let Some(replica) = at.checked_sub(files.len()).and_then(|at| packed.get(at)) {
+        let (file, place) = match rng.below(8) {
+            0 => (&replica.head_file, replica.head_at + rng.below(2 * replica.head_len)),
+            _ => (&replica.data_file, replica.data_at + rng.below(replica.data_len.max(1))),
+        };
+        return Ok(rot::flip(file, place, u8::try_from(rng.below(8))?).is_ok());
+    }
     let Some(file) = files.get(at) else { return Ok(false) };
     let len = fs::metadata(file).map_or(0, |meta| meta.len());
     let place = match rng.below(8) {

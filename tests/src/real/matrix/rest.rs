@@ -91,7 +91,12 @@ impl Rig {
         let mut stores = BTreeMap::new();
         for server in 0..SERVERS {
             let disk = RealDisk::new(&self.disk_under(server))?;
-            let config = StoreConfig { chunk_size: ChunkSize::try_from(CHUNK)?, open_files: OPEN_FILES };
+            let config = StoreConfig {
+                chunk_size: ChunkSize::try_from(CHUNK)?,
+                open_files: OPEN_FILES,
+                pack_limit: 0,
+                ..StoreConfig::default()
+            };
             let (store, _) =
                 Store::open(disk, Expect { cluster, server: None, os_boot: OsBootId(0) }, config)?;
             stores.insert(Who::Server(server).to_string(), store);

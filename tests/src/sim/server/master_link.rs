@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use dfs_chunkserver::core::io::Input;
 use dfs_proto::control::{
-    ChunkHeat, CopyReport, DiskReport, Heartbeat, HeartbeatReply, HeatDetail, INVENTORY_PART, Inventory,
-    LearnerReady, Register, Registered, ServerLoad,
+    ChunkHeat, CopyReport, DiskReport, Heartbeat, HeartbeatReply, HeatDetail, Inventory, LearnerReady,
+    Register, Registered, ServerLoad,
 };
 use dfs_proto::frame::Outgoing;
 use dfs_proto::group::FindLeader;
@@ -32,14 +32,25 @@ pub(super) struct MasterLink {
     conn: Option<ConnRef>,
     calls: BTreeMap<CallRef, MasterCall>,
     registered: Option<Registered>,
-    /// Where the inventory of a continued registration goes on.
+    /// Counts registrations.
+    registration: u64,
+    inventory_part: usize,
+    /// Where the inventory goes on.
     unlisted: Option<ChunkId>,
     /// A timer for the next heartbeat runs.
     beating: bool,
 }
 
+impl MasterLink {
+    pub(super) fn new(inventory_part: usize) -> MasterLink {
+        MasterLink { inventory_part, ..MasterLink::default() }
+    }
+}
+
 #[derive(Debug)]
 enum MasterCall {
+    /// A part of this registration's inventory.
+    Inventory(u64),
     WatchTrust,
     Register,
     Heartbeat,
@@ -169,7 +180,7 @@ impl Running {
         let reply = match end {
             CallEnd::Reply(frame) => frame,
             CallEnd::Deadline | CallEnd::Unreachable { .. } | CallEnd::Closed => {
-                if matches!(what, MasterCall::WatchTrust | MasterCall::Register | MasterCall::Heartbeat) {
+                if !matches!(what, MasterCall::Learner(_) | MasterCall::Told) {
                     self.hang_up(fabric);
                 }
                 return;
@@ -191,7 +202,20 @@ impl Running {
                     self.step(fabric, Input::Heartbeat(body));
                 }
             }
-            MasterCall::WatchTrust | MasterCall::Register | MasterCall::Heartbeat => self.hang_up(fabric),
+            MasterCall::Inventory(registration) if registration != self.master.registration => {}
+            MasterCall::Inventory(registration) if status == Status::Ok => {
+                self.start_heartbeats(fabric);
+                // A large server takes longer than a lease for all parts.
+                let longest_us = if fabric.rng.below(4) == 0 { 600_000 } else { 2_000 };
+                let delay = fabric.between(0, longest_us);
+                self.later(fabric, delay, Todo::Inventory(registration));
+            }
+            MasterCall::WatchTrust
+            | MasterCall::Register
+            | MasterCall::Heartbeat
+            | MasterCall::Inventory(_) => {
+                self.hang_up(fabric);
+            }
             MasterCall::Learner(report) => self.step(fabric, Input::LearnerJudged { report, status }),
             MasterCall::Told => {}
         }
@@ -202,40 +226,34 @@ impl Running {
         self.who.server = Some(body.num);
         self.master.registered = Some(body.clone());
         self.oracle.registered(body.term);
-        self.master.unlisted = body.continued.then_some(ChunkId(u64::MAX));
+        self.master.registration += 1;
+        self.master.unlisted = Some(ChunkId(u64::MAX));
+        let (continued, registration) = (body.continued, self.master.registration);
         self.step(fabric, Input::Registered(body));
-        if self.master.unlisted.is_some() {
+        if continued {
             // A large server takes seconds to reach a given chunk.
             let longest_us = if fabric.rng.coin() { 2_000_000 } else { 5_000 };
             let delay = fabric.between(0, longest_us);
-            self.later(fabric, delay, Todo::Inventory);
+            self.later(fabric, delay, Todo::Inventory(registration));
+            self.start_heartbeats(fabric);
         } else {
-            self.send_inventory(fabric);
+            self.send_inventory_part(fabric, registration);
         }
-        if !self.master.beating {
-            self.master.beating = true;
+    }
+
+    fn start_heartbeats(&mut self, fabric: &mut Fabric) {
+        if !std::mem::replace(&mut self.master.beating, true) {
             self.later(fabric, 0, Todo::Heartbeat);
         }
     }
 
-    pub(super) fn send_inventory_part(&mut self, fabric: &mut Fabric) {
-        let Some(upto) = self.master.unlisted.filter(|_| self.master.registered.is_some()) else { return };
-        let (replicas, next) = self.core.inventory_part(upto);
+    pub(super) fn send_inventory_part(&mut self, fabric: &mut Fabric, registration: u64) {
+        let is_current = self.master.registered.is_some() && registration == self.master.registration;
+        let Some(upto) = self.master.unlisted.filter(|_| is_current) else { return };
+        let (replicas, next) = self.core.inventory_part(upto, self.master.inventory_part);
         self.master.unlisted = next;
-        self.tell_master(fabric, encoded(&Inventory { boot: self.boot, replicas, last: next.is_none() }));
-        self.later(fabric, 1_000, Todo::Inventory);
-    }
-
-    fn send_inventory(&mut self, fabric: &mut Fabric) {
-        let replicas = self.core.inventory();
-        let parts = replicas.chunks(INVENTORY_PART).count().max(1);
-        for part in 0..parts {
-            let from = part * INVENTORY_PART;
-            let to = replicas.len().min(from + INVENTORY_PART);
-            let inventory =
-                Inventory { boot: self.boot, replicas: replicas[from..to].to_vec(), last: part + 1 == parts };
-            self.tell_master(fabric, encoded(&inventory));
-        }
+        let part = Inventory { boot: self.boot, replicas, last: next.is_none() };
+        self.call_master(fabric, encoded(&part), MasterCall::Inventory(registration));
     }
 
     /// Nothing is busy in a simulation. Where load is to be followed all are but two, for whom it is the turn to be idle.
@@ -274,6 +292,7 @@ impl Running {
             return;
         };
         let again = registered.heartbeat_ms * 1000;
+        fabric.beats_during_inventory += u64::from(!registered.continued && self.master.unlisted.is_some());
         self.measure(fabric);
         let t_send = self.now(fabric);
         let (hot, hot_detail) = self.hottest(fabric, t_send);

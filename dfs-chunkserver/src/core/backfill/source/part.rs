@@ -85,7 +85,7 @@ impl Core {
         let Some(replica) = self.replicas.get(&id.chunk) else { return };
         let Some(fill) = replica.fill(id) else { return };
         let create: Vec<Member> = if kind == ForwardKind::Pull { replica.sources(id) } else { Vec::new() };
-        let meta = ForwardMeta { kind, ranges, crcs, create, ..opening(replica, None) };
+        let meta = ForwardMeta { kind, ranges, crcs, create, ..opening(&replica, None) };
         self.work.forward(fill.learner(), PeerWork::Fill(id), meta, Bytes::new(), out);
     }
 
@@ -161,7 +161,7 @@ impl Core {
         let Some(fill) = replica.fill(id) else { return };
         for BlockRun { range, crcs, data } in runs {
             let meta =
-                ForwardMeta { kind: ForwardKind::Fill, ranges: vec![range], crcs, ..opening(replica, None) };
+                ForwardMeta { kind: ForwardKind::Fill, ranges: vec![range], crcs, ..opening(&replica, None) };
             self.work.forward(fill.learner(), PeerWork::Fill(id), meta, data, out);
         }
     }

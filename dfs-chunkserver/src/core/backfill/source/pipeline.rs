@@ -13,7 +13,8 @@ use crate::core::work::FillId;
 impl Core {
     /// Continues all backfills of a chunk after one has finished a part, failed or been promoted.
     pub(crate) fn advance_fills(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let Some(lead) = self.replicas.get(&chunk).and_then(|replica| replica.lead.as_ref()) else { return };
+        let Some(replica) = self.replicas.get(&chunk) else { return };
+        let Some(lead) = replica.lead.as_ref() else { return };
         for id in lead.fills.iter().map(|fill| fill.id(chunk)).collect::<Vec<_>>() {
             self.next_parts(now, id, out);
         }

@@ -104,6 +104,13 @@ impl Packed {
         (packed, (rest != Rest::default()).then_some(rest))
     }
 
+    /// Returns whether `server` is a member. Calls `rest` only if the members may not all fit into the entry.
+    pub(super) fn has_member<'a>(&self, server: ServerNum, rest: impl FnOnce() -> Option<&'a Rest>) -> bool {
+        let is_full = self.members[INLINE - 1].0 != 0;
+        self.members.contains(&server)
+            || (is_full && rest().is_some_and(|rest| rest.members.contains(&server)))
+    }
+
     pub(super) fn unpack(&self, rest: Option<&Rest>) -> ChunkMeta {
         let mut members = Members::default();
         for server in self.members.iter().filter(|server| server.0 != 0) {

@@ -1,0 +1,43 @@
+//! Runs a store's background work, such as compaction and index writes, on its disk's threads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use crate::clock;
+use crate::driver::disks::DiskHandle;
+
+/// The pause after a step that left nothing to do.
+const IDLE_PAUSE: Duration = Duration::from_secs(1);
+/// The pause between the steps of a backlog. A stopping server needs such a gap to mark the disk clean.
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Maintains the disk for as long as the process lives. One step runs at a time, so none pile up on a disk that hangs.
+pub(crate) async fn run(disk: Arc<DiskHandle>) {
+    let mut logged = None;
+    loop {
+        let (done, result) = oneshot::channel();
+        let on = Arc::clone(&disk);
+        // A full or closed queue drops the job, and with it the sender.
+        let _queued = disk.try_submit(move || drop(done.send(on.store.maintain(clock::wall_s()))));
+        let mut pause = IDLE_PAUSE;
+        match result.await {
+            Ok(Ok(has_more)) => {
+                logged = None;
+                if has_more {
+                    pause = BUSY_PAUSE;
+                }
+            }
+            Ok(Err(error)) => {
+                let error = error.to_string();
+                if logged.as_ref() != Some(&error) {
+                    log::warn!(disk:% = disk.path.display(); "maintenance failed: {error}; retrying every second");
+                    logged = Some(error);
+                }
+            }
+            Err(_not_queued) => {}
+        }
+        tokio::time::sleep(pause).await;
+    }
+}

@@ -1,0 +1,173 @@
+//! Chooses packs for compaction, preserves their deletion records and removes them.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use dfs_disk::{Disk, DiskFile, Open};
+use dfs_proto::ids::ChunkId;
+
+use super::format::Record;
+use super::{Log, Pack, Packs, Reserve, head_bytes};
+use crate::store::chunk::locked;
+use crate::store::layout::{PACK_RESERVE, PACKS, TRASH, pack_path};
+
+/// A pack that is half dead is compacted after this many rounds without a change: its other chunks may be deleted next.
+const SETTLED_ROUNDS: u32 = 3;
+/// A pack that is a fifth dead is compacted after this many. It exceeds the time until new chunks are finalized.
+const IDLE_ROUNDS: u32 = 90;
+/// A pack below this fraction of the full size is small. Each start leaves one.
+const SMALL_PARTS: u32 = 16;
+/// The active pack is never closed for fewer dead bytes, because compaction itself pads a page.
+const GAIN_MIN: u32 = 16 << 10;
+/// Small packs are merged when there are more.
+const SMALL_MAX: usize = 8;
+/// The most footers read to decide which deletion records of one pack are obsolete.
+const FOOTERS_MAX: usize = 64;
+
+impl<F> Pack<F> {
+    fn dead(&self) -> u64 {
+        u64::from(self.len).saturating_sub(self.live + self.pinned)
+    }
+
+    fn is_due(&self, short_of_space: bool) -> bool {
+        let (dead, len) = (self.dead(), u64::from(self.len));
+        (dead * 2 >= len && self.quiet >= SETTLED_ROUNDS)
+            || dead * 4 >= len * 3
+            || (dead * 5 >= len && (short_of_space || self.quiet >= IDLE_ROUNDS))
+    }
+}
+
+impl<D: Disk> Packs<D> {
+    /// Starts a maintenance round. Closes the active pack if it is worth compacting.
+    pub(in crate::store) fn age(&self, short_of_space: bool) {
+        let mut guard = locked(&self.log);
+        let log: &mut Log<_> = &mut guard;
+        let count = log.packs.len() as u64;
+        for (number, pack) in &mut log.packs {
+            pack.quiet = pack.quiet.saturating_add(1);
+            pack.stuck &= pack.quiet < IDLE_ROUNDS;
+            // Enough packs have gone that its deletion records may be obsolete.
+            if log.removed - pack.pinned_at > count {
+                pack.pinned = 0;
+            }
+            let worth_it = pack.dead() >= u64::from((self.size / SMALL_PARTS).max(GAIN_MIN))
+                && pack.is_due(short_of_space);
+            if log.active == Some(*number) && worth_it && pack.quiet >= SETTLED_ROUNDS {
+                log.active = None;
+            }
+        }
+    }
+
+    /// Returns the pack to compact next: of those that are due, the one with the least to copy.
+    pub(in crate::store) fn victim(&self, short_of_space: bool) -> Option<u32> {
+        let log = locked(&self.log);
+        let sealed = || {
+            log.packs.iter().filter(|(_, pack)| pack.unsealed.is_none() && !pack.stuck && !pack.unreadable)
+        };
+        let is_small = |pack: &Pack<_>| pack.len < self.size / SMALL_PARTS;
+        let merge = sealed().filter(|(_, pack)| is_small(pack)).count() > SMALL_MAX;
+        let due = sealed().filter(|(_, pack)| pack.is_due(short_of_space) || (merge && is_small(pack)));
+        due.min_by_key(|(_, pack)| pack.live + pack.pinned).map(|(number, _)| *number)
+    }
+
+    /// Postpones the next compaction of a pack.
+    pub(in crate::store) fn postpone(&self, number: u32) {
+        if let Some(pack) = locked(&self.log).packs.get_mut(&number) {
+            (pack.stuck, pack.quiet) = (true, 0);
+        }
+    }
+
+    /// Returns the chunks whose deletion records in `victim` may hide a record in an older pack.
+    pub(in crate::store) fn needed_deletions(&self, victim: u32) -> io::Result<BTreeSet<ChunkId>> {
+        let entries = self.entries(victim)?;
+        let mut undecided: BTreeSet<ChunkId> =
+            entries.iter().filter(|entry| entry.is_deletion()).map(|entry| entry.summary.chunk()).collect();
+        let log = locked(&self.log);
+        if log.packs.range(..victim).any(|(_, pack)| pack.unreadable) {
+            return Ok(undecided);
+        }
+        let older: Vec<_> = log
+            .packs
+            .range(..victim)
+            .filter_map(|(number, pack)| Some((*number, pack.ids.clone()?)))
+            .collect();
+        drop(log);
+        let (mut needed, mut footers) = (BTreeSet::new(), 0);
+        for (number, ids) in older {
+            if undecided.range(ids.clone()).next().is_none() {
+                continue;
+            }
+            footers += 1;
+            let held: Vec<ChunkId> = match (footers <= FOOTERS_MAX).then(|| self.entries(number)) {
+                Some(Ok(entries)) => entries
+                    .iter()
+                    .filter(|entry| !entry.is_deletion())
+                    .map(|entry| entry.summary.chunk())
+                    .collect(),
+                Some(Err(_)) | None => undecided.range(ids).copied().collect(),
+            };
+            needed.extend(held.into_iter().filter(|id| undecided.remove(id)));
+        }
+        Ok(needed)
+    }
+
+    /// Repeats a deletion record of `victim`, for a chunk that the caller found not to be packed.
+    pub(in crate::store) fn repeat_deletion(&self, victim: u32, id: ChunkId) -> io::Result<()> {
+        let mut log = locked(&self.log);
+        // The chunk may have been created again since. Nothing is sealed during a compaction, so its record is here.
+        let mut newer = log.packs.range(victim..).rev().map_while(|(_, pack)| pack.unsealed.as_ref());
+        if newer.any(|unsealed| unsealed.entries.contains_key(&id)) {
+            return Ok(());
+        }
+        let location = self.append(&mut log, &mut Record::Deleted(id), None, Reserve::Use)?;
+        let removed = log.removed;
+        if let Some(pack) = log.packs.get_mut(&location.pack) {
+            pack.pinned += head_bytes(location.head_len());
+            pack.pinned_at = removed;
+        }
+        Ok(())
+    }
+
+    /// Returns whether no replica needs the pack.
+    pub(in crate::store) fn is_unused(&self, number: u32) -> bool {
+        locked(&self.log).packs.get(&number).is_some_and(|pack| pack.live == 0)
+    }
+
+    /// Removes an unused pack, durably. One that holds trashed replicas is renamed to `in_trash`; returns its length.
+    pub(in crate::store) fn remove(&self, number: u32, in_trash: &str) -> io::Result<Option<u64>> {
+        let (path, has_trash) = (pack_path(number), locked(&self.log).packs[&number].has_trash);
+        let mut trashed = None;
+        if has_trash {
+            let len = self.file(number)?.len()?;
+            match self.disk.rename(&path, in_trash) {
+                Ok(()) => trashed = Some(len),
+                // A full disk empties its trash at once anyway.
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if trashed.is_none() {
+            self.disk.remove(&path)?;
+        }
+        // Deletion records for its chunks are dropped from now on, so the pack must not come back.
+        let synced =
+            trashed.map_or(Ok(()), |_| self.disk.sync_dir(TRASH)).and_then(|()| self.disk.sync_dir(PACKS));
+        let mut log = locked(&self.log);
+        log.failed |= synced.is_err();
+        log.packs.remove(&number);
+        log.removed += 1;
+        synced.map(|()| trashed)
+    }
+
+    /// Allocates the space of one pack, with which a full disk can still delete and compact.
+    pub(in crate::store) fn keep_reserve(&self, free: u64) {
+        let mut log = locked(&self.log);
+        if log.reserved || log.packs.is_empty() || free < 2 * u64::from(self.size) {
+            return;
+        }
+        match self.disk.open(PACK_RESERVE, Open::OrNew).and_then(|file| file.allocate(0, self.size.into())) {
+            Ok(()) => log.reserved = true,
+            Err(error) => log::debug!("cannot reserve space for compaction: {error}"),
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! Packed replicas: the size limit, space, corruption, full disks and failed syncs.
+
+use dfs_chunkserver::store::{Damage, Durability, HeaderChange, Store, StoreConfig, StoreError, survey};
+use dfs_disk::Disk;
+use dfs_disk::sim::{Call, SimDisk};
+use dfs_proto::ids::{ChunkId, ConfigNum, Seq, SizeEpoch};
+
+use super::support::*;
+
+const LIMIT: u32 = 16 << 10;
+
+fn packing() -> StoreConfig {
+    StoreConfig { pack_limit: LIMIT, pack_size: 64 << 10, ..small() }
+}
+
+fn contents(store: &Store<SimDisk>, id: ChunkId, len: usize) -> Vec<u8> {
+    read_whole(store, id, 64 << 10).unwrap()[..len].to_vec()
+}
+
+fn packed_bytes(disk: &SimDisk) -> u64 {
+    disk.list("packs").unwrap().iter().map(|entry| entry.len).sum()
+}
+
+/// Returns a store with this many finalized replicas of 1 KiB.
+fn filled(disk: &SimDisk, count: u64) -> Store<SimDisk> {
+    let (store, _) = open(disk, packing());
+    let ids: Vec<_> = (0..count).map(id).collect();
+    for n in 0..count {
+        put(&store, n, 1024);
+    }
+    close(&store, &ids);
+    store
+}
+
+fn restart(disk: &SimDisk, store: Store<SimDisk>) -> Store<SimDisk> {
+    drop(store);
+    disk.power_cut();
+    open(disk, packing()).0
+}
+
+#[test]
+fn a_replica_is_packed_up_to_the_limit_and_moves_out_above_it() {
+    for config in [packing(), StoreConfig::default()] {
+        let (disk, limit) = (sim(1), config.pack_limit as usize);
+        let (store, _) = open(&disk, config);
+        for (n, len) in (0..).zip([limit - 1, limit, limit + 1]) {
+            put(&store, n, len);
+            store.sync(id(n), Seq(1)).unwrap();
+            assert_eq!(disk.exists(&path(id(n))).unwrap(), len > limit);
+            write(&store, id(n), u32::try_from(len).unwrap(), &[9]).unwrap();
+            assert_eq!(disk.exists(&path(id(n))).unwrap(), len >= limit);
+            assert_eq!(store.stored(id(n)).unwrap().packed, len < limit);
+            let expected = [pattern(n, len), vec![9]].concat();
+            assert_eq!(read(&store, id(n), 0, config.pack_limit + 2).unwrap().data[..=len], expected);
+        }
+    }
+}
+
+#[test]
+fn a_replica_that_is_appended_to_often_moves_to_its_own_file() {
+    let disk = sim(1);
+    let (store, _) = open(&disk, packing());
+    store.create(header(id(1))).unwrap();
+    for n in 0..100 {
+        write(&store, id(1), n * 100, &[7; 100]).unwrap();
+        store.sync(id(1), Seq(n.into())).unwrap();
+        assert_eq!(store.stored(id(1)).unwrap().packed, n < 8);
+    }
+    assert!(packed_bytes(&disk) <= 10 * 4096);
+    assert_eq!(contents(&restart(&disk, store), id(1), 10_000), [7; 10_000]);
+}
+
+#[test]
+fn idle_replicas_of_one_kib_take_under_two_even_if_each_was_synced() {
+    for sync_each in [false, true] {
+        let disk = sim(1);
+        let (store, _) = open(&disk, StoreConfig { pack_size: 256 << 10, ..packing() });
+        for n in 0..1000 {
+            put(&store, n, 1024);
+            if sync_each {
+                store.sync(id(n), Seq(1)).unwrap();
+            }
+        }
+        close(&store, &store.ids());
+        maintain(&store, 200);
+        assert!(packed_bytes(&disk) < 1000 * 2048, "{} bytes", packed_bytes(&disk));
+        assert_eq!((store.resting(), store.space().unwrap().trash), (1000, 0));
+        assert!((0..1000).all(|n| contents(&store, id(n), 1024) == pattern(n, 1024)));
+    }
+}
+
+#[test]
+fn trashed_replicas_reach_the_trash_with_their_pack_and_leave_no_records() {
+    let disk = sim(1);
+    let store = filled(&disk, 500);
+    (1..500).for_each(|n| store.trash(id(n), 1).unwrap());
+    maintain(&store, 200);
+    assert!(store.space().unwrap().trash >= 499 * 1024);
+    store.empty_trash(u64::MAX).unwrap();
+    assert_eq!((store.space().unwrap().trash, disk.list("trash").unwrap().len()), (0, 0));
+    assert!(packed_bytes(&disk) < 64 << 10, "{} bytes", packed_bytes(&disk));
+    store.sync_removal(id(1)).unwrap();
+    let store = restart(&disk, store);
+    assert_eq!((store.ids(), contents(&store, id(0), 1024)), (vec![id(0)], pattern(0, 1024)));
+}
+
+#[test]
+fn a_deletion_record_is_kept_while_an_older_pack_has_the_chunk() {
+    let disk = sim(1);
+    let store = filled(&disk, 100);
+    // Too little to have the old pack compacted, while the deletion's own pack is, repeatedly.
+    store.discard(id(3)).unwrap();
+    let old = store.stored(id(2)).unwrap().data_file;
+    for round in 0..5 {
+        (1000..1100).for_each(|n| put(&store, n, 2000));
+        (1000..1100).for_each(|n| store.discard(id(n)).unwrap());
+        while store.maintain(round).unwrap() {}
+    }
+    assert!(store.metrics().compactions > 5 && disk.exists(&old).unwrap());
+    store.sync_removal(id(3)).unwrap();
+    assert_eq!(restart(&disk, store).ids(), (0..100).filter(|n| *n != 3).map(id).collect::<Vec<_>>());
+}
+
+/// Flips a bit in every part of a pack with overwritten, deleted and current records.
+#[test]
+fn no_flipped_bit_hides_a_replica_or_revives_an_old_one() {
+    for sealed in [false, true] {
+        let disk = sim(1);
+        let (store, _) = open(&disk, packing());
+        (0..3).for_each(|n| put(&store, n, 40));
+        write(&store, id(1), 0, &pattern(7, 40)).unwrap();
+        store.discard(id(2)).unwrap();
+        close(&store, &[id(0), id(1)]);
+        let stored = [0, 1].map(|n| store.stored(id(n)).unwrap());
+        if sealed {
+            store.mark_clean_shutdown().unwrap();
+        }
+        drop(store);
+        let pack = &stored[0].head_file;
+        let bytes = dfs_disk::read_file(&disk, pack, 1 << 20).unwrap();
+        let used = |at: &usize| bytes[at / 64 * 64..].iter().take(64).any(|byte| *byte != 0);
+        for at in (0..bytes.len()).step_by(3).filter(used).map(|at| at as u64) {
+            let disk = disk.fork(at);
+            disk.crash_process();
+            assert!(disk.flip_bit(pack, at, u32::try_from(at % 8).unwrap()));
+            let (store, opened) = open(&disk, packing());
+            assert_eq!(store.ids(), [id(0), id(1)], "byte {at}");
+            assert!(opened.replicas.iter().all(|header| !header.open && !header.failed), "byte {at}");
+            for ((n, fill), stored) in [(0, 0), (1, 7)].into_iter().zip(&stored) {
+                match read(&store, id(n), 0, 40) {
+                    Ok(found) => assert_eq!(found.data[..40], pattern(fill, 40), "byte {at}"),
+                    Err(error) => assert!(stored.data.contains(&at), "byte {at}: {error}"),
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_replica_with_both_heads_corrupt_fails_and_can_be_deleted() {
+    let disk = sim(1);
+    let store = filled(&disk, 3);
+    let stored = store.stored(id(1)).unwrap();
+    store.mark_clean_shutdown().unwrap();
+    stored.heads.iter().for_each(|head| assert!(disk.flip_bit(&stored.head_file, head.start + 50, 0)));
+    let store = restart(&disk, store);
+    assert!(matches!(read(&store, id(1), 0, 1), Err(StoreError::Io { .. })));
+    assert_eq!(contents(&store, id(2), 1024), pattern(2, 1024));
+    store.trash(id(1), 1).unwrap();
+    assert_eq!(store.ids(), [id(0), id(2)]);
+}
+
+#[test]
+fn corruption_survives_compaction_until_the_scrub_and_block_repair_fix_it() {
+    let (disk, other) = (sim(1), sim(2));
+    let (store, peer) = (filled(&disk, 100), filled(&other, 1));
+    let stored = store.stored(id(0)).unwrap();
+    assert!(disk.flip_bit(&stored.data_file, stored.data.start + 9, 0));
+    (1..100).for_each(|n| store.discard(id(n)).unwrap());
+    maintain(&store, 10);
+    assert!(!disk.exists(&stored.data_file).unwrap());
+    let found = read(&store, id(0), 0, 1);
+    assert!(matches!(found, Err(StoreError::Corrupt { block: 0, damage: Damage::Checksum, .. })));
+    assert_eq!(store.scrub_blocks(id(0), 0).unwrap().bad, [0]);
+    assert_eq!(store.mend(id(0), 0, &peer.stock(id(0), 0, 1).unwrap(), false).unwrap().mended, 1);
+    let stored = store.stored(id(0)).unwrap();
+    assert!(disk.flip_bit(&stored.head_file, stored.heads[0].start + 30, 0));
+    assert_eq!([0, 1].map(|_| store.scrub_head(id(0)).unwrap().rewritten), [1, 0]);
+    assert_eq!(store.evidence().unwrap().len(), 2);
+    assert_eq!(contents(&restart(&disk, store), id(0), 1024), pattern(0, 1024));
+}
+
+#[test]
+fn compaction_keeps_a_pack_whose_data_is_unreadable() {
+    let disk = sim(1);
+    let store = filled(&disk, 100);
+    let stored = store.stored(id(0)).unwrap();
+    (1..100).for_each(|n| store.discard(id(n)).unwrap());
+    disk.fail_range(Call::Read, &stored.data_file, stored.data.clone());
+    let errors = (0..20).filter(|now_s| store.maintain(*now_s).is_err()).count();
+    assert!(errors > 0 && disk.exists(&stored.data_file).unwrap());
+    disk.heal();
+    maintain(&store, 100);
+    assert!(!disk.exists(&stored.data_file).unwrap());
+    assert_eq!(contents(&store, id(0), 1024), pattern(0, 1024));
+}
+
+#[test]
+fn a_full_disk_refuses_writes_but_deletes_and_compacts() {
+    let disk = sim(1);
+    let store = filled(&disk, 400);
+    maintain(&store, 1);
+    leave_free(&disk, 0);
+    store.create(header(id(999))).unwrap();
+    assert!(matches!(write(&store, id(999), 0, &[1; 8000]), Err(StoreError::NoSpace)));
+    assert!(!store.has_file(id(999)).unwrap());
+    let before = store.header(id(0)).unwrap();
+    assert!(matches!(write(&store, id(0), 0, &[1; 8000]), Err(StoreError::NoSpace)));
+    assert_eq!((store.header(id(0)).unwrap(), contents(&store, id(0), 1024)), (before, pattern(0, 1024)));
+    (0..400).filter(|n| n % 4 > 0).for_each(|n| store.discard(id(n)).unwrap());
+    maintain(&store, 10);
+    assert!(disk.space().unwrap().free > 300 << 10);
+    store.sync_removal(id(1)).unwrap();
+    let store = restart(&disk, store);
+    assert_eq!(store.count(), 100);
+    assert!((0..400).step_by(4).all(|n| contents(&store, id(n), 1024) == pattern(n, 1024)));
+}
+
+#[test]
+fn a_header_without_room_is_kept_until_a_sync_can_write_it() {
+    let disk = sim(1);
+    let store = filled(&disk, 1);
+    leave_free(&disk, 0);
+    // These use up the last page.
+    for config in 2..40 {
+        let change = HeaderChange { config: Some(ConfigNum(config)), ..HeaderChange::default() };
+        store.set_header(id(0), &change, Durability::Later).unwrap();
+    }
+    assert!(matches!(write(&store, id(0), 0, &[1; 4096]), Err(StoreError::NoSpace)));
+    assert!(matches!(store.sync(id(0), Seq(2)), Err(StoreError::NoSpace)));
+    leave_free(&disk, 1 << 20);
+    store.sync(id(0), Seq(2)).unwrap();
+    assert_eq!(restart(&disk, store).header(id(0)).unwrap().config, ConfigNum(39));
+}
+
+#[test]
+fn a_failed_sync_fails_every_unsynced_replica_and_no_synced_one() {
+    let disk = sim(1);
+    let store = filled(&disk, 1);
+    (1..3).for_each(|n| put(&store, n, 1024));
+    disk.fail(Call::Sync, "packs");
+    store.sync(id(1), Seq(1)).unwrap_err();
+    disk.heal();
+    store.sync(id(2), Seq(1)).unwrap_err();
+    assert!(store.suspect() && store.mark_clean_shutdown().is_err());
+    assert!(matches!(read(&store, id(2), 0, 1), Err(StoreError::Failed(_))));
+    drop(store);
+    disk.crash_process();
+    let (store, opened) = open(&disk, packing());
+    assert!(opened.suspect && opened.replicas[1..].iter().all(|header| header.failed));
+    assert_eq!(contents(&store, id(0), 1024), pattern(0, 1024));
+}
+
+#[test]
+fn a_removed_chunk_file_does_not_hide_the_packed_replica_that_followed_it() {
+    for seed in 0..20 {
+        let disk = sim(seed);
+        let (store, _) = open(&disk, packing());
+        put(&store, 1, LIMIT as usize + 1);
+        store.sync(id(1), Seq(1)).unwrap();
+        store.trash(id(1), 1).unwrap();
+        put(&store, 1, 10);
+        store.sync(id(1), Seq(2)).unwrap();
+        assert_eq!(restart(&disk, store).header(id(1)).unwrap().extent, 10);
+    }
+}
+
+#[test]
+fn packed_replicas_are_cloned_truncated_surveyed_and_quarantined() {
+    let disk = sim(1);
+    let (store, _) = open(&disk, packing());
+    store.maintain(1234).unwrap();
+    put(&store, 1, 5000);
+    store.clone_chunk(id(1), header(id(2))).unwrap();
+    store.zero(id(1), 100, 64 << 10, SizeEpoch(1)).unwrap();
+    assert_eq!(contents(&store, id(1), 5000), [pattern(1, 100), vec![0; 4900]].concat());
+    assert_eq!(
+        (store.stored(id(2)).unwrap().packed, contents(&store, id(2), 5000)),
+        (true, pattern(1, 5000))
+    );
+    close(&store, &store.ids());
+    maintain(&store, 3);
+    let (live, _) = store.headers_from(ChunkId(0), 10).unwrap();
+    assert_eq!(
+        live.iter().map(|header| (header.extent, header.written_s)).collect::<Vec<_>>(),
+        [(100, 1234), (5000, 1234)]
+    );
+    assert_eq!(survey(disk.clone()).unwrap().replicas, live);
+    store.quarantine(id(2)).unwrap();
+    assert_eq!((restart(&disk, store).ids(), disk.list("strays").unwrap().len()), (vec![id(1)], 1));
+}

@@ -1,0 +1,52 @@
+//! Summarises which members of a chunk serve, and whether the others call for a recovery.
+
+use dfs_proto::ids::{ChunkId, ServerNum};
+
+use crate::core::Core;
+use crate::core::replication::recovery::MemberStanding;
+use crate::core::state::chunks::{ChunkMeta, Members};
+
+#[derive(Debug, Default)]
+pub(super) struct Attendance {
+    pub(super) serving: Members,
+    /// Members that may serve, or whose process runs, and that are not confirmed.
+    pub(super) unsettled: Members,
+    pub(super) gone: usize,
+    pub(super) needs_recovery: bool,
+}
+
+impl Core {
+    pub(super) fn attendance(&self, chunk: ChunkId, meta: &ChunkMeta) -> Attendance {
+        let mut found = Attendance { needs_recovery: !meta.is_active(), ..Attendance::default() };
+        let mut in_maintenance = false;
+        for (at, server) in meta.members.iter().enumerate() {
+            match self.member_standing(chunk, meta, at, server) {
+                MemberStanding::Serving(_) => found.serving.push(server),
+                MemberStanding::Waiting => found.unsettled.push(server),
+                MemberStanding::Unconfirmed => {
+                    found.unsettled.push(server);
+                    found.needs_recovery = true;
+                }
+                MemberStanding::Gone => {
+                    found.gone += 1;
+                    if self.is_maintained(server) {
+                        in_maintenance |= self.is_overdue(server);
+                    } else {
+                        found.needs_recovery |= self.is_overdue(server);
+                    }
+                }
+            }
+        }
+        // A server in maintenance is awaited as long as enough replicas are elsewhere.
+        found.needs_recovery |=
+            in_maintenance && meta.members.len() - found.gone < self.state.min_write(meta);
+        found
+    }
+
+    /// Returns whether a server that is gone is no longer expected back.
+    pub(super) fn is_overdue(&self, server: ServerNum) -> bool {
+        let live = self.cluster.servers().get(server);
+        self.state.servers.is_draining(server)
+            || live.is_none_or(|live| self.now.mono.ms_since(live.heard) >= self.config.repair_delay_ms)
+    }
+}

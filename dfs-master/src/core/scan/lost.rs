@@ -1,0 +1,115 @@
+//! Searches the chunk map for the replicas of a server that died or lost a disk, and starts their recoveries. Each
+//! recovery then requests the repair.
+//!
+//! An index by server would cost memory for every replica. The search instead compares the members of the packed entries,
+//! which is far cheaper than the full pass, and examines only the matches. It decides nothing that the full pass would not.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::units::Micros;
+
+use super::REST_MS;
+use crate::core::Core;
+use crate::core::cluster::liveness::{Incarnation, Inventory, LiveServer, Standing};
+
+/// Entries compared in one tick, as a multiple of the full pass's slice.
+const COMPARED_SLICES: usize = 64;
+
+/// Why a server's replicas may be lost.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Cause {
+    Dead,
+    /// The inventory of this registration is complete, so a replica that it did not confirm is missing or stale.
+    Listed(Incarnation),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Search {
+    cause: Cause,
+    began: Micros,
+    cursor: Option<ChunkId>,
+    /// When a finished search begins again.
+    again: Option<Micros>,
+}
+
+/// The latest search for each server.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Searches {
+    by_server: BTreeMap<ServerNum, Search>,
+    /// Searches take turns, one per tick.
+    last_turn: ServerNum,
+}
+
+impl Core {
+    pub(super) fn scan_lost_slice(&mut self) {
+        self.update_searches();
+        let Searches { by_server, last_turn } = &self.scan.lost;
+        let running = by_server.iter().filter_map(|(server, search)| Some((*server, search.cursor?)));
+        let Some((server, from)) = running.min_by_key(|(server, _)| (server <= last_turn, *server)) else {
+            return;
+        };
+        let cursor = self.recover_replicas_of(server, from);
+        let now = self.now.mono;
+        self.scan.lost.last_turn = server;
+        if let Some(search) = self.scan.lost.by_server.get_mut(&server) {
+            search.cursor = cursor;
+            // Some chunks of a dead server can be recovered only once another member is back.
+            let repeats = cursor.is_none() && search.cause == Cause::Dead;
+            search.again = repeats.then(|| now.plus_ms(REST_MS.max(2 * now.ms_since(search.began))));
+        }
+    }
+
+    fn update_searches(&mut self) {
+        let now = self.now.mono;
+        for (server, live) in self.cluster.servers().iter() {
+            let Some(cause) = self.loss_cause(server, live) else {
+                self.scan.lost.by_server.remove(&server);
+                continue;
+            };
+            let known = self.scan.lost.by_server.get(&server).filter(|search| search.cause == cause);
+            if known.is_some_and(|search| search.again.is_none_or(|again| now < again)) {
+                continue;
+            }
+            if known.is_none() {
+                // A restarted server's open chunks need a recovery even if no file is missing.
+                self.scan.open.restart();
+            }
+            let working = live.disks.iter().filter(|disk| disk.failed.is_none());
+            let is_short =
+                working.map(|disk| disk.replicas).sum::<u64>() < self.state.chunks.replicas_on(server);
+            let is_needed =
+                cause == Cause::Dead || is_short || live.disks.iter().any(|disk| disk.failed.is_some());
+            let search = Search { cause, began: now, cursor: is_needed.then_some(ChunkId(0)), again: None };
+            self.scan.lost.by_server.insert(server, search);
+        }
+    }
+
+    fn loss_cause(&self, server: ServerNum, live: &LiveServer) -> Option<Cause> {
+        match live.standing(self.now.mono) {
+            Standing::Up => {
+                (live.inventory == Inventory::Complete).then_some(Cause::Listed(live.incarnation))
+            }
+            Standing::Silent => None,
+            Standing::Gone => {
+                let is_lost = self.is_overdue(server) && !self.is_maintained(server);
+                (is_lost && self.state.chunks.replicas_on(server) > 0).then_some(Cause::Dead)
+            }
+        }
+    }
+
+    /// Searches one slice. Returns where to continue, which is the same chunk while too many recoveries are running.
+    fn recover_replicas_of(&mut self, server: ServerNum, from: ChunkId) -> Option<ChunkId> {
+        let most = self.config.scan_slice.min(self.replication.recovery().background_room());
+        let (chunks, next) =
+            self.state.chunks.find_member(server, from, COMPARED_SLICES * self.config.scan_slice, most);
+        for chunk in chunks {
+            if let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.index.is_spare())
+                && self.attendance(chunk, &meta).needs_recovery
+            {
+                self.recover_in_background(chunk, &meta);
+            }
+        }
+        next
+    }
+}

@@ -1,0 +1,45 @@
+//! A pass over only the open chunks. It schedules their finalization and starts their recoveries, however long the pass
+//! over all chunks takes.
+
+use dfs_proto::ids::ChunkId;
+use dfs_proto::units::Micros;
+
+use super::CALM_REST_MS;
+use crate::core::Core;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct OpenPass {
+    cursor: Option<ChunkId>,
+    next: Micros,
+}
+
+impl OpenPass {
+    /// Starts over with the next tick.
+    pub(super) fn restart(&mut self) {
+        *self = OpenPass::default();
+    }
+}
+
+impl Core {
+    pub(super) fn scan_open_slice(&mut self) {
+        let now = self.now.mono;
+        let pass = &self.scan.open;
+        let Some(from) = pass.cursor.or((now >= pass.next).then_some(ChunkId(0))) else { return };
+        let (slice, cursor) = {
+            let mut rest = self.state.chunks.open_from(from);
+            let slice: Vec<_> = rest.by_ref().take(self.config.scan_slice.div_ceil(2)).collect();
+            (slice, rest.next().map(|(chunk, _)| chunk))
+        };
+        for (chunk, meta) in slice.iter().filter(|(_, meta)| !meta.index.is_spare()) {
+            let attendance = self.attendance(*chunk, meta);
+            if attendance.needs_recovery {
+                self.recover_in_background(*chunk, meta);
+            } else if attendance.serving.len() == meta.members.len() && self.is_idle(*chunk, meta) {
+                // If the queue is full, the next pass offers the chunk again.
+                self.replication.schedule_finalize(*chunk, now.plus_ms(self.config.close_after_ms));
+            }
+        }
+        self.scan.open =
+            OpenPass { cursor, next: now.plus_ms(CALM_REST_MS.min(self.config.close_after_ms / 3)) };
+    }
+}
