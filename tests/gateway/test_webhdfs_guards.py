@@ -140,8 +140,9 @@ def test_limits_trusted_names_and_a_killed_gateway(cluster, account):
     # Written on the mount: a file that the gateway wrote would be unreadable until its session expires.
     (account.home / "old").write_bytes(b"old")
     os.chown(account.home / "old", account.uid, account.uid)
-    streams = [web.stream("PUT", path, "CREATE", overwrite="true").write(b"new") for path in ("/old", "/new")]
-    until("the account is at its limit", lambda: web.request("GET", "/", "LISTSTATUS").status_code == 503)
+    # Both must be admitted first. Otherwise the listing can take the second slot, and an upload is refused instead.
+    streams = [web.stream("PUT", path, "CREATE", admitted=True, overwrite="true").write(b"new") for path in ("/old", "/new")]
+    assert web.request("GET", "/", "LISTSTATUS").status_code == 503
     gateway.kill()
     assert sorted(os.listdir(account.home)) == ["1000", "999", "old"] and (account.home / "old").read_bytes() == b"old"
     for stream in streams:

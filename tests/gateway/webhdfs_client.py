@@ -60,19 +60,24 @@ class Client:
     def read(self, path, **params):
         return self.ok("GET", path, "OPEN", **params).content
 
-    def stream(self, method, path, op, **params):
-        return Stream(method, self.ok(method, path, op, follow=False, **params).headers["Location"])
+    def stream(self, method, path, op, admitted=False, **params):
+        """Starts an upload. With `admitted`, waits until the gateway asks for the body."""
+        return Stream(method, self.ok(method, path, op, follow=False, **params).headers["Location"], admitted)
 
 
 class Stream:
     """A chunked upload that stays open, as Hadoop's does."""
 
-    def __init__(self, method, url):
+    def __init__(self, method, url, admitted=False):
         self.url = urlsplit(url)
         self.connection = http.client.HTTPConnection(self.url.netloc, timeout=60)
         self.connection.putrequest(method, f"{self.url.path}?{self.url.query}")
         self.connection.putheader("Transfer-Encoding", "chunked")
+        if admitted:
+            self.connection.putheader("Expect", "100-continue")
         self.connection.endheaders()
+        if admitted:
+            assert self.connection.sock.recv(100).startswith(b"HTTP/1.1 100")
 
     def write(self, data):
         self.connection.send(b"%x\r\n%s\r\n" % (len(data), data))
