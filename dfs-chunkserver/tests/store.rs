@@ -27,6 +27,8 @@ mod mend;
 #[path = "store/failed_filesystem.rs"]
 mod failed_filesystem;
 
+#[path = "store/pack_space.rs"]
+mod pack_space;
 #[path = "store/packs.rs"]
 mod packs;
 

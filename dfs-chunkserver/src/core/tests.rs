@@ -4,6 +4,7 @@
 mod bench;
 mod clones;
 mod closes;
+mod full_disk;
 mod learners;
 mod holders;
 mod leaves;

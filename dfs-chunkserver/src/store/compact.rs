@@ -15,9 +15,8 @@ use super::Store;
 use super::chunk::locked;
 use super::error::StoreError;
 use super::layout::{TRASH, index, pack_path, trashed_pack_name};
-use super::pack::{Location, Record, read_whole};
+use super::pack::{Location, Pressure, Record, read_whole};
 use super::packed::Cause;
-use super::space::reserve_of;
 
 /// Rounds between syncs of idle replicas.
 const SYNC_IDLE_ROUNDS: u64 = 30;
@@ -47,13 +46,15 @@ impl<D: Disk> Store<D> {
         }
         let indexed = self.index.flush(&self.packs).map_err(StoreError::io("cannot write the index"));
         let space = self.disk.space().map_err(StoreError::io("cannot query free space"))?;
-        let short = space.free < 2 * reserve_of(space);
+        let pressure = Pressure::of(space);
         if new_round {
-            self.packs.age(short);
+            self.packs.age(pressure);
         }
-        // A full disk that cannot seal can still remove dead packs.
-        let sealed = indexed.and(self.seal_packs());
-        let Some(victim) = self.packs.victim(short).filter(|_| !self.suspect()) else {
+        let sealed = self.seal_packs();
+        // A full disk that cannot seal must still compact.
+        let unsealed = matches!(sealed, Err(StoreError::NoSpace));
+        let sealed = indexed.and(sealed);
+        let Some(victim) = self.packs.victim(pressure, unsealed).filter(|_| !self.suspect()) else {
             self.packs.keep_reserve(space.free);
             return sealed.map(|()| false);
         };
@@ -62,7 +63,7 @@ impl<D: Disk> Store<D> {
             self.packs.postpone(victim);
         }
         self.check_packs();
-        compacted.and(sealed).map(|()| true)
+        compacted.and(if unsealed { Ok(()) } else { sealed }).map(|()| true)
     }
 
     /// Returns whether the time has changed.

@@ -5,6 +5,7 @@
 mod format;
 mod load;
 mod reclaim;
+mod reserve;
 mod seal;
 
 use std::collections::BTreeMap;
@@ -18,22 +19,19 @@ use dfs_proto::ids::ChunkId;
 
 pub(super) use self::format::{ChunkRecord, DATA_MAX, Data, Location, Record, Salt};
 pub(super) use self::load::{Listed, read_whole};
+pub(super) use self::reclaim::Pressure;
+pub(super) use self::reserve::{Reserve, is_full};
 
 use self::format::{ALIGN, ENTRY, Entry};
 use super::chunk::locked;
-use super::layout::{PACK_RESERVE, PACKS, index, pack_path, small};
+use super::layout::{PACKS, index, pack_path, small};
 use super::record::{self, Label};
 
 /// The bounds of the size at which a pack is full.
 const SIZE_MIN: u32 = 32 << 10;
 const SIZE_MAX: u32 = 64 << 20;
-
-/// Whether an append may use the space that is reserved for a full disk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Reserve {
-    Keep,
-    Use,
-}
+/// A pack is at most this fraction of its disk, so that compaction fits into the free space that writers leave.
+const DISK_PARTS: u64 = 100;
 
 /// The packs of one disk. Lock order: `syncing`, `log`, `upgraded`.
 pub(super) struct Packs<D: Disk> {
@@ -59,13 +57,13 @@ struct Log<F> {
     synced: u64,
     /// A sync failed, so no later one proves anything (I22).
     failed: bool,
-    /// Chunks that moved to their own file and whose deletion records must precede the next append.
-    moved: Vec<ChunkId>,
+    /// Chunks whose deletion records must precede the next append. Each had a replica, which bounds the list.
+    deferred: Vec<ChunkId>,
     /// The value of `appended` after the last of those deletion records.
-    moved_upto: u64,
+    deferred_upto: u64,
     /// Packs removed by this process.
     removed: u64,
-    /// The reserve file is allocated.
+    /// The reserve is allocated in full.
     reserved: bool,
 }
 
@@ -159,6 +157,20 @@ impl<F> Log<F> {
         }
     }
 
+    fn next_number(&mut self) -> io::Result<u32> {
+        self.last = self.last.checked_add(1).ok_or_else(|| io::Error::other("no pack number is left"))?;
+        Ok(self.last)
+    }
+
+    /// Directs appends to a new, empty pack.
+    fn activate(&mut self, number: u32, file: F) {
+        let file = Arc::new(file);
+        let weak = Arc::downgrade(&file);
+        let unsealed = Unsealed { file, entries: BTreeMap::new(), dirty: false, named: false, torn: false };
+        self.packs.insert(number, Pack { file: weak, unsealed: Some(unsealed), ..Pack::new(0) });
+        self.active = Some(number);
+    }
+
     fn claim(&mut self, location: Location) {
         self.count(location, u64::saturating_add);
     }
@@ -207,9 +219,16 @@ impl<D: Disk> Packs<D> {
     }
 
     /// Appends a deletion record. With `to_trash`, compaction moves the data's pack to the trash.
+    ///
+    /// A full disk defers the record, because only deletions can free space.
     pub(super) fn delete(&self, id: ChunkId, old: Location, to_trash: bool) -> io::Result<()> {
         let mut log = locked(&self.log);
-        self.append(&mut log, &mut Record::Deleted(id), None, Reserve::Use)?;
+        let appended = self.append(&mut log, &mut Record::Deleted(id), None, Reserve::Use);
+        if is_full(&appended) {
+            log.deferred.push(id);
+        } else {
+            appended?;
+        }
         log.release(old);
         if let Some(pack) = log.packs.get_mut(&old.data_pack) {
             pack.has_trash |= to_trash;
@@ -222,26 +241,26 @@ impl<D: Disk> Packs<D> {
     pub(super) fn moved_out(&self, id: ChunkId, old: Location) {
         let mut log = locked(&self.log);
         log.release(old);
-        log.moved.push(id);
-        if let Err(error) = self.write_moved(&mut log) {
+        log.deferred.push(id);
+        if let Err(error) = self.with_reserve(&mut log, Reserve::Use, |log| self.write_deferred(log)) {
             log::warn!(chunk:% = id; "cannot write a deletion record to a pack: {error}; retrying later");
         }
     }
 
-    /// Makes the deletion records of moved replicas durable, so that the loss of an own file cannot expose older records.
-    pub(super) fn sync_moved(&self) -> io::Result<()> {
+    /// Makes deferred deletion records durable, so that the loss of an own file cannot expose older records.
+    pub(super) fn sync_deferred(&self) -> io::Result<()> {
         let mut log = locked(&self.log);
-        self.with_reserve(&mut log, Reserve::Use, |log| self.write_moved(log))?;
-        let durable = log.synced >= log.moved_upto;
+        self.with_reserve(&mut log, Reserve::Use, |log| self.write_deferred(log))?;
+        let durable = log.synced >= log.deferred_upto;
         drop(log);
         if durable { Ok(()) } else { self.sync() }
     }
 
-    fn write_moved(&self, log: &mut Log<D::File>) -> io::Result<()> {
-        while let Some(&id) = log.moved.last() {
+    fn write_deferred(&self, log: &mut Log<D::File>) -> io::Result<()> {
+        while let Some(&id) = log.deferred.last() {
             self.append_one(log, &mut Record::Deleted(id), None)?;
-            log.moved.pop();
-            log.moved_upto = log.appended;
+            log.deferred.pop();
+            log.deferred_upto = log.appended;
         }
         Ok(())
     }
@@ -254,30 +273,9 @@ impl<D: Disk> Packs<D> {
         reserve: Reserve,
     ) -> io::Result<Location> {
         self.with_reserve(log, reserve, |log| {
-            self.write_moved(log)?;
+            self.write_deferred(log)?;
             self.append_one(log, record, bytes)
         })
-    }
-
-    /// Runs `write`, and again without the reserve file if the disk is full.
-    fn with_reserve<T>(
-        &self,
-        log: &mut Log<D::File>,
-        reserve: Reserve,
-        mut write: impl FnMut(&mut Log<D::File>) -> io::Result<T>,
-    ) -> io::Result<T> {
-        let written = write(log);
-        let full = written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
-        if !full || reserve == Reserve::Keep {
-            return written;
-        }
-        // Truncated first: some filesystems free the blocks of an unlinked file late.
-        let freed = self.disk.open(PACK_RESERVE, Open::Existing).and_then(|file| file.set_len(0));
-        if freed.and_then(|()| self.disk.remove(PACK_RESERVE)).is_err() {
-            return written;
-        }
-        log.reserved = false;
-        write(log)
     }
 
     fn append_one(
@@ -317,22 +315,9 @@ impl<D: Disk> Packs<D> {
             return Ok(number);
         }
         self.upgrade()?;
-        log.last = log.last.checked_add(1).ok_or_else(|| io::Error::other("no pack number is left"))?;
-        let file = Arc::new(self.disk.open(&pack_path(log.last), Open::New)?);
-        let pack = Pack {
-            file: Arc::downgrade(&file),
-            unsealed: Some(Unsealed {
-                file,
-                entries: BTreeMap::new(),
-                dirty: false,
-                named: false,
-                torn: false,
-            }),
-            ..Pack::new(0)
-        };
-        log.packs.insert(log.last, pack);
-        log.active = Some(log.last);
-        Ok(log.last)
+        let number = log.next_number()?;
+        log.activate(number, self.disk.open(&pack_path(number), Open::New)?);
+        Ok(number)
     }
 
     /// Returns the open pack. All replicas in it share one descriptor.

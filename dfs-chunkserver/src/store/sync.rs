@@ -42,7 +42,8 @@ impl<D: Disk> Store<D> {
     /// up to `seq`. The first sync of a new file covers its name.
     ///
     /// # Errors
-    /// `Io` the first time a sync fails, `Failed` ever after.
+    /// `Io` the first time a sync fails, `Failed` ever after. `NoSpace` if a packed replica's header does not fit; the
+    /// replica is intact and the sync can be repeated.
     pub fn sync(&self, id: ChunkId, seq: Seq) -> Result<(), StoreError> {
         self.sync_one(id, Some(seq))
     }

@@ -123,7 +123,7 @@ impl<D: Disk> Store<D> {
         let moved = state.packed.take().is_none() && state.place != Place::Unborn;
         if moved {
             // A failing disk must still delete. If a record comes back, the deletion is ordered again.
-            if let Err(error) = self.packs.sync_moved() {
+            if let Err(error) = self.packs.sync_deferred() {
                 log::warn!(chunk:% = id; "cannot sync the packs before a deletion: {error}");
                 self.check_packs();
             }
@@ -191,6 +191,9 @@ impl<D: Disk> Store<D> {
     /// When the sync fails.
     pub fn sync_removal(&self, id: ChunkId) -> Result<(), StoreError> {
         self.sync_moves(id).map_err(StoreError::io("cannot sync a chunk directory"))?;
+        let deferred = self.packs.sync_deferred();
+        self.check_packs();
+        deferred.map_err(StoreError::full_or_io("cannot sync a pack"))?;
         self.packs.sync().inspect_err(|_| self.distrust()).map_err(StoreError::io("cannot sync a pack"))
     }
 

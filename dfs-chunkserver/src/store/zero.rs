@@ -16,7 +16,8 @@ use dfs_proto::units::BLOCK_SIZE;
 use super::Store;
 use super::chunk::{Body, Holes, Place, Shared, State, locked};
 use super::error::StoreError;
-use super::layout::{BLOCK, data_at, index};
+use super::layout::{BLOCK, chunk_dir, data_at, index};
+use super::pack::is_full;
 use super::table::{HOLE, entry_of, sector_of};
 use super::write::write_sectors;
 
@@ -82,7 +83,12 @@ impl<D: Disk> Store<D> {
             return staged.map_err(|err| self.fail(state, "cannot zero a truncated range", err));
         }
         // If a power cut takes the file's name, the packed replica that it came from must not return.
-        let moved = if state.named { Ok(()) } else { self.packs.sync_moved() };
+        let mut moved = if state.named { Ok(()) } else { self.packs.sync_deferred() };
+        if is_full(&moved) {
+            // Without room for the deletion record, the name is made durable instead.
+            let named = self.sync_file(&body.file).and_then(|()| self.disk.sync_dir(&chunk_dir(chunk.id)));
+            moved = named.inspect_err(|_| self.distrust());
+        }
         self.check_packs();
         if let Err(err) = written.and(moved).and_then(|()| self.sync_file(&body.file)) {
             return Err(self.fail(state, "cannot zero a truncated range", err));

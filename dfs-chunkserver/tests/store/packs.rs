@@ -1,28 +1,28 @@
-//! Packed replicas: the size limit, space, corruption, full disks and failed syncs.
+//! Packed replicas: the size limit, space, corruption and failed syncs.
 
-use dfs_chunkserver::store::{Damage, Durability, HeaderChange, Store, StoreConfig, StoreError, survey};
+use dfs_chunkserver::store::{Damage, Store, StoreConfig, StoreError, survey};
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
-use dfs_proto::ids::{ChunkId, ConfigNum, Seq, SizeEpoch};
+use dfs_proto::ids::{ChunkId, Seq, SizeEpoch};
 
 use super::support::*;
 
 const LIMIT: u32 = 16 << 10;
 
-fn packing() -> StoreConfig {
+pub(crate) fn packing() -> StoreConfig {
     StoreConfig { pack_limit: LIMIT, pack_size: 64 << 10, ..small() }
 }
 
-fn contents(store: &Store<SimDisk>, id: ChunkId, len: usize) -> Vec<u8> {
+pub(crate) fn contents(store: &Store<SimDisk>, id: ChunkId, len: usize) -> Vec<u8> {
     read_whole(store, id, 64 << 10).unwrap()[..len].to_vec()
 }
 
-fn packed_bytes(disk: &SimDisk) -> u64 {
+pub(crate) fn packed_bytes(disk: &SimDisk) -> u64 {
     disk.list("packs").unwrap().iter().map(|entry| entry.len).sum()
 }
 
 /// Returns a store with this many finalized replicas of 1 KiB.
-fn filled(disk: &SimDisk, count: u64) -> Store<SimDisk> {
+pub(crate) fn filled(disk: &SimDisk, count: u64) -> Store<SimDisk> {
     let (store, _) = open(disk, packing());
     let ids: Vec<_> = (0..count).map(id).collect();
     for n in 0..count {
@@ -32,7 +32,7 @@ fn filled(disk: &SimDisk, count: u64) -> Store<SimDisk> {
     store
 }
 
-fn restart(disk: &SimDisk, store: Store<SimDisk>) -> Store<SimDisk> {
+pub(crate) fn restart(disk: &SimDisk, store: Store<SimDisk>) -> Store<SimDisk> {
     drop(store);
     disk.power_cut();
     open(disk, packing()).0
@@ -203,44 +203,6 @@ fn compaction_keeps_a_pack_whose_data_is_unreadable() {
     maintain(&store, 100);
     assert!(!disk.exists(&stored.data_file).unwrap());
     assert_eq!(contents(&store, id(0), 1024), pattern(0, 1024));
-}
-
-#[test]
-fn a_full_disk_refuses_writes_but_deletes_and_compacts() {
-    let disk = sim(1);
-    let store = filled(&disk, 400);
-    maintain(&store, 1);
-    leave_free(&disk, 0);
-    store.create(header(id(999))).unwrap();
-    assert!(matches!(write(&store, id(999), 0, &[1; 8000]), Err(StoreError::NoSpace)));
-    assert!(!store.has_file(id(999)).unwrap());
-    let before = store.header(id(0)).unwrap();
-    assert!(matches!(write(&store, id(0), 0, &[1; 8000]), Err(StoreError::NoSpace)));
-    assert_eq!((store.header(id(0)).unwrap(), contents(&store, id(0), 1024)), (before, pattern(0, 1024)));
-    (0..400).filter(|n| n % 4 > 0).for_each(|n| store.discard(id(n)).unwrap());
-    maintain(&store, 10);
-    assert!(disk.space().unwrap().free > 300 << 10);
-    store.sync_removal(id(1)).unwrap();
-    let store = restart(&disk, store);
-    assert_eq!(store.count(), 100);
-    assert!((0..400).step_by(4).all(|n| contents(&store, id(n), 1024) == pattern(n, 1024)));
-}
-
-#[test]
-fn a_header_without_room_is_kept_until_a_sync_can_write_it() {
-    let disk = sim(1);
-    let store = filled(&disk, 1);
-    leave_free(&disk, 0);
-    // These use up the last page.
-    for config in 2..40 {
-        let change = HeaderChange { config: Some(ConfigNum(config)), ..HeaderChange::default() };
-        store.set_header(id(0), &change, Durability::Later).unwrap();
-    }
-    assert!(matches!(write(&store, id(0), 0, &[1; 4096]), Err(StoreError::NoSpace)));
-    assert!(matches!(store.sync(id(0), Seq(2)), Err(StoreError::NoSpace)));
-    leave_free(&disk, 1 << 20);
-    store.sync(id(0), Seq(2)).unwrap();
-    assert_eq!(restart(&disk, store).header(id(0)).unwrap().config, ConfigNum(39));
 }
 
 #[test]

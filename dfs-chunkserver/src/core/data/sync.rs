@@ -1,6 +1,6 @@
 //! SYNC at the primary and FORWARD_SYNC at the other members (F2). All members sync in parallel.
 //!
-//! A failed disk sync is final for that replica (I22). An unanswered request is retried.
+//! A failed disk sync is final for that replica (I22), unless the disk was only full. An unanswered request is retried.
 
 use std::collections::BTreeMap;
 
@@ -141,10 +141,14 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         for (chunk, result) in sync_results(chunks, done) {
-            if let Err(fault) = result {
-                self.fail_replica(chunk, fault, out);
-            }
-            let status = if result.is_ok() { Status::Ok } else { Status::NotServing };
+            let status = match result {
+                Ok(()) => Status::Ok,
+                Err(DiskFault::NoSpace) => Status::NoSpace,
+                Err(fault) => {
+                    self.fail_replica(chunk, fault, out);
+                    Status::NotServing
+                }
+            };
             self.sync_part(job, chunk, status);
         }
         self.settle_sync(job, out);
@@ -184,6 +188,7 @@ impl Core {
                 }
                 // It has left the chunk since: whoever reads, reads from those that stay.
                 _ if !self.has_to_sync(ask.chunk, to.server) => self.sync_part(job, ask.chunk, Status::Ok),
+                Status::NoSpace => self.sync_part(job, ask.chunk, Status::NoSpace),
                 _ if over => self.sync_part(job, ask.chunk, Status::Recovering),
                 _ => again.push(ask),
             }
@@ -333,8 +338,14 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         for (chunk, result) in sync_results(chunks, done) {
-            let Err(fault) = result else { continue };
-            self.fail_replica(chunk, fault, out);
+            let status = match result {
+                Ok(()) => continue,
+                Err(DiskFault::NoSpace) => Status::NoSpace,
+                Err(fault) => {
+                    self.fail_replica(chunk, fault, out);
+                    Status::DiskFailed
+                }
+            };
             let parts = self
                 .data
                 .forward_syncs
@@ -342,7 +353,7 @@ impl Core {
                 .map(|job| job.results.as_mut_slice())
                 .unwrap_or_default();
             for part in parts.iter_mut().filter(|part| part.0 == chunk) {
-                part.1 = Status::DiskFailed;
+                part.1 = status;
             }
         }
         self.forward_sync_part(job, None, out);

@@ -154,6 +154,8 @@ impl Core {
             self.replicas.disk_op_over(chunk);
             let reply = match result {
                 Ok(held) => self.close_ended(job, chunk, held),
+                // The replica stays open on the disk, and the master tries again.
+                Err(DiskFault::NoSpace) => CloseAnswer::Refused(Status::NoSpace),
                 Err(fault) => {
                     self.fail_replica(chunk, fault, out);
                     CloseAnswer::Refused(fault.status())

@@ -69,6 +69,7 @@ pub(crate) enum Packet {
 
 pub(crate) struct Bench {
     chunk_size: ChunkSize,
+    pack_limit: u32,
     pub(crate) now: Micros,
     pub(crate) nodes: BTreeMap<ServerNum, Node>,
     queue: VecDeque<Packet>,
@@ -131,7 +132,17 @@ impl Bench {
     }
 
     pub(crate) fn with_chunks_of(chunk_size: u32, n: u16) -> Bench {
+        Bench::with_store(chunk_size, 0, n)
+    }
+
+    /// Like [`Bench::new`], but the stores pack small replicas.
+    pub(crate) fn with_packs(n: u16) -> Bench {
+        Bench::with_store(CHUNK_SIZE, StoreConfig::default().pack_limit, n)
+    }
+
+    fn with_store(chunk_size: u32, pack_limit: u32, n: u16) -> Bench {
         let mut bench = Bench {
+            pack_limit,
             chunk_size: ChunkSize::try_from(chunk_size).unwrap(),
             now: Micros(1_000_000),
             nodes: BTreeMap::new(),
@@ -169,7 +180,7 @@ impl Bench {
         let config = StoreConfig {
             chunk_size: self.chunk_size,
             open_files: 100,
-            pack_limit: 0,
+            pack_limit: self.pack_limit,
             ..StoreConfig::default()
         };
         let expect = Expect { cluster: CLUSTER, server: None, os_boot: CONTEXT.os_boot };

@@ -12,7 +12,7 @@ use crate::core::io::{Input, Reply};
 
 const BLOCK0: Range = Range { offset: 0, len: 4096 };
 
-fn close(bench: &mut Bench, at: u16, open_num: u32) -> CloseAnswer {
+pub(super) fn close(bench: &mut Bench, at: u16, open_num: u32) -> CloseAnswer {
     let (version, open_num) = (ChunkVersion(1), OpenNum(open_num));
     let asked = CloseChunk { chunk: CHUNK, version, open_num, seq: None, note: None, anew: false };
     let call = bench.ask(at, |call| Input::Close { call, body: Close { term: TERM, chunks: vec![asked] } });

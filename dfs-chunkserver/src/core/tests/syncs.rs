@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 use super::bench::{Bench, CHUNK, is_disk_of, num, sealed};
 use crate::core::io::{CallToken, Input, Reply};
 
-fn result(bench: &Bench, call: CallToken) -> Option<Status> {
+pub(super) fn result(bench: &Bench, call: CallToken) -> Option<Status> {
     match bench.replies.get(&call)? {
         Reply::Synced { results, .. } => Some(results[0]),
         other => panic!("{other:?}"),

@@ -13,7 +13,7 @@ use dfs_proto::units::BLOCK_SIZE;
 use zerocopy::FromBytes;
 
 use super::format::{ALIGN, Data, Entry, Location, Record, Salt, TRAILER, decode_trailer};
-use super::{Log, Pack, Packs, SIZE_MAX, SIZE_MIN, Unsealed, head_bytes};
+use super::{DISK_PARTS, Log, Pack, Packs, SIZE_MAX, SIZE_MIN, Unsealed, head_bytes};
 use crate::store::chunk::locked;
 use crate::store::error::{OpenError, is_ours};
 use crate::store::layout::{BLOCK, PACKS, index, pack_number, pack_path, small};
@@ -125,11 +125,13 @@ impl<D: Disk> Packs<D> {
             appended: 0,
             synced: 0,
             failed: suspect,
-            moved: Vec::new(),
-            moved_upto: 0,
+            deferred: Vec::new(),
+            deferred_upto: 0,
             removed: 0,
             reserved: false,
         };
+        let share = disk.space().ok().and_then(|space| u32::try_from(space.total / DISK_PARTS).ok());
+        let size = share.filter(|share| *share > 0).map_or(size, |share| share.min(size));
         let (size, upgraded) = (size.clamp(SIZE_MIN, SIZE_MAX), Mutex::new(upgraded));
         let packs = Packs {
             disk: disk.clone(),
@@ -251,7 +253,7 @@ impl<D: Disk> Packs<D> {
     /// Counts a listed replica as live, unless it has its own file: a crash interrupted that move.
     pub(in crate::store) fn adopt(&self, listed: &Listed, has_own_file: bool) {
         let mut log = locked(&self.log);
-        if has_own_file { log.moved.push(listed.summary.chunk()) } else { log.claim(listed.location) }
+        if has_own_file { log.deferred.push(listed.summary.chunk()) } else { log.claim(listed.location) }
     }
 
     /// Returns the last record of each chunk in a pack.

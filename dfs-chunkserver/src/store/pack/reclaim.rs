@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use dfs_disk::{Disk, DiskFile, Open};
+use dfs_disk::{Disk, DiskFile, Space};
 use dfs_proto::ids::ChunkId;
 
 use super::format::Record;
 use super::{Log, Pack, Packs, Reserve, head_bytes};
 use crate::store::chunk::locked;
-use crate::store::layout::{PACK_RESERVE, PACKS, TRASH, pack_path};
+use crate::store::layout::{PACKS, TRASH, pack_path};
+use crate::store::space::reserve_of;
 
 /// A pack that is half dead is compacted after this many rounds without a change: its other chunks may be deleted next.
 const SETTLED_ROUNDS: u32 = 3;
@@ -24,22 +25,43 @@ const SMALL_MAX: usize = 8;
 /// The most footers read to decide which deletion records of one pack are obsolete.
 const FOOTERS_MAX: usize = 64;
 
+/// How urgently the disk needs the space of dead records.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(in crate::store) enum Pressure {
+    None,
+    /// Less than twice the store's reserve is free.
+    Short,
+    /// Writes that add blocks are refused, or are about to be.
+    Full,
+}
+
+impl Pressure {
+    pub(in crate::store) fn of(space: Space) -> Pressure {
+        match reserve_of(space) {
+            reserve if space.free < reserve + reserve / 4 => Pressure::Full,
+            reserve if space.free < 2 * reserve => Pressure::Short,
+            _ => Pressure::None,
+        }
+    }
+}
+
 impl<F> Pack<F> {
     fn dead(&self) -> u64 {
         u64::from(self.len).saturating_sub(self.live + self.pinned)
     }
 
-    fn is_due(&self, short_of_space: bool) -> bool {
+    fn is_due(&self, pressure: Pressure) -> bool {
         let (dead, len) = (self.dead(), u64::from(self.len));
         (dead * 2 >= len && self.quiet >= SETTLED_ROUNDS)
             || dead * 4 >= len * 3
-            || (dead * 5 >= len && (short_of_space || self.quiet >= IDLE_ROUNDS))
+            || (dead * 5 >= len && (pressure >= Pressure::Short || self.quiet >= IDLE_ROUNDS))
+            || (dead * 16 >= len && dead >= u64::from(GAIN_MIN) && pressure == Pressure::Full)
     }
 }
 
 impl<D: Disk> Packs<D> {
     /// Starts a maintenance round. Closes the active pack if it is worth compacting.
-    pub(in crate::store) fn age(&self, short_of_space: bool) {
+    pub(in crate::store) fn age(&self, pressure: Pressure) {
         let mut guard = locked(&self.log);
         let log: &mut Log<_> = &mut guard;
         let count = log.packs.len() as u64;
@@ -50,23 +72,28 @@ impl<D: Disk> Packs<D> {
             if log.removed - pack.pinned_at > count {
                 pack.pinned = 0;
             }
-            let worth_it = pack.dead() >= u64::from((self.size / SMALL_PARTS).max(GAIN_MIN))
-                && pack.is_due(short_of_space);
-            if log.active == Some(*number) && worth_it && pack.quiet >= SETTLED_ROUNDS {
+            let worth_it =
+                pack.dead() >= u64::from((self.size / SMALL_PARTS).max(GAIN_MIN)) && pack.is_due(pressure);
+            // Without a reserve, the active pack may hold the only space that is left.
+            if log.active == Some(*number) && log.reserved && worth_it && pack.quiet >= SETTLED_ROUNDS {
                 log.active = None;
             }
         }
     }
 
     /// Returns the pack to compact next: of those that are due, the one with the least to copy.
-    pub(in crate::store) fn victim(&self, short_of_space: bool) -> Option<u32> {
+    ///
+    /// `unsealed` includes packs whose footer a full disk has refused.
+    pub(in crate::store) fn victim(&self, pressure: Pressure, unsealed: bool) -> Option<u32> {
         let log = locked(&self.log);
-        let sealed = || {
-            log.packs.iter().filter(|(_, pack)| pack.unsealed.is_none() && !pack.stuck && !pack.unreadable)
+        let candidates = || {
+            let inactive = log.packs.iter().filter(|(number, _)| log.active != Some(**number));
+            inactive
+                .filter(|(_, pack)| (unsealed || pack.unsealed.is_none()) && !pack.stuck && !pack.unreadable)
         };
         let is_small = |pack: &Pack<_>| pack.len < self.size / SMALL_PARTS;
-        let merge = sealed().filter(|(_, pack)| is_small(pack)).count() > SMALL_MAX;
-        let due = sealed().filter(|(_, pack)| pack.is_due(short_of_space) || (merge && is_small(pack)));
+        let merge = candidates().filter(|(_, pack)| is_small(pack)).count() > SMALL_MAX;
+        let due = candidates().filter(|(_, pack)| pack.is_due(pressure) || (merge && is_small(pack)));
         due.min_by_key(|(_, pack)| pack.live + pack.pinned).map(|(number, _)| *number)
     }
 
@@ -108,6 +135,13 @@ impl<D: Disk> Packs<D> {
             };
             needed.extend(held.into_iter().filter(|id| undecided.remove(id)));
         }
+        let mut log = locked(&self.log);
+        let removed = log.removed;
+        // If a full disk cannot take these records, a pack without any is chosen next.
+        if let Some(pack) = log.packs.get_mut(&victim) {
+            pack.pinned = needed.len() as u64 * head_bytes(Record::Deleted(ChunkId(0)).head_len());
+            pack.pinned_at = removed;
+        }
         Ok(needed)
     }
 
@@ -115,7 +149,11 @@ impl<D: Disk> Packs<D> {
     pub(in crate::store) fn repeat_deletion(&self, victim: u32, id: ChunkId) -> io::Result<()> {
         let mut log = locked(&self.log);
         // The chunk may have been created again since. Nothing is sealed during a compaction, so its record is here.
-        let mut newer = log.packs.range(victim..).rev().map_while(|(_, pack)| pack.unsealed.as_ref());
+        let mut newer = log
+            .packs
+            .iter()
+            .rev()
+            .map_while(|(number, pack)| pack.unsealed.as_ref().filter(|_| *number > victim));
         if newer.any(|unsealed| unsealed.entries.contains_key(&id)) {
             return Ok(());
         }
@@ -157,17 +195,5 @@ impl<D: Disk> Packs<D> {
         log.packs.remove(&number);
         log.removed += 1;
         synced.map(|()| trashed)
-    }
-
-    /// Allocates the space of one pack, with which a full disk can still delete and compact.
-    pub(in crate::store) fn keep_reserve(&self, free: u64) {
-        let mut log = locked(&self.log);
-        if log.reserved || log.packs.is_empty() || free < 2 * u64::from(self.size) {
-            return;
-        }
-        match self.disk.open(PACK_RESERVE, Open::OrNew).and_then(|file| file.allocate(0, self.size.into())) {
-            Ok(()) => log.reserved = true,
-            Err(error) => log::debug!("cannot reserve space for compaction: {error}"),
-        }
     }
 }

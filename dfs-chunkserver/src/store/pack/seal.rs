@@ -97,7 +97,7 @@ impl<D: Disk> Packs<D> {
     /// Seals all packs except the active one. The caller must keep other calls and compaction out.
     pub(in crate::store) fn seal(&self) -> io::Result<()> {
         let mut log = locked(&self.log);
-        self.with_reserve(&mut log, Reserve::Use, |log| self.write_moved(log))?;
+        self.with_reserve(&mut log, Reserve::Use, |log| self.write_deferred(log))?;
         let full =
             log.packs.iter().filter(|(number, pack)| pack.unsealed.is_some() && log.active != Some(**number));
         let full: Vec<u32> = full.map(|(number, _)| *number).collect();
@@ -115,15 +115,16 @@ impl<D: Disk> Packs<D> {
         if log.failed {
             return Err(failed_before());
         }
-        let file = self.with_reserve(&mut log, Reserve::Use, |log| {
-            let pack = log.packs.get_mut(&number).expect("only compaction removes packs");
-            let unsealed = pack.unsealed.as_ref().expect("one caller seals at a time");
-            let file = Arc::clone(&unsealed.file);
-            let footer = encode_footer(unsealed.entries.values(), self.salt(number), pack.len);
-            pack.write(&[&footer])?;
-            pack.unsealed = None;
-            Ok(file)
-        })?;
+        let pack = log.packs.get_mut(&number).expect("only compaction removes packs");
+        let unsealed = pack.unsealed.as_ref().expect("one caller seals at a time");
+        let file = Arc::clone(&unsealed.file);
+        let footer = encode_footer(unsealed.entries.values(), self.salt(number), pack.len);
+        pack.write(&[&footer])?;
+        pack.unsealed = None;
+        // A pack that was the reserve may have space allocated beyond its end.
+        if let Err(error) = file.set_len(pack.len.into()) {
+            log::debug!("cannot release the unused space of {}: {error}", pack_path(number));
+        }
         drop(log);
         file.sync_data().inspect_err(|_| locked(&self.log).failed = true)
     }

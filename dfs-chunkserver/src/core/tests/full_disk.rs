@@ -1,0 +1,39 @@
+//! A packed replica whose header does not fit on a full disk refuses syncs and finalization, but does not fail.
+
+use dfs_disk::Disk;
+use dfs_proto::chunk::Range;
+use dfs_proto::control::CloseAnswer;
+use dfs_proto::status::Status;
+
+use super::bench::{Bench, num};
+use super::closes::close;
+use super::syncs::result;
+
+#[test]
+fn a_full_disk_fails_no_replica_and_recovers_with_free_space() {
+    for full in [&[1][..], &[2], &[1, 2]] {
+        let mut bench = Bench::with_packs(2);
+        let members = bench.members(&[1, 2]);
+        bench.write_new(1, bench.cap(1, 1), 1, Range { offset: 0, len: 4096 }, 7, members.clone());
+        for n in full {
+            let disk = &bench.nodes[&num(*n)].disk;
+            disk.remove("packs/reserve").unwrap();
+            let space = disk.space().unwrap();
+            disk.set_capacity(space.total - space.free);
+        }
+        // These headers use up the last page of the pack.
+        (2..40).for_each(|config| bench.active(&[1, 2], 1, config, members.clone()));
+        let cap = bench.cap(1, 39);
+        let call = bench.sync(1, cap);
+        assert_eq!(result(&bench, call), Some(Status::NoSpace));
+        bench.pass(5, &[1, 2]);
+        assert_eq!(close(&mut bench, full[0], 1), CloseAnswer::Refused(Status::NoSpace));
+        assert!(bench.troubles.iter().all(|(_, trouble)| trouble.failed.is_empty()));
+        assert_eq!(bench.read(1, cap, 0), Ok(7));
+
+        bench.nodes.values().for_each(|node| node.disk.set_capacity(1 << 30));
+        let call = bench.sync(1, cap);
+        assert_eq!(result(&bench, call), Some(Status::Ok));
+        assert!(matches!(close(&mut bench, full[0], 1), CloseAnswer::Closed { .. }));
+    }
+}
