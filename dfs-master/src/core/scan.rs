@@ -45,6 +45,8 @@ struct FullPass {
     /// Where the pass under way goes on.
     cursor: Option<ChunkId>,
     next: Micros,
+    /// The previous slice reached the newest chunk.
+    caught_up: bool,
 
     /// The pass has found more than chunks to close.
     busy: bool,
@@ -124,8 +126,10 @@ impl Core {
         let takers = self.cluster.servers().up(now) - idle_up;
         let mut scan = std::mem::take(&mut self.scan.full);
         let mut open = Vec::new();
+        let mut examined = 0;
         for (chunk, meta) in self.state.chunks.iter_from(from).take(self.config.scan_slice) {
             last = Some(chunk);
+            examined += 1;
             if self.cluster.census().passes() == 0 && meta.open {
                 open.push((meta.ino, chunk));
             }
@@ -160,8 +164,13 @@ impl Core {
                 Need::Departure => self.adopt_departure(chunk, &meta),
             }
         }
+        // Steady writers add chunks in every tick, so an empty slice may never come.
+        let caught_up = examined < self.config.scan_slice;
+        let stayed_caught_up = std::mem::replace(&mut self.scan.full.caught_up, caught_up) && caught_up;
         match last {
-            Some(last) if last.0 < u64::MAX => self.scan.full.cursor = Some(ChunkId(last.0 + 1)),
+            Some(last) if last.0 < u64::MAX && !stayed_caught_up => {
+                self.scan.full.cursor = Some(ChunkId(last.0 + 1))
+            }
             Some(_) | None => self.end_pass(),
         }
     }

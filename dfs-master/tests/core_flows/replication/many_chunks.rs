@@ -2,6 +2,8 @@
 //!
 //! The pass examines one chunk per tick here, so it needs 100 s, as it would for 8 million chunks with the default slice.
 
+use dfs_proto::admin::ClusterStatus;
+use dfs_proto::conn::Role;
 use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::meta::{SuspectReport, Suspicion};
@@ -60,4 +62,18 @@ fn repair_follows_the_report_of_a_read_only_disk() {
     let report = SuspectReport { server, boot, chunk: Some(chunk), what: Suspicion::Stranded };
     cluster.ask(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
     cluster.until(200, |cluster| is_being_copied(cluster, chunk));
+}
+
+#[test]
+fn the_pass_ends_while_files_are_created_in_every_tick() {
+    let mut cluster = Cluster::new(2, 2);
+    let (client, tool) = (cluster.client(), cluster.connect(Role::Tool));
+    for number in 0..600 {
+        let (attr, place) = cluster.written_file(client, &number.to_string());
+        cluster.commit_synced(client, &attr, &place, 100);
+        cluster.run(50);
+    }
+    // The counts are at most 10 s old, which is 200 files.
+    let counted = cluster.ask(tool, &ClusterStatus {}).unwrap().chunks_open;
+    assert!(counted >= 390, "{counted} open chunks");
 }
