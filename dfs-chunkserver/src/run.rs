@@ -20,6 +20,7 @@ use crate::config::Config;
 use crate::core::Core;
 use crate::core::io::{DiskSetup, Identity, Input};
 use crate::driver::disks::DiskHandle;
+use crate::driver::heap;
 use crate::driver::heartbeat::{Link, say_goodbye, since};
 use crate::driver::load::{At, LoadMeter, probe};
 use crate::driver::maintenance;
@@ -52,6 +53,7 @@ const SHORT_PARTS: u64 = 10;
 /// # Errors
 /// When it can't start; the text says what to do.
 pub async fn run(config: Config) -> anyhow::Result<()> {
+    heap::configure();
     let startup = Startup::begin("starting")?;
     let keyring = open_keyring(&config)?;
     let listeners = Listener::bind_all(&config.listen)?;

@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 
 use crate::clock;
 use crate::driver::disks::DiskHandle;
+use crate::driver::heap::{self, Peak};
 
 /// The pause after a step that left nothing to do.
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
@@ -16,6 +17,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// Maintains the disk for as long as the process lives. One step runs at a time, so none pile up on a disk that hangs.
 pub(crate) async fn run(disk: Arc<DiskHandle>) {
     let mut logged = None;
+    // The start held a header for every replica.
+    let mut peak = Peak(disk.store.count());
     loop {
         let (done, result) = oneshot::channel();
         let on = Arc::clone(&disk);
@@ -37,6 +40,9 @@ pub(crate) async fn run(disk: Arc<DiskHandle>) {
                 }
             }
             Err(_not_queued) => {}
+        }
+        if peak.has_passed(disk.store.count().saturating_sub(disk.store.resting())) {
+            tokio::task::spawn_blocking(heap::trim);
         }
         tokio::time::sleep(pause).await;
     }
