@@ -16,6 +16,8 @@ threads=8 bytes=1024
 unsynced_files=1000
 # The server syncs and evicts its idle replicas within this time.
 settle_s=10
+# It starts to compact their packs after 90 s without a change.
+compaction_s=120
 counts=()
 
 for argument; do
@@ -57,6 +59,9 @@ gcc -O2 -w -pthread -o "$out/mdbench" "$root/scripts/bench/mdbench.c"
 # Prints the server's resident memory in bytes, without its program text.
 memory() { awk '$1 == "RssAnon:" { printf "%.0f\n", $2 * 1024 }' "/proc/$(cat "$work/cluster/run/cs1.pid")/status"; }
 
+# Prints the server's peak resident memory in bytes, with its program text.
+peak_memory() { awk '$1 == "VmHWM:" { printf "%.0f\n", $2 * 1024 }' "/proc/$(cat "$work/cluster/run/cs1.pid")/status"; }
+
 # usage OPTION: prints the server's disk usage in the unit of du's OPTION.
 usage() { du -s "$1" --exclude='master-copy*' "$work/cluster/cs1" | cut -f1; }
 
@@ -80,31 +85,31 @@ cold_start() {
 
 # measure COUNT
 measure() {
-  local files=$(($1 / threads * threads)) rate empty_memory empty_bytes empty_inodes written disk inodes restarted clean_ms
+  local files=$(($1 / threads * threads)) rate empty_memory empty_peak empty_bytes empty_inodes written disk inodes restarted peak clean_ms
   work=$out/$1
   dev up --servers 1 --replicas 1 --mount "$work/mnt" >/dev/null
   master=$(dev addr)
-  empty_memory=$(memory) empty_bytes=$(usage -B1) empty_inodes=$(usage --inodes)
+  empty_memory=$(memory) empty_peak=$(peak_memory) empty_bytes=$(usage -B1) empty_inodes=$(usage --inodes)
   rate=$("$out/mdbench" "$work/mnt/files" $((files / threads)) $threads $bytes create | sed -n 's/^create //p')
   cp "$work/mnt/files/t0/f000000" "$out/expected"
   # Ends the client's write grants, which keep chunks open.
   dev stop mount >/dev/null
   dev start mount >/dev/null
   wait_status "finalization of all chunks" $((120 + files / 500)) ".chunks == $files and .chunks_open == 0"
-  sleep $settle_s
+  sleep $compaction_s
   written=$(memory) disk=$(usage -B1) inodes=$(usage --inodes)
   cold_start stop
   clean_ms=$first_read_ms
   sleep $settle_s
-  restarted=$(memory)
+  restarted=$(memory) peak=$(peak_memory)
   local listed_ms=$ready_ms
   "$out/mdbench" "$work/mnt/unsynced" $((unsynced_files / threads)) $threads $bytes create >/dev/null
   cold_start kill
   awk -v files=$files -v rate="$rate" -v disk=$((disk - empty_bytes)) -v inodes=$((inodes - empty_inodes)) \
-    -v written=$((written - empty_memory)) -v restarted=$((restarted - empty_memory)) \
+    -v written=$((written - empty_memory)) -v restarted=$((restarted - empty_memory)) -v peak=$((peak - empty_peak)) \
     -v clean=$clean_ms -v killed=$first_read_ms -v listed=$listed_ms 'BEGIN {
-      printf "| %d | %.0f | %.0f | %.5f | %.0f | %.0f | %.2f | %.2f | %.2f |\n", files, 1e6 / rate, disk / files, inodes / files,
-        written / files, restarted / files, clean / 1000, killed / 1000, listed / 1000 }' >>"$out/rows"
+      printf "| %d | %.0f | %.0f | %.5f | %.0f | %.0f | %.0f | %.2f | %.2f | %.2f |\n", files, 1e6 / rate, disk / files, inodes / files,
+        written / files, restarted / files, peak / files, clean / 1000, killed / 1000, listed / 1000 }' >>"$out/rows"
   dev down >/dev/null
   rm -rf --one-file-system "$work"
   work=''
@@ -116,7 +121,7 @@ for count in "${counts[@]}"; do
 done
 
 echo "| Files | Create, µs per file ($threads threads) | Disk, B per replica | Inodes per replica" \
-  "| Memory after writing, B per replica | Memory after a restart, B per replica" \
+  "| Memory after writing, B per replica | Memory after a restart, B per replica | Peak during that restart, B per replica" \
   "| First read after a clean stop, s | First read after kill -9, s | Inventory complete after a clean stop, s |"
-echo "|--:|--:|--:|--:|--:|--:|--:|--:|--:|"
+echo "|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|"
 cat "$out/rows"

@@ -115,6 +115,7 @@ const COUNTED: &[Family] = &[
     }),
     ("dfs_chunkserver_disk_full_writes", "Writes rejected because the disk was full", |m| m.no_space),
     ("dfs_chunkserver_disk_failed_replicas", "Replicas that failed permanently", |m| m.failed),
+    ("dfs_chunkserver_disk_compactions", "Packs removed by compaction", |m| m.compactions),
 ];
 
 fn disk_counts(page: &mut Page<'_>, disks: &[Arc<DiskHandle>]) -> fmt::Result {

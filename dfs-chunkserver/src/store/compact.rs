@@ -58,7 +58,7 @@ impl<D: Disk> Store<D> {
             self.packs.keep_reserve(space.free);
             return sealed.map(|()| false);
         };
-        let compacted = self.compact(victim, now_s);
+        let compacted = self.compact(victim, now_s, pressure);
         if compacted.as_ref().is_err_and(|error| !matches!(error, StoreError::NoSpace)) {
             self.packs.postpone(victim);
         }
@@ -118,7 +118,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    fn compact(&self, victim: u32, now_s: u64) -> Result<(), StoreError> {
+    fn compact(&self, victim: u32, now_s: u64, pressure: Pressure) -> Result<(), StoreError> {
         let cannot = StoreError::full_or_io("cannot compact a pack");
         let mut copies = Vec::new();
         if !self.packs.is_unused(victim) {
@@ -139,7 +139,9 @@ impl<D: Disk> Store<D> {
         self.packs.sync().map_err(&cannot)?;
         self.verify_copies(&copies).inspect_err(|_| self.distrust()).map_err(&cannot)?;
         let name = format!("{TRASH}/{}", trashed_pack_name(now_s, victim, self.next_trash_number()));
-        let trashed = self.packs.remove(victim, &name).map_err(&cannot)?;
+        // A series of compactions would fill a short disk before its trash is next emptied.
+        let in_trash = (pressure == Pressure::None).then_some(name.as_str());
+        let trashed = self.packs.remove(victim, in_trash).map_err(&cannot)?;
         self.trash.bytes.fetch_add(trashed.unwrap_or(0), Ordering::Relaxed);
         self.counters.compactions.add(1);
         Ok(())

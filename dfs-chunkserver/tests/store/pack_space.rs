@@ -111,13 +111,14 @@ fn deleting_a_tenth_of_the_replicas_frees_space_only_on_a_full_disk() {
     let disk = sim(1);
     let (store, _) = open(&disk, StoreConfig { pack_size: 512 << 10, ..packing() });
     (0..400).for_each(|n| put(&store, n, 8000));
-    (0..400).step_by(10).for_each(|n| store.discard(id(n)).unwrap());
+    (0..400).step_by(10).for_each(|n| store.trash(id(n), 1).unwrap());
     maintain(&store, 200);
     assert_eq!(store.metrics().compactions, 0);
     let before = packed_bytes(&disk);
     leave_free(&disk, 100 << 10);
     maintain(&store, 10);
     assert!(packed_bytes(&disk) < before - 30 * 8000, "{} of {before} bytes", packed_bytes(&disk));
+    assert_eq!(disk.list("trash").unwrap(), []);
 }
 
 #[test]

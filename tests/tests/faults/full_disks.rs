@@ -105,3 +105,23 @@ fn first_chunk_of_a_new_file_waits_for_space_freed_on_another_mount() {
         sandbox.sh(&format!("rm other/old; {}; rm mnt/*", write("new", 18)));
     }
 }
+
+/// The space of a packed replica returns only with compaction, for which a writer must wait.
+#[test]
+fn space_of_deleted_small_files_is_usable_at_once() {
+    let sandbox = cluster(&[320]);
+    let split =
+        |source: &str, dir: &str| format!("mkdir mnt/{dir}; split -b 60000 -a 4 -d {source} mnt/{dir}/");
+    sandbox.sh("head -c 320M /dev/urandom > source; head -c 40M source > part");
+    assert_enospc(&sandbox, &split("source", "old"));
+    sandbox.sh("rm mnt/old/*[13579]");
+    sandbox.sh(&split("part", "new"));
+    sandbox.sh("cat mnt/new/* | cmp - part");
+
+    // Another program takes the rest of the disk.
+    sandbox.sh("cat /dev/zero > cs1/ballast || true; dd if=/dev/zero of=cs1/rest bs=1k || true");
+    sandbox.sh("truncate -s 100 mnt/new/0001; sync mnt/new/0001; rm mnt/new/0002; rm cs1/ballast cs1/rest");
+    sandbox.sh("head -c 60100 part | cmp - <(cat mnt/new/000[01])");
+    sandbox.sh("cmp -n 60000 -i 0:120000000 mnt/old/2000 source");
+    sandbox.wait_for("dfs --master localhost fsck");
+}

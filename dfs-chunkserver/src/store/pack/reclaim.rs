@@ -171,11 +171,12 @@ impl<D: Disk> Packs<D> {
         locked(&self.log).packs.get(&number).is_some_and(|pack| pack.live == 0)
     }
 
-    /// Removes an unused pack, durably. One that holds trashed replicas is renamed to `in_trash`; returns its length.
-    pub(in crate::store) fn remove(&self, number: u32, in_trash: &str) -> io::Result<Option<u64>> {
+    /// Removes an unused pack, durably. One that holds trashed replicas is renamed to `in_trash`, if that is given; returns
+    /// its length.
+    pub(in crate::store) fn remove(&self, number: u32, in_trash: Option<&str>) -> io::Result<Option<u64>> {
         let (path, has_trash) = (pack_path(number), locked(&self.log).packs[&number].has_trash);
         let mut trashed = None;
-        if has_trash {
+        if let Some(in_trash) = in_trash.filter(|_| has_trash) {
             let len = self.file(number)?.len()?;
             match self.disk.rename(&path, in_trash) {
                 Ok(()) => trashed = Some(len),
