@@ -137,7 +137,8 @@ impl<D: Disk> Store<D> {
         let put = self.packs.put(record, bytes, packed.location, reserve);
         let (location, data) = put.map_err(StoreError::full_or_io("cannot write to a pack"))?;
         packed.location = Some(location);
-        packed.writes = packed.writes.saturating_add((cause == Cause::Write).into());
+        // A backfill may bring one replica in many pieces.
+        packed.writes = packed.writes.saturating_add((cause == Cause::Write && !state.header.learner).into());
         if copies {
             let pack = self.packs.file(data.pack).map_err(StoreError::io("cannot open a pack"))?;
             *locked(view) = View::new(Some(pack), data);

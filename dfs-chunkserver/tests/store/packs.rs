@@ -1,6 +1,6 @@
 //! Packed replicas: the size limit, space, corruption and failed syncs.
 
-use dfs_chunkserver::store::{Damage, Store, StoreConfig, StoreError, survey};
+use dfs_chunkserver::store::{Damage, Header, Store, StoreConfig, StoreError, survey};
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::ids::{ChunkId, Seq, SizeEpoch};
@@ -68,6 +68,14 @@ fn a_replica_that_is_appended_to_often_moves_to_its_own_file() {
     }
     assert!(packed_bytes(&disk) <= 10 * 4096);
     assert_eq!(contents(&restart(&disk, store), id(1), 10_000), [7; 10_000]);
+}
+
+#[test]
+fn a_learner_that_is_filled_in_many_pieces_stays_packed() {
+    let (store, _) = open(&sim(1), packing());
+    store.create(Header { learner: true, ..header(id(1)) }).unwrap();
+    (0..16).for_each(|n| write(&store, id(1), n * 1024, &[7; 1024]).unwrap());
+    assert!(store.stored(id(1)).unwrap().packed);
 }
 
 #[test]

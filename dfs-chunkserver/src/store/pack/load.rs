@@ -166,6 +166,7 @@ impl<D: Disk> Packs<D> {
         let mut pack = Pack::new(len_of(&*file)?);
         let mut entries = read_footer(&*file, self.salt(number));
         if entries.is_none() {
+            log::info!(file:% = pack_path(number); "scanning a pack without a valid footer, as after an unclean stop");
             let scanned = self.scan(&file, number)?;
             entries = Some(scanned.entries.values().copied().collect());
             torn.extend(scanned.torn.iter().map(|id| (*id, number)));
