@@ -8,15 +8,13 @@
 rounds=${1:-3}
 [[ $rounds =~ ^[1-9][0-9]*$ ]] || die "the number of rounds must be positive"
 [ "$(id -u)" = 0 ] || die "run as root: it mounts a filesystem"
-PATH=$PATH:$root/target/tools/seaweedfs/bin
+# shellcheck source=scripts/bench/seaweedfs.sh
+. "$root/scripts/bench/seaweedfs.sh"
 
 if [ -z "${IN_NAMESPACE:-}" ]; then
   need_packages fuse3 curl jq wrk iproute2 python3
   need_fuse
-  if ! command -v weed >/dev/null; then
-    command -v micromamba >/dev/null || die "weed was not found: install SeaweedFS, or micromamba"
-    micromamba create --yes --quiet --prefix "$root/target/tools/seaweedfs" --override-channels --channel conda-forge seaweedfs
-  fi
+  need_seaweedfs
   build_optimised
   # SeaweedFS needs fixed ports.
   IN_NAMESPACE=1 DFS_BIN=$bin exec unshare --net "$0" "$rounds"
@@ -24,11 +22,9 @@ fi
 ip link set lo up
 export no_proxy='*'
 
-seaweed=()
 clean_up() {
   local code=$?
-  kill -KILL "${seaweed[@]}" 2>/dev/null || true
-  wait 2>/dev/null
+  stop_seaweedfs
   (exit $code) || stop_cluster
   stop_cluster
 }
@@ -36,22 +32,10 @@ start_cluster --tcp --gateway
 trap clean_up EXIT
 eval "$(dev env)"
 
-# weed_start NAME ARGUMENT...
-weed_start() {
-  mkdir "$work/$1"
-  (cd "$work/$1" && exec weed "${@:2}" -ip=127.0.0.1) >"$work/$1.log" 2>&1 &
-  seaweed+=($!)
-}
 jq -n '{identities: [{name: "bench", actions: ["Admin", "Read", "Write", "List"],
   credentials: [{accessKey: env.AWS_ACCESS_KEY_ID, secretKey: env.AWS_SECRET_ACCESS_KEY}]}]}' >"$work/s3.json"
-weed_start weed-master master -mdir=. -peers=none -defaultReplication=001 -volumeSizeLimitMB=4096 -telemetry=false
-for n in 1 2 3; do weed_start "weed-volume$n" volume -dir=. -port="808$n" -max=32 -master=127.0.0.1:9333; done
-weed_start weed-filer filer -master=127.0.0.1:9333 -defaultReplicaPlacement=001 -s3 -s3.config="$work/s3.json"
-deadline=$((SECONDS + 90))
-until curl -fs -o /dev/null http://127.0.0.1:8333/healthz && curl -fs -o /dev/null http://127.0.0.1:9333/dir/assign; do
-  [ $SECONDS -lt $deadline ] || { tail "$work"/weed-*.log >&2; die "SeaweedFS did not start within 90 s"; }
-  sleep 0.5
-done
+start_seaweedfs "$work" -s3 -s3.config="$work/s3.json"
+await_seaweedfs curl -fs http://127.0.0.1:8333/healthz
 
 pid=$(pgrep -f "dfs-gateway .*$work")
 python3 "$root/scripts/bench/gateway.py" "$work" "$rounds" "$AWS_ENDPOINT_URL" http://127.0.0.1:8333 "$pid"

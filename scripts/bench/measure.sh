@@ -1,0 +1,92 @@
+#!/usr/bin/env bash
+# Starts one system in a new network namespace, runs fsbench.sh on it, and stops it. bench.sh installs what it needs.
+# Usage: measure.sh SYSTEM DELAY_MS RESULT
+# Writes the figures to RESULT and the measured round-trip time to RESULT.rtt. The system's data stays in RESULT.d.
+# shellcheck source=scripts/lib.sh
+. "$(dirname "$0")/../lib.sh"
+# shellcheck source=scripts/bench/seaweedfs.sh
+. "$root/scripts/bench/seaweedfs.sh"
+set -o pipefail
+[ $# = 3 ] || die "usage: measure.sh SYSTEM DELAY_MS RESULT"
+[ "${BENCH_NAMESPACE_OF:-}" = $$ ] || BENCH_NAMESPACE_OF=$$ exec unshare --net "$0" "$@"
+system=$1 delay_ms=$2 result=$3
+bench=$root/scripts/bench data=$result.d
+# MooseFS refuses 127.0.0.1; moosefs.sh uses this address.
+moosefs_address=10.77.0.1
+
+# Redirects all IPv4 packets of this namespace's loopback device through delay.c, which holds each for half the round trip.
+start_delay() {
+  gcc -O2 -Wall -o "$data/delay" "$bench/delay.c"
+  [ ! -d /proc/sys/net/ipv6 ] || sysctl -q net.ipv6.conf.all.disable_ipv6=1
+  ip tuntap add delay mode tun vnet_hdr
+  sysctl -q net.ipv4.conf.{all,delay}.rp_filter=0 net.ipv4.conf.delay.{accept_local,route_localnet}=1
+  ip link set lo mtu 65000
+  ip link set delay mtu 65000 txqueuelen 10000 up
+  # Real-time priority keeps the delay constant while the processors are busy.
+  chrt --fifo 1 "$data/delay" delay $((delay_ms * 500)) &
+  delay_pid=$!
+  tc qdisc add dev lo clsact
+  tc filter add dev lo egress protocol ip u32 match u32 0 0 action mirred egress redirect dev delay
+  ping -q -c 1 -i 0.1 -w 5 127.0.0.1 >/dev/null || die "no packet passes the delay device"
+}
+
+# Records the median round-trip time, and fails unless it is near the requested one.
+check_round_trip() {
+  local rtt
+  rtt=$(ping -n -c 51 -i 0.005 127.0.0.1 | sed -n 's/.*time=\([0-9.]*\).*/\1/p' | sort -n | sed -n 26p)
+  echo "round-trip time: $rtt ms"
+  echo "$rtt" >"$result.rtt"
+  awk -v rtt="$rtt" -v wanted="$delay_ms" 'BEGIN { exit !(rtt >= wanted && rtt < wanted + 0.5) }' ||
+    die "the round-trip time is $rtt ms instead of $delay_ms ms: is the machine idle?"
+}
+
+# A connection to a named Unix socket would bypass the delay.
+check_tcp_only() {
+  local connections
+  connections=$(ss --no-header --unix state established | awk '$4 != "*"')
+  [ -z "$connections" ] || die "$system uses Unix sockets: $connections"
+}
+
+start_dfs() {
+  TMPDIR=$data start_cluster --replicas 2 "$@"
+  trap stop EXIT
+}
+
+start_moosefs() {
+  export ROOT=$data MNT=$mnt
+  ip address add $moosefs_address/32 dev lo
+  ip netns attach mfs $$
+  moosefs_started=1
+  "$bench/moosefs.sh" up >"$data/up.log" 2>&1 || die "MooseFS did not start: $(tail -n 5 "$data/up.log")"
+}
+
+stop() {
+  local code=$?
+  trap - EXIT
+  set +e
+  [ -z "${work:-}" ] || ( (exit $code); stop_cluster)
+  [ -z "${moosefs_started:-}" ] || "$bench/moosefs.sh" down >/dev/null 2>&1
+  ! grep -qF " $mnt " /proc/mounts || umount --lazy "$mnt"
+  stop_seaweedfs
+  [ -z "${delay_pid:-}" ] || kill "$delay_pid"
+  exit $code
+}
+
+mkdir "$data"
+mnt=$data/mnt
+export KEEP=1 LC_ALL=C
+trap stop EXIT
+trap 'exit 130' INT TERM
+ip link set lo up
+[ "$delay_ms" = 0 ] || start_delay
+check_round_trip
+case $system in
+  dfs-tcp) start_dfs --tcp ;;
+  dfs-unix) start_dfs ;;
+  moosefs) start_moosefs ;;
+  moosefs-syncing) DURABLE=1 start_moosefs ;;
+  seaweedfs) start_seaweedfs "$data"; mount_seaweedfs "$mnt" ;;
+  *) die "unknown system $system" ;;
+esac
+"$bench/fsbench.sh" "$mnt" | tee "$result"
+[ "$system" = dfs-unix ] || check_tcp_only
