@@ -37,11 +37,17 @@ start_seaweedfs() {
   weed_start weed-filer filer -ip=127.0.0.1 -master=127.0.0.1:9333 -defaultReplicaPlacement=001 "${@:2}"
   await_seaweedfs curl -fs http://127.0.0.1:8888/healthz
   await_seaweedfs has_volume_servers
-  await_seaweedfs curl -fs http://127.0.0.1:9333/dir/assign
+  await_seaweedfs has_volumes
 }
 
 # The first assignment creates the volumes, on the servers that have registered by then.
 has_volume_servers() { curl -fs http://127.0.0.1:9333/dir/status | jq -e '[.. | .Url? // empty] | length == 3'; }
+
+# A new master creates no volume for several seconds, and writes fail meanwhile.
+has_volumes() {
+  curl -fs http://127.0.0.1:9333/dir/assign | jq -e .fid &&
+    curl -fs http://127.0.0.1:9333/dir/status | jq -e '[.Topology.Layouts[]?.writables[]?] | length >= 6'
+}
 
 # mount_seaweedfs MOUNTPOINT
 mount_seaweedfs() {
