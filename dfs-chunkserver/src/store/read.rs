@@ -1,5 +1,6 @@
 //! Reading: every block that leaves here matched its stored checksum (I12), or is a hole.
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 use std::sync::{RwLockReadGuard, RwLockWriteGuard, TryLockError};
 
@@ -14,6 +15,7 @@ use super::Store;
 use super::chunk::{Body, Place, Shared, State};
 use super::error::{Damage, StoreError};
 use super::layout::{BLOCK, data_at, index, small};
+use super::pool::Buffer;
 use super::table::{HOLE, Table, entry_of};
 
 /// Whether a read may wait for the disk.
@@ -56,6 +58,9 @@ pub struct Verified {
 
 /// Most blocks that [`Store::verify`] reads while it keeps writers out: 1 MiB.
 const VERIFY_STEP: u32 = 256;
+const CACHE_LINE: usize = 64;
+/// Reads that fit the pool's largest buffers with [`CACHE_LINE`] bytes of padding, and no smaller ones without it.
+const ALIGNED_LENS: RangeInclusive<usize> = (64 << 10) + BLOCK..=1 << 20;
 
 impl<D: Disk> Store<D> {
     /// The blocks that cover `len` bytes from `offset`, up to the written extent.
@@ -101,16 +106,28 @@ impl<D: Disk> Store<D> {
         if len == 0 || first >= end {
             return Ok(empty);
         }
-        let mut buffer = self.pool.take(index(end - first) * BLOCK);
-        if !fill(body, first, buffer.as_mut(), mode)? {
+        let (mut buffer, used) = self.aligned_buffer(index(end - first) * BLOCK);
+        let bytes = &mut buffer.as_mut()[used.clone()];
+        if !fill(body, first, bytes, mode)? {
             if mode == ReadMode::CachedOnly {
                 return Err(StoreError::WouldBlock);
             }
             return self.find_unreadable(chunk, body, first, end);
         }
-        let crcs = check(body, first, buffer.as_mut()).map_err(|block| self.corrupt(chunk.id, block))?;
+        let crcs = check(body, first, bytes).map_err(|block| self.corrupt(chunk.id, block))?;
         drop(state);
-        Ok(ReadBlocks { data: buffer.freeze(), crcs, ..empty })
+        Ok(ReadBlocks { data: buffer.freeze().slice(used), crcs, ..empty })
+    }
+
+    /// Returns a buffer and the range of `len` bytes in it to read into. A large range starts on a cache line.
+    ///
+    /// The allocator places large buffers 16 bytes after a page boundary. At that distance from the page cache's
+    /// alignment, the kernel's copy is almost five times slower on AMD Zen 3.
+    fn aligned_buffer(&self, len: usize) -> (Buffer, std::ops::Range<usize>) {
+        let padding = if ALIGNED_LENS.contains(&len) { CACHE_LINE } else { 0 };
+        let mut buffer = self.pool.take(len + padding);
+        let start = buffer.as_mut().as_ptr().align_offset(CACHE_LINE).min(padding);
+        (buffer, start..start + len)
     }
 
     /// One bit for each block up to the last that was written, the lowest first: whether it is no hole.
