@@ -31,6 +31,10 @@ const STEP_MAX: u32 = 8 << 20;
 /// How much of a stream is gathered before the kernel is asked to write it back: enough for one long
 /// extent, little enough that a later sync finds most of the chunk on disk.
 const WRITEBACK: u32 = 8 << 20;
+/// Shorter writes belong to a stream only if they arrive in order.
+const REORDERED_LEN_MIN: u32 = 512 << 10;
+/// Twice the data that a client has in flight for one file.
+const REORDERED_DISTANCE_MAX: u32 = 16 << 20;
 /// Most buffers handed to one call; [`dfs_disk`] takes more, but a write seldom has them.
 type Bufs<'a> = Vec<IoSlice<'a>>;
 
@@ -254,11 +258,14 @@ impl<D: Disk> Store<D> {
     fn follow_stream(&self, state: &mut State<D::File>, ranges: &[Range]) {
         let (Some(body), [range], None) = (&mut state.body, ranges, state.packed) else { return };
         let stream = &mut body.stream;
+        if let Some((offset, len)) = write_behind(stream, *range, self.config.chunk_size.bytes()) {
+            // A hint; what goes wrong in write-back shows at the sync.
+            let _ = body.file.start_writeback(DATA_AT + u64::from(offset), u64::from(len));
+        }
         if range.offset != stream.next || stream.next == 0 {
             // Perhaps the first of a stream. A file that fits one write is left alone.
             let end = range.end();
-            *stream =
-                Stream { next: end, allocated: end, tried: end, step: range.len, started: range.offset };
+            *stream = Stream { next: end, allocated: end, tried: end, step: range.len, ..*stream };
             return;
         }
         stream.next = range.end();
@@ -276,13 +283,20 @@ impl<D: Disk> Store<D> {
                 }
             }
         }
-        if stream.next - stream.started >= WRITEBACK {
-            let len = u64::from(stream.next - stream.started);
-            // A hint; what goes wrong in write-back shows at the sync.
-            let _ = body.file.start_writeback(DATA_AT + u64::from(stream.started), len);
-            stream.started = stream.next;
-        }
     }
+}
+
+/// Records a write in `stream.started`, and returns the offset and length of the data that is due for writeback.
+///
+/// A disk's threads reorder the writes of a stream, so a large write near the previous one continues it too.
+fn write_behind(stream: &mut Stream, range: Range, chunk_bytes: u32) -> Option<(u32, u32)> {
+    let slack = if range.len >= REORDERED_LEN_MIN { REORDERED_DISTANCE_MAX } else { 0 };
+    let continues = stream.next > 0 && range.offset.abs_diff(stream.next) <= slack;
+    let start = if continues { stream.started.min(range.offset) } else { range.offset };
+    let len = range.end() - start;
+    let is_due = len >= WRITEBACK || (continues && range.end() == chunk_bytes && chunk_bytes > WRITEBACK);
+    stream.started = if is_due { range.end() } else { start };
+    is_due.then_some((start, len))
 }
 
 /// Takes a part of a write's data back that made the file longer: up to there the next process would look for checksums.
@@ -472,5 +486,42 @@ impl<D: Disk> Store<D> {
         cut.map_err(StoreError::io("cannot truncate a chunk"))?;
         state.ahead = false;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u32 = 1 << 20;
+
+    /// Returns the writebacks, as offset and length in MiB, for writes of `len` bytes at these offsets in MiB.
+    fn writebacks(offsets: impl IntoIterator<Item = u32>, len: u32) -> Vec<(u32, u32)> {
+        let mut stream = Stream::default();
+        let due = offsets.into_iter().filter_map(|offset| {
+            let range = Range { offset: offset * MIB, len };
+            let due = write_behind(&mut stream, range, 64 * MIB);
+            stream.next = range.end();
+            due
+        });
+        due.map(|(offset, len)| (offset / MIB, len / MIB)).collect()
+    }
+
+    #[test]
+    fn ordered_stream_is_written_back_in_steps_and_at_the_end_of_the_chunk() {
+        assert_eq!(writebacks(0..7, MIB), []);
+        assert_eq!(writebacks(0..17, MIB), [(0, 8), (8, 8)]);
+        assert_eq!(writebacks(53..64, MIB), [(53, 8), (61, 3)]);
+    }
+
+    #[test]
+    fn reordered_stream_is_written_back_with_its_late_writes() {
+        assert_eq!(writebacks((0..16).map(|offset| offset ^ 1), MIB), [(0, 8), (6, 8)]);
+    }
+
+    #[test]
+    fn scattered_writes_start_no_writeback() {
+        assert_eq!(writebacks(0..64, REORDERED_LEN_MIN - 1), []);
+        assert_eq!(writebacks([0, 20, 40, 63, 1, 30], MIB), []);
     }
 }
