@@ -57,7 +57,7 @@ impl Stream {
         Some(Plan {
             limit,
             ahead_to: self.next.saturating_add(step).min(size).min(limit),
-            behind: self.next.saturating_sub(SLACK),
+            behind: self.next.saturating_sub(SLACK).min(offset),
         })
     }
 }
@@ -82,6 +82,13 @@ mod tests {
         assert_eq!(last.ahead_to, at + FARTHEST);
         assert_eq!(stream.read(500 << 20, 4096, size), None);
         assert_eq!(stream.read(100 << 20, 4096, size), None);
+    }
+
+    #[test]
+    fn long_read_keeps_the_window_in_which_it_starts() {
+        let mut stream = Stream::default();
+        stream.read(0, 768 << 10, 1 << 30);
+        assert_eq!(stream.read(768 << 10, 1 << 20, 1 << 30).unwrap().behind, 768 << 10);
     }
 
     #[test]
