@@ -86,7 +86,7 @@ class Bench:
     # Comma-separated process IDs by name.
     sides: dict[str, str]
 
-    def run(self, workload: str, perf: list[str]) -> None:
+    def run(self, workload: str, call: str, perf: list[str]) -> None:
         """Runs fio under one perf command for each side. Each leaves its output in a file named after the side."""
         if workload == "write":
             self.file = self.file.with_name(self.file.name + "+")
@@ -95,7 +95,7 @@ class Bench:
             command += ["perf", *perf, "--pid", pids, "--output", str(self.work / side), "--"]
         # perf does not pass on the exit code while it is attached to other processes.
         command += ["sh", "-c", '"$@" >/dev/null && echo done', "sh", "fio", "--name=stream", f"--filename={self.file}"]
-        if output(*command, f"--rw={workload}", "--bs=1M", f"--size={self.mib}M", "--ioengine=psync", "--end_fsync=1") != "done\n":
+        if output(*command, f"--rw={workload}", f"--bs={call}", f"--size={self.mib}M", "--ioengine=psync", "--end_fsync=1") != "done\n":
             sys.exit(f"fio could not {workload} {self.file}")
 
     def counters(self, side: str) -> dict[str, float]:
@@ -119,23 +119,26 @@ class Bench:
                 total[CHECKSUMS] += BLOCK
         return {name: total[name] / MIB / self.mib for name in (KERNEL_COPIES, USER_COPIES, CHECKSUMS)}
 
-    def measure(self, workload: str) -> dict[str, dict[str, float]]:
-        self.run(workload, ["stat", "--field-separator=,", "--event", ",".join(COUNTERS)])
-        columns = {side: self.counters(side) for side in self.sides}
+    def measure(self, workload: str, call: str) -> dict[str, dict[str, float]]:
+        """Returns each side's figures for reads or writes in calls of the given size."""
+        self.run(workload, call, ["stat", "--field-separator=,", "--event", ",".join(COUNTERS)])
+        counted = {side: self.counters(side) for side in self.sides}
         events = [f"syscalls:sys_exit_{call}" for call in COPYING_CALLS.split()] + [f"{GROUP}:*"]
         with probes(self.sides):
-            self.run(workload, ["record", "--quiet", "--no-buildid", "--no-bpf-event", "--mmap-pages=32M", "--event", ",".join(events)])
-            return {f"{workload.capitalize()}: {side}": column | self.passes(side) for side, column in columns.items()}
+            self.run(workload, call, ["record", "--quiet", "--no-buildid", "--no-bpf-event", "--mmap-pages=32M", "--event", ",".join(events)])
+            return {f"{workload.capitalize()} in {call[:-1]} {call[-1]}iB calls, {side}": row | self.passes(side) for side, row in counted.items()}
 
 
 def main() -> None:
     work, file, mib, clients, servers = sys.argv[1:]
     bench = Bench(Path(work), Path(file), int(mib), {"client": clients, "servers": servers})
-    columns = bench.measure("write") | bench.measure("read")
-    print("| Per MiB | " + " | ".join(columns) + " |\n|---|" + "--:|" * len(columns))
-    for name in next(iter(columns.values())):
-        digits = 0 if name == COUNTERS["task-clock"] else 1
-        print(f"| {name} | " + " | ".join(f"{column[name]:,.{digits}f}" for column in columns.values()) + " |")
+    # With small calls, the kernel's read-ahead requests are not aligned with the client's.
+    rows = bench.measure("write", "1M") | bench.measure("read", "1M") | bench.measure("read", "128K")
+    names = list(next(iter(rows.values())))
+    print("| Per MiB | " + " | ".join(names) + " |\n|---|" + "--:|" * len(names))
+    for title, row in rows.items():
+        cells = (f"{row[name]:,.{0 if name == COUNTERS['task-clock'] else 1}f}" for name in names)
+        print(f"| {title} | " + " | ".join(cells) + " |")
 
 
 if __name__ == "__main__":
