@@ -14,7 +14,7 @@ need_seaweedfs() {
 # weed_start NAME ARGUMENT...
 weed_start() {
   mkdir "$seaweedfs_dir/$1"
-  (cd "$seaweedfs_dir/$1" && exec weed "${@:2}") >"$seaweedfs_dir/$1.log" 2>&1 &
+  (cd "$seaweedfs_dir/$1" && exec weed -logtostderr=true "${@:2}") >"$seaweedfs_dir/$1.log" 2>&1 &
   seaweedfs_pids+=($!)
 }
 
@@ -34,7 +34,8 @@ start_seaweedfs() {
   export no_proxy='*'
   weed_start weed-master master -ip=127.0.0.1 -mdir=. -peers=none -defaultReplication=001 -volumeSizeLimitMB=4096 -telemetry=false
   for n in 1 2 3; do weed_start "weed-volume$n" volume -ip=127.0.0.1 -dir=. -port="808$n" -max=32 -master=127.0.0.1:9333; done
-  weed_start weed-filer filer -ip=127.0.0.1 -master=127.0.0.1:9333 -defaultReplicaPlacement=001 "${@:2}"
+  weed_start weed-filer filer -ip=127.0.0.1 -master=127.0.0.1:9333 -defaultReplicaPlacement=001 \
+    -localSocket="$seaweedfs_dir/weed-filer.sock" "${@:2}"
   await_seaweedfs curl -fs http://127.0.0.1:8888/healthz
   await_seaweedfs has_volume_servers
   await_seaweedfs has_volumes
