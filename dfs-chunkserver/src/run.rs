@@ -62,10 +62,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let ready = open_disks(&config, &keyring, &addr, &startup).await?;
     // Not before: a socket that nobody listens at proves to others that the last process is dead, and opening
     // disks after a crash can take long.
-    let unix = match &config.unix {
-        Some(path) => Some(Listener::bind(&PeerAddr::Unix(path.clone())).await?),
-        None => None,
-    };
+    let unix = bind_unix(&config).await?;
     let (reports, reports_out) = mpsc::channel(REPORTS_MAX);
     let Ready { ids, cluster, masters, advertise, stores, missing } = ready;
     let config = Config { advertise, ..config };
@@ -127,6 +124,11 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     // A server that is still sending its inventory has a lease to give back too.
     let conn = master.borrow().clone();
     stop(&server, conn, ids).await
+}
+
+async fn bind_unix(config: &Config) -> anyhow::Result<Option<Listener>> {
+    let Some(path) = &config.unix else { return Ok(None) };
+    Ok(Some(Listener::bind(&PeerAddr::Unix(path.clone())).await?))
 }
 
 /// Returns whether [`run`] failed because of its credential, which a restart does not change.
