@@ -12,6 +12,7 @@ const UNITS: &[&str] = &[
     "bytes_per_second",
     "changes",
     "chunks",
+    "compactions",
     "connections",
     "directories",
     "disks",
