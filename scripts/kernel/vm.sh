@@ -67,6 +67,12 @@ timeout --foreground --kill-after=10 "$limit" qemu-system-x86_64 -accel tcg -ico
   -serial "file:$work/console" -serial stdio -serial "file:$work/status" </dev/null || echo "qemu exited with status $?" >&2
 if [ ! -s "$work/status" ]; then
   tail -n 60 "$work/console" >&2
+  # No processor sets the top byte of EFLAGS, so this crash is the emulator's and says nothing about the command.
+  if [ -z "${VM_REPEATED:-}" ] && grep -q 'double fault' "$work/console" && grep -qE 'EFLAGS: 0?[1-9a-f]' "$work/console"; then
+    echo "qemu corrupted the guest's flags register; running the command once more" >&2
+    rm -rf "$work"
+    VM_REPEATED=1 exec "$0" "$@"
+  fi
   die "the guest crashed or did not finish within $limit s; its kernel log is above"
 fi
 exit "$(tr -dc 0-9 <"$work/status")"
