@@ -11,7 +11,7 @@
 . "$(dirname "$0")/lib.sh"
 set -o pipefail
 export LC_ALL=C
-threads=8 bytes=1024
+threads=8 bytes=1024 batch_files=100000
 # Written just before the kill, so that the start has to recover something.
 unsynced_files=1000
 # The server syncs and evicts its idle replicas within this time.
@@ -75,7 +75,7 @@ cold_start() {
   sync
   echo 3 >/proc/sys/vm/drop_caches
   began=$(now_ms)
-  (timeout 600 cmp "$work/mnt/files/t0/f000000" "$out/expected" && now_ms >"$out/read") &
+  (timeout 600 cmp "$work/mnt/from0/t0/f000000" "$out/expected" && now_ms >"$out/read") &
   reader=$!
   dev start cs1 >/dev/null
   ready_ms=$(($(now_ms) - began))
@@ -83,15 +83,27 @@ cold_start() {
   first_read_ms=$(($(cat "$out/read") - began))
 }
 
+# create_files COUNT: prints the time per file of each batch, and sets $create_us to the mean.
+create_files() {
+  local made batch rate began
+  began=$(now_ms)
+  for ((made = 0; made < $1; made += batch)); do
+    batch=$(($1 - made < batch_files ? $1 - made : batch_files))
+    rate=$("$out/mdbench" "$work/mnt/from$made" $((batch / threads)) $threads $bytes create | sed -n 's/^create //p')
+    echo "up to $((made + batch)) files: $((1000000 / rate)) µs per create"
+  done
+  create_us=$((($(now_ms) - began) * 1000 / $1))
+}
+
 # measure COUNT
 measure() {
-  local files=$(($1 / threads * threads)) rate empty_memory empty_peak empty_bytes empty_inodes written disk inodes restarted peak clean_ms
+  local files=$(($1 / threads * threads)) empty_memory empty_peak empty_bytes empty_inodes written disk inodes restarted peak clean_ms
   work=$out/$1
   dev up --servers 1 --replicas 1 --mount "$work/mnt" >/dev/null
   master=$(dev addr)
   empty_memory=$(memory) empty_peak=$(peak_memory) empty_bytes=$(usage -B1) empty_inodes=$(usage --inodes)
-  rate=$("$out/mdbench" "$work/mnt/files" $((files / threads)) $threads $bytes create | sed -n 's/^create //p')
-  cp "$work/mnt/files/t0/f000000" "$out/expected"
+  create_files $files
+  cp "$work/mnt/from0/t0/f000000" "$out/expected"
   # Ends the client's write grants, which keep chunks open.
   dev stop mount >/dev/null
   dev start mount >/dev/null
@@ -105,10 +117,10 @@ measure() {
   local listed_ms=$ready_ms
   "$out/mdbench" "$work/mnt/unsynced" $((unsynced_files / threads)) $threads $bytes create >/dev/null
   cold_start kill
-  awk -v files=$files -v rate="$rate" -v disk=$((disk - empty_bytes)) -v inodes=$((inodes - empty_inodes)) \
+  awk -v files=$files -v create="$create_us" -v disk=$((disk - empty_bytes)) -v inodes=$((inodes - empty_inodes)) \
     -v written=$((written - empty_memory)) -v restarted=$((restarted - empty_memory)) -v peak=$((peak - empty_peak)) \
     -v clean=$clean_ms -v killed=$first_read_ms -v listed=$listed_ms 'BEGIN {
-      printf "| %d | %.0f | %.0f | %.5f | %.0f | %.0f | %.0f | %.2f | %.2f | %.2f |\n", files, 1e6 / rate, disk / files, inodes / files,
+      printf "| %d | %.0f | %.0f | %.5f | %.0f | %.0f | %.0f | %.2f | %.2f | %.2f |\n", files, create, disk / files, inodes / files,
         written / files, restarted / files, peak / files, clean / 1000, killed / 1000, listed / 1000 }' >>"$out/rows"
   dev down >/dev/null
   rm -rf --one-file-system "$work"
