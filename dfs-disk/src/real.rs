@@ -87,9 +87,9 @@ impl RealDisk {
             }
             let (kind, size) = match rustix::fs::statat(&fd, name, AtFlags::SYMLINK_NOFOLLOW) {
                 Ok(stat) => (FileType::from_raw_mode(stat.st_mode), stat.st_size),
-                // Removed between the listing and the look.
+                // Removed between the listing and the stat.
                 Err(Errno::NOENT) => continue,
-                // An inode that rotted. Its name is there, and whoever opens it is told.
+                // A corrupt inode is still listed. Opening it reports the error.
                 Err(_) => (item.file_type(), 0),
             };
             let is_dir = kind.is_dir();
