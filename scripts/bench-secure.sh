@@ -9,6 +9,8 @@
 # DFS_BIN names the directory of the programs to measure; without it the packages' optimised build is made.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
+# shellcheck source=scripts/bench/scratch.sh
+. "$root/scripts/bench/scratch.sh"
 set -o pipefail
 export LC_ALL=C
 modes=(open encrypt authenticate-only)
@@ -30,26 +32,7 @@ done
 need_packages jq gcc libc6-dev fuse3 fio
 need_fuse
 build_optimised
-out=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-secure.XXXXXX")
-# Spreads the clusters over the disk: ext4 creates files slowly where many were deleted.
-chattr +T "$out" 2>/dev/null || true
-export DFS_STATE_DIR=$out/state
-unset DFS_CREDENTIAL
-work=''
-
-clean_up() {
-  local code=$?
-  trap - EXIT
-  if [ -n "$work" ]; then
-    tail -n 15 "$work"/cluster/log/*.log >&2 || true
-    dev down >/dev/null || true
-  fi
-  rm -rf --one-file-system "$out"
-  exit $code
-}
-trap clean_up EXIT
-trap 'exit 130' INT TERM
-gcc -O2 -w -pthread -o "$out/mdbench" "$root/scripts/bench/mdbench.c"
+make_scratch secure
 
 # record MODE WORKLOAD RATE
 record() {
