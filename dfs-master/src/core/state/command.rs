@@ -23,7 +23,9 @@ use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 7;
+pub const VERSION: u8 = 8;
+/// The version that introduced deletions in the trash, per-user limits and safer restores.
+pub const SAFETY_VERSION: u8 = 8;
 /// The version that introduced quotas, the trash, snapshots and staged files.
 pub const PROTECTION_VERSION: u8 = 7;
 /// The version that introduced secure clusters.
