@@ -95,7 +95,7 @@ fn select(target: &Target, args: &SubjectArgs) -> anyhow::Result<Selected> {
 }
 
 /// Connects without a path. On a machine with several clusters, the working directory selects one.
-fn connect(target: &Target) -> anyhow::Result<Line> {
+pub(crate) fn connect(target: &Target) -> anyhow::Result<Line> {
     let here = Path::new(".");
     target.line((target.master.is_none() && mounts::containing(here).is_ok()).then_some(here))
 }

@@ -1,5 +1,6 @@
 //! `dfs snapshot`: creates, lists, schedules and deletes snapshots.
 
+mod limit;
 mod restore;
 
 use std::ffi::{OsStr, OsString};
@@ -38,6 +39,12 @@ pub(crate) enum Command {
     },
     /// Show or change a directory's schedule. An omitted count keeps its value
     Schedule(ScheduleArgs),
+    /// Show or set how many snapshots each user other than root may have, and show what their snapshots hold
+    Limit {
+        /// The new limit. 0 forbids users to take snapshots; existing ones stay
+        #[arg(value_name = "COUNT")]
+        per_user: Option<u32>,
+    },
     /// Return a directory, or one path in it, to its state in a snapshot. Newer contents go to the trash
     Restore {
         #[command(flatten)]
@@ -80,6 +87,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         Command::Delete(Named { dir, name }) => delete(target, &at(dir)?, name),
         Command::List { dir, recursive } => list(target, &at(dir)?, *recursive),
         Command::Schedule(args) => schedule(target, &at(&args.dir)?, args),
+        Command::Limit { per_user } => limit::run(target, *per_user),
         Command::Restore { snapshot: Named { dir, name }, path } => {
             restore::run(target, &at(dir)?, name, path.as_deref())
         }

@@ -31,6 +31,9 @@ pub(crate) enum Command {
     /// List deleted entries and earlier versions at or below a path. Users see their own, and root sees all
     List(list::Args),
     /// Restore a deleted file or tree, or an earlier version. Never overwrites
+    ///
+    /// A directory gets back one deletion, such as an `rm -rf`. Journals, locks and temporary files that programs removed
+    /// in the course of their work are left out.
     Restore(restore::Args),
     /// Permanently delete the entries at or below a path
     Purge {

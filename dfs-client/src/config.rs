@@ -114,11 +114,26 @@ pub trait Upcalls: Send + Sync + 'static {
     /// check depends on them.
     fn groups(&self, pid: u32) -> Option<Vec<u32>>;
 
+    /// Identifies the process of a thread, or returns `None` if it is unknown. The trash uses this to tell a deletion from a
+    /// program's routine removals.
+    fn process(&self, _pid: u32) -> Option<Process> {
+        None
+    }
+
     /// Returns whether a kernel authorizes every call before it reaches the client. If so, the master accepts calls
     /// that the caller's uid and groups alone would not allow, except those reserved for an inode's owner.
     fn kernel_checks_permissions(&self) -> bool {
         false
     }
+}
+
+/// The result of [`Upcalls::process`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Process {
+    /// Equal for the threads of one process, until it executes another program.
+    pub id: u64,
+    /// Equal for the processes of one program and one parent.
+    pub family: u64,
 }
 
 /// For programs without a kernel cache: nothing to invalidate, no groups.
@@ -172,6 +187,6 @@ pub type SharedUpcalls = Arc<dyn Upcalls>;
 pub struct Caller {
     pub uid: u32,
     pub gid: u32,
-    /// For [`Upcalls::groups`].
+    /// For [`Upcalls::groups`] and [`Upcalls::process`].
     pub pid: u32,
 }

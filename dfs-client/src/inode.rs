@@ -40,7 +40,7 @@ pub use self::attrs::SetAttrs;
 pub(crate) use self::budget::Span;
 pub(crate) use self::grant::Gate;
 pub use self::handle::FileHandle;
-pub(crate) use self::handle::{OpenFile, Pages, Phase};
+pub(crate) use self::handle::{Descriptor, OpenFile, Pages, Phase};
 pub(crate) use self::locations::Mapped;
 pub(crate) use self::read_pattern::{FARTHEST, Plan};
 pub(crate) use self::readahead::Slot;

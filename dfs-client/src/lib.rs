@@ -64,7 +64,7 @@ mod split;
 
 pub use cache::LISTING_LEFT;
 pub use client::{CacheState, Client, DirHandle, DirPage, FRESH, FileHandle, SetAttrs};
-pub use config::{Ack, Caller, Changed, Config, Hedging, NoUpcalls, Patience, Upcalls};
+pub use config::{Ack, Caller, Changed, Config, Hedging, NoUpcalls, Patience, Process, Upcalls};
 pub use error::{Error, Result};
 pub use io::Seek;
 pub use lease::{Found, Told, ToldAttr};

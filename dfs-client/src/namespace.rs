@@ -1,11 +1,12 @@
 //! The public methods on names, directories and attributes.
 //!
-//! Owns the list of directories with unsynced changes. May use `prefetch` and the folders below it.
+//! Owns the list of directories with unsynced changes, and the recent activity of processes. May use `prefetch` and the folders below it.
 
 mod attrs;
 mod inspect;
 mod namei;
 mod readdir;
+mod removers;
 mod statfs;
 mod unsynced_dirs;
 mod validity;
@@ -18,6 +19,7 @@ use dfs_proto::ids::{Ino, LogIndex};
 pub use self::readdir::{DirHandle, DirPage};
 pub use self::xattrs::CAPABILITY;
 
+use self::removers::Removers;
 use self::unsynced_dirs::DirChanges;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net};
@@ -27,6 +29,7 @@ use crate::shared::Shared;
 #[derive(Debug, Default)]
 pub(crate) struct Namespace {
     dir_changes: Mutex<DirChanges>,
+    removers: Mutex<Removers>,
     /// Whether the master on this link knows quotas.
     has_quotas: Mutex<Option<(LinkId, bool)>>,
 }

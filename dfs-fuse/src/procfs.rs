@@ -3,9 +3,12 @@
 
 mod capability;
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
+
+use dfs_client::Process;
 
 pub(crate) use capability::{Capability, capable, capable_for};
 
@@ -28,6 +31,26 @@ fn read(pid: u32, file: &str) -> Option<String> {
 /// The supplementary groups of a thread; `None` when it is gone or not visible from here.
 pub(crate) fn groups(pid: u32) -> Option<Vec<u32>> {
     parse_groups(&status(pid)?)
+}
+
+/// Identifies the process of a thread. The `rm` processes that a tool such as `xargs` starts count as that tool.
+pub(crate) fn process(pid: u32) -> Option<Process> {
+    let hash = |pid: u32, program: &str| {
+        let mut hasher = DefaultHasher::new();
+        (pid, program).hash(&mut hasher);
+        hasher.finish()
+    };
+    let text = status(pid)?;
+    let number = |name| field(&text, name)?.trim().parse::<u32>().ok();
+    let (leader, parent) = (number("Tgid:")?, number("PPid:")?);
+    // Threads can have names of their own.
+    let of_leader = (leader != pid).then(|| status(leader)).flatten();
+    let program = field(of_leader.as_deref().unwrap_or(&text), "Name:")?.trim();
+    let tool = matches!(program, "rm" | "rmdir" | "unlink").then(|| name(parent));
+    Some(match tool.filter(|tool| matches!(tool.as_str(), "xargs" | "find" | "fd" | "parallel")) {
+        Some(tool) => Process { id: hash(parent, &tool), family: hash(parent, &tool) },
+        None => Process { id: hash(leader, program), family: hash(parent, program) },
+    })
 }
 
 /// Whether the thread has been killed and only waits for our answer to die. One that is on its way out, and
@@ -199,5 +222,14 @@ mod tests {
         assert!(groups(std::process::id()).is_some());
         assert!(!killed(std::process::id()));
         assert_eq!(groups(0), None);
+    }
+
+    #[test]
+    fn threads_share_their_process() {
+        let own =
+            || process(std::fs::read_link("/proc/thread-self").ok()?.file_name()?.to_str()?.parse().ok()?);
+        let other = std::thread::Builder::new().name("other".into()).spawn(own).unwrap().join().unwrap();
+        assert!(other.is_some() && other == process(std::process::id()));
+        assert_eq!(process(0), None);
     }
 }

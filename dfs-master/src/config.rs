@@ -301,6 +301,10 @@ pub(crate) struct Run {
     #[arg(long = "load-log-mib", value_name = "SIZE", default_value = "256")]
     #[arg(value_parser = parse::load_log_bytes)]
     pub(crate) load_log_bytes: u64,
+    /// Memory that the master may use, such as 16G. Near this limit it refuses changes that add metadata. The machine's
+    /// memory, the cgroup's limit and resource limits always apply
+    #[arg(long, value_name = "SIZE", value_parser = parse::memory_limit)]
+    pub(crate) memory_limit: Option<u64>,
     /// Start from a corrupt log and permanently discard all changes after this entry. The index must match the
     /// one in the startup error
     #[arg(long, value_name = "INDEX")]

@@ -75,7 +75,7 @@ use crate::wal::entry::ConfState;
 
 pub use self::config::{CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint, StartError};
 pub use self::group::Copyable;
-pub use self::io::{After, CallNum, ConnId, Effect, Input, Now, Peer, ReqId};
+pub use self::io::{After, CallNum, ConnId, Effect, Input, Memory, Now, Peer, ReqId};
 pub use self::policy::{ChunkSeen, LoadSecond, Rest};
 pub use self::security::{Redeem, Redeemed, Reissue};
 

@@ -28,6 +28,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::{backup, force_new, fsck, init, join, policy_replay, rebuild, restore, secure};
 use crate::config::{Cli, Command, Run};
+use crate::driver::memory::Meter;
 use crate::driver::{Driver, LoadLog, Service, start};
 
 /// How often the core hears of time.
@@ -171,7 +172,7 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
         );
     }
     notify::ready(&format!("serving cluster {} at {addr}", identity.cluster));
-    let result = run_until_end(&driver).await;
+    let result = run_until_end(&driver, Meter::new(run.memory_limit)).await;
     notify::stopping();
     hand_over(&driver).await;
     driver.stop();
@@ -205,7 +206,7 @@ fn load_log(run: &Run) -> anyhow::Result<Option<LoadLog>> {
     log.transpose().context("cannot open the load log (disable it with --load-log-mib 0)")
 }
 
-async fn run_until_end(driver: &Arc<Driver>) -> anyhow::Result<()> {
+async fn run_until_end(driver: &Arc<Driver>, mut meter: Meter) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut tick = tokio::time::interval(TICK);
@@ -219,6 +220,7 @@ async fn run_until_end(driver: &Arc<Driver>) -> anyhow::Result<()> {
             _ = interrupt.recv() => break,
             _ = idle.tick() => driver.note_idle(),
             _ = tick.tick() => {
+                meter.measure().into_iter().for_each(|memory| driver.input(Input::Memory(memory)));
                 driver.input(Input::Tick);
                 if driver.failure().is_some() {
                     break;

@@ -37,4 +37,36 @@ pub struct ProtectionReport {
     pub snapshot_inodes: u64,
     /// Schedules whose last attempt failed.
     pub snapshot_schedules_failing: u64,
+    /// The leader's memory in use, and its limit; 0 if unknown.
+    #[serde(default)]
+    pub memory_bytes: u64,
+    #[serde(default)]
+    pub memory_limit_bytes: u64,
+    #[serde(default)]
+    pub memory_pressure: MemoryPressure,
+}
+
+/// Whose changes the master refuses if they add metadata, because it is near its memory limit.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MemoryPressure {
+    #[default]
+    None,
+    LargeUsers,
+    AllUsers,
+    /// Root's too.
+    Everyone,
+}
+
+impl MemoryPressure {
+    /// Describes the effect, as a clause.
+    #[must_use]
+    pub fn text(self) -> &'static str {
+        match self {
+            MemoryPressure::None => "all users can add files",
+            MemoryPressure::LargeUsers => "the users with the most metadata cannot add files",
+            MemoryPressure::AllUsers => "only root can add files",
+            MemoryPressure::Everyone => "no files can be added",
+        }
+    }
 }

@@ -213,6 +213,7 @@ ops! {
     ListSnapshots = 241;
     SetSchedule = 242;
     CopyTree = 243;
+    SnapshotLimit = 244;
 
     // Tools to chunk servers.
     ListHeaders = 208;

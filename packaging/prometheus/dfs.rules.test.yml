@@ -150,6 +150,17 @@ tests:
       - {expr: *firing, eval_time: 75m, exp_samples: [{labels: '{alertname="DfsTrashPurgedEarly"}', value: 1}]}
       - {expr: *firing, eval_time: 135m, exp_samples: []}
 
+  - name: a master's memory rises to 69 % of its limit, then to 70 %, and falls again
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x30}
+      - {series: 'dfs_master_memory_limit_bytes{instance="a"}', values: 100x30}
+      - {series: 'dfs_master_memory_used_bytes{instance="a"}', values: 69x9 70x9 50x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 8m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="DfsMasterMemoryLow", instance="a"}', value: 1}]}
+      - {expr: *firing, eval_time: 28m, exp_samples: []}
+
   - name: a gateway fails 2 % of its requests, then 10 %, and later loses its session
     interval: 1m
     input_series:

@@ -204,6 +204,12 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $value }} dfs quotas have reached a limit"
+      - alert: DfsMasterMemoryLow
+        expr: dfs_master_memory_used_bytes / (dfs_master_memory_limit_bytes > 0) >= 0.7
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The dfs master {{ $labels.instance }} is near its memory limit and refuses new files"
       - alert: DfsTrashPurgedEarly
         expr: sum without (instance) (increase(dfs_master_trash_purged_early_entries_total[1h])) > 0
         labels: {severity: warning}

@@ -2,6 +2,8 @@
 
 import os
 import shutil
+import sqlite3
+from contextlib import closing
 
 import pytest
 from web_client import Web, create
@@ -21,7 +23,7 @@ def test_restore_a_tree_or_one_file_of_it(account, web):
     create(account, {"d/e/a": b"a", "d/b": b"b"})
     web.post("delete", path="d")
     (row,) = trash(web).values()
-    assert web.post("trash/restore", **row) == {"path": "/d", "skipped": 0}
+    assert web.post("trash/restore", **row) == {"path": "/d", "skipped": 0, "left_out": 0}
     assert web.zip("d") == {"b": b"b", "e/": b"", "e/a": b"a"}
     web.post("trash/restore", 404, **row)
 
@@ -30,6 +32,16 @@ def test_restore_a_tree_or_one_file_of_it(account, web):
     assert sorted(inner) == ["/d/b", "/d/e"]
     web.post("trash/restore", **trash(web, within=inner["/d/e"]["id"])["/d/e/a"])
     assert web.zip("d") == {"e/": b"", "e/a": b"a"} and list(trash(web)) == ["/d/b"]
+
+
+def test_restore_leaves_out_a_databases_journal(account, web):
+    create(account, {"d/db": b""})
+    with closing(sqlite3.connect(account.home / "d/db")) as db, db:
+        db.execute("create table t(x)")
+        db.execute("insert into t values (1)")
+    shutil.rmtree(account.home / "d")
+    assert web.post("trash/restore", **trash(web)["/d"]) == {"path": "/d", "skipped": 0, "left_out": 1}
+    assert list(web.zip("d")) == ["db"]
 
 
 def test_restore_never_overwrites(account, web):
@@ -69,7 +81,7 @@ def test_file_from_another_users_deleted_folder(account, web):
     create(account, {"roots/mine": b"mine"})
     shutil.rmtree(account.home / "roots")
     (row,) = trash(web).values()
-    assert web.post("trash/restore", **row) == {"path": "/roots/mine", "skipped": 0}
+    assert web.post("trash/restore", **row) == {"path": "/roots/mine", "skipped": 0, "left_out": 0}
     assert web.read("roots/mine") == b"mine"
 
 

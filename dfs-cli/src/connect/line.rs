@@ -266,5 +266,6 @@ fn is_idempotent(op: Op) -> bool {
                 | Op::SetQuota
                 | Op::SetSchedule
                 | Op::SetTrash
+                | Op::SnapshotLimit
         )
 }

@@ -1,6 +1,6 @@
-//! Quotas, the trash and snapshots in words, for `dfs status` and `dfs doctor`.
+//! Quotas, the trash, snapshots and memory pressure in words, for `dfs status` and `dfs doctor`.
 
-use dfs_proto::protect::ProtectionReport;
+use dfs_proto::protect::{MemoryPressure, ProtectionReport};
 
 use crate::output::{bytes, span};
 use crate::secure::summary::Statement;
@@ -8,8 +8,18 @@ use crate::secure::summary::Statement;
 /// How long an early purge of the trash stays a warning.
 const PURGE_WARNING_MS: u64 = 3_600_000;
 
-pub(crate) fn statements(report: &ProtectionReport) -> [Statement; 3] {
-    [trash(report), snapshots(report), quotas(report)]
+pub(crate) fn statements(report: &ProtectionReport) -> Vec<Statement> {
+    [trash(report), snapshots(report), quotas(report)].into_iter().chain(memory(report)).collect()
+}
+
+/// Returns a warning if the master refuses growth.
+fn memory(report: &ProtectionReport) -> Option<Statement> {
+    let (used, limit) = (bytes(report.memory_bytes), bytes(report.memory_limit_bytes));
+    (report.memory_pressure != MemoryPressure::None).then(|| Statement {
+        label: "memory",
+        text: format!("the master uses {used} of {limit}; {}", report.memory_pressure.text()),
+        remedy: Some("delete files or snapshots, or give the masters more memory"),
+    })
 }
 
 fn trash(report: &ProtectionReport) -> Statement {
@@ -57,7 +67,8 @@ mod tests {
 
     #[test]
     fn only_current_problems_have_a_remedy() {
-        let warnings = |report| statements(&report).map(|statement| statement.remedy.is_some());
+        let warnings =
+            |report| Vec::from_iter(statements(&report).iter().map(|statement| statement.remedy.is_some()));
         let purged =
             |ago_ms| ProtectionReport { trash_purged_early_ago_ms: Some(ago_ms), ..Default::default() };
         let (failing, full) = (
@@ -69,6 +80,8 @@ mod tests {
         assert_eq!(warnings(purged(PURGE_WARNING_MS)), [false; 3]);
         assert_eq!(warnings(failing), [false, true, false]);
         assert_eq!(warnings(full), [false, false, true]);
+        let short = ProtectionReport { memory_pressure: MemoryPressure::AllUsers, ..Default::default() };
+        assert_eq!(warnings(short), [false, false, false, true]);
         assert!(trash(&purged(PURGE_WARNING_MS)).text.ends_with("purged early, last 1 h 0 min ago"));
     }
 }

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use dfs_proto::meta::Name;
-use dfs_proto::protect::restore::Item;
-use dfs_proto::protect::{ListTrash, TrashEntry};
-use dfs_proto::units::Timespec;
+use dfs_proto::protect::ListTrash;
+use dfs_proto::protect::restore::{Item, elapsed};
 use dfs_proto::words::shell_word;
 
 use crate::location::Location;
@@ -40,7 +39,7 @@ impl Listing {
             let page = page.with_context(|| format!("cannot list the trash of {}", location.name()))?;
             let now = *started.get_or_insert(page.now);
             for entry in page.entries {
-                if since.is_some_and(|since| age(&entry, now) > since) {
+                if since.is_some_and(|since| elapsed(entry.deleted, now) > since) {
                     listing.has_older = true;
                     continue;
                 }
@@ -65,11 +64,6 @@ impl Listing {
             Retention::fetch(location)?.describe(location)
         ))
     }
-}
-
-fn age(entry: &TrashEntry, now: Timespec) -> Duration {
-    let since_1970 = |time: Timespec| Duration::new(time.sec.max(0).unsigned_abs(), time.nsec);
-    since_1970(now).saturating_sub(since_1970(entry.deleted))
 }
 
 /// The setting that applies in a location's directory.

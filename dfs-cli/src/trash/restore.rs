@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
-use dfs_proto::protect::restore::{Found, Obstacle, Request, Step, plan};
+use dfs_proto::protect::restore::{Found, Item, LeftOut, Obstacle, Request, Scope, Step, plan};
 use dfs_proto::protect::{RestoreTrash, TRASH_BATCH, Undelete};
 use dfs_proto::security::CROSS_EXPORT;
 use dfs_proto::status::Status;
@@ -25,12 +25,14 @@ const DEFERRED_MAX: Duration = Duration::from_secs(30);
 const DEFERRED_PAUSE: Duration = Duration::from_millis(100);
 /// The most skipped paths that are named without `--json`.
 const NAMED_MAX: usize = 10;
+/// The same for each kind of path that is left out.
+const EXAMPLES_MAX: usize = 3;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A deleted file or directory, or an existing directory in which entries were deleted
+    /// A deleted file or directory, or an existing directory to restore its latest deletion
     path: PathBuf,
-    /// Only entries deleted within this time, such as 10m
+    /// Only entries deleted within this time, such as 10m. An existing directory gets back all deletions of that time
     #[arg(long, value_name = "DURATION", value_parser = super::age)]
     since: Option<Duration>,
     /// Restore under this new path instead
@@ -39,6 +41,10 @@ pub(crate) struct Args {
     /// Restore this entry of `dfs trash list PATH` instead of the newest. A directory brings its contents
     #[arg(long, value_name = "N")]
     id: Option<u64>,
+    /// Restore every name that has an entry, including journals, locks and earlier deletions. An old journal can roll back
+    /// its database, so combine this with --to
+    #[arg(long)]
+    all: bool,
 }
 
 struct Restorer<'a> {
@@ -48,6 +54,7 @@ struct Restorer<'a> {
     batch: Vec<(PathBuf, Undelete)>,
     restored: u64,
     skipped: Vec<(PathBuf, Status)>,
+    left_out: Vec<(&'a Item, LeftOut)>,
 }
 
 pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
@@ -68,18 +75,29 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let path = select(&source, &listing, args.id)?;
 
     let (destination, to) = (to.as_ref().unwrap_or(&source), to.as_ref().map(Location::path));
-    let request = Request { path: &path, id: args.id, to: to.as_deref(), existing: &destination.dir };
+    let scope = match (args.all, args.since) {
+        (true, _) => Scope::Everything,
+        (false, Some(_)) => Scope::AllDeletions,
+        (false, None) => Scope::LatestDeletion,
+    };
+    let request = Request { path: &path, id: args.id, to: to.as_deref(), existing: &destination.dir, scope };
     let plan = plan(&listing.items, &request, probe);
     let status = |obstacle| if obstacle == Obstacle::Exists { Status::Exists } else { Status::NotFound };
     let skipped = plan.skipped.into_iter().map(|(path, obstacle)| (path, status(obstacle))).collect();
-    let mut restorer =
-        Restorer { destination, dirs: HashMap::new(), batch: Vec::new(), restored: 0, skipped };
+    let mut restorer = Restorer {
+        destination,
+        dirs: HashMap::new(),
+        batch: Vec::new(),
+        restored: 0,
+        skipped,
+        left_out: plan.left_out,
+    };
     restorer.run(&plan.steps).map_err(|error| {
         let hint = format!("; continue with `dfs trash restore {}`", shell_word(&destination.given));
         let hint = if restorer.restored > 0 { hint.as_str() } else { "" };
         anyhow!("cannot restore {}: {}{hint}", shown(&args.path), in_words(error.as_ref()))
     })?;
-    restorer.report(target.json, &source.spell(&path), to.as_deref().unwrap_or(&path))
+    restorer.report(target.json, (&source, &path), to.as_deref().unwrap_or(&path))
 }
 
 /// Returns the path to restore: that of the entry `id`, or else the one that was named.
@@ -94,6 +112,7 @@ fn select(source: &Location, listing: &Listing, id: Option<u64>) -> anyhow::Resu
         let word = shell_word(&source.given);
         format!("the trash has no entry {id} for {}; see `dfs trash list {word}`", source.name())
     })?;
+    ensure!(!item.entry.is_abbreviated, "the path of entry {id} is too long; restore a directory above it");
     Ok(item.path.clone())
 }
 
@@ -122,6 +141,11 @@ impl Restorer<'_> {
                     let undelete =
                         Undelete { id: item.entry.id, ino: item.entry.ino, parent, name: name_of(to) };
                     self.batch.push((to.clone(), undelete));
+                }
+                Step::RestoreInPlace { item: Item { path, entry } } => {
+                    let undelete =
+                        Undelete { id: entry.id, ino: entry.ino, parent: entry.parent, name: name_of(path) };
+                    self.batch.push((path.clone(), undelete));
                 }
             }
             if self.batch.len() == TRASH_BATCH {
@@ -175,21 +199,27 @@ impl Restorer<'_> {
     }
 
     /// Prints the result. Fails if nothing was restored, or if an entry was skipped although its name is free.
-    fn report(mut self, json: bool, source: &Path, top: &Path) -> anyhow::Result<()> {
+    fn report(mut self, json: bool, (origin, path): (&Location, &Path), top: &Path) -> anyhow::Result<()> {
+        let source = &origin.spell(path);
         self.skipped.sort_by_key(|(_, status)| *status == Status::Exists);
         let name = |path: &Path| shown(self.destination.spell(path));
         if json {
             let skipped = self.skipped.iter().map(|(path, status)| {
                 serde_json::json!({ "path": path.to_string_lossy(), "reason": reason(*status).0 })
             });
+            let left_out = self.left_out.iter().map(|(Item { path, entry }, why)| {
+                let reason = if *why == LeftOut::Routine { "routine" } else { "other-deletion" };
+                serde_json::json!({ "id": entry.id, "path": path.to_string_lossy(), "reason": reason })
+            });
+            let (skipped, left_out) = (Vec::from_iter(skipped), Vec::from_iter(left_out));
             print_json(
-                &serde_json::json!({ "restored": self.restored, "skipped": Vec::from_iter(skipped) }),
+                &serde_json::json!({ "restored": self.restored, "skipped": skipped, "left_out": left_out }),
             )?;
         }
         if let ([(path, status)], 0) = (&self.skipped[..], self.restored)
             && path == top
         {
-            let (word, is_renamed) = (shell_word(source), self.destination.spell(top) != source);
+            let (word, is_renamed) = (shell_word(source), self.destination.spell(top) != *source);
             ensure!(*status != Status::Exists || !is_renamed, "{} exists; give --to a new path", name(top));
             ensure!(
                 *status != Status::Exists,
@@ -209,14 +239,47 @@ impl Restorer<'_> {
             if self.skipped.len() > NAMED_MAX {
                 say!("Skipped {} more; --json names all.", self.skipped.len() - NAMED_MAX);
             }
+            say_left_out(origin, &self.left_out);
         }
         let failed = self.skipped.iter().filter(|(_, status)| *status != Status::Exists).count();
         ensure!(failed == 0, "{} not restored", counted(failed as u64, "path was", "paths were"));
+        ensure!(
+            self.restored > 0 || !self.skipped.is_empty(),
+            "nothing was restored: the trash has no deletion there; see `dfs trash list {}`",
+            shell_word(source)
+        );
         ensure!(
             self.restored > 0,
             "nothing was restored: every name exists; use --to NEW for earlier versions, or --id N for another directory"
         );
         Ok(())
+    }
+}
+
+fn say_left_out(origin: &Location, left_out: &[(&Item, LeftOut)]) {
+    let kinds = [
+        (LeftOut::Routine, "that programs removed in the course of their work"),
+        (LeftOut::OtherDeletion, "of other deletions"),
+    ];
+    for (kind, text) in kinds {
+        let mut items: Vec<&Item> =
+            left_out.iter().filter(|(_, why)| *why == kind).map(|(item, _)| *item).collect();
+        items.sort_unstable_by_key(|item| std::cmp::Reverse(item.entry.id));
+        let names: Vec<String> =
+            items.iter().take(EXAMPLES_MAX).map(|item| shown(origin.spell(&item.path))).collect();
+        let more = if items.len() > EXAMPLES_MAX { ", ..." } else { "" };
+        if !items.is_empty() {
+            say!(
+                "Left out {} {text}: {}{more}",
+                counted(items.len() as u64, "name", "names"),
+                names.join(", ")
+            );
+        }
+    }
+    if !left_out.is_empty() {
+        say!(
+            "To restore those too, name them or add --all. An old journal or lock can damage its program's data."
+        );
     }
 }
 

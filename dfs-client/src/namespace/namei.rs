@@ -3,8 +3,9 @@
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
     Attr, Creds, FileKind, Getxattr, InodeFlags, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name, NewMode,
-    Readdir, Readlink, Removed, Rename, RenameMode, RenameWhiteout, Renamed, Rmdir, Symlink, Unlink,
+    Readdir, Readlink, Removed, Rename, RenameMode, RenameWhiteout, Renamed, Symlink,
 };
+use dfs_proto::protect::RemoveName;
 use dfs_proto::request::Request;
 
 use crate::client::Client;
@@ -116,6 +117,7 @@ impl<N: Net> Client<N> {
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
         shared.may_come(parent, name);
+        shared.note_writer(caller, Some(parent), None);
         let (name, mode) = (Name::from(name), mode.into());
         let (mode, umasked) = (mode.masked(), mode.taken());
         let make = |creds| Mkdir { parent, name: name.clone(), mode, umasked, creds };
@@ -141,6 +143,7 @@ impl<N: Net> Client<N> {
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
         shared.may_come(parent, name);
+        shared.note_writer(caller, Some(parent), None);
         let (name, mode) = (Name::from(name), mode.into());
         shared
             .change_names(caller, &[parent], |creds| Mknod {
@@ -160,6 +163,7 @@ impl<N: Net> Client<N> {
     pub async fn symlink(&self, parent: Ino, name: &[u8], target: &[u8], caller: Caller) -> Result<ToldAttr> {
         let shared = &self.shared;
         shared.may_come(parent, name);
+        shared.note_writer(caller, Some(parent), None);
         let (name, target) = (Name::from(name), Name::from(target));
         shared
             .change_names(caller, &[parent], |creds| Symlink {
@@ -202,6 +206,7 @@ impl<N: Net> Client<N> {
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
         shared.may_come(parent, name);
+        shared.note_writer(caller, Some(parent), None);
         let name = Name::from(name);
         let NameChange { body: attr, told, .. } = shared
             .change_names(caller, &[parent], |creds| request(Link { ino, parent, name: name.clone(), creds }))
@@ -214,9 +219,9 @@ impl<N: Net> Client<N> {
     /// Removes a name that is not a directory's. Returns the inode and its remaining link count.
     pub async fn unlink(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
         let shared = &self.shared;
-        let name = Name::from(name);
+        let request = shared.removal::<false>(parent, name, caller.pid);
         let removed = shared
-            .change_names(caller, &[parent], |creds| Unlink { parent, name: name.clone(), creds })
+            .change_names(caller, &[parent], |creds| RemoveName { creds, ..request.clone() })
             .await?
             .body;
         shared.changed_attrs(removed.ino);
@@ -230,9 +235,9 @@ impl<N: Net> Client<N> {
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
         let shared = &self.shared;
-        let name = Name::from(name);
+        let request = shared.removal::<true>(parent, name, caller.pid);
         let removed = shared
-            .change_names(caller, &[parent], |creds| Rmdir { parent, name: name.clone(), creds })
+            .change_names(caller, &[parent], |creds| RemoveName { creds, ..request.clone() })
             .await?
             .body;
         shared.changed_attrs(removed.ino);
@@ -274,6 +279,7 @@ impl<N: Net> Client<N> {
     ) -> Result<Renamed> {
         let shared = &self.shared;
         shared.may_come(to.0, to.1);
+        shared.note_writer(caller, Some(to.0), None);
         let (parent, name) = (from.0, Name::from(from.1));
         let (new_parent, new_name) = (to.0, Name::from(to.1));
         let make = |creds| {

@@ -112,6 +112,7 @@ impl<N: Net> Client<N> {
                     state.sync.note_alone(grant);
                 }
                 drop(state);
+                shared.note_writer(caller, Some(parent), Some(&file));
                 return Ok((attr, file));
             }
             Installed::CutAgain(file) => Some(file),
@@ -124,7 +125,7 @@ impl<N: Net> Client<N> {
                 None => shared.open_file(ino, access, OpenMode::Plain, caller, until).await,
             }
         };
-        Box::pin(again).await
+        Box::pin(again).await.inspect(|(_, file)| shared.note_writer(caller, Some(parent), Some(file)))
     }
 
     /// Opens a regular file. `truncate` is O_TRUNC. The caller must pass the handle to [`Client::release`] when it is
@@ -152,12 +153,15 @@ impl<N: Net> Client<N> {
                 let (_, file) = shared.open_file(ino, access, OpenMode::Plain, caller, until).await?;
                 shared.cut_again(file, caller, until).await
             };
-            return Ok(Box::pin(in_two_steps).await?.1);
+            let (_, file) = Box::pin(in_two_steps).await?;
+            shared.note_writer(caller, None, Some(&file));
+            return Ok(file);
         }
         let how = if cut.is_some() { Truncate::Gated } else { Truncate::Blind };
         let mode = if truncate { OpenMode::Truncate(how) } else { OpenMode::Plain };
         let (_, file) = shared.open_file(ino, access, mode, caller, until).await?;
         drop(cut);
+        shared.note_writer(caller, None, Some(&file));
         Ok(file)
     }
 

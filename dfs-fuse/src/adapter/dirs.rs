@@ -19,6 +19,7 @@ use crate::clock;
 use crate::inodes::{CHANGE_MEMORY, NameHash};
 
 pub(crate) fn opendir(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, reply: ReplyOpen) {
+    shared.client.note_dir_opened(ino, caller.pid);
     if !shared.is_mapped(caller) {
         return open_permitted(shared, ino, flags, reply);
     }
@@ -227,5 +228,6 @@ async fn list(shared: &Arc<Shared>, dir: &OpenDir, at: At, slot: &Slot) -> Resul
 pub(crate) fn fsyncdir(shared: &Arc<Shared>, pid: u32, fh: FileHandle, reply: ReplyEmpty) {
     let Some(dir) = shared.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
     let client = shared.client.clone();
+    client.note_dir_synced(dir.dir.ino(), pid);
     shared.tasks.run(pid, async move { client.fsyncdir(&dir.dir).await }, empty(reply));
 }

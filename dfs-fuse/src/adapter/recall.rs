@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use dfs_client::{Ack, Changed, Upcalls};
+use dfs_client::{Ack, Changed, Process, Upcalls};
 use dfs_proto::ids::Ino;
 use tokio::runtime::Handle;
 
@@ -50,6 +50,10 @@ impl Upcalls for Recalls {
 
     fn groups(&self, pid: u32) -> Option<Vec<u32>> {
         procfs::groups(pid)
+    }
+
+    fn process(&self, pid: u32) -> Option<Process> {
+        procfs::process(pid)
     }
 
     fn kernel_checks_permissions(&self) -> bool {

@@ -14,8 +14,8 @@ use axum::extract::Query;
 use dfs_client::fs::common::errno;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Name};
-use dfs_proto::protect::restore::{Found, Item, Request, Step, plan};
-use dfs_proto::protect::{Cause, ListTrash, PurgeTrash, RestoreTrash, TRASH_BATCH, TrashEntry, Undelete};
+use dfs_proto::protect::restore::{self, Found, Item, Request, Step, is_version, plan};
+use dfs_proto::protect::{ListTrash, PurgeTrash, RestoreTrash, TRASH_BATCH, Undelete};
 use dfs_proto::status::Status;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -27,6 +27,8 @@ use crate::state::if_exists;
 
 /// The most entries that a request holds in memory.
 const ITEMS_MAX: usize = 200_000;
+/// An entry counts once more for each so many bytes of its path.
+const PATH_BYTES_PER_ITEM: usize = 256;
 /// The most such requests at a time. Further ones wait.
 pub(super) const REQUESTS_MAX: usize = 4;
 /// The most rows in a listing.
@@ -68,17 +70,17 @@ impl<'a> Pages<'a> {
 /// Returns the newest entries at or below a path, oldest first, and whether there are further ones.
 pub(super) async fn fetch(scope: &Scope, path: &Path) -> Result<(Vec<Item>, bool)> {
     let (mut pages, mut items, mut truncated) = (Pages::new(scope, path).await?, VecDeque::new(), false);
+    let (weight, mut total) = (|item: &Item| 1 + item.path.as_os_str().len() / PATH_BYTES_PER_ITEM, 0);
     while let Some(page) = pages.next().await? {
+        total += page.iter().map(weight).sum::<usize>();
         items.extend(page);
-        truncated |= items.len() > ITEMS_MAX;
-        items.drain(..items.len().saturating_sub(ITEMS_MAX));
+        while total > ITEMS_MAX
+            && let Some(oldest) = items.pop_front()
+        {
+            (total, truncated) = (total - weight(&oldest), true);
+        }
     }
     Ok((items.into(), truncated))
-}
-
-/// Returns whether the entry holds the earlier contents of a file, as opposed to a deleted one.
-fn is_version(entry: &TrashEntry) -> bool {
-    matches!(entry.cause, Cause::Replaced | Cause::Truncated)
 }
 
 pub(super) fn describe(Item { path, entry }: &Item) -> Value {
@@ -150,7 +152,7 @@ pub(super) fn restore_error(path: &Path, status: Status) -> Error {
     Error::of_errno(errno(status), format!("cannot restore {}: {}", path.display(), status.text()))
 }
 
-/// Restores an entry with its contents and its missing parents. If its name is taken, it gets another.
+/// Restores an entry with the contents that were deleted with it, and its missing parents. If its name is taken, it gets another.
 pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>) -> Result<Json<Value>> {
     let fs = scope.fs();
     // The nearest existing directory, and the path below it at which the restore begins.
@@ -164,7 +166,11 @@ pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>)
         let message = format!("cannot restore more than {ITEMS_MAX} items here; `dfs trash restore` can");
         return Err(Error::too_large(message));
     }
-    if find(&items, id)?.path != *path {
+    let item = find(&items, id)?;
+    if item.entry.is_abbreviated {
+        return Err(Error::conflict("the item's path is too long; restore a folder above it"));
+    }
+    if item.path != *path {
         return Err(Error::conflict("the item's folder has moved; reload the trash"));
     }
     let mut to = path.to_path_buf();
@@ -172,8 +178,9 @@ pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>)
         to = names::free_variant(fs, &path, Some("restored")).await?;
     }
     // Nothing exists below a free name, and the master never overwrites.
-    let plan =
-        plan(&items, &Request { path: &path, id: Some(id), to: Some(&to), existing }, |_| Found::Nothing);
+    let request =
+        Request { path: &path, id: Some(id), to: Some(&to), existing, scope: restore::Scope::LatestDeletion };
+    let plan = plan(&items, &request, |_| Found::Nothing);
     let mut dirs = HashMap::from([(existing.to_owned(), Ino(fs.metadata(existing).await?.ino()))]);
     let (mut batch, mut results) = (Vec::new(), Vec::new());
     for step in &plan.steps {
@@ -189,6 +196,10 @@ pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>)
                 batch.push(Undelete { id: entry.id, ino: entry.ino, parent, name: name_of(name) });
                 dirs.extend((entry.kind == FileKind::Dir).then(|| (to.clone(), entry.ino)));
             }
+            Step::RestoreInPlace { item: Item { path, entry } } => {
+                let name = name_of(names::split(path)?.1);
+                batch.push(Undelete { id: entry.id, ino: entry.ino, parent: entry.parent, name });
+            }
         }
         if batch.len() == TRASH_BATCH {
             results.extend(undelete(&scope, std::mem::take(&mut batch)).await?);
@@ -200,7 +211,7 @@ pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>)
         let first = results.iter().copied().find(|status| *status != Status::Ok);
         return Err(restore_error(&path, first.unwrap_or(Status::NotFound)));
     }
-    Ok(Json(json!({ "path": encode(to), "skipped": failed })))
+    Ok(Json(json!({ "path": encode(to), "skipped": failed, "left_out": plan.left_out.len() })))
 }
 
 async fn purge_items(scope: &Scope, items: impl Iterator<Item = &Item>) -> Result<()> {

@@ -20,6 +20,12 @@ pub(super) fn delay_ms(text: &str) -> Result<u64> {
     milliseconds(text, Duration::from_secs(1))
 }
 
+pub(super) fn memory_limit(text: &str) -> Result<u64> {
+    let bytes = values::size(text, 1)?;
+    ensure!(bytes >= 64 * MIB, "use at least 64MiB, such as 16G");
+    Ok(bytes)
+}
+
 pub(super) fn renew_after_ms(text: &str) -> Result<u64> {
     let ms = delay_ms(text)?;
     ensure!(ms >= 1000, "use at least 1s, such as 30d");

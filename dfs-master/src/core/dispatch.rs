@@ -66,6 +66,7 @@ impl Core {
                 self.guard.set_own(identity);
                 self.group.note_credential();
             }
+            Input::Memory(memory) => self.memory_measured(memory),
             Input::Resign => self.resign(),
             Input::Tick => self.tick(),
         }

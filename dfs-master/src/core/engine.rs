@@ -1,7 +1,7 @@
 //! The services that every handler needs: proposing a command, replying, calling a peer, and recording an
 //! event.
 //!
-//! Owns the Raft node, the log's progress, the connections, the outgoing effects and safe mode. May use only
+//! Owns the Raft node, the log's progress, the connections, the outgoing effects, safe mode and the limits on growth. May use only
 //! `state`, `raft`, `io` and `config`.
 
 pub(crate) mod log;
@@ -9,6 +9,7 @@ mod persist;
 pub(crate) mod reply;
 pub(crate) mod safe_mode;
 mod events;
+mod growth;
 pub(crate) mod lease;
 mod links;
 pub(crate) mod request;
@@ -25,6 +26,7 @@ use dfs_proto::units::{MasterMs, Micros};
 
 use self::chunk_ids::Ids;
 use self::events::Recorder;
+use self::growth::Growth;
 use self::held_replies::HeldReplies;
 use self::links::Link;
 use self::log::{LogProgress, Pending};
@@ -51,6 +53,7 @@ pub(crate) struct Engine {
     /// The output of the current step.
     effects: Vec<Effect>,
     hold: Hold,
+    growth: Growth,
     /// When this node became the leader. This field and those below are reset then.
     elected: Micros,
     ids: Ids,
@@ -70,11 +73,16 @@ impl Engine {
             last_call: CallNum(0),
             effects: Vec::new(),
             hold: Hold::default(),
+            growth: Growth::default(),
             elected: now,
             ids: Ids::of(state),
             events: Recorder::default(),
             replies: HeldReplies::default(),
         }
+    }
+
+    pub(crate) fn growth(&self) -> &Growth {
+        &self.growth
     }
 
     /// Resets the fields that belong to one leader.

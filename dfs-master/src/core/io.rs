@@ -29,6 +29,13 @@ pub struct Now {
     pub wall: Timespec,
 }
 
+/// The process's memory in use and its limit, in bytes. A limit of 0 is unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Memory {
+    pub used: u64,
+    pub limit: u64,
+}
+
 /// A connection, numbered by the driver and never used again in a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct ConnId(pub u64);
@@ -107,6 +114,8 @@ pub enum Input {
     Bootstrap(Box<Bootstrap>),
     /// This master has a new credential or key.
     OwnIdentity(Identity),
+    /// A new measurement of the process's memory.
+    Memory(Memory),
     /// The process is about to stop. A leader hands over.
     Resign,
     /// Time passed; every 50 to 100 ms.

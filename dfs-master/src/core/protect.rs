@@ -3,7 +3,9 @@
 //! Owns the snapshots and copies in progress, and the leader's trash clock. May use `security` and the folders below it.
 
 mod barrier;
+mod charges;
 mod copy;
+mod excess;
 mod expiry;
 mod paths;
 mod pauses;
@@ -16,19 +18,21 @@ use std::collections::BTreeSet;
 
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
-use dfs_proto::protect::{CopyProgress, ProtectionReport, Subject, Undelete};
+use dfs_proto::protect::{CopyProgress, ProtectionReport, SnapshotCharges, Subject, Undelete};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use self::barrier::Barrier;
+use self::charges::Charges;
 use self::copy::Copies;
+use self::excess::Excess;
 use self::expiry::Expiry;
 use self::schedules::Scheduler;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
-use crate::core::state::command::{Answer, Command, PROTECTION_VERSION};
+use crate::core::state::command::{Answer, Command, PROTECTION_VERSION, SAFETY_VERSION};
 use crate::core::state::namespace::Caller as User;
 use crate::core::state::protect::ProtectCommand;
 use crate::core::state::security::Limits;
@@ -40,7 +44,9 @@ const ROUND_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(crate) struct Protection {
     barrier: Barrier,
+    charges: Charges,
     copies: Copies,
+    excess: Excess,
     expiry: Expiry,
     scheduler: Scheduler,
     /// Quotas whose event was recorded since they last had room.
@@ -57,6 +63,9 @@ pub(crate) enum Step {
     /// With the event to record if the command succeeds.
     Reply(Caller, String),
     Restored(Request, Vec<Undelete>),
+    /// With the ids that are left for further records.
+    Purged(Request, Vec<u64>),
+    Limited(Caller, u32),
     Snapshot,
     Copied(Request, u64, CopyProgress),
 }
@@ -65,8 +74,10 @@ impl Step {
     pub(crate) fn caller_mut(&mut self) -> Option<&mut Caller> {
         match self {
             Step::Background | Step::Snapshot => None,
-            Step::Reply(caller, _) => Some(caller),
-            Step::Restored(request, _) | Step::Copied(request, ..) => Some(&mut request.caller),
+            Step::Reply(caller, _) | Step::Limited(caller, _) => Some(caller),
+            Step::Restored(request, _) | Step::Purged(request, _) | Step::Copied(request, ..) => {
+                Some(&mut request.caller)
+            }
         }
     }
 }
@@ -122,6 +133,7 @@ impl Core {
             Op::ListSnapshots => self.list_snapshots(&request, decode(body)?),
             Op::SetSchedule => self.set_schedule(&request, decode(body)?),
             Op::CopyTree => self.copy_tree(request, &decode(body)?),
+            Op::SnapshotLimit => self.snapshot_limit(&request, decode(body)?),
             _ => Err(Status::UnknownOp.into()),
         }
     }
@@ -144,9 +156,11 @@ impl Core {
 
     /// Fails unless every master can apply the records of this folder.
     fn check_protection_version(&self) -> Result<(), Refusal> {
-        let group = &self.state.group;
-        let version = if group.is_formed() { group.record_version } else { self.config.record_version };
-        if version < PROTECTION_VERSION {
+        self.check_record_version(PROTECTION_VERSION)
+    }
+
+    fn check_record_version(&self, version: u8) -> Result<(), Refusal> {
+        if !self.supports_version(version) {
             let why = "a master of the group is too old for this; upgrade and start all masters (see `dfs master list`)";
             return Err(refusal(Status::NotSupported, why));
         }
@@ -155,6 +169,15 @@ impl Core {
 
     fn propose_step(&mut self, command: ProtectCommand, step: Step) -> Result<(), Refusal> {
         self.check_protection_version()?;
+        let command = match command {
+            ProtectCommand::CreateSnapshot(new)
+                if new.creator != 0 && self.supports_version(SAFETY_VERSION) =>
+            {
+                let creator = new.creator;
+                ProtectCommand::CreateUserSnapshot(new, creator)
+            }
+            command => command,
+        };
         self.propose(None, Command::Protect(command), Then::Protect(Box::new(step)))?;
         Ok(())
     }
@@ -177,6 +200,15 @@ impl Core {
             }
             (Step::Reply(caller, _), Err(status)) => self.fail(caller, status),
             (Step::Restored(request, entries), _) => self.trash_restored(&request, &entries),
+            (Step::Purged(request, rest), _) => {
+                if let Err(Refusal(status, why)) = self.continue_purge(request.clone(), rest) {
+                    self.fail_with(request.caller, status, why);
+                }
+            }
+            (Step::Limited(caller, per_user), _) => {
+                self.command_event(caller, &format!("snapshot limit {per_user}"));
+                self.reply_when_durable(caller, &SnapshotCharges { per_user, users: Vec::new() });
+            }
             (Step::Snapshot, _) => self.snapshot_logged(result),
             (Step::Copied(request, token, progress), _) => {
                 self.batch_copied(&request, token, result.map(|()| progress))
@@ -200,6 +232,7 @@ impl Core {
 
     pub(crate) fn protect_tick(&mut self) {
         self.protection.barrier.wake();
+        self.charges_tick();
         if self.engine.hold().stands() || !self.state.ns.uses_protection() || self.protection.in_flight > 0 {
             return;
         }
@@ -235,6 +268,9 @@ impl Core {
             },
             snapshot_inodes: ns.saved_versions(),
             snapshot_schedules_failing: self.protection.scheduler.failing(),
+            memory_bytes: self.engine.growth().memory().used,
+            memory_limit_bytes: self.engine.growth().memory().limit,
+            memory_pressure: self.engine.growth().pressure(),
         }
     }
 }

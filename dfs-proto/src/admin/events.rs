@@ -9,7 +9,7 @@ use crate::request::{Op, Request};
 pub const EVENTS_MAX: u32 = 1_000;
 
 /// Every value of [`ClusterEvent::kind`] that this build logs.
-pub const EVENT_KINDS: [&str; 29] = [
+pub const EVENT_KINDS: [&str; 31] = [
     "command",
     "credential-joined",
     "credential-revoked",
@@ -23,6 +23,8 @@ pub const EVENT_KINDS: [&str; 29] = [
     "master-removed",
     "master-started",
     "master-up",
+    "memory-pressure",
+    "metadata-limit",
     "quota-reached",
     "repair-finished",
     "repair-stalled",

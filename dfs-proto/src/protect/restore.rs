@@ -1,19 +1,27 @@
 //! Decides which trash entries a restore uses, and where they go. It does no I/O.
 //!
-//! - Each name gets its newest entry.
+//! - By default, only the entries of one deletion are used. Each name gets its newest entry among them.
 //! - A deleted directory brings the entries that were in it, and not those of an older directory with its name.
 //! - An existing directory is merged into. Any other existing name is skipped.
 //! - Missing directories above the requested path are restored without their other contents.
 
+mod deletion;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use self::deletion::{Selection, select};
+pub use self::deletion::{elapsed, is_version};
 use super::TrashEntry;
 use crate::ids::Ino;
 use crate::meta::FileKind;
+
+/// SQLite applies the files with these suffixes to the database beside them, whichever database they came from.
+const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 
 /// A trash entry with its absolute path, as the caller sees it.
 #[derive(Debug)]
@@ -31,6 +39,25 @@ pub struct Request<'a> {
     pub to: Option<&'a Path>,
     /// An existing directory at or above the destination.
     pub existing: &'a Path,
+    pub scope: Scope,
+}
+
+/// Which entries below the requested path are restored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Scope {
+    LatestDeletion,
+    /// In an existing directory, all deletions. A deleted directory still returns as it was.
+    AllDeletions,
+    /// Also routine removals and replaced files.
+    Everything,
+}
+
+/// Why a name that has an entry is not restored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LeftOut {
+    /// A program removed it in the course of its work, or it is the journal of a database that exists.
+    Routine,
+    OtherDeletion,
 }
 
 /// The present state of a path.
@@ -46,6 +73,10 @@ pub enum Step<'a> {
     Restore {
         item: &'a Item,
         to: PathBuf,
+    },
+    /// Restores an entry with an abbreviated path into the directory that it was in.
+    RestoreInPlace {
+        item: &'a Item,
     },
     /// Stands in for a directory that is not in the caller's trash. Used only with [`Request::to`].
     MakeDir {
@@ -67,6 +98,7 @@ pub struct Plan<'a> {
     pub steps: Vec<Step<'a>>,
     /// By destination.
     pub skipped: Vec<(PathBuf, Obstacle)>,
+    pub left_out: Vec<(&'a Item, LeftOut)>,
 }
 
 /// How a destination directory is provided.
@@ -79,43 +111,112 @@ enum Directory {
 struct Planner<'a, 'r, P> {
     request: &'r Request<'r>,
     probe: P,
+    selection: Selection,
     deleted_dirs: HashMap<Ino, &'a Item>,
+    /// The deleted directories whose contents have a destination.
+    used_dirs: HashSet<Ino>,
     destinations: HashMap<PathBuf, Option<Directory>>,
     plan: Plan<'a>,
 }
 
-/// Plans a restore. `items` must include the entries of the missing directories above the requested path.
+/// Plans a restore. `items` are oldest first, and must include the entries of the missing directories above the requested path.
 pub fn plan<'a>(items: &'a [Item], request: &Request, probe: impl Fn(&Path) -> Found) -> Plan<'a> {
     let dirs = items.iter().filter(|item| item.entry.kind == FileKind::Dir);
     let deleted_dirs = dirs.map(|item| (item.entry.ino, item)).collect();
-    let mut planner =
-        Planner { request, probe, deleted_dirs, destinations: HashMap::new(), plan: Plan::default() };
+    let below: Vec<&Item> = items.iter().filter(|item| item.path.starts_with(request.path)).collect();
+    let is_named = request.id.is_some() || probe(request.path) != Found::Directory;
+    let is_top = |item: &&Item| item.path == request.path && request.id.is_none_or(|id| id == item.entry.id);
+    let top = below.iter().copied().rfind(is_top).filter(|_| is_named);
+    let selection = select(&below, top, request.scope);
+    let mut planner = Planner {
+        request,
+        probe,
+        selection,
+        deleted_dirs,
+        used_dirs: HashSet::new(),
+        destinations: HashMap::new(),
+        plan: Plan::default(),
+    };
     // Paths sort by component, so a directory precedes its contents.
     let mut by_path = BTreeMap::<&Path, Vec<&Item>>::new();
-    for item in items.iter().filter(|item| item.path.starts_with(request.path)) {
+    for item in below.iter().filter(|item| !item.entry.is_abbreviated) {
         by_path.entry(&item.path).or_default().push(item);
     }
-    let mut used_dirs = HashSet::new();
+    let has_contents = top.is_none_or(|top| top.entry.kind == FileKind::Dir);
     for (path, versions) in by_path {
-        let is_wanted = |item: &&Item| {
-            if path == request.path {
-                return request.id.is_none_or(|id| id == item.entry.id);
-            }
-            let parent = item.entry.parent;
-            used_dirs.contains(&parent)
-                || (request.id.is_none() && !planner.deleted_dirs.contains_key(&parent))
-        };
-        let Some(newest) = versions.into_iter().filter(is_wanted).max_by_key(|item| item.entry.id) else {
-            continue;
-        };
-        if planner.place(newest) && newest.entry.kind == FileKind::Dir {
-            used_dirs.insert(newest.entry.ino);
+        match top {
+            Some(top) if path == request.path => planner.restore(top),
+            _ if has_contents => planner.restore_newest(&versions),
+            _ => {}
         }
+    }
+    // A directory is removed after its contents, so this order finds it first.
+    for item in below.iter().rev().filter(|item| item.entry.is_abbreviated && has_contents) {
+        planner.restore_in_place(item);
     }
     planner.plan
 }
 
 impl<'a, P: Fn(&Path) -> Found> Planner<'a, '_, P> {
+    fn is_wanted(&self, Item { path, entry }: &Item) -> bool {
+        let has_directory = path == self.request.path
+            || self.used_dirs.contains(&entry.parent)
+            || (self.request.id.is_none() && !self.deleted_dirs.contains_key(&entry.parent));
+        has_directory && self.selection.wanted.contains(&entry.id)
+    }
+
+    /// Restores the newest wanted entry of one name, or records why there is none.
+    fn restore_newest(&mut self, versions: &[&'a Item]) {
+        match versions.iter().rfind(|item| self.is_wanted(item)) {
+            Some(item) if self.is_foreign_journal(item) => self.plan.left_out.push((item, LeftOut::Routine)),
+            Some(item) => self.restore(item),
+            None => versions
+                .iter()
+                .rfind(|item| !is_version(&item.entry))
+                .into_iter()
+                .for_each(|it| self.leave_out(it)),
+        }
+    }
+
+    fn leave_out(&mut self, item: &'a Item) {
+        let Selection { wanted, routine } = &self.selection;
+        // A wanted entry is here because its directory was skipped, which is reported already.
+        if !wanted.contains(&item.entry.id) && item.path != self.request.path {
+            let why =
+                if routine.contains(&item.entry.id) { LeftOut::Routine } else { LeftOut::OtherDeletion };
+            self.plan.left_out.push((item, why));
+        }
+    }
+
+    /// Returns whether the entry would become the journal of a database that this restore does not bring.
+    fn is_foreign_journal(&self, item: &Item) -> bool {
+        let to = self.destination(&item.path);
+        let mut databases = JOURNAL_SUFFIXES
+            .iter()
+            .filter_map(|suffix| to.as_os_str().as_bytes().strip_suffix(suffix.as_bytes()));
+        self.request.scope != Scope::Everything
+            && item.entry.kind == FileKind::File
+            && databases.any(|path| (self.probe)(Path::new(OsStr::from_bytes(path))) == Found::Other)
+    }
+
+    fn restore(&mut self, item: &'a Item) {
+        if self.place(item) && item.entry.kind == FileKind::Dir {
+            self.used_dirs.insert(item.entry.ino);
+        }
+    }
+
+    fn restore_in_place(&mut self, item: &'a Item) {
+        let may_stay = self.used_dirs.contains(&item.entry.parent) || self.request.to.is_none();
+        if self.is_wanted(item) && may_stay {
+            self.used_dirs.extend((item.entry.kind == FileKind::Dir).then_some(item.entry.ino));
+            self.plan.steps.push(Step::RestoreInPlace { item });
+        } else if self.is_wanted(item) {
+            self.plan.skipped.push((item.path.clone(), Obstacle::NoDirectory));
+        } else if !is_version(&item.entry) {
+            self.leave_out(item);
+        }
+    }
+
     /// Plans one entry. Returns false if it is skipped.
     fn place(&mut self, item: &'a Item) -> bool {
         let to = self.destination(&item.path);

@@ -116,6 +116,29 @@ pub struct SetSchedule {
 }
 request!(SetSchedule => Done);
 
+/// Sets or reads how many snapshots each user other than root may have.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SnapshotLimit {
+    pub set: Option<u32>,
+}
+request!(SnapshotLimit => SnapshotCharges);
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SnapshotCharges {
+    pub per_user: u32,
+    /// The caller's charge; for root, those of the users whose snapshots hold the most. Empty in the reply to a change.
+    pub users: Vec<SnapshotCharge>,
+}
+
+/// What the snapshots of one user hold beyond the live files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SnapshotCharge {
+    pub uid: u32,
+    pub snapshots: u64,
+    pub bytes: u64,
+    pub metadata_bytes: u64,
+}
+
 /// Makes a live file or tree equal to one in a snapshot, sharing its chunks. Whatever it replaces goes to the trash.
 ///
 /// Each request does one batch. The caller repeats it until [`CopyProgress::done`].

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use crate::ids::Ino;
-use crate::meta::{Done, FileKind, Name, request};
+use crate::meta::{Creds, Done, FileKind, Name, Removed, request};
 use crate::request::{Op, Request};
 use crate::status::Status;
 use crate::units::Timespec;
@@ -13,6 +13,56 @@ use crate::units::Timespec;
 pub const TRASH_KEEP_DEFAULT_S: u64 = 24 * 3600;
 /// The most entries in one [`RestoreTrash`] or [`PurgeTrash`].
 pub const TRASH_BATCH: usize = 1024;
+
+/// The most files in [`RemoveName::open`].
+pub const OPEN_FILES_MAX: usize = 32;
+/// Paths in reports are abbreviated above this length.
+pub const REPORTED_PATH_MAX: usize = 4096;
+
+/// The process that removed a name, as its client saw it. The master's log and checkpoints store this type.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Remover {
+    pub process: u32,
+    /// Equal for the processes of one program and one parent.
+    pub family: u32,
+    /// How often the process had added a name or opened a file for writing.
+    pub writes: u32,
+    pub intent: Intent,
+}
+
+/// Why a process probably removed a name. Variants are append-only.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Intent {
+    /// To delete it.
+    Deliberate,
+    /// In the course of other work in its directory: it is a journal, a lock or a temporary file.
+    Routine,
+    /// The process had listed the directory, but also had a file open for writing there. This counts as deliberate only if
+    /// it went on to remove the directory.
+    Unsure,
+}
+
+/// [`Unlink`](crate::meta::Unlink) or [`Rmdir`](crate::meta::Rmdir) with further fields, which older masters ignore.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RemoveName<const IS_DIR: bool> {
+    pub parent: Ino,
+    pub name: Name,
+    pub creds: Creds,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remover: Option<Remover>,
+    /// The process has listed the directory since it last wrote there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_listed: bool,
+    /// Files that the process has open for writing. Only the master knows their directories.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub open: Vec<Ino>,
+}
+
+impl<const IS_DIR: bool> Request for RemoveName<IS_DIR> {
+    const OP: Op = if IS_DIR { Op::Rmdir } else { Op::Unlink };
+    const MUTATION: bool = true;
+    type Reply = Removed;
+}
 
 /// Sets the retention for later deletions in a directory, and in those below it that have none of their own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -23,7 +73,8 @@ pub struct SetTrash {
 }
 request!(SetTrash => Done);
 
-/// Lists the caller's entries at or below a path, oldest first. Root gets everybody's.
+/// Lists the caller's entries at or below a path, oldest first, as far as the caller could find them in the live tree. Root
+/// gets everybody's.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListTrash {
     /// An existing directory.
@@ -79,6 +130,14 @@ pub struct TrashEntry {
     pub deleted_by: u32,
     pub cause: Cause,
     pub expires_in_s: u64,
+    /// The inode's time of birth.
+    #[serde(default)]
+    pub created: Option<Timespec>,
+    #[serde(default)]
+    pub remover: Option<Remover>,
+    /// The full path exceeds [`REPORTED_PATH_MAX`], so `inode-PARENT` replaces the last directories in `path`.
+    #[serde(default)]
+    pub is_abbreviated: bool,
 }
 
 /// Gives entries a name again, in order, and never overwrites. A repeated request gives the same results.

@@ -62,7 +62,7 @@ fn callers(op: Op) -> u8 {
         FileInfo | ShowGoal | Heat | ExplainChunk
         | ShowUsage | ListQuotas | ListSnapshots => CLIENT | ADMIN | MONITOR | PLAINTEXT,
         SetGoal | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash
-        | CreateSnapshot | DeleteSnapshot | SetSchedule | CopyTree => CLIENT | ADMIN | PLAINTEXT,
+        | CreateSnapshot | DeleteSnapshot | SetSchedule | CopyTree | SnapshotLimit => CLIENT | ADMIN | PLAINTEXT,
 
         // Reports. `Policy` and `Recover` can also change the cluster, which the master refuses to a monitor.
         ClusterStatus | ServerList | Damaged | ScrubStatus | SessionList | ChunkChanges | Ops | Events | ListUnknown

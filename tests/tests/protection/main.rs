@@ -4,10 +4,12 @@
 #![allow(clippy::disallowed_methods, reason = "tests write files and read the clock")]
 
 mod exports;
+mod limits;
 mod operations;
 mod quota;
 mod shell;
 mod snapshot;
 mod trash;
+mod undo;
 mod usage;
 mod writers;

@@ -19,6 +19,7 @@ function restore(items) {
     const result = await post("trash/restore", { id: item.id, path: item.path });
     path = result.path;
     if (result.skipped) toast(`${count(result.skipped, "item")} in ${subject([item])} could not be restored.`, true);
+    if (result.left_out) toast(`${count(result.left_out, "item")} deleted earlier from ${subject([item])} stayed in the trash.`);
   }
   return forEach(items, "Restoring", restoreOne, (done) =>
     done.length > 1 ? `Restored ${subject(done)}.` : `Restored “${shown(nameOf(path))}” to ${folderLabel(parentOf(path))}.`,

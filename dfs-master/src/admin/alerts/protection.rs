@@ -1,6 +1,6 @@
-//! Alerts about quotas, the trash and snapshot schedules.
+//! Alerts about quotas, the trash, snapshot schedules and memory pressure.
 
-use dfs_proto::protect::ProtectionReport;
+use dfs_proto::protect::{MemoryPressure, ProtectionReport};
 
 use super::Level;
 
@@ -8,6 +8,13 @@ use super::Level;
 const PURGE_ALERT_MS: u64 = 3_600_000;
 
 pub(super) fn check(report: &ProtectionReport, say: &mut impl FnMut(Level, String, &str)) {
+    if report.memory_pressure != MemoryPressure::None {
+        say(
+            Level::Critical,
+            format!("The master is near its memory limit: {}", report.memory_pressure.text()),
+            "Applications get ENOSPC. Delete files or snapshots, or give the masters more memory.",
+        );
+    }
     if report.snapshot_schedules_failing > 0 {
         say(
             Level::Warning,
@@ -49,6 +56,10 @@ mod tests {
             (healthy, None),
             (ProtectionReport { quotas_full: 1, ..healthy }, Some("dfs quota list")),
             (ProtectionReport { snapshot_schedules_failing: 1, ..healthy }, Some("snapshot-failed")),
+            (
+                ProtectionReport { memory_pressure: MemoryPressure::LargeUsers, ..healthy },
+                Some("more memory"),
+            ),
             (purged(PURGE_ALERT_MS - 1), Some("trash-purged")),
             (purged(PURGE_ALERT_MS), None),
         ] {

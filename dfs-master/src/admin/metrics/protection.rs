@@ -1,4 +1,4 @@
-//! Metrics of quotas, the trash and snapshots.
+//! Metrics of quotas, the trash, snapshots and the memory limit.
 //!
 //! The prefix `dfs_master_snapshot_` belongs to metadata checkpoints, so these names say `directory_snapshot`.
 
@@ -38,6 +38,16 @@ pub(super) fn write(page: &mut Page<'_>, report: &ProtectionReport) -> fmt::Resu
             "dfs_master_directory_snapshot_failing_schedules",
             "Snapshot schedules whose last attempt failed",
             report.snapshot_schedules_failing,
+        ),
+        (
+            "dfs_master_memory_used_bytes",
+            "Memory that counts against the master's memory limit",
+            report.memory_bytes,
+        ),
+        (
+            "dfs_master_memory_limit_bytes",
+            "The master's tightest memory limit; it refuses growth from 70 %",
+            report.memory_limit_bytes,
         ),
     ];
     for (name, help, value) in gauges {

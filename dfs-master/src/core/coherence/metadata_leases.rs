@@ -199,7 +199,7 @@ impl Touched {
             (Command::Publish { publish, .. }, _) => {
                 (inos_of(answer), vec![name(publish.parent, &publish.name)])
             }
-            (Command::Ns(ns), _) => match ns {
+            (Command::Ns(ns) | Command::Remove { command: ns, .. }, _) => match ns {
                 NsCommand::Create(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
                 NsCommand::Mkdir(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
                 NsCommand::Mknod(op) => (Vec::new(), vec![name(op.parent, &op.name)]),

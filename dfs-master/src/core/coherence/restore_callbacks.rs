@@ -35,7 +35,9 @@ impl Core {
     ) {
         let mut inos = Vec::new();
         match command {
-            ProtectCommand::CreateSnapshot(new) => names.extend(names_of(new.root, &new.name, new.kind)),
+            ProtectCommand::CreateSnapshot(new) | ProtectCommand::CreateUserSnapshot(new, _) => {
+                names.extend(names_of(new.root, &new.name, new.kind));
+            }
             ProtectCommand::Undelete { entries, .. } => {
                 inos.extend(entries.iter().map(|entry| entry.ino));
                 names.extend(entries.iter().map(|entry| (entry.parent, entry.name.clone())));

@@ -10,7 +10,6 @@ use crate::core::replication::gc::ChunkSizes;
 use crate::core::state::chunks::Pointer;
 use crate::core::state::command::{Answer, Command, Record};
 use crate::core::state::group::GroupCommand;
-use crate::core::state::protect::ProtectCommand;
 use crate::core::state::{Outcome, State};
 use crate::wal::entry::{EntryKind, LogEntry};
 
@@ -113,7 +112,7 @@ impl Core {
         let mut pending = self.engine.take_pending(entry.index);
         if self.dispatcher.leading {
             let caller = pending.as_mut().and_then(|pending| pending.then.caller_mut().copied());
-            let is_snapshot = matches!(record.command, Command::Protect(ProtectCommand::CreateSnapshot(_)));
+            let is_snapshot = matches!(&record.command, Command::Protect(it) if it.new_snapshot().is_some());
             let caller = if is_snapshot { self.snapshot_caller() } else { caller };
             let by_record = record.origin.map(|origin| (origin.session, origin.rid));
             let asked = by_record.or_else(|| caller.and_then(|caller| self.asked_by(&caller)));
@@ -218,6 +217,7 @@ impl Core {
             | Command::Create { first: None, .. }
             | Command::Stage { first: None, .. }
             | Command::Ns(_)
+            | Command::Remove { .. }
             | Command::OpenSession { .. }
             | Command::RegisterServer(_)
             | Command::SettleServer { .. }

@@ -128,6 +128,7 @@ fn role_of(op: Op) -> Option<Role> {
         | Op::ListSnapshots
         | Op::SetSchedule
         | Op::CopyTree
+        | Op::SnapshotLimit
         | Op::ChunkChanges => Some(Role::Tool),
         // The driver serves the first five, which need files or other processes. The master does not serve the rest.
         Op::ListLog

@@ -195,6 +195,12 @@ impl Engine {
 }
 
 impl Core {
+    /// Returns whether every master can apply records of this version.
+    pub(crate) fn supports_version(&self, version: u8) -> bool {
+        let group = &self.state.group;
+        version <= if group.is_formed() { group.record_version } else { self.config.record_version }
+    }
+
     /// Proposes a command. Its record has this index if it is ever applied.
     ///
     /// # Errors
@@ -211,6 +217,7 @@ impl Core {
         if self.engine.pending.len() >= self.config.inflight_max {
             return Err(Status::Overloaded);
         }
+        self.check_growth(&command)?;
         let group = &self.state.group;
         if group.is_formed() && command.version() > group.record_version {
             return Err(Status::NotSupported);

@@ -3,7 +3,7 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{self, FsStats};
-use dfs_proto::protect::StatfsAt;
+use dfs_proto::protect::{Intent, OPEN_FILES_MAX, RemoveName, Remover, StatfsAt};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
@@ -13,7 +13,7 @@ use crate::core::Core;
 use crate::core::cluster::liveness::Standing;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client, decode};
-use crate::core::state::command::Command;
+use crate::core::state::command::{Command, SAFETY_VERSION};
 use crate::core::state::namespace::{Caller as By, Namespace};
 use crate::core::state::ops::{self, NsCommand};
 
@@ -44,14 +44,6 @@ fn command_of(ns: &Namespace, op: Op, body: &[u8], now: Timespec) -> Result<Opti
             let link = ops::Link { ino, parent, name, now, by: By::from(&creds) };
             if op == Op::Link { NsCommand::Link(link) } else { NsCommand::LinkUnnamed(link) }
         }
-        Op::Unlink => {
-            let meta::Unlink { parent, name, creds } = decode(body)?;
-            NsCommand::Unlink(ops::Unlink { parent, name, now, by: By::from(&creds) })
-        }
-        Op::Rmdir => {
-            let meta::Rmdir { parent, name, creds } = decode(body)?;
-            NsCommand::Rmdir(ops::Rmdir { parent, name, now, by: By::from(&creds) })
-        }
         Op::Rename | Op::RenameWhiteout => {
             let meta::Rename { parent, name, new_parent, new_name, mode, creds } = decode(body)?;
             let by = By::from(&creds);
@@ -72,6 +64,9 @@ fn command_of(ns: &Namespace, op: Op, body: &[u8], now: Timespec) -> Result<Opti
 
 impl Core {
     pub(crate) fn name_request(&mut self, client: &Client, body: &[u8]) -> Result<(), Status> {
+        if matches!(client.caller.op, Op::Unlink | Op::Rmdir) {
+            return self.remove_name(client, decode(body)?);
+        }
         match command_of(&self.state.ns, client.caller.op, body, self.now.wall)? {
             Some(NsCommand::LinkUnnamed(link))
                 if !self.coherence.grants().is_open(link.ino, client.session, false) =>
@@ -83,11 +78,46 @@ impl Core {
         }
     }
 
+    /// Serves an unlink or an rmdir, whose requests are alike.
+    fn remove_name(&mut self, client: &Client, request: RemoveName<false>) -> Result<(), Status> {
+        let RemoveName { parent, name, creds, remover, has_listed, open } = request;
+        let (ns, now, by) = (&self.state.ns, self.now.wall, By::from(&creds));
+        let is_in_parent =
+            |ino: &Ino| ns.inodes.get(*ino).is_some_and(|it| it.nlink > 0 && it.parent == parent);
+        let is_kept = ns.retention(parent) > 0 && self.supports_version(SAFETY_VERSION);
+        let remover = remover.filter(|_| is_kept).map(|remover| {
+            match open.iter().take(OPEN_FILES_MAX).any(is_in_parent) {
+                true if has_listed => Remover { intent: Intent::Unsure, ..remover },
+                true => Remover { intent: Intent::Routine, ..remover },
+                false => remover,
+            }
+        });
+        let command = if client.caller.op == Op::Rmdir {
+            NsCommand::Rmdir(ops::Rmdir { parent, name, now, by })
+        } else {
+            NsCommand::Unlink(ops::Unlink { parent, name, now, by })
+        };
+        self.change_by(client, command, remover)
+    }
+
     /// Checks a change of the namespace and proposes it.
     pub(crate) fn change(&mut self, client: &Client, command: NsCommand) -> Result<(), Status> {
+        self.change_by(client, command, None)
+    }
+
+    fn change_by(
+        &mut self,
+        client: &Client,
+        command: NsCommand,
+        remover: Option<Remover>,
+    ) -> Result<(), Status> {
         self.state.ns.check(&command)?;
         let caller = Caller { dirs: command.parents(), ..client.caller };
-        self.propose(client.origin, Command::Ns(command), Then::Reply(caller))?;
+        let command = match remover {
+            Some(remover) => Command::Remove { command, remover },
+            None => Command::Ns(command),
+        };
+        self.propose(client.origin, command, Then::Reply(caller))?;
         Ok(())
     }
 

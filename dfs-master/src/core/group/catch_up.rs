@@ -14,6 +14,10 @@ use crate::wal::entry::EntryId;
 
 /// The most entries kept for a member that is catching up: about 400 MiB of creates.
 const ENTRIES_HELD_MAX: u64 = 2_000_000;
+/// The most data in the entries that are kept in any case, and in those for a member that is catching up. One record can have
+/// an extended attribute of 64 KiB, so the counts alone would allow gigabytes.
+const BYTES_KEPT: usize = 16 << 20;
+const BYTES_HELD_MAX: usize = 256 << 20;
 /// An offer is repeated if the member is not fetching this long after it.
 const OFFER_AGAIN_MS: u64 = 500;
 
@@ -54,7 +58,9 @@ impl Core {
             return;
         }
         let applied = self.state.applied.0;
-        let mut upto = applied.saturating_sub(self.config.entries_kept);
+        let mut upto = applied
+            .saturating_sub(self.config.entries_kept)
+            .max(self.engine.raft().index_leaving(BYTES_KEPT).0);
         if self.engine.raft().leads() {
             for id in self.master_ids() {
                 if id != self.config.node && self.is_master_up(id) {
@@ -74,7 +80,9 @@ impl Core {
                 self.engine.request_urgent_checkpoint();
             }
         }
-        self.engine.raft_mut().compact(LogIndex(upto.max(applied.saturating_sub(ENTRIES_HELD_MAX))));
+        let least =
+            applied.saturating_sub(ENTRIES_HELD_MAX).max(self.engine.raft().index_leaving(BYTES_HELD_MAX).0);
+        self.engine.raft_mut().compact(LogIndex(upto.max(least).min(applied)));
     }
 
     fn repeat_lost_offer(&mut self, id: NodeId) {

@@ -68,8 +68,8 @@ impl Barrier {
         self.is_awake = true;
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.jobs.is_empty()
+    pub(super) fn queued(&self) -> impl Iterator<Item = &NewSnapshot> {
+        self.jobs.iter().map(|job| &job.snapshot)
     }
 }
 

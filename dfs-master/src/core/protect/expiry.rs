@@ -15,8 +15,6 @@ use crate::core::Core;
 use crate::core::state::namespace::{Label, Trashed};
 use crate::core::state::protect::ProtectCommand;
 
-/// The most entries in the trash.
-const ENTRIES_MAX: u64 = 1_000_000;
 /// The most versions of one name, so that a file that is replaced in a loop does not displace everything else.
 const VERSIONS_MAX: usize = 128;
 /// Names whose versions are counted. At this bound, those with few versions are dropped.
@@ -26,6 +24,8 @@ const FEW_VERSIONS: usize = 4;
 const SLICE: usize = 4096;
 /// The clock is logged at least this often while the trash has entries. A failover loses at most this much age.
 const LOG_EVERY_S: u64 = 60;
+/// The interval at which the trash is compared with the limits on metadata.
+const MEASURE_EVERY_MS: u64 = 250;
 /// The least time between two events about early purges.
 const EVENT_EVERY_MS: u64 = 60_000;
 
@@ -43,6 +43,9 @@ pub(super) struct Expiry {
     versions: BTreeMap<(Ino, u64), VecDeque<u64>>,
     /// The position of the pass that looks for space.
     space_cursor: u64,
+    /// Entries that were chosen, but did not fit into one record.
+    backlog: Vec<u64>,
+    next_measurement: Micros,
     purged_early: u64,
     last_purge: Option<Micros>,
     next_event: Micros,
@@ -86,12 +89,25 @@ impl Core {
         if now_s >= clock.now_s + interval_s {
             self.propose_background(ProtectCommand::AgeTrash { now_s });
         }
-        let (oldest, for_space) = (self.entries_above_bound(), self.entries_for_space(demand));
-        let ids = [self.surplus_versions(), self.expired_entries(now_s), oldest.clone(), for_space.clone()]
-            .concat();
-        if !ids.is_empty() && self.propose_background(ProtectCommand::Purge { ids }) {
-            self.note_early_purge(oldest.len(), &format!("it has more than {ENTRIES_MAX} entries"));
+        if self.protection.expiry.backlog.is_empty() {
+            if self.now.mono >= self.protection.expiry.next_measurement {
+                self.protection.expiry.next_measurement = self.now.mono.plus_ms(MEASURE_EVERY_MS);
+                self.measure_trash();
+            }
+            let (excess, for_space) = (self.excess_entries(), self.entries_for_space(demand));
+            self.note_early_purge(
+                excess.len(),
+                "a user, a quota or the cluster has reached its limit on metadata",
+            );
             self.note_early_purge(for_space.len(), "chunk servers are short of space");
+            self.protection.expiry.backlog =
+                [for_space, excess, self.surplus_versions(), self.expired_entries(now_s)].concat();
+        }
+        let backlog = &self.protection.expiry.backlog;
+        let ids = backlog[..self.affordable(backlog.iter().copied())].to_vec();
+        let count = ids.len();
+        if count > 0 && self.propose_background(ProtectCommand::Purge { ids }) {
+            self.protection.expiry.backlog.drain(..count);
         }
     }
 
@@ -162,12 +178,6 @@ impl Core {
             }
         }
         expired
-    }
-
-    fn entries_above_bound(&self) -> Vec<u64> {
-        let trash = self.state.ns.trash();
-        let surplus = usize::try_from(trash.len().saturating_sub(ENTRIES_MAX)).unwrap_or(SLICE);
-        trash.iter_from(0).take(surplus.min(SLICE)).map(|(id, _)| id).collect()
     }
 
     /// Returns the oldest entries that free the demanded bytes on each server, and reports back what was found.

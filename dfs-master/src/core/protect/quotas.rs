@@ -1,7 +1,5 @@
 //! Serves usage reports, and sets and lists quotas.
 
-use std::collections::BTreeSet;
-
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
@@ -135,7 +133,9 @@ impl Core {
                 (page, next)
             }
         };
-        let mut paths = Paths::new(ns, BTreeSet::new());
+        let dirs =
+            subjects.iter().filter_map(|it| if let Subject::Directory(dir) = it { Some(*dir) } else { None });
+        let mut paths = Paths::new(ns, dirs);
         let report = |subject| {
             let path = match subject {
                 Subject::Directory(dir) if self.check_visible(request, dir).is_ok() => paths.shown(dir),

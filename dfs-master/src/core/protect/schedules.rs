@@ -17,6 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Refusal, Request, Step, refusal};
 use crate::core::Core;
+use crate::core::state::command::SAFETY_VERSION;
 use crate::core::state::protect::{NewSnapshot, ProtectCommand};
 
 /// A schedule that failed is tried again after this long.
@@ -47,6 +48,10 @@ fn counts(schedule: Schedule) -> [(SnapshotKind, u16); 3] {
     [(SnapshotKind::Hourly, hourly), (SnapshotKind::Daily, daily), (SnapshotKind::Weekly, weekly)]
 }
 
+pub(super) fn kept_by(schedule: Schedule) -> usize {
+    counts(schedule).iter().map(|(_, count)| usize::from(*count)).sum()
+}
+
 /// Returns the names of the hourly, daily and weekly snapshots for a time, in UTC.
 fn names_at(unix_s: i64) -> [Name; 3] {
     let now_s = u64::try_from(unix_s).unwrap_or(0).clamp(FIRST_MONDAY_S, LAST_S);
@@ -67,16 +72,23 @@ impl Core {
         self.check_owner(request, dir)?;
         // A new snapshot is taken before the oldest is deleted.
         let most = SNAPSHOTS_PER_DIR_MAX - counts(schedule).len();
-        if counts(schedule).iter().map(|(_, count)| usize::from(*count)).sum::<usize>() > most {
+        if kept_by(schedule) > most {
             return Err(refusal(Status::Invalid, format!("a schedule can keep {most} snapshots in total")));
         }
+        let uid = request.user.uid;
+        self.check_schedule_limits(dir, uid, kept_by(schedule))?;
         self.protection.scheduler.failed.remove(&dir);
         let Schedule { hourly, daily, weekly } = schedule;
         let event = format!(
             "snapshot schedule {} --hourly {hourly} --daily {daily} --weekly {weekly}",
             self.path_label(dir)
         );
-        self.propose_step(ProtectCommand::SetSchedule { dir, schedule }, Step::Reply(request.caller, event))
+        let command = if uid != 0 && self.supports_version(SAFETY_VERSION) {
+            ProtectCommand::SetUserSchedule { dir, schedule, uid }
+        } else {
+            ProtectCommand::SetSchedule { dir, schedule }
+        };
+        self.propose_step(command, Step::Reply(request.caller, event))
     }
 
     /// Returns the schedules, except for those of removed directories.
@@ -109,20 +121,33 @@ impl Core {
                         token,
                         writable: Vec::new(),
                         unresponsive: Vec::new(),
+                        creator: ns.creators.schedules.get(&root).copied().unwrap_or(0),
                     });
                 }
             }
         }
         self.expire_scheduled(&surplus[..surplus.len().min(AT_ONCE)]);
-        let room = if self.protection.barrier.is_empty() { AT_ONCE } else { 0 };
+        let room = if self.protection.barrier.queued().any(|it| it.creator == 0) { 0 } else { AT_ONCE };
+        // Users' snapshots, queued or due, must not keep root's schedules waiting.
+        due.retain(|due| {
+            !self.protection.barrier.queued().any(|it| (it.root, it.token) == (due.root, due.token))
+        });
+        due.sort_by_key(|snapshot| snapshot.creator != 0);
         for snapshot in due.into_iter().take(room) {
             let (root, name) = (snapshot.root, snapshot.name.clone());
-            if let Err(status) =
-                self.state.check_snapshot(&snapshot).and_then(|()| self.queue_snapshot(snapshot, None))
-            {
-                self.scheduled_snapshot_ended(root, &name, Err(super::snapshots::explain(status)));
+            match self.queue_scheduled(snapshot) {
+                // The next round tries again.
+                Ok(()) | Err(Refusal(Status::Recovering | Status::Overloaded, _)) => {}
+                Err(refusal) => self.scheduled_snapshot_ended(root, &name, Err(refusal)),
             }
         }
+    }
+
+    fn queue_scheduled(&mut self, snapshot: NewSnapshot) -> Result<(), Refusal> {
+        self.state.check_snapshot(&snapshot).map_err(super::snapshots::explain)?;
+        let gid = self.state.ns.inode(snapshot.root)?.gid;
+        self.check_snapshot_limits(&snapshot, gid)?;
+        Ok(self.queue_snapshot(snapshot, None)?)
     }
 
     fn expire_scheduled(&mut self, surplus: &[(u64, Ino, Name)]) {

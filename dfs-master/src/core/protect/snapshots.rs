@@ -1,7 +1,5 @@
 //! Serves the requests that create, delete and list snapshots.
 
-use std::collections::BTreeSet;
-
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Done;
@@ -74,6 +72,7 @@ impl Core {
             token,
             writable: Vec::new(),
             unresponsive: Vec::new(),
+            creator: request.user.uid,
         };
         if self.state.ns.snapshots().with_token(root, token).is_some() {
             self.reply_created(request.caller, &snapshot);
@@ -83,6 +82,7 @@ impl Core {
         if self.engine.hold().stands() {
             return Err(Status::Hold.into());
         }
+        self.check_snapshot_limits(&snapshot, request.user.gid)?;
         Ok(self.queue_snapshot(snapshot, Some(request.caller))?)
     }
 
@@ -125,7 +125,7 @@ impl Core {
             return self.fail(caller, Status::NotFound);
         };
         let unresponsive = snapshot.unresponsive.clone();
-        let snapshot = report(snapshot, &mut Paths::new(ns, BTreeSet::new()));
+        let snapshot = report(snapshot, &mut Paths::new(ns, [new.root]));
         let created = SnapshotCreated {
             snapshot,
             unresponsive,
@@ -170,9 +170,10 @@ impl Core {
         };
         let is_listed =
             |it: &&Snapshot| it.kind != SnapshotKind::Temporary && (it.root == dir || is_below(it.root));
-        let mut paths = Paths::new(ns, BTreeSet::new());
-        let page = ns.snapshots().iter_from(from).filter(is_listed).take(PAGE);
-        let snapshots: Vec<SnapshotReport> = page.map(|snapshot| report(snapshot, &mut paths)).collect();
+        let page: Vec<&Snapshot> = ns.snapshots().iter_from(from).filter(is_listed).take(PAGE).collect();
+        let mut paths = Paths::new(ns, page.iter().map(|snapshot| snapshot.root));
+        let snapshots: Vec<SnapshotReport> =
+            page.into_iter().map(|snapshot| report(snapshot, &mut paths)).collect();
         let next = snapshots.get(PAGE - 1).map(|last| last.id + 1);
         let schedule = ns.snapshots().schedules.get(&dir).copied().unwrap_or_default();
         self.reply(request.caller, &SnapshotList { schedule, snapshots, next });

@@ -1,24 +1,22 @@
-//! Serves the requests that configure, list, restore and purge the trash.
+//! Serves the requests that configure, restore and purge the trash.
+
+mod listing;
+mod reach;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::Ino;
-use dfs_proto::protect::{
-    ListTrash, PurgeTrash, RestoreTrash, SetTrash, Subject, TRASH_BATCH, TrashEntry, TrashList,
-    TrashRestored, Undelete,
-};
+use dfs_proto::meta::Done;
+use dfs_proto::protect::{PurgeTrash, RestoreTrash, SetTrash, Subject, TRASH_BATCH, TrashRestored, Undelete};
 use dfs_proto::status::Status;
 
-use super::paths::Paths;
+use self::reach::Reach;
 use super::{Refusal, Request, Step};
 use crate::core::Core;
-use crate::core::state::namespace::{Label, SEARCH, SubtreeId, Trashed, check_name};
 use crate::core::state::protect::ProtectCommand;
 
-/// Entries that one listing request examines.
-const SCAN_MAX: usize = 16_384;
-/// A reply ends once its paths have this many bytes.
-const PAGE_BYTES: usize = 1 << 20;
+/// The most directories whose totals one record may update, so that a deep tree cannot stall the master.
+const RECORD_STEPS: usize = 65_536;
 
 impl Core {
     pub(super) fn set_trash(
@@ -36,82 +34,42 @@ impl Core {
         self.propose_step(ProtectCommand::SetRetention { dir, keep_s }, Step::Reply(request.caller, event))
     }
 
-    /// Returns whether the request may see, restore and purge the entry.
-    fn is_own_entry(&self, request: &Request, entry: &Trashed) -> bool {
-        let ns = &self.state.ns;
-        // An export does not mark what was already in the trash, so the directories above decide.
-        let is_inside = |subtree| ns.charged_dirs(entry.parent).any(|dir| ns.is_in_subtree(subtree, dir));
-        ns.inode(entry.ino).is_ok_and(|inode| request.user.owns(&inode))
-            && (request.limits.subtree == SubtreeId::ALL || is_inside(request.limits.subtree))
-            && ns
-                .access(entry.parent, SEARCH, &request.user)
-                .or_else(|_| ns.may_populate(&request.user, entry.parent))
-                .is_ok()
-    }
-
-    fn own_entry(&self, request: &Request, id: u64) -> Option<&Trashed> {
-        self.state.ns.trash().get(id).filter(|entry| self.is_own_entry(request, entry))
-    }
-
-    pub(super) fn list_trash(&mut self, request: &Request, list: &ListTrash) -> Result<(), Refusal> {
-        self.check_visible(request, list.dir)?;
-        let ns = &self.state.ns;
-        ns.live_dir(list.dir)?;
-        list.rest.iter().try_for_each(|name| check_name(name))?;
-        let scanned: Vec<_> = ns.trash().iter_from(list.from).take(SCAN_MAX).collect();
-        let versioned = scanned.iter().filter_map(|(_, entry)| match entry.label {
-            Label::VersionOf(file) => Some(file),
-            Label::Name(_) => None,
-        });
-        let mut paths = Paths::new(ns, versioned.collect());
-        let mut prefix = paths.of_dir(list.dir).ok_or(Status::NotFound)?.to_vec();
-        list.rest.iter().for_each(|name| prefix.extend([b"/", &name[..]].concat()));
-        let mut reply = TrashList {
-            keep_s: ns.retention(list.dir),
-            is_inherited: list.dir != Ino::ROOT && !ns.trash().retention.contains_key(&list.dir),
-            now: self.now.wall,
-            entries: Vec::new(),
-            next: scanned.get(SCAN_MAX - 1).map(|(last, _)| last + 1),
+    /// Returns how many of these entries one record can purge or restore: at least one.
+    pub(super) fn affordable(&self, ids: impl Iterator<Item = u64>) -> usize {
+        let (ns, mut steps) = (&self.state.ns, 0);
+        let fits = |id: &u64| {
+            let before = steps;
+            steps += ns.trash().get(*id).map_or(0, |entry| 1 + ns.depth(entry.parent));
+            before < RECORD_STEPS
         };
-        let mut bytes = 0;
-        for (id, entry) in scanned {
-            if bytes >= PAGE_BYTES {
-                reply.next = Some(id);
-                break;
-            }
-            let Some(path) = paths.of_entry(entry) else { continue };
-            let relative = match path.strip_prefix(&prefix[..]) {
-                Some([]) => &[],
-                Some([b'/', below @ ..]) => below,
-                Some(_) | None => continue,
-            };
-            if self.is_own_entry(request, entry) {
-                bytes += relative.len();
-                reply.entries.push(self.describe_entry(id, entry, relative)?);
-            }
-        }
-        self.reply(request.caller, &reply);
-        Ok(())
+        ids.take_while(fits).count()
     }
 
-    fn describe_entry(&self, id: u64, entry: &Trashed, path: &[u8]) -> Result<TrashEntry, Status> {
-        let inode = self.state.ns.inode(entry.ino)?;
-        Ok(TrashEntry {
-            id,
-            path: path.to_vec().into(),
-            ino: entry.ino,
-            parent: entry.parent,
-            kind: inode.kind,
-            mode: inode.mode,
-            uid: inode.uid,
-            gid: inode.gid,
-            size: inode.size,
-            mtime: inode.mtime,
-            deleted: entry.deleted,
-            deleted_by: entry.deleted_by,
-            cause: entry.cause,
-            expires_in_s: self.time_left_s(id, entry),
-        })
+    /// Returns for each entry whether the request may restore it, if it is still in the trash.
+    fn check_restores(&self, request: &Request, entries: &[Undelete]) -> Vec<Result<(), Status>> {
+        let ns = &self.state.ns;
+        let (mut reach, mut earlier) = (Reach::new(ns, request), BTreeSet::new());
+        let targets: BTreeSet<Ino> = entries.iter().map(|entry| entry.parent).collect();
+        let targets: BTreeSet<Ino> =
+            targets.into_iter().filter(|dir| self.check_visible(request, *dir).is_ok()).collect();
+        targets.iter().filter(|dir| ns.live_dir(**dir).is_ok()).for_each(|dir| reach.start_at(*dir));
+        let check = |entry: &Undelete| {
+            if !targets.contains(&entry.parent) && !earlier.contains(&entry.parent) {
+                return Err(Status::NotFound);
+            }
+            if ns.child(entry.parent, &entry.name).is_some_and(|(ino, _)| ino == entry.ino) {
+                return Ok(());
+            }
+            let found =
+                ns.trash().get(entry.id).filter(|found| found.ino == entry.ino && reach.may_use(found));
+            let from = found.ok_or(Status::NotFound)?.parent;
+            if ns.dir(entry.ino).is_ok() {
+                ns.check_move_depth(entry.ino, from, entry.parent)?;
+            }
+            earlier.insert(entry.ino);
+            Ok(())
+        };
+        entries.iter().map(check).collect()
     }
 
     pub(super) fn restore_trash(
@@ -124,14 +82,20 @@ impl Core {
         }
         self.tool_confinement(request.limits).writable()?;
         self.check_no_snapshot_in_progress()?;
-        let mut allowed: Vec<Undelete> = Vec::new();
-        for entry in &entries {
-            let has_target = self.check_visible(&request, entry.parent).is_ok()
-                || allowed.iter().any(|earlier| earlier.ino == entry.parent);
-            if has_target && self.own_entry(&request, entry.id).is_some_and(|found| found.ino == entry.ino) {
-                allowed.push(entry.clone());
-            }
-        }
+        let ns = &self.state.ns;
+        let is_due = |entry: &Undelete| {
+            // An entry that is certain to fail must not take the place of those behind it in every attempt.
+            let is_refused =
+                ns.check_undelete(entry, &request.user).is_err_and(|status| status != Status::NotFound);
+            !is_refused && ns.child(entry.parent, &entry.name).is_none()
+        };
+        let checked = entries.iter().zip(self.check_restores(&request, &entries));
+        let mut allowed: Vec<Undelete> = checked
+            .filter(|(entry, result)| result.is_ok() && is_due(entry))
+            .map(|(entry, _)| entry.clone())
+            .collect();
+        // The others get `Recovering`, and the caller repeats the request.
+        allowed.truncate(self.affordable(allowed.iter().map(|entry| entry.id)));
         if allowed.is_empty() {
             self.trash_restored(&request, &entries);
             return Ok(());
@@ -143,20 +107,16 @@ impl Core {
 
     pub(super) fn trash_restored(&mut self, request: &Request, entries: &[Undelete]) {
         let ns = &self.state.ns;
-        let result = |entry: &Undelete| {
-            if self.check_visible(request, entry.parent).is_err() {
-                Status::NotFound
-            } else if ns.child(entry.parent, &entry.name).is_some_and(|(ino, _)| ino == entry.ino) {
+        let result = |(entry, allowed): (&Undelete, Result<(), Status>)| match allowed {
+            Err(status) => status,
+            Ok(()) if ns.child(entry.parent, &entry.name).is_some_and(|(ino, _)| ino == entry.ino) => {
                 Status::Ok
-            } else if self.own_entry(request, entry.id).is_none() {
-                Status::NotFound
-            } else {
-                // If it could be restored now, its directory came later in the batch.
-                ns.check_undelete(entry, &request.user).err().unwrap_or(Status::Recovering)
             }
+            // If it could be restored now, it did not fit into the record, or its directory came later in the batch.
+            Ok(()) => ns.check_undelete(entry, &request.user).err().unwrap_or(Status::Recovering),
         };
-        let restored = TrashRestored { results: entries.iter().map(result).collect() };
-        self.reply_when_durable(request.caller, &restored);
+        let results = entries.iter().zip(self.check_restores(request, entries)).map(result).collect();
+        self.reply_when_durable(request.caller, &TrashRestored { results });
     }
 
     /// Drops the ids of directories that have further trash below them. Other users need those for their paths.
@@ -183,11 +143,22 @@ impl Core {
             return Err(Status::TooLarge.into());
         }
         self.tool_confinement(request.limits).writable()?;
-        ids.retain(|id| self.own_entry(request, *id).is_some());
+        let (ns, mut reach) = (&self.state.ns, Reach::new(&self.state.ns, request));
+        ids.retain(|id| ns.trash().get(*id).is_some_and(|entry| reach.may_purge(entry)));
+        self.command_event(request.caller, &format!("trash purge ({} entries)", ids.len()));
+        self.continue_purge(request.clone(), ids)
+    }
+
+    /// Proposes the next record of a purge, or replies if no id is left.
+    pub(super) fn continue_purge(&mut self, request: Request, mut ids: Vec<u64>) -> Result<(), Refusal> {
+        if ids.is_empty() {
+            self.reply_when_durable(request.caller, &Done {});
+            return Ok(());
+        }
+        let rest = ids.split_off(self.affordable(ids.iter().copied()));
         if !request.user.is_root() {
             self.keep_directories_of_others(&mut ids);
         }
-        let event = format!("trash purge ({} entries)", ids.len());
-        self.propose_step(ProtectCommand::Purge { ids }, Step::Reply(request.caller, event))
+        self.propose_step(ProtectCommand::Purge { ids }, Step::Purged(request, rest))
     }
 }

@@ -258,6 +258,12 @@ impl RaftNode {
         self.earlier_members.retain(|(changed, _)| *changed > index);
     }
 
+    /// Returns the index up to which to compact, so that the entries in memory have at most this much data.
+    #[must_use]
+    pub fn index_leaving(&self, bytes: usize) -> LogIndex {
+        LogIndex(self.raw.store().index_leaving(bytes))
+    }
+
     /// Takes in all that raft-rs has to say.
     fn pump(&mut self) {
         while self.raw.has_ready() {

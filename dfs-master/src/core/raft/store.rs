@@ -20,6 +20,8 @@ pub(super) struct Store {
     /// Index and term of the last entry that is not here any more.
     base: (u64, u64),
     entries: VecDeque<pb::Entry>,
+    /// The data of all entries.
+    bytes: usize,
     /// The newest checkpoint that can be given to a follower.
     checkpoint: Option<pb::Snapshot>,
     /// A follower needs a newer one.
@@ -33,6 +35,7 @@ impl Store {
             conf,
             base,
             entries: VecDeque::new(),
+            bytes: 0,
             checkpoint: None,
             checkpoint_wanted: Cell::new(false),
         }
@@ -54,7 +57,8 @@ impl Store {
     pub(super) fn append(&mut self, entries: impl IntoIterator<Item = pb::Entry>) {
         for entry in entries {
             assert!(entry.index > self.base.0 && entry.index <= self.last() + 1, "a gap in raft's entries");
-            self.entries.truncate(self.place(entry.index));
+            let replaced: usize = self.entries.drain(self.place(entry.index)..).map(|it| it.data.len()).sum();
+            self.bytes = self.bytes - replaced + entry.data.len();
             self.entries.push_back(entry);
         }
     }
@@ -67,7 +71,18 @@ impl Store {
         }
         let at = self.place(index);
         self.base = (index, self.entries[at].term);
-        self.entries.drain(..=at);
+        self.bytes -= self.entries.drain(..=at).map(|entry| entry.data.len()).sum::<usize>();
+    }
+
+    /// Returns the index up to which to compact, so that the remaining entries have at most this much data.
+    pub(super) fn index_leaving(&self, bytes: usize) -> u64 {
+        let mut left = self.bytes;
+        let surplus = self.entries.iter().take_while(|entry| {
+            let is_surplus = left > bytes;
+            left -= entry.data.len();
+            is_surplus
+        });
+        self.base.0 + surplus.count() as u64
     }
 
     /// The state comes from a checkpoint now; nothing before it is left.
@@ -75,6 +90,7 @@ impl Store {
         let meta = checkpoint.get_metadata();
         self.base = (meta.index, meta.term);
         self.entries.clear();
+        self.bytes = 0;
         self.conf = meta.get_conf_state().clone();
         self.checkpoint = Some(checkpoint.clone());
     }

@@ -7,7 +7,7 @@ use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::locks::LockKind;
 use dfs_proto::meta::{self, Access, Commit, Creds, GrantKind, OpenClaim, ResumeSession};
 use dfs_proto::planted;
-use dfs_proto::protect::{Reserve, StatfsAt};
+use dfs_proto::protect::{RemoveName, Reserve, StatfsAt};
 use dfs_proto::request::Op;
 use dfs_proto::security::{Export, Squash};
 use dfs_proto::status::Status;
@@ -105,8 +105,9 @@ impl Confinement<'_> {
             Op::Symlink => {
                 rewrite(body, |it: &mut meta::Symlink| self.by(&mut it.creds).change(&[it.parent]))
             }
-            Op::Unlink => rewrite(body, |it: &mut meta::Unlink| self.by(&mut it.creds).change(&[it.parent])),
-            Op::Rmdir => rewrite(body, |it: &mut meta::Rmdir| self.by(&mut it.creds).change(&[it.parent])),
+            Op::Unlink | Op::Rmdir => {
+                rewrite(body, |it: &mut RemoveName<false>| self.by(&mut it.creds).change(&[it.parent]))
+            }
             Op::Link | Op::LinkUnnamed => {
                 rewrite(body, |it: &mut meta::Link| self.by(&mut it.creds).change(&[it.ino, it.parent]))
             }

@@ -104,6 +104,13 @@ impl State {
                 Outcome::of(Answer::Done)
             }
             Command::Ns(command) => self.take_ns(at, command),
+            Command::Remove { command, remover } => {
+                let id = self.ns.trash.clock.next_id;
+                let outcome = self.take_ns(at, command);
+                // There is no entry if the removal failed, or if the trash was turned off meanwhile.
+                self.ns.trash.set_remover(id, *remover);
+                outcome
+            }
             Command::Create { create, first } => self.create(create, first.as_ref()),
             Command::Stage { stage, first } => self.stage(at, stage, first.as_ref()),
             Command::Publish { commit, publish } => self.publish(at, commit, publish),

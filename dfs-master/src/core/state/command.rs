@@ -9,6 +9,7 @@ use dfs_proto::ids::{
     ServerNum, SessionId,
 };
 use dfs_proto::meta::{Attr, Removed, Renamed};
+use dfs_proto::protect::Remover;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
@@ -226,6 +227,11 @@ pub enum Command {
         commit: CommitFile,
         publish: Box<ops::Publish>,
     },
+    /// An unlink or rmdir whose trash entry records the remover.
+    Remove {
+        command: NsCommand,
+        remover: Remover,
+    },
 }
 
 impl Command {
@@ -234,6 +240,12 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Remove { .. }
+            | Command::Protect(
+                ProtectCommand::CreateUserSnapshot(..)
+                | ProtectCommand::SetUserSchedule { .. }
+                | ProtectCommand::LimitUserSnapshots { .. },
+            ) => SAFETY_VERSION,
             Command::Protect(_)
             | Command::Stage { .. }
             | Command::Publish { .. }

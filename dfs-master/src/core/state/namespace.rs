@@ -10,7 +10,10 @@
 mod access;
 mod acl;
 mod chunks;
+mod creators;
+mod depth;
 mod directory;
+mod footprint;
 mod block_counts;
 mod goals;
 mod history;
@@ -44,13 +47,18 @@ use dfs_proto::units::{ChunkSize, Timespec};
 
 pub use access::{Caller, READ, SEARCH, WRITE};
 pub use checkpoint::{LoadError, NamespaceReader};
+pub use creators::USER_SNAPSHOTS_DEFAULT;
+pub use depth::DEPTH_MAX;
+pub use footprint::{Footprint, INODE_BYTES, QUOTA_MARGIN, TRASH_ENTRY_BYTES};
 pub use snapshots::{SNAPSHOTS_MAX, Snapshot, Snapshots};
 pub use subtrees::{Marking, Phase, Subtree, SubtreeId, Subtrees};
 pub use trash::{Label, Trash, TrashClock, Trashed};
 
 pub(crate) use acl::{AclKind, set_acl};
 pub(crate) use checkpoint::ProtectionEntry;
+pub(crate) use creators::{Held, Holdings, assign};
 pub(crate) use directory::{Directory, NameEntry};
+pub(crate) use footprint::ROW_BYTES;
 pub(crate) use goals::has_goal;
 pub(crate) use inode::{Inode, MODE_MASK, Payload, S_ISGID, S_ISUID, S_ISVTX, S_IXGRP};
 pub(crate) use read::check_name;
@@ -63,6 +71,7 @@ pub(crate) use xattr::{Space, Xattrs, fits};
 use self::block_counts::Filled;
 use super::ops::Intent;
 use super::table::CowTable;
+use creators::Creators;
 use goals::Goals;
 use history::History;
 use inodes::InodeTable;
@@ -104,6 +113,7 @@ pub struct Namespace {
     pub(crate) trash: Trash,
     pub(crate) snapshots: Snapshots,
     pub(crate) history: History,
+    pub(crate) creators: Creators,
 }
 
 /// Of the root directory, when a namespace is made.
@@ -168,6 +178,7 @@ impl Namespace {
             trash: Trash::default(),
             snapshots: Snapshots::default(),
             history: History::default(),
+            creators: Creators::default(),
         }
     }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::chunks::{ChunkMeta, Pointer};
-use super::namespace::{Caller, Snapshot, check_name};
+use super::namespace::{Caller, Snapshot, assign, check_name};
 use super::ops::CopyStep;
 
 /// The most chunk slots that clones and restores give one chunk.
@@ -54,6 +54,27 @@ pub enum ProtectCommand {
         steps: Vec<CopyStep>,
         uid: u32,
     },
+    /// [`ProtectCommand::CreateSnapshot`], charged to a user.
+    CreateUserSnapshot(NewSnapshot, u32),
+    /// [`ProtectCommand::SetSchedule`] with snapshots that are charged to a user.
+    SetUserSchedule {
+        dir: Ino,
+        schedule: Schedule,
+        uid: u32,
+    },
+    LimitUserSnapshots {
+        per_user: u32,
+    },
+}
+
+impl ProtectCommand {
+    /// Returns the snapshot that the command creates.
+    pub(crate) fn new_snapshot(&self) -> Option<&NewSnapshot> {
+        match self {
+            ProtectCommand::CreateSnapshot(new) | ProtectCommand::CreateUserSnapshot(new, _) => Some(new),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -68,6 +89,9 @@ pub struct NewSnapshot {
     pub writable: Vec<ChunkId>,
     /// The clients whose buffered writes it may lack.
     pub unresponsive: Vec<String>,
+    /// The user who is charged, while the leader prepares it. The log has it in [`ProtectCommand::CreateUserSnapshot`].
+    #[serde(skip)]
+    pub creator: u32,
 }
 
 impl State {
@@ -97,20 +121,29 @@ impl State {
                     let _skipped = self.ns.undelete(entry, by, now);
                 }
             }
-            ProtectCommand::CreateSnapshot(ref new) => self.create_snapshot(new, now)?,
+            ProtectCommand::CreateSnapshot(ref new) => self.create_snapshot(new, 0, now)?,
+            ProtectCommand::CreateUserSnapshot(ref new, uid) => self.create_snapshot(new, uid, now)?,
             ProtectCommand::DeleteSnapshots { ref ids } => {
                 ids.iter().for_each(|id| self.ns.delete_snapshot(*id))
             }
             ProtectCommand::Sweep => return Ok(self.ns.sweep()),
-            ProtectCommand::SetSchedule { dir, schedule } => {
-                self.ns.live_dir(dir)?;
-                self.ns.snapshots.set_schedule(dir, schedule);
+            ProtectCommand::SetSchedule { dir, schedule } => self.set_schedule(dir, schedule, 0)?,
+            ProtectCommand::SetUserSchedule { dir, schedule, uid } => {
+                self.set_schedule(dir, schedule, uid)?
             }
+            ProtectCommand::LimitUserSnapshots { per_user } => self.ns.creators.limit = Some(per_user),
             ProtectCommand::Copy { ref steps, uid } => {
                 steps.iter().try_for_each(|step| self.copy(step, uid, now))?
             }
         }
         Ok(Vec::new())
+    }
+
+    fn set_schedule(&mut self, dir: Ino, schedule: Schedule, uid: u32) -> Result<(), Status> {
+        self.ns.live_dir(dir)?;
+        self.ns.snapshots.set_schedule(dir, schedule);
+        assign(&mut self.ns.creators.schedules, dir, if schedule == Schedule::default() { 0 } else { uid });
+        Ok(())
     }
 
     /// Checks the conditions of a new snapshot that do not depend on writers.
@@ -127,7 +160,7 @@ impl State {
         self.ns.snapshots.check_new(new.root, &new.name)
     }
 
-    fn create_snapshot(&mut self, new: &NewSnapshot, created: Timespec) -> Result<(), Status> {
+    fn create_snapshot(&mut self, new: &NewSnapshot, uid: u32, created: Timespec) -> Result<(), Status> {
         let NewSnapshot { root, kind, token, .. } = *new;
         if self.ns.snapshots.with_token(root, token).is_some() {
             return Ok(());
@@ -143,6 +176,7 @@ impl State {
         let usage = Usage { trash_inodes: 0, trash_bytes: 0, ..self.ns.usage(root)? };
         let (id, name, next_ino) = (self.ns.snapshots.take_id(), new.name.clone(), self.ns.next_ino);
         let unresponsive = new.unresponsive.clone();
+        assign(&mut self.ns.creators.snapshots, (root, id), uid);
         self.ns.snapshots.insert(Snapshot {
             id,
             root,

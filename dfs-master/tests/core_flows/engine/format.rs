@@ -23,7 +23,7 @@ use dfs_proto::ids::{
     OsBootId, PrincipalId, RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
 };
 use dfs_proto::meta::{Name, Precondition, SetTime, SetxattrMode};
-use dfs_proto::protect::{Limit, Schedule, SnapshotKind, Subject, Undelete};
+use dfs_proto::protect::{Intent, Limit, Remover, Schedule, SnapshotKind, Subject, Undelete};
 use dfs_proto::security::{Bootstrap, DataPath, Fingerprint, Mode, PrincipalRole, Squash};
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 
@@ -294,6 +294,7 @@ fn protection_samples() -> Vec<ProtectCommand> {
             token,
             writable,
             unresponsive: vec!["c".into()],
+            creator: 0,
         })
     };
     let kinds = {
@@ -411,8 +412,56 @@ fn protected_state() -> State {
 
 #[test]
 fn a_checkpoint_with_protection_matches_its_fixture() {
-    let (state, mut lines) = (protected_state(), String::new());
+    let state = protected_state();
     assert_eq!((state.ns.snapshots().len(), state.ns.trash().len(), state.ns.saved_versions()), (4, 2, 3));
+    assert_eq!(include_str!("../../fixtures/checkpoint.v7"), checkpoint_lines(&state));
+}
+
+/// Returns commands of version 8 that succeed after [`protected_state`].
+fn safety_samples() -> Vec<Command> {
+    let (now, dir) = (Timespec { sec: 1, nsec: 6 }, Ino(2));
+    let remove = |(parent, name, intent): (Ino, &str, Intent)| Command::Remove {
+        command: ops::NsCommand::Unlink(ops::Unlink {
+            parent,
+            name: name.into(),
+            now,
+            by: Caller::default(),
+        }),
+        remover: Remover { process: 1, family: 2, writes: 3, intent },
+    };
+    let removals =
+        [(dir, "f", Intent::Routine), (Ino::ROOT, "l", Intent::Unsure), (dir, "none", Intent::Deliberate)];
+    let (name, kind, writable, unresponsive) = ("u".into(), SnapshotKind::Manual, Vec::new(), Vec::new());
+    let snapshot = NewSnapshot { root: dir, name, kind, token: 9, writable, unresponsive, creator: 0 };
+    let others = [
+        ProtectCommand::CreateUserSnapshot(snapshot, 4),
+        ProtectCommand::SetUserSchedule {
+            dir,
+            schedule: Schedule { hourly: 1, daily: 2, weekly: 3 },
+            uid: 5,
+        },
+        ProtectCommand::LimitUserSnapshots { per_user: 6 },
+    ];
+    removals.map(remove).into_iter().chain(others.map(Command::Protect)).collect()
+}
+
+#[test]
+fn version_8_records_and_checkpoints_match_their_fixtures() {
+    let mut state = protected_state();
+    for command in safety_samples() {
+        state.apply(
+            LogIndex(state.applied.0 + 1),
+            &Record { origin: None, wall: Timespec::default(), command },
+        );
+    }
+    assert_eq!(state.ns.trash().iter_from(0).filter(|(_, entry)| entry.remover.is_some()).count(), 2);
+    assert_eq!(include_str!("../../fixtures/record.v8"), hex_lines(8, safety_samples()));
+    assert_eq!(include_str!("../../fixtures/checkpoint.v8"), checkpoint_lines(&state));
+}
+
+/// Returns the blocks of a checkpoint, after checking that they load.
+fn checkpoint_lines(state: &State) -> String {
+    let mut lines = String::new();
     let image = StateImage::new(state.clone(), ConfState::default());
     let mut reader = ImageReader::new(&image.sections()).unwrap();
     let written = image.write(&mut |section, block| {
@@ -422,8 +471,8 @@ fn a_checkpoint_with_protection_matches_its_fixture() {
         reader.block(section, block)
     });
     written.unwrap();
-    assert_eq!(include_str!("../../fixtures/checkpoint.v7"), lines);
     assert_eq!(reader.finish().unwrap().into_state().hash(), state.hash());
+    lines
 }
 
 /// Returns the commands' records, after checking their version and that they decode.

@@ -275,6 +275,7 @@ impl Machine {
             token,
             writable: Vec::new(),
             unresponsive: Vec::new(),
+            creator: 0,
         }))
         .unwrap();
         self.snapshots.insert(self.state.ns.snapshots().with_token(root, token).unwrap().id, copy);

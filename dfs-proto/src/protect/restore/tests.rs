@@ -1,5 +1,7 @@
 //! Tests of the restore planner. The live directory `/m` has inode 1.
 
+mod deletions;
+
 use super::*;
 use crate::protect::Cause;
 use crate::units::Timespec;
@@ -23,24 +25,35 @@ fn trash(entries: &[(&str, u64, u64)]) -> Vec<Item> {
             deleted_by: 0,
             cause: Cause::Deleted,
             expires_in_s: 1,
+            created: None,
+            remover: None,
+            is_abbreviated: false,
         },
     };
     (1..).zip(entries).map(item).collect()
+}
+
+fn probe(live: &[&str]) -> impl Fn(&Path) -> Found {
+    |path| match live.iter().find(|live| Path::new("/m").join(live) == path) {
+        Some(live) if live.ends_with('/') => Found::Directory,
+        Some(_) => Found::Other,
+        None => Found::Nothing,
+    }
 }
 
 /// Returns the steps, then the skipped paths. `live` lists the existing paths.
 fn planned(items: &[Item], live: &[&str], path: &str, id: Option<u64>, to: Option<&str>) -> Vec<String> {
     let existing = Path::new("/m");
     let (path, to) = (existing.join(path), to.map(|to| existing.join(to)));
-    let probe = |path: &Path| match live.iter().find(|live| existing.join(live) == path) {
-        Some(live) if live.ends_with('/') => Found::Directory,
-        Some(_) => Found::Other,
-        None => Found::Nothing,
-    };
-    let plan = plan(items, &Request { path: &path, id, to: to.as_deref(), existing }, probe);
+    let plan = plan(
+        items,
+        &Request { path: &path, id, to: to.as_deref(), existing, scope: Scope::LatestDeletion },
+        probe(live),
+    );
     let short = |path: &Path| path.strip_prefix(existing).unwrap().display().to_string();
     let steps = plan.steps.iter().map(|step| match step {
         Step::Restore { item, to } => format!("{} {}", item.entry.id, short(to)),
+        Step::RestoreInPlace { item } => item.entry.id.to_string(),
         Step::MakeDir { model, at } => format!("mkdir {} like {}", short(at), short(model)),
     });
     steps.chain(plan.skipped.iter().map(|(path, why)| format!("{why:?} {}", short(path)))).collect()

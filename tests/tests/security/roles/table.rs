@@ -70,7 +70,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         | ReaddirXattr => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         // A listing of the trash shows the names of users' files.
         SetGoal | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot
-        | SetSchedule | CopyTree => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
+        | SetSchedule | CopyTree | SnapshotLimit => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         FileInfo | ShowGoal | Heat | ExplainChunk | ShowUsage | ListQuotas
         | ListSnapshots => (AT_MASTER, &[CLIENT, ADMIN, MONITOR, PLAIN]),
 

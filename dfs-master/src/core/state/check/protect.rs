@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use dfs_proto::admin::FindingKind;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
-use dfs_proto::protect::{Subject, Usage};
+use dfs_proto::protect::Subject;
 use dfs_proto::units::ChunkIndex;
 
 use super::book::Book;
@@ -84,6 +84,10 @@ pub(super) fn finish(ns: &Namespace, book: &mut Book) {
     compare(book, "directory", &ns.totals.dirs, &counted.dirs);
     compare(book, "user", &ns.totals.users, &counted.users);
     compare(book, "group", &ns.totals.groups, &counted.groups);
+    let (stored, footprints) = (&ns.totals.footprints, &counted.footprints);
+    compare(book, "metadata in directory", &stored.dirs, &footprints.dirs);
+    compare(book, "metadata of user", &stored.users, &footprints.users);
+    compare(book, "metadata of group", &stored.groups, &footprints.groups);
     if ns.totals.trash != counted.trash {
         let what = format!("counter {:?}, counted {:?}", ns.totals.trash, counted.trash);
         book.find(FindingKind::Counter, "usage of the trash".to_owned(), what);
@@ -107,7 +111,12 @@ pub(super) fn finish(ns: &Namespace, book: &mut Book) {
     }
 }
 
-fn compare(book: &mut Book, kind: &str, stored: &CowTable<Usage>, counted: &CowTable<Usage>) {
+fn compare<T: Copy + Default + PartialEq + std::fmt::Debug>(
+    book: &mut Book,
+    kind: &str,
+    stored: &CowTable<T>,
+    counted: &CowTable<T>,
+) {
     let only_counted = counted.iter().filter(|(key, _)| !stored.contains(*key));
     for (key, _) in stored.iter().chain(only_counted) {
         let [says, sum] = [stored, counted].map(|table| table.get(key).copied().unwrap_or_default());

@@ -6,7 +6,7 @@
 //! Invariant (P3): a snapshot contains an inode if a saved version's spans name it, or else if
 //! [`Namespace::covering`] does. No later change alters that result or the version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, Ino};
@@ -99,7 +99,11 @@ impl Namespace {
         let mut parents: Vec<Ino> = self.parents(ino, &inode).collect();
         parents.sort_unstable();
         parents.dedup();
-        parents.into_iter().for_each(|parent| self.add_spans_through(&mut spans, parent, floor));
+        // Hard links share most of their ancestors, and a walk that joins an earlier one would add nothing.
+        let (mut walked, has_links) = (BTreeSet::new(), parents.len() > 1);
+        for parent in parents {
+            self.add_spans_through(&mut spans, parent, floor, |step| !has_links || walked.insert(step));
+        }
         spans.sort_unstable();
         spans.dedup_by(|next, kept| {
             let touches = next.root == kept.root && next.first <= kept.last + 1;
@@ -109,10 +113,20 @@ impl Namespace {
         spans
     }
 
-    /// Adds the snapshots after `floor` that contain any version of the directory.
-    fn add_spans_through(&self, spans: &mut Vec<Span>, dir: Ino, mut floor: u64) {
+    /// Adds the snapshots after `floor` that contain any version of the directory. Stops at a directory and floor that are
+    /// not new.
+    fn add_spans_through(
+        &self,
+        spans: &mut Vec<Span>,
+        dir: Ino,
+        mut floor: u64,
+        mut is_new: impl FnMut((Ino, u64)) -> bool,
+    ) {
         let last = self.snapshots.last_id;
         for at in self.charged_dirs(dir) {
+            if !is_new((at, floor)) {
+                return;
+            }
             if let Some(past) = self.history.pasts.get(at.0) {
                 let saved = past.versions.iter().rev().flat_map(|version| version.spans.iter());
                 let newer = saved.filter(|span| span.last > floor);

@@ -4,8 +4,8 @@ use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 
-use super::Namespace;
 use super::history::{Past, Version};
+use super::{Namespace, assign};
 
 /// Inodes, versions, entries and chunks that one record examines. The log's meaning depends on it.
 const BATCH: u64 = 8192;
@@ -20,7 +20,9 @@ pub(super) struct Sweep {
 
 impl Namespace {
     pub(crate) fn delete_snapshot(&mut self, id: u64) {
-        if self.snapshots.remove(id).is_some() && !self.history.pasts.is_empty() {
+        let Some(snapshot) = self.snapshots.remove(id) else { return };
+        assign(&mut self.creators.snapshots, (snapshot.root, id), 0);
+        if !self.history.pasts.is_empty() {
             let sweep = self.history.sweep.get_or_insert(Sweep { next: 0, again: false });
             sweep.again = sweep.next > 0;
         }
@@ -32,7 +34,7 @@ impl Namespace {
         self.history.sweep.is_some()
     }
 
-    fn is_shown(&self, version: &Version) -> bool {
+    pub(super) fn is_shown(&self, version: &Version) -> bool {
         version.spans.iter().any(|span| self.snapshots_in(*span).next().is_some())
     }
 

@@ -31,12 +31,20 @@ impl Namespace {
             self.recharge(old, new);
             if parent != old_parent || links > old_links {
                 self.exclude_from_snapshots(ino);
+                self.note_placed(ino);
             }
         }
         for ino in (first_new..self.next_ino).map(Ino) {
             self.recharge(None, observe(self, ino).and_then(|(_, _, charge)| charge));
+            self.note_placed(ino);
         }
         result
+    }
+
+    fn note_placed(&mut self, ino: Ino) {
+        if self.dir(ino).is_ok() {
+            self.raise_heights(ino);
+        }
     }
 
     /// Sets how many blocks of a chunk are not holes.

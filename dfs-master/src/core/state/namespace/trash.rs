@@ -3,12 +3,12 @@
 //! Invariant (P4): an inode without names is an orphan if and only if no entry holds it. Its link count is 0 in the trash,
 //! so open descriptors behave as after any unlink.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
-use dfs_proto::protect::{Cause, Usage};
+use dfs_proto::protect::{Cause, Remover, Usage};
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,9 @@ pub struct Trashed {
     /// The trash's clock at the deletion.
     pub clock_s: u64,
     pub keep_s: u64,
+    /// Checkpoints store this separately, because it arrived in format 8.
+    #[serde(skip)]
+    pub remover: Option<Remover>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -40,7 +43,7 @@ pub enum Label {
 pub struct Trash {
     pub(crate) entries: CowTable<Trashed>,
     /// The ids of each inode's entries, in order.
-    pub(crate) holders: CowTable<Vec<u64>>,
+    pub(crate) holders: CowTable<VecDeque<u64>>,
     pub(crate) retention: Arc<BTreeMap<Ino, u64>>,
     pub(crate) clock: TrashClock,
 }
@@ -88,14 +91,14 @@ impl Trash {
 
     /// Returns the inode's newest entry.
     pub(crate) fn entry_of(&self, ino: Ino) -> Option<&Trashed> {
-        self.get(*self.holders.get(ino.0)?.last()?)
+        self.get(*self.holders.get(ino.0)?.back()?)
     }
 
     /// Stores an entry whose id is higher than that of any other.
     pub(super) fn insert(&mut self, id: u64, entry: Trashed) {
         match self.holders.get_mut(entry.ino.0) {
-            Some(ids) => ids.push(id),
-            None => drop(self.holders.insert(entry.ino.0, vec![id])),
+            Some(ids) => ids.push_back(id),
+            None => drop(self.holders.insert(entry.ino.0, VecDeque::from([id]))),
         }
         self.entries.insert(id, entry);
     }
@@ -103,10 +106,17 @@ impl Trash {
     pub(crate) fn remove(&mut self, id: u64) {
         let Some(entry) = self.entries.remove(id) else { return };
         let Some(ids) = self.holders.get_mut(entry.ino.0) else { return };
-        ids.retain(|other| *other != id);
+        if let Ok(at) = ids.binary_search(&id) {
+            ids.remove(at);
+        }
         if ids.is_empty() {
             self.holders.remove(entry.ino.0);
         }
+    }
+
+    /// Records who made an entry. Returns `None` if there is no such entry.
+    pub(crate) fn set_remover(&mut self, id: u64, remover: Remover) -> Option<()> {
+        self.entries.get_mut(id).map(|entry| entry.remover = Some(remover))
     }
 
     /// Advances the clock, and starts the retention of the entries made since the last call.
@@ -174,8 +184,17 @@ impl Namespace {
         let Removal { parent, cause, now, uid } = removal;
         let TrashClock { now_s, next_id, .. } = self.trash.clock;
         self.trash.clock.next_id += 1;
-        let entry =
-            Trashed { ino, parent, label, cause, deleted: now, deleted_by: uid, clock_s: now_s, keep_s };
+        let entry = Trashed {
+            ino,
+            parent,
+            label,
+            cause,
+            deleted: now,
+            deleted_by: uid,
+            clock_s: now_s,
+            keep_s,
+            remover: None,
+        };
         self.trash.insert(next_id, entry);
     }
 
@@ -198,7 +217,11 @@ impl Namespace {
     pub(crate) fn purge(&mut self, id: u64) {
         let Some(ino) = self.trash.get(id).map(|entry| entry.ino) else { return };
         if !self.is_trashed(ino) {
-            return self.trash.remove(id);
+            // The live inode does not change, so snapshots need no version of it.
+            let charge = |ns: &Namespace| ns.charge(ino, &ns.inodes.get(ino)?);
+            let before = charge(self);
+            self.trash.remove(id);
+            return self.recharge(before, charge(self));
         }
         self.tracked([ino, Ino(0)], [Ino(0); 2], |ns| ns.trash.remove(id));
         if !self.trash.holds(ino) {

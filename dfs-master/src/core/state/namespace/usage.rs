@@ -10,6 +10,7 @@ use dfs_proto::meta::FileKind;
 use dfs_proto::protect::{Subject, Usage};
 use dfs_proto::status::Status;
 
+use super::footprint::{self, Footprint, Footprints};
 use super::{Inode, Namespace};
 use crate::core::state::table::CowTable;
 
@@ -21,6 +22,9 @@ pub(crate) struct Totals {
     pub(crate) groups: CowTable<Usage>,
     /// Of all inodes in the trash, including those whose directory is gone.
     pub(crate) trash: Usage,
+    pub(crate) footprints: Footprints,
+    /// See [`Namespace::height`].
+    pub(crate) heights: CowTable<usize>,
 }
 
 /// What one inode adds to the totals.
@@ -33,6 +37,26 @@ pub(crate) struct Charge {
     pub(crate) own: Usage,
     /// `own` plus a directory's total.
     pub(crate) tree: Usage,
+    pub(crate) own_footprint: Footprint,
+    pub(crate) tree_footprint: Footprint,
+}
+
+impl Charge {
+    /// Returns the difference from `old`, for this charge's directory and owners.
+    fn minus(self, old: Charge) -> Charge {
+        Charge {
+            own: difference(self.own, old.own),
+            tree: difference(self.tree, old.tree),
+            own_footprint: self.own_footprint.plus(old.own_footprint.negated()),
+            tree_footprint: self.tree_footprint.plus(old.tree_footprint.negated()),
+            ..self
+        }
+    }
+
+    fn negated(self) -> Charge {
+        let nothing = self.minus(self);
+        nothing.minus(self)
+    }
 }
 
 /// Combines field by field. Sums wrap, so that huge sparse lengths stay reversible.
@@ -74,11 +98,18 @@ impl Totals {
         self.trash = combine(self.trash, difference(delta, live), u64::wrapping_add);
     }
 
+    fn add_owned_footprint(&mut self, uid: u32, gid: u32, delta: Footprint) {
+        footprint::add(&mut self.footprints.users, u64::from(uid), delta);
+        footprint::add(&mut self.footprints.groups, u64::from(gid), delta);
+    }
+
     /// Adds a charge to its owners and to its own directory, but not to the directories above.
     pub(crate) fn add_directly(&mut self, charge: &Charge) {
         self.add_owned(charge.uid, charge.gid, charge.own);
+        self.add_owned_footprint(charge.uid, charge.gid, charge.own_footprint);
         if let Some(dir) = charge.dir {
             add(&mut self.dirs, dir.0, charge.tree);
+            footprint::add(&mut self.footprints.dirs, dir.0, charge.tree_footprint);
         }
     }
 }
@@ -118,20 +149,21 @@ impl Namespace {
         Usage { inodes: 1, length, bytes, ..Usage::default() }
     }
 
-    /// Returns `None` for an orphan, which counts against nobody.
+    /// An orphan counts against no quota, so it has a charge only for large attributes.
     pub(crate) fn charge(&self, ino: Ino, inode: &Inode) -> Option<Charge> {
-        let size = self.size_of(ino, inode);
+        let (size, own_footprint) = (self.size_of(ino, inode), self.footprint_of(ino, inode));
         let own = match inode.nlink {
             0 if self.trash.holds(ino) => {
                 Usage { trash_inodes: 1, trash_bytes: size.bytes, ..Usage::default() }
             }
-            0 => return None,
+            0 if own_footprint == Footprint::default() || inode.kind == FileKind::Dir => return None,
+            0 => Usage::default(),
             _ => size,
         };
-        let below = if inode.kind == FileKind::Dir {
-            self.used_by(Subject::Directory(ino))
+        let (below, footprint_below) = if inode.kind == FileKind::Dir {
+            (self.used_by(Subject::Directory(ino)), self.footprint(Subject::Directory(ino)))
         } else {
-            Usage::default()
+            Default::default()
         };
         let dir = (ino != Ino::ROOT).then(|| self.charged_dir(ino, inode));
         Some(Charge {
@@ -140,6 +172,8 @@ impl Namespace {
             gid: inode.gid,
             own,
             tree: combine(own, below, u64::wrapping_add),
+            own_footprint,
+            tree_footprint: own_footprint.plus(footprint_below),
         })
     }
 
@@ -159,27 +193,29 @@ impl Namespace {
     }
 
     /// Updates the totals after an inode's charge has changed.
-    pub(super) fn recharge(&mut self, before: Option<Charge>, after: Option<Charge>) {
-        let none = Usage::default();
+    pub(crate) fn recharge(&mut self, before: Option<Charge>, after: Option<Charge>) {
         match (before, after) {
             _ if before == after => {}
             (Some(old), Some(new)) if (old.dir, old.uid, old.gid) == (new.dir, new.uid, new.gid) => {
-                self.book(&new, difference(new.own, old.own), difference(new.tree, old.tree));
+                self.book(&new.minus(old));
             }
             _ => {
-                before
-                    .iter()
-                    .for_each(|old| self.book(old, difference(none, old.own), difference(none, old.tree)));
-                after.iter().for_each(|new| self.book(new, new.own, new.tree));
+                before.into_iter().for_each(|old| self.book(&old.negated()));
+                after.iter().for_each(|new| self.book(new));
             }
         }
     }
 
-    fn book(&mut self, to: &Charge, own: Usage, tree: Usage) {
-        self.totals.add_owned(to.uid, to.gid, own);
+    fn book(&mut self, delta: &Charge) {
+        self.totals.add_owned(delta.uid, delta.gid, delta.own);
+        self.totals.add_owned_footprint(delta.uid, delta.gid, delta.own_footprint);
         let mut dirs = std::mem::take(&mut self.totals.dirs);
-        to.dir.into_iter().flat_map(|dir| self.charged_dirs(dir)).for_each(|dir| add(&mut dirs, dir.0, tree));
-        self.totals.dirs = dirs;
+        let mut footprints = std::mem::take(&mut self.totals.footprints.dirs);
+        for dir in delta.dir.into_iter().flat_map(|dir| self.charged_dirs(dir)) {
+            add(&mut dirs, dir.0, delta.tree);
+            footprint::add(&mut footprints, dir.0, delta.tree_footprint);
+        }
+        (self.totals.dirs, self.totals.footprints.dirs) = (dirs, footprints);
     }
 
     /// Computes all totals from the inodes. The link table and the trash must be complete.
@@ -203,6 +239,11 @@ impl Namespace {
             let Some((Some(parent), _)) = pending.get(&dir).copied() else { continue };
             let below = totals.dirs.get(dir.0).copied().unwrap_or_default();
             add(&mut totals.dirs, parent.0, below);
+            let below = totals.footprints.dirs.get(dir.0).copied().unwrap_or_default();
+            footprint::add(&mut totals.footprints.dirs, parent.0, below);
+            let height = |dir: Ino| totals.heights.get(dir.0).copied().unwrap_or(0);
+            let height = height(parent).max(height(dir) + 1);
+            totals.heights.insert(parent.0, height);
             let waits = &mut pending.entry(parent).or_default().1;
             *waits -= 1;
             if *waits == 0 {

@@ -7,7 +7,7 @@ use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 
 use super::NsOutcome;
-use crate::core::state::namespace::Namespace;
+use crate::core::state::namespace::{Namespace, assign};
 
 /// Frees inodes that have no name. What is no orphan is passed over, so the command cannot fail.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -24,6 +24,7 @@ impl FreeInodes {
             if ns.orphans.remove(ino.0).is_none() {
                 continue;
             }
+            ns.recharge(ns.charge(*ino, &inode), None);
             dropped.append(&mut ns.take_chunks(*ino, &mut inode, ChunkIndex(0)));
             ns.directory_count -= u64::from(inode.kind == FileKind::Dir);
             ns.symlinks.remove(ino.0);
@@ -33,6 +34,9 @@ impl FreeInodes {
             ns.intents.remove(ino);
             if inode.kind == FileKind::Dir {
                 ns.totals.dirs.remove(ino.0);
+                ns.totals.footprints.dirs.remove(ino.0);
+                ns.totals.heights.remove(ino.0);
+                assign(&mut ns.creators.schedules, *ino, 0);
                 ns.set_quota(Subject::Directory(*ino), Limit::default());
                 ns.trash.set_retention(*ino, None);
                 ns.snapshots.set_schedule(*ino, Schedule::default());

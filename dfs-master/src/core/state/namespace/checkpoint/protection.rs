@@ -8,7 +8,7 @@ use std::sync::Arc;
 use dfs_proto::admin::Goal;
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::Name;
-use dfs_proto::protect::{Limit, Schedule, Subject};
+use dfs_proto::protect::{Limit, Remover, Schedule, Subject};
 use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ use super::super::block_counts::FileBlocks;
 use super::super::history::{OldEntry, Past, Span, Version};
 use super::super::node::Node;
 use super::super::sweep::Sweep;
-use super::super::{INO_END, Inode, Namespace, Payload, Snapshot, TrashClock, Trashed};
+use super::super::{INO_END, Inode, Namespace, Payload, Snapshot, TrashClock, Trashed, assign};
 use crate::core::state::table::CowTable;
 
 /// Snapshot and trash ids stay below this, so arithmetic on them cannot overflow.
@@ -50,6 +50,11 @@ enum Kind {
     Chunks(Ino, Vec<(u64, Option<ChunkId>)>),
     Blocks(Ino, Vec<(u64, Option<u32>)>),
     OldEntry(Ino, (u64, u64), Option<OldEntry>),
+    /// This variant and those below arrived in format 8.
+    Remover(u64, Remover),
+    SnapshotCreator(u64, u32),
+    ScheduleCreator(Ino, u32),
+    UserSnapshotLimit(u32),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -107,6 +112,10 @@ impl Namespace {
             .chain(snapshots.iter_from(0).map(|snapshot| Kind::Snapshot(snapshot.clone())))
             .chain(snapshots.schedules().map(|(dir, schedule)| Kind::Schedule(dir, schedule)))
             .chain(self.history.pasts.iter().flat_map(|(ino, past)| self.past_entries(Ino(ino), past)))
+            .chain(trash.iter_from(0).filter_map(|(id, entry)| Some(Kind::Remover(id, entry.remover?))))
+            .chain(self.creators.snapshots.iter().map(|((_, id), uid)| Kind::SnapshotCreator(*id, *uid)))
+            .chain(self.creators.schedules.iter().map(|(dir, uid)| Kind::ScheduleCreator(*dir, *uid)))
+            .chain(self.creators.limit.map(Kind::UserSnapshotLimit))
             .map(Entry)
     }
 
@@ -166,6 +175,12 @@ impl Namespace {
             Kind::Chunks(ino, changes) => self.restore_list(ino, changes)?,
             Kind::Blocks(ino, changes) => self.restore_blocks(ino, changes)?,
             Kind::OldEntry(dir, key, old) => drop(self.loaded_past(dir)?.entries.insert(key, old)),
+            Kind::Remover(id, remover) => self.trash.set_remover(id, remover)?,
+            Kind::SnapshotCreator(id, uid) => {
+                assign(&mut self.creators.snapshots, (self.snapshots.get(id)?.root, id), uid)
+            }
+            Kind::ScheduleCreator(dir, uid) => assign(&mut self.creators.schedules, dir, uid),
+            Kind::UserSnapshotLimit(per_user) => self.creators.limit = Some(per_user),
         }
         Some(())
     }

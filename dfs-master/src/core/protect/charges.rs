@@ -1,0 +1,232 @@
+//! Limits the snapshots of users other than root: their number, and the data and metadata that they hold.
+//!
+//! Only new snapshots are refused. Each can hold at most the tree as it is then, so writes and deletions need no check. What
+//! snapshots hold is counted on demand, by a pass over the history that starts after the request.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::{
+    SNAPSHOTS_PER_DIR_MAX, SnapshotCharge, SnapshotCharges, SnapshotKind, SnapshotLimit, Subject,
+};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use super::{Refusal, Request, Step, refusal};
+use crate::core::Core;
+use crate::core::state::command::SAFETY_VERSION;
+use crate::core::state::namespace::{Held, Holdings, SNAPSHOTS_MAX, SubtreeId};
+use crate::core::state::protect::{NewSnapshot, ProtectCommand};
+
+/// Users leave this fraction of the cluster's snapshots, and of each directory's, to root. Their clones may use half of it.
+const ROOT_RESERVE: usize = 8;
+/// The most clones of one user that are in progress.
+const TEMPORARY_MAX: usize = 16;
+/// The most snapshots that wait for their turn: of one user, and of all users.
+const QUEUED_MAX: usize = 4;
+const ALL_QUEUED_MAX: usize = 128;
+/// Steps of the count in one tick.
+const SLICE: u64 = 65_536;
+/// A finished count is valid for this long.
+const VALID_MS: u64 = 5_000;
+/// The most users in a report.
+const REPORTED_MAX: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(super) struct Charges {
+    /// The position and the totals of the pass in progress.
+    running: Option<(u64, Holdings)>,
+    /// The number of passes that have ended, and the time and result of the last one.
+    passes: u64,
+    ended: Micros,
+    holdings: Holdings,
+    /// The pass that each user waits for.
+    awaited: BTreeMap<u32, u64>,
+}
+
+fn limit_reached(why: String) -> Refusal {
+    Refusal(Status::Quota, why)
+}
+
+impl Core {
+    /// Continues the count while a request waits for it.
+    pub(super) fn charges_tick(&mut self) {
+        let (charges, now) = (&mut self.protection.charges, self.now.mono);
+        if charges.awaited.values().all(|pass| *pass <= charges.passes) {
+            if now.ms_since(charges.ended) > VALID_MS {
+                charges.awaited.clear();
+            }
+            return;
+        }
+        let (from, mut holdings) = charges.running.take().unwrap_or_default();
+        match self.state.ns.count_holdings(from, SLICE, &mut holdings) {
+            Some(next) => charges.running = Some((next, holdings)),
+            None => (charges.passes, charges.ended, charges.holdings) = (charges.passes + 1, now, holdings),
+        }
+    }
+
+    /// Fails with `Recovering` until a count has ended that began after the user's first attempt.
+    fn await_count(&mut self, uid: u32) -> Result<(), Status> {
+        let charges = &mut self.protection.charges;
+        let is_idle = charges.running.is_none();
+        let pass = *charges.awaited.entry(uid).or_insert(charges.passes + if is_idle { 1 } else { 2 });
+        if is_idle && pass > charges.passes {
+            self.charges_tick();
+        }
+        let charges = &mut self.protection.charges;
+        if pass > charges.passes {
+            return Err(Status::Recovering);
+        }
+        charges.awaited.remove(&uid);
+        Ok(())
+    }
+
+    /// Checks that the snapshot's creator may have it. `gid` selects the group quota that applies.
+    pub(super) fn check_snapshot_limits(&mut self, new: &NewSnapshot, gid: u32) -> Result<(), Refusal> {
+        let short = "the master is near its memory limit; see `dfs status`";
+        self.check_memory(new.creator).map_err(|status| refusal(status, short))?;
+        let is_same = |it: &NewSnapshot| (it.root, it.token) == (new.root, new.token);
+        if new.creator == 0 || self.protection.barrier.queued().any(is_same) {
+            return Ok(());
+        }
+        self.check_snapshot_counts(new)?;
+        if new.kind == SnapshotKind::Temporary {
+            return Ok(());
+        }
+        self.await_count(new.creator)?;
+        self.check_holdings(new.root, new.creator, gid)
+    }
+
+    fn check_snapshot_counts(&self, new: &NewSnapshot) -> Result<(), Refusal> {
+        let (ns, is_temporary) = (&self.state.ns, new.kind == SnapshotKind::Temporary);
+        let queued = || self.protection.barrier.queued().filter(|it| it.creator != 0);
+        let own_queued = || queued().filter(|it| it.creator == new.creator);
+        let own = ns.creators.snapshots.iter().filter(|(_, uid)| **uid == new.creator);
+        let kinds = own
+            .filter_map(|((_, id), _)| Some(ns.snapshots().get(*id)?.kind))
+            .chain(own_queued().map(|it| it.kind));
+        let count = kinds.filter(|kind| (*kind == SnapshotKind::Temporary) == is_temporary).count();
+        let limit = ns.user_snapshot_limit();
+        // A schedule takes its new snapshot before it deletes the oldest.
+        let spare = usize::from(limit > 0 && new.kind != SnapshotKind::Manual);
+        if !is_temporary && count >= limit as usize + spare {
+            return Err(limit_reached(match limit {
+                0 => "the administrator allows only root to take snapshots".to_owned(),
+                _ => format!("a user can have {limit} snapshots; delete one first"),
+            }));
+        }
+        let is_reserved =
+            |used: usize, most: usize| used >= most - most / ROOT_RESERVE / (1 + usize::from(is_temporary));
+        if is_reserved(ns.snapshots().len(), SNAPSHOTS_MAX)
+            || is_reserved(ns.snapshots().between(new.root, 0, u64::MAX).count(), SNAPSHOTS_PER_DIR_MAX)
+        {
+            return Err(limit_reached(
+                "the remaining snapshots of the cluster or directory are reserved for root".to_owned(),
+            ));
+        }
+        let is_busy = own_queued().count() >= QUEUED_MAX || queued().count() >= ALL_QUEUED_MAX;
+        if is_busy || (is_temporary && count >= TEMPORARY_MAX) {
+            return Err(refusal(
+                Status::Overloaded,
+                "too many snapshots or clones are in progress; repeat it later",
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_holdings(&self, root: Ino, uid: u32, gid: u32) -> Result<(), Refusal> {
+        let (ns, holdings) = (&self.state.ns, &self.protection.charges.holdings);
+        let held_under = |subject| {
+            let counts = |(creator, root): &(u32, Ino)| match subject {
+                Subject::Directory(dir) => ns.is_below(dir, *root),
+                Subject::User(_) | Subject::Group(_) => *creator == uid,
+            };
+            holdings
+                .iter()
+                .filter(|(key, _)| counts(key))
+                .fold(Held::default(), |sum, (_, held)| sum.plus(*held))
+        };
+        let advice = "delete older snapshots first (see `dfs snapshot limit`)";
+        for subject in ns.quotas_above(root).chain([Subject::User(uid), Subject::Group(gid)]) {
+            let Some((quota, most)) = ns.limit(subject).bytes.zip(ns.metadata_limit(subject)) else {
+                continue;
+            };
+            let held = held_under(subject);
+            if held.bytes >= quota.max(1) {
+                return Err(limit_reached(format!(
+                    "earlier snapshots hold {} bytes of deleted or overwritten data, and the quota allows {quota}; {advice}",
+                    held.bytes
+                )));
+            }
+            if held.metadata >= most {
+                return Err(limit_reached(format!(
+                    "earlier snapshots hold all the metadata that the quota allows; {advice}"
+                )));
+            }
+        }
+        if held_under(Subject::User(uid)).metadata >= self.engine.growth().user_share() {
+            return Err(limit_reached(format!(
+                "your snapshots hold all the metadata that one user may have; {advice}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks that a user may have this schedule beside their others.
+    pub(super) fn check_schedule_limits(&self, dir: Ino, uid: u32, kept: usize) -> Result<(), Refusal> {
+        let (ns, limit) = (&self.state.ns, self.state.ns.user_snapshot_limit() as usize);
+        let others = self
+            .live_schedules()
+            .filter(|(other, _)| *other != dir && ns.creators.schedules.get(other) == Some(&uid));
+        let total = kept + others.map(|(_, schedule)| super::schedules::kept_by(schedule)).sum::<usize>();
+        if uid == 0 || kept == 0 || total <= limit {
+            return Ok(());
+        }
+        Err(limit_reached(format!(
+            "your schedules would keep {total} snapshots, and a user can have {limit}"
+        )))
+    }
+
+    pub(super) fn snapshot_limit(
+        &mut self,
+        request: &Request,
+        SnapshotLimit { set }: SnapshotLimit,
+    ) -> Result<(), Refusal> {
+        let is_admin = request.user.is_root() && request.limits.subtree == SubtreeId::ALL;
+        if let Some(per_user) = set {
+            self.tool_confinement(request.limits).writable()?;
+            if !is_admin {
+                return Err(refusal(
+                    Status::NotPermitted,
+                    "only root, with a credential that has no export, may do this",
+                ));
+            }
+            self.check_record_version(SAFETY_VERSION)?;
+            return self.propose_step(
+                ProtectCommand::LimitUserSnapshots { per_user },
+                Step::Limited(request.caller, per_user),
+            );
+        }
+        self.await_count(request.user.uid)?;
+        let mut users = BTreeMap::<u32, SnapshotCharge>::new();
+        for uid in
+            self.state.ns.creators.snapshots.values().filter(|uid| is_admin || **uid == request.user.uid)
+        {
+            users
+                .entry(*uid)
+                .or_insert(SnapshotCharge { uid: *uid, ..SnapshotCharge::default() })
+                .snapshots += 1;
+        }
+        for ((uid, _), held) in &self.protection.charges.holdings {
+            if let Some(user) = users.get_mut(uid) {
+                (user.bytes, user.metadata_bytes) =
+                    (user.bytes + held.bytes, user.metadata_bytes + held.metadata);
+            }
+        }
+        let mut users: Vec<SnapshotCharge> = users.into_values().collect();
+        users.sort_by_key(|user| std::cmp::Reverse(user.bytes + user.metadata_bytes));
+        users.truncate(REPORTED_MAX);
+        self.reply(request.caller, &SnapshotCharges { per_user: self.state.ns.user_snapshot_limit(), users });
+        Ok(())
+    }
+}

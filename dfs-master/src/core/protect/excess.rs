@@ -1,0 +1,99 @@
+//! Finds the trash that exceeds a limit on metadata. It is always the oldest of the user or quota that exceeds it, so one
+//! user's deletions do not displace another's.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::{MemoryPressure, Subject};
+
+use crate::core::Core;
+use crate::core::state::namespace::TRASH_ENTRY_BYTES;
+
+/// The most entries in the trash.
+pub(super) const ENTRIES_MAX: u64 = 1_000_000;
+/// Entries and directories that one call examines.
+const SCAN_MAX: usize = 65_536;
+/// The most entries that one call returns.
+const FOUND_MAX: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct Excess {
+    /// The bytes that each subject has yet to give up in this pass.
+    bytes: BTreeMap<Subject, u64>,
+    cursor: u64,
+}
+
+impl Core {
+    /// Starts a pass over the trash if a limit is exceeded.
+    pub(super) fn measure_trash(&mut self) {
+        let (ns, growth) = (&self.state.ns, self.engine.growth());
+        let quotas = self.live_quotas().filter_map(|subject| Some((subject, ns.metadata_limit(subject)?)));
+        let users = ns.user_footprints().filter(|(uid, _)| *uid != 0);
+        let shares = users.map(|(uid, _)| (Subject::User(uid), growth.user_share()));
+        // The cluster's bounds are met at the cost of the largest holder.
+        let largest =
+            ns.user_footprints().max_by_key(|(_, footprint)| footprint.trash).map(|(uid, footprint)| {
+                let surplus = ns.trash().len().saturating_sub(ENTRIES_MAX) * TRASH_ENTRY_BYTES;
+                let most = if growth.pressure() == MemoryPressure::None {
+                    u64::MAX
+                } else {
+                    growth.large_share() / 2
+                };
+                (Subject::User(uid), footprint.trash.saturating_sub(surplus).min(most))
+            });
+        let mut bytes = BTreeMap::<Subject, u64>::new();
+        for (subject, limit) in quotas.chain(shares).chain(largest) {
+            let excess = ns.footprint(subject).trash.saturating_sub(limit);
+            if excess > bytes.get(&subject).copied().unwrap_or(0) {
+                bytes.insert(subject, excess);
+            }
+        }
+        let excess = &mut self.protection.excess;
+        // A pass in progress keeps its position, unless it has passed entries of a subject that is new.
+        if bytes.keys().any(|subject| !excess.bytes.contains_key(subject)) {
+            excess.cursor = 0;
+        }
+        excess.bytes = bytes;
+    }
+
+    /// Continues the pass, and returns the entries to purge.
+    pub(super) fn excess_entries(&mut self) -> Vec<u64> {
+        let (ns, Excess { bytes, cursor }) = (&self.state.ns, &mut self.protection.excess);
+        let has_dirs = bytes.keys().any(|subject| matches!(subject, Subject::Directory(_)));
+        let (mut ids, mut steps, mut above) = (Vec::new(), 0, BTreeMap::<Ino, Vec<Subject>>::new());
+        for (id, entry) in ns.trash().iter_from(std::mem::take(cursor)) {
+            if bytes.is_empty() || steps >= SCAN_MAX || ids.len() == FOUND_MAX {
+                *cursor = id;
+                break;
+            }
+            steps += 1;
+            let Ok(inode) = ns.inode(entry.ino) else { continue };
+            let mut subjects = vec![Subject::User(inode.uid), Subject::Group(inode.gid)];
+            if has_dirs {
+                subjects.extend_from_slice(
+                    above.entry(ns.charged_dir(entry.ino, &inode)).or_insert_with_key(|dir| {
+                        let dirs = ns.charged_dirs(*dir).inspect(|_| steps += 1).map(Subject::Directory);
+                        dirs.filter(|subject| bytes.contains_key(subject)).collect()
+                    }),
+                );
+            }
+            // A directory stays while the trash has its contents, which need it for their paths.
+            if !subjects.iter().any(|subject| bytes.contains_key(subject)) || ns.has_trash_below(entry.ino) {
+                continue;
+            }
+            let is_last = inode.nlink == 0
+                && ns.trash().holders.get(entry.ino.0).is_some_and(|ids| ids.back() == Some(&id));
+            let freed = if is_last { ns.footprint_of(entry.ino, &inode).trash } else { TRASH_ENTRY_BYTES };
+            for subject in subjects {
+                if let Some(left) = bytes.remove(&subject).filter(|left| *left > freed) {
+                    bytes.insert(subject, left - freed);
+                }
+            }
+            ids.push(id);
+        }
+        if *cursor == 0 {
+            bytes.clear();
+        }
+        ids
+    }
+}

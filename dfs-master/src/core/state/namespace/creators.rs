@@ -1,0 +1,119 @@
+//! The users that snapshots and schedules are charged to, and what those snapshots hold. Root's are not listed, and neither
+//! are those from before format 8.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::FileKind;
+use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
+
+use super::Namespace;
+use super::footprint::{INODE_BYTES, ROW_BYTES, xattr_bytes};
+use super::history::Past;
+use super::node::Node;
+
+/// The snapshots that a user may have until an administrator sets another limit.
+pub const USER_SNAPSHOTS_DEFAULT: u32 = 256;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Creators {
+    /// By root and id.
+    pub(crate) snapshots: Arc<BTreeMap<(Ino, u64), u32>>,
+    pub(crate) schedules: Arc<BTreeMap<Ino, u32>>,
+    pub(crate) limit: Option<u32>,
+}
+
+/// Sets or, for root, removes an entry. Copies the map only if it changes.
+pub(crate) fn assign<K: Ord + Clone>(map: &mut Arc<BTreeMap<K, u32>>, key: K, uid: u32) {
+    if uid != 0 {
+        Arc::make_mut(map).insert(key, uid);
+    } else if map.contains_key(&key) {
+        Arc::make_mut(map).remove(&key);
+    }
+}
+
+/// What snapshots keep that the live files do not.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Held {
+    /// File data.
+    pub(crate) bytes: u64,
+    /// The master's memory, estimated.
+    pub(crate) metadata: u64,
+}
+
+impl Held {
+    pub(crate) fn plus(self, other: Held) -> Held {
+        Held { bytes: self.bytes + other.bytes, metadata: self.metadata + other.metadata }
+    }
+}
+
+/// By user and the snapshots' root.
+pub(crate) type Holdings = BTreeMap<(u32, Ino), Held>;
+
+impl Namespace {
+    #[must_use]
+    pub fn user_snapshot_limit(&self) -> u32 {
+        self.creators.limit.unwrap_or(USER_SNAPSHOTS_DEFAULT)
+    }
+
+    /// Adds what users' snapshots hold of the inodes from `from` on, for about `budget` steps. Returns where to continue.
+    pub(crate) fn count_holdings(&self, from: u64, mut budget: u64, holdings: &mut Holdings) -> Option<u64> {
+        if self.creators.snapshots.is_empty() {
+            return None;
+        }
+        for (ino, past) in self.history.pasts.iter_from(from) {
+            if budget == 0 {
+                return Some(ino);
+            }
+            budget = budget.saturating_sub(1 + self.count_past(Ino(ino), past, holdings));
+        }
+        None
+    }
+
+    /// Returns the steps that it took.
+    fn count_past(&self, ino: Ino, past: &Past, holdings: &mut Holdings) -> u64 {
+        // The trash gives way to new data, so a file in it counts as gone.
+        let live = self.node(ino).ok().filter(|node| node.inode.nlink > 0);
+        let (mut newer, mut steps, mut all_users) = (live.as_ref(), 0, BTreeMap::new());
+        for version in past.versions.iter().rev().filter(|version| self.is_shown(version)) {
+            let spans = version.spans.iter();
+            let creators =
+                spans.flat_map(|it| self.creators.snapshots.range((it.root, it.first)..=(it.root, it.last)));
+            // A version that several of a user's snapshots show counts once.
+            let users: BTreeMap<u32, Ino> =
+                creators.inspect(|_| steps += 1).map(|((root, _), uid)| (*uid, *root)).collect();
+            if !users.is_empty() {
+                let held = self.held_beyond(&version.node, newer);
+                steps += version.node.list.as_ref().map_or(0, |list| list.len());
+                users.iter().for_each(|(uid, root)| add(holdings, (*uid, *root), held));
+                all_users.extend(users);
+            }
+            (newer, steps) = (Some(&version.node), steps + 1);
+        }
+        let entries = Held { bytes: 0, metadata: past.entries.len() as u64 * 2 * ROW_BYTES };
+        all_users.into_iter().for_each(|key| add(holdings, key, entries));
+        steps
+    }
+
+    /// Returns what a version keeps that the next newer one does not share.
+    fn held_beyond(&self, node: &Node, newer: Option<&Node>) -> Held {
+        let mut held = Held { bytes: 0, metadata: INODE_BYTES };
+        // Equal attributes count too: a checkpoint stores them for each version.
+        held.metadata += xattr_bytes(node.xattrs.as_ref());
+        held.metadata += if node.inode.kind == FileKind::Symlink { node.inode.size } else { 0 };
+        for (index, chunk) in node.chunks(self.chunk_size, ChunkIndex(0)) {
+            if !newer.is_some_and(|newer| newer.has_chunk(self.chunk_size, index, chunk)) {
+                let blocks = node.filled_at(index).unwrap_or(self.blocks_below(node.inode.size, index));
+                held =
+                    held.plus(Held { bytes: u64::from(blocks) * u64::from(BLOCK_SIZE), metadata: ROW_BYTES });
+            }
+        }
+        held
+    }
+}
+
+fn add(holdings: &mut Holdings, key: (u32, Ino), held: Held) {
+    let total = holdings.entry(key).or_default();
+    *total = total.plus(held);
+}

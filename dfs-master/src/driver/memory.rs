@@ -1,0 +1,124 @@
+//! Measures the master's memory against its tightest limit: the machine, its cgroup, a resource limit or `--memory-limit`.
+
+use std::path::Path;
+
+use dfs_master::core::Memory;
+use rustix::process::{Resource, getrlimit};
+
+/// Calls between two reads of the cgroup's limits and of the heap.
+const REFRESH_EVERY: u32 = 50;
+/// Below this percentage of the limit, the walk of the heap is not worth its time.
+const WALK_ABOVE: u64 = 60;
+/// Above this percentage, free heap does not count: fragmentation has kept it from being reused.
+const REUSE_BELOW: u64 = 95;
+
+#[derive(Debug)]
+pub(crate) struct Meter {
+    configured: Option<u64>,
+    calls: u32,
+    /// The limit on resident memory.
+    resident_max: u64,
+    /// Memory that the allocator holds for reuse. Deletions add to it, but do not shrink the process.
+    reusable: u64,
+}
+
+impl Meter {
+    pub(crate) fn new(configured: Option<u64>) -> Meter {
+        Meter { configured, calls: 0, resident_max: u64::MAX, reusable: 0 }
+    }
+
+    /// Returns `None` if `/proc` is unavailable.
+    pub(crate) fn measure(&mut self) -> Option<Memory> {
+        let is_due = self.calls.is_multiple_of(REFRESH_EVERY);
+        self.calls = self.calls.wrapping_add(1);
+        if is_due {
+            let machine = rustix::system::sysinfo();
+            let machine = u64::from(machine.mem_unit).saturating_mul(machine.totalram as _);
+            self.resident_max = self.configured.into_iter().chain(cgroup_limit()).fold(machine, u64::min);
+        }
+        // SAFETY: the call takes and returns a plain number.
+        let page = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).ok()?;
+        let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
+        let bytes = |field| Some(statm.split_whitespace().nth(field)?.parse::<u64>().ok()? * page);
+        let (mapped, anonymous, data) = (bytes(0)?, bytes(1)?.saturating_sub(bytes(2)?), bytes(5)?);
+        let limits = [
+            (anonymous, Some(self.resident_max)),
+            (data, getrlimit(Resource::Data).current),
+            (mapped, getrlimit(Resource::As).current),
+        ];
+        let limits =
+            limits.into_iter().filter_map(|(used, limit)| Some(Memory { used, limit: limit?.max(1) }));
+        let memory = limits.max_by_key(|it| (u128::from(it.used) << 64) / u128::from(it.limit))?;
+        let percent = memory.used.saturating_mul(100) / memory.limit;
+        if !(WALK_ABOVE..REUSE_BELOW).contains(&percent) {
+            self.reusable = 0;
+        } else if is_due {
+            // A quarter more than the heap in use allows for stacks and for gaps that are too small to reuse.
+            self.reusable = heap_in_use().map_or(0, |heap| anonymous.saturating_sub(heap + heap / 4));
+        }
+        Some(Memory { used: memory.used.saturating_sub(self.reusable), ..memory })
+    }
+}
+
+#[cfg(target_env = "gnu")]
+#[expect(clippy::unnecessary_wraps, reason = "other C libraries cannot tell")]
+fn heap_in_use() -> Option<u64> {
+    // SAFETY: the call takes no arguments, is thread-safe and returns plain numbers.
+    let info = unsafe { libc::mallinfo2() };
+    Some((info.uordblks + info.hblkhd) as u64)
+}
+
+#[cfg(not(target_env = "gnu"))]
+fn heap_in_use() -> Option<u64> {
+    None
+}
+
+fn cgroup_limit() -> Option<u64> {
+    lowest_limit(Path::new("/sys/fs/cgroup"), &std::fs::read_to_string("/proc/self/cgroup").ok()?)
+}
+
+/// Returns the lowest memory limit of the listed cgroups and their ancestors, in either version of the hierarchy.
+fn lowest_limit(mount: &Path, memberships: &str) -> Option<u64> {
+    let mut files = Vec::new();
+    for line in memberships.lines() {
+        let (root, group, names) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => (mount.to_owned(), group, &["memory.max", "memory.high"][..]),
+            [_, "memory", group] => (mount.join("memory"), group, &["memory.limit_in_bytes"][..]),
+            _ => continue,
+        };
+        for above in Path::new(group.trim_start_matches('/')).ancestors() {
+            files.extend(names.iter().map(|name| root.join(above).join(name)));
+        }
+    }
+    files.into_iter().filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_any_ancestor_applies() {
+        let mount = tempfile::tempdir().unwrap();
+        let limits = [
+            ("a/b/memory.max", "max"),
+            ("a/memory.max", "900"),
+            ("c/memory.high", "70"),
+            ("memory/v1/memory.limit_in_bytes", "50"),
+        ];
+        for (file, limit) in limits {
+            std::fs::create_dir_all(mount.path().join(file).parent().unwrap()).unwrap();
+            let file = mount.path().join(file);
+            dfs_disk::real::replace_file_at(&file, format!("{limit}\n").as_bytes()).unwrap();
+        }
+        let of = |memberships| lowest_limit(mount.path(), memberships);
+        assert_eq!([of("0::/a/b\n"), of("0::/c\n"), of("0::/\n")], [Some(900), Some(70), None]);
+        assert_eq!(of("4:memory:/v1\n3:cpu:/c\n"), Some(50));
+    }
+
+    #[test]
+    fn a_configured_limit_below_the_machines_applies() {
+        let memory = Meter::new(Some(1 << 28)).measure().unwrap();
+        assert!(memory.limit == 1 << 28 && memory.used > 0, "{memory:?}");
+    }
+}

@@ -1,0 +1,345 @@
+//! The limits on what one user can make the master hold or compute.
+
+use dfs_master::core::state::namespace::{DEPTH_MAX, QUOTA_MARGIN, TRASH_ENTRY_BYTES};
+use dfs_master::core::{ConnId, Input, Memory, Peer};
+use dfs_proto::conn::Role;
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{
+    Creds, Getattr, Mkdir, Removexattr, Rename, RenameMode, Rmdir, Setxattr, SetxattrMode, Unlink,
+};
+use dfs_proto::protect::{
+    CreateSnapshot, DeleteSnapshot, Limit, ListSnapshots, ListTrash, MemoryPressure, PurgeTrash,
+    REPORTED_PATH_MAX, Schedule, SetQuota, SetSchedule, SnapshotLimit, Subject, TrashEntry,
+};
+use dfs_proto::request::Request;
+use dfs_proto::status::Status;
+use dfs_proto::units::BLOCK_SIZE;
+
+use super::support::{Site, name};
+
+const ALICE: u32 = 7;
+const BOB: u32 = 8;
+const VALUE: usize = 1 << 16;
+
+fn creds(uid: u32) -> Creds {
+    Creds { uid, gid: uid, groups: Some(Vec::new()) }
+}
+
+impl Site {
+    fn ask<R: Request>(&mut self, request: &R) -> Result<R::Reply, Status> {
+        self.cluster.ask(self.client.conn, request)
+    }
+
+    fn mkdir(&mut self, uid: u32, parent: Ino, text: &str) -> Result<Ino, Status> {
+        let request = Mkdir { parent, name: name(text), mode: 0o777, umasked: 0, creds: creds(uid) };
+        Ok(self.ask(&request)?.attr.ino)
+    }
+
+    fn rmdir(&mut self, uid: u32, parent: Ino, text: &str) {
+        self.ask(&Rmdir { parent, name: name(text), creds: creds(uid) }).unwrap();
+    }
+
+    /// Creates a directory that all may write, and one for each user in it.
+    fn homes(&mut self) -> [Ino; 2] {
+        let homes = self.mkdir(0, Ino::ROOT, "homes").unwrap();
+        [ALICE, BOB].map(|uid| self.mkdir(uid, homes, &uid.to_string()).unwrap())
+    }
+
+    fn set_value(&mut self, uid: u32, ino: Ino, index: usize) -> Result<(), Status> {
+        let (name, value) = (name(&format!("user.{index}")), vec![1; VALUE].into());
+        self.ask(&Setxattr { ino, name, value, mode: SetxattrMode::Any, creds: creds(uid) }).map(drop)
+    }
+
+    /// Creates a directory with 1 MiB of attributes.
+    fn heavy(&mut self, uid: u32, parent: Ino, text: &str) -> Result<Ino, Status> {
+        let ino = self.mkdir(uid, parent, text)?;
+        (0..16).try_for_each(|index| self.set_value(uid, ino, index)).map(|()| ino)
+    }
+
+    fn order_as<R: Request>(&mut self, uid: u32, request: &R) -> Result<R::Reply, Status> {
+        let (conn, user) = (ConnId(u64::MAX / 2 + u64::from(uid)), Some(creds(uid)));
+        let peer = Peer {
+            role: Role::Tool,
+            name: "user".into(),
+            server: None,
+            boot: None,
+            authn: Default::default(),
+            user,
+        };
+        self.cluster.input(Input::Connected { conn, peer });
+        let admin = std::mem::replace(&mut self.tool, conn);
+        let reply = self.order(request);
+        self.tool = admin;
+        self.cluster.input(Input::Disconnected { conn });
+        reply
+    }
+
+    fn snapshot_as(&mut self, uid: u32, root: Ino, token: u64) -> Result<u64, Status> {
+        Ok(self
+            .order_as(uid, &CreateSnapshot { root, name: Some(name(&token.to_string())), token })?
+            .snapshot
+            .id)
+    }
+
+    fn quota(&mut self, subject: Subject, bytes: u64) {
+        self.order(&SetQuota { subject, limit: Limit { bytes: Some(bytes), inodes: None } }).unwrap();
+    }
+
+    fn listing(&mut self, uid: u32) -> Vec<TrashEntry> {
+        let (mut entries, mut next) = (Vec::new(), Some(0));
+        while let Some(from) = next {
+            let page = self.order_as(uid, &ListTrash { dir: Ino::ROOT, rest: Vec::new(), from }).unwrap();
+            entries.extend(page.entries);
+            next = page.next;
+        }
+        entries
+    }
+
+    fn memory(&mut self, percent: u64, limit: u64) {
+        self.cluster.input(Input::Memory(Memory { used: (limit * percent).div_ceil(100), limit }));
+    }
+
+    fn assert_consistent(&mut self) {
+        self.cluster.core.state().check().unwrap();
+        self.cluster.restart_from_checkpoint();
+        self.cluster.core.state().check().unwrap();
+    }
+}
+
+#[test]
+fn attributes_stop_at_the_margin_of_each_kind_of_quota() {
+    for subject in [|home| Subject::Directory(home), |_| Subject::User(ALICE), |_| Subject::Group(ALICE)] {
+        let mut site = Site::new();
+        let [home, other] = site.homes();
+        site.quota(subject(home), 1 << 20);
+        let first = site.heavy(ALICE, home, "first").unwrap();
+        assert_eq!(
+            (0..40).find_map(|count| site.heavy(ALICE, home, &count.to_string()).err()),
+            Some(Status::Quota)
+        );
+        let (used, limit) =
+            (site.cluster.core.state().ns.footprint(subject(home)).attributes, QUOTA_MARGIN + (1 << 20));
+        assert!((limit - 2 * VALUE as u64..=limit).contains(&used), "{used}");
+        assert_eq!(site.set_value(ALICE, first, 0), Ok(()), "a replacement adds nothing");
+        site.heavy(BOB, other, "unaffected").unwrap();
+        site.ask(&Removexattr { ino: first, name: name("user.0"), creds: creds(ALICE) }).unwrap();
+        assert_eq!((site.set_value(ALICE, first, 0), site.events("metadata-limit")), (Ok(()), 1));
+        site.assert_consistent();
+    }
+}
+
+#[test]
+fn an_oversized_trash_loses_only_its_own_oldest_entries() {
+    for has_quota in [true, false] {
+        let mut site = Site::new();
+        let [home, other] = site.homes();
+        if has_quota {
+            site.quota(Subject::Directory(home), 0);
+        } else {
+            site.memory(1, 8 * QUOTA_MARGIN);
+        }
+        let older = site.heavy(BOB, other, "older").unwrap();
+        site.rmdir(BOB, other, "older");
+        let mut deleted = Vec::new();
+        for count in 1..=34 {
+            deleted.push(site.heavy(ALICE, home, &count.to_string()).unwrap());
+            site.rmdir(ALICE, home, &count.to_string());
+            site.cluster.run(if count < 31 { 0 } else { 2_000 });
+            // Each takes a little more than 1 MiB.
+            let kept =
+                [older].into_iter().chain(deleted.iter().copied().skip(deleted.len().saturating_sub(31)));
+            assert!(site.listing(0).iter().map(|entry| entry.ino).eq(kept), "{count} deletions");
+        }
+        assert_eq!(site.report().trash_purged_early, 3);
+        site.assert_consistent();
+    }
+}
+
+#[test]
+fn memory_pressure_refuses_large_users_first_and_never_reads_or_deletions() {
+    const LIMIT: u64 = 16 << 20;
+    let mut site = Site::new();
+    let [home, other] = site.homes();
+    site.heavy(ALICE, home, "large").unwrap();
+    let steps = [
+        (69, MemoryPressure::None, 0),
+        (70, MemoryPressure::LargeUsers, 1),
+        (79, MemoryPressure::LargeUsers, 1),
+        (80, MemoryPressure::AllUsers, 2),
+        (89, MemoryPressure::AllUsers, 2),
+        (90, MemoryPressure::Everyone, 3),
+        (88, MemoryPressure::Everyone, 3),
+        (87, MemoryPressure::AllUsers, 2),
+        (67, MemoryPressure::None, 0),
+    ];
+    for (percent, pressure, refused) in steps {
+        site.memory(0, LIMIT);
+        site.mkdir(ALICE, home, "doomed").unwrap();
+        // The pressure depends on the direction from which it is reached.
+        site.memory(if matches!(percent, 88 | 87 | 67) { 90 } else { 0 }, LIMIT);
+        site.memory(percent, LIMIT);
+        assert_eq!(site.report().memory_pressure, pressure, "{percent} %");
+        for (index, (uid, dir)) in [(ALICE, home), (BOB, other), (0, Ino::ROOT)].into_iter().enumerate() {
+            let expected = (index < refused).then_some(Status::NoSpace);
+            assert_eq!(
+                site.mkdir(uid, dir, &percent.to_string()).err(),
+                expected,
+                "user {uid} at {percent} %"
+            );
+            assert_eq!(site.snapshot_as(uid, dir, percent).err(), expected, "user {uid} at {percent} %");
+        }
+        site.ask(&Getattr { ino: home }).unwrap();
+        site.rmdir(ALICE, home, "doomed");
+    }
+    assert!(site.events("memory-pressure") > 0);
+}
+
+#[test]
+fn memory_pressure_purges_the_largest_trash() {
+    let mut site = Site::new();
+    let [home, other] = site.homes();
+    site.mkdir(BOB, other, "small").unwrap();
+    site.rmdir(BOB, other, "small");
+    site.heavy(ALICE, home, "large").unwrap();
+    site.rmdir(ALICE, home, "large");
+    for (percent, entries) in [(69, 2), (70, 1)] {
+        site.memory(percent, 16 << 20);
+        site.cluster.run(2_000);
+        assert_eq!(site.report().trash_entries, entries);
+    }
+    assert_eq!(site.cluster.core.state().ns.footprint(Subject::User(BOB)).trash, TRASH_ENTRY_BYTES);
+}
+
+#[test]
+fn the_number_of_snapshots_is_limited_per_user_across_restarts() {
+    let mut site = Site::new();
+    let [home, other] = site.homes();
+    assert_eq!(site.order_as(ALICE, &SnapshotLimit { set: Some(9) }), Err(Status::NotPermitted));
+    site.order(&SnapshotLimit { set: Some(2) }).unwrap();
+    site.snapshot_as(0, home, 1).unwrap();
+    let first = site.snapshot_as(ALICE, home, 2).unwrap();
+    site.snapshot_as(ALICE, home, 3).unwrap();
+    site.cluster.restart_from_checkpoint();
+    site.restart();
+    assert_eq!(site.snapshot_as(ALICE, home, 4), Err(Status::Quota));
+    site.snapshot_as(BOB, other, 5).unwrap();
+    site.order_as(ALICE, &CreateSnapshot { root: home, name: None, token: 6 }).unwrap();
+    site.order_as(ALICE, &DeleteSnapshot { id: first }).unwrap();
+    site.snapshot_as(ALICE, home, 4).unwrap();
+    let users = |site: &mut Site, uid| site.order_as(uid, &SnapshotLimit { set: None }).unwrap().users.len();
+    assert_eq!((users(&mut site, 0), users(&mut site, BOB)), (2, 1));
+    let schedule = |hourly| SetSchedule { dir: other, schedule: Schedule { hourly, daily: 0, weekly: 0 } };
+    assert_eq!(site.order_as(BOB, &schedule(3)), Err(Status::Quota));
+    site.order_as(BOB, &schedule(2)).unwrap();
+    site.cluster.run(3_000);
+    site.order(&SnapshotLimit { set: Some(0) }).unwrap();
+    site.cluster.wall_off_s += 3_600;
+    site.cluster.run(3_000);
+    assert_eq!(
+        site.order(&ListSnapshots { dir: other, recursive: false, from: 0 }).unwrap().snapshots.len(),
+        2
+    );
+    assert_eq!((site.report().snapshot_schedules_failing, site.snapshot_as(0, other, 7).err()), (1, None));
+    site.assert_consistent();
+}
+
+#[test]
+fn users_leave_a_directorys_last_snapshots_to_root() {
+    let mut site = Site::new();
+    let [home, _] = site.homes();
+    site.order(&SnapshotLimit { set: Some(2_000) }).unwrap();
+    assert_eq!((1..).find(|token| site.snapshot_as(ALICE, home, *token).is_err()), Some(897));
+    site.order_as(BOB, &CreateSnapshot { root: home, name: None, token: 5_000 }).unwrap();
+    site.snapshot_as(0, home, 5_001).unwrap();
+}
+
+#[test]
+fn snapshots_hold_at_most_the_quota_in_deleted_data() {
+    let mut site = Site::new();
+    let [home, _] = site.homes();
+    // The fake servers report one block of data per finalized chunk.
+    let held = 2 * u64::from(BLOCK_SIZE);
+    site.quota(Subject::User(ALICE), held);
+    let mut taken = Vec::new();
+    for token in 1..=2 {
+        site.file("f");
+        let (parent, mode) = (Ino::ROOT, RenameMode::Replace);
+        site.ask(&Rename {
+            parent,
+            name: name("f"),
+            new_parent: home,
+            new_name: name("f"),
+            mode,
+            creds: creds(0),
+        })
+        .unwrap();
+        taken.push(site.snapshot_as(ALICE, home, token).unwrap());
+        site.ask(&Unlink { parent: home, name: name("f"), creds: creds(ALICE) }).unwrap();
+    }
+    assert_eq!(site.order_as(ALICE, &SnapshotLimit { set: None }).unwrap().users[0].bytes, held);
+    assert_eq!(
+        (site.snapshot_as(ALICE, home, 3), site.snapshot_as(0, home, 4).err()),
+        (Err(Status::Quota), None)
+    );
+    site.order_as(ALICE, &DeleteSnapshot { id: taken[0] }).unwrap();
+    site.snapshot_as(ALICE, home, 3).unwrap();
+}
+
+#[test]
+fn snapshots_hold_at_most_the_margin_in_attributes() {
+    let mut site = Site::new();
+    let [home, _] = site.homes();
+    site.quota(Subject::User(ALICE), 0);
+    let ino = site.heavy(ALICE, home, "changing").unwrap();
+    let mut round = |token| site.snapshot_as(ALICE, home, token).and_then(|_| site.set_value(ALICE, ino, 0));
+    assert_eq!((1..40).find(|token| round(*token).is_err()), Some(33));
+}
+
+#[test]
+fn depth_is_limited_and_a_deep_trash_is_listed_and_purged_in_small_parts() {
+    // Enough to exceed one record and one page.
+    const DELETED: usize = 260;
+    let mut site = Site::new();
+    let ([home, other], text) = (site.homes(), "d".repeat(200));
+    // Joining short chains takes far fewer steps than creating each directory at its final depth.
+    let mut chain = vec![home];
+    for _ in 0..DEPTH_MAX / 64 - 1 {
+        let mut part = vec![site.mkdir(ALICE, other, &text).unwrap()];
+        (0..63).for_each(|above| part.push(site.mkdir(ALICE, part[above], &text).unwrap()));
+        let (new_parent, mode, creds) = (chain[chain.len() - 1], RenameMode::Replace, creds(ALICE));
+        site.ask(&Rename {
+            parent: other,
+            name: name(&text),
+            new_parent,
+            new_name: name(&text),
+            mode,
+            creds,
+        })
+        .unwrap();
+        chain.append(&mut part);
+    }
+    while let Ok(dir) = site.mkdir(ALICE, chain[chain.len() - 1], &text) {
+        chain.push(dir);
+    }
+    assert_eq!(chain.len() + 1, DEPTH_MAX);
+    let pair = site.mkdir(ALICE, home, "pair").unwrap();
+    site.mkdir(ALICE, pair, "inner").unwrap();
+    let mut move_pair = |parent, new_parent| {
+        let (mode, creds) = (RenameMode::Replace, creds(ALICE));
+        site.ask(&Rename { parent, name: name("pair"), new_parent, new_name: name("pair"), mode, creds })
+            .map(drop)
+    };
+    assert_eq!(move_pair(home, chain[chain.len() - 2]), Err(Status::NameTooLong));
+    assert_eq!(
+        (move_pair(home, chain[chain.len() - 3]), move_pair(chain[chain.len() - 3], other)),
+        (Ok(()), Ok(()))
+    );
+    chain.iter().rev().skip(1).take(DELETED).for_each(|dir| site.rmdir(ALICE, *dir, &text));
+    assert_eq!(site.listing(BOB), []);
+    let entries = site.listing(ALICE);
+    assert_eq!(entries.len(), DELETED);
+    assert!(entries.iter().all(|entry| entry.is_abbreviated && entry.path.len() < REPORTED_PATH_MAX + 300));
+    let before = site.cluster.changes_logged();
+    site.order_as(ALICE, &PurgeTrash { ids: entries.iter().map(|entry| entry.id).collect() }).unwrap();
+    assert!(site.report().trash_entries == 0 && site.cluster.changes_logged() > before + 10);
+}

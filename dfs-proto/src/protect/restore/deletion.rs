@@ -1,0 +1,199 @@
+//! Finds the entries of one *deletion*, such as an `rm -rf`, among all that were ever removed below a path.
+//!
+//! The search starts at the deletion's last entry and goes back in time. It skips [routine](Intent) removals. It adds a
+//! *run*, the removals of one process between two of its writes, if the deletion has nothing that was written later and:
+//!
+//! - the run is by a process of the deletion;
+//! - it ran concurrently with one;
+//! - it directly precedes a similar process, as in a shell loop; or
+//! - the deletion so far has only removed empty directories.
+
+use std::collections::{HashMap, HashSet};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::Duration;
+
+use super::{Item, Scope};
+use crate::ids::Ino;
+use crate::meta::FileKind;
+use crate::protect::{Cause, Intent, Remover, TrashEntry};
+use crate::units::Timespec;
+
+/// The longest pause of a process within one deletion. It covers a failover and a search through a large tree.
+pub(super) const PROCESS_GAP: Duration = Duration::from_mins(1);
+/// The longest pause between two processes of one deletion.
+pub(super) const COMMAND_GAP: Duration = Duration::from_secs(1);
+/// The longest pause between removals whose process is unknown, such as a gateway's.
+pub(super) const UNKNOWN_GAP: Duration = Duration::from_secs(3);
+
+/// The entries to restore, and those that programs removed in the course of their work.
+#[derive(Debug, Default)]
+pub(super) struct Selection {
+    pub(super) wanted: HashSet<u64>,
+    pub(super) routine: HashSet<u64>,
+}
+
+/// Returns whether the entry holds the earlier contents of a file, as opposed to a deleted one.
+#[must_use]
+pub fn is_version(entry: &TrashEntry) -> bool {
+    matches!(entry.cause, Cause::Replaced | Cause::Truncated)
+}
+
+/// Selects among `items`, which are oldest first. `top` is the entry of the requested path, if it has to be restored.
+pub(super) fn select(items: &[&Item], top: Option<&Item>, scope: Scope) -> Selection {
+    let ids = |items: &[&Item]| items.iter().map(|item| item.entry.id).collect();
+    if scope == Scope::Everything {
+        return Selection { wanted: ids(items), ..Selection::default() };
+    }
+    let is_candidate = |item: &&Item| match top {
+        Some(top) if item.entry.id >= top.entry.id => item.entry.id == top.entry.id,
+        Some(top) if top.entry.kind != FileKind::Dir => false,
+        _ => !is_version(&item.entry),
+    };
+    let candidates: Vec<&Item> = items.iter().copied().filter(is_candidate).collect();
+    let routine = routine_removals(&candidates, top);
+    let deliberate: Vec<&Item> =
+        candidates.iter().copied().filter(|item| !routine.contains(&item.entry.id)).collect();
+    if deliberate.is_empty() {
+        // A tree that a program built and removed itself is then the best guess, and cannot affect existing files.
+        let parents: HashSet<Ino> = candidates.iter().map(|item| item.entry.parent).collect();
+        if let Some(tree) = candidates.iter().rfind(|item| parents.contains(&item.entry.ino)) {
+            let below: Vec<&Item> =
+                items.iter().copied().filter(|it| it.path.starts_with(&tree.path)).collect();
+            let mut selection = select(&below, Some(tree), scope);
+            selection.routine.extend(routine.difference(&ids(&below)));
+            return selection;
+        }
+    }
+    let wanted = if scope == Scope::AllDeletions && top.is_none() {
+        ids(&deliberate)
+    } else {
+        let runs =
+            deliberate.iter().rev().filter_map(|item| Some((run_of(item.entry.remover?), item.entry.id)));
+        let mut deletion = Deletion { starts: runs.collect(), start: u64::MAX, ..Deletion::default() };
+        deliberate
+            .iter()
+            .rev()
+            .map(|item| &item.entry)
+            .filter(|it| deletion.take(it))
+            .map(|it| it.id)
+            .collect()
+    };
+    Selection { wanted, routine }
+}
+
+/// Returns the routine removals, with the contents of such directories and the earlier entries of such names.
+fn routine_removals(items: &[&Item], top: Option<&Item>) -> HashSet<u64> {
+    let (mut routine, mut dirs) = (HashSet::new(), HashSet::new());
+    let (mut names, mut removers) = (HashSet::<(Ino, &Path)>::new(), HashMap::new());
+    // A directory is removed after its contents, so this order finds it first.
+    for Item { path, entry } in items.iter().rev() {
+        let is_routine = match entry.remover {
+            _ if top.is_some_and(|top| top.entry.id == entry.id) => false,
+            _ if dirs.contains(&entry.parent) || names.contains(&(entry.parent, path.as_path())) => true,
+            Some(Remover { intent: Intent::Deliberate, .. }) => false,
+            Some(Remover { intent: Intent::Routine, .. }) => true,
+            Some(remover) => removers.get(&entry.parent) != Some(&run_of(remover)),
+            // Nothing else tells SQLite's last journal from a file that was deleted just after it.
+            None => entry.cause == Cause::Deleted && path.as_os_str().as_bytes().ends_with(b"-journal"),
+        };
+        if is_routine {
+            routine.insert(entry.id);
+            names.insert((entry.parent, path));
+            dirs.extend((entry.kind == FileKind::Dir).then_some(entry.ino));
+        } else if entry.kind == FileKind::Dir {
+            removers.extend(entry.remover.map(|remover| (entry.ino, run_of(remover))));
+        }
+    }
+    routine
+}
+
+type Run = (u32, u32);
+
+fn run_of(remover: Remover) -> Run {
+    (remover.process, remover.writes)
+}
+
+/// A deletion that grows back in time.
+#[derive(Default)]
+struct Deletion<'a> {
+    /// The earliest entry so far.
+    first: Option<&'a TrashEntry>,
+    /// The latest time at which one of its inodes was created or written.
+    written: Option<Timespec>,
+    has_files: bool,
+    dirs: HashSet<Ino>,
+    /// The first entry id of every run, and the lowest of those that belong to it.
+    starts: HashMap<Run, u64>,
+    start: u64,
+    /// Whether each run belongs to it.
+    runs: HashMap<Run, bool>,
+    /// The time of each process's earliest entry.
+    processes: HashMap<u32, Timespec>,
+    families: HashSet<u32>,
+}
+
+impl<'a> Deletion<'a> {
+    /// Adds the next older entry if it belongs to the deletion.
+    fn take(&mut self, entry: &'a TrashEntry) -> bool {
+        let belongs = self.first.is_none_or(|first| self.continues(entry, first));
+        if let Some(remover) = entry.remover {
+            self.runs.insert(run_of(remover), belongs);
+        }
+        if !belongs {
+            return false;
+        }
+        // Removals change a directory's mtime, and programs can set a file's to any time.
+        let is_written = entry.kind == FileKind::File && entry.mtime <= entry.deleted;
+        self.written = self.written.max(entry.created).max(is_written.then_some(entry.mtime));
+        self.has_files |= entry.kind == FileKind::File;
+        self.dirs.extend((entry.kind == FileKind::Dir).then_some(entry.ino));
+        if let Some(remover) = entry.remover {
+            self.processes.insert(remover.process, entry.deleted);
+            self.families.insert(remover.family);
+            self.start = self.starts.get(&run_of(remover)).map_or(self.start, |start| self.start.min(*start));
+        }
+        self.first = Some(entry);
+        true
+    }
+
+    fn continues(&self, entry: &TrashEntry, first: &TrashEntry) -> bool {
+        if (entry.deleted_by, entry.cause) != (first.deleted_by, first.cause) {
+            return false;
+        }
+        let is_within = |gap, later: Timespec| elapsed(entry.deleted, later) < gap;
+        let is_after_writes = self.written.is_none_or(|written| written <= entry.deleted);
+        let (is_emptied, is_in_removed_dir) = (!self.has_files, self.dirs.contains(&entry.parent));
+        let Some(remover) = entry.remover else {
+            let gap = if is_emptied && is_in_removed_dir { PROCESS_GAP } else { UNKNOWN_GAP };
+            return is_after_writes
+                && (is_emptied || first.remover.is_none())
+                && is_within(gap, first.deleted);
+        };
+        let is_same_process =
+            self.processes.get(&remover.process).is_some_and(|at| is_within(PROCESS_GAP, *at));
+        match self.runs.get(&run_of(remover)) {
+            Some(belongs) => *belongs && is_same_process,
+            None if !is_after_writes => false,
+            None if is_same_process => true,
+            None if entry.id > self.start && is_within(COMMAND_GAP, first.deleted) => true,
+            None if is_emptied => {
+                is_within(if is_in_removed_dir { PROCESS_GAP } else { COMMAND_GAP }, first.deleted)
+            }
+            // A command that removes a directory with its files is complete in itself.
+            None => {
+                self.families.contains(&remover.family)
+                    && !is_in_removed_dir
+                    && is_within(COMMAND_GAP, first.deleted)
+            }
+        }
+    }
+}
+
+/// Returns the time from `earlier` to `later`, or zero if the clock went back.
+#[must_use]
+pub fn elapsed(earlier: Timespec, later: Timespec) -> Duration {
+    let since_1970 =
+        |time: Timespec| Duration::new(time.sec.max(0).unsigned_abs(), time.nsec.min(999_999_999));
+    since_1970(later).saturating_sub(since_1970(earlier))
+}
