@@ -6,7 +6,7 @@
 //!
 //! Reading order: [`stamp`] (what is written), [`history`] (what is recorded), [`register`] (what a read
 //! may return), [`size`] (where a file may end), [`names`] (what a directory may hold), [`shared`] (one that many change),
-//! [`cut`] (what a snapshot may show).
+//! [`cut`] (what a snapshot may show), [`sample`] (files with known contents).
 
 pub mod stamp;
 pub mod history;
@@ -15,6 +15,7 @@ pub mod names;
 pub mod shared;
 pub mod size;
 pub mod cut;
+pub mod sample;
 
 /// A point in the total order of everything recorded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Hash)]

@@ -3,7 +3,7 @@
 //!
 //! A run has two phases: chaos, in which programs work while faults strike, and healing, after which the
 //! cluster must converge within a bound and have kept every promise. Nothing here decides what a promise
-//! is: that is [`crate::model`]'s.
+//! is: that is [`crate::model`]'s. A quarter of the runs add a third phase, [`protection::degraded`].
 //!
 //! Invariant: a run is a function of its seed and options. Nothing reads a clock, a thread's chance or a
 //! hash map's order.

@@ -42,6 +42,9 @@ struct Cli {
     /// Take snapshots in nearly all seeds; three in ten do when it is not given
     #[arg(long)]
     snapshots: bool,
+    /// Whether runs end with changes of protected files during a lasting fault; a quarter do when it is not given
+    #[arg(long, value_name = "true|false")]
+    degraded: Option<bool>,
     /// Run each seed twice, and compare
     #[arg(long)]
     twice: bool,
@@ -103,6 +106,7 @@ impl Sums {
             "failovers": self.failovers,
             "revoked_calls": self.revoked_calls,
             "snapshots": self.judged.snapshots,
+            "degraded_changes": self.judged.degraded_changes,
             "power_cuts": self.power_cuts,
             "operations": self.operations,
             "simulated_s": self.simulated_us / 1_000_000,
@@ -125,6 +129,7 @@ fn main() -> ExitCode {
         masters: cli.masters,
         secure: cli.secure,
         snapshots: cli.snapshots,
+        degraded: cli.degraded,
     };
     let started = tokio::time::Instant::now();
     let mut sums = Sums::default();
@@ -144,7 +149,8 @@ fn main() -> ExitCode {
     let took = started.elapsed().as_secs_f64().max(0.001);
     println!(
         "seeds {} faults {} power-cuts {} operations {} events {} simulated-s {} raises {} reads-meanwhile {} \
-         failovers {} revoked-calls {} snapshots {} clones {} restores {} hash {:016x} violations {} seeds/s {:.1}",
+         failovers {} revoked-calls {} snapshots {} clones {} restores {} degraded-changes {} \
+         hash {:016x} violations {} seeds/s {:.1}",
         sums.seeds,
         sums.faults.values().sum::<u64>(),
         sums.power_cuts,
@@ -158,6 +164,7 @@ fn main() -> ExitCode {
         sums.judged.snapshots,
         sums.judged.clones,
         sums.judged.restores,
+        sums.judged.degraded_changes,
         sums.hash,
         sums.failed.len(),
         std::time::Duration::from_secs(sums.seeds).as_secs_f64() / took,
@@ -184,7 +191,7 @@ fn explain(cli: &Cli, options: &Options, outcome: &Outcome) {
     for violation in outcome.violations.iter().take(5) {
         println!("  {violation}");
     }
-    if cli.verbose {
+    if cli.verbose || cli.last == 0 {
         return;
     }
     let again = sim::run(outcome.seed, &Options { text: true, ..options.clone() });
@@ -217,5 +224,6 @@ fn flags(cli: &Cli) -> String {
     let masters = cli.masters.map(|count| format!(" --masters {count}")).unwrap_or_default();
     let secure = if cli.secure { " --secure" } else { "" };
     let snapshots = if cli.snapshots { " --snapshots" } else { "" };
-    format!("{calm}{chaos}{masters}{secure}{snapshots}")
+    let degraded = cli.degraded.map(|wanted| format!(" --degraded {wanted}")).unwrap_or_default();
+    format!("{calm}{chaos}{masters}{secure}{snapshots}{degraded}")
 }

@@ -36,7 +36,7 @@ pub struct Geometry {
     pub recent_replicas: usize,
     /// Chunks that the master's scan examines in one tick.
     pub scan_slice: usize,
-    /// The largest chunk that a store packs, and the size of its packs.
+    /// The largest chunk that a store packs, and the size of its packs. Chunks can always outgrow a pack.
     pub pack_limit: u32,
     pub pack_size: u32,
 }
@@ -72,7 +72,7 @@ impl Geometry {
             inventory_part: pick(rng, &[1, 2, 5, PACED_INVENTORY_PART]),
             recent_replicas: pick(rng, &[0, 0, 2, RECENT_MAX]),
             scan_slice: pick(rng, &[1, 4, 4096, 4096]),
-            pack_limit: pick(rng, &[0, 4 << 10, 16 << 10, 64 << 10]),
+            pack_limit: pick(rng, &[0, 4 << 10, 16 << 10, 64 << 10]).min(chunk / 2),
             pack_size: pick(rng, &[32 << 10, 256 << 10]),
         }
     }

@@ -17,6 +17,8 @@ pub struct Options {
     pub secure: bool,
     /// Take snapshots in every seed whose chunks are small enough.
     pub snapshots: bool,
+    /// Whether runs end with the degraded phase; `None` leaves it to the seed.
+    pub degraded: Option<bool>,
 }
 
 impl Default for Options {
@@ -29,6 +31,7 @@ impl Default for Options {
             masters: None,
             secure: false,
             snapshots: false,
+            degraded: None,
         }
     }
 }

@@ -1,11 +1,13 @@
 //! Snapshots, trash and quotas in a simulated run: the settings that the seed draws, and the records that the oracles need.
 //!
 //! `operator` gives the orders, `inspect` reads snapshots and clones, and `finish` judges them and checks for leaks.
+//! [`degraded`] crosses these features with a lasting fault.
 
 mod tree;
 pub(super) mod inspect;
 pub(super) mod operator;
 pub(super) mod finish;
+pub mod degraded;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -44,6 +46,8 @@ pub struct Settings {
     pub snapshots: bool,
     pub trash_keep_s: u64,
     pub quotas: Quotas,
+    /// The run ends with the [`degraded`] phase.
+    pub degraded: bool,
 }
 
 impl Settings {
@@ -61,7 +65,8 @@ impl Settings {
             1 if snapshots => Quotas::Tight,
             _ => Quotas::None,
         };
-        Settings { snapshots, trash_keep_s, quotas }
+        let degraded = options.degraded.unwrap_or(options.faults && rng.below(4) == 0);
+        Settings { snapshots, trash_keep_s, quotas, degraded }
     }
 }
 
@@ -73,6 +78,8 @@ pub struct Judged {
     pub clones: u64,
     /// Files restored from the trash.
     pub restores: u64,
+    /// Changes that ended during a lasting fault.
+    pub degraded_changes: u64,
 }
 
 impl std::ops::AddAssign for Judged {
@@ -80,6 +87,7 @@ impl std::ops::AddAssign for Judged {
         self.snapshots += other.snapshots;
         self.clones += other.clones;
         self.restores += other.restores;
+        self.degraded_changes += other.degraded_changes;
     }
 }
 

@@ -91,6 +91,50 @@ pub(super) async fn verify(shared: &Arc<Shared>) {
     }
 }
 
+/// Checks that a scrub and the repairs after it give every chunk its goal of intact replicas, and that fsck is clean.
+pub(super) async fn converge(shared: &Arc<Shared>) {
+    let new = shared.act(|world| world.new_client(Role::Tool, None));
+    let net = SimNet::new(Arc::clone(shared), new.node);
+    let Some(link) = rest(shared, &net, "the lasting fault").await else { return };
+    if let Err(error) = scrub(shared, &net, link).await {
+        return shared.act(|world| world.violate("alive", format!("no scrub begins: {error}")));
+    }
+    let mut last = String::new();
+    let repaired = work::within(shared, REST_LIMIT_US, async {
+        until_rest(shared, &net).await;
+        while let Err(why) = shared.act(|world| all_intact(world)) {
+            last = why;
+            shared.sleep_us(LOOK_EVERY_US).await;
+        }
+    });
+    if repaired.await.is_err() {
+        return shared.act(|world| {
+            let why = if last.is_empty() { last_look(world) } else { last };
+            world.violate("whole", format!("not repaired {REST_LIMIT_US} us after a scrub began: {why}"));
+        });
+    }
+    let Some(link) = rest(shared, &net, "the repairs").await else { return };
+    fsck(shared, &net, link).await;
+    shared.act(check_closed);
+}
+
+/// Fails if a chunk is below its goal, or has a member with a damaged replica.
+fn all_intact(world: &World) -> Result<(), String> {
+    let state = world.masters.state().ok_or("no master has the newest state")?;
+    for (chunk, meta) in state.chunks.iter_from(ChunkId(0)) {
+        if !meta.is_active() || meta.members.len() < usize::from(world.shape.goal) {
+            return Err(format!("chunk {chunk} is {meta:?}"));
+        }
+        for member in meta.members.iter().filter_map(|member| world.fabric.server_of(member)) {
+            if let Node::Server(num) = member {
+                super::rot::is_sound(world, num.into(), chunk)
+                    .map_err(|why| format!("chunk {chunk}: {why}"))?;
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Flips bits of the files' chunks.
 async fn rot(shared: &Arc<Shared>, net: &SimNet) -> Option<LinkId> {
     let link = rest(shared, net, "healing").await?;

@@ -243,6 +243,9 @@ async fn judge_healed(shared: &Arc<Shared>, drains: bool) {
     if !purges_first {
         protection::finish::run(shared).await;
     }
+    if shared.act(|world| world.shape.protection.degraded) {
+        protection::degraded::run(shared).await;
+    }
     shared.act(super::world::World::end);
 }
 

@@ -549,10 +549,14 @@ impl World {
         self.plan.add(&mut self.fabric, strike.down_us, Fault::Start(node));
     }
 
+    pub(super) fn count_fault(&mut self, class: &'static str) {
+        *self.faults.entry(class).or_default() += 1;
+    }
+
     fn fault_due(&mut self, which: usize) {
         let Some(fault) = self.plan.take(which) else { return };
         if let Some(class) = fault.class() {
-            *self.faults.entry(class).or_default() += 1;
+            self.count_fault(class);
         }
         self.note([25, which as u64, 0], || format!("FAULT {fault:?}"));
         fault.strike(self);

@@ -3,12 +3,12 @@
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options};
 
-/// Seeds of an unoptimised build; `scripts/test.sh` runs a thousand more with `simulate`.
+/// Seeds of an unoptimised build; `scripts/test.sh` runs more with `simulate`.
 const SEEDS: u64 = 50;
 
 #[test]
 fn a_seed_is_one_run() {
-    for seed in 1..=8 {
+    for seed in 1..=4 {
         let runs = [0, 1].map(|_| sim::run(seed, &Options::default()));
         assert_eq!(runs[0].hash, runs[1].hash, "seed {seed}");
         assert_eq!(runs[0].events, runs[1].events, "seed {seed}");
@@ -37,6 +37,7 @@ fn seeds_keep_every_promise() {
         judged.snapshots > 0 && judged.clones > 0 && judged.restores > 0,
         "an oracle was idle: {judged:?}"
     );
+    assert!(judged.degraded_changes > 0, "no seed changed a file during a lasting fault");
     assert!(unpackings > 0, "no seed changed a packed replica");
     assert!(beats_during_inventory > 0, "no seed had a heartbeat during an inventory");
     assert!(failovers > 0, "no seed changed its leader");

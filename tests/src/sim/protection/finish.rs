@@ -38,9 +38,14 @@ pub(in crate::sim) async fn run(shared: &Arc<Shared>) {
             }),
         }
     }
+    check_leaks(shared, &mut tool).await;
+}
+
+/// Deletes all snapshots and the trash, and waits until nothing of them is left.
+pub(super) async fn check_leaks(shared: &Shared, tool: &mut Tool) {
     let mut left = "no request succeeded".to_owned();
     let emptied = work::within(shared, LIMIT_US, async {
-        while let Some(found) = delete_all(shared, &mut tool).await {
+        while let Some(found) = delete_all(shared, tool).await {
             left = found;
             shared.sleep_us(POLL_US).await;
         }

@@ -35,7 +35,7 @@ pub(super) struct Tool {
     unanswered: u64,
 }
 
-fn name_of(text: &str) -> Name {
+pub(super) fn name_of(text: &str) -> Name {
     text.as_bytes().to_vec().into()
 }
 
@@ -128,7 +128,7 @@ impl Tool {
         })
     }
 
-    fn pick<T: Clone>(&mut self, choices: &[T]) -> Option<T> {
+    pub(super) fn pick<T: Clone>(&mut self, choices: &[T]) -> Option<T> {
         choices.get(usize::try_from(self.rng.below(choices.len().max(1) as u64)).ok()?).cloned()
     }
 
