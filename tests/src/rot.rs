@@ -68,7 +68,12 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
 /// Returns the file of a chunk that is too large for a pack.
 #[must_use]
 pub fn chunk_file(cluster: &Cluster, server: &str, chunk: u64) -> PathBuf {
-    let disk = cluster.local("cluster").join(server).join("disk");
+    chunk_file_on(&cluster.local("cluster").join(server).join("disk"), chunk)
+}
+
+/// Returns the same file on a given disk.
+#[must_use]
+pub fn chunk_file_on(disk: &Path, chunk: u64) -> PathBuf {
     disk.join(format!("chunks/{:02x}/{chunk:016x}.chunk", chunk & 0xff))
 }
 

@@ -29,6 +29,9 @@ struct Cli {
     /// Milliseconds that a busy machine may add to every bound
     #[arg(long, default_value_t = 1000)]
     slack_ms: u64,
+    /// Multiply the workload's pauses between calls, so that several rows can share a machine
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pace: u32,
     /// Where state goes
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
@@ -75,6 +78,7 @@ fn main() -> ExitCode {
                 dir: cli.dir.clone(),
                 bin: binaries(),
                 slack: Duration::from_millis(cli.slack_ms),
+                pace: cli.pace,
             };
             let report = match run(row, &options) {
                 Ok(report) => report,
@@ -98,7 +102,7 @@ fn main() -> ExitCode {
             }
         }
     }
-    for (name, why) in NOT_RUN {
+    for (name, why) in NOT_RUN.iter().filter(|_| cli.rows.is_empty()) {
         println!("{name:18} not run: {why}");
     }
     println!("matrix: green {green} red {} {}", red.len(), red.join(", "));

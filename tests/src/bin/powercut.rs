@@ -26,12 +26,12 @@ struct Cli {
     #[arg(long, default_value = "one")]
     spread: Spread,
     /// Number of masters: 1, 3 or 5. With `--spread each`, a group's leader, all hosts and any host are cut in turn
-    #[arg(long, default_value_t = 1, value_parser = master_count)]
+    #[arg(long, default_value_t = 3, value_parser = master_count)]
     masters: u16,
     /// Chooses what is done and cut; the machine's timing is not its to choose
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Where the images go, sparse files of 2 GiB each
+    /// Where the images go, sparse files of 8 GiB each
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
     /// Say nothing of single cuts
@@ -70,10 +70,11 @@ fn main() -> ExitCode {
     }
     let Options { fs, spread, masters, seed, .. } = options;
     println!("powercut {fs} {spread:?} masters {masters} seed {seed}: {report}");
-    let hosts = if spread == Spread::One { "one" } else { "each its own" };
+    let hosts = if spread == Spread::One { "one" } else { "one per process" };
     let figures = json!({
         "fs": fs.to_string(),
-        "hosts": if masters == 1 { hosts.to_owned() } else { format!("{hosts}, {masters} masters") },
+        "hosts": hosts,
+        "masters": masters,
         "cuts": report.cuts,
         "of_all": report.of_all,
         "of_leader": report.of_leader,

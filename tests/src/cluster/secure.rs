@@ -14,6 +14,12 @@ impl Cluster {
         Cluster::up(&[&["--secure"], args].concat())
     }
 
+    /// Starts a cluster in the production configuration: three masters, and TLS on every connection.
+    #[must_use]
+    pub fn production(args: &[&str]) -> Cluster {
+        Cluster::secure(&[&["--masters", "3", "--tcp"], args].concat())
+    }
+
     /// Returns the admin credential of a cluster that was created secure.
     #[must_use]
     pub fn admin_credential(&self) -> PathBuf {

@@ -44,6 +44,25 @@ fn date_of(days: i64) -> String {
 /// The first one of `ready`.
 pub fn poll<T>(
     limit: Duration,
+    ready: impl FnMut() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<Option<T>> {
+    poll_every(LOOK_EVERY, limit, ready)
+}
+
+/// Like [`poll`], for a condition that is expensive because it starts a process.
+///
+/// # Errors
+/// The first one of `ready`.
+pub fn poll_slowly<T>(
+    limit: Duration,
+    ready: impl FnMut() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<Option<T>> {
+    poll_every(Duration::from_millis(200), limit, ready)
+}
+
+fn poll_every<T>(
+    pause: Duration,
+    limit: Duration,
     mut ready: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<Option<T>> {
     let until = now() + limit;
@@ -54,7 +73,7 @@ pub fn poll<T>(
         if now() >= until {
             return Ok(None);
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(pause);
     }
 }
 

@@ -1,11 +1,14 @@
 //! The matrix: one fault at a time on a cluster of hosts with networks of their own, under programs that write,
 //! read, sync, truncate, make, rename and remove on two mounts. Each row says what may stall and for how long; the
 //! models judge what was read, and at the end every chunk has its replicas, and they are equal.
+//!
+//! The cluster has the production configuration: three masters, TLS, the trash and default chunks.
 
 mod rig;
 mod rows;
 mod disks;
 mod groups;
+mod protected;
 mod rest;
 
 use std::collections::BTreeMap;
@@ -15,9 +18,9 @@ use std::time::Duration;
 use super::clock;
 use super::work::Kind;
 
-/// Returns all rows: those with one master, then those with three.
+/// Returns all rows.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
-    rows::ROWS.iter().chain(groups::ROWS)
+    rows::ROWS.iter().chain(groups::ROWS).chain(protected::ROWS)
 }
 
 /// How long calls may take while the fault is there and after it.
@@ -33,13 +36,15 @@ pub struct Bounds {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Needs {
     Nothing,
+    /// One master instead of three.
+    SingleMaster,
     /// A disk that fails on demand under the first server.
     FaultyDisk,
     /// One under every server.
     FaultyDisks,
     /// Mounts that come and go: what they share is not always open on all of them.
     Mounts,
-    /// Three masters. No call of a program may fail.
+    /// The fault is a master's. No call of a program may fail.
     Group,
     /// The same with a disk that fails on demand under the first master.
     GroupWithFaultyDisk,
@@ -47,10 +52,7 @@ pub enum Needs {
 
 impl Needs {
     fn masters(self) -> u16 {
-        match self {
-            Needs::Nothing | Needs::FaultyDisk | Needs::FaultyDisks | Needs::Mounts => 1,
-            Needs::Group | Needs::GroupWithFaultyDisk => 3,
-        }
+        if self == Needs::SingleMaster { 1 } else { 3 }
     }
 }
 
@@ -75,6 +77,8 @@ pub struct Options {
     pub bin: PathBuf,
     /// What a machine that is busy with other things may add to every bound.
     pub slack: Duration,
+    /// Multiplies the workload's pauses between calls, which saves processor time.
+    pub pace: u32,
 }
 
 /// What a row did.
@@ -85,6 +89,8 @@ pub struct Report {
     /// Longest call of each kind from the strike on.
     pub longest: BTreeMap<Kind, Duration>,
     pub bounds: Option<Bounds>,
+    /// What a call was allowed beyond its bound.
+    pub slack: Duration,
     /// From the end of the work until all chunks had their replicas.
     pub rest: Duration,
     /// Chunks whose replicas were compared.
@@ -101,12 +107,14 @@ impl Report {
         serde_json::json!({
             "row": row.name,
             "fault": row.fault,
+            "masters": row.needs.masters(),
             "still_s": took(Kind::Still),
             "still_bound_s": bound(|bounds| bounds.still),
             "read_s": took(Kind::Read),
             "write_s": took(Kind::Write),
             "name_s": took(Kind::Name),
             "bound_s": bound(|bounds| bounds.others),
+            "slack_s": clock::seconds(self.slack),
             "rest_s": clock::seconds(self.rest),
             "operations": self.operations,
             "fsyncs": self.synced,
@@ -166,6 +174,7 @@ impl rig::Rig {
         self.measure(struck, bounds);
         self.look()?;
         self.come_to_rest()?;
+        self.fsck()?;
         self.compare_replicas()
     }
 }

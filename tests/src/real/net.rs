@@ -60,10 +60,13 @@ impl Network {
         ip(&["-n", switch, "link", "set", &port, "master", "br0", "up"])?;
         ip(&["-n", &name, "addr", "add", &format!("{}/24", self.address(host)), "dev", "eth0"])?;
         ip(&["-n", &name, "link", "set", "eth0", "up"])?;
-        self.filter(host, "add table inet dfs")?;
-        self.filter(host, "add set inet dfs cut { type ipv4_addr ; }")?;
-        self.filter(host, "add chain inet dfs in { type filter hook input priority 0 ; }")?;
-        self.filter(host, "add rule inet dfs in ip saddr @cut drop")
+        let rules = [
+            "add table inet dfs",
+            "add set inet dfs cut { type ipv4_addr ; }",
+            "add chain inet dfs in { type filter hook input priority 0 ; }",
+            "add rule inet dfs in ip saddr @cut drop",
+        ];
+        self.filter(host, &rules.join(" ; "))
     }
 
     /// The name of a host's namespace.

@@ -2,6 +2,7 @@
 //! often as faults want it. Each listens where it did at first, so that the others find it again.
 
 mod group;
+mod secure;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -81,6 +82,7 @@ pub struct Nodes {
     bin: PathBuf,
     shape: Shape,
     nodes: Vec<Node>,
+    is_secure: bool,
     /// Each is passed with `-o` to the mounts that start from now on.
     pub mount_options: Vec<String>,
 }
@@ -118,8 +120,14 @@ impl Nodes {
             Node { who, daemon, place: place(who) }
         });
         let nodes = nodes.collect();
-        let mut nodes =
-            Nodes { dir: dir.to_owned(), bin: bin.to_owned(), shape, nodes, mount_options: Vec::new() };
+        let mut nodes = Nodes {
+            dir: dir.to_owned(),
+            bin: bin.to_owned(),
+            shape,
+            nodes,
+            is_secure: false,
+            mount_options: Vec::new(),
+        };
         if nodes.is_group() {
             nodes.choose_master_ports()?;
         }
@@ -217,9 +225,18 @@ impl Nodes {
     /// # Errors
     /// When it fails, or prints no JSON.
     pub fn tool(&self, from: Who, args: &[&str]) -> anyhow::Result<serde_json::Value> {
-        let printed =
-            self.run_on(from, "dfs", &[&["--master", &self.master_addr(), "--json"], args].concat())?;
+        let printed = self.dfs(from, &[&["--json"], args].concat())?;
         serde_json::from_str(&printed).with_context(|| format!("dfs {}", args.join(" ")))
+    }
+
+    /// Runs `dfs ARGS` as an admin on the host of `from`, and returns its output.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub fn dfs(&self, from: Who, args: &[&str]) -> anyhow::Result<String> {
+        let (masters, admin) = (self.master_addr(), self.admin_credential().display().to_string());
+        let credential: &[&str] = if self.is_secure { &["--credential", &admin] } else { &[] };
+        self.run_on(from, "dfs", &[&["--master", &masters], credential, args].concat())
     }
 
     /// Runs one of the dfs programs in the network namespace of `who`, and returns its output.
@@ -232,7 +249,8 @@ impl Nodes {
         words.push(self.bin.join(program).display().to_string());
         let output = Command::new(&words[0]).args(&words[1..]).args(args).output()?;
         if !output.status.success() {
-            bail!("{program} {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+            let said = [output.stdout, output.stderr].concat();
+            bail!("{program} {}: {}", args.join(" "), String::from_utf8_lossy(&said).trim());
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -250,12 +268,7 @@ impl Nodes {
             std::fs::create_dir_all(&data)?;
             let at = data.display().to_string();
             if who == Who::Master {
-                let (replicas, size) = (self.shape.replicas.to_string(), self.shape.chunk_size.to_string());
-                self.run_on(
-                    who,
-                    "dfs-master",
-                    &["init", "--data", &at, "--replicas", &replicas, "--chunk-size", &size],
-                )?;
+                self.create_cluster(&at)?;
             } else {
                 self.join(who, &at)?;
             }
@@ -268,12 +281,29 @@ impl Nodes {
         self.serve(who, "dfs-master", args)
     }
 
+    fn create_cluster(&mut self, data: &str) -> anyhow::Result<()> {
+        let (replicas, size) = (self.shape.replicas.to_string(), self.shape.chunk_size.to_string());
+        let options = ["--data", data, "--replicas", &replicas, "--chunk-size", &size];
+        if !self.is_secure {
+            return self.run_on(Who::Master, "dfs-master", &[&["init"], &options[..]].concat()).map(drop);
+        }
+        let own = self.node(Who::Master)?.place.listen.clone();
+        self.run_on(
+            Who::Master,
+            "dfs",
+            &[&["cluster", "create", "--advertise", &own], &options[..]].concat(),
+        )?;
+        std::fs::copy(Path::new(data).join("security/admin.credential"), self.admin_credential())?;
+        Ok(())
+    }
+
     fn start_server(&mut self, who: Who) -> anyhow::Result<()> {
         let disk = self.at(who).join("disk");
         std::fs::create_dir_all(&disk)?;
         let master = self.master_addr();
         let mut args = words(&["--master", &master, "--name", &who.to_string()]);
         args.extend(words(&["--disk", &disk.display().to_string()]));
+        args.extend(self.credential_options(who, "chunkserver")?);
         args.extend(self.shape.server_options.clone());
         self.serve(who, "dfs-chunkserver", args)
     }
@@ -309,6 +339,7 @@ impl Nodes {
         let at = self.at(who);
         std::fs::create_dir_all(&at)?;
         let mut args = words(&["--master", &self.master_addr(), &at.display().to_string(), "--foreground"]);
+        args.extend(self.credential_options(who, "client")?);
         if !self.shape.unix {
             args.extend(words(&["-o", "tcp"]));
         }

@@ -1,6 +1,8 @@
 //! Power cuts: a cluster whose every state lies on filesystems that lose what was not synced, under programs that
 //! write and sync. After each cut it comes back within a bound, and everything that an fsync acknowledged is there.
 //!
+//! The cluster is secure, and has default chunks and the trash.
+//!
 //! What was acknowledged is kept in this process, which lies on no filesystem. The same cluster goes through all
 //! the cuts, and what one left is what the next one finds.
 

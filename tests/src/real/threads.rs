@@ -11,6 +11,25 @@ use std::thread::{Builder, JoinHandle};
 /// The first descriptor that is not one of the standard ones.
 const FIRST: libc::c_uint = 3;
 
+/// The user and group of the workload: nobody.
+pub const USER: u32 = 65534;
+
+/// Makes the calling thread [`USER`], without capabilities. Other threads stay root.
+///
+/// # Errors
+/// When the process is not root.
+pub fn become_user() -> io::Result<()> {
+    let id = libc::c_long::from(USER);
+    // The C library's wrappers would change every thread.
+    for (call, id) in [(libc::SYS_setgroups, 0), (libc::SYS_setresgid, id), (libc::SYS_setresuid, id)] {
+        // SAFETY: the calls take integers, except for the list of `setgroups`, which is not read at length 0.
+        if unsafe { libc::syscall(call, id, id, id) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}
+
 /// Starts a thread with a table of descriptors of its own, empty but for the standard ones.
 ///
 /// # Errors

@@ -1,7 +1,7 @@
 //! Programs on mounts, through the kernel: they write stamped sectors, read, truncate, punch, sync, and make, rename and
 //! remove names, and tell the models what they asked and were answered.
 //!
-//! What the outcomes mean is the models' business. What is measured here is how long each call took.
+//! They run as an ordinary user. What the outcomes mean is the models' business. What is measured here is how long each call took.
 
 mod data;
 mod names;
@@ -35,6 +35,28 @@ const SLOW: Duration = Duration::from_millis(100);
 /// Where the files and the directories of names are, on every mount.
 const FILES: &str = "files";
 const HOMES: &str = "homes";
+
+/// The default chunk size, which the workload's clusters have.
+pub const CHUNK_BYTES: u64 = 64 << 20;
+/// The size of the largest replica that a chunk server keeps in a pack.
+pub const PACKED_BYTES: u64 = 64 << 10;
+
+/// Returns where the used sectors of a file begin; all before is a hole. The files take turns:
+/// - at the start, so that the first chunk outgrows its pack;
+/// - across the first chunk boundary, so that the second chunk outgrows its pack;
+/// - across that boundary, so that the second chunk reaches exactly the limit of a pack.
+const fn base_of(file: FileNum) -> u64 {
+    match file.0 % 3 {
+        0 => 0,
+        1 => CHUNK_BYTES - PACKED_BYTES,
+        _ => CHUNK_BYTES - 2 * PACKED_BYTES,
+    }
+}
+
+/// Returns the byte offset of a sector of the models.
+const fn offset_of(file: FileNum, sector: u64) -> u64 {
+    base_of(file) + bytes_of(sector)
+}
 
 /// A file of the work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -92,9 +114,17 @@ pub struct Record {
 pub struct Shared {
     record: Mutex<Record>,
     quiet: AtomicBool,
+    /// Multiplies the pauses between calls; 0 counts as 1.
+    pace: u32,
 }
 
 impl Shared {
+    /// Returns the state for programs that pause `pace` times as long as usual.
+    #[must_use]
+    pub fn with_pace(pace: u32) -> Shared {
+        Shared { pace, ..Shared::default() }
+    }
+
     /// The record. Nobody waits for a mount while holding it.
     pub fn record(&self) -> MutexGuard<'_, Record> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
@@ -103,6 +133,15 @@ impl Shared {
     /// Programs are to end after the call that they are in.
     fn is_quiet(&self) -> bool {
         self.quiet.load(Ordering::Relaxed)
+    }
+
+    /// Describes the calls that have not returned.
+    #[must_use]
+    pub fn calls_in_flight(&self) -> String {
+        let (calls, now) = (self.record().now_at.clone(), clock::now());
+        let calls =
+            calls.iter().map(|(actor, (since, what))| format!("{actor:?} {what} for {:?}", now - *since));
+        calls.collect::<Vec<_>>().join("; ")
     }
 
     /// Makes a call and measures it.
@@ -153,7 +192,7 @@ impl Program {
             1..4 => self.rng.below(10_000),
             _ => self.rng.below(1_000),
         };
-        std::thread::sleep(Duration::from_micros(us));
+        std::thread::sleep(Duration::from_micros(us) * self.shared.pace.max(1));
     }
 }
 
@@ -173,15 +212,26 @@ pub fn prepare(mount: &Path, files: &[WorkFile], names: &[Actor]) -> anyhow::Res
         std::fs::create_dir(mount.join(dir))?;
     }
     for file in files {
-        File::create_new(path_of(mount, file.num))?.sync_all()?;
+        let created = File::create_new(path_of(mount, file.num))?;
+        give_to_user(&path_of(mount, file.num))?;
+        created.sync_all()?;
     }
     for actor in names {
         std::fs::create_dir(home_of(mount, *actor))?;
+        give_to_user(&home_of(mount, *actor))?;
     }
     for dir in [FILES, HOMES, ""] {
         File::open(mount.join(dir))?.sync_all()?;
     }
     Ok(())
+}
+
+/// Makes the workload's user the owner.
+///
+/// # Errors
+/// That of chown(2).
+pub fn give_to_user(path: &Path) -> io::Result<()> {
+    std::os::unix::fs::chown(path, Some(threads::USER), Some(threads::USER))
 }
 
 /// Where a file is.
@@ -258,7 +308,10 @@ impl Running {
             rng: Rng::new(seed ^ u64::from(actor.client) << 40 ^ u64::from(actor.stream) << 32),
         };
         let name = format!("{}-{}", actor.client, actor.stream);
-        let thread = threads::spawn(name, move || run(program))?;
+        let thread = threads::spawn(name, move || {
+            threads::become_user().expect("the tests run as root");
+            run(program);
+        })?;
         self.threads.push((actor, thread));
         Ok(())
     }
@@ -272,11 +325,7 @@ impl Running {
         let all =
             |threads: &[(Actor, JoinHandle<()>)]| threads.iter().all(|(_, thread)| thread.is_finished());
         if clock::poll(limit, || Ok(all(&self.threads).then_some(())))?.is_none() {
-            let now = clock::now();
-            let at = self.shared.record().now_at.clone();
-            let at =
-                at.iter().map(|(actor, (since, what))| format!("{actor:?} {what} for {:?}", now - *since));
-            bail!("programs hang: {}", at.collect::<Vec<_>>().join("; "));
+            bail!("programs hang: {}", self.shared.calls_in_flight());
         }
         for (actor, thread) in self.threads {
             thread.join().map_err(|_| anyhow!("{actor:?} panicked"))?;

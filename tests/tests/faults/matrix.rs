@@ -1,4 +1,4 @@
-//! The quickest rows of the fault matrix; `scripts/reliability.sh` runs all. Needs root, network namespaces, FUSE and
+//! A selection of rows of the fault matrix; `scripts/reliability.sh` runs all. Needs root, network namespaces, FUSE and
 //! nftables.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
@@ -11,11 +11,13 @@ use dfs_tests::real::matrix::{Options, rows, run};
 
 /// What other tests beside this one may cost.
 const SLACK: Duration = Duration::from_secs(4);
+/// Leaves processor time for those tests.
+const PACE: u32 = 2;
 
 fn is_green(name: &str) {
     let row = rows().find(|row| row.name == name).unwrap();
     let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
-    let report = run(row, &Options { seed: 1, dir, bin: binaries(), slack: SLACK }).unwrap();
+    let report = run(row, &Options { seed: 1, dir, bin: binaries(), slack: SLACK, pace: PACE }).unwrap();
     assert!(report.violations.is_empty(), "{report}\n{:#?}", report.violations);
     assert!(report.chunks > 0 && report.synced > 0, "{report}");
 }
@@ -31,8 +33,8 @@ fn a_killed_master() {
 }
 
 #[test]
-fn a_paused_primary() {
-    is_green("pause-1");
+fn protected_files_change_with_corrupt_headers_and_a_failover() {
+    is_green("failover-headers");
 }
 
 #[test]
@@ -46,8 +48,8 @@ fn servers_that_reach_all_but_each_other() {
 }
 
 #[test]
-fn disks_that_are_full_all_at_once() {
-    is_green("full-all");
+fn protected_files_change_while_a_disk_is_full() {
+    is_green("protected-full");
 }
 
 #[test]

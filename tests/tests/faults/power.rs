@@ -18,18 +18,13 @@ fn three_cuts(fs: FsKind, spread: Spread, masters: u16) -> Report {
 }
 
 #[test]
-fn what_was_synced_survives_cuts_of_everything_on_ext4() {
+fn synced_data_survives_cuts_of_a_single_machine_on_ext4() {
     three_cuts(FsKind::Ext4, Spread::One, 1);
 }
 
 #[test]
-fn what_was_synced_survives_cuts_of_everything_on_xfs() {
-    three_cuts(FsKind::Xfs, Spread::One, 1);
-}
-
-#[test]
-fn what_was_synced_survives_cuts_of_one_host_or_all() {
-    three_cuts(FsKind::Ext4, Spread::Each, 1);
+fn synced_data_survives_cuts_of_everything_on_xfs() {
+    three_cuts(FsKind::Xfs, Spread::One, 3);
 }
 
 #[test]

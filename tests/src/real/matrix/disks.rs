@@ -12,9 +12,11 @@ use dfs_disk::sim::Rng;
 use super::Bounds;
 use super::rig::{Rig, SERVERS};
 use super::rows::{ELSEWHERE, EXCLUDED, USUAL, holder, seconds, two_holders};
+use crate::model::stamp::SECTOR;
 use crate::real::clock;
 use crate::real::nodes::Who;
 use crate::real::volume::run as command;
+use crate::real::work::FILE_SECTORS;
 use crate::rot;
 
 /// Bits flipped, and the time between two.
@@ -24,6 +26,8 @@ const FLIP_EVERY: Duration = Duration::from_millis(8);
 const FLIPS_PER_LISTING: u64 = 100;
 /// A scrub of everything, or replicas that leave, take at most this.
 const DONE: Duration = Duration::from_secs(60);
+/// Bytes of data whose checksums fill one table sector.
+const TABLE_SECTOR_SPAN: u64 = 126 * rot::BLOCK;
 /// Rounds of a storm.
 const ROUNDS: u64 = 8;
 
@@ -39,18 +43,23 @@ pub(super) fn rot_away(rig: &mut Rig) -> anyhow::Result<Bounds> {
         sleep(FLIP_EVERY);
     }
     ensure!(flipped > FLIPS / 2, "only {flipped} bits could be flipped");
+    let status = scrub(rig)?;
+    let noticed = rot::sum(&status, "found") + rot::sum(&status, "rewritten");
+    ensure!(noticed > 0, "{flipped} bits were flipped, and nobody noticed");
+    Ok(USUAL)
+}
+
+/// Scrubs all disks, waits until no block is damaged, and returns the scrub status.
+pub(super) fn scrub(rig: &Rig) -> anyhow::Result<serde_json::Value> {
     let before = rot::passes(&rig.tool(&["scrub", "status"])?);
     rig.tool(&["scrub", "now"])?;
-    let sound = clock::poll(DONE, || {
+    let sound = clock::poll_slowly(DONE, || {
         let status = rig.tool(&["scrub", "status"])?;
         let scrubbed = rot::passes(&status).iter().zip(&before).all(|(now, before)| now > before);
         let whole = scrubbed && rig.tool(&["status"])?["blocks_damaged"] == 0;
         Ok(whole.then_some(status))
     })?;
-    let status = sound.context("what rotted is not mended")?;
-    let noticed = rot::sum(&status, "found") + rot::sum(&status, "rewritten");
-    ensure!(noticed > 0, "{flipped} bits were flipped, and nobody noticed");
-    Ok(USUAL)
+    sound.with_context(|| format!("not within {DONE:?}: a scrub, and the repair of all corrupt blocks"))
 }
 
 /// Whether there was something to flip: files come and go.
@@ -70,11 +79,13 @@ fn flip_any(chunks: &Path, packed: &[rot::packs::Packed], rng: &mut Rng) -> anyh
         return Ok(rot::flip(file, place, u8::try_from(rng.below(8))?).is_ok());
     }
     let Some(file) = files.get(at) else { return Ok(false) };
-    let len = fs::metadata(file).map_or(0, |meta| meta.len());
+    let len = fs::metadata(file).map_or(0, |meta| meta.len()).saturating_sub(rot::DATA_AT);
+    // The workload's data is at the end of a chunk file, after a hole.
+    let byte = len.saturating_sub(1 + rng.below(len.clamp(1, FILE_SECTORS * SECTOR as u64)));
     let place = match rng.below(8) {
         0 => rot::SLOTS_AT[usize::from(rng.coin())] + rng.below(512),
-        1 => rot::TABLE_AT + rng.below(512),
-        _ => rot::DATA_AT + rng.below(len.saturating_sub(rot::DATA_AT).max(1)),
+        1 => rot::TABLE_AT + byte / TABLE_SECTOR_SPAN * 512 + rng.below(512),
+        _ => rot::DATA_AT + byte,
     };
     Ok(rot::flip(file, place, u8::try_from(rng.below(8))?).is_ok())
 }
@@ -84,11 +95,14 @@ pub(super) fn swap(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let (one, other) = two_holders(rig)?;
     rig.nodes.kill(one)?;
     rig.nodes.kill(other)?;
-    let (a, b) = (rig.nodes.at(one).join("disk"), rig.nodes.at(other).join("disk"));
-    let aside = a.with_file_name("aside");
-    fs::rename(&a, &aside)?;
-    fs::rename(&b, &a)?;
-    fs::rename(&aside, &b)?;
+    // Only the credential that registered a disk may serve it.
+    let disks = [one, other].map(|who| rig.nodes.at(who).join("disk"));
+    for [a, b] in [disks, [one, other].map(|who| rig.nodes.credential_of(who))] {
+        let aside = a.with_file_name("aside");
+        fs::rename(&a, &aside)?;
+        fs::rename(&b, &a)?;
+        fs::rename(&aside, &b)?;
+    }
     let took = rig.start_all()?;
     Ok(Bounds { still: took + EXCLUDED, others: took + EXCLUDED })
 }
@@ -133,7 +147,7 @@ pub(super) fn storm(rig: &mut Rig) -> anyhow::Result<Bounds> {
         rig.set_goal(replicas)?;
         sleep(Duration::from_millis(rig.rng.below(2_000)));
     }
-    let gone = clock::poll(DONE, || Ok((rig.most_members()? <= usize::from(replicas)).then_some(())))?;
+    let gone = clock::poll_slowly(DONE, || Ok((rig.most_members()? <= usize::from(replicas)).then_some(())))?;
     gone.context("replicas above the goal do not leave")?;
     Ok(Bounds { still: ELSEWHERE, others: EXCLUDED })
 }

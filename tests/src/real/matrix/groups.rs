@@ -1,4 +1,4 @@
-//! The rows with three masters. Each fault outlasts its bound, so a cluster that waits for the fault to end fails the row.
+//! The faults of masters in a group. Each fault outlasts its bound, so a cluster that waits for the fault to end fails the row.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -33,109 +33,109 @@ const REPEAT_PAUSE: Duration = seconds(2);
 pub(super) const ROWS: &[Row] = &[
     Row {
         name: "leader-kill",
-        fault: "3 masters: kill -9 of the leader, back after 9 s",
+        fault: "kill -9 of the leader, restart after 9 s",
         needs: Needs::Group,
         strike: kill_leader,
     },
     Row {
         name: "leader-restart",
-        fault: "3 masters: kill -9 of the leader, started again at once, 4 times",
+        fault: "kill -9 of the leader, immediate restart, 4 times",
         needs: Needs::Group,
         strike: |rig| restart_leader(rig, Signal::KILL, FAILOVER),
     },
     Row {
         name: "leader-terminate",
-        fault: "3 masters: SIGTERM to the leader, started again at once, 4 times",
+        fault: "SIGTERM to the leader, immediate restart, 4 times",
         needs: Needs::Group,
         strike: |rig| restart_leader(rig, Signal::TERM, HAND_OVER),
     },
     Row {
         name: "leader-hand-over",
-        fault: "3 masters: planned hand-over, 4 times",
+        fault: "planned hand-over, 4 times",
         needs: Needs::Group,
         strike: hand_over,
     },
     Row {
         name: "leader-pause",
-        fault: "3 masters: SIGSTOP of the leader for 9 s",
+        fault: "SIGSTOP of the leader for 9 s",
         needs: Needs::Group,
         strike: pause_leader,
     },
     Row {
         name: "leader-isolated",
-        fault: "3 masters: the leader is cut off from all hosts, 9 s",
+        fault: "the leader is cut off from all hosts, 9 s",
         needs: Needs::Group,
         strike: |rig| cut_leader(rig, &rig.nodes.all(), Lost::Both),
     },
     Row {
         name: "leader-cut",
-        fault: "3 masters: the leader is cut off from its followers only, 9 s",
+        fault: "the leader is cut off from its followers only, 9 s",
         needs: Needs::Group,
         strike: |rig| cut_leader(rig, &rig.nodes.masters(), Lost::Both),
     },
     Row {
         name: "leader-mute",
-        fault: "3 masters: packets from the leader to its followers are lost, 9 s",
+        fault: "packets from the leader to its followers are lost, 9 s",
         needs: Needs::Group,
         strike: |rig| cut_leader(rig, &rig.nodes.masters(), Lost::Outbound),
     },
     Row {
         name: "leader-deaf",
-        fault: "3 masters: packets from the followers to the leader are lost, 9 s",
+        fault: "packets from the followers to the leader are lost, 9 s",
         needs: Needs::Group,
         strike: |rig| cut_leader(rig, &rig.nodes.masters(), Lost::Inbound),
     },
     Row {
         name: "leader-disk-hung",
-        fault: "3 masters: the leader's disk hangs, 9 s",
+        fault: "the leader's disk hangs, 9 s",
         needs: Needs::GroupWithFaultyDisk,
         strike: |rig| lose_leader_disk(rig, Fault::Hang, LATE_FAILOVER),
     },
     Row {
         name: "leader-disk-eio",
-        fault: "3 masters: writes to the leader's disk fail, 9 s",
+        fault: "writes to the leader's disk fail, 9 s",
         needs: Needs::GroupWithFaultyDisk,
         strike: |rig| lose_leader_disk(rig, Fault::Write, FAILOVER),
     },
     Row {
         name: "leader-disk-full",
-        fault: "3 masters: the leader's disk is full, 9 s",
+        fault: "the leader's disk is full, 9 s",
         needs: Needs::GroupWithFaultyDisk,
         strike: fill_leader_disk,
     },
     Row {
         name: "leader-and-primary",
-        fault: "3 masters: kill -9 of the leader and a primary, back after 14 s",
+        fault: "kill -9 of the leader and a primary, restart after 14 s",
         needs: Needs::Group,
         strike: kill_leader_and_primary,
     },
     Row {
         name: "follower-kill",
-        fault: "3 masters: kill -9 of a follower, back after 9 s",
+        fault: "kill -9 of a follower, restart after 9 s",
         needs: Needs::Group,
         strike: |rig| fail_follower(rig, kill),
     },
     Row {
         name: "follower-pause",
-        fault: "3 masters: SIGSTOP of a follower for 9 s",
+        fault: "SIGSTOP of a follower for 9 s",
         needs: Needs::Group,
         strike: |rig| fail_follower(rig, |rig, who| rig.pause(who, LASTS)),
     },
     Row {
         name: "follower-cut",
-        fault: "3 masters: a follower is cut off from the leader only, 9 s",
+        fault: "a follower is cut off from the leader only, 9 s",
         needs: Needs::Group,
         strike: |rig| fail_follower(rig, cut_from_leader),
     },
     Row {
         name: "follower-disk-hung",
-        fault: "3 masters: a follower's disk hangs, 9 s",
+        fault: "a follower's disk hangs, 9 s",
         needs: Needs::GroupWithFaultyDisk,
         strike: hang_follower_disk,
     },
     Row {
         name: "group-restart",
-        fault: "3 masters: kill -9 of all masters, started again at once",
+        fault: "kill -9 of all masters, immediate restart",
         needs: Needs::Group,
         strike: restart_group,
     },

@@ -8,15 +8,16 @@ use dfs_chunkserver::store::{Expect, ReadMode, Store, StoreConfig, StoreError};
 use dfs_disk::real::RealDisk;
 use dfs_master::wal::Identity;
 use dfs_proto::ids::{ChunkId, OsBootId};
-use dfs_proto::units::ChunkSize;
+use dfs_proto::units::{BLOCK_SIZE, ChunkSize, IO_MAX};
 use rustix::process::Signal;
 
-use super::rig::{CHUNK, LOOKER, Rig, SERVERS};
+use super::rig::{LOOKER, Rig, SERVERS};
 use crate::real::clock;
 use crate::real::nodes::Who;
 
 /// A session's lease, a lease, and the filling of everything, one after the other.
 const REST_LIMIT: Duration = Duration::from_secs(100);
+const FSCK_PAUSE: Duration = Duration::from_secs(1);
 const OPEN_FILES: usize = 100;
 
 /// A chunk and who has it.
@@ -32,7 +33,7 @@ impl Rig {
         let began = clock::now();
         self.nodes.wait_for_masters(LOOKER)?;
         let mut last = String::new();
-        let rest = clock::poll(REST_LIMIT, || {
+        let rest = clock::poll_slowly(REST_LIMIT, || {
             let whole = self.look_at_status();
             last = whole.as_ref().err().map(ToString::to_string).unwrap_or_default();
             Ok(whole.ok())
@@ -78,6 +79,20 @@ impl Rig {
         Ok(all)
     }
 
+    /// Waits until `dfs fsck` is clean, if the row asks for it.
+    pub(super) fn fsck(&self) -> anyhow::Result<()> {
+        let deadline = clock::now() + REST_LIMIT;
+        while self.checks_with_fsck
+            && let Err(findings) = self.nodes.dfs(LOOKER, &["fsck"])
+        {
+            if clock::now() > deadline {
+                return Err(findings.context(format!("fsck is not clean within {REST_LIMIT:?}")));
+            }
+            std::thread::sleep(FSCK_PAUSE);
+        }
+        Ok(())
+    }
+
     /// Ends the servers and compares what lies on their disks.
     pub(super) fn compare_replicas(&mut self) -> anyhow::Result<()> {
         let held = self.held()?;
@@ -92,7 +107,7 @@ impl Rig {
         for server in 0..SERVERS {
             let disk = RealDisk::new(&self.disk_under(server))?;
             let config = StoreConfig {
-                chunk_size: ChunkSize::try_from(CHUNK)?,
+                chunk_size: ChunkSize::DEFAULT,
                 open_files: OPEN_FILES,
                 pack_limit: 0,
                 ..StoreConfig::default()
@@ -102,7 +117,7 @@ impl Rig {
             stores.insert(Who::Server(server).to_string(), store);
         }
         for held in &held {
-            let mut first: Option<Vec<u8>> = None;
+            let mut first: Option<Blocks> = None;
             for member in &held.members {
                 let store = stores.get(member).ok_or_else(|| anyhow!("no server {member}"))?;
                 let bytes = stored(store, held.chunk).with_context(|| format!("{held:?} at {member}"))?;
@@ -116,15 +131,23 @@ impl Rig {
     }
 }
 
-/// The bytes of a replica without trailing zeros; each was checked against its checksum.
-fn stored(store: &Store<RealDisk>, chunk: ChunkId) -> anyhow::Result<Vec<u8>> {
-    let mut bytes = match store.read(chunk, 0, CHUNK, ReadMode::MayBlock) {
-        Ok(blocks) => blocks.data.to_vec(),
+/// The blocks of a replica that are not all zeros, by offset.
+type Blocks = BTreeMap<u32, Vec<u8>>;
+
+/// Reads a replica, which verifies its checksums.
+fn stored(store: &Store<RealDisk>, chunk: ChunkId) -> anyhow::Result<Blocks> {
+    let extent = match store.extent(chunk) {
         // Nothing was ever written to it.
-        Err(StoreError::NoChunk(_)) => Vec::new(),
-        Err(error) => return Err(error.into()),
+        Err(StoreError::NoChunk(_)) => 0,
+        extent => extent?,
     };
-    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    bytes.truncate(used);
-    Ok(bytes)
+    let (mut blocks, zeros) = (Blocks::new(), [0; BLOCK_SIZE as usize]);
+    for start in (0..extent).step_by(IO_MAX as usize) {
+        let data = store.read(chunk, start, IO_MAX, ReadMode::MayBlock)?.data;
+        let all = (start..).step_by(zeros.len()).zip(data.chunks(zeros.len()));
+        blocks.extend(
+            all.filter(|(_, block)| !zeros.starts_with(block)).map(|(at, block)| (at, block.to_vec())),
+        );
+    }
+    Ok(blocks)
 }

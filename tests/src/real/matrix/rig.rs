@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use dfs_disk::sim::Rng;
+use dfs_proto::units::ChunkSize;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -26,7 +27,6 @@ pub(super) const SERVERS: u16 = 4;
 /// Mounts with programs; one more looks at the end.
 const MOUNTS: u16 = 2;
 pub(super) const LOOKER: Who = Who::Mount(MOUNTS);
-pub(super) const CHUNK: u32 = 65536;
 /// Files that only one mount uses, files that all use, and files that are only read.
 const PRIVATE: u32 = 2;
 const SHARED: u32 = 3;
@@ -37,7 +37,7 @@ const STREAMS: u8 = 2;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Sparse.
-const STATE_BYTES: u64 = 4 << 30;
+const STATE_BYTES: u64 = 16 << 30;
 
 /// A row's cluster. Processes go first, then what they stand on.
 #[derive(Debug)]
@@ -51,6 +51,8 @@ pub(super) struct Rig {
     pub(super) network: Network,
     pub(super) shared: Arc<Shared>,
     pub(super) report: Report,
+    /// The fault leaves no unknown replica, so `dfs fsck` must become clean.
+    pub(super) checks_with_fsck: bool,
     options: Options,
     needs: Needs,
     pub(super) rng: Rng,
@@ -82,7 +84,7 @@ fn shape(needs: Needs) -> Shape {
         servers: SERVERS,
         replicas: 3,
         mounts: MOUNTS + 1,
-        chunk_size: CHUNK,
+        chunk_size: ChunkSize::DEFAULT.bytes(),
         unix: false,
         master_options,
         server_options: Vec::new(),
@@ -110,15 +112,17 @@ impl Rig {
             listen: format!("{}:9700", network.address(port(who))),
             at: root.join(who.to_string()),
         };
-        let nodes = Nodes::with_masters(needs.masters(), &root, &options.bin, shape(needs), place)?;
+        let mut nodes = Nodes::with_masters(needs.masters(), &root, &options.bin, shape(needs), place)?;
+        nodes.make_secure()?;
         let mut rig = Rig {
             nodes,
             held: None,
             faulty: Vec::new(),
             master_disk: None,
             network,
-            shared: Arc::default(),
-            report: Report::default(),
+            shared: Arc::new(Shared::with_pace(options.pace)),
+            report: Report { slack: options.slack, ..Report::default() },
+            checks_with_fsck: false,
             options: options.clone(),
             needs,
             rng: Rng::new(options.seed),
@@ -144,7 +148,11 @@ impl Rig {
 
     fn make_faulty(&mut self) -> anyhow::Result<()> {
         let count = match self.needs {
-            Needs::Nothing | Needs::Mounts | Needs::Group | Needs::GroupWithFaultyDisk => 0,
+            Needs::Nothing
+            | Needs::SingleMaster
+            | Needs::Mounts
+            | Needs::Group
+            | Needs::GroupWithFaultyDisk => 0,
             Needs::FaultyDisk => 1,
             Needs::FaultyDisks => SERVERS,
         };
@@ -203,7 +211,7 @@ impl Rig {
     /// Holds every call since the strike against the bounds. A mount that was struck itself does not count.
     pub(super) fn measure(&mut self, struck: Duration, bounds: Bounds) {
         let spared = (self.needs == Needs::Mounts).then_some(0);
-        if self.nodes.is_group() {
+        if matches!(self.needs, Needs::Group | Needs::GroupWithFaultyDisk) {
             self.report.violations.append(&mut self.shared.record().errors);
         }
         let slow = std::mem::take(&mut self.shared.record().slow);
@@ -303,6 +311,16 @@ impl Rig {
             }
         }
         Ok(clock::now().saturating_sub(began))
+    }
+
+    /// Waits until all servers are up and no chunk is in recovery.
+    pub(super) fn wait_for_servers(&self) -> anyhow::Result<()> {
+        let ready = clock::poll_slowly(LIMIT, || {
+            let status = self.tool(&["status"])?;
+            Ok((status["servers_up"] == SERVERS && status["chunks_recovering"] == 0).then_some(()))
+        })?;
+        ready
+            .with_context(|| format!("not within {LIMIT:?}: all servers are up, and no chunk is in recovery"))
     }
 
     /// Stands still for so long.

@@ -32,53 +32,53 @@ const LASTS: Duration = seconds(12);
 
 pub(super) const USUAL: Bounds = Bounds { still: ELSEWHERE, others: EXCLUDED };
 
-/// The rows with a single master.
+/// The faults of chunk servers, disks, clients and a single master.
 pub(super) const ROWS: &[Row] = &[
     Row {
         name: "kill-secondary",
-        fault: "kill -9, back after 12 s",
+        fault: "kill -9 of a secondary, restart after 12 s",
         needs: Needs::Nothing,
         strike: |rig| kill(rig, 1),
     },
     Row {
         name: "kill-primary",
-        fault: "kill -9, back after 12 s",
+        fault: "kill -9 of a primary, restart after 12 s",
         needs: Needs::Nothing,
         strike: |rig| kill(rig, 0),
     },
     Row {
         name: "restart-secondary",
-        fault: "kill -9, started again at once",
+        fault: "kill -9 of a secondary, immediate restart",
         needs: Needs::Nothing,
         strike: |rig| restart(rig, 1),
     },
     Row {
         name: "restart-primary",
-        fault: "kill -9, started again at once",
+        fault: "kill -9 of a primary, immediate restart",
         needs: Needs::Nothing,
         strike: |rig| restart(rig, 0),
     },
     Row {
         name: "kill-servers",
-        fault: "kill -9 of all servers, started again at once",
+        fault: "kill -9 of all chunk servers, immediate restart",
         needs: Needs::Nothing,
         strike: kill_servers,
     },
     Row {
         name: "kill-master",
-        fault: "kill -9, started again at once",
-        needs: Needs::Nothing,
+        fault: "kill -9 of a single master, immediate restart",
+        needs: Needs::SingleMaster,
         strike: kill_master,
     },
     Row {
         name: "kill-client",
-        fault: "kill -9 of a mount, mounted again at once",
+        fault: "kill -9 of a client, immediate remount",
         needs: Needs::Mounts,
         strike: kill_client,
     },
     Row {
         name: "pause-client",
-        fault: "SIGSTOP of a mount for 35 s",
+        fault: "SIGSTOP of a client for 35 s",
         needs: Needs::Mounts,
         strike: pause_client,
     },
@@ -90,49 +90,49 @@ pub(super) const ROWS: &[Row] = &[
     },
     Row {
         name: "pause-primary",
-        fault: "SIGSTOP for 20 s",
+        fault: "SIGSTOP of a primary for 20 s",
         needs: Needs::Nothing,
         strike: |rig| pause(rig, 0, 20),
     },
     Row {
         name: "pause-secondary",
-        fault: "SIGSTOP for 20 s",
+        fault: "SIGSTOP of a secondary for 20 s",
         needs: Needs::Nothing,
         strike: |rig| pause(rig, 1, 20),
     },
     Row {
         name: "cut-from-master",
-        fault: "a primary and the master don't reach each other, 15 s",
+        fault: "partition between a primary and all masters, 15 s",
         needs: Needs::Nothing,
         strike: cut_from_master,
     },
     Row {
         name: "cut-servers",
-        fault: "a primary and a secondary don't reach each other, 15 s",
+        fault: "partition between a primary and a secondary, 15 s",
         needs: Needs::Nothing,
         strike: |rig| cut_servers(rig, true, true),
     },
     Row {
         name: "one-way-down",
-        fault: "what a primary sends a secondary is lost, 15 s",
+        fault: "packets from a primary to a secondary are lost, 15 s",
         needs: Needs::Nothing,
         strike: |rig| cut_servers(rig, true, false),
     },
     Row {
         name: "one-way-up",
-        fault: "what a secondary sends its primary is lost, 15 s",
+        fault: "packets from a secondary to its primary are lost, 15 s",
         needs: Needs::Nothing,
         strike: |rig| cut_servers(rig, false, true),
     },
     Row {
         name: "isolated",
-        fault: "a primary reaches nobody, 15 s",
+        fault: "a primary is cut off from all hosts, 15 s",
         needs: Needs::Nothing,
         strike: isolated,
     },
     Row {
         name: "slow-link",
-        fault: "a server sends 1 Mbit/s, 12 s",
+        fault: "a server's link is limited to 1 Mbit/s, 12 s",
         needs: Needs::Nothing,
         strike: slow_link,
     },
@@ -168,31 +168,31 @@ pub(super) const ROWS: &[Row] = &[
     },
     Row {
         name: "full-pause",
-        fault: "all disks are full, 10 s, and a primary is stopped for 8 s of them",
+        fault: "all disks are full for 10 s, with SIGSTOP of a primary for 8 s",
         needs: Needs::FaultyDisks,
         strike: full_and_paused,
     },
     Row {
         name: "bit-rot",
-        fault: "1,000 bits of a disk's data, tables and headers flip, 10 s, then a scrub",
+        fault: "1,000 bit flips in one disk's data, checksum tables and headers over 10 s, then a scrub",
         needs: Needs::Nothing,
         strike: disks::rot_away,
     },
     Row {
         name: "swap-disks",
-        fault: "two servers end and start at once with each other's disks",
+        fault: "two servers restart with each other's disks and credentials",
         needs: Needs::Nothing,
         strike: disks::swap,
     },
     Row {
         name: "old-disk",
-        fault: "a server ends and starts with its disk of 5 s before",
+        fault: "a server restarts with a 5 s old image of its disk",
         needs: Needs::Nothing,
         strike: disks::restore_older,
     },
     Row {
         name: "empty-disk",
-        fault: "a server ends and starts with an empty disk",
+        fault: "a server restarts with an empty disk",
         needs: Needs::Nothing,
         strike: disks::empty,
     },
@@ -273,8 +273,9 @@ fn last(rig: &Rig, hosts: &[Who]) -> anyhow::Result<()> {
 
 fn cut_from_master(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let who = holder(rig, 0)?;
-    rig.network.cut_both(port(who), port(Who::Master))?;
-    last(rig, &[who, Who::Master])?;
+    let masters = rig.nodes.masters();
+    masters.iter().try_for_each(|master| rig.network.cut_both(port(who), port(*master)))?;
+    last(rig, &[&masters[..], &[who]].concat())?;
     Ok(USUAL)
 }
 

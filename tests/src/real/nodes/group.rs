@@ -98,6 +98,9 @@ impl Nodes {
     pub(super) fn join(&mut self, who: Who, data: &str) -> anyhow::Result<()> {
         let (first, own) =
             (self.node(Who::Master)?.place.listen.clone(), self.node(who)?.place.listen.clone());
+        if self.is_secure {
+            return self.redeem_token(who, "master", &["--data", data, "--advertise", &own]);
+        }
         let args =
             ["join", "--data", data, "--master", &first, "--advertise", &own, "--name", &who.to_string()];
         self.run_on(who, "dfs-master", &args).map(drop)

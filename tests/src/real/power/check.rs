@@ -16,7 +16,7 @@ use crate::real::look::{Look, in_time, look};
 use crate::real::nodes::Who;
 use crate::real::work::path_of;
 
-/// Sectors of a file that is written once: two chunks.
+/// Sectors of a file that is written once: twice the limit of a pack.
 const ARCHIVED: u64 = 256;
 /// Of those so many are read after each cut, and all after the last one.
 const SAMPLE: u64 = 12;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use dfs_disk::sim::Rng;
+use dfs_proto::units::ChunkSize;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -32,8 +33,8 @@ const SHARED: u32 = 3;
 const STREAMS: u8 = 2;
 /// One in so many cuts of everything takes the mounts too; their sessions keep others waiting for a lease.
 const MOUNTS_TOO: u64 = 8;
-/// A log segment of 64 MiB, the next one and a snapshot need three times as much; sparse.
-const IMAGE_BYTES: u64 = 2 << 30;
+/// Sparse. One image may hold the logs of all masters and the chunks of all servers.
+const IMAGE_BYTES: u64 = 8 << 30;
 
 /// So long a kernel believes a directory that was just changed (a second), and what a busy machine adds.
 const BELIEF: Duration = Duration::from_millis(1500);
@@ -67,7 +68,7 @@ fn host_of(spread: Spread, who: Who) -> String {
     }
 }
 
-fn shape_of(spread: Spread) -> Shape {
+fn shape_of(spread: Spread, masters: u16) -> Shape {
     let (servers, replicas) = match spread {
         Spread::One => (3, 2),
         Spread::Each => (4, 3),
@@ -76,8 +77,9 @@ fn shape_of(spread: Spread) -> Shape {
         servers,
         replicas,
         mounts: MOUNTS + 1,
-        chunk_size: 65536,
-        unix: spread == Spread::One,
+        chunk_size: ChunkSize::DEFAULT.bytes(),
+        // A cluster on one machine; all others use TCP with TLS.
+        unix: spread == Spread::One && masters == 1,
         master_options: Vec::new(),
         server_options: Vec::new(),
     }
@@ -87,7 +89,7 @@ impl Rig {
     pub(super) fn new(options: &Options) -> anyhow::Result<Rig> {
         let dir = TempDir::with_prefix_in("dfs-cut.", &options.dir).context("no directory for the images")?;
         let (spread, root) = (options.spread, dir.path().to_owned());
-        let shape = shape_of(spread);
+        let shape = shape_of(spread, options.masters);
         std::fs::create_dir(root.join("boot"))?;
         let under = SharedDir::new(&root.join("vol"))?;
         let place = |who| {
@@ -101,7 +103,8 @@ impl Rig {
             };
             Place { host: Host { netns: None, boot_id }, listen: "127.0.0.1:0".to_owned(), at }
         };
-        let nodes = Nodes::with_masters(options.masters, &root, &options.bin, shape, place)?;
+        let mut nodes = Nodes::with_masters(options.masters, &root, &options.bin, shape, place)?;
+        nodes.make_secure()?;
         let mut rig = Rig {
             nodes,
             volumes: BTreeMap::new(),

@@ -7,14 +7,15 @@ use std::path::Path;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::{Kind, Program, Shared, WorkFile, bytes_of, close, path_of};
+use super::{Kind, PACKED_BYTES, Program, Shared, WorkFile, bytes_of, close, offset_of, path_of};
 use crate::model::history::{FlushKind, Outcome};
 use crate::model::stamp::{Found, SECTOR, Stamp, fill, look};
 use crate::model::{Actor, FileNum};
 
-const CHUNK_SECTORS: u64 = 128;
-/// A file reaches over three chunks of 64 KiB.
-pub const FILE_SECTORS: u64 = 3 * CHUNK_SECTORS;
+/// The boundaries of chunks and the limit of packs lie at multiples of this.
+const THIRD_SECTORS: u64 = PACKED_BYTES / SECTOR as u64;
+/// The sectors of a file that are used.
+pub const FILE_SECTORS: u64 = 3 * THIRD_SECTORS;
 const BLOCK_SECTORS: u64 = 8;
 
 /// An open file of a program.
@@ -116,24 +117,29 @@ fn write(program: &mut Program, open: &Open) -> Next {
     };
     let bytes = fill(stamp, file.num, first, len);
     let what = format!("writes {stamp:?} to {:?} at {first}+{len}", file.num);
-    let write = || open.handle.write_all_at(&bytes, bytes_of(first));
+    let write = || open.handle.write_all_at(&bytes, offset_of(file.num, first));
     let outcome = outcome_of(&program.shared.call(actor, Kind::Write, what, write));
     program.shared.record().history.write_returned(written, outcome, file.through);
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
+}
+
+/// Returns where a truncation or a punch begins. At sector 0 it includes the leading hole, and so whole chunks.
+fn start_of(file: FileNum, sector: u64) -> u64 {
+    if sector == 0 { 0 } else { offset_of(file, sector) }
 }
 
 fn truncate(program: &mut Program, open: &Open) -> Next {
     let rng = &mut program.rng;
     let sectors = match rng.below(4) {
         0 => 0,
-        1 => rng.below(3) * CHUNK_SECTORS,
+        1 => rng.below(3) * THIRD_SECTORS,
         2 => rng.below(FILE_SECTORS / BLOCK_SECTORS) * BLOCK_SECTORS,
         _ => rng.below(FILE_SECTORS),
     };
     let (actor, file) = (program.actor, open.file.num);
     let cut = program.shared.record().history.write(actor, file, Stamp::ZERO, sectors, FILE_SECTORS);
     let what = format!("truncates {file:?} to {sectors}");
-    let set = program.shared.call(actor, Kind::Write, what, || open.handle.set_len(bytes_of(sectors)));
+    let set = program.shared.call(actor, Kind::Write, what, || open.handle.set_len(start_of(file, sectors)));
     let outcome = outcome_of(&set);
     program.shared.record().history.write_returned(cut, outcome, true);
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
@@ -142,8 +148,8 @@ fn truncate(program: &mut Program, open: &Open) -> Next {
 /// Zeros, often of whole chunks; those that need not stay within the file make it longer.
 fn punch(program: &mut Program, open: &Open) -> Next {
     let (first, len) = match program.rng.below(4) {
-        0 => (program.rng.below(3) * CHUNK_SECTORS, FILE_SECTORS),
-        1 => (program.rng.below(3) * CHUNK_SECTORS, CHUNK_SECTORS),
+        0 => (program.rng.below(3) * THIRD_SECTORS, FILE_SECTORS),
+        1 => (program.rng.below(3) * THIRD_SECTORS, THIRD_SECTORS),
         _ => place(program),
     };
     let len = len.min(FILE_SECTORS - first);
@@ -156,7 +162,8 @@ fn punch(program: &mut Program, open: &Open) -> Next {
     let (actor, file) = (program.actor, open.file.num);
     let hole = program.shared.record().history.hole(actor, file, first, first + len, grows);
     let what = format!("punches {file:?} at {first}+{len} grows {grows}");
-    let punch = || Ok(fallocate(&open.handle, mode, bytes_of(first), bytes_of(len))?);
+    let start = start_of(file, first);
+    let punch = || Ok(fallocate(&open.handle, mode, start, offset_of(file, first + len) - start)?);
     let outcome = outcome_of(&program.shared.call(actor, Kind::Write, what, punch));
     // Zeros are not buffered.
     program.shared.record().history.write_returned(hole, outcome, true);
@@ -189,7 +196,7 @@ fn read_at(
     let invoke = shared.record().history.tick();
     let mut bytes = vec![0; usize::try_from(bytes_of(count)).unwrap_or(0)];
     let what = format!("reads {file:?} at {first}+{count}");
-    let read = shared.call(actor, Kind::Read, what, || read_full(handle, &mut bytes, bytes_of(first)));
+    let read = shared.call(actor, Kind::Read, what, || read_full(handle, &mut bytes, offset_of(file, first)));
     bytes.truncate(read?);
     let found = found_in(&bytes, file, first, count);
     // The kernel may have had it cached.
@@ -232,7 +239,7 @@ pub fn read_whole(shared: &Shared, actor: Actor, mount: &Path, file: FileNum) ->
     let handle = shared.call(actor, Kind::Name, format!("opens {file:?}"), open)?;
     let (bytes, found) = read_at(shared, actor, &handle, file, (0, FILE_SECTORS))?;
     shared.call(actor, Kind::Write, format!("writes and syncs {file:?}"), || {
-        handle.write_all_at(&bytes, 0)?;
+        handle.write_all_at(&bytes, offset_of(file, 0))?;
         handle.sync_all()?;
         close(handle)
     })?;

@@ -2,17 +2,16 @@
 //! that serves.
 
 use std::fs::File;
-use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use rustix::fs::{Advice, fadvise};
 
-use super::{Kind, Program, bytes_of, path_of};
+use super::{Kind, Program, offset_of, path_of};
 use crate::model::stamp::{Found, SECTOR, Stamp, fill, look};
 use crate::model::{FileNum, Violation};
 
-/// Three chunks of 64 KiB.
+/// As many as a written file uses.
 const SECTORS: u64 = 384;
 const AT_ONCE: u64 = 16;
 /// No recorded write has it.
@@ -23,8 +22,8 @@ const STAMP: Stamp = Stamp(u64::MAX);
 /// # Errors
 /// The failing call's.
 pub fn write_still(mount: &Path, file: FileNum) -> anyhow::Result<()> {
-    let mut handle = File::create_new(path_of(mount, file))?;
-    handle.write_all(&fill(STAMP, file, 0, SECTORS))?;
+    let handle = File::create_new(path_of(mount, file))?;
+    handle.write_all_at(&fill(STAMP, file, 0, SECTORS), offset_of(file, 0))?;
     Ok(handle.sync_all()?)
 }
 
@@ -45,7 +44,7 @@ fn one(program: &mut Program) {
     let read = program.shared.call(program.actor, Kind::Still, what, || {
         let handle = File::open(path)?;
         fadvise(&handle, 0, None, Advice::DontNeed)?;
-        handle.read_exact_at(&mut bytes, bytes_of(first))
+        handle.read_exact_at(&mut bytes, offset_of(file, first))
     });
     let right = |(sector, bytes): (u64, &[u8])| look(bytes, file, sector) == Found::Stamp(STAMP);
     if read.is_ok() && !(first..).zip(bytes.chunks(SECTOR)).all(right) {
