@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The POSIX suites on a mounted cluster of its own: pjdfstest, and fsx with small chunks so that it crosses
-# chunk borders. Exits 1 when fewer than PJD_MIN cases pass or one fails that scripts/posix-known.txt does not name.
+# The POSIX suites on a mounted cluster of its own: pjdfstest, and fsx as an ordinary user, with three masters, TLS
+# and default chunks. Exits 1 when fewer than PJD_MIN cases pass or one fails that scripts/posix-known.txt does not name.
 # Usage: scripts/posix.sh [FSX_OPERATIONS]    (default 20000)
 . "$(dirname "$0")/lib.sh"
 ops=${1:-20000}
@@ -10,7 +10,7 @@ need_fuse
 need_tool pjdfstest
 need_tool fsx
 [ -x "$bin/dfs-fuse" ] || build_release
-start_cluster --chunk-size 65536
+start_cluster --masters 3 --secure --tcp
 
 say "pjdfstest"
 # Two users without rights of their own; the suite switches between them.
@@ -43,10 +43,12 @@ fi
 [ "$passed" -ge "$PJD_MIN" ] || die "only $passed cases pass, the bar is $PJD_MIN"
 
 say "fsx, $ops operations"
-cat >"$work/fsx.toml" <<C
-flen = 1048576
+# fsx_config NAME FILE_BYTES CALL_BYTES
+fsx_config() {
+  cat >"$work/$1.toml" <<C
+flen = $2
 [opsize]
-max = 131072
+max = $3
 [weights]
 close_open = 1.0
 invalidate = 1.0
@@ -63,17 +65,26 @@ copy_file_range = 3.0
 sendfile = 2.0
 posix_fadvise = 1.0
 C
+}
+# A small file enters and outgrows a pack and crosses a request boundary. A large one crosses a chunk boundary.
+fsx_config small $((1280 << 10)) $((128 << 10))
+fsx_config large $((80 << 20)) $((4 << 20))
+# The user may be unable to reach the checkout.
+install -m 755 "$tools/fsx" "$work/fsx"
+install -d -o nobody "$mnt/fsx"
 # In runs, each with the next seed: fsx never unmaps what it has read, gets slower with every mapping, and aborts at vm.max_map_count.
 # Four at a time, each on a file of its own: one waits for answers most of the time.
-run=20000 seed=${SEED:-7}
-# fsx_run OPERATIONS SEED. At 255 xargs begins no more.
+run=5000 seed=${SEED:-7}
+# fsx_run OPERATIONS SEED CONFIG. At 255 xargs begins no more.
 fsx_run() {
   local out=$work/fsx.$2.out
-  (cd "$mnt" && "$tools/fsx" -N "$1" -S "$2" -f "$work/fsx.toml" "$mnt/fsx.$2.bin" >"$out" 2>&1) ||
+  (cd "$mnt/fsx" && setpriv --reuid nobody --regid nogroup --clear-groups "$work/fsx" -N "$1" -S "$2" -f "$work/$3.toml" "$2.bin" >"$out" 2>&1) ||
     { tail -n 30 "$out"; echo "fsx failed with SEED=$2" >&2; return 255; }
 }
 export -f fsx_run
-export work mnt tools
-for ((left = ops; left > 0; left -= run, seed++)); do echo $((left < run ? left : run)) $seed; done |
-  xargs -P 4 -n 2 bash -c 'fsx_run "$@"' - || die "fsx failed"
+export work mnt
+{
+  echo $((ops / 100 + 1)) $((seed++)) large
+  for ((left = ops; left > 0; left -= run, seed++)); do echo $((left < run ? left : run)) $seed small; done
+} | xargs -P 4 -n 3 bash -c 'fsx_run "$@"' - || die "fsx failed"
 tail -q -n 1 "$work"/fsx.*.out | uniq -c

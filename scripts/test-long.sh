@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that do not fit into CI's hour. Run it before a release, and after changing replication, the store or groups of masters.
-# Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1500).
+# Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1700).
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -8,7 +8,11 @@ cd "$root"
 build_for_tests
 say "simulator"
 # After the seeds of scripts/test.sh.
-"$bin/simulate" --seed 501 --seeds "${SEEDS:-1500}"
+"$bin/simulate" --seed 301 --seeds "${SEEDS:-1700}"
+say "protected files during lasting faults"
+"$bin/simulate" --seed 2001 --seeds 200 --degraded true
+mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print "--row=" $1 }')
+"$bin/matrix" "${rows[@]}"
 say "stress tools"
 scripts/stress.sh
 say "databases on a group of masters"

@@ -46,7 +46,7 @@ hear_of() {
 }
 # As many at a time as there are processors: one is a single thread.
 simulate() {
-  local seeds=${SEEDS:-500} jobs job first next runs=() failed=0
+  local seeds=${SEEDS:-300} jobs job first next runs=() failed=0
   jobs=$(nproc)
   for job in $(seq 0 $((jobs - 1))); do
     first=$((1 + seeds * job / jobs)) next=$((1 + seeds * (job + 1) / jobs))

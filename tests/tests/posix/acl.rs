@@ -54,7 +54,7 @@ fn compare(cluster: &Cluster, name: &str, script: &str) -> String {
 
 #[test]
 fn a_file_is_for_whom_its_list_says() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let said = compare(
         &cluster,
         "file",
@@ -98,7 +98,7 @@ fn a_file_is_for_whom_its_list_says() {
 
 #[test]
 fn what_is_made_in_a_directory_begins_with_its_default_list() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let said = compare(
         &cluster,
         "directory",
@@ -154,7 +154,7 @@ fn may_read(dir: &Path, name: &str, uid: u32) -> bool {
 
 #[test]
 fn what_one_mount_grants_or_denies_counts_on_the_other_at_once() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let (first, second) = (cluster.mount(), second.0.clone());
     sh(&first, "chmod 755 .; mkdir d; chmod 700 d; echo text > d/in; echo text > f; chmod 600 f");

@@ -19,7 +19,7 @@ fn appends_stay_whole_while_another_client_truncates() {
     const RECORD: usize = 3000;
     // The second record after each truncation crosses a request boundary.
     const START: u64 = MIB - 4000;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let rotator = File::create_new(cluster.path("log")).unwrap();
     let mut log = File::options().append(true).open(second.0.join("log")).unwrap();
@@ -43,7 +43,7 @@ fn appends_stay_whole_while_another_client_truncates() {
 
 #[test]
 fn scattered_write_allocates_only_its_own_blocks() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let file = File::create_new(cluster.path("sparse")).unwrap();
     file.write_all_at(b"old", 0).unwrap();
     file.sync_all().unwrap();
@@ -61,7 +61,7 @@ fn scattered_write_allocates_only_its_own_blocks() {
 #[test]
 fn read_within_one_request_never_mixes_two_writes() {
     const LEN: usize = 1 << 19;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let reader = File::options()
         .read(true)
@@ -93,7 +93,7 @@ fn read_within_one_request_never_mixes_two_writes() {
 
 #[test]
 fn zeroing_a_chunk_shared_with_a_copy_changes_only_that_file() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     sh(
         &cluster.local(""),

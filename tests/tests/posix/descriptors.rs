@@ -63,7 +63,7 @@ fn a_program_killed_in_a_synchronous_write_keeps_nobody_from_the_file() {
 /// The kernel sets a file's size back after a write that went wrong, to what it knows of it.
 #[test]
 fn a_direct_write_that_fails_cuts_nothing() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     drop(make(&cluster.path("f"), &[b'a'; 4096]));
     let rw = |path: &Path, flags| {
@@ -113,7 +113,7 @@ fn a_copy_whose_program_was_killed_writes_nothing_any_more() {
 /// As `rsync --inplace` and builds with fixed times do.
 #[test]
 fn a_write_shows_although_its_program_set_the_time_back() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     drop(make(&cluster.path("f"), &[b'a'; 10_000]));
     let one = File::open(cluster.path("f")).unwrap();
@@ -133,7 +133,7 @@ fn a_write_shows_although_its_program_set_the_time_back() {
 #[test]
 fn lines_that_two_mounts_append_are_whole() {
     const LINES: usize = 400;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let append = |path: &Path| OpenOptions::new().append(true).create(true).open(path).unwrap();
     // Who opens it first has it alone then.
@@ -158,7 +158,7 @@ fn lines_that_two_mounts_append_are_whole() {
 
 #[test]
 fn bits_that_another_mount_has_set_go_with_the_next_write() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let path = cluster.path("program");
     drop(make(&path, b"one"));
@@ -182,7 +182,7 @@ fn bits_that_another_mount_has_set_go_with_the_next_write() {
 
 #[test]
 fn a_time_that_is_set_stands_until_the_next_write() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let one = make(&cluster.path("f"), b"one");
     one.sync_all().unwrap();

@@ -1,4 +1,7 @@
 //! POSIX and Linux semantics as one application sees them.
+//!
+//! Tests use the production configuration, unless they restart the master, need special options, or also run under
+//! emulation (`scripts/kernel/tests.txt`), where a group starts too slowly.
 
 mod acl;
 mod boundaries;

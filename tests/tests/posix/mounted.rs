@@ -121,7 +121,7 @@ fn names_links_and_attributes() {
 
 #[test]
 fn git_and_a_second_mount_agree() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let work = cluster.mount();
     sh(
         &work,
@@ -164,7 +164,7 @@ fn both_mounts_keep_a_file_open_and_read_each_others_writes() {
 
 #[test]
 fn a_change_of_attributes_hides_no_write_of_another_mount() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let mounted = cluster.mount_again();
     let open = |path: &Path| fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
     write_file(&cluster.path("f"), &[b'a'; 10_000]);
@@ -182,7 +182,7 @@ fn a_change_of_attributes_hides_no_write_of_another_mount() {
 
 #[test]
 fn names_made_by_another_mount_in_a_new_directory_show() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     for round in 0..20 {
         let (here, there) = (cluster.path(&format!("d{round}")), second.0.join(format!("d{round}")));
@@ -199,7 +199,7 @@ fn names_made_by_another_mount_in_a_new_directory_show() {
 #[expect(clippy::disallowed_methods, reason = "how long it takes is what is tested")]
 fn who_reads_a_directory_slowly_gets_to_its_end() {
     const FILES: usize = 600;
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     sh(&cluster.mount(), &format!("mkdir dir && cd dir && touch $(seq {FILES})"));
     // More than the kernel is given at once, and than the library keeps it fresh for.
     let mut names = fs::read_dir(cluster.path("dir")).unwrap();
@@ -216,7 +216,7 @@ fn who_reads_a_directory_slowly_gets_to_its_end() {
 
 #[test]
 fn attributes_set_before_the_first_close_hold_on_both_mounts() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let time = std::time::UNIX_EPOCH + std::time::Duration::new(1_000_000_000, 123_456_789);
     let times = fs::FileTimes::new().set_accessed(time).set_modified(time);
@@ -305,7 +305,7 @@ fn setuid_and_setgid_go_as_they_go_on_a_local_filesystem() {
 /// The kernel refuses to cut a running program, and it finds out when the open has reached the mount.
 #[test]
 fn an_open_that_is_refused_cuts_nothing() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let program = cluster.path("sleep");
     fs::copy("/usr/bin/sleep", &program).unwrap();
     let size = fs::metadata(&program).unwrap().len();
@@ -325,7 +325,7 @@ fn an_open_that_is_refused_cuts_nothing() {
 /// A program that only writes makes the kernel ask for nothing, so that it does not hear of a capability.
 #[test]
 fn a_capability_that_another_mount_gave_goes_with_the_next_writes() {
-    let cluster = Cluster::up(&[]);
+    let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let mut file = fs::File::create(cluster.path("program")).unwrap();
     file.write_all(b"one").unwrap();

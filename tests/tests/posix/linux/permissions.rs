@@ -33,7 +33,7 @@ fn each_capability_grants_what_it_grants_locally() {
             attempts user 4002 \"$caps\"
         done
         attempts user 0 ''; attempts user 0 +fowner; attempts user 4001 +chown";
-    let output = same_as_local(&Cluster::up(&[]), &format!("{ATTEMPTS}{script}"));
+    let output = same_as_local(&Cluster::production(&[]), &format!("{ATTEMPTS}{script}"));
     assert!(output.contains("+dac_read_search cat f: ok data"), "{output}");
     assert!(output.contains("+chown cat f: failed: Permission denied"), "{output}");
 }
@@ -49,7 +49,7 @@ fn root_of_a_user_namespace_controls_only_mapped_ids() {
             attempts inside $count
             try inside $count chown 3:3 w/f
         done"#;
-    let output = same_as_local(&Cluster::up(&[]), &format!("{ATTEMPTS}{script}"));
+    let output = same_as_local(&Cluster::production(&[]), &format!("{ATTEMPTS}{script}"));
     assert!(
         output.contains("inside 10 chown 3:3 w/f: ok") && output.contains("inside 1 cat f: failed"),
         "{output}"
