@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
 # Plants known mistakes, one at a time, and says which part of the suite finds each: the simulator, or a test. Fails if
 # one goes unnoticed, or if the suite complains without any.
-# Usage: scripts/planted.sh [--few | MISTAKE...]; SEED and SEEDS choose the simulated clusters, JOBS how many run at once.
-# REPORT names a file that gets a line of JSON for each, for scripts/reliability.sh.
+# Usage: scripts/planted.sh [--build | --few | MISTAKE...]; SEED and SEEDS choose the simulated clusters, JOBS how many run at once.
+# REPORT names a file that gets a line of JSON for each, for scripts/reliability.sh. --build only builds.
+# The seed in the last recorded run is tried first.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
-[ -z "${REPORT:-}" ] || need_packages jq
+need_packages jq
 seed=${SEED:-1} seeds=${SEEDS:-2000} jobs=${JOBS:-$(nproc)}
 target=$root/target/planted
 source=dfs-proto/src/planted.rs
+recorded=docs/evidence/reliability/planted.jsonl
 # Those of a few seeds each, from each part of the protocol.
 few=(AckOneShort SkipDataSync ServeWithoutLease NewMasterDoesNotWait SkipZero ReuseIds)
 # What the simulator can't reach, or not within the seeds here, is a test's: package, target, name.
@@ -59,7 +61,7 @@ where() { grep -rl "planted!($1)" dfs-*/src | paste -sd' '; }
 
 case "${1:-}" in
   --few) chosen=("${few[@]}") ;;
-  '') chosen=("${all[@]}") ;;
+  '' | --build) chosen=("${all[@]}") ;;
   *) chosen=("$@") ;;
 esac
 for m in "${chosen[@]}"; do [[ " ${all[*]} " == *" $m "* ]] || die "$m is none of ${all[*]}"; done
@@ -69,56 +71,75 @@ for b in "$bin"/dfs*; do
   [ -f "$b" ] && [ -x "$b" ] && grep -q DFS_PLANTED "$b" && die "$b was built with --cfg dfs_planted: rebuild it"
 done
 
-build() {
-  RUSTFLAGS="--cfg dfs_planted" CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 \
-    CARGO_PROFILE_RELEASE_DEBUG=none cargo "$1" --release --locked --quiet --target-dir "$target" "${@:2}"
-}
-simulate=$target/release/simulate
 out=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs.XXXXXX")
 trap 'rm -rf "$out"' EXIT
+# Tests become other users.
+chmod 755 "$out"
+# build CARGO ARGUMENT...: appends "PACKAGE TARGET<tab>PROGRAM" for each test program to $out/programs.
+build() (
+  set -o pipefail
+  RUSTC_WORKSPACE_WRAPPER=$root/scripts/planted-rustc.sh CARGO_BUILD_BUILD_DIR=$root/target CARGO_INCREMENTAL=0 CARGO_PROFILE_TEST_DEBUG=false \
+    cargo "$@" --profile test --locked --quiet --target-dir "$target" --message-format json-render-diagnostics |
+    jq -r 'select(.profile.test? and .executable) | (.manifest_path | split("/")[-2] | sub("^tests$"; "dfs-tests")) as $package
+      | "\($package) \(if .target.kind == ["lib"] then "--lib" else "--test \(.target.name)" end)\t\(.executable)"' >>"$out/programs"
+)
+simulate=$target/debug/simulate
 say "building with planted mistakes"
-build build -p dfs-tests --bin simulate
-say "without a mistake"
-"$simulate" --seed "$seed" --seeds "$((seeds < 100 ? seeds : 100))"
+targets=$(printf '%s\n' "${tests[@]}" "${layers[@]}" "--test security" | grep -o -- '--test [a-z_]*' | sort -u)
+build build --workspace --bin simulate --bin dfs --bin dfs-master --bin dfs-chunkserver --bin dfs-fuse $targets
+# The chunk server's unit tests. The other packages give the dependencies the features of the whole workspace, so that none is rebuilt.
+build test --no-run --lib -p dfs-chunkserver -p dfs-tests -p dfs-cli -p dfs-fuse -p dfs-gateway
+[ "${1:-}" != --build ] || exit 0
 
-# by_simulation MISTAKE: one line with what found it, after how many seeds.
-by_simulation() {
-  local log=$out/$1.log found code=0 shape=()
-  [[ " ${of_groups[*]} " != *" $1 "* ]] || shape=(--masters 3)
-  [[ " ${of_secure[*]} " != *" $1 "* ]] || shape=(--secure)
-  [[ " ${of_snapshots[*]} " != *" $1 "* ]] || shape=(--snapshots)
-  DFS_PLANTED=$1 timeout 900 "$simulate" --seed "$seed" --seeds "$seeds" "${shape[@]}" --last 0 >"$log" 2>&1 || code=$?
-  found=$(sed -n 's/^seed \([0-9]*\): .* violations$/\1/p' "$log")
-  if [ $code != 1 ] || [ -z "$found" ]; then
-    echo "MISSED (code $code): $(tail -n 1 "$log")"
-  elif ! "$simulate" --seed "$found" "${shape[@]}" >"$log.without" 2>&1; then
-    echo "MISSED: seed $found is violated without it"
-  else
-    echo "simulator, \`$(sed -n '3s/^ *\([A-Za-z0-9]*\): \?\(panicked.*\|.*\)$/\1/p' "$log")\`|$((found - seed + 1))"
-  fi
+# by_seeds MISTAKE FIRST COUNT: prints the oracle and the first seed that fails with the mutation and passes without it.
+by_seeds() {
+  local log=$out/$1.log first=$2 end=$(($2 + $3)) found shape=(--degraded false --last 0)
+  [[ " ${of_groups[*]} " != *" $1 "* ]] || shape+=(--masters 3)
+  [[ " ${of_secure[*]} " != *" $1 "* ]] || shape+=(--secure)
+  [[ " ${of_snapshots[*]} " != *" $1 "* ]] || shape+=(--snapshots)
+  while [ "$first" -lt $end ]; do
+    DFS_PLANTED=$1 timeout 900 "$simulate" --seed "$first" --seeds $((end - first)) "${shape[@]}" >"$log" 2>&1 || true
+    found=$(sed -n 's/^seed \([0-9]*\): .* violations$/\1/p' "$log")
+    [ -n "$found" ] || break
+    if "$simulate" --seed "$found" "${shape[@]}" >"$log.without" 2>&1; then
+      echo "simulator, \`$(sed -n '3s/^ *\([A-Za-z0-9]*\): \?\(panicked.*\|.*\)$/\1/p' "$log")\`|$found"
+      return
+    fi
+    echo "seed $found fails without a mutation: simulate --seed $found ${shape[*]}" | tee -a "$out/unmutated" >&2
+    first=$((found + 1))
+  done
+  return 1
 }
 
-# by_test MISTAKE PACKAGE TARGET... NAME: the same for a test, built as the simulator was, so that nothing is built twice.
+# by_simulation MISTAKE: one line with what found it, and the seed.
+by_simulation() {
+  local hint
+  hint=$(jq -r --arg mistake "$1" '.figures | select(.mistake == $mistake).seed // empty' $recorded)
+  { [ -n "$hint" ] && by_seeds "$1" "$hint" 1; } || by_seeds "$1" "$seed" "$seeds" || echo "MISSED: $(tail -n 1 "$out/$1.log")"
+}
+
+# by_test MISTAKE PACKAGE TARGET... NAME: the same for a test.
 by_test() {
-  local log=$out/$1.log
-  build test -p dfs-tests -p "${@:2}" >"$log" 2>&1 && grep -q '^test result: ok. [1-9]' "$log" || { echo "MISSED: the test fails without it"; return; }
-  if DFS_PLANTED=$1 build test -p dfs-tests -p "${@:2}" >"$log" 2>&1; then echo "MISSED: the test passes"; else echo "\`${*: -1}\`|-"; fi
+  local log=$out/$1.log program dir=${2/#dfs-tests/tests}
+  program=$(awk -F '\t' -v wanted="${*:2:$#-2}" '$1 == wanted { print $2 }' "$out/programs")
+  local run=(env -C "$dir" DFS_BIN="$target/debug" TMPDIR="$out" timeout 600 "$program" "${*: -1}")
+  "${run[@]}" >"$log" 2>&1 && grep -q '^test result: ok. [1-9]' "$log" || { tail "$log" >&2; echo "MISSED: the test fails without it"; return; }
+  DFS_PLANTED=$1 "${run[@]}" >"$log" 2>&1 || true
+  if grep -q '^test result: FAILED' "$log"; then echo "\`${*: -1}\`|-"; else echo "MISSED: the test does not fail"; fi
 }
 
 # by_cluster_test MISTAKE: by_test with programs that have the mistake too. Needs root, for the mounts.
 by_cluster_test() {
-  build build --workspace --bins
-  DFS_BIN=$target/release TMPDIR=$out by_test "$1" dfs-tests --test security "${cluster_tests[$1]}"
+  by_test "$1" dfs-tests --test security "${cluster_tests[$1]}"
 }
 
 # by_every_layer MISTAKE: the simulator's result, extended by each test in $layers. Needs root, for the mounts.
 by_every_layer() {
   local by took layer words result
   IFS='|' read -r by took < <(by_simulation "$1")
-  build build --workspace --bins
   for layer in "${layers[@]}"; do
     read -ra words <<<"$layer"
-    result=$(DFS_BIN=$target/release TMPDIR=$out by_test "$1" "${words[@]}")
+    result=$(by_test "$1" "${words[@]}")
     if [[ $result == MISSED* ]]; then echo "$result (${words[-1]})"; return; fi
     by+="; ${result%|*}"
   done
@@ -128,10 +149,9 @@ by_every_layer() {
 hunt() {
   local begin
   begin=$(now_ms)
-  # Tests go one at a time: each begins with a build.
-  if [[ " ${everywhere[*]} " == *" $1 "* ]]; then exec 9>"$out/lock"; flock 9; by_every_layer "$1" >"$out/$1"
-  elif [ -n "${cluster_tests[$1]:-}" ]; then exec 9>"$out/lock"; flock 9; by_cluster_test "$1" >"$out/$1"
-  elif [ -n "${tests[$1]:-}" ]; then exec 9>"$out/lock"; flock 9; by_test "$1" ${tests[$1]} >"$out/$1"; else by_simulation "$1" >"$out/$1"; fi
+  if [[ " ${everywhere[*]} " == *" $1 "* ]]; then by_every_layer "$1" >"$out/$1"
+  elif [ -n "${cluster_tests[$1]:-}" ]; then by_cluster_test "$1" >"$out/$1"
+  elif [ -n "${tests[$1]:-}" ]; then by_test "$1" ${tests[$1]} >"$out/$1"; else by_simulation "$1" >"$out/$1"; fi
   echo "$((($(now_ms) - begin + 500) / 1000))" >"$out/$1.s"
 }
 
@@ -144,15 +164,15 @@ wait
 missed=0
 commit=$(git rev-parse --short=8 HEAD)
 [ -z "$(git status --porcelain -- '*.rs' '*.toml' Cargo.lock)" ] || commit=$commit+
-# record MISTAKE BY SEEDS: adds its line to the report.
+# record MISTAKE BY SEED: adds its line to the report.
 record() {
-  jq -nc --arg mistake "$1" --arg what "$(what "$1")" --arg where "$(where "$1")" --arg by "$2" --arg seeds "$3" \
+  jq -nc --arg mistake "$1" --arg what "$(what "$1")" --arg where "$(where "$1")" --arg by "$2" --arg seed "$3" \
     --arg date "$(date -u +%F)" --arg commit "$commit" --argjson seconds "$(cat "$out/$1.s")" \
     '{tool: "planted", $date, $commit, command: "scripts/planted.sh \($mistake)", figures:
-      {$mistake, $what, $where, $by, found: ($by | startswith("MISSED") | not), seeds: ($seeds | tonumber? // null), $seconds}}' \
+      {$mistake, $what, $where, $by, found: ($by | startswith("MISSED") | not), seed: ($seed | tonumber? // null), $seconds}}' \
     >>"$REPORT"
 }
-echo "| mistake | what | where | found by | seeds | s |"
+echo "| mistake | what | where | found by | seed | s |"
 echo "|---|---|---|---|---|---|"
 for m in "${chosen[@]}"; do
   IFS='|' read -r by took <"$out/$m"
@@ -161,4 +181,5 @@ for m in "${chosen[@]}"; do
   echo "| $m | $(what "$m") | $(where "$m") | $by | ${took:--} | $(cat "$out/$m.s") |"
 done
 [ $missed = 0 ] || die "$missed of ${#chosen[@]} went unnoticed"
+[ ! -e "$out/unmutated" ] || die "$(sort -u "$out/unmutated")"
 echo "${#chosen[@]} of ${#chosen[@]} were found"

@@ -4,8 +4,9 @@
 # Usage: scripts/reliability.sh [PART...]   parts: simulate powercut crashimages flips matrix planted; all if none is given
 #        scripts/reliability.sh --render    only writes the tables anew, from the records in docs/evidence/reliability/
 #        scripts/reliability.sh --check     fails if they are not what the records say
-# SEED and SEEDS (in whole slices of 5,000), CUTS (on each filesystem; half as many more with three masters), IMAGES, FLIPS and TIMES (of the matrix) choose other sizes.
-# Slices that are recorded of this build are not run again; the last complete run is kept until it has 200,000 seeds.
+# Sizes: SEED, SEEDS and SLICE (seeds per record), CUTS (for each of six configurations), IMAGES, FLIPS and TIMES (of the matrix).
+# No slice begins after SIMULATE_SECONDS. LANES clusters of the matrix or the power cuts run at once. SLACK_MS and PACE are the matrix's --slack-ms and --pace.
+# DFS_BIN names programs that are already built. Each part replaces its records, but slices that are recorded of this build are not run again.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 need_packages jq
@@ -22,10 +23,13 @@ render() {
   sed -n "/^$(printf %s "$end" | sed 's/[.[\*^$/]/\\&/g')\$/,\$p" $page
 }
 
-write() {
+# Parts may run side by side.
+write() (
+  exec 9<$records
+  flock 9
   render >"$page.new"
   mv "$page.new" $page
-}
+)
 
 case "${1:-}" in
   --render) write; exit ;;
@@ -44,7 +48,7 @@ new=$(mktemp "$records/run.XXXXXX")
 trap 'rm -f "$new"' EXIT
 
 # Seeds take hours, so each slice is recorded when it ends, and a run that was stopped goes on with what is missing.
-readonly SLICE=5000 WHOLE_RUN=200000
+readonly SLICE=${SLICE:-500}
 seeds_run=$records/simulate.jsonl
 # The last commit that changed what the simulator may be made of, with a plus if that was changed since: no other ends a run.
 sources=('*.rs' '*.toml' Cargo.lock :!dfs-fuse :!dfs-cli :!tests/tests :!tests/src/real)
@@ -61,37 +65,39 @@ recorded() { jq -sr --arg build "$build" "map(select(.commit == \$build).figures
 slice() (
   report=$(mktemp)
   trap 'rm -f "$report"' EXIT
+  [ "$(date +%s)" -lt "$deadline" ] || exit 0
   # Violations are in the report; without one the slice has failed.
-  "$bin/simulate" --keep-going --seed "$1" --seeds $SLICE --report "$report" || [ -s "$report" ] || exit
+  "$bin/simulate" --keep-going --seed "$1" --seeds $((last - $1 < SLICE ? last - $1 + 1 : SLICE)) --report "$report" || [ -s "$report" ] || exit
   jq -c --arg build "$build" '.commit = $build' "$report" >>"$seeds_run"
 )
 simulate() {
-  local seed=${SEED:-1} seeds=${SEEDS:-$WHOLE_RUN}
+  local seed=${SEED:-1} deadline=$(($(date +%s) + ${SIMULATE_SECONDS:-31536000}))
+  local last=$((seed + ${SEEDS:-200000} - 1))
   # Nobody knows whether a changed tree is the same as then.
   keep_seeds '.commit | endswith("+") | not'
-  local complete
-  complete=$(jq -sc "group_by(.commit) | map(select((map(.figures.seeds) | add) >= $WHOLE_RUN))[0][0].commit" $seeds_run)
-  keep_seeds ".commit == \$build or .commit == $complete"
+  keep_seeds ".commit == \$build and (.figures | .seeds == $SLICE and (.first - $seed) % $SLICE == 0)"
   export -f slice
-  export bin build seeds_run SLICE
-  seq $((seed - (seed - 1) % SLICE)) $SLICE $((seed + seeds - 1)) | grep -vxFf <(recorded '.[].first') |
+  export bin build seeds_run SLICE last deadline
+  seq "$seed" "$SLICE" $last | grep -vxFf <(recorded '.[].first') |
     xargs -r -n 1 -P "$(nproc)" bash -c 'slice "$1"' - || return
-  [ "$(recorded 'map(.seeds) | add')" -lt $WHOLE_RUN ] || keep_seeds '.commit == $build'
   [ "$(recorded 'map(.violations) | add')" = 0 ]
 }
+# in_lanes TOOL: runs TOOL with each line of arguments, LANES at once, and adds the records in the order of the lines.
+in_lanes() (
+  reports=$(mktemp -d)
+  trap 'rm -rf "$reports"' EXIT
+  code=0
+  awk -v dir="$reports" '{ printf "%s --report %s/%04d\n", $0, dir, NR }' | xargs -L 1 -P "${LANES:-1}" "$bin/$1" || code=1
+  cat "$reports"/* >>"$new"
+  exit $code
+)
 powercut() {
-  local fs spread code=0
-  for fs in ext4 xfs; do
-    for spread in one each; do
-      "$bin/powercut" --quiet --fs $fs --spread $spread --cuts $((${CUTS:-100} / 2)) --report "$new" || code=1
-    done
-    "$bin/powercut" --quiet --fs $fs --spread each --masters 3 --cuts $((${CUTS:-100} / 2)) --report "$new" || code=1
-  done
-  return $code
+  printf -- "--quiet --cuts ${CUTS:-50} --fs %s --spread %s --masters %s\n" \
+    ext4 each 3 xfs each 3 ext4 one 3 xfs one 3 ext4 each 1 xfs one 1 | in_lanes powercut
 }
 crashimages() { "$bin/crashimages" --images "${IMAGES:-2000}" --runs 4 --report "$new"; }
 flips() { "$bin/flips" --flips "${FLIPS:-2000}" --report "$new"; }
-matrix() { "$bin/matrix" --times "${TIMES:-3}" --report "$new"; }
+matrix() { "$bin/matrix" --list | awk -v options="--times ${TIMES:-3} --slack-ms ${SLACK_MS:-1000} --pace ${PACE:-1}" '{ print "--row", $1, options }' | in_lanes matrix; }
 planted() { REPORT=$new scripts/planted.sh; }
 
 for part in "${parts[@]}"; do

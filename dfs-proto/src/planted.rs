@@ -1,12 +1,11 @@
-//! Mistakes that are planted on purpose, so that it can be seen that the tests find them.
+//! Mutations: bugs that are injected to show that the tests detect them.
 //!
-//! Only a build with `--cfg dfs_planted` has any of this: there the environment variable `DFS_PLANTED` names the one
-//! mistake that is active, and `planted!` asks for it where a programmer could have made it.
-//! Everywhere else `planted!` is the word `false`.
+//! They exist only in a build with `--cfg dfs_planted`. There, the environment variable `DFS_PLANTED` names the one active
+//! mutation, and `planted!` tests for it at the site of the bug. In every other build, `planted!` is `false`.
 //!
-//! `scripts/planted.sh` runs them all, and says which part of the suite finds each.
+//! `scripts/planted.sh` runs them all, and reports the test that detects each.
 
-/// Whether a planted mistake is active.
+/// Returns whether a mutation is active.
 #[cfg(not(dfs_planted))]
 #[macro_export]
 macro_rules! planted {
@@ -15,7 +14,7 @@ macro_rules! planted {
     };
 }
 
-/// Whether a planted mistake is active.
+/// Returns whether a mutation is active.
 #[cfg(dfs_planted)]
 #[macro_export]
 macro_rules! planted {
@@ -44,87 +43,87 @@ mod active {
     }
 
     mistakes! {
-        /// A write is acknowledged with one member still missing (I4).
+        /// A write is acknowledged before the last member has it (I4).
         AckOneShort,
-        /// A server whose replica went says that there never was one, which readers take for zeros (R1).
+        /// A server reports a removed replica as never written, so readers get zeros (R1).
         GoneIsEmpty,
-        /// A file is cached while a write that was given up may still take effect.
+        /// A client may cache a file while an abandoned write can still take effect.
         CacheUnsettled,
-        /// A new leader gives a lock before it knows what all sessions hold.
+        /// A new leader grants a lock before all sessions have reclaimed theirs.
         LockTooSoon,
-        /// A mount does not tell a new leader what its programs have locked.
+        /// A client does not reclaim its locks from a new leader.
         LockNotClaimed,
         /// A handle is reopened although it lost a lock with its session.
         ReopenWithoutLock,
-        /// A change is answered before the mounts that believe what was before have been called back.
+        /// A metadata change returns before other clients have invalidated their caches.
         ChangeNotAwaited,
-        /// A mount confirms a callback, and leaves its kernel what it believes.
+        /// A client confirms an invalidation without invalidating the kernel's cache.
         KernelNotCalled,
-        /// The first sync of a chunk file leaves out its directory (F2).
+        /// The first sync of a chunk file omits its directory (F2).
         SkipDirSync,
-        /// A sync says that it is done and syncs nothing (F2).
+        /// A chunk sync reports success without syncing (F2).
         SkipDataSync,
-        /// A recovery goes on under the version that it recovers.
+        /// A recovery does not increase the chunk's version.
         SameVersion,
-        /// A member is left out before it was fenced (I7).
+        /// A member is excluded before it is fenced (I7).
         ExcludeUnfenced,
-        /// A member leaves a chunk without a word that it serves nothing more of it.
+        /// A replica is removed before its server confirms that it has stopped serving it.
         LeaveUnfenced,
-        /// A new master takes a server that it has not heard of for one without a lease (L4).
+        /// A new leader assumes that an unregistered server has no lease (L4).
         NewMasterDoesNotWait,
         /// The base of a recovery is chosen as if every member had rebooted.
         BaseIgnoresClass,
-        /// That a recovery may have lost bytes is not remembered (F2).
+        /// A recovery does not record that it may have lost data (F2).
         LossNotRecorded,
-        /// A recovery's new config begins with an empty table of operations (I23).
+        /// A recovery discards the table that deduplicates retried writes (I23).
         ForgetOps,
-        /// A chunk server serves after its lease (I6).
+        /// A chunk server serves after its lease has expired (I6).
         ServeWithoutLease,
-        /// The lease is checked before the disk is read, and not after (R3).
+        /// The lease is checked before a disk read, but not after it (R3).
         LeaseCheckedOnce,
-        /// That a write began while the disk was read is not looked at (R3).
+        /// A read ignores a write that began during its disk access (R3).
         OvertakenRead,
-        /// A secondary shows what not all members have (R2).
+        /// A secondary serves data that some members lack (R2).
         ShowPending,
-        /// A client takes bytes that came under a lease which may have ended (R4).
+        /// A client accepts data that was read under a possibly expired lease (R4).
         SkipReadBound,
-        /// A write to a part of a block does not verify the rest of it (I13).
+        /// A partial block write does not verify the rest of the block (I13).
         MergeUnverified,
-        /// A sync that failed counts as done when it is asked for again (I22).
+        /// The retry of a failed sync reports success (I22).
         SyncErrorForgotten,
-        /// The next process on a disk whose sync failed believes what the kernel shows of it (I22).
+        /// A restarted server trusts the page cache of a disk whose sync failed (I22).
         SuspectForgotten,
-        /// A replica begins while the file of the one before is being removed (I17).
+        /// A replica is created while its predecessor's file is being removed (I17).
         BegunOnTrash,
-        /// A chunk of holes leaves its file beside other sessions that may repeat a write to it (I23).
+        /// A chunk of only holes is dropped while other sessions may retry a write to it (I23).
         DropBesideOthers,
-        /// A learner becomes a member without the bytes that were there.
+        /// A learner becomes a member without a backfill.
         LearnerUnfilled,
         /// A replica is deleted because the master's log does not know its chunk (I17).
         DeleteFromInventory,
         /// A chunk server obeys a master of an older term (I20).
         ObeyOlderMaster,
-        /// A new leader gives out ids of a range that the one before had (I1).
+        /// A new leader issues IDs from its predecessor's range (I1).
         ReuseIds,
-        /// A size from before a truncation is taken (I21).
+        /// The master accepts a size from before a truncation (I21).
         OldEpochCommit,
-        /// A write from before a truncation is taken (I21).
+        /// A chunk server accepts a write from before a truncation (I21).
         OldEpochWrite,
-        /// A truncation leaves the bytes behind it in the chunk that it cuts.
+        /// A truncation does not zero the rest of the last chunk.
         SkipZero,
-        /// An answer that rests on a record does not wait for the disk (I9).
+        /// A reply is sent before its log record is durable (I9).
         ReplyBeforeDurable,
-        /// The log says that it is synced and syncs nothing (I25).
+        /// A log sync reports success without syncing (I25).
         LogNotSynced,
-        /// A session ends at half of its lease (L7).
+        /// A session expires after half of its lease (L7).
         SessionCutShort,
-        /// A client gives a write grant back with bytes in its buffer.
+        /// A client releases a write grant without flushing its buffer.
         GrantBackUnflushed,
-        /// Buffered bytes that could not be written are reported to nobody (I24).
+        /// A failed writeback is not reported to the application (I24).
         LossNotLatched,
-        /// The close of one copy of a descriptor takes an error from the others (I24).
+        /// Closing a duplicated descriptor consumes the error that the others must report (I24).
         CloseTakesError,
-        /// A client writes at a place that a truncation overtook.
+        /// A client writes to a chunk location from before a truncation.
         PlaceFromBeforeCut,
         /// A write-through call records completed pieces by chunk index and skips the other pieces of that chunk.
         PiecesByChunk,
@@ -140,7 +139,7 @@ mod active {
         SoleVoterFromOldConf,
         /// A master with learners commits records that it has not synced (I25).
         UnsyncedWithLearner,
-        /// Chunk servers are told of records that are synced but not committed (G3).
+        /// Chunk servers receive the index of records that are synced but not committed (G3).
         MarkAboveCommit,
         /// A master that leads again keeps the grants and locks of its earlier term (G2).
         SoftSurvivesStepDown,
@@ -179,7 +178,7 @@ mod active {
     }
 
     /// # Panics
-    /// When the environment names one that is not planted: a test of nothing would pass.
+    /// When the environment names an unknown mutation, because the run would test nothing.
     static ACTIVE: LazyLock<Option<Mistake>> = LazyLock::new(|| {
         let name = std::env::var("DFS_PLANTED").ok().filter(|name| !name.is_empty())?;
         let found = ALL.iter().find(|mistake| format!("{mistake:?}") == name);
@@ -187,7 +186,7 @@ mod active {
     });
     static REACHED: AtomicU64 = AtomicU64::new(0);
 
-    /// The mistake of this process.
+    /// Returns the active mutation.
     #[must_use]
     pub fn active() -> Option<Mistake> {
         *ACTIVE
@@ -202,7 +201,7 @@ mod active {
         active
     }
 
-    /// How often the active mistake's place was come to: 0 says that the tests never went there.
+    /// Returns how often the active mutation's site was reached.
     #[must_use]
     pub fn reached() -> u64 {
         REACHED.load(Ordering::Relaxed)
