@@ -211,8 +211,13 @@ async fn run_world(world: World) -> Outcome {
         alarm_us: AtomicU64::new(0),
         start: Instant::now(),
     });
-    let script = tokio::spawn(work::script(Arc::clone(&shared)));
-    shared.pump().await;
+    let mut script = tokio::spawn(work::script(Arc::clone(&shared)));
+    tokio::select! {
+        biased;
+        () = shared.pump() => {}
+        // After a panic in the script, nothing else would end the run.
+        Err(_) = &mut script => {}
+    }
     script.abort();
     let mut world = shared.lock();
     let min_write = world.min_write();

@@ -118,9 +118,9 @@ impl Sample {
 
     /// Returns the change of this round, counted from 1, and applies it to the expected contents.
     pub fn change(&mut self, round: u64) -> Option<Change> {
-        let at = self.at - round;
+        let (kind, at) = (self.kind?, self.at - round);
         let (offset, len) = (self.base + at, self.len);
-        Some(match self.kind? {
+        Some(match kind {
             Kind::Write => {
                 let bytes = pattern(100 + round, len);
                 self.overlay(at, &bytes);

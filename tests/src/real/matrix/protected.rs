@@ -188,10 +188,14 @@ impl Scene {
         std::fs::create_dir(mount.join(top))?;
         give_to_user(&mount.join(top))?;
         let clone = mount.join(clone);
-        in_time("the samples are created", step_limit(rig), move || {
-            threads::become_user()?;
-            created.iter().try_for_each(|dir| files::create(&mount, dir))
-        })?;
+        let creators = created.into_iter().map(|dir| {
+            let mount = mount.clone();
+            threads::spawn("creator".to_owned(), move || {
+                threads::become_user()?;
+                files::create(&mount, &dir)
+            })
+        });
+        wait_for(rig, creators.collect::<Result<_, _>>()?).context("creating the samples")?;
         run_on(rig, &["snapshot", "create"], top, &["finalize"])?;
         run_on(rig, &["snapshot", "delete"], top, &["finalize"])?;
         run_on(rig, &["clone"], &original.path, &[&clone.display().to_string()])?;
@@ -255,8 +259,7 @@ type Writer = JoinHandle<anyhow::Result<()>>;
 fn wait_for(rig: &Rig, writers: Vec<Writer>) -> anyhow::Result<()> {
     let ended =
         clock::poll(step_limit(rig), || Ok(writers.iter().all(JoinHandle::is_finished).then_some(())))?;
-    ended
-        .with_context(|| format!("alive: changes hang during the fault: {}", rig.shared.calls_in_flight()))?;
+    ended.with_context(|| format!("alive: writers hang: {}", rig.shared.calls_in_flight()))?;
     writers.into_iter().try_for_each(|writer| writer.join().map_err(|_| anyhow!("a writer panicked"))?)
 }
 
