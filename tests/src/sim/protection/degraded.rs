@@ -32,6 +32,8 @@ use crate::sim::{Shared, verify};
 
 /// The liveness bound of one step. It covers the 30 s after which a chunk excludes a member whose disk hangs, and a failover.
 const STEP_LIMIT_US: u64 = 90_000_000;
+/// Ends a step that retries without a pause, long before its time is up. An idle cluster has about 100 events per second.
+const STEP_EVENTS_MAX: u64 = 100_000;
 const RETRY_US: u64 = 300_000;
 /// Far above the samples' data, and below two chunks of the larger sizes.
 const QUOTA_BYTES: u64 = 8 << 20;
@@ -73,7 +75,18 @@ async fn step<T>(
     step: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     shared.act(|world| world.note([110, 0, 0], || format!("degraded phase: {what}")));
-    let result = within(shared, STEP_LIMIT_US, step).await;
+    let events = || shared.act(|world| world.fabric.trace.events());
+    let most = events() + STEP_EVENTS_MAX;
+    let livelock = async {
+        while events() < most {
+            shared.sleep_us(RETRY_US).await;
+        }
+    };
+    let result = tokio::select! {
+        biased;
+        result = within(shared, STEP_LIMIT_US, step) => result,
+        () = livelock => anyhow::bail!("{what}: no end within {STEP_EVENTS_MAX} events"),
+    };
     result.ok().with_context(|| format!("{what}: no end within {STEP_LIMIT_US} us"))?.context(what.to_owned())
 }
 
