@@ -3,7 +3,7 @@
 //!
 //! A run has two phases: chaos, in which programs work while faults strike, and healing, after which the
 //! cluster must converge within a bound and have kept every promise. Nothing here decides what a promise
-//! is: that is [`crate::model`]'s.
+//! is: that is [`crate::model`]'s. A quarter of the runs add a third phase, [`protection::degraded`].
 //!
 //! Invariant: a run is a function of its seed and options. Nothing reads a clock, a thread's chance or a
 //! hash map's order.
@@ -211,8 +211,13 @@ async fn run_world(world: World) -> Outcome {
         alarm_us: AtomicU64::new(0),
         start: Instant::now(),
     });
-    let script = tokio::spawn(work::script(Arc::clone(&shared)));
-    shared.pump().await;
+    let mut script = tokio::spawn(work::script(Arc::clone(&shared)));
+    tokio::select! {
+        biased;
+        () = shared.pump() => {}
+        // After a panic in the script, nothing else would end the run.
+        Err(_) = &mut script => {}
+    }
     script.abort();
     let mut world = shared.lock();
     let min_write = world.min_write();
