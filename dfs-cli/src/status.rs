@@ -101,6 +101,11 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         let text = format!("{} blocks, {lost}; see `dfs scrub status`", report.blocks_damaged);
         lines.push(("damaged", text, Tone::Bad));
     }
+    if report.replicas_failed_total > 0 {
+        let (now, total) = (report.replicas_failed, report.replicas_failed_total);
+        let text = format!("{now} awaiting repair, {total} since the leader started; see `dfs events`");
+        lines.push(("failed replicas", text, if now > 0 { Tone::Bad } else { Tone::Plain }));
+    }
     if report.moving > 0 {
         lines.push((
             "rebalancing",

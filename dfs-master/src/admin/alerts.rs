@@ -229,6 +229,8 @@ mod tests {
             replicas_unknown: 0,
             blocks_damaged: 0,
             blocks_hopeless: 0,
+            replicas_failed: 0,
+            replicas_failed_total: 0,
             copies: Vec::new(),
             maintained: Vec::new(),
             moving: 0,

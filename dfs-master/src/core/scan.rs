@@ -200,7 +200,7 @@ impl Core {
         self.note_space(chunk, meta, bytes, &mut scan.offers);
         let serving = serving.len();
         scan.counting.below_goal += u64::from(meta.members.len() - gone < goal);
-        scan.counting.unavailable += u64::from(serving == 0);
+        scan.counting.unavailable += u64::from(serving == 0 || self.is_failed_everywhere(chunk, meta));
         self.look_at_goal(chunk, meta, scan);
         if needs_recovery {
             return Some(Need::Recovery);

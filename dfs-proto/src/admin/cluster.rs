@@ -60,6 +60,11 @@ pub struct ClusterReport {
     pub blocks_damaged: u64,
     #[serde(default)]
     pub blocks_hopeless: u64,
+    /// Replicas that were found unreadable or missing and are not replaced yet, and all since the leader's election.
+    #[serde(default)]
+    pub replicas_failed: u64,
+    #[serde(default)]
+    pub replicas_failed_total: u64,
     /// What each server has of the master's own log.
     #[serde(default)]
     pub copies: Vec<LogCopy>,
@@ -369,4 +374,7 @@ pub struct ReplicaReport {
     pub name: String,
     pub tcp: String,
     pub up: bool,
+    /// The replica is unreadable or missing, or has blocks that no other replica can supply.
+    #[serde(default)]
+    pub damaged: bool,
 }

@@ -9,7 +9,7 @@ use crate::request::{Op, Request};
 pub const EVENTS_MAX: u32 = 1_000;
 
 /// Every value of [`ClusterEvent::kind`] that this build logs.
-pub const EVENT_KINDS: [&str; 29] = [
+pub const EVENT_KINDS: [&str; 30] = [
     "command",
     "credential-joined",
     "credential-revoked",
@@ -27,6 +27,7 @@ pub const EVENT_KINDS: [&str; 29] = [
     "repair-finished",
     "repair-stalled",
     "repair-started",
+    "replica-damaged",
     "security-mode",
     "server-down",
     "server-joined",

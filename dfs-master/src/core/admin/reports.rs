@@ -54,6 +54,8 @@ impl Core {
             replicas_unknown: self.control.unknown().replicas(),
             blocks_damaged,
             blocks_hopeless,
+            replicas_failed: self.replication.failures().unrepaired(),
+            replicas_failed_total: self.replication.failures().total(),
             copies: known.into_iter().map(|server| self.log_copy(server)).collect(),
             maintained: self.maintained_servers(),
             moving: self.balancing.rebalance().moving(),
@@ -150,6 +152,10 @@ impl Core {
         let more = chunks.get(FILE_CHUNKS_MAX).map(|(index, _)| *index);
         let chunks = chunks.into_iter().take(FILE_CHUNKS_MAX).filter_map(|(index, chunk)| {
             let meta = self.state.chunks.get(chunk)?;
+            let member = |server| ReplicaReport {
+                damaged: self.is_damaged(chunk, &meta, server),
+                ..self.replica_report(server)
+            };
             Some(ChunkReport {
                 index,
                 chunk,
@@ -158,7 +164,7 @@ impl Core {
                 open_num: meta.open_num,
                 open: meta.open,
                 recovering: !meta.is_active(),
-                members: meta.members.iter().map(|server| self.replica_report(server)).collect(),
+                members: meta.members.iter().map(member).collect(),
                 learners: meta.learners.iter().map(|server| self.replica_report(*server)).collect(),
                 places: u32::try_from(meta.refs()).unwrap_or(u32::MAX),
             })
@@ -175,6 +181,7 @@ impl Core {
             name: info.map(|info| info.name.clone()).unwrap_or_default(),
             tcp: info.map(|info| info.tcp.clone()).unwrap_or_default(),
             up: self.cluster.servers().is_up(server, self.now.mono),
+            damaged: false,
         }
     }
 }

@@ -59,7 +59,8 @@ impl Held<'_> {
         }
         for (chunk, meta) in state.chunks.iter_from(self.from).take_while(|(chunk, _)| within(*chunk)) {
             // A chunk that was never written has no file anywhere.
-            let expected = meta.is_active() && meta.written && meta.members.contains(self.server);
+            let expected =
+                (meta.is_active() || meta.synced) && meta.written && meta.members.contains(self.server);
             if expected && !here.contains_key(&chunk) {
                 let what = format!("the replica is missing from the server{}", of(&meta));
                 find(FindingKind::Replica, chunk, what);
@@ -74,13 +75,14 @@ impl Held<'_> {
         if v > meta.fence() || (meta.is_active() && v == meta.version && c > meta.config) {
             return Some(format!("is at {v} {c}, above the map's {} {}", meta.fence(), meta.config));
         }
-        if !meta.is_active() || !meta.members.contains(self.server) {
-            // Being recovered or filled, or left behind and on its way to the trash.
+        if !meta.members.contains(self.server) {
+            // Being filled, or left behind and on its way to the trash.
             return None;
         }
         match replica.state {
             HeldState::Failed => Some(format!("the replica had a disk error{}", of(meta))),
             HeldState::Gone => Some(format!("its file is gone from the disk{}", of(meta))),
+            HeldState::Present | HeldState::Empty if !meta.is_active() => None,
             HeldState::Present | HeldState::Empty => {
                 (replica.learner || (v, c) < (meta.version, meta.config)).then(|| {
                     let filling = if replica.learner { " and incomplete" } else { "" };
