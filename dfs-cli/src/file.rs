@@ -48,8 +48,9 @@ fn info(target: &Target, path: &Path) -> anyhow::Result<()> {
     }
     let mut table = Table::new(&["INDEX", "CHUNK", "VERSION", "CONFIG", "STATE", "REPLICAS (PRIMARY FIRST)"]);
     for chunk in &report.chunks {
-        let up = chunk.members.iter().filter(|m| m.up).count();
+        let up = chunk.members.iter().filter(|m| m.up && !m.damaged).count();
         let state = match (up, chunk.recovering, up >= usize::from(report.goal)) {
+            (0, ..) if chunk.members.iter().any(|m| m.damaged) => ("damaged", Tone::Bad),
             (0, ..) => ("unavailable", Tone::Bad),
             (_, true, _) => ("recovering", Tone::Bad),
             (_, false, true) => ("ok", Tone::Good),
@@ -75,7 +76,7 @@ fn places(members: &[ReplicaReport], learners: &[ReplicaReport]) -> String {
         let down = if r.up { "" } else { " down" };
         format!("{} ({}{note}{down})", r.name, r.tcp)
     };
-    let members = members.iter().map(|r| one(r, ""));
+    let members = members.iter().map(|r| one(r, if r.damaged { ", damaged" } else { "" }));
     members.chain(learners.iter().map(|r| one(r, ", backfilling"))).collect::<Vec<_>>().join("  ")
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod finalize;
 mod failure_detector;
 mod read_only;
 mod damage;
+mod failures;
 pub(crate) mod gc;
 mod backrefs;
 mod maintenance;
@@ -33,6 +34,7 @@ use self::backrefs::Paths;
 use self::confirmations::Confirmed;
 use self::damage::Damage;
 use self::failure_detector::Doubts;
+use self::failures::Failures;
 use self::finalize::Closing;
 use self::gc::Gc;
 use self::intents::Intents;
@@ -78,6 +80,7 @@ pub(crate) struct Replication {
     seen: CowTable<()>,
     suspicions: Doubts,
     damage: Damage,
+    failures: Failures,
     read_only: ReadOnly,
     recovery: Recovery,
     backfills: Repair,
@@ -133,6 +136,10 @@ impl Replication {
 
     pub(crate) fn recovery(&self) -> &Recovery {
         &self.recovery
+    }
+
+    pub(crate) fn failures(&self) -> &Failures {
+        &self.failures
     }
 
     pub(crate) fn backfills(&self) -> &Repair {

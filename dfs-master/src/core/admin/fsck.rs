@@ -105,6 +105,22 @@ impl Core {
         }
     }
 
+    /// Returns a finding for each of these replicas that has blocks which no member can supply.
+    fn unrecoverable(&self, held: &Held<'_>) -> Vec<Finding> {
+        let blocks = self.cluster.servers().get(held.server).into_iter().flat_map(|live| &live.scrub.blocks);
+        let chunks: BTreeSet<ChunkId> = blocks.map(|(chunk, _)| *chunk).collect();
+        let finding = |chunk: ChunkId| {
+            let meta = self.state.chunks.get(chunk).filter(|meta| meta.members.contains(held.server))?;
+            Some(Finding {
+                kind: FindingKind::Replica,
+                object: format!("chunk {chunk} on {}", held.server),
+                what: format!("has unrecoverable blocks; inode {}, index {}", meta.ino, meta.index.0),
+            })
+        };
+        let listed = held.replicas.iter().map(|replica| replica.chunk);
+        listed.filter(|chunk| chunks.contains(chunk)).filter_map(finding).collect()
+    }
+
     /// A server has told what it has.
     pub(crate) fn looked(&mut self, looking: &Looking, result: Result<Holdings, Status>) {
         let Looking { caller, server, from, before } = looking;
@@ -119,8 +135,8 @@ impl Core {
         // The answer is of some moment in between: what is wrong by both states was wrong by that one's.
         let then = if now.is_empty() { Vec::new() } else { held.compare(before) };
         let then: BTreeSet<Finding> = then.into_iter().collect();
-        let found: Vec<Finding> =
-            now.into_iter().filter(|finding| then.contains(finding)).take(FINDINGS_MAX).collect();
+        let lasting = now.into_iter().filter(|finding| then.contains(finding));
+        let found = lasting.chain(self.unrecoverable(&held)).take(FINDINGS_MAX).collect();
         self.reply(*caller, &FsckHeld { found, replicas: replicas.len() as u64, next });
     }
 }

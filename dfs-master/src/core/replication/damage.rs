@@ -58,6 +58,7 @@ impl Core {
             && let Some(incarnation) = live
         {
             self.replication.damage.note(chunk, server, (meta.version, incarnation));
+            self.note_failure(chunk, server);
         }
         self.exclude(chunk, server);
     }
@@ -85,6 +86,18 @@ impl Core {
         }
         let members = meta.members.iter().enumerate();
         members.map(|(at, server)| Some(fault(server, self.fault(chunk, meta, at, server)?))).collect()
+    }
+
+    /// Returns whether a member's replica is unreadable or missing, or has unrecoverable blocks.
+    pub(crate) fn is_damaged(&self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> bool {
+        let at = meta.members.iter().position(|member| member == server);
+        match at.and_then(|at| self.fault(chunk, meta, at, server)) {
+            Some(ReplicaFault::Failed) => true,
+            Some(ReplicaFault::Missing) => meta.written,
+            Some(ReplicaFault::Away { .. } | ReplicaFault::Corrupt { .. }) | None => {
+                !self.hopeless(chunk, server).is_empty()
+            }
+        }
     }
 
     /// Blocks that a server which is up serves to nobody, because no member has them.

@@ -91,6 +91,10 @@ impl Core {
                         chunk:%, block, server:% = report.server;
                         "corrupt block reported; repairing it from another replica"
                     );
+                    // A client also reports data that was damaged in transit.
+                    if by == Some(report.server) {
+                        self.replication.failures.note_corrupt(chunk, report.server);
+                    }
                 }
                 Suspicion::Diverged => {
                     if let Some(chunk) = report.chunk {
@@ -121,6 +125,10 @@ impl Core {
                 }
                 Suspicion::Missing => {
                     if let Some(chunk) = report.chunk {
+                        // A server says this of its own replica when that is readable again.
+                        if by == Some(report.server) {
+                            self.replication.recovery.ask_again(chunk, report.server);
+                        }
                         self.missing(chunk, report.server);
                     }
                 }

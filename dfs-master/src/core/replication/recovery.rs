@@ -149,6 +149,15 @@ impl Recovery {
         self.zeroing.insert(chunk);
     }
 
+    /// Drops a member's refusal of the fence, so that it is asked again.
+    pub(super) fn ask_again(&mut self, chunk: ChunkId, server: ServerNum) {
+        if let Some(Phase::Asking(asking)) = self.jobs.get_mut(&chunk)
+            && matches!(asking.answers.get(&server), Some((_, FenceAnswer::Refused(_))))
+        {
+            asking.answers.remove(&server);
+        }
+    }
+
     fn start(&mut self, chunk: ChunkId) {
         if let std::collections::btree_map::Entry::Vacant(job) = self.jobs.entry(chunk) {
             job.insert(Phase::Starting);
@@ -354,7 +363,18 @@ impl Core {
                     // The kernel is the same, and the disk is not what it had.
                     state.class = ReplicaClass::Rebooted;
                 }
+                let is_lost = match answer {
+                    FenceAnswer::Refused(Status::DiskFailed) => true,
+                    // A chunk that was never synced may have no file yet, or have lost it in a power cut.
+                    FenceAnswer::Missing | FenceAnswer::Refused(Status::NoChunk) => {
+                        self.state.chunks.get(*chunk).is_some_and(|meta| meta.synced)
+                    }
+                    FenceAnswer::Holds(_) | FenceAnswer::Refused(_) => false,
+                };
                 asking.answers.insert(server, (process, answer));
+                if is_lost {
+                    self.note_failure(*chunk, server);
+                }
             }
             self.decide(*chunk);
         }
@@ -362,6 +382,7 @@ impl Core {
 
     /// Asks again who did not answer, and goes on with what is there.
     pub(crate) fn recovery_tick(&mut self) {
+        self.report_failures();
         let mut waiting = Vec::new();
         let mut over = Vec::new();
         for (chunk, phase) in &self.replication.recovery.jobs {

@@ -44,6 +44,7 @@ impl Core {
 
     /// Reports the end of a repair after a chunk scan that began at `began`.
     pub(crate) fn observe_repair_end(&mut self, began: Micros) {
+        self.drop_repaired_failures();
         let Some(Run { started, active, created }) = self.replication.repair_run else { return };
         let below = self.cluster.census().counts().below_goal;
         if below == 0 && began > started {
