@@ -15,7 +15,7 @@ use crate::core::io::{
 };
 use crate::store::{
     Contents, Durability, Header, HeaderChange, Mended, Mhwm, Opened, Progress, ReadBlocks, ReadMode,
-    Scrubbed, Stock, Store, StoreError, ToClose, Verified, Write,
+    Scrubbed, Stock, Store, StoreError, ToClose, Verified, Write, is_ours,
 };
 
 /// Where and when an operation happens.
@@ -164,6 +164,7 @@ pub fn fault_of(error: &StoreError) -> DiskFault {
         StoreError::Corrupt { block, .. } => DiskFault::Corrupt { block: *block },
         // Nothing was changed, and it is asked again.
         StoreError::NoSpace | StoreError::NotKept(_) => DiskFault::NoSpace,
+        StoreError::Io { source, .. } if is_ours(source) => DiskFault::Exhausted,
         StoreError::Exists(_)
         | StoreError::WouldBlock
         | StoreError::Older { .. }
@@ -297,6 +298,10 @@ fn clone<D: Disk>(
     header: &ReplicaHeader,
     seq: Seq,
 ) -> Result<DiskDone, StoreError> {
+    // Lost checksums are the source's fault, and would show only as another digest.
+    if let failed @ DiskDone::Failed(_) = digest(store, from) {
+        return Ok(failed);
+    }
     let chunk = header.chunk;
     store.clone_chunk(from, header_of(context, header))?;
     let close = ToClose { chunk, open_num: header.open_num, seq, note: None };
@@ -327,9 +332,16 @@ fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
         return DiskDone::Failed(DiskFault::Missing);
     }
     let look = || -> Result<DiskDone, StoreError> {
-        let synced = store.header(chunk)?.seq_synced;
+        let header = store.header(chunk)?;
         let Verified { good, bad, digest } = store.verify(chunk)?;
-        Ok(DiskDone::Examined { synced, good, bad, digest: digest.0 })
+        Ok(DiskDone::Examined {
+            synced: header.seq_synced,
+            good,
+            bad,
+            digest: digest.0,
+            is_unchanged: digest == header.digest,
+            may_be_outdated: store.may_be_outdated(chunk),
+        })
     };
     look().unwrap_or_else(|error| DiskDone::Failed(fault_of(&error)))
 }
@@ -344,6 +356,9 @@ fn stock<D: Disk>(store: &Store<D>, chunk: ChunkId, range: Range) -> DiskDone {
 fn reconcile<D: Disk>(store: &Store<D>, chunk: ChunkId, settle: Settle) -> DiskDone {
     let sync = || -> Result<DiskDone, StoreError> {
         let mut torn = 0;
+        if settle != Settle::Keep {
+            store.restore_table(chunk)?;
+        }
         let bad = if settle == Settle::Keep { Vec::new() } else { store.verify(chunk)?.bad };
         for block in bad {
             if settle == Settle::Zeros {

@@ -140,7 +140,7 @@ pub fn needs_credential(error: &anyhow::Error) -> bool {
 fn start_background_tasks(server: &Arc<Server>, cluster: ClusterId, masters: &Masters) {
     for (at, disk) in server.disks.iter().enumerate() {
         tokio::spawn(saved_masters::keep_current(disk.path.clone(), cluster, masters.learned()));
-        tokio::spawn(maintenance::run(Arc::clone(disk)));
+        tokio::spawn(maintenance::run(Arc::clone(server), Arc::clone(disk)));
         measure(server, at);
     }
     server.look_at_disks();

@@ -23,6 +23,7 @@ mod error;
 mod evidence;
 mod fence;
 mod file;
+mod finalized;
 mod disk_set;
 mod header;
 mod index;

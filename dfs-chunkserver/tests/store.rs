@@ -37,3 +37,6 @@ mod pack_crash;
 
 #[path = "store/index.rs"]
 mod index;
+
+#[path = "store/unreadable.rs"]
+mod unreadable;

@@ -52,6 +52,7 @@ impl Core {
             }
             Input::DiskHangs { disk } => self.disks.mark_hung(disk),
             Input::DiskReadOnly { disk } => self.disk_is_read_only(now, disk),
+            Input::Suspects(chunks) => chunks.into_iter().for_each(|chunk| self.recheck(now, chunk)),
             Input::Tick => self.tick(now, out),
             Input::Stop => self.stop(now, out),
         }
@@ -75,6 +76,7 @@ impl Core {
                 Timer::HighWater => self.keep_high_water(out),
                 Timer::Scrub { disk } => self.scrub(now, disk, out),
                 Timer::Mend { chunk } => self.mend(now, chunk, out),
+                Timer::Recheck { disk } => self.next_recheck(now, disk, out),
                 Timer::Stranded => self.tell_stranded(now, out),
             }
         }

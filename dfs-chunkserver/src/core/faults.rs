@@ -4,6 +4,7 @@
 
 mod corruption;
 mod read_only;
+mod recheck;
 mod suspicion;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,7 @@ pub(crate) struct Faults {
     stranded_cursor: ChunkId,
     /// Chunks with a pending reminder timer.
     reminding: BTreeSet<ChunkId>,
+    rechecks: recheck::Rechecks,
 }
 
 impl Faults {
@@ -38,10 +40,12 @@ impl Faults {
     /// Stops reporting a failure, because a learner replaces the replica.
     pub(crate) fn replica_replaced(&mut self, chunk: ChunkId) {
         self.lost.remove(&chunk);
+        self.cancel_recheck(chunk);
     }
 
     pub(crate) fn replica_deleted(&mut self, chunk: ChunkId) {
         self.lost.remove(&chunk);
+        self.cancel_recheck(chunk);
         self.reported_read_only.remove(&chunk);
     }
 }

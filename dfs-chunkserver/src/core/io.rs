@@ -202,6 +202,8 @@ pub enum Input {
     DiskReadOnly {
         disk: DiskIx,
     },
+    /// Replicas may be unreadable, by a finding outside the core's own operations.
+    Suspects(Vec<ChunkId>),
     /// Time passed; due whenever `Core::next_wake` says.
     Tick,
     /// This process stops: nothing is served from here on.
@@ -342,6 +344,38 @@ pub enum DiskOp {
     HighWater { generation: Generation, term: Term, index: LogIndex },
 }
 
+impl DiskOp {
+    /// Returns the replica that is rechecked if this operation fails. The failure of any other operation takes its
+    /// replica out of service directly, or concerns none.
+    pub(crate) fn source(&self) -> Option<ChunkId> {
+        match self {
+            DiskOp::Header(ReplicaHeader { chunk, .. })
+            | DiskOp::Digest { chunk }
+            | DiskOp::ReadBlocks { chunk, .. }
+            | DiskOp::Table { chunk, .. }
+            | DiskOp::Examine { chunk }
+            | DiskOp::Fits { chunk, .. }
+            | DiskOp::Clone { from: chunk, .. }
+            | DiskOp::Stock { chunk, .. } => Some(*chunk),
+            DiskOp::Write { .. }
+            | DiskOp::Punch { .. }
+            | DiskOp::Zero { .. }
+            | DiskOp::Sync { .. }
+            | DiskOp::Fence { .. }
+            | DiskOp::Reconcile { .. }
+            | DiskOp::Look { .. }
+            | DiskOp::BeginLearner { .. }
+            | DiskOp::Compare { .. }
+            | DiskOp::Close { .. }
+            | DiskOp::Mend { .. }
+            | DiskOp::Scrub { .. }
+            | DiskOp::KeepScrub(_)
+            | DiskOp::Trash { .. }
+            | DiskOp::HighWater { .. } => None,
+        }
+    }
+}
+
 /// One chunk of a [`DiskOp::Fence`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FenceItem {
@@ -393,6 +427,10 @@ pub enum DiskDone {
         good: u32,
         bad: Vec<u32>,
         digest: u128,
+        /// The table is that of the last finalization, so bad blocks are corrupt and not torn.
+        is_unchanged: bool,
+        /// A newer state of the replica may be in an unreadable pack.
+        may_be_outdated: bool,
     },
 }
 
@@ -435,6 +473,9 @@ pub enum DiskFault {
     /// The system failed it, or the disk failed before.
     #[error("the disk failed")]
     Io,
+    /// Says nothing about the replica or its disk.
+    #[error("out of file descriptors or memory")]
+    Exhausted,
 }
 
 impl DiskFault {
@@ -446,7 +487,7 @@ impl DiskFault {
             DiskFault::Corrupt { .. } => Status::Corrupt,
             DiskFault::NoSpace => Status::NoSpace,
             DiskFault::Missing => Status::NoChunk,
-            DiskFault::Io => Status::DiskFailed,
+            DiskFault::Io | DiskFault::Exhausted => Status::DiskFailed,
         }
     }
 }

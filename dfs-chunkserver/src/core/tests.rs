@@ -20,4 +20,5 @@ mod relay;
 mod scrub;
 mod syncs;
 mod two_disks;
+mod unreadable;
 mod writes;

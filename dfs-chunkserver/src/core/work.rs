@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dfs_proto::chunk::{ForwardKind, ForwardMeta, ForwardSyncChunk, Member, Range, WriteMeta};
-use dfs_proto::ids::{ChunkId, ChunkVersion, OpId, Seq, ServerNum, SessionId, SizeEpoch};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpId, Seq, ServerNum, SessionId, SizeEpoch};
 use dfs_proto::status::Status;
 
 use crate::core::io::{CallToken, DiskIx, DiskOp, DiskTask, DiskToken, Effect, PeerToken};
@@ -18,7 +18,7 @@ use crate::core::work::jobs::JobId;
 #[derive(Debug, Default)]
 pub(crate) struct Work {
     next: u64,
-    disk: BTreeMap<DiskToken, DiskWork>,
+    disk: BTreeMap<DiskToken, (DiskWork, Option<ChunkId>)>,
     peer: BTreeMap<PeerToken, PeerWork>,
 }
 
@@ -84,6 +84,12 @@ pub(crate) enum DiskWork {
     Verify {
         disk: DiskIx,
         chunk: ChunkId,
+    },
+    /// Whether a suspect replica is readable, as a member of this configuration.
+    Recheck {
+        disk: DiskIx,
+        chunk: ChunkId,
+        of: (ChunkVersion, ConfigNum),
     },
     Reconcile {
         call: CallToken,
@@ -247,7 +253,7 @@ impl Work {
 
     pub(crate) fn disk(&mut self, disk: DiskIx, work: DiskWork, op: DiskOp, out: &mut Vec<Effect>) {
         let token = DiskToken(self.number());
-        self.disk.insert(token, work);
+        self.disk.insert(token, (work, op.source()));
         out.push(Effect::Disk(DiskTask { disk, token, op }));
     }
 
@@ -278,7 +284,8 @@ impl Work {
         out.push(Effect::ForwardSync { to, token, chunks, digest });
     }
 
-    pub(crate) fn disk_done(&mut self, token: DiskToken) -> Option<DiskWork> {
+    /// Returns what the operation was for, and its [source](DiskOp::source).
+    pub(crate) fn disk_done(&mut self, token: DiskToken) -> Option<(DiskWork, Option<ChunkId>)> {
         self.disk.remove(&token)
     }
 

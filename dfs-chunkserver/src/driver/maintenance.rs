@@ -6,8 +6,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::clock;
+use crate::core::io::Input;
 use crate::driver::disks::DiskHandle;
 use crate::driver::heap::{self, Peak};
+use crate::driver::server::Server;
 
 /// The pause after a step that left nothing to do.
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
@@ -15,15 +17,22 @@ const IDLE_PAUSE: Duration = Duration::from_secs(1);
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Maintains the disk for as long as the process lives. One step runs at a time, so none pile up on a disk that hangs.
-pub(crate) async fn run(disk: Arc<DiskHandle>) {
+pub(crate) async fn run(server: Arc<Server>, disk: Arc<DiskHandle>) {
     let mut logged = None;
     // The start held a header for every replica.
     let mut peak = Peak(disk.store.count());
     loop {
         let (done, result) = oneshot::channel();
-        let on = Arc::clone(&disk);
+        let (server, on) = (Arc::clone(&server), Arc::clone(&disk));
         // A full or closed queue drops the job, and with it the sender.
-        let _queued = disk.try_submit(move || drop(done.send(on.store.maintain(clock::wall_s()))));
+        let _queued = disk.try_submit(move || {
+            let maintained = on.store.maintain(clock::wall_s());
+            let suspects = on.store.take_suspects();
+            if !suspects.is_empty() {
+                server.input(Input::Suspects(suspects));
+            }
+            drop(done.send(maintained));
+        });
         let mut pause = IDLE_PAUSE;
         match result.await {
             Ok(Ok(has_more)) => {

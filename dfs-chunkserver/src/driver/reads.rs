@@ -12,7 +12,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::clock;
-use crate::core::io::Reply;
+use crate::core::io::{Input, Reply};
 use crate::core::{ReadEnd, ReadStart, ReadTicket, relay};
 use crate::driver::load::ReadId;
 use crate::driver::server::Server;
@@ -83,6 +83,9 @@ impl Server {
         // A full queue drops the job, and the request is answered by that.
         let _ = disk.try_submit(move || {
             let bits = at.store.data_map(cap.chunk);
+            if bits.is_err() {
+                server.input(Input::Suspects(vec![cap.chunk]));
+            }
             let out = match (ask(&server), bits) {
                 (Ok((stamp, _)), Ok(bits)) => {
                     Outgoing::reply_to(&header).with_words(words(stamp)).with_meta(Bytes::from(bits))

@@ -10,6 +10,7 @@ use dfs_proto::ids::ChunkId;
 use super::Store;
 use super::chunk::{Holes, State};
 use super::error::{Damage, StoreError};
+use super::finalized::may_be_torn;
 use super::header::{Header, HeaderChange};
 use super::layout::BLOCK;
 use super::packed::Cause;
@@ -56,8 +57,8 @@ impl<D: Disk> Store<D> {
     }
 
     /// Rule B3: takes a block's bytes as they are and computes their checksum, because no member has a
-    /// copy that matches. Only for chunks that may have been torn: the caller answers for that. False
-    /// when the block matches already.
+    /// copy that matches. The caller must know that the process crashed or restarted. False when the block
+    /// matches already, or when no write can have torn it: it then stays corrupt.
     ///
     /// # Errors
     /// `Corrupt` when the bytes can't be read (rule B4). `NoSpace`: nothing changed. `Io`: failed for good.
@@ -66,7 +67,7 @@ impl<D: Disk> Store<D> {
         let mut state = chunk.write();
         state.usable()?;
         self.open_body(&chunk, &mut state)?;
-        let Some(body) = &state.body else { return Ok(false) };
+        let Some(body) = state.body.as_ref().filter(|_| may_be_torn(&state)) else { return Ok(false) };
         let mut bytes = [0; BLOCK];
         if !fill(body, block, &mut bytes, ReadMode::MayBlock)? {
             return Err(StoreError::Corrupt { chunk: id, block, damage: Damage::Unreadable });

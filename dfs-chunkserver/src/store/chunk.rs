@@ -13,6 +13,7 @@ use super::Store;
 use super::error::StoreError;
 use super::evidence::BadPart;
 use super::file::ChunkFile;
+use super::finalized::read_whole_table;
 use super::header::{self, Header, Slots};
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, small};
 use super::pack::Location;
@@ -259,7 +260,8 @@ impl<D: Disk> Store<D> {
         }
         let path = chunk_path(chunk.id);
         let file = self.disk.open(&path, Open::Existing).map_err(StoreError::io("cannot open a chunk"))?;
-        let bytes = read_table(&file, state.blocks)?;
+        let (bytes, blocks) = read_whole_table(&file, &state.header, state.blocks)?;
+        state.blocks = blocks;
         let (table, damaged) = Table::load(&bytes, chunk.id, state.blocks);
         if damaged > 0 {
             self.counters.damaged_sectors.add(u64::from(damaged));

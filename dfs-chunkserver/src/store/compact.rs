@@ -40,6 +40,7 @@ impl<D: Disk> Store<D> {
                 self.sync_idle();
             }
             self.rest_idle();
+            self.packs.check_active();
         }
         if self.suspect() {
             return Ok(false);
@@ -58,12 +59,22 @@ impl<D: Disk> Store<D> {
             self.packs.keep_reserve(space.free);
             return sealed.map(|()| false);
         };
+        if self.packs.detect_missing(victim) {
+            return sealed.map(|()| true);
+        }
         let compacted = self.compact(victim, now_s, pressure);
         if compacted.as_ref().is_err_and(|error| !matches!(error, StoreError::NoSpace)) {
             self.packs.postpone(victim);
+            self.packs.request_check(victim);
         }
         self.check_packs();
         compacted.and(if unsealed { Ok(()) } else { sealed }).map(|()| true)
+    }
+
+    /// Returns the replicas in the packs that were found damaged since the last call. May wait for the disk.
+    #[must_use]
+    pub fn take_suspects(&self) -> Vec<ChunkId> {
+        self.packs.take_unchecked().into_iter().flat_map(|pack| self.packed_in(pack)).collect()
     }
 
     /// Returns whether the time has changed.

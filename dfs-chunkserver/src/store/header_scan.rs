@@ -65,6 +65,7 @@ pub fn survey<D: Disk>(disk: D) -> Result<Survey, OpenError> {
     }
     let own: BTreeSet<ChunkId> = replicas.iter().map(|header| header.chunk).collect();
     let (packs, mut packed) = Packs::load(&disk, whose.label, 0, false, &|| {})?;
+    unfit.extend(packs.lost().into_iter().map(|pack| (pack_path(pack), Unfit::Unreadable)));
     packed.sort_unstable_by_key(|listed| (listed.location.pack, listed.location.at));
     // Holds the last pack open for the next record.
     let mut _pack = None;

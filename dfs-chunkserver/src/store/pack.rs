@@ -2,13 +2,14 @@
 //!
 //! This module appends and reads records and counts each pack's live bytes. It takes no lock of a chunk.
 
+mod damage;
 mod format;
 mod load;
 mod reclaim;
 mod reserve;
 mod seal;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, Weak};
@@ -24,6 +25,7 @@ pub(super) use self::reserve::{Reserve, is_full};
 
 use self::format::{ALIGN, ENTRY, Entry};
 use super::chunk::locked;
+use super::error::is_ours;
 use super::layout::{PACKS, index, pack_path, small};
 use super::record::{self, Label};
 
@@ -65,6 +67,11 @@ struct Log<F> {
     removed: u64,
     /// The reserve is allocated in full.
     reserved: bool,
+    /// Packs that could not be read at the start. Any record in an older pack may have a successor in one of them.
+    lost: BTreeSet<u32>,
+    /// Packs that a read has found damaged, and those of them whose replicas have yet to be checked.
+    damaged: BTreeSet<u32>,
+    unchecked: BTreeSet<u32>,
 }
 
 struct Pack<F> {
@@ -82,7 +89,7 @@ struct Pack<F> {
     has_trash: bool,
     /// Compaction failed; it is retried after a pause.
     stuck: bool,
-    /// Partly unreadable at the start, so its contents are unknown. It is never sealed or removed.
+    /// Missing, or not fully readable at the start, so its contents are unknown. It is never sealed or removed.
     unreadable: bool,
     /// Open while a replica or `unsealed` uses it.
     file: Weak<F>,
@@ -325,7 +332,12 @@ impl<D: Disk> Packs<D> {
         if let Some(file) = locked(&self.log).packs.get(&number).and_then(|pack| pack.file.upgrade()) {
             return Ok(file);
         }
-        let file = Arc::new(self.disk.open(&pack_path(number), Open::Existing)?);
+        let opened = self.disk.open(&pack_path(number), Open::Existing);
+        let file = Arc::new(opened.inspect_err(|error| {
+            if !is_ours(error) {
+                self.note_damage(number);
+            }
+        })?);
         if let Some(pack) = locked(&self.log).packs.get_mut(&number) {
             pack.file = Arc::downgrade(&file);
         }
@@ -354,6 +366,7 @@ impl<D: Disk> Packs<D> {
         let file = self.file(location.pack)?;
         let record =
             (0..2).find_map(|copy| self.read_copy(&file, id, location, copy).ok()).ok_or_else(|| {
+                self.note_damage(location.pack);
                 let path = pack_path(location.pack);
                 io::Error::new(
                     io::ErrorKind::InvalidData,

@@ -52,6 +52,7 @@ impl<D: Disk> Store<D> {
         state: &mut State<D::File>,
         ranges: &[Range],
     ) -> Result<(), StoreError> {
+        self.before_data_change(state)?;
         let Some(body) = &mut state.body else { return Ok(()) };
         let mut merged: Vec<(u32, Box<[u8; BLOCK]>)> = Vec::new();
         for (block, start, end) in ranges.iter().flat_map(|range| ragged_ends(range.offset, range.end())) {

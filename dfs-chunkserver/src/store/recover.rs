@@ -52,7 +52,7 @@ pub struct Opened {
     /// Files that are no replicas either, or can't be read, and stay where they are. Those that are named as chunks are
     /// failed replicas.
     pub left: Vec<(String, Unfit)>,
-    /// A directory can't be listed: there may be replicas that are not named here.
+    /// A directory can't be listed, or a pack can't be read: there may be replicas that are not named here.
     pub unlisted: bool,
     /// Header slots found damaged; the chunk's other slot served.
     pub damaged_slots: u32,
@@ -155,10 +155,11 @@ pub(super) fn load<D: Disk>(
     }
     let (packs, packed) = Packs::load(&disk, label, config.pack_size, suspect, pace.step)?;
     let (table, mut replicas) = gather(chunks, &idle, &packs, &packed, expect.os_boot)?;
+    let has_lost_packs = !packs.lost().is_empty();
     // Headers written since may say as much: those fences have served. Not of replicas that can't be looked at now.
     let lags = |id: &ChunkId, version: &ChunkVersion| {
         let found = replicas.binary_search_by_key(id, |header| header.chunk);
-        found.map_or(ill, |at| replicas[at].version < *version)
+        found.map_or(ill || has_lost_packs, |at| replicas[at].version < *version)
     };
     fences.retain(|id, version| lags(id, version));
     Fences::lend_room(&disk);
@@ -193,7 +194,8 @@ pub(super) fn load<D: Disk>(
         // What is there is read, and nothing new comes to it.
         store.distrust();
     }
-    Ok((store, Opened { replicas, clean, suspect, quarantined, left, unlisted: ill, damaged_slots }))
+    let unlisted = ill || has_lost_packs;
+    Ok((store, Opened { replicas, clean, suspect, quarantined, left, unlisted, damaged_slots }))
 }
 
 /// Builds the replica table from own files and packed replicas. Also returns all headers, in id order.

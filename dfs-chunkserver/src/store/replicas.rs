@@ -225,6 +225,10 @@ impl<D: Disk> Store<D> {
             if state.place != Place::Here || !summary::is_idle(&state.header) || can_rest(&state) {
                 continue;
             }
+            // A new record would make one that may be outdated look current to the next start.
+            if state.location().is_some_and(|location| self.packs.precedes_lost(location.pack)) {
+                continue;
+            }
             if state.slot_version != state.header.version && headers < FENCED_MAX {
                 headers += 1;
                 if let Err(error) =
@@ -242,6 +246,12 @@ impl<D: Disk> Store<D> {
             drop(self.sync_each(batch));
             self.limit_open_files();
         }
+    }
+
+    /// Returns whether the replica's newest record may be in a pack that the start could not read.
+    #[must_use]
+    pub fn may_be_outdated(&self, id: ChunkId) -> bool {
+        self.location_of(id).is_some_and(|location| self.packs.precedes_lost(location.pack))
     }
 
     /// Returns where a replica is packed, without reading the disk.

@@ -120,16 +120,18 @@ impl<D: Disk> Store<D> {
                 .delete(id, location, keep)
                 .map_err(StoreError::full_or_io("cannot delete a packed chunk"))?;
         }
-        let moved = state.packed.take().is_none() && state.place != Place::Unborn;
+        let mut moved = state.packed.take().is_none() && state.place != Place::Unborn;
         if moved {
             // A failing disk must still delete. If a record comes back, the deletion is ordered again.
             if let Err(error) = self.packs.sync_deferred() {
                 log::warn!(chunk:% = id; "cannot sync the packs before a deletion: {error}");
                 self.check_packs();
             }
-            self.disk
-                .rename(&chunk_path(id), to)
-                .map_err(StoreError::full_or_io("cannot move a chunk file"))?;
+            match self.disk.rename(&chunk_path(id), to) {
+                // A lost file must not keep the chunk from getting a new replica here.
+                Err(_) if matches!(self.disk.exists(&chunk_path(id)), Ok(false)) => moved = false,
+                renamed => renamed.map_err(StoreError::full_or_io("cannot move a chunk file"))?,
+            }
             self.removals.add(id);
             if state.indexed {
                 self.index.forget(id);

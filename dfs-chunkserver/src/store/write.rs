@@ -18,7 +18,7 @@ use super::Store;
 use super::chunk::{Body, Holes, Packed, Place, Shared, State, Stream};
 use super::error::{Damage, StoreError};
 use super::file::ChunkFile;
-use super::header;
+use super::header::{self, Slots};
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, data_at};
 use super::pack::Data;
 use super::packed::Cause;
@@ -86,6 +86,7 @@ impl<D: Disk> Store<D> {
         let (new, overwritten) = count(old.map(|body| &body.table), pieces);
         let new_bytes = u64::from(new) * u64::from(BLOCK_SIZE);
         self.room.take(&self.disk, new_bytes).inspect_err(|_| self.counters.no_space.add(1))?;
+        self.before_data_change(state)?;
         let born = state.place == Place::Unborn;
         if born {
             self.create_file(chunk, state, self.fits_pack(state.header.extent))?;
@@ -236,7 +237,8 @@ impl<D: Disk> Store<D> {
         let head = index_of(TABLE_AT);
         let mut bytes = Vec::with_capacity(head + body.table.sectors() * SECTOR);
         bytes.resize(head, 0);
-        let mut slots = state.slots;
+        // Not the replica's own: after a sync in a pack, they would name the same slot twice.
+        let mut slots = Slots::NONE;
         for _ in SLOTS {
             let (slot, next) = slots.next();
             let at = index_of(SLOTS[slot]);

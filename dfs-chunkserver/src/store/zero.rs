@@ -65,6 +65,7 @@ impl<D: Disk> Store<D> {
         from: u32,
         to: u32,
     ) -> Result<(), StoreError> {
+        self.before_data_change(state)?;
         let Some(body) = &mut state.body else { return Ok(()) };
         let mut merged = Vec::new();
         for (block, start, end) in ragged_ends(from, to) {

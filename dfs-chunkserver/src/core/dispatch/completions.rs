@@ -8,7 +8,10 @@ use crate::core::work::{DiskWork, FlightId, PeerWork, Pulled};
 
 impl Core {
     pub(super) fn disk_done(&mut self, now: Micros, token: DiskToken, done: DiskDone, out: &mut Vec<Effect>) {
-        let Some(work) = self.work.disk_done(token) else { return };
+        let Some((work, source)) = self.work.disk_done(token) else { return };
+        if let (Some(chunk), DiskDone::Failed(fault)) = (source, &done) {
+            self.recheck_after(now, chunk, *fault);
+        }
         // These operations count in `Replica::disk_ops`, so a fence may be waiting for them.
         let counted = match work {
             DiskWork::Flight { id: FlightId { chunk, .. }, .. }
@@ -57,7 +60,8 @@ impl Core {
                 self.forward_sync_part(job, digest, out);
             }
             DiskWork::Fence { job, chunks } => self.fenced_on_disk(job, &chunks, &done, out),
-            DiskWork::Verify { disk, chunk } => self.verified(disk, chunk, &done, out),
+            DiskWork::Verify { disk, chunk } => self.verified(now, disk, chunk, &done, out),
+            DiskWork::Recheck { disk, chunk, of } => self.rechecked(now, (disk, chunk), of, &done, out),
             DiskWork::Reconcile { call, chunk } => self.reconciled_on_disk(call, chunk, &done, out),
             DiskWork::Pulled(pulled) => self.pulled_on_disk(now, pulled, &done, out),
             DiskWork::FillRead(fill) => self.fill_read(now, fill, done, out),
@@ -78,7 +82,7 @@ impl Core {
             }
             DiskWork::Scrub { disk, chunk, from } => self.scrubbed(now, (disk, chunk, from), done, out),
             DiskWork::Agree { chunk, version } => self.own_digest(chunk, version, &done, out),
-            DiskWork::Look { job, chunks } => self.looked_on_disk(job, &chunks, &done, out),
+            DiskWork::Look { job, chunks } => self.looked_on_disk(now, job, &chunks, &done, out),
             DiskWork::Examine { call, chunk } => self.examined_on_disk(call, chunk, done, out),
             DiskWork::Trash { job, chunk } => self.trashed(job, chunk, &done, out),
         }

@@ -12,9 +12,11 @@ use crate::core::work::timers::Timer;
 
 /// Most blocks in one report to the master.
 const REPORTED_MAX: usize = 16;
+/// The delay after which a replica with a corrupt block is searched for more.
+const AFTER_REPAIR_MS: u64 = 1_000;
 
 impl Core {
-    /// Records the block if `fault` is a checksum mismatch on disk.
+    /// Records the block if `fault` is a checksum mismatch on disk. Has the replica rechecked if it may be unreadable.
     pub(crate) fn fault_found(
         &mut self,
         now: Micros,
@@ -23,11 +25,24 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         if let DiskFault::Corrupt { block } = fault {
-            let Some(replica) = self.replicas.get(&chunk) else { return };
-            let pending = replica.pending.iter().map(|(seq, _)| *seq).max().unwrap_or_default();
-            let seq = replica.applied.highest().max(pending);
-            self.damage_found(now, chunk, &[block], seq, out);
+            self.blocks_found(now, chunk, &[block], out);
+        } else {
+            self.recheck_after(now, chunk, fault);
         }
+    }
+
+    /// Does [`Core::damage_found`] for blocks that a read has found corrupt.
+    pub(crate) fn blocks_found(
+        &mut self,
+        now: Micros,
+        chunk: ChunkId,
+        blocks: &[u32],
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(replica) = self.replicas.get(&chunk) else { return };
+        let pending = replica.pending.iter().map(|(seq, _)| *seq).max().unwrap_or_default();
+        let seq = replica.applied.highest().max(pending);
+        self.damage_found(now, chunk, blocks, seq, out);
     }
 
     /// Records corrupt blocks, reports them to the master and schedules their repair.
@@ -57,6 +72,8 @@ impl Core {
             out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
         }
         self.mend_in(now, chunk, 0);
+        // A read stops at the first corrupt block, and the table of damage may not hold them all.
+        self.recheck(now.plus_ms(AFTER_REPAIR_MS), chunk);
     }
 
     pub(crate) fn mend_in(&mut self, now: Micros, chunk: ChunkId, pause_ms: u64) {

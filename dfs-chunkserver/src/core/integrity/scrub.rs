@@ -360,10 +360,9 @@ impl Core {
     }
 
     fn scrub_found(&mut self, now: Micros, chunk: ChunkId, bad: &[u32], out: &mut Vec<Effect>) {
-        let Some(replica) = self.replicas.get(&chunk).filter(|replica| may_scrub(replica)) else { return };
-        let pending = replica.pending.iter().map(|(seq, _)| *seq).max().unwrap_or_default();
-        let seq = replica.applied.highest().max(pending);
-        self.damage_found(now, chunk, bad, seq, out);
+        if self.replicas.get(&chunk).as_deref().is_some_and(may_scrub) {
+            self.blocks_found(now, chunk, bad, out);
+        }
     }
 
     fn scrub_failed(&mut self, chunk: ChunkId, fault: DiskFault, out: &mut Vec<Effect>) {
@@ -379,6 +378,7 @@ impl Core {
             | DiskFault::BadChecksum
             | DiskFault::Corrupt { .. }
             | DiskFault::Missing
+            | DiskFault::Exhausted
             | DiskFault::Io => log::warn!(
                 chunk:%;
                 "cannot scrub the replica: {fault}; retrying in the next pass"

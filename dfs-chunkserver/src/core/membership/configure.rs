@@ -80,7 +80,11 @@ impl Core {
             // A first write of an older version may be on its way still, and would make one.
             return self.replicas.raise_fence(chunk, version);
         };
-        if (version, config) < (replica.version, replica.config) || replica.standing == Standing::Failed {
+        if (version, config) < (replica.version, replica.config) {
+            return;
+        }
+        self.faults.cancel_recheck(chunk);
+        if replica.standing == Standing::Failed {
             return;
         }
         replica.standing = Standing::Removed;

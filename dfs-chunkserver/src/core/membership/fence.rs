@@ -230,18 +230,34 @@ impl Core {
         }
     }
 
-    pub(crate) fn verified(&mut self, on: DiskIx, chunk: ChunkId, done: &DiskDone, out: &mut Vec<Effect>) {
+    pub(crate) fn verified(
+        &mut self,
+        now: Micros,
+        on: DiskIx,
+        chunk: ChunkId,
+        done: &DiskDone,
+        out: &mut Vec<Effect>,
+    ) {
         if let Some(queue) = self.membership.verify_queues.get_mut(&on) {
             queue.running = None;
         }
         let replica = self.replicas.get_mut(&chunk).filter(|replica| replica.disk == on);
         if let Some(replica) = replica.filter(|replica| replica.is_unverified()) {
             match done {
-                DiskDone::Examined { synced, good, bad, digest } => {
-                    let bad_blocks = u32::try_from(bad.len()).unwrap_or(u32::MAX);
+                // Only the digest of a finalized chunk could have confirmed it.
+                DiskDone::Examined { may_be_outdated: true, .. } => {
+                    self.fail_replica(chunk, DiskFault::Io, out)
+                }
+                DiskDone::Examined { synced, good, bad, digest, is_unchanged, .. } => {
+                    // The master takes bad blocks for torn. Corrupt ones are repaired among the members that it keeps.
+                    let bad_blocks =
+                        if *is_unchanged { 0 } else { u32::try_from(bad.len()).unwrap_or(u32::MAX) };
                     let held =
                         FencedReplica { synced: *synced, good_blocks: *good, bad_blocks, digest: *digest };
                     replica.keep_verified(Some(held));
+                    if !bad.is_empty() {
+                        self.recheck(now, chunk);
+                    }
                 }
                 DiskDone::Failed(fault) => self.fail_replica(chunk, *fault, out),
                 _ => self.fail_replica(chunk, DiskFault::Io, out),

@@ -10,12 +10,16 @@ use dfs_proto::control::{
 };
 use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, answer, refuse};
 use crate::core::replica::{Replica, Standing};
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
+
+/// A file that a LOOK finds missing is repaired after this delay. `dfs fsck` reports only what it finds three times.
+const AFTER_LOOK_MS: u64 = 5_000;
 
 /// A LOOK whose files are being looked up.
 #[derive(Debug)]
@@ -103,6 +107,7 @@ impl Core {
 
     pub(crate) fn looked_on_disk(
         &mut self,
+        now: Micros,
         id: JobId,
         chunks: &[ChunkId],
         done: &DiskDone,
@@ -110,8 +115,10 @@ impl Core {
     ) {
         let Some(job) = self.membership.look_jobs.get_mut(id) else { return };
         job.waits -= 1;
+        let mut gone = Vec::new();
         for (at, chunk) in chunks.iter().enumerate() {
             let there = matches!(done, DiskDone::Looked(there) if there.get(at) == Some(&true));
+            gone.extend((!there).then_some(*chunk));
             // One that was deleted meanwhile is not missing: the master knows of it.
             let replica = self.replicas.get(chunk);
             if let Ok(at) = job.held.replicas.binary_search_by_key(chunk, |held| held.chunk) {
@@ -121,6 +128,7 @@ impl Core {
                 };
             }
         }
+        gone.into_iter().for_each(|chunk| self.recheck(now.plus_ms(AFTER_LOOK_MS), chunk));
         self.settle_look(id, out);
     }
 

@@ -28,6 +28,8 @@ pub(crate) enum Timer {
     Mend { chunk: ChunkId },
     /// Tell the master what is on disks that take no writes.
     Stranded,
+    /// Start the disk's next recheck.
+    Recheck { disk: DiskIx },
 }
 
 #[derive(Debug, Default)]

@@ -105,7 +105,7 @@ struct Scanned {
 impl<D: Disk> Packs<D> {
     /// Returns the packs and their replicas, in id order. [`Packs::adopt`] follows for each replica.
     ///
-    /// A pack that cannot be opened fails the load: without it, older records would pass for current ones.
+    /// A pack that cannot be read is skipped. Older records may then be outdated: see [`Packs::precedes_lost`].
     pub(in crate::store) fn load(
         disk: &D,
         label: Label,
@@ -129,6 +129,9 @@ impl<D: Disk> Packs<D> {
             deferred_upto: 0,
             removed: 0,
             reserved: false,
+            lost: BTreeSet::new(),
+            damaged: BTreeSet::new(),
+            unchecked: BTreeSet::new(),
         };
         let share = disk.space().ok().and_then(|space| u32::try_from(space.total / DISK_PARTS).ok());
         let size = share.filter(|share| *share > 0).map_or(size, |share| share.min(size));
@@ -143,10 +146,17 @@ impl<D: Disk> Packs<D> {
         };
         let (mut listed, mut torn) = (Vec::new(), BTreeMap::new());
         for number in numbers {
-            packs.load_one(number, &mut listed, &mut torn).map_err(|error| {
-                log::error!(file:% = pack_path(number); "{error}");
-                OpenError::Io { what: "cannot read a pack", source: error }
-            })?;
+            match packs.load_one(number, &mut listed, &mut torn) {
+                Ok(()) => {}
+                Err(error) if is_ours(&error) => return Err(OpenError::io("cannot read a pack")(error)),
+                Err(error) => {
+                    log::error!(
+                        file:% = pack_path(number);
+                        "cannot read the pack: {error}; its replicas will be re-replicated, and it can then be removed"
+                    );
+                    packs.note_lost(number);
+                }
+            }
             step();
         }
         packs.keep_newest(&mut listed);
@@ -168,6 +178,9 @@ impl<D: Disk> Packs<D> {
         if entries.is_none() {
             log::info!(file:% = pack_path(number); "scanning a pack without a valid footer, as after an unclean stop");
             let scanned = self.scan(&file, number)?;
+            if scanned.unreadable && scanned.entries.is_empty() {
+                return Err(io::Error::other("no record is readable"));
+            }
             entries = Some(scanned.entries.values().copied().collect());
             torn.extend(scanned.torn.iter().map(|id| (*id, number)));
             pack.len = pack.len.next_multiple_of(BLOCK_SIZE);

@@ -86,8 +86,12 @@ impl<D: Disk> Packs<D> {
     /// `unsealed` includes packs whose footer a full disk has refused.
     pub(in crate::store) fn victim(&self, pressure: Pressure, unsealed: bool) -> Option<u32> {
         let log = locked(&self.log);
+        // A copy would make a record that may be outdated look current to the next start.
+        let may_copy = |number| pressure > Pressure::None || !log.precedes_lost(number);
         let candidates = || {
-            let inactive = log.packs.iter().filter(|(number, _)| log.active != Some(**number));
+            let inactive = log.packs.iter().filter(|(number, pack)| {
+                log.active != Some(**number) && (pack.live == 0 || may_copy(**number))
+            });
             inactive
                 .filter(|(_, pack)| (unsealed || pack.unsealed.is_none()) && !pack.stuck && !pack.unreadable)
         };
@@ -194,6 +198,7 @@ impl<D: Disk> Packs<D> {
         let mut log = locked(&self.log);
         log.failed |= synced.is_err();
         log.packs.remove(&number);
+        log.damaged.remove(&number);
         log.removed += 1;
         synced.map(|()| trashed)
     }

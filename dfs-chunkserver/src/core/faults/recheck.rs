@@ -1,0 +1,224 @@
+//! Rechecks replicas that an operation could not read, one at a time per disk.
+//!
+//! The operation's own error proves little: it may be transient, or come from a race with a deletion or a first write.
+//! A recheck reads the whole replica.
+//!
+//! - Corrupt blocks are repaired, and the replica is rechecked until no more are found.
+//! - An unreadable replica fails, so the master re-replicates its chunk.
+//! - While the master keeps such a replica as a member, it may be the last. It is retried, and offered to a recovery
+//!   once it is readable.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::control::ReportTrouble;
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum};
+use dfs_proto::meta::{SuspectReport, Suspicion};
+use dfs_proto::units::Micros;
+
+use super::Faults;
+use crate::core::Core;
+use crate::core::io::{DiskDone, DiskFault, DiskIx, DiskOp, Effect};
+use crate::core::replica::Standing;
+use crate::core::work::DiskWork;
+use crate::core::work::timers::Timer;
+
+/// Most replicas that await a recheck. The next read or the scrub finds the others again.
+const SUSPECTS_MAX: usize = 65_536;
+/// The first and the longest pause before a replica's next turn. The pause grows by half each time.
+const PAUSE_MIN_MS: u64 = 1_000;
+const PAUSE_MAX_MS: u64 = 120_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Rechecks {
+    suspects: BTreeMap<ChunkId, Suspect>,
+    queue: BTreeSet<(DiskIx, Micros, ChunkId)>,
+    running: BTreeSet<DiskIx>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Suspect {
+    disk: DiskIx,
+    due: Micros,
+    pause_ms: u64,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    New,
+    /// The last recheck started the repair of `count` blocks from `first` on.
+    Repairing {
+        first: u32,
+        count: usize,
+    },
+    Unreadable,
+    /// Readable again, and waiting for a recovery.
+    Offered,
+}
+
+impl Faults {
+    /// Drops a replica that is no longer a member.
+    pub(crate) fn cancel_recheck(&mut self, chunk: ChunkId) {
+        if let Some(Suspect { disk, due, .. }) = self.rechecks.suspects.remove(&chunk) {
+            self.rechecks.queue.remove(&(disk, due, chunk));
+        }
+    }
+}
+
+impl Core {
+    /// Rechecks the replica if the fault may be its own.
+    pub(crate) fn recheck_after(&mut self, now: Micros, chunk: ChunkId, fault: DiskFault) {
+        if matches!(fault, DiskFault::Io | DiskFault::Missing | DiskFault::Corrupt { .. }) {
+            self.recheck(now, chunk);
+        }
+    }
+
+    /// Schedules a recheck, unless the replica has one.
+    pub(crate) fn recheck(&mut self, due: Micros, chunk: ChunkId) {
+        let suspects = &self.faults.rechecks.suspects;
+        if suspects.len() < SUSPECTS_MAX
+            && !suspects.contains_key(&chunk)
+            && let Some(disk) = self.replicas.get(&chunk).map(|replica| replica.disk)
+        {
+            self.enqueue(chunk, Suspect { disk, due, pause_ms: PAUSE_MIN_MS, stage: Stage::New });
+        }
+    }
+
+    fn enqueue(&mut self, chunk: ChunkId, suspect: Suspect) {
+        self.faults.cancel_recheck(chunk);
+        self.faults.rechecks.suspects.insert(chunk, suspect);
+        self.faults.rechecks.queue.insert((suspect.disk, suspect.due, chunk));
+        self.timers.add(suspect.due, Timer::Recheck { disk: suspect.disk });
+    }
+
+    fn postpone_recheck(&mut self, now: Micros, chunk: ChunkId, suspect: Suspect, stage: Stage) {
+        let pause_ms = if stage == suspect.stage { suspect.pause_ms } else { PAUSE_MIN_MS };
+        let (due, pause_ms) = (now.plus_ms(pause_ms), (pause_ms + pause_ms / 2).min(PAUSE_MAX_MS));
+        self.enqueue(chunk, Suspect { due, pause_ms, stage, ..suspect });
+    }
+
+    /// Starts the disk's next recheck that is due.
+    pub(crate) fn next_recheck(&mut self, now: Micros, disk: DiskIx, out: &mut Vec<Effect>) {
+        let due = (disk, Micros(0), ChunkId(0))..=(disk, now, ChunkId(u64::MAX));
+        while !self.faults.rechecks.running.contains(&disk)
+            && !self.node.is_stopped()
+            && let Some(&key) = self.faults.rechecks.queue.range(due.clone()).next()
+        {
+            self.faults.rechecks.queue.remove(&key);
+            self.start_recheck(now, key.2, out);
+        }
+    }
+
+    fn start_recheck(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let suspect = self.faults.rechecks.suspects[&chunk];
+        let replica =
+            self.replicas.get(&chunk).filter(|replica| replica.made && replica.disk == suspect.disk);
+        let Some((standing, of)) =
+            replica.map(|replica| (replica.standing, (replica.version, replica.config)))
+        else {
+            return self.faults.cancel_recheck(chunk);
+        };
+        let is_repairing = !self.damage.runs(chunk, false).is_empty();
+        match (standing, suspect.stage) {
+            (Standing::Active | Standing::Unsure, _) if is_repairing => {
+                self.postpone_recheck(now, chunk, suspect, suspect.stage);
+            }
+            (Standing::Active | Standing::Unsure, _) | (Standing::Failed, Stage::Unreadable) => {
+                let disk = suspect.disk;
+                self.faults.rechecks.running.insert(disk);
+                self.work.disk(disk, DiskWork::Recheck { disk, chunk, of }, DiskOp::Examine { chunk }, out);
+            }
+            (Standing::Fenced | Standing::Unconfirmed, stage) => {
+                if stage == Stage::Offered {
+                    self.request_recovery(chunk, out);
+                }
+                self.postpone_recheck(now, chunk, suspect, stage);
+            }
+            (Standing::Failed | Standing::Learner | Standing::Removed, _) => {
+                self.faults.cancel_recheck(chunk)
+            }
+        }
+    }
+
+    pub(crate) fn rechecked(
+        &mut self,
+        now: Micros,
+        (disk, chunk): (DiskIx, ChunkId),
+        of: (ChunkVersion, ConfigNum),
+        done: &DiskDone,
+        out: &mut Vec<Effect>,
+    ) {
+        self.faults.rechecks.running.remove(&disk);
+        if let Some(&suspect) = self.faults.rechecks.suspects.get(&chunk) {
+            let replica = self.replicas.get(&chunk).filter(|replica| (replica.version, replica.config) == of);
+            let next = match (replica.map(|replica| replica.standing), done) {
+                (Some(Standing::Active | Standing::Unsure), DiskDone::Examined { bad, .. }) => {
+                    self.repair_found_blocks(now, chunk, suspect.stage, bad, out)
+                }
+                (
+                    Some(Standing::Active | Standing::Unsure),
+                    DiskDone::Failed(fault @ (DiskFault::Io | DiskFault::Missing)),
+                ) => {
+                    self.fail_replica(chunk, *fault, out);
+                    Some(Stage::Unreadable)
+                }
+                (Some(Standing::Failed), DiskDone::Examined { .. }) if suspect.stage == Stage::Unreadable => {
+                    self.offer(chunk, out);
+                    Some(Stage::Offered)
+                }
+                _ => Some(suspect.stage),
+            };
+            match next {
+                Some(stage) => self.postpone_recheck(now, chunk, suspect, stage),
+                None => self.faults.cancel_recheck(chunk),
+            }
+        }
+        self.next_recheck(now, disk, out);
+    }
+
+    /// Starts the repair of the blocks that a recheck found. Returns the next stage, if another recheck is needed.
+    fn repair_found_blocks(
+        &mut self,
+        now: Micros,
+        chunk: ChunkId,
+        before: Stage,
+        bad: &[u32],
+        out: &mut Vec<Effect>,
+    ) -> Option<Stage> {
+        if bad.is_empty()
+            && matches!(before, Stage::Repairing { .. })
+            && let Some(disk) = self.replicas.get(&chunk).map(|replica| replica.disk)
+        {
+            // Damage to many blocks may have reached the header and the table, which reads take from memory.
+            self.work.disk(disk, DiskWork::Nothing, DiskOp::Scrub { chunk, from: None, hurried: true }, out);
+        }
+        let stage = Stage::Repairing { first: *bad.first()?, count: bad.len() };
+        let known = self.damage.count(chunk);
+        if stage == before && known == 0 {
+            // Other members supplied these blocks, and the disk lost them again.
+            self.fail_replica(chunk, DiskFault::Io, out);
+            return None;
+        }
+        self.blocks_found(now, chunk, bad, out);
+        (stage != before && self.damage.count(chunk) > known).then_some(stage)
+    }
+
+    /// Returns a failed replica to the next recovery. It has every acknowledged write, because it is still a member.
+    fn offer(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let Some(replica) = self.replicas.get_mut(&chunk) else { return };
+        log::warn!(chunk:%; "the failed replica is readable again; requesting a recovery");
+        replica.standing = Standing::Fenced;
+        // It has dropped its writes in flight, so it must not continue under the same version.
+        let next = ChunkVersion(replica.version.0.saturating_add(1));
+        self.replicas.raise_fence(chunk, next);
+        self.faults.lost.remove(&chunk);
+        self.request_recovery(chunk, out);
+    }
+
+    fn request_recovery(&self, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let Some(me) = self.node.me() else { return };
+        let what = Suspicion::Missing;
+        let report = SuspectReport { server: me.server, boot: me.boot, chunk: Some(chunk), what };
+        out.push(Effect::Trouble(ReportTrouble { reports: vec![report], failed: Vec::new() }));
+    }
+}

@@ -1,0 +1,108 @@
+//! Tells corruption from torn writes (rule B3), and notices a finalized file that has lost its end.
+//!
+//! Finalization stores the table's digest in the header. The digest survives recoveries and reopening, and is erased
+//! durably before the first change to the data. No write can have torn a replica that still has it.
+
+use dfs_disk::{Disk, DiskFile};
+use dfs_proto::checksum::{Digest, crc32c};
+use dfs_proto::ids::ChunkId;
+use dfs_proto::units::BLOCK_SIZE;
+
+use super::Store;
+use super::chunk::{Body, State, read_table};
+use super::error::StoreError;
+use super::header::Header;
+use super::layout::{BLOCK, SECTOR_ENTRIES, SECTORS_MAX, small};
+use super::read::{ReadMode, fill};
+use super::table::{HOLE, Table, UNKNOWN, entry_of};
+use super::write::write_sectors;
+
+/// The header's digest while the data may differ from the finalized contents.
+const NO_DIGEST: Digest = Digest(0);
+
+fn has_lost_entries(table: &Table) -> bool {
+    table.used().contains(&UNKNOWN)
+}
+
+/// Returns whether a crash can have left a block and its checksum from different writes.
+pub(super) fn may_be_torn<F>(state: &State<F>) -> bool {
+    // A start drops a torn record as a whole.
+    let (Some(body), None) = (&state.body, state.packed) else { return false };
+    let digest = state.header.digest;
+    // Earlier releases kept the digest when they wrote, so the table must not contradict it.
+    digest == NO_DIGEST || (body.table.digest() != digest && !has_lost_entries(&body.table))
+}
+
+/// Reads the table of a file whose length covers `blocks`. Returns its bytes and the blocks that it describes.
+///
+/// The length decides how much of the table exists, so a truncated file would pass for a shorter chunk. If the digest
+/// shows that, the header's extent decides instead, and the missing blocks are corrupt.
+pub(super) fn read_whole_table<F: DiskFile>(
+    file: &F,
+    header: &Header,
+    blocks: u32,
+) -> Result<(Vec<u8>, u32), StoreError> {
+    let bytes = read_table(file, blocks)?;
+    let written = header.extent.div_ceil(BLOCK_SIZE).min(small(SECTORS_MAX * SECTOR_ENTRIES));
+    if header.digest == NO_DIGEST
+        || written <= blocks
+        || Table::load(&bytes, header.chunk, blocks).0.digest() == header.digest
+    {
+        return Ok((bytes, blocks));
+    }
+    Ok((read_table(file, written)?, written))
+}
+
+/// Returns the table with its lost entries computed from the data, if the result has the digest.
+fn recomputed<F: DiskFile>(body: &Body<F>, digest: Digest) -> Option<Table> {
+    // A block of zeros may have been a hole or data.
+    let (mut dense, mut sparse) = (body.table.clone(), body.table.clone());
+    let mut bytes = [0; BLOCK];
+    for block in (0..body.table.extent()).filter(|block| body.table.get(*block) == UNKNOWN) {
+        fill(body, block, &mut bytes, ReadMode::MayBlock).ok().filter(|read| *read)?;
+        let entry = entry_of(crc32c(&bytes));
+        dense.set(block, entry);
+        sparse.set(block, if bytes == [0; BLOCK] { HOLE } else { entry });
+    }
+    [dense, sparse].into_iter().find(|table| table.digest() == digest)
+}
+
+impl<D: Disk> Store<D> {
+    /// Erases the digest of an own file durably. Costs one sync for each reopening that leads to a write.
+    pub(super) fn before_data_change(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
+        if state.header.digest == NO_DIGEST || state.packed.is_some() {
+            return Ok(());
+        }
+        let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(()) };
+        (state.header.digest, state.header.open) = (NO_DIGEST, true);
+        if let Err(error) = self.write_slot(state, &file).and_then(|()| self.sync_file(&file)) {
+            return Err(self.fail(state, "cannot reopen a finalized chunk", error));
+        }
+        let (writes, slot_gen) = (state.writes, state.slots.slot_gen);
+        self.covered(state, writes, slot_gen);
+        Ok(())
+    }
+
+    /// Restores the lost checksums of a finalized replica, if its digest proves that the data is intact (I13). Returns
+    /// whether it did. Durable with the next sync.
+    ///
+    /// # Errors
+    /// When the chunk is not here or its table is unreadable. After a write error the replica has failed.
+    pub fn restore_table(&self, id: ChunkId) -> Result<bool, StoreError> {
+        let chunk = self.find(id)?;
+        let mut state = chunk.write();
+        state.usable()?;
+        self.open_body(&chunk, &mut state)?;
+        let digest = state.header.digest;
+        let damaged = |body: &&mut Body<_>| digest != NO_DIGEST && has_lost_entries(&body.table);
+        let Some(body) = state.body.as_mut().filter(damaged) else { return Ok(false) };
+        let Some(table) = recomputed(body, digest) else { return Ok(false) };
+        let sectors: Vec<usize> = (0..table.sectors()).collect();
+        body.table = table;
+        let written = write_sectors(&*body.file, id, &body.table, &sectors);
+        state.writes += 1;
+        written.map_err(|error| self.fail(&mut state, "cannot write a chunk's checksums", error))?;
+        log::warn!(chunk:% = id; "restored a corrupt checksum table from the data and the header's digest");
+        Ok(true)
+    }
+}
