@@ -4,6 +4,7 @@
 //! Invariant: between the two records, no capability is issued for the inode and no size is committed. A new
 //! leader resumes the truncation from the log; zeroing is idempotent.
 
+mod full_disk;
 mod queue;
 
 use std::collections::BTreeMap;
@@ -53,6 +54,7 @@ enum Phase {
 pub(crate) struct Truncates {
     jobs: BTreeMap<Ino, (Cut, Phase)>,
     queues: queue::Queues,
+    delays: full_disk::Delays,
 }
 
 impl Truncates {
@@ -246,6 +248,10 @@ impl Core {
             // Nothing was written yet. A recovery voids the old capabilities, so that no late write of an
             // older epoch makes the file, and the primary then knows the chunk and can zero it.
             Err(Status::NoChunk) => self.recover_anyway(boundary.chunk, &meta),
+            Err(Status::NoSpace) => {
+                self.defer_zeroing(ino, size_epoch);
+                self.recover_on_demand(boundary.chunk, &meta);
+            }
             Err(status) => {
                 log::debug!("inode {ino}: truncation cannot zero the end of the last chunk yet: {status}");
                 self.recover_on_demand(boundary.chunk, &meta);
@@ -268,6 +274,7 @@ impl Core {
 
     pub(crate) fn truncate_tick(&mut self) {
         self.queues_tick();
+        self.full_disks_tick();
         let now = self.now.mono;
         let jobs: Vec<_> = self.fs.truncations.jobs.iter().map(|(ino, (_, phase))| (*ino, *phase)).collect();
         for (ino, phase) in jobs {

@@ -92,11 +92,15 @@ impl Queues {
 impl Core {
     /// Keeps the request for later if a cut or a turn is in its way. Whether it does.
     pub(crate) fn waits_for_cut(&mut self, client: &Client, body: &[u8]) -> bool {
-        if self.fs.truncations.queues.0.is_empty() {
+        if self.fs.truncations.queues.0.is_empty() && self.fs.truncations.delays.is_empty() {
             return false;
         }
         let (Client { caller, session, origin }, now) = (*client, self.now.mono);
         let Some((ino, truncates)) = self.file_to_write(caller.op, body) else { return false };
+        if self.zeroing_needs_space(ino) {
+            self.fail(caller, Status::NoSpace);
+            return true;
+        }
         let is_being_cut = self.is_being_cut(ino);
         let Some(queue) = self.fs.truncations.queues.0.get_mut(&ino) else { return false };
         if is_being_cut || queue.holds_back(session, truncates) {
