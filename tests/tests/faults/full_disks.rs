@@ -125,3 +125,20 @@ fn space_of_deleted_small_files_is_usable_at_once() {
     sandbox.sh("cmp -n 60000 -i 0:120000000 mnt/old/2000 source");
     sandbox.wait_for("dfs --master localhost fsck");
 }
+
+#[test]
+fn truncation_does_not_wait_for_space() {
+    let sandbox = cluster(&[64]);
+    sandbox
+        .sh("head -c 60000 /dev/urandom > source; for n in $(seq 25); do cp source mnt/$n; done; sync mnt/*");
+    sandbox.sh("cat /dev/zero > cs1/ballast || true; dd if=/dev/zero of=cs1/rest bs=1k || true");
+    // Each truncation copies its file within the packs, so a dozen of them use up the reserve.
+    sandbox.sh("for n in $(seq 25); do
+            timeout 30 truncate -s 59000 mnt/$n; head -c 59000 source | cmp - mnt/$n
+            cat /dev/zero >> cs1/rest || true
+        done");
+    assert_enospc(&sandbox, "timeout 30 truncate -s 60000 mnt/25");
+    sandbox.sh("rm cs1/ballast cs1/rest");
+    sandbox.wait_for("truncate -s 60000 mnt/*");
+    sandbox.sh("truncate -s 59000 source; truncate -s 60000 source; for f in mnt/*; do cmp source $f; done");
+}
