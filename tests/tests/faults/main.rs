@@ -15,3 +15,4 @@ mod remount;
 mod scrub;
 mod sim;
 mod small_files;
+mod unreadable;
