@@ -128,17 +128,17 @@ fn space_of_deleted_small_files_is_usable_at_once() {
 
 #[test]
 fn truncation_does_not_wait_for_space() {
-    let sandbox = cluster(&[64]);
-    sandbox
-        .sh("head -c 60000 /dev/urandom > source; for n in $(seq 25); do cp source mnt/$n; done; sync mnt/*");
-    sandbox.sh("cat /dev/zero > cs1/ballast || true; dd if=/dev/zero of=cs1/rest bs=1k || true");
-    // Each truncation copies its file within the packs, so a dozen of them use up the reserve.
-    sandbox.sh("for n in $(seq 25); do
-            timeout 30 truncate -s 59000 mnt/$n; head -c 59000 source | cmp - mnt/$n
-            cat /dev/zero >> cs1/rest || true
-        done");
-    assert_enospc(&sandbox, "timeout 30 truncate -s 60000 mnt/25");
-    sandbox.sh("rm cs1/ballast cs1/rest");
-    sandbox.wait_for("truncate -s 60000 mnt/*");
-    sandbox.sh("truncate -s 59000 source; truncate -s 60000 source; for f in mnt/*; do cmp source $f; done");
+    let sandbox = cluster(&[320]);
+    sandbox.sh("head -c 60000 /dev/urandom > source; cp source mnt/a; cp source mnt/b; sync mnt/a mnt/b");
+    // Another program takes all free space, and that of the reserve.
+    sandbox.sh("rm cs1/disk/packs/reserve
+        fallocate -l $(( $(stat -f -c '%a * %S' cs1) - (1 << 20) )) cs1/filler
+        cat /dev/zero > cs1/ballast || true; dd if=/dev/zero of=cs1/rest bs=1k || true");
+    sandbox.sh("timeout 30 truncate -s 59000 mnt/a mnt/b; head -c 59000 source | cmp - mnt/a");
+    assert_enospc(&sandbox, "timeout 30 truncate -s 60000 mnt/a");
+    assert_enospc(&sandbox, "timeout 30 dd if=source of=mnt/a oflag=append conv=notrunc,fsync");
+    sandbox.sh("rm mnt/b cs1/filler");
+    sandbox.wait_for("truncate -s 60000 mnt/a");
+    sandbox.sh("truncate -s 59000 source; truncate -s 60000 source; cmp source mnt/a");
+    sandbox.wait_for("dfs --master localhost fsck");
 }
