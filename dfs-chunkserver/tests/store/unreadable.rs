@@ -39,7 +39,7 @@ fn truncated_finalized_file_is_corrupt_and_not_shorter() {
         close(&store, &[id(1)]);
         drop(store);
         disk.open(&path(id(1)), Open::Existing).unwrap().set_len(DATA_AT + u64::from(blocks) * 4096).unwrap();
-        let (store, _) = open(&disk.reopen(), config(2 << 20, 10));
+        let (store, _) = open(&disk, config(2 << 20, 10));
         assert_eq!(store.verify(id(1)).unwrap().bad, (blocks..300).collect::<Vec<_>>());
         assert!(!store.resolve_torn(id(1), 299).unwrap());
     }
@@ -62,7 +62,7 @@ fn only_a_write_since_finalization_makes_a_mismatch_torn() {
         let stored = store.stored(id(1)).unwrap();
         assert!(disk.flip_bit(&stored.data_file, stored.data.start, 0));
         drop(store);
-        let (store, _) = open(&disk.reopen(), config);
+        let (store, _) = open(&disk, config);
         assert_eq!(store.resolve_torn(id(1), 0).unwrap(), is_torn);
         assert_eq!(read(&store, id(1), 0, 1).is_ok(), is_torn);
     }
@@ -123,7 +123,7 @@ fn unreadable_pack_costs_only_its_replicas_at_a_start() {
     let (inside, outside): (Vec<u64>, Vec<u64>) = (0..150).partition(|n| pack_of(*n) == lost);
     drop(store);
     disk.fail(Call::Read, &lost);
-    let (store, opened) = open(&disk.reopen(), packing());
+    let (store, opened) = open(&disk, packing());
     assert!(opened.unlisted && !store.suspect() && !outside.is_empty());
     assert!(inside.iter().all(|n| !store.contains(id(*n))));
     // Those whose data is in the lost pack are suspects; all others are intact.

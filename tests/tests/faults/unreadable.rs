@@ -23,7 +23,7 @@ fn run(cluster: &Cluster, script: &str) -> String {
 
 /// Finalizes all chunks with a snapshot, and restarts the servers so that they have no file open.
 fn put_to_rest(cluster: &Cluster) {
-    cluster.dfs(&["snapshot", "create", &cluster.mount().display().to_string(), "s"]);
+    let _said = cluster.dfs(&["snapshot", "create", &cluster.mount().display().to_string(), "s"]);
     cluster.dev("stop", &["mount"]);
     restart(cluster, &SERVERS, || {});
     cluster.dev("start", &["mount"]);
