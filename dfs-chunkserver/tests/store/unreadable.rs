@@ -116,19 +116,18 @@ fn replica_without_its_file_can_be_replaced() {
 #[test]
 fn unreadable_pack_costs_only_its_replicas_at_a_start() {
     let disk = sim(1);
-    let store = filled(&disk, 150);
+    // Each start begins a new pack.
+    let store = restart(&disk, filled(&disk, 3));
+    put(&store, 3, 1024);
+    close(&store, &[id(3)]);
     store.mark_clean_shutdown().unwrap();
-    let pack_of = |n| store.stored(id(n)).unwrap().head_file;
-    let lost = pack_of(149);
-    let (inside, outside): (Vec<u64>, Vec<u64>) = (0..150).partition(|n| pack_of(*n) == lost);
+    let lost = store.stored(id(3)).unwrap().head_file;
     drop(store);
     disk.fail(Call::Read, &lost);
     let (store, opened) = open(&disk, packing());
-    assert!(opened.unlisted && !store.suspect() && !outside.is_empty());
-    assert!(inside.iter().all(|n| !store.contains(id(*n))));
-    // Those whose data is in the lost pack are suspects; all others are intact.
-    let suspects = store.take_suspects();
-    for n in outside.into_iter().filter(|n| !suspects.contains(&id(*n))) {
+    assert!(opened.unlisted && !store.suspect());
+    assert_eq!(store.ids(), [id(0), id(1), id(2)]);
+    for n in 0..3 {
         assert_eq!(contents(&store, id(n), 1024), pattern(n, 1024));
         assert!(store.may_be_outdated(id(n)));
     }

@@ -18,8 +18,9 @@ use crate::core::replica::{Replica, Standing};
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 
-/// A file that a LOOK finds missing is repaired after this delay. `dfs fsck` reports only what it finds three times.
-const AFTER_LOOK_MS: u64 = 5_000;
+/// A file that a LOOK finds missing is rechecked after this delay, so that the repair does not hide it from `dfs fsck`,
+/// which reports only what it finds three times.
+const AFTER_LOOK_MS: u64 = 30_000;
 
 /// A LOOK whose files are being looked up.
 #[derive(Debug)]
