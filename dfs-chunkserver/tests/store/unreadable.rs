@@ -134,6 +134,7 @@ fn unreadable_pack_costs_only_its_replicas_at_a_start() {
     put(&store, 200, 1024);
     assert!(!store.may_be_outdated(id(200)));
     maintain(&store, 100);
+    disk.heal();
     assert!(disk.exists(&lost).unwrap());
 }
 

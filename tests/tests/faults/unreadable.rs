@@ -63,8 +63,8 @@ fn unreadable_files_and_packs_are_reported_and_repaired_without_a_scrub() {
         &cluster,
         "mkdir src; cd src; for f in header missing empty short table; do head -c 1M /dev/urandom > $f; done
         for f in $(seq 12); do head -c 9000 /dev/urandom > small$f; done
-        head -c 90000 /dev/urandom > grown; dd if=grown of=$M/grown bs=900 count=1 conv=fsync status=none
-        dd if=grown of=$M/grown bs=89100 skip=900 seek=900 iflag=skip_bytes oflag=seek_bytes status=none
+        head -c 90000 /dev/urandom > grown; head -c 900 grown > $M/grown; sync $M/grown
+        tail -c +901 grown >> $M/grown
         cp -t $M header missing empty short table small*",
     );
     let scrubbed = rot::scrub(&cluster);
