@@ -44,7 +44,9 @@ impl Core {
                 for step in steps {
                     let (ino, name) = match step {
                         CopyStep::Remove { parent, name, ino } => (Some(*ino), Some((*parent, name.clone()))),
-                        CopyStep::Create { parent, name, .. } => (None, Some((*parent, name.clone()))),
+                        CopyStep::Create { parent, name, .. } | CopyStep::Restore { parent, name, .. } => {
+                            (None, Some((*parent, name.clone())))
+                        }
                         CopyStep::Link { parent, name, .. } => (
                             self.state.ns.child(*parent, name).map(|(ino, _)| ino),
                             Some((*parent, name.clone())),

@@ -234,6 +234,11 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Protect(ProtectCommand::Copy { steps, .. })
+                if steps.iter().any(|step| matches!(step, ops::CopyStep::Restore { .. })) =>
+            {
+                SAFETY_VERSION
+            }
             Command::Protect(_)
             | Command::Stage { .. }
             | Command::Publish { .. }

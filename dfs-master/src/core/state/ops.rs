@@ -40,7 +40,7 @@ use serde::{Deserialize, Serialize};
 
 pub use chunk::{ClearChunk, SetChunk};
 pub use commit::Commit;
-pub use copy::{CopyStep, Owner};
+pub use copy::{CopyStep, Owner, RESTORE_HEADROOM};
 pub use create::Create;
 pub use free::FreeInodes;
 pub use goal::SetGoal;

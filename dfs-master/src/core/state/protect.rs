@@ -161,7 +161,7 @@ impl State {
         if self.ns.subtrees().marking().is_some() {
             return Err(Status::Recovering);
         }
-        if let CopyStep::Create { from, .. } = *step
+        if let CopyStep::Create { from, .. } | CopyStep::Restore { from, .. } = *step
             && self.ns.inode(from)?.kind == FileKind::File
         {
             for (_, chunk) in self.ns.chunks(from, ChunkIndex(0), u64::MAX)? {

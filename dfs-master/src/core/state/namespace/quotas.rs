@@ -40,7 +40,7 @@ impl Namespace {
         dirs.map(Subject::Directory).filter(|subject| self.quotas.contains_key(subject))
     }
 
-    fn quotas_on(&self, dir: Ino, uid: u32, gid: u32) -> impl Iterator<Item = Subject> + '_ {
+    pub(crate) fn quotas_on(&self, dir: Ino, uid: u32, gid: u32) -> impl Iterator<Item = Subject> + '_ {
         let owners = [Subject::User(uid), Subject::Group(gid)];
         self.quotas_above(dir).chain(owners.into_iter().filter(|owner| self.quotas.contains_key(owner)))
     }
