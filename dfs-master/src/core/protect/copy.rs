@@ -2,41 +2,44 @@
 //!
 //! Progress is not logged. A copy compares before it changes anything, so a new leader starts again and skips what is done.
 
+mod forecast;
+mod jobs;
+mod links;
 mod plan;
+mod rights;
 
 use std::collections::BTreeMap;
 
-use dfs_proto::meta::FileKind;
-use dfs_proto::protect::{CopyProgress, CopyTree, SnapshotKind, Usage};
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::Name;
+use dfs_proto::protect::{CopyProgress, CopyTree, SnapshotKind, Subject, Usage};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
+use dfs_proto::words::printable_bytes;
 
-use self::plan::Plan;
+use self::forecast::{Shortage, Strategy};
+use self::jobs::{IDLE_MS, Job, Jobs};
+use self::plan::{Plan, Target};
+use self::rights::Rights;
 use super::{Refusal, Request, Step, refusal};
 use crate::core::Core;
-use crate::core::state::namespace::{check_name, live_number, snapshots_dir};
+use crate::core::state::command::SAFETY_VERSION;
+use crate::core::state::namespace::{SEARCH, Snapshot, check_name};
 use crate::core::state::protect::{CLONES_MAX, ProtectCommand};
 
-const COPIES_MAX: usize = 256;
-/// An abandoned copy, and its temporary snapshot, are dropped after this long.
-const IDLE_MS: u64 = 120_000;
-
-#[derive(Debug)]
-struct Job {
-    plan: Plan,
-    /// A token continues only the copy that the same user began with the same arguments.
-    key: (u32, CopyTree),
-    used: Micros,
-    is_proposed: bool,
-}
+/// The longest path in [`CopyTree::name`], as Linux's `PATH_MAX`.
+const PATH_MAX: usize = 4096;
+/// The mode of a clone's directories until they are complete.
+const UNFINISHED_MODE: u16 = 0o700;
 
 #[derive(Debug, Default)]
 pub(super) struct Copies {
-    jobs: BTreeMap<u64, Job>,
+    jobs: Jobs,
     /// When each temporary snapshot was last used, or first seen by this leader.
     sources: BTreeMap<u64, Micros>,
 }
 
+/// Explains the failure of a copy that may have changed its target.
 fn explain(status: Status) -> Refusal {
     match status {
         Status::Quota => refusal(status, "the copy is incomplete, because it would exceed a quota"),
@@ -55,61 +58,151 @@ impl Core {
     pub(super) fn copy_tree(&mut self, request: Request, copy: &CopyTree) -> Result<(), Refusal> {
         self.check_visible(&request, copy.from)?;
         self.tool_confinement(request.limits).change(&[copy.parent])?;
-        let (now, key) = (self.now.mono, (request.user.uid, CopyTree { exclusive: false, ..copy.clone() }));
-        let mut job = match self.protection.copies.jobs.get(&copy.token) {
-            Some(job) if job.key != key => return Err(Status::Invalid.into()),
-            Some(job) if job.is_proposed => return Err(Status::Recovering.into()),
-            Some(_) => self.protection.copies.jobs.remove(&copy.token).ok_or(Status::Recovering)?,
-            None => Job { plan: self.plan_copy(&request, copy)?, key, used: now, is_proposed: false },
-        };
+        let (now, uid) = (self.now.mono, request.user.uid);
         let source = self.state.ns.snapshots().of_inode(copy.from).map(|snapshot| snapshot.id);
         self.protection.copies.sources.extend(source.map(|id| (id, now)));
-        let (steps, progress) = job.plan.next_batch(&self.state.ns, &request.user).map_err(explain)?;
-        (job.used, job.is_proposed) = (now, true);
+        let mut job = match self.protection.copies.jobs.resume(uid, copy, now)? {
+            Some(job) => job,
+            None => Job::new(self.plan_copy(&request, copy)?, uid, copy),
+        };
+        if job.plan.is_checking() {
+            job.plan.next_batch(&self.state, &request.user).map_err(explain)?;
+            self.protection.copies.jobs.check_memory(&job)?;
+            if job.plan.is_checked() {
+                job.plan.admit(self.admit_restore(&job.plan)?);
+                self.command_event(
+                    request.caller,
+                    &format!("snapshot restore to {}", self.target_label(copy)),
+                );
+            }
+        }
+        let (steps, progress) = if job.plan.is_checking() {
+            (Vec::new(), CopyProgress::default())
+        } else {
+            job.plan.next_batch(&self.state, &request.user).map_err(explain)?
+        };
+        self.protection.copies.jobs.check_memory(&job)?;
         if steps.is_empty() {
-            self.protection.copies.jobs.insert(copy.token, job);
+            self.protection.copies.jobs.suspend(job);
             self.batch_copied(&request, copy.token, Ok(progress));
             return Ok(());
         }
-        let command = ProtectCommand::Copy { steps, uid: request.user.uid };
-        self.propose_step(command, Step::Copied(request, copy.token, progress))?;
-        self.protection.copies.jobs.insert(copy.token, job);
+        self.propose_step(ProtectCommand::Copy { steps, uid }, Step::Copied(request, copy.token, progress))?;
+        self.protection.copies.jobs.suspend(job);
         Ok(())
     }
 
     fn plan_copy(&mut self, request: &Request, copy: &CopyTree) -> Result<Plan, Refusal> {
-        let CopyTree { from, parent, ref name, exclusive, .. } = *copy;
+        let CopyTree { from, parent, exclusive, .. } = *copy;
         let ns = &self.state.ns;
-        if !from.is_in_snapshot() || from == snapshots_dir(live_number(from)) {
-            return Err(refusal(Status::Invalid, "the source is not inside a snapshot"));
-        }
-        if self.protection.copies.jobs.len() >= COPIES_MAX {
-            return Err(Status::Overloaded.into());
-        }
-        let source = ns.inode(from)?;
+        let outside = || refusal(Status::Invalid, "the source is not inside a snapshot");
+        let snapshot = ns.snapshots().of_inode(from).ok_or_else(outside)?;
         ns.live_dir(parent)?;
         ns.may_populate(&request.user, parent)?;
-        let mut target = self.path_label(parent);
-        match name {
-            None if source.kind != FileKind::Dir => return Err(Status::IsDir.into()),
-            None => {}
-            Some(name) if exclusive && ns.child(parent, name).is_some() => return Err(Status::Exists.into()),
-            Some(name) => {
-                check_name(name)?;
-                target =
-                    format!("{}/{}", target.trim_end_matches('/'), dfs_proto::words::printable_bytes(name));
-            }
+        let target = Target { from, parent, path: self.resolve_path(request, copy)? };
+        let existing = match target.path.first() {
+            Some((_, name)) => ns.child(parent, name).map(|(ino, _)| ino),
+            None => Some(parent),
+        };
+        if !exclusive {
+            self.check_may_restore(request, snapshot, parent, existing)?;
+            return Ok(Plan::restore(ns, target));
         }
-        if exclusive && let Ok(usage) = ns.usage(from) {
+        if existing.is_some() {
+            return Err(Status::Exists.into());
+        }
+        if let Ok(usage) = ns.usage(from) {
             // Root's copies keep their owners, whose quotas each step checks.
             let fits =
                 ns.check_room(parent, (request.user.uid, request.user.gid), Usage { length: 0, ..usage });
             fits.map_err(|status| refusal(status, "the clone would exceed a quota; nothing was copied"))?;
         }
-        let is_temporary = ns.snapshots().of_inode(from).is_some_and(|it| it.kind == SnapshotKind::Temporary);
-        let verb = if exclusive || is_temporary { "clone to" } else { "snapshot restore to" };
-        self.command_event(request.caller, &format!("{verb} {target}"));
-        Ok(Plan::new(from, parent, name.clone()))
+        let plan = Plan::new_tree(ns, target);
+        self.command_event(request.caller, &format!("clone to {}", self.target_label(copy)));
+        Ok(plan)
+    }
+
+    /// Returns the names in [`CopyTree::name`], each with its source.
+    fn resolve_path(&self, request: &Request, copy: &CopyTree) -> Result<Vec<(Ino, Name)>, Status> {
+        let ns = &self.state.ns;
+        let path = match &copy.name {
+            None => {
+                let source = ns.dir(copy.from).map_err(|_| Status::IsDir)?;
+                let may_read = Rights { ns, user: &request.user }.may_read(copy.from, &source);
+                return if may_read { Ok(Vec::new()) } else { Err(Status::Access) };
+            }
+            Some(name) if !name.contains(&b'/') => {
+                return check_name(name).map(|()| vec![(copy.from, name.clone())]);
+            }
+            Some(_) if copy.exclusive => return Err(Status::Invalid),
+            Some(path) if path.len() > PATH_MAX => return Err(Status::NameTooLong),
+            Some(path) => path,
+        };
+        let mut at = copy.from;
+        let descend = |name: &[u8]| {
+            check_name(name)?;
+            ns.may(&request.user, at, &ns.dir(at)?, SEARCH)?;
+            (at, _) = ns.child(at, name).ok_or(Status::NotFound)?;
+            Ok((at, Name::from(name)))
+        };
+        path.split(|byte| *byte == b'/').map(descend).collect()
+    }
+
+    /// Checks the rights for a copy that may replace `existing`. Inside the snapshot's directory, that is a restore.
+    fn check_may_restore(
+        &self,
+        request: &Request,
+        snapshot: &Snapshot,
+        parent: Ino,
+        existing: Option<Ino>,
+    ) -> Result<(), Refusal> {
+        let (ns, user) = (&self.state.ns, &request.user);
+        // Any user's clone continues this way after a failover.
+        let is_unfinished_clone = existing.filter(|dir| dir.0 >= snapshot.next_ino).is_some_and(|dir| {
+            ns.dir(dir).is_ok_and(|dir| user.owns(&dir) && dir.mode & 0o777 == UNFINISHED_MODE)
+        });
+        let is_restore = snapshot.kind != SnapshotKind::Temporary && ns.is_below(snapshot.root, parent);
+        match if is_restore && !is_unfinished_clone { Some(snapshot.root) } else { existing } {
+            Some(ino) if !user.owns(&ns.inode(ino)?) => Err(refusal(
+                Status::NotPermitted,
+                "only the owner of the directory or root may restore it; copy from .snapshots instead",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Decides whether a checked restore may begin.
+    fn admit_restore(&self, plan: &Plan) -> Result<Strategy, Refusal> {
+        let group = &self.state.group;
+        let version = if group.is_formed() { group.record_version } else { self.config.record_version };
+        let others = self.protection.copies.jobs.running(self.now.mono);
+        let verdict = plan.forecast().judge(&self.state.ns, &others, version >= SAFETY_VERSION);
+        verdict.map_err(|shortage| match shortage {
+            Shortage::Contended => refusal(Status::Overloaded, "another restore is using the same quota; try again"),
+            Shortage::Clones => refusal(
+                Status::TooManyLinks,
+                format!("a file can have only {CLONES_MAX} clones; nothing was changed"),
+            ),
+            Shortage::Quota { subject, unit, needed, limit } => {
+                let subject = match subject {
+                    Subject::Directory(dir) => self.path_label(dir),
+                    Subject::User(uid) => format!("user {uid}"),
+                    Subject::Group(gid) => format!("group {gid}"),
+                };
+                let why = format!(
+                    "the result would use {needed} {unit}, and the quota of {subject} is {limit}; nothing was changed"
+                );
+                refusal(Status::Quota, why)
+            }
+        })
+    }
+
+    fn target_label(&self, copy: &CopyTree) -> String {
+        let parent = self.path_label(copy.parent);
+        match &copy.name {
+            Some(name) => format!("{}/{}", parent.trim_end_matches('/'), printable_bytes(name)),
+            None => parent,
+        }
     }
 
     pub(super) fn batch_copied(
@@ -118,12 +211,8 @@ impl Core {
         token: u64,
         result: Result<CopyProgress, Status>,
     ) {
-        let jobs = &mut self.protection.copies.jobs;
-        if result.as_ref().is_ok_and(|progress| !progress.done) {
-            jobs.entry(token).and_modify(|job| job.is_proposed = false);
-        } else {
-            jobs.remove(&token);
-        }
+        let continues = result.as_ref().is_ok_and(|progress| !progress.done);
+        self.protection.copies.jobs.end_batch(token, continues, self.now.mono);
         match result.map_err(explain) {
             Ok(progress) if progress.done => self.reply_when_durable(request.caller, &progress),
             Ok(progress) => self.reply(request.caller, &progress),
@@ -135,7 +224,7 @@ impl Core {
     pub(super) fn expire_copies(&mut self) {
         let (copies, snapshots, now) =
             (&mut self.protection.copies, self.state.ns.snapshots(), self.now.mono);
-        copies.jobs.retain(|_, job| job.is_proposed || now.ms_since(job.used) < IDLE_MS);
+        copies.jobs.expire(now);
         copies.sources.retain(|id, _| snapshots.get(*id).is_some());
         let temporary = snapshots.iter_from(0).filter(|snapshot| snapshot.kind == SnapshotKind::Temporary);
         let is_idle = |id: &u64| now.ms_since(*copies.sources.entry(*id).or_insert(now)) >= IDLE_MS;

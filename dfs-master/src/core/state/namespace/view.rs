@@ -132,6 +132,12 @@ impl Namespace {
         }
     }
 
+    /// Returns the next cookie that a directory in a snapshot has to examine, with its entry if the snapshot shows one.
+    /// Unlike a step of [`Namespace::entries`], it does not pass over any number of newer entries.
+    pub(crate) fn next_slot(&self, dir: Ino, from: u64) -> Option<(u64, Option<NameEntry<'_>>)> {
+        self.old_slots(self.snapshots.of_inode(dir)?, live_number(dir), from..=u64::MAX).next()
+    }
+
     /// Looks a name up in a directory whose number is in a snapshot.
     pub(super) fn snapshot_child(&self, dir: Ino, name: &[u8]) -> Option<NameEntry<'_>> {
         if is_snapshots_dir(dir) {
@@ -141,13 +147,22 @@ impl Namespace {
         self.old_entries(snapshot, live_number(dir), cookies_of(name)).find(|entry| entry.name == name)
     }
 
-    /// Merges the live entries with the saved ones that take their place in the snapshot.
     fn old_entries<'a>(
         &'a self,
         snapshot: &'a Snapshot,
         dir: Ino,
         cookies: RangeInclusive<u64>,
     ) -> impl Iterator<Item = NameEntry<'a>> {
+        self.old_slots(snapshot, dir, cookies).filter_map(|(_, entry)| entry)
+    }
+
+    /// Merges the live entries with the saved ones that take their place in the snapshot.
+    fn old_slots<'a>(
+        &'a self,
+        snapshot: &'a Snapshot,
+        dir: Ino,
+        cookies: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = (u64, Option<NameEntry<'a>>)> {
         let (from, to) = cookies.into_inner();
         let live = self.directories.get(dir.0).into_iter().flat_map(move |entries| entries.from(from));
         let mut live = live.take_while(move |entry| entry.cookie <= to).peekable();
@@ -157,13 +172,18 @@ impl Namespace {
         let merged = std::iter::from_fn(move || {
             let next_live = live.peek().map_or(u64::MAX, |entry| entry.cookie);
             let Some((&(cookie, _), old)) = saved.next_if(|((cookie, _), _)| *cookie <= next_live) else {
-                return live.next().map(Some);
+                return live.next().map(|entry| (entry.cookie, Some(entry)));
             };
             while saved.next_if(|((later, _), _)| *later == cookie).is_some() {}
             live.next_if(|entry| entry.cookie == cookie);
-            Some(old.as_ref().map(|old| NameEntry { cookie, ino: old.ino, kind: old.kind, name: &old.name }))
+            Some((
+                cookie,
+                old.as_ref().map(|old| NameEntry { cookie, ino: old.ino, kind: old.kind, name: &old.name }),
+            ))
         });
-        let existed = merged.flatten().filter(|entry| entry.ino.0 < snapshot.next_ino);
-        existed.map(|entry| NameEntry { ino: snapshot.number_of(entry.ino), ..entry })
+        merged.map(|(cookie, entry)| {
+            let existed = entry.filter(|entry| entry.ino.0 < snapshot.next_ino);
+            (cookie, existed.map(|entry| NameEntry { ino: snapshot.number_of(entry.ino), ..entry }))
+        })
     }
 }

@@ -2,7 +2,7 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Name};
-use dfs_proto::protect::Cause;
+use dfs_proto::protect::{Cause, Usage};
 use dfs_proto::security::CROSS_EXPORT;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
@@ -26,6 +26,25 @@ pub enum CopyStep {
     Link { of: (Ino, Name), parent: Ino, name: Name },
     /// Gives a directory whose entries are complete the attributes of `from`.
     Finish { from: Ino, dir: Ino, owner: Owner },
+    /// Like `Create`, for a restore whose result the leader has found to fit. It may use [`RESTORE_HEADROOM`].
+    Restore { from: Ino, parent: Ino, name: Name, owner: Owner },
+}
+
+/// A running restore may raise a usage to this multiple of its limit. It holds moved files twice for a while, and other
+/// writers must not stop it halfway. The log's meaning depends on it.
+pub const RESTORE_HEADROOM: u64 = 2;
+
+/// Checks that a copy of `size` stays within [`RESTORE_HEADROOM`].
+fn check_headroom(ns: &Namespace, parent: Ino, inode: &Inode, size: Usage) -> Result<(), Status> {
+    let fits = |limit: Option<u64>, used: u64, more: u64| {
+        more == 0
+            || limit.is_none_or(|limit| used.saturating_add(more) <= limit.saturating_mul(RESTORE_HEADROOM))
+    };
+    let has_room = ns.quotas_on(parent, inode.uid, inode.gid).all(|subject| {
+        let (limit, used) = (ns.limit(subject), ns.used_by(subject));
+        fits(limit.bytes, used.bytes, size.bytes) && fits(limit.inodes, used.inodes, size.inodes)
+    });
+    if has_room { Ok(()) } else { Err(Status::Quota) }
 }
 
 const NONE: Ino = Ino(0);
@@ -41,10 +60,16 @@ impl CopyStep {
                 let removal = Removal { parent, cause: Cause::SnapshotRestore, now, uid };
                 ns.tracked([ino, NONE], [parent, NONE], |ns| remove_name(ns, victim, name, removal));
             }
-            CopyStep::Create { from, parent, ref name, owner } => {
+            CopyStep::Create { from, parent, ref name, owner }
+            | CopyStep::Restore { from, parent, ref name, owner } => {
                 let mut node = ns.node(from)?.owned_by(owner);
                 check_placement(ns, parent, name, &Inode { nlink: 0, ..node.inode })?;
-                ns.check_room(parent, (node.inode.uid, node.inode.gid), ns.size_of(from, &node.inode))?;
+                let size = ns.size_of(from, &node.inode);
+                if matches!(self, CopyStep::Restore { .. }) {
+                    check_headroom(ns, parent, &node.inode, size)?;
+                } else {
+                    ns.check_room(parent, (node.inode.uid, node.inode.gid), size)?;
+                }
                 node.inode.btime = now;
                 let node = if node.inode.kind == FileKind::Dir { node.private() } else { node };
                 return ns.tracked([NONE; 2], [parent, NONE], |ns| {
