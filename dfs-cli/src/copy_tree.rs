@@ -1,19 +1,30 @@
 //! Drives the master's batched copy from a snapshot, for `dfs clone` and `dfs snapshot restore`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use dfs_proto::protect::{CopyProgress, CopyTree};
 use dfs_proto::security::random_bytes;
+use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
-use crate::connect::Line;
+use crate::clock::Deadline;
+use crate::connect::{Line, status_of};
 use crate::output::{counted, from_root, print_json, say};
 use crate::progress::Progress;
+
+/// How long a copy waits while the master defers it, for example behind other copies.
+const QUEUE_MAX: Duration = Duration::from_secs(600);
+const QUEUE_PAUSE: Duration = Duration::from_millis(250);
 
 /// Returns the token by which the master recognises a repeated request.
 pub(crate) fn new_token() -> anyhow::Result<u64> {
     Ok(u64::from_le_bytes(random_bytes()?))
+}
+
+fn is_deferred(error: &anyhow::Error) -> bool {
+    matches!(status_of(error), Some(Status::Overloaded | Status::Recovering))
 }
 
 /// Runs batches until the copy is complete or `interrupted` is set. Adds their counts to `total`.
@@ -23,11 +34,18 @@ pub(crate) fn run(
     total: &mut CopyProgress,
     interrupted: &AtomicBool,
 ) -> anyhow::Result<()> {
-    let progress = Progress::show("copying");
+    let (progress, mut give_up) = (Progress::show("copying"), Deadline::after(QUEUE_MAX));
     while !total.done {
         ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
-        let batch = line.call(request)?;
-        request.exclusive = false;
+        let batch = match line.call(request) {
+            Err(error) if is_deferred(&error) && !give_up.passed() => {
+                progress.say("waiting for the master");
+                std::thread::sleep(QUEUE_PAUSE);
+                continue;
+            }
+            result => result?,
+        };
+        (request.exclusive, give_up) = (false, Deadline::after(QUEUE_MAX));
         total.done = batch.done;
         total.created += batch.created;
         total.removed += batch.removed;

@@ -1,17 +1,21 @@
 //! `dfs snapshot restore`: makes a live path equal to its state in a snapshot.
 
 use std::ffi::OsStr;
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, anyhow, ensure};
+use dfs_proto::meta::Name;
 use dfs_proto::protect::{CopyProgress, CopyTree};
+use dfs_proto::status::Status;
 use dfs_proto::words::in_words;
 
 use super::{find, path_of};
-use crate::connect::Target;
+use crate::connect::{Target, status_of};
 use crate::copy_tree;
-use crate::location::{Location, Resolver, make_dir_like, name_of};
+use crate::location::{Location, Resolver, make_dir_like};
 use crate::output::{counted, shown};
 
 pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&Path>) -> anyhow::Result<()> {
@@ -23,7 +27,7 @@ pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&P
         name: None,
         exclusive: false,
     };
-    let mut live = dir.path();
+    let (mut selected, mut lacks_parents) = (PathBuf::new(), false);
     if let Some(path) = path {
         let is_visible = dir.inode_at(&root).is_ok_and(|ino| ino == snapshot.ino);
         ensure!(
@@ -33,16 +37,27 @@ pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&P
         );
         let below = select(target, dir, &root, path)
             .with_context(|| format!("snapshot {} of {} has no {}", shown(name), dir.name(), shown(path)))?;
-        if let Some(parent) = below.parent() {
-            live.push(&below);
-            request.from = dir.inode_at(&root.join(&below))?;
-            request.parent = dir.inode_at(&make_parents(&dir.dir, &root, parent)?)?;
-            request.name = Some(name_of(&below));
+        if below.parent().is_some() {
+            let existing = existing_parent(&dir.dir, &below)?;
+            aim(&mut request, dir, &root, &below, existing)?;
+            lacks_parents = Some(existing) != below.parent();
+            selected = below;
         }
     }
+    let live: PathBuf = dir.path().iter().chain(&selected).collect();
     let what = format!("{} from snapshot {}", shown(dir.spell(&live)), shown(name));
-    let mut total = CopyProgress::default();
-    copy_tree::run(&dir.line, &mut request, &mut total, &AtomicBool::new(false)).map_err(|error| {
+    let (mut total, interrupted) = (CopyProgress::default(), AtomicBool::new(false));
+    let mut result = copy_tree::run(&dir.line, &mut request, &mut total, &interrupted);
+    // An older master takes only one name.
+    if lacks_parents
+        && result.as_ref().is_err_and(|error| status_of(error) == Some(Status::Invalid))
+        && let Some(parent) = selected.parent()
+    {
+        make_parents(&dir.dir, &root, parent)?;
+        aim(&mut request, dir, &root, &selected, parent)?;
+        result = copy_tree::run(&dir.line, &mut request, &mut total, &interrupted);
+    }
+    result.map_err(|error| {
         let hint = if total == CopyProgress::default() { "" } else { "; repeat the command to continue" };
         anyhow!("cannot restore {what}: {}{hint}", in_words(error.as_ref()))
     })?;
@@ -69,20 +84,50 @@ fn select(target: &Target, dir: &Location, root: &Path, path: &Path) -> Option<P
     })
 }
 
-/// Creates the missing directories of `below` in `live`, like those in the snapshot. Returns the deepest.
-fn make_parents(live: &Path, snapshot: &Path, below: &Path) -> anyhow::Result<PathBuf> {
+/// Returns the deepest directory above `below` that exists in `live`.
+fn existing_parent<'a>(live: &Path, below: &'a Path) -> anyhow::Result<&'a Path> {
+    let (mut parents, mut deepest): (Vec<&Path>, _) = (below.ancestors().skip(1).collect(), Path::new(""));
+    while let Some(parent) = parents.pop() {
+        let path = live.join(parent);
+        match path.symlink_metadata() {
+            Ok(found) => ensure!(
+                found.is_dir(),
+                "{} is no longer a directory; restore that path instead",
+                shown(&path)
+            ),
+            Err(error) if error.kind() == ErrorKind::NotFound => break,
+            Err(error) => return Err(error).with_context(|| shown(&path)),
+        }
+        deepest = parent;
+    }
+    Ok(deepest)
+}
+
+/// Makes `below` the request's target. The master creates the directories between `existing` and it, so that a refused
+/// restore leaves none behind.
+fn aim(
+    request: &mut CopyTree,
+    dir: &Location,
+    root: &Path,
+    below: &Path,
+    existing: &Path,
+) -> anyhow::Result<()> {
+    let from = if Some(existing) == below.parent() { below } else { existing };
+    request.from = dir.inode_at(&root.join(from))?;
+    request.parent = dir.inode_at(&dir.dir.join(existing))?;
+    request.name = Some(Name::from(below.strip_prefix(existing)?.as_os_str().as_bytes()));
+    Ok(())
+}
+
+/// Creates the missing directories of `below` in `live`, like those in the snapshot.
+fn make_parents(live: &Path, snapshot: &Path, below: &Path) -> anyhow::Result<()> {
     let (mut live, mut model) = (live.to_owned(), snapshot.to_owned());
     for name in below {
         live.push(name);
         model.push(name);
-        match live.symlink_metadata() {
-            Ok(found) => ensure!(
-                found.is_dir(),
-                "{} is no longer a directory; restore that path instead",
-                shown(&live)
-            ),
-            Err(_) => make_dir_like(&live, &model)?,
+        if live.symlink_metadata().is_err() {
+            make_dir_like(&live, &model)?;
         }
     }
-    Ok(live)
+    Ok(())
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use axum::Json;
 use axum::extract::Query;
-use dfs_client::fs::{DirBuilder, Filesystem};
+use dfs_client::fs::Filesystem;
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{
     CopyTree, CreateSnapshot, DeleteSnapshot, ListSnapshots, SNAPSHOTS_DIR, SnapshotReport,
@@ -119,10 +119,7 @@ pub(super) async fn restore(
             "this folder holds the gateway's own state; restore the items in it instead",
         ));
     }
-    let from = Ino(saved.symlink_metadata(&*path).await?.ino());
-    let parent = provide_dir(&live, &saved, path.parent().unwrap_or(&path)).await?;
-    let request =
-        CopyTree { token: token(), from, parent, name: path.file_name().map(name_of), exclusive: false };
+    let request = request_for(&live, &saved, &path).await?;
     let (mut created, mut removed, mut skipped) = (0, 0, 0);
     loop {
         let batch = scope.call(&request).await?;
@@ -134,23 +131,29 @@ pub(super) async fn restore(
     }
 }
 
-/// Creates the missing directories of `dir` with the modes that they have in the snapshot. Follows no symlink.
-async fn provide_dir(live: &Filesystem, saved: &Filesystem, dir: &Path) -> Result<Ino> {
-    let (mut at, mut ino) = (PathBuf::from("/"), live.metadata("/").await?.ino());
-    for name in dir.iter().skip(1) {
-        at.push(name);
-        let model = saved.symlink_metadata(&at).await?;
-        if model.is_dir() && if_exists(live.symlink_metadata(&at).await)?.is_none() {
-            DirBuilder::new().mode(model.mode() & 0o777 | 0o700).create(live, &at).await?;
-        }
-        let found = live.symlink_metadata(&at).await?;
-        if !model.is_dir() || !found.is_dir() {
+/// Returns the request that restores `path`. Follows no symlink.
+///
+/// The master creates the missing directories above the path, so that a refused restore leaves none behind.
+async fn request_for(live: &Filesystem, saved: &Filesystem, path: &Path) -> Result<CopyTree> {
+    let mut from = Ino(saved.symlink_metadata(path).await?.ino());
+    let (mut at, mut parent) = (PathBuf::from("/"), Ino(live.metadata("/").await?.ino()));
+    for name in path.parent().unwrap_or(path).iter().skip(1) {
+        let next = at.join(name);
+        let (model, found) =
+            (saved.symlink_metadata(&next).await?, if_exists(live.symlink_metadata(&next).await)?);
+        if !model.is_dir() || found.as_ref().is_some_and(|found| !found.is_dir()) {
             return Err(Error::conflict(format!(
                 "{} is not a folder; restore that path instead",
-                at.display()
+                next.display()
             )));
         }
-        ino = found.ino();
+        let Some(found) = found else {
+            from = Ino(saved.symlink_metadata(&at).await?.ino());
+            break;
+        };
+        (at, parent) = (next, Ino(found.ino()));
     }
-    Ok(Ino(ino))
+    let rest: PathBuf = path.iter().skip(at.iter().count()).collect();
+    let name = rest.file_name().map(|_| name_of(rest.as_os_str()));
+    Ok(CopyTree { token: token(), from, parent, name, exclusive: false })
 }
