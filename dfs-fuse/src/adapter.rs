@@ -25,6 +25,7 @@ mod init;
 mod listed;
 mod listing;
 mod locks;
+mod numbers;
 mod ownership;
 mod privileges;
 mod recall;
@@ -61,13 +62,13 @@ use crate::stats::{Kind, Stats};
 pub(crate) use recall::Recalls;
 pub(crate) use xattrs::{OPTIONS_XATTR, PROBE};
 
-use attr::Numbers;
 use busy_poll::BusyPoll;
 use listed::Listed;
 use listing::OpenDir;
+use numbers::Numbers;
 use tasks::{Interrupts, Tasks, guarded};
 
-/// The generation of a new inode. Inode numbers are never reused, so only [`Inodes::removed`] raises it.
+/// The generation of a new inode. Live inode numbers are never reused, so only [`Inodes::removed`] raises it.
 const GENERATION: Generation = Generation(0);
 
 /// What the requests work with. Shared by the threads and the tasks.
@@ -122,7 +123,7 @@ impl Shared {
             inodes: Arc::clone(&recalls.inodes),
             callbacks: recalls.callbacks.clone(),
             pages: recalls.pages.clone(),
-            numbers: Numbers { root },
+            numbers: Numbers::new(root),
             tasks: Tasks::new(runtime, options.patience, Arc::clone(&stats), Arc::clone(&recalls.inodes)),
             files: Handles::new(),
             dirs: Handles::new(),
@@ -163,7 +164,7 @@ impl Session {
 
     /// The way to the kernel's caches.
     pub(crate) fn kernel(&self, shared: &Shared) -> io::Result<recall::Kernel> {
-        Ok(recall::Kernel { device: Device::of(&self.device)?, numbers: shared.numbers })
+        Ok(recall::Kernel { device: Device::of(&self.device)?, numbers: shared.numbers.clone() })
     }
 
     /// Answers requests until the mount is gone.

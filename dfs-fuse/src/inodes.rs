@@ -301,6 +301,11 @@ impl Inodes {
         self.lock().known.get(&ino).is_some_and(|known| known.lookups > 0)
     }
 
+    /// Returns whether the kernel has a descriptor of the file.
+    pub(crate) fn is_open(&self, ino: Ino) -> bool {
+        self.lock().known.get(&ino).is_some_and(|known| known.opens > 0)
+    }
+
     /// What the kernel may believe attributes of, but for the root.
     pub(crate) fn told_lately(&self) -> Vec<Ino> {
         let (state, now) = (self.lock(), clock::now());

@@ -1,7 +1,6 @@
 //! Attributes, from the cluster's form to fuser's.
 
 use dfs_client::fs::common::to_system_time;
-use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, NewMode};
 use fuser::{FileAttr, FileType, INodeNo};
 
@@ -9,8 +8,7 @@ use fuser::{FileAttr, FileType, INodeNo};
 /// program buffer that much, and the kernel takes it for the unit of its own page cache.
 const BLOCK_SIZE: u32 = 4096;
 
-/// For a reply. `number`: the inode number as the kernel knows it, which differs for the root of a mounted
-/// subdirectory.
+/// For a reply. `number`: the inode number as the kernel knows it, see [`super::numbers`].
 pub(crate) fn file_attr(attr: &Attr, number: INodeNo) -> FileAttr {
     FileAttr {
         ino: number,
@@ -67,35 +65,9 @@ pub(crate) fn new_mode(mode: u32, umask: u32) -> NewMode {
     NewMode::new(permissions(mode), permissions(umask))
 }
 
-/// The root of the mount is number 1 to the kernel, whatever directory of the cluster it is.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Numbers {
-    pub(crate) root: Ino,
-}
-
-impl Numbers {
-    /// The cluster's number of what the kernel names.
-    pub(crate) fn inode(self, number: INodeNo) -> Ino {
-        if number == INodeNo::ROOT { self.root } else { Ino(number.0) }
-    }
-
-    /// The kernel's number.
-    pub(crate) fn number(self, ino: Ino) -> INodeNo {
-        if ino == self.root { INodeNo::ROOT } else { INodeNo(ino.0) }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_root_of_a_subdirectory_is_number_one() {
-        let numbers = Numbers { root: Ino(40) };
-        assert_eq!(numbers.inode(INodeNo(1)), Ino(40));
-        assert_eq!(numbers.number(Ino(40)), INodeNo(1));
-        assert_eq!(numbers.inode(INodeNo(41)), Ino(41));
-    }
 
     #[test]
     fn what_mknod_makes() {

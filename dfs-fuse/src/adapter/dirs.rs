@@ -10,13 +10,16 @@ use dfs_client::fs::common::READ;
 use dfs_client::{Caller, Error, Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
-use fuser::{Errno, FileHandle, FopenFlags, Generation, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
+use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
 
 use super::listed::Cache;
 use super::listing::{Fill, Line, Listing, OpenDir, Sink};
 use super::{GENERATION, Shared, empty};
 use crate::clock;
 use crate::inodes::{CHANGE_MEMORY, NameHash};
+
+/// The size of `struct fuse_direntplus` with the longest name.
+const ENTRY_BYTES_MAX: usize = 152 + 256;
 
 pub(crate) fn opendir(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, reply: ReplyOpen) {
     if !shared.is_mapped(caller) {
@@ -92,8 +95,13 @@ impl Sink for Filling<'_> {
             }
         };
         let Filling { shared, reply, dir, viewer, name_ttl } = self;
+        // Noting it may take its number from an inode of a deleted snapshot, which the kernel then has to learn.
+        if entry.ino.is_in_snapshot() && reply.remaining_capacity() < ENTRY_BYTES_MAX {
+            return false;
+        }
+        shared.numbers.note_entry(*dir, &entry.name, entry.ino);
         // Noted first, see [`Shared::attr_ttl`].
-        let generation = Generation(shared.inodes.entry(attr, NameHash::of(*dir, &entry.name)));
+        let generation = shared.note_reference(attr, NameHash::of(*dir, &entry.name));
         let name_ttl = if entry.attr.is_some() && attr.told == told {
             *name_ttl.get_or_insert_with(|| shared.callbacks.name_ttl(shared.client.trust_listed(*dir, told)))
         } else {
@@ -103,7 +111,7 @@ impl Sink for Filling<'_> {
         let (shown, name) = (shared.shown_to(attr, *viewer), OsStr::from_bytes(&entry.name));
         let full = reply.add(shown.ino, next, name, &ttl, &shown, generation);
         if full {
-            shared.inodes.forget(entry.ino, 1);
+            shared.drop_references(shown.ino, 1);
         }
         !full
     }

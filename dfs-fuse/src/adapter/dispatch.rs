@@ -44,7 +44,7 @@ impl Filesystem for Adapter {
 
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
         // One request may bring thousands.
-        self.counted(Kind::Forget, ino, || self.shared.inodes.forget(self.inode(ino), nlookup));
+        self.counted(Kind::Forget, ino, || self.shared.drop_references(ino, nlookup));
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {

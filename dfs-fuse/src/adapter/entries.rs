@@ -12,8 +12,8 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, FsStats, NewMode, RenameMode, SetTime};
 use dfs_proto::units::{NAME_MAX, Timespec};
 use fuser::{
-    Errno, FileAttr, FileHandle, Generation, INodeNo, RenameFlags, ReplyAttr, ReplyData, ReplyEmpty,
-    ReplyEntry, ReplyStatfs, ReplyStatx, StatxAttr, TimeOrNow,
+    Errno, FileAttr, FileHandle, INodeNo, RenameFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
+    ReplyStatfs, ReplyStatx, StatxAttr, TimeOrNow,
 };
 
 use super::attr::permissions;
@@ -92,7 +92,7 @@ impl Shared {
         reply: ReplyEntry,
     ) {
         // Noted first: a forget can come as soon as the kernel has the answer.
-        let generation = Generation(self.inodes.entry(attr, name));
+        let generation = self.note_reference(attr, name);
         let (attr_ttl, name_ttl) = (self.attr_ttl(attr.ino, attr.told), self.entry_ttl(parent, attr.told));
         reply.entry_with_ttls(&attr_ttl, &name_ttl, &self.shown_to(attr, viewer), generation);
     }
@@ -188,7 +188,13 @@ pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
     }
     let hash = NameHash::of(parent, name.as_bytes());
     let (finder, then, name) = (Arc::clone(shared), Arc::clone(shared), owned(name));
-    let operation = async move { finder.look_up(parent, &name, hash, caller).await };
+    let operation = async move {
+        let found = finder.look_up(parent, &name, hash, caller).await;
+        if let Ok(Some(Found::Inode(attr))) = &found {
+            finder.numbers.note_entry(parent, &name, attr.ino);
+        }
+        found
+    };
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(Some(Found::Inode(attr))) => then.answer_entry(parent, hash, &attr, caller.uid, reply),
         Ok(Some(Found::Nothing(told))) => then.answer_nothing(parent, told, caller.pid, reply),

@@ -1,7 +1,7 @@
 //! Resolves file handles, for NFS export and open_by_handle_at(2).
 //!
-//! A handle holds an inode number, which is never reused. For an evicted inode, the kernel looks up `.` in that
-//! inode, and then `..` to reconnect a directory to the tree.
+//! A handle holds an inode number and a generation, which together are never reused. For an evicted inode, the kernel
+//! looks up `.` in that inode, and then `..` to reconnect a directory to the tree.
 
 use std::sync::Arc;
 

@@ -7,7 +7,7 @@ use dfs_client::{Ack, Changed, Upcalls};
 use dfs_proto::ids::Ino;
 use tokio::runtime::Handle;
 
-use super::attr::Numbers;
+use super::numbers::Numbers;
 use crate::callbacks::{Callbacks, KernelNames};
 use crate::device::Device;
 use crate::inodes::Inodes;

@@ -30,6 +30,9 @@ const CREDENTIAL: &[u8] = b"system.dfs.credential";
 /// The cluster's inode number of the mount's root, for `dfs` commands: stat(2) shows 1 there, also for a subdirectory.
 const ROOT: &[u8] = b"system.dfs.root";
 
+/// The cluster's number of any inode, for `dfs` commands: stat(2) shows another one in snapshots.
+const INODE: &[u8] = b"system.dfs.inode";
+
 /// The birth time as `seconds.nanoseconds`, for kernels before 6.6, which do not pass statx to FUSE. It is read-only,
 /// and unlisted so that copies omit it.
 const BIRTH: &[u8] = b"dfs.btime";
@@ -68,6 +71,9 @@ pub(crate) fn get(
     }
     if name == ROOT {
         return answer(Ok(shared.numbers.root.0.to_string().into_bytes()), size, reply);
+    }
+    if name == INODE {
+        return answer(Ok(ino.0.to_string().into_bytes()), size, reply);
     }
     if name == BIRTH {
         let client = shared.client.clone();

@@ -1,0 +1,99 @@
+//! Translates between the cluster's inode numbers and those that the kernel and applications see.
+//!
+//! Live inodes keep their number, except that the root of the mount is 1. Inodes in snapshots get the numbers of
+//! [`snapshots`].
+
+mod snapshots;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::Attr;
+use fuser::{Generation, INodeNo};
+
+use self::snapshots::SnapshotNumbers;
+use super::Shared;
+use crate::inodes::NameHash;
+
+/// The numbers of one mount. Only inodes in snapshots take the lock, and never together with another.
+#[derive(Clone, Debug)]
+pub(crate) struct Numbers {
+    /// The directory that is mounted.
+    pub(crate) root: Ino,
+    snapshots: Arc<Mutex<SnapshotNumbers>>,
+}
+
+impl Numbers {
+    pub(crate) fn new(root: Ino) -> Numbers {
+        Numbers { root, snapshots: Arc::new(Mutex::new(SnapshotNumbers::new(root))) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, SnapshotNumbers> {
+        self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the cluster's number for one of the kernel's. An unknown number gives inode 0, which is always stale.
+    pub(crate) fn inode(&self, number: INodeNo) -> Ino {
+        match Ino(number.0) {
+            Ino::ROOT => self.root,
+            ino if ino.is_in_snapshot() => self.lock().inode(number.0).unwrap_or(Ino(0)),
+            ino => ino,
+        }
+    }
+
+    /// Returns the kernel's number.
+    pub(crate) fn number(&self, ino: Ino) -> INodeNo {
+        match ino {
+            _ if ino == self.root => INodeNo::ROOT,
+            _ if ino.is_in_snapshot() => INodeNo(self.lock().number(ino)),
+            _ => INodeNo(ino.0),
+        }
+    }
+
+    /// Records a directory entry before it is shown, because the name of a snapshot decides its numbers.
+    pub(crate) fn note_entry(&self, dir: Ino, name: &[u8], ino: Ino) {
+        if snapshots::is_snapshots_dir(dir) {
+            self.lock().note_snapshot(name, ino);
+        }
+    }
+}
+
+impl Shared {
+    /// Records an entry reply before it is sent, and returns its generation. Only then is the inode's number final.
+    pub(super) fn note_reference(&self, attr: &Attr, name: NameHash) -> Generation {
+        let generation = self.inodes.entry(attr, name);
+        if !attr.ino.is_in_snapshot() || attr.ino == self.numbers.root {
+            return Generation(generation);
+        }
+        let mut open = self.numbers.lock().predecessors(attr.ino);
+        open.retain(|ino| self.inodes.is_open(*ino));
+        let binding = self.numbers.lock().bind(attr, open);
+        if let Some((old, lookups)) = binding.replaced {
+            self.inodes.forget(old, lookups);
+        }
+        Generation(binding.generation)
+    }
+
+    /// Records that the kernel returns references, or that it never got one.
+    pub(super) fn drop_references(&self, number: INodeNo, lookups: u64) {
+        let (ino, lookups) = if Ino(number.0).is_in_snapshot() {
+            self.numbers.lock().forget(number.0, lookups)
+        } else {
+            (self.numbers.inode(number), lookups)
+        };
+        self.inodes.forget(ino, lookups);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_root_of_a_subdirectory_is_number_one() {
+        let numbers = Numbers::new(Ino(40));
+        assert_eq!(numbers.inode(INodeNo(1)), Ino(40));
+        assert_eq!(numbers.number(Ino(40)), INodeNo(1));
+        assert_eq!(numbers.inode(INodeNo(41)), Ino(41));
+    }
+}
