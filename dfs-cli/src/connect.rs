@@ -120,6 +120,9 @@ impl Target {
                 shown(path)
             ),
         }
+        if Ino(stat.ino()).is_in_snapshot() {
+            return mounts::snapshot_inode(path, &stat);
+        }
         mount_of(stat.dev()).map_or(Ok(Ino(stat.ino())), |mount| mount.cluster_inode(Ino(stat.ino())))
     }
 

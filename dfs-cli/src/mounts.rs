@@ -1,12 +1,15 @@
 //! This machine's mounts. The table is parsed as bytes, because a mount point need not be UTF-8.
 
 use std::ffi::OsString;
+use std::fs::Metadata;
 use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use dfs_proto::ids::Ino;
+use rustix::io::Errno;
 
 use crate::output::shown;
 
@@ -16,9 +19,27 @@ const MASTER_XATTR: &str = "system.dfs.master";
 const CREDENTIAL_XATTR: &str = "system.dfs.credential";
 /// The same for the cluster's inode number of its root.
 const ROOT_XATTR: &str = "system.dfs.root";
+/// The same for the cluster's number of any inode.
+const INODE_XATTR: &str = "system.dfs.inode";
 const XATTR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same if the mount table already has an address.
 const XATTR_TIMEOUT_SHORT: Duration = Duration::from_millis(250);
+
+/// Returns the cluster's number of a path in a snapshot. `stat` is that of the path, or of its target if it is followed.
+pub(crate) fn snapshot_inode(path: &Path, stat: &Metadata) -> anyhow::Result<Ino> {
+    let mut value = [0; 20];
+    let result = if stat.is_symlink() {
+        rustix::fs::lgetxattr(path, INODE_XATTR, &mut value[..])
+    } else {
+        rustix::fs::getxattr(path, INODE_XATTR, &mut value[..])
+    };
+    match result {
+        Ok(len) => Ok(Ino(String::from_utf8_lossy(&value[..len]).parse()?)),
+        // An older client shows the cluster's numbers.
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(Ino(stat.ino())),
+        Err(error) => Err(error).with_context(|| shown(path)),
+    }
+}
 
 /// One entry of the mount table.
 #[derive(Clone, Debug)]

@@ -170,7 +170,9 @@ pub(crate) fn resume(session: SessionId) -> ResumeSession {
 
 /// Returns the inode number of a path on the cluster's mount.
 pub(crate) fn ino(cluster: &Cluster, path: &str) -> Ino {
-    Ino(std::os::unix::fs::MetadataExt::ino(&cluster.path(path).symlink_metadata().unwrap()))
+    let mut value = [0; 20];
+    let len = rustix::fs::lgetxattr(cluster.path(path), "system.dfs.inode", &mut value[..]).unwrap();
+    Ino(String::from_utf8_lossy(&value[..len]).parse().unwrap())
 }
 
 /// Replies as a client that buffers nothing, so that other clients never wait for it.
