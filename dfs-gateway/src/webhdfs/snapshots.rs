@@ -19,6 +19,23 @@ use crate::{clock, secret};
 /// HDFS's name for [`SNAPSHOTS_DIR`].
 const ALIAS: &str = ".snapshot";
 
+/// The bits of a live inode number that a file ID in a snapshot has room for, beside the snapshot's 19.
+const ID_BITS: u32 = 33;
+
+/// Returns the `fileId` of an inode. It is below 2^53, because many JSON parsers round larger numbers.
+///
+/// IDs are distinct while the cluster's inode numbers fit into [`ID_BITS`]. Beyond that, they stay distinct from live
+/// IDs, within each snapshot, and among the versions of one file.
+pub(super) fn file_id(ino: Ino) -> u64 {
+    if !ino.is_in_snapshot() {
+        return ino.0;
+    }
+    let (snapshot, live) = (ino.0 >> Ino::LIVE_BITS, ino.0 % (1 << Ino::LIVE_BITS));
+    // An odd factor gives each value of the high bits another offset.
+    let high = (snapshot + (live >> ID_BITS) * 324_027) % (1 << (52 - ID_BITS));
+    (1 << 52) | (high << ID_BITS) | (live % (1 << ID_BITS))
+}
+
 /// Replaces a `.snapshot` in a path with `.snapshots`, unless there is a real entry of that name.
 pub(super) async fn resolve_alias(fs: &Filesystem, path: PathBuf) -> Result<PathBuf> {
     let Some(alias) = path.ancestors().find(|above| above.ends_with(ALIAS)) else { return Ok(path) };
@@ -110,4 +127,22 @@ pub(super) async fn list(call: &Call) -> Result<Response> {
         );
     }
     Ok(reply(&json!({ "SnapshotList": list })))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn file_ids_are_distinct_and_below_2_to_the_53() {
+        let mut seen = BTreeSet::new();
+        for snapshot in [0, 1, 511, 512, 513, (1 << 19) - 1] {
+            for live in [0, 1, (1 << ID_BITS) - 1, 1 << ID_BITS, (1 << Ino::LIVE_BITS) - 1] {
+                let id = file_id(Ino((snapshot << Ino::LIVE_BITS) | live));
+                assert!(id < 1 << 53 && seen.insert(id), "{snapshot} {live}");
+            }
+        }
+    }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::error::{Result, found};
 use super::query::invalid;
-use super::{Call, done, reply};
+use super::{Call, done, reply, snapshots};
 use crate::transfer::nanos;
 
 impl Call {
@@ -33,7 +33,7 @@ impl Call {
             "modificationTime": millis(file.modified()),
             "blockSize": block_size,
             "replication": replication,
-            "fileId": file.ino().cast_signed(),
+            "fileId": snapshots::file_id(Ino(file.ino())),
         });
         if file.is_symlink() {
             status["type"] = "SYMLINK".into();
