@@ -118,7 +118,8 @@ request!(SetSchedule => Done);
 
 /// Makes a live file or tree equal to one in a snapshot, sharing its chunks. Whatever it replaces goes to the trash.
 ///
-/// Each request does one batch. The caller repeats it until [`CopyProgress::done`].
+/// Each request does one batch. The caller repeats it until [`CopyProgress::done`], and after `Overloaded`. Unless it
+/// is `exclusive`, a copy into the snapshot's own directory is a restore, which needs that directory's owner or root.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyTree {
     /// A random number that identifies the copy.
@@ -127,6 +128,9 @@ pub struct CopyTree {
     pub from: Ino,
     pub parent: Ino,
     /// `None`: the directory `parent` itself is the target.
+    ///
+    /// A relative path with slashes restores only that path, and the directories on it. `from` is then the snapshot's
+    /// counterpart of `parent`. An older master refuses such a path with `Invalid`.
     pub name: Option<Name>,
     /// Fail with `Exists` if the name exists. Set it only in the first request of a clone.
     pub exclusive: bool,
