@@ -128,6 +128,14 @@ def test_snapshots(account, web):
     assert listing["snapshot"] and not listing["writable"]
     assert web.zip("p/.snapshots/one") == {"b": b"b", "d/": b"", "d/a": b"a"}
     web.put("p/.snapshots/one/x", b"", 403)
+    os.chown(account.home / "p", 0, -1)
+    mode = (account.home / "p").stat().st_mode
+    (account.home / "p").chmod(0o777)
+    for path in ["/", "b", "d/a"]:
+        web.post("snapshots/restore", 403, path=path, **which)
+    assert web.names("p") == ["b", "newer"]
+    os.chown(account.home / "p", account.home.stat().st_uid, -1)
+    (account.home / "p").chmod(mode)
     web.post("snapshots/restore", path="d/a", **which)
     assert web.read("p/d/a") == b"a" and web.read("p/b") == b"changed"
     assert (account.home / "p/d").stat().st_mode & 0o777 == 0o700
