@@ -34,6 +34,7 @@ mod fs {
 
 mod protect {
     mod allowances;
+    mod restores;
     mod snapshots;
     mod support;
     mod trash;

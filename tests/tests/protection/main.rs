@@ -8,6 +8,7 @@ mod operations;
 mod quota;
 mod shell;
 mod snapshot;
+mod snapshot_undo;
 mod trash;
 mod usage;
 mod writers;
