@@ -45,9 +45,12 @@ fn restores_respect_quotas_links_and_owners() {
         r#"for path in '' left/big right/deep/small; do
           fails 'nothing was changed' as 5001 dfs snapshot restore t s $path
         done
-        matches t changed; rm other/ballast; dfs dev kill --dir "$LOCAL/cluster" leader
-        as 5001 dfs snapshot restore t s right/deep/small; is 5001 stat -c %u t/right/deep
-        as 5001 dfs snapshot restore t s; matches t t"#,
+        matches t changed; rm other/ballast"#,
+    );
+    cluster.dev("kill", &[&cluster.leader()]);
+    users.run(
+        "as 5001 dfs snapshot restore t s right/deep/small; is 5001 stat -c %u t/right/deep
+        as 5001 dfs snapshot restore t s; matches t t",
     );
     admin.fsck();
 }
