@@ -35,6 +35,7 @@ mod fs {
 mod protect {
     mod allowances;
     mod limits;
+    mod restores;
     mod snapshots;
     mod support;
     mod trash;

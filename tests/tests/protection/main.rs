@@ -9,6 +9,7 @@ mod operations;
 mod quota;
 mod shell;
 mod snapshot;
+mod snapshot_undo;
 mod trash;
 mod undo;
 mod usage;

@@ -246,6 +246,11 @@ impl Command {
                 | ProtectCommand::SetUserSchedule { .. }
                 | ProtectCommand::LimitUserSnapshots { .. },
             ) => SAFETY_VERSION,
+            Command::Protect(ProtectCommand::Copy { steps, .. })
+                if steps.iter().any(|step| matches!(step, ops::CopyStep::Restore { .. })) =>
+            {
+                SAFETY_VERSION
+            }
             Command::Protect(_)
             | Command::Stage { .. }
             | Command::Publish { .. }
