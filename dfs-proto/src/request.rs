@@ -99,6 +99,7 @@ ops! {
     Publish = 57;
     PathOf = 58;
     ReaddirXattr = 59;
+    ReturnAllowances = 63;
     // Client to master: open files and chunks.
     Open = 64;
     Release = 65;

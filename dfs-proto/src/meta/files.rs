@@ -7,7 +7,7 @@ use crate::ids::{BootId, ChunkId, ChunkVersion, GrantId, Handle, Ino, ServerNum,
 use crate::key::Seal;
 use crate::meta::{Attr, Creds, Done, SetTime, request};
 use crate::note::FileNote;
-use crate::protect::Allowance;
+use crate::protect::{Allowance, QuotaHints};
 use crate::request::{Op, Request};
 use crate::units::ChunkIndex;
 
@@ -57,6 +57,9 @@ pub struct Opened {
     /// Present if the file was opened for writing and is under a byte quota.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowance: Option<Allowance>,
+    /// Present if the file was opened for writing and the cluster has quotas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quotas: Option<QuotaHints>,
 }
 
 /// Closes handles; the grant stays with the session until it is recalled or given back. The answer is not waited for.

@@ -45,6 +45,7 @@ fn callers(op: Op) -> u8 {
         | CreateStaged | Publish | PathOf | ReaddirXattr
         | Open | Release | MapRead | MapWrite | Commit | Suspect | GrantBack | OpenChunks | DropHoles
         | SetLock | TestLock | CancelLock | CalledBack | TellSize | ShareChunk | StatfsAt | Reserve | Paused
+        | ReturnAllowances
         | Write | Sync | DataMap | CopyRange => CLIENT | ADMIN | PLAINTEXT,
         // A chunk server reads the source of a `CopyRange` for a client.
         Read => CLIENT | ADMIN | SERVER | PLAINTEXT,

@@ -69,7 +69,7 @@ fn attr(attr: &Attr) -> String {
 }
 
 fn opened(opened: &Opened) -> String {
-    let Opened { attr: now, grant, first, allowance } = opened;
+    let Opened { attr: now, grant, first, allowance, .. } = opened;
     let first = first.as_ref().map(place);
     format!("{} grant {:?} {} first {first:?} allowance {allowance:?}", attr(now), grant.kind, grant.id)
 }

@@ -96,7 +96,7 @@ fn a_client_reaches_no_inode_outside_its_export() {
 fn assert_covers_all_operations(requests: &[Message]) {
     use Op::*;
     // These name no inode, or only end what the session holds.
-    let exempt = [Statfs, Suspect, CalledBack, Paused, Release, GrantBack];
+    let exempt = [Statfs, Suspect, CalledBack, Paused, ReturnAllowances, Release, GrantBack];
     let covered: BTreeSet<Op> = requests.iter().map(|request| request.out.op).chain(exempt).collect();
     let on_inodes = Op::ALL.iter().copied().filter(|op| (Lookup.code()..Recall.code()).contains(&op.code()));
     assert_eq!(covered, on_inodes.collect());

@@ -153,6 +153,7 @@ impl Core {
     #[expect(clippy::too_many_lines, reason = "a table; a new record has to take its place in it")]
     fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
         self.learn_name(&record.command, &outcome.answer);
+        self.follow_quotas(&record.command, &outcome.answer);
         if let Some((origin, ino)) = record.origin.zip(outcome.created_by(&record.command)) {
             self.claim_logged(origin.session, ino);
         }

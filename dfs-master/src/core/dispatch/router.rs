@@ -73,6 +73,7 @@ fn role_of(op: Op) -> Option<Role> {
         | Op::CalledBack
         | Op::StatfsAt
         | Op::Reserve
+        | Op::ReturnAllowances
         | Op::Paused
         | Op::TellSize => Some(Role::Client),
         Op::Register
@@ -360,6 +361,7 @@ impl Core {
             Op::CalledBack => self.called_back(client, &decode(body)?),
             Op::TellSize => self.size_told(client, decode(body)?),
             Op::Reserve => self.reserve(client, decode(body)?),
+            Op::ReturnAllowances => self.return_allowances(client, &decode(body)?),
             Op::Paused => self.paused(client, decode(body)?),
             Op::Setattr => self.setattr(client, &decode(body)?),
             Op::Suspect => {

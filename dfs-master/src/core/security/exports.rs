@@ -67,9 +67,13 @@ impl Confinement<'_> {
     pub(crate) fn check(self, op: Op, body: &[u8]) -> Rewritten {
         match op {
             // These name no inode, or only the session's own state.
-            Op::CloseSession | Op::KeepAlive | Op::Statfs | Op::CalledBack | Op::Suspect | Op::Paused => {
-                Ok(None)
-            }
+            Op::CloseSession
+            | Op::KeepAlive
+            | Op::Statfs
+            | Op::CalledBack
+            | Op::Suspect
+            | Op::Paused
+            | Op::ReturnAllowances => Ok(None),
             Op::StatfsAt => inspect(body, |it: StatfsAt| self.inside(it.ino)),
             Op::Reserve => inspect(body, |it: Reserve| self.data(it.ino, WRITE)),
             Op::TellSize => inspect(body, |it: meta::TellSize| self.inside(it.ino)),

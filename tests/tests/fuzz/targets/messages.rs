@@ -58,6 +58,7 @@ pub(crate) const CODECS: &[Codec] = codecs! {
         Rename RenameWhiteout ResumeSession Rmdir SetLock Setattr Setxattr ShareChunk Statfs Suspect Symlink
         TellSize TestLock Unlink CreateStaged PathOf Publish ReaddirXattr;
     protect: CopyTree CreateSnapshot DeleteSnapshot ListQuotas ListSnapshots ListTrash Pause Paused PurgeTrash
+        QuotaNotice ReturnAllowances
         Reserve RestoreTrash SetQuota SetSchedule SetTrash ShowUsage StatfsAt Unpause;
     security: CreateToken ExportAuthority IssueTicket Join ListCredentials Renew Revoke SetSecurity TrustChanged
         WatchTrust;

@@ -75,7 +75,7 @@ impl Tree {
         vec![
             message(&Open { ino, handle: handle(), access, truncate: false, creds: creds() }),
             message(&lock(ino, LockKind::Write)),
-            message(&Reserve { ino, bytes: 1, uncommitted: 0 }),
+            message(&Reserve { ino, bytes: 1, uncommitted: 0, pooled: None }),
             message(&map_write(ino)),
             message(&grow(ino)),
             message(&DropHoles { ino, chunks: Vec::new() }),

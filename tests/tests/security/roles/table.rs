@@ -66,7 +66,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         | Symlink | Readlink | Link | Unlink | Rmdir | Rename | Readdir | Getxattr | Setxattr | Listxattr
         | Removexattr | Statfs | CreateUnnamed | LinkUnnamed | RenameWhiteout | Open | Release | MapRead | MapWrite
         | Commit | Suspect | GrantBack | OpenChunks | DropHoles | SetLock | TestLock | CancelLock | CalledBack
-        | TellSize | ShareChunk | StatfsAt | Reserve | Paused | CreateStaged | Publish | PathOf
+        | TellSize | ShareChunk | StatfsAt | Reserve | ReturnAllowances | Paused | CreateStaged | Publish | PathOf
         | ReaddirXattr => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         // A listing of the trash shows the names of users' files.
         SetGoal | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot
