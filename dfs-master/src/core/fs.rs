@@ -15,7 +15,9 @@ mod reflink;
 mod holes;
 mod allocation;
 mod allowances;
-mod recount;
+pub(crate) mod recount;
+mod quota_changes;
+mod space;
 pub(crate) mod freeze;
 
 use std::collections::BTreeSet;

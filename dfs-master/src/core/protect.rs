@@ -109,6 +109,7 @@ impl Core {
     }
 
     fn serve_protect(&mut self, request: Request, body: &[u8]) -> Result<(), Refusal> {
+        self.prepare_quotas(&request, body)?;
         match request.caller.op {
             Op::ShowUsage => self.show_usage(&request, decode(body)?),
             Op::SetQuota => self.set_quota(&request, decode(body)?),

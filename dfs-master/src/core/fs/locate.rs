@@ -229,6 +229,7 @@ impl Core {
             return Err(Status::Recovering);
         }
         if self.must_reopen(chunk, &meta) {
+            self.check_not_recounted(chunk)?;
             if !meta.open {
                 self.replication.note_synced(chunk);
             }

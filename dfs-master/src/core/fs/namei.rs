@@ -85,7 +85,7 @@ impl Core {
 
     /// Checks a change of the namespace and proposes it.
     pub(crate) fn change(&mut self, client: &Client, command: NsCommand) -> Result<(), Status> {
-        self.state.ns.check(&command)?;
+        self.check_change(client, &command)?;
         let caller = Caller { dirs: command.parents(), ..client.caller };
         self.propose(client.origin, Command::Ns(command), Then::Reply(caller))?;
         Ok(())

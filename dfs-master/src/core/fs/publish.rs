@@ -50,7 +50,10 @@ impl Core {
         // The final size is checked when the record is applied, after its commit.
         let publish =
             ops::Publish { ino, parent, name, condition, size: ns.file(ino)?.size, mtime, xattr, now, by };
-        let checked = ns.check(&NsCommand::Publish(Box::new(publish.clone())));
+        let command = NsCommand::Publish(Box::new(publish.clone()));
+        self.prepare_publish(client, &command, ino, size)?;
+        let ns = &self.state.ns;
+        let checked = ns.check(&command);
         // The committed size and mtime can differ from those that the caller saw, in either direction.
         if let (Precondition::Unchanged { ino: old, .. }, Ok(()) | Err(Status::Busy)) = (condition, checked)
             && ns.child(parent, &publish.name).is_some_and(|(found, _)| found == old)

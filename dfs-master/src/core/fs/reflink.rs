@@ -87,7 +87,8 @@ impl Core {
         let now = self.now.wall;
         let share = ops::Share { ino, index, size_epoch, size_at_least, from, from_index, chunk, now };
         let command = NsCommand::Share(share);
-        self.state.ns.check(&command)?;
+        self.check_share(&command)?;
+        self.rewind_future_mtime(ino)?;
         self.propose(client.origin, Command::Ns(command), Then::Reply(client.caller))?;
         Ok(())
     }

@@ -125,6 +125,7 @@ impl Core {
         }
         self.clear_grants(ino, client.session, true)?;
         self.coherence.end_grant_wait(ino, client.session, true);
+        self.rewind_future_mtime(ino)?;
         if alone && !cuts {
             self.propose(client.origin, Command::Ns(command), Then::Reply(client.caller))?;
             return Ok(());

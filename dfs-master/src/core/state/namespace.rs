@@ -55,7 +55,7 @@ pub(crate) use goals::has_goal;
 pub(crate) use inode::{Inode, MODE_MASK, Payload, S_ISGID, S_ISUID, S_ISVTX, S_IXGRP};
 pub(crate) use read::check_name;
 pub(crate) use snapshots::{live_number, snapshots_dir};
-pub(crate) use time::{advance, check_time};
+pub(crate) use time::{advance, check_time, to_ns};
 pub(crate) use trash::Removal;
 pub(crate) use usage::Totals;
 pub(crate) use xattr::{Space, Xattrs, fits};
