@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::frame::Frame;
-use dfs_proto::meta::{AskSize, Callback, LocationsChanged, LockGiven, Recall};
-use dfs_proto::protect::Pause;
+use dfs_proto::meta::{AskSize, Callback, LockGiven, Recall};
+use dfs_proto::protect::{Pause, QuotaNotice};
 use dfs_proto::request::Op;
 use tokio::sync::mpsc;
 
@@ -43,6 +43,7 @@ impl<N: Net> Shared<N> {
             self.sweep_listings();
             self.write_back();
             self.expire_pauses();
+            self.sweep_pools();
         }
     }
 
@@ -86,8 +87,11 @@ impl<N: Net> Shared<N> {
                 Ok(question) => self.size_asked(question),
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
-            Op::LocationsChanged => match frame.decode::<LocationsChanged>() {
-                Ok(changed) => self.relocated(&changed.chunks),
+            Op::LocationsChanged => match frame.decode::<QuotaNotice>() {
+                Ok(notice) => {
+                    self.relocated(&notice.chunks);
+                    self.quotas_changed(link, notice);
+                }
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::Pause => match frame.decode::<Pause>() {

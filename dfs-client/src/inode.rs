@@ -19,6 +19,7 @@ mod locations;
 mod locks;
 mod op_ids;
 mod opens;
+mod pool;
 mod read_pattern;
 mod readahead;
 mod size;
@@ -42,6 +43,7 @@ pub(crate) use self::grant::Gate;
 pub use self::handle::FileHandle;
 pub(crate) use self::handle::{OpenFile, Pages, Phase};
 pub(crate) use self::locations::Mapped;
+pub(crate) use self::pool::Pool;
 pub(crate) use self::read_pattern::{FARTHEST, Plan};
 pub(crate) use self::readahead::Slot;
 pub(crate) use self::state::{FLIGHTS_MAX, State};
@@ -70,8 +72,6 @@ pub(crate) struct Inode {
     pub(crate) append_turn: Arc<tokio::sync::Mutex<()>>,
     /// One request about locks at a time, so that the master takes them in order.
     pub(crate) lock_turn: tokio::sync::Mutex<()>,
-    /// One request for an allowance at a time, because each replaces the previous one.
-    pub(crate) reserve_turn: tokio::sync::Mutex<()>,
 }
 
 impl Inode {
@@ -85,7 +85,6 @@ impl Inode {
             map_turns: Default::default(),
             append_turn: Arc::default(),
             lock_turn: tokio::sync::Mutex::new(()),
-            reserve_turn: tokio::sync::Mutex::new(()),
         }
     }
 

@@ -1,6 +1,6 @@
 //! The data path of a file within one session: reads, read-ahead, writes, writeback, fsync, fallocate and copies.
 //!
-//! Owns the dirty list, the pauses for snapshots and the unsynced state of evicted inodes. May use `lock` and the folders
+//! Owns the dirty list, the pauses for snapshots, the quota pools and the unsynced state of evicted inodes. May use `lock` and the folders
 //! below it.
 
 mod barrier;
@@ -8,6 +8,7 @@ mod crowd;
 mod deferred_setattr;
 mod fallocate;
 mod pause;
+mod pools;
 mod quota;
 mod read;
 mod readahead;
@@ -31,6 +32,7 @@ pub(crate) use self::server_copy::Prepared;
 pub(crate) use self::write::Placed;
 
 use self::pause::Pauses;
+use self::pools::Pools;
 use self::unsynced_closed::Owed;
 use crate::inode::{Inode, State};
 use crate::mutex::lock;
@@ -42,6 +44,7 @@ pub(crate) struct Io {
     dirty: Mutex<BTreeMap<Ino, Arc<Inode>>>,
     owed: Mutex<Owed>,
     pauses: Pauses,
+    pools: Mutex<Pools>,
 }
 
 impl Io {

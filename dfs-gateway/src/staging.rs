@@ -130,7 +130,11 @@ impl Staging {
         for dir in target.ancestors().skip(1).chain([Path::new("/")]) {
             if let Ok(space) = user.fs.space(dir).await {
                 let available = space.available_bytes();
-                return if needed <= available { Ok(()) } else { Err(Error::NoSpace { needed, available }) };
+                // Sparse files that are being written can make the available space look smaller than it is.
+                let recounted =
+                    async { user.fs.create_atomic(target, 0o600).await?.check_space(needed).await };
+                let fits = needed <= available || (needed <= space.total_bytes() && recounted.await.is_ok());
+                return if fits { Ok(()) } else { Err(Error::NoSpace { needed, available }) };
             }
         }
         Ok(())

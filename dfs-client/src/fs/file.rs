@@ -159,6 +159,14 @@ impl File {
         self.set_attrs("truncate", SetAttrs { size: Some(len), ..SetAttrs::default() }).await
     }
 
+    /// Fails with `EDQUOT` or `ENOSPC` unless the file could grow to `len` bytes now. Reserves nothing. Unlike
+    /// [`Filesystem::space`](super::Filesystem::space), it never fails because of an estimated quota usage.
+    pub async fn check_space(&self, len: u64) -> Result<()> {
+        let open = Arc::clone(&self.open);
+        let check = async move { open.view.client().check_room(&open.handle, 0, len).await };
+        self.run(self.turn().await, check).await.map_err(self.error("find space for"))
+    }
+
     /// Sets the permission bits.
     pub async fn set_permissions(&self, permissions: Permissions) -> Result<()> {
         let set = SetAttrs { mode: Some(permission_bits(permissions.mode())), ..SetAttrs::default() };

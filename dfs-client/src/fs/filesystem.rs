@@ -168,7 +168,7 @@ impl Filesystem {
     /// Returns the capacity and free space at a path, as statvfs(3) does. Follows symlinks.
     pub async fn space(&self, path: impl AsRef<Path>) -> Result<Space> {
         self.run(Kind::Query, "get the free space of", path.as_ref(), |view, path| async move {
-            view.client().statfs_at(view.stat(&path).await?.ino).await.map(Space)
+            view.client().space_at(view.stat(&path).await?.ino).await.map(Space)
         })
         .await
     }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use dfs_client::fs::common::to_timespec;
 use dfs_client::{CacheState, Caller, Error, Found, SetAttrs, Told, ToldAttr};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Attr, FileKind, FsStats, NewMode, RenameMode, SetTime};
+use dfs_proto::meta::{Attr, FileKind, NewMode, RenameMode, SetTime};
+use dfs_proto::protect::SpaceReport;
 use dfs_proto::units::{NAME_MAX, Timespec};
 use fuser::{
     Errno, FileAttr, FileHandle, Generation, INodeNo, RenameFlags, ReplyAttr, ReplyData, ReplyEmpty,
@@ -491,19 +492,21 @@ fn rename_mode(flags: RenameFlags) -> Option<RenameMode> {
 
 pub(crate) fn statfs(shared: &Arc<Shared>, pid: u32, ino: Ino, reply: ReplyStatfs) {
     let client = shared.client.clone();
-    shared.tasks.run(pid, async move { client.statfs_at(ino).await }, |result| match result {
+    shared.tasks.run(pid, async move { client.space_at(ino).await }, |result| match result {
         Ok(stats) => answer_statfs(stats, reply),
         Err(code) => reply.error(code),
     });
 }
 
-fn answer_statfs(stats: FsStats, reply: ReplyStatfs) {
+fn answer_statfs(stats: SpaceReport, reply: ReplyStatfs) {
     let units = |bytes: u64| bytes / u64::from(STATFS_UNIT);
     let free = units(stats.free_bytes);
     let name_max = u32::try_from(NAME_MAX).unwrap_or(u32::MAX);
     let files = stats.inodes.saturating_add(stats.free_inodes);
-    let total = units(stats.total_bytes);
-    reply.statfs(total, free, free, files, stats.free_inodes, STATFS_UNIT, name_max, STATFS_UNIT);
+    // df shows the total less the unused blocks as used, also above the limit.
+    let total = units(stats.total_bytes.max(stats.limit_bytes.unwrap_or(0)));
+    let unused = total.saturating_sub(stats.used_bytes().div_ceil(STATFS_UNIT.into())).max(free);
+    reply.statfs(total, unused, free, files, stats.free_inodes, STATFS_UNIT, name_max, STATFS_UNIT);
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ const LOOKUPS_MAX: usize = 32;
 pub(super) async fn status(call: &Call) -> Result<Response> {
     let space = call.user.fs.space(&call.path).await?;
     let (capacity, remaining) = (space.total_bytes(), space.available_bytes());
-    let used = capacity.saturating_sub(remaining);
+    let used = space.used_bytes();
     Ok(reply(&json!({ "FsStatus": { "capacity": capacity, "used": used, "remaining": remaining } })))
 }
 
