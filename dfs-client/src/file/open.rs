@@ -131,7 +131,7 @@ impl<N: Net> Shared<N> {
     /// Applies the reply to an open to the inode, and creates the handle.
     pub(crate) fn install(self: &Arc<Self>, new: Opening, answer: Answer<Opened>) -> Installed {
         let Opening { handle, access, truncate } = new;
-        let Opened { attr, grant, first, allowance } = answer.body;
+        let Opened { attr, grant, first, allowance, quotas } = answer.body;
         let told = answer.told;
         if truncate.is_some() {
             self.note_written(attr.ino);
@@ -182,7 +182,12 @@ impl<N: Net> Shared<N> {
         state.attrs.note_change();
         state.take_attr(&ToldAttr { attr, told }, answer.index);
         if access.write {
-            state.budget.start(allowance, answer.sent);
+            let hints = quotas.unwrap_or_default();
+            let pool = allowance.map(|_| self.pool(hints.pool));
+            if let (Some(own), Some(allowance), None) = (&pool, allowance, hints.pool) {
+                own.start(allowance, answer.sent);
+            }
+            state.take_quotas(pool, hints, &attr);
         }
         if let Some(place) = first
             && !state.locations.may_be_gone(&place)

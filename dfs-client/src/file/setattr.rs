@@ -61,6 +61,10 @@ impl<N: Net> Shared<N> {
             return Ok(shown);
         }
         self.settle_pending(inode.ino, until).await?;
+        if (set.uid.is_some() || set.gid.is_some()) && inode.lock().budget.has_owner_quotas() {
+            // The new owner's quota is checked against the committed size.
+            Box::pin(self.settle_detached(inode, until)).await?;
+        }
         let cut = match set.size {
             Some(_) => Some(self.begin_cut(inode, until).await?),
             None => None,

@@ -1,14 +1,16 @@
-//! The file's budget under a byte quota: the rest of the master's allowance, and the cost of a write.
+//! The file's budget under a byte quota: the pool that pays for its writes, and the cost of a write.
 //!
 //! A write costs the blocks that it may allocate. The estimate errs on the high side, because the client does not know
 //! where a sparse file has its holes.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use dfs_proto::meta::Attr;
-use dfs_proto::protect::Allowance;
+use dfs_proto::protect::QuotaHints;
 use dfs_proto::units::{BLOCK_SIZE, Micros};
 
+use crate::inode::pool::Pool;
 use crate::inode::state::State;
 
 const BLOCK: u64 = BLOCK_SIZE as u64;
@@ -31,12 +33,10 @@ impl Span {
 
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
-    /// The file is under a byte quota.
-    is_limited: bool,
-    left: u64,
-    expires: Micros,
-    /// The allowance is renewed in the background below this many bytes, or after this time.
-    renew_at: Option<(u64, Micros)>,
+    /// Set while the file is under a byte quota.
+    pool: Option<Arc<Pool>>,
+    /// Some user or group had a quota when the file was opened.
+    owner_quotas: bool,
     /// The sum of all debits.
     spent: u64,
     /// The part of `spent` whose writes have not returned.
@@ -53,48 +53,41 @@ fn round_up(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK).saturating_mul(BLOCK)
 }
 
+fn has_holes(attr: &Attr) -> bool {
+    attr.blocks.saturating_mul(512).saturating_add(BLOCK) <= attr.size
+}
+
 impl Budget {
     pub(crate) fn is_limited(&self) -> bool {
-        self.is_limited
+        self.pool.is_some()
     }
 
-    /// Reduces the rest of the allowance to at most `bytes`, and returns it.
-    pub(crate) fn keep_at_most(&mut self, bytes: u64) -> u64 {
-        self.left = self.left.min(bytes);
-        self.left
+    pub(crate) fn pool(&self) -> Option<&Arc<Pool>> {
+        self.pool.as_ref()
     }
 
-    pub(crate) fn spent(&self) -> u64 {
-        self.spent
+    pub(crate) fn is_in(&self, pool: &Arc<Pool>) -> bool {
+        self.pool.as_ref().is_some_and(|own| Arc::ptr_eq(own, pool))
     }
 
-    /// Records that the file is under a byte quota.
+    /// Moves the file to another pool. Without one, no byte quota applies.
+    pub(crate) fn join(&mut self, pool: Option<Arc<Pool>>) {
+        self.pool = pool;
+    }
+
+    /// Records that the file is under a byte quota. The reply to its first request names its pool.
     pub(crate) fn limit(&mut self) {
-        self.is_limited = true;
+        self.pool.get_or_insert_default();
     }
 
     /// Drops the rest of the allowance.
-    pub(crate) fn revoke(&mut self) {
-        (self.left, self.renew_at) = (0, None);
+    pub(crate) fn revoke(&self) {
+        self.pool.iter().for_each(|pool| pool.revoke());
     }
 
-    /// Adopts the allowance of an open that was sent at `sent`. It is not renewed ahead, since most files are small.
-    pub(crate) fn start(&mut self, allowance: Option<Allowance>, sent: Micros) {
-        let Allowance { bytes, valid_ms } = allowance.unwrap_or(Allowance { bytes: 0, valid_ms: 0 });
-        (self.is_limited, self.left, self.renew_at) = (allowance.is_some(), bytes, None);
-        self.expires = Micros(sent.0.saturating_add(valid_ms.saturating_mul(1000)));
-    }
-
-    /// Adopts a requested allowance. `spent` is the value of [`Budget::spent`] at the time of the request.
-    pub(crate) fn renew(&mut self, allowance: Option<Allowance>, sent: Micros, spent: u64) {
-        self.start(allowance, sent);
-        self.renew_at = Some((self.left / 2, Micros(sent.0.midpoint(self.expires.0))));
-        self.left = self.left.saturating_sub(self.spent - spent);
-    }
-
-    /// Returns true, once per allowance, when half of its bytes or of its time are used.
-    pub(crate) fn take_renewal(&mut self, now: Micros) -> bool {
-        self.renew_at.take_if(|(bytes, time)| self.left < *bytes || now >= *time).is_some()
+    /// Returns whether a quota may refuse a change of the file's owner or group.
+    pub(crate) fn has_owner_quotas(&self) -> bool {
+        self.owner_quotas
     }
 
     /// Records that a debited write has returned.
@@ -127,8 +120,10 @@ impl Budget {
         self.dense = 0..0;
     }
 
-    pub(super) fn take_attr(&mut self, attr: &Attr) {
-        self.is_sparse |= attr.blocks.saturating_mul(512).saturating_add(BLOCK) <= attr.size;
+    /// `known_size` is the size before these attributes. Whatever extended the file may have left holes that its block count
+    /// does not show yet.
+    pub(super) fn take_attr(&mut self, attr: &Attr, known_size: u64) {
+        self.is_sparse |= has_holes(attr) || attr.size > round_up(known_size);
     }
 
     /// Records this client's truncation or extension of the file.
@@ -139,6 +134,14 @@ impl Budget {
 }
 
 impl State {
+    /// Adopts what the reply to an open for writing says about quotas.
+    pub(crate) fn take_quotas(&mut self, pool: Option<Arc<Pool>>, hints: QuotaHints, attr: &Attr) {
+        if hints.is_counted && self.is_settled() && attr.size == self.size.visible() {
+            self.budget.is_sparse = has_holes(attr);
+        }
+        (self.budget.pool, self.budget.owner_quotas) = (pool, hints.owner_quotas);
+    }
+
     /// Returns the bytes that a write may add to the file's allocation.
     pub(crate) fn cost(&self, span: Span) -> u64 {
         if span.append && !self.may_buffer() {
@@ -152,19 +155,22 @@ impl State {
         round_up(end).saturating_sub(if is_dense { first.max(round_up(size)) } else { first })
     }
 
+    /// Records the hole that a write at `start` leaves, also without a quota: one may be set later.
+    pub(super) fn note_gap(&mut self, start: u64) {
+        self.budget.is_sparse |= start > round_up(self.size.visible());
+    }
+
     /// Debits a write if the allowance covers it, and returns its cost. [`Budget::end_write`] must follow.
     pub(crate) fn debit(&mut self, span: Span, now: Micros) -> Option<u64> {
-        let cost = if self.budget.is_limited { self.cost(span) } else { 0 };
-        if cost > 0 && (cost > self.budget.left || now >= self.budget.expires) {
+        let cost = if self.budget.is_limited() { self.cost(span) } else { 0 };
+        if cost > 0 && !self.budget.pool()?.take(cost, now) {
             return None;
         }
         if self.is_settled() {
             self.budget.committed = self.budget.accepted();
         }
-        let size = self.size.visible();
+        self.note_gap(span.range(self.size.visible()).start);
         let budget = &mut self.budget;
-        budget.is_sparse |= span.range(size).start > round_up(size);
-        budget.left -= cost;
         budget.spent += cost;
         budget.in_flight += cost;
         Some(cost)

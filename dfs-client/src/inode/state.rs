@@ -140,8 +140,8 @@ impl State {
             self.ops.forget_idle();
         }
         let buffered_end = self.may_buffer().then(|| self.buffer.end().unwrap_or(0));
+        self.budget.take_attr(attr, self.size.visible());
         self.size.take_attr(attr, buffered_end);
-        self.budget.take_attr(attr);
     }
 
     /// Adopts the master's size epoch. `known` is the local epoch from before the request.
@@ -218,6 +218,7 @@ impl State {
             self.grant
         );
         let len = data.len() as u64;
+        self.note_gap(at);
         self.size.extend_to(at + len);
         self.writeback.note_buffered(len);
         self.buffer.write(at, data)

@@ -89,7 +89,9 @@ impl<N: Net> Shared<N> {
         }
         let attr = state.attrs.cached()?.attr;
         let shown = state.show(attr);
-        if !surely_granted(&shown, set, caller) {
+        let changes_owner =
+            set.uid.is_some_and(|uid| uid != shown.uid) || set.gid.is_some_and(|gid| gid != shown.gid);
+        if !surely_granted(&shown, set, caller) || (changes_owner && state.budget.has_owner_quotas()) {
             return None;
         }
         if !state.attrs.defer(set, caller) {

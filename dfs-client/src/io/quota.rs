@@ -5,18 +5,18 @@
 
 use std::sync::Arc;
 
-use dfs_proto::protect::Reserve;
+use dfs_proto::protect::{Reserve, Reserved};
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{Inode, Mapped, Span, State};
+use crate::inode::{Inode, Mapped, Pool, Span, State};
 use crate::io::seek::Seek;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
 use crate::shared::Shared;
 
-/// The most that is written during a background renewal. The master treats it as used, and may refuse other writers for it.
+/// The most that is written during a background renewal. If the master refuses the renewal, a quota can be exceeded by this much.
 const BRIDGE_MAX: u64 = 1 << 20;
 
 /// The cost of an admitted write. It counts as in flight until this is dropped.
@@ -52,21 +52,27 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Result<Debit> {
         let debit = |cost| Debit { inode: Arc::clone(inode), cost };
-        let mut turn = None;
-        loop {
-            let cost = {
-                let mut state = inode.lock();
-                self.debit(inode, &mut state, span).ok_or_else(|| state.cost(span))
-            };
-            match cost {
-                Ok(cost) => return Ok(debit(cost)),
-                // The previous holder of the turn may have renewed the allowance.
-                Err(_) if turn.is_none() => turn = Some(until.bound(inode.reserve_turn.lock()).await?),
-                Err(cost) => match self.reserve(inode, cost, until).await {
-                    Err(Error::Quota) if self.is_overwrite(inode, span, until).await? => return Ok(debit(0)),
-                    reserved => reserved.and_then(|()| until.check())?,
-                },
-            }
+        let obtain = |span| {
+            self.obtain(inode, until, move |state| {
+                self.debit(inode, state, span).ok_or_else(|| state.cost(span))
+            })
+        };
+        // At a full quota, asking the replicas first spares each overwrite a recount.
+        let is_full = {
+            let state = inode.lock();
+            state.cost(span) > 0 && state.budget.pool().is_some_and(|pool| pool.is_full())
+        };
+        if is_full && self.unallocated_rest(inode, span, until).await?.len == 0 {
+            return Ok(debit(0));
+        }
+        match obtain(span).await {
+            Err(Error::Quota) => {}
+            cost => return cost.map(debit),
+        }
+        match self.unallocated_rest(inode, span, until).await? {
+            rest if rest.len == 0 => Ok(debit(0)),
+            rest if rest.len < span.len => obtain(rest).await.map(debit),
+            _ => Err(Error::Quota),
         }
     }
 
@@ -91,11 +97,11 @@ impl<N: Net> Shared<N> {
         bytes: u64,
         until: Until,
     ) -> Result<()> {
-        if bytes == 0 || !inode.lock().budget.is_limited() {
-            return Ok(());
-        }
-        let _turn = until.bound(inode.reserve_turn.lock()).await?;
-        self.reserve(inode, bytes, until).await
+        let take = |state: &mut State| match state.budget.pool() {
+            Some(pool) if bytes > 0 && !pool.take(bytes, self.now()) => Err(bytes),
+            Some(_) | None => Ok(bytes),
+        };
+        self.obtain(inode, until, take).await.map(drop)
     }
 
     /// Returns the first slot of a write that is not known to have a chunk.
@@ -110,31 +116,59 @@ impl<N: Net> Shared<N> {
     fn debit(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, span: Span) -> Option<u64> {
         let now = self.now();
         let cost = state.debit(span, now)?;
-        if cost > 0 && state.budget.take_renewal(now) {
-            self.spawn(Arc::clone(self).renew_ahead(Arc::clone(inode)));
+        if let Some(pool) = state.budget.pool().filter(|pool| cost > 0 && pool.take_renewal(now)) {
+            self.spawn(Arc::clone(self).renew_ahead(Arc::clone(inode), Arc::clone(pool)));
         }
         Some(cost)
     }
 
-    async fn renew_ahead(self: Arc<Self>, inode: Arc<Inode>) {
-        let Ok(_turn) = inode.reserve_turn.try_lock() else { return };
+    async fn renew_ahead(self: Arc<Self>, inode: Arc<Inode>, pool: Arc<Pool>) {
+        let Ok(_turn) = pool.turn.try_lock() else { return };
         // Writers use the rest of the old allowance meanwhile, so the new one must cover it.
-        let bytes = inode.lock().budget.keep_at_most(BRIDGE_MAX);
-        if let Err(error) = self.request_allowance(&inode, bytes, self.patience()).await {
+        let (bytes, spent) = pool.keep_at_most(BRIDGE_MAX);
+        if let Err(error) = self.request_allowance(&inode, &pool, (bytes, spent), self.patience()).await {
             log::debug!("inode {}: cannot renew the allowance: {error}", inode.ino);
         }
     }
 
-    /// Obtains an allowance of at least `bytes`. The caller holds the inode's `reserve_turn`.
-    async fn reserve(self: &Arc<Self>, inode: &Arc<Inode>, bytes: u64, until: Until) -> Result<()> {
+    /// Requests allowances until `take` succeeds. `take` returns the bytes that it has debited, or those that it needs.
+    async fn obtain(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        until: Until,
+        take: impl Fn(&mut State) -> Result<u64, u64>,
+    ) -> Result<u64> {
         let (mut backoff, mut flushed) = (Backoff::default(), false);
         loop {
-            let was_settled = inode.lock().is_settled();
-            match self.request_allowance(inode, bytes, until).await {
-                Ok(true) => return Ok(()),
+            let pool = {
+                let mut state = inode.lock();
+                match (take(&mut state), state.budget.pool()) {
+                    (Err(_), Some(pool)) => Arc::clone(pool),
+                    (Ok(bytes), _) | (Err(bytes), None) => return Ok(bytes),
+                }
+            };
+            // The turn is not held during a wait: a recall needs it.
+            let turn = until.bound(pool.turn.lock()).await?;
+            let (bytes, was_settled) = {
+                let mut state = inode.lock();
+                match take(&mut state) {
+                    Ok(bytes) => return Ok(bytes),
+                    Err(bytes) => (bytes, state.is_settled()),
+                }
+            };
+            let (_, spent) = pool.keep_at_most(0);
+            let answered = self.request_allowance(inode, &pool, (bytes, spent), until).await;
+            if let Ok(true) = answered
+                && let Ok(bytes) = take(&mut inode.lock())
+            {
+                return Ok(bytes);
+            }
+            drop(turn);
+            match answered {
+                Ok(true) => until.check()?,
                 Ok(false) => self.pause(&mut backoff, until).await?,
-                // The uncommitted bytes are an estimate, and a commit in flight makes them count twice.
-                Err(Refused::Final(Error::Quota)) if !was_settled && !flushed => {
+                // The uncommitted bytes are an estimate. For a shared pool, the master has had them flushed.
+                Err(Refused::Final(Error::Quota)) if pool.id.is_none() && !was_settled && !flushed => {
                     self.settle_detached(inode, until).await?;
                     flushed = true;
                 }
@@ -143,32 +177,53 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Sends one `Reserve`. Returns false if it must be repeated.
-    async fn request_allowance(&self, inode: &Inode, bytes: u64, until: Until) -> Result<bool, Refused> {
-        self.link(until).await?;
-        let (uncommitted, spent) = {
-            let state = inode.lock();
-            (state.uncommitted(), state.budget.spent())
-        };
-        let (request, sent) = (Reserve { ino: inode.ino, bytes, uncommitted }, self.now());
+    /// Sends one `Reserve` for `bytes`, when the pool's debits sum to `spent`. Returns false if it must be repeated after a
+    /// wait. The caller holds the pool's turn.
+    async fn request_allowance(
+        &self,
+        inode: &Inode,
+        pool: &Arc<Pool>,
+        (bytes, spent): (u64, u64),
+        until: Until,
+    ) -> Result<bool, Refused> {
+        let (link, _) = self.link(until).await?;
+        let (pooled, uncommitted) = (self.pool_use(pool), inode.lock().uncommitted());
+        let (request, sent) = (Reserve { ino: inode.ino, bytes, uncommitted, pooled }, self.now());
         let reply = self.ask_once(&request, Scope::Session(inode.incarnation), until).await;
-        let budget = &mut inode.lock().budget;
         match reply {
-            Ok(Some(reserved)) => budget.renew(reserved.allowance, sent, spent),
+            Ok(Some(Reserved { allowance: Some(allowance), pool: id })) if id == pool.id => {
+                pool.set_reserved_on(id.map(|_| link));
+                pool.renew(allowance, sent, spent);
+            }
+            Ok(Some(Reserved { allowance, pool: id })) => {
+                let budget = &mut inode.lock().budget;
+                if budget.is_in(pool) {
+                    budget.join(allowance.map(|_| self.pool(id)));
+                }
+            }
+            Err(Refused::Final(Error::Quota)) => {
+                pool.revoke();
+                pool.note_full();
+            }
             // The master may have given the rest of the old allowance to other writers.
-            Ok(None) | Err(_) => budget.revoke(),
+            Ok(None) | Err(_) => pool.revoke(),
         }
         reply.map(|reserved| reserved.is_some())
     }
 
-    /// Asks the replicas whether every block of a write is allocated already.
-    async fn is_overwrite(self: &Arc<Self>, inode: &Arc<Inode>, span: Span, until: Until) -> Result<bool> {
+    /// Asks the replicas which blocks a write finds allocated. Returns its part from the first other block on.
+    async fn unallocated_rest(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        span: Span,
+        until: Until,
+    ) -> Result<Span> {
         let (is_beyond_end, writes) = {
             let state = inode.lock();
             (state.may_buffer() && span.offset >= state.size.visible(), state.writeback.writes())
         };
         if span.append || is_beyond_end {
-            return Ok(false);
+            return Ok(span);
         }
         let end = span.range(0).end;
         let hole = loop {
@@ -177,11 +232,12 @@ impl<N: Net> Shared<N> {
                 hole => break hole?,
             }
         };
-        let Some(hole) = hole.filter(|hole| *hole > span.offset) else { return Ok(false) };
+        let Some(hole) = hole.filter(|hole| *hole > span.offset) else { return Ok(span) };
         let mut state = inode.lock();
         if state.may_buffer() && state.writeback.writes() == writes {
             state.budget.note_dense(&(span.offset..hole));
         }
-        Ok(end <= hole.next_multiple_of(BLOCK_SIZE.into()))
+        let offset = hole.next_multiple_of(BLOCK_SIZE.into());
+        Ok(Span { offset, len: end.saturating_sub(offset), append: false })
     }
 }

@@ -2,7 +2,7 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FsStats, Getxattr, Name, Statfs};
-use dfs_proto::protect::{StatfsAt, USAGE_XATTR};
+use dfs_proto::protect::{SpaceReport, StatfsAt, USAGE_XATTR};
 
 use crate::client::Client;
 use crate::deadline::Until;
@@ -20,6 +20,11 @@ impl<N: Net> Client<N> {
 
     /// Returns the capacity and usage as limited by the directory quotas on and above `ino`.
     pub async fn statfs_at(&self, ino: Ino) -> Result<FsStats> {
+        self.space_at(ino).await.map(|space| space.stats())
+    }
+
+    /// Like [`Client::statfs_at`], and also tells the usage where less is free than the quota has left.
+    pub async fn space_at(&self, ino: Ino) -> Result<SpaceReport> {
         let shared = &self.shared;
         let (until, mut backoff) = (shared.patience(), Backoff::default());
         // Each attempt checks the master, because the next link can lead to an older one.
@@ -32,7 +37,7 @@ impl<N: Net> Client<N> {
                 Err(refused) => return Err(refused.into()),
             }
         }
-        self.statfs().await
+        self.statfs().await.map(SpaceReport::from)
     }
 }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use crate::ids::Ino;
+use crate::ids::{ChunkId, Ino};
 use crate::meta::{Done, FsStats, Name, request};
 use crate::request::{Op, Request};
 
@@ -95,9 +95,62 @@ pub struct QuotaReport {
 pub struct StatfsAt {
     pub ino: Ino,
 }
-request!(StatfsAt => FsStats);
+request!(StatfsAt => SpaceReport);
 
-/// Permission to add data to a file that is under a byte quota. It replaces the session's earlier one for the file.
+/// The fields of [`FsStats`], which older clients read, and the quota's limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SpaceReport {
+    /// The used bytes plus the free bytes.
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+    pub inodes: u64,
+    pub free_inodes: u64,
+    /// The nearest byte quota. It exceeds `total_bytes` if the cluster or a quota above it has less room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit_bytes: Option<u64>,
+}
+
+impl SpaceReport {
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        self.total_bytes.saturating_sub(self.free_bytes)
+    }
+
+    /// Returns the figures with the quota's limit as the total.
+    #[must_use]
+    pub fn stats(&self) -> FsStats {
+        let SpaceReport { total_bytes, free_bytes, inodes, free_inodes, limit_bytes } = *self;
+        FsStats { total_bytes: limit_bytes.unwrap_or(total_bytes), free_bytes, inodes, free_inodes }
+    }
+}
+
+impl From<FsStats> for SpaceReport {
+    fn from(FsStats { total_bytes, free_bytes, inodes, free_inodes }: FsStats) -> SpaceReport {
+        SpaceReport { total_bytes, free_bytes, inodes, free_inodes, limit_bytes: None }
+    }
+}
+
+/// Names the byte quotas that apply to a file. A session's files with equal pools share one allowance.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct PoolId {
+    /// The nearest directory with a byte quota. The quotas above it apply too.
+    pub dir: Option<Ino>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+}
+
+/// What an open for writing tells the client about quotas. Older masters send the default.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct QuotaHints {
+    /// `None` if no byte quota applies, or if the file has no name and so counts against nobody.
+    pub pool: Option<PoolId>,
+    /// The file is under a byte quota, and its block count contains no estimate.
+    pub is_counted: bool,
+    /// Some user or group has a quota, so a change of owner can fail and must not be deferred.
+    pub owner_quotas: bool,
+}
+
+/// Permission to add data under a byte quota. It replaces the session's earlier one for the same pool or file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Allowance {
     pub bytes: u64,
@@ -105,15 +158,25 @@ pub struct Allowance {
     pub valid_ms: u64,
 }
 
+/// The bytes that a client has accepted for all files of a pool, and that no commit has covered yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PoolUse {
+    pub pool: PoolId,
+    pub uncommitted: u64,
+}
+
 /// Requests an [`Allowance`] of at least `bytes` for a file that the session has open for writing.
 ///
-/// Fails with `Quota` if they do not fit, and with `Recovering` while they depend on other writers' allowances.
+/// Fails with `Quota` if they do not fit, and with `Recovering` while the master recalls allowances or recounts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Reserve {
     pub ino: Ino,
     pub bytes: u64,
-    /// Bytes accepted under earlier allowances that no commit has covered yet.
+    /// Bytes that the client has accepted for this file, and that no commit has covered yet.
     pub uncommitted: u64,
+    /// Asks for the allowance of the file's pool. Without it, the allowance is for this file alone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pooled: Option<PoolUse>,
 }
 request!(Reserve => Reserved);
 
@@ -121,4 +184,40 @@ request!(Reserve => Reserved);
 pub struct Reserved {
     /// `None` if no byte quota applies to the file any more.
     pub allowance: Option<Allowance>,
+    /// The file's pool. If the request named another one, the allowance is void and the client asks again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<PoolId>,
 }
+
+/// Tells a client about changed or short quotas. The client answers `recall` and `flush` with [`ReturnAllowances`].
+///
+/// It extends [`LocationsChanged`](crate::meta::LocationsChanged) and travels as that operation, so that every client can
+/// decode it. Older clients read only `chunks`, and learn of a new quota from the next location.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct QuotaNotice {
+    pub chunks: Vec<ChunkId>,
+    /// Open files whose byte quotas have changed, each with its new pool.
+    #[serde(default)]
+    pub files: Vec<(Ino, Option<PoolId>)>,
+    /// Pools whose allowances end now, and whose files are to be flushed.
+    #[serde(default)]
+    pub recall: Vec<PoolId>,
+    /// Files to flush, because they are about to come under another quota.
+    #[serde(default)]
+    pub flush: Vec<Ino>,
+}
+
+impl Request for QuotaNotice {
+    const OP: Op = Op::LocationsChanged;
+    type Reply = Done;
+}
+
+/// Gives up the unused part of pooled allowances. A client sends it only on a link whose master has named a pool or sent
+/// a recall.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ReturnAllowances {
+    pub pools: Vec<PoolUse>,
+    /// The files of a [`QuotaNotice`] that have been flushed since.
+    pub flushed: Vec<Ino>,
+}
+request!(ReturnAllowances => Done);

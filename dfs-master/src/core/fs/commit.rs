@@ -9,11 +9,13 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
 use crate::core::state::command::{Answer, Command, CommitFile, Origin, Unused};
-use crate::core::state::namespace::Caller as By;
+use crate::core::state::namespace::{Caller as By, to_ns};
 use crate::core::state::ops::{self, NsCommand};
 
 /// By how much a leader's clock may lie behind that of the one before it.
-const CLOCK_BACK_S: i64 = 10;
+const CLOCK_BACK_MS: u64 = 10_000;
+/// A change within the same clock reading puts mtime slightly ahead.
+const AHEAD_MIN_MS: u64 = 1_000;
 
 impl Core {
     pub(crate) fn commit(&mut self, client: &Client, request: Commit) -> Result<(), Status> {
@@ -60,39 +62,42 @@ impl Core {
             return Ok(());
         }
         let then = if durable { Then::ReplyDurable(client.caller) } else { Then::Reply(client.caller) };
+        if hole && !(synced.is_empty() && unused.is_empty() && set.is_none()) {
+            return Err(Status::Invalid);
+        }
+        if mtime == Some(SetTime::Now) {
+            self.rewind_future_mtime(ino)?;
+        }
         if hole {
-            if !(synced.is_empty() && unused.is_empty() && set.is_none()) {
-                return Err(Status::Invalid);
-            }
             // A file's size alone: a commit of bytes would say that the chunk which holds the last one is written.
             self.propose(client.origin, Command::Ns(NsCommand::Commit(commit)), then)?;
             return Ok(());
         }
-        let set = match set {
-            None if mtime == Some(SetTime::Now) => self.back_from_future(ino)?,
-            set => set,
-        };
         let dropping: Vec<ChunkId> = unused.iter().map(|(_, chunk)| *chunk).collect();
         self.propose(client.origin, Command::Commit(CommitFile { commit, synced, unused, set }), then)?;
         self.fs.dropping.extend(dropping);
         Ok(())
     }
 
-    /// A commit never moves a time back, so that the clock of the next leader may lie behind. Where a program has set one in
-    /// the future, a write moves it back all the same.
-    fn back_from_future(&self, ino: Ino) -> Result<Option<ops::Setattr>, Status> {
-        let now = self.now.wall;
-        let future = self.state.ns.getattr(ino)?.mtime.sec > now.sec.saturating_add(CLOCK_BACK_S);
-        Ok(future.then(|| ops::Setattr {
-            ino,
-            mode: None,
-            uid: None,
-            gid: None,
-            atime: None,
-            mtime: Some(SetTime::At(now)),
-            now,
-            by: By::default(),
-        }))
+    /// Sets an mtime that lies in the future to the present. Call it before proposing a change of the file's contents.
+    ///
+    /// Those changes never move mtime back, because a new leader's clock may be behind. A record of its own does that here,
+    /// so that masters of all versions apply it alike.
+    pub(super) fn rewind_future_mtime(&mut self, ino: Ino) -> Result<(), Status> {
+        let (ns, now) = (&self.state.ns, self.now.wall);
+        let led_ms = self.now.mono.ms_since(self.engine.elected());
+        let ahead_ms = CLOCK_BACK_MS.saturating_sub(led_ms).max(AHEAD_MIN_MS);
+        if to_ns(ns.inode(ino)?.mtime) <= to_ns(now) + i128::from(ahead_ms) * 1_000_000 {
+            return Ok(());
+        }
+        let (mtime, by) = (Some(SetTime::At(now)), By::default());
+        let set = ops::Setattr { ino, mode: None, uid: None, gid: None, atime: None, mtime, now, by };
+        let command = NsCommand::Setattr(set);
+        // The append-only flag forbids it.
+        if ns.check(&command).is_ok() {
+            self.propose(None, Command::Ns(command), Then::Nothing)?;
+        }
+        Ok(())
     }
 
     fn is_synced(&self, chunk: ChunkId) -> bool {

@@ -244,6 +244,7 @@ impl Core {
             let by = TruncateBy { caller: flow.by.clone(), by_handle: false };
             let command = NsCommand::Truncate(ops::Truncate { ino, size: 0, now: self.now.wall, by });
             self.state.ns.check(&command)?;
+            self.rewind_future_mtime(ino)?;
             self.propose(flow.origin, Command::Ns(command), Then::Open(Box::new(flow)))?;
             return Ok(());
         }
@@ -311,7 +312,8 @@ impl Core {
             None => None,
         };
         let allowance = if write { self.first_allowance(ino, flow.session) } else { None };
-        let opened = Opened { attr, grant, first, allowance };
+        let quotas = if write { self.quota_hints(ino) } else { None };
+        let opened = Opened { attr, grant, first, allowance, quotas };
         if flow.create.is_some() {
             self.reply_told(flow.caller, &Created { opened, new: flow.made }, [ino]);
         } else {
@@ -334,6 +336,7 @@ impl Core {
                 grant: Grant { id: GrantId(0), kind: GrantKind::None },
                 first: None,
                 allowance: None,
+                quotas: None,
             },
         );
         Ok(())

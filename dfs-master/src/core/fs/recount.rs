@@ -1,79 +1,344 @@
-//! Gets exact block counts before a writer is refused for a quota.
+//! Makes a quota's figures exact before a request is refused for it. The request gets `Recovering` meanwhile.
 //!
-//! Only chunk servers know a chunk's holes, and they report them at finalization. Until then a chunk counts in full up to
-//! the end of its file, so one sparse file could fill a small quota.
+//! Three things make them inexact:
+//! - Only chunk servers know a chunk's holes. Until it is finalized, a chunk counts in full up to the end of its file.
+//! - Allowances may never be used.
+//! - Files that come under the quota may have data that is not committed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::ids::{ChunkId, Ino};
-use dfs_proto::protect::Subject;
+use dfs_proto::ids::{ChunkId, Ino, LogIndex, SessionId};
+use dfs_proto::protect::{QuotaNotice, Subject};
+use dfs_proto::request::Op;
 use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
+use dfs_proto::units::{BLOCK_SIZE, Micros};
 
+use super::allowances::Holder;
 use crate::core::Core;
+use crate::core::io::ConnId;
 
-/// Chunks that count less than this are not worth the wait.
-const BYTES_MIN: u64 = 1 << 20;
+/// The chunks that one request has finalized at a time.
 const CHUNKS_MAX: usize = 1024;
-/// The longest wait. Other writers can keep reopening chunks.
-const WAIT_MS: u64 = 5_000;
-/// A recount ends when no writer was refused for this long.
-const IDLE_MS: u64 = 2_000;
+/// Complete scans for one request. Other writers can keep creating chunks.
+const SCANS_MAX: u8 = 3;
+/// The longest wait. It outlasts the session of a dead client.
+const WAIT_MS: u64 = 40_000;
+/// A request that knows only an upper bound of its size waits this long for allowances, and not for the last MiB.
+const BOUND_WAIT_MS: u64 = 5_000;
+const BOUND_SLACK: u64 = 1 << 20;
+/// A wait ends when its request was not repeated for this long. Clients retry at least once a second.
+const IDLE_MS: u64 = 1_500;
+/// A flush is requested this often. A client that has not answered after two requests is taken for an older one, whose
+/// background writeback has run by then.
+const FLUSH_EVERY_MS: u64 = 1_000;
 
+/// The source of a request, which stays the same when the request is repeated.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Asker {
+    Client(SessionId, Op),
+    Tool(ConnId, Op),
+    Leader,
+}
+
+/// The room that a request needs.
 #[derive(Debug)]
-struct Recount {
-    /// The chunks to finalize with the next tick.
-    chunks: Vec<ChunkId>,
-    deadline: Micros,
-    last_refusal: Micros,
+pub(crate) struct Demand {
+    pub(crate) asker: Asker,
+    pub(crate) bytes: BTreeMap<Subject, u64>,
+    /// The files and trees whose usage `bytes` was computed from.
+    pub(crate) sources: Vec<Ino>,
+}
+
+type Key = (Asker, Vec<Subject>, Option<Ino>);
+
+impl Demand {
+    fn key(&self) -> Key {
+        (self.asker, self.bytes.keys().copied().collect(), self.sources.first().copied())
+    }
+}
+
+/// The flushes that a request waits for.
+#[derive(Debug, Default)]
+struct Flushes {
+    files: BTreeSet<(SessionId, Ino)>,
+    answered: BTreeSet<SessionId>,
+    asked: Option<Micros>,
+}
+
+/// A request that waits for exact figures.
+#[derive(Debug, Default)]
+struct Waiter {
+    since: Micros,
+    last_retry: Micros,
+    /// The chunks that are or were finalized for it. A reopened chunk would count in full again, so their writers wait.
+    chunks: BTreeSet<ChunkId>,
+    /// One of them cannot be finalized now. The writers of the others do not wait for that.
+    is_stuck: bool,
+    scans: u8,
+    /// The last record that was in flight when nothing was left to finalize. It may carry a block count, or free space.
+    barrier: Option<LogIndex>,
+    /// The quotas whose allowances it waits for.
+    contended: BTreeSet<Subject>,
+    flushes: Option<Flushes>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Recounts(BTreeMap<Subject, Recount>);
+pub(crate) struct Recounts(BTreeMap<Key, Waiter>);
+
+impl Recounts {
+    /// Returns the demand's waiter, and how long it has waited.
+    fn waiter(&mut self, demand: &Demand, now: Micros) -> (&mut Waiter, u64) {
+        let waiter = self.0.entry(demand.key()).or_insert_with(|| Waiter { since: now, ..Waiter::default() });
+        waiter.last_retry = now;
+        let waited_ms = now.ms_since(waiter.since);
+        (waiter, waited_ms)
+    }
+
+    fn end(&mut self, demand: &Demand) {
+        if !self.0.is_empty() {
+            self.0.remove(&demand.key());
+        }
+    }
+
+    pub(super) fn note_flushed(&mut self, session: SessionId, inos: &[Ino]) {
+        let inos: BTreeSet<Ino> = inos.iter().copied().collect();
+        for flushes in self.0.values_mut().filter_map(|waiter| waiter.flushes.as_mut()) {
+            flushes.answered.insert(session);
+            flushes.files.retain(|(writer, ino)| *writer != session || !inos.contains(ino));
+        }
+    }
+}
 
 impl Core {
-    /// Returns the status for a writer that does not fit the file's quotas: `Recovering` during a recount, else `Quota`.
-    pub(super) fn refuse_for_quota(&mut self, ino: Ino) -> Status {
-        let subjects: Vec<Subject> = self.state.ns.byte_quotas(ino).map(|(subject, _)| subject).collect();
-        let (now, mut status) = (self.now.mono, Status::Quota);
-        for subject in subjects {
-            let deadline =
-                self.fs.recounts.0.get(&subject).map_or(now.plus_ms(WAIT_MS), |recount| recount.deadline);
-            let chunks = if now < deadline { self.uncounted_chunks(subject) } else { Vec::new() };
-            if !chunks.is_empty() {
-                status = Status::Recovering;
-            } else if now < deadline {
-                self.fs.recounts.0.remove(&subject);
-                continue;
+    /// Returns the quotas that a demand exceeds beside the `reserved` bytes, and the smallest room that it leaves.
+    fn short_quotas(&self, demand: &Demand, reserved: &BTreeMap<Subject, u64>) -> (BTreeSet<Subject>, u64) {
+        let (mut short, mut free) = (BTreeSet::new(), u64::MAX);
+        for (subject, bytes) in &demand.bytes {
+            let taken = bytes.saturating_add(reserved.get(subject).copied().unwrap_or(0));
+            let room = self.state.ns.room(*subject);
+            if *bytes > 0 && taken > room {
+                short.insert(*subject);
             }
-            self.fs.recounts.0.insert(subject, Recount { chunks, deadline, last_refusal: now });
+            free = free.min(room.saturating_sub(taken));
         }
-        status
+        (short, free)
     }
 
-    /// Notes that a writer of the file may continue, so that the next refusal gets a full wait.
-    pub(super) fn end_recounts(&mut self, ino: Ino) {
-        for (subject, _) in self.state.ns.byte_quotas(ino) {
-            self.fs.recounts.0.remove(&subject);
-        }
+    /// Returns whether a demand fits beside all allowances at once.
+    pub(super) fn fits_now(&self, demand: &Demand) -> bool {
+        self.has_inherited_allowances() && self.short_quotas(demand, &self.reserved_bytes(None)).0.is_empty()
     }
 
-    fn uncounted_chunks(&self, subject: Subject) -> Vec<ChunkId> {
-        let large = self.state.chunks.open().filter(|(_, meta)| self.chunk_bytes(meta) > BYTES_MIN);
-        let charged =
-            large.filter(|(_, meta)| self.state.ns.byte_quotas(meta.ino).any(|(other, _)| other == subject));
-        charged.map(|(chunk, _)| chunk).take(CHUNKS_MAX).collect()
+    /// Admits a demand beside the allowances of others than `own`. Returns the smallest room that it leaves.
+    ///
+    /// # Errors
+    /// `Quota` if it does not fit by exact figures. `Recovering` until they are known.
+    pub(super) fn make_room(&mut self, demand: &Demand, own: Option<Holder>) -> Result<u64, Status> {
+        let (short, free) = self.short_quotas(demand, &self.reserved_bytes(own));
+        if short.is_empty() {
+            self.fs.recounts.end(demand);
+            return Ok(free);
+        }
+        if self.short_quotas(demand, &BTreeMap::new()).0.is_empty() {
+            return Err(self.await_allowances(demand, short, None, WAIT_MS));
+        }
+        if own.is_some_and(|own| self.has_uncommitted(own)) {
+            // Its uncommitted bytes are an upper bound, and count twice while their commit is in flight.
+            return Err(self.await_allowances(demand, short, own, WAIT_MS));
+        }
+        self.check_counted(demand, 0).map(|()| 0)
+    }
+
+    /// Like [`Core::make_room`], for a demand that takes no room from other writers.
+    pub(super) fn fit_alone(&mut self, demand: &Demand) -> Result<u64, Status> {
+        self.check_counted(demand, 0)?;
+        Ok(self.short_quotas(demand, &BTreeMap::new()).1)
+    }
+
+    /// Like [`Core::make_room`], for a demand that is only an upper bound. It never fails with `Quota`.
+    pub(crate) fn prepare_room(&mut self, demand: &Demand) -> Result<(), Status> {
+        if demand.bytes.is_empty() {
+            return Ok(());
+        }
+        self.inherit_allowances()?;
+        let reserved = self.reserved_bytes(None);
+        let (mut short, _) = self.short_quotas(demand, &reserved);
+        short.retain(|subject| reserved.get(subject).is_some_and(|bytes| *bytes > BOUND_SLACK));
+        if !short.is_empty() && self.await_allowances(demand, short, None, BOUND_WAIT_MS) != Status::Quota {
+            return Err(Status::Recovering);
+        }
+        let (over, _) = self.short_quotas(demand, &BTreeMap::new());
+        if !over.is_empty() && !self.recount(demand, &over, 0) {
+            return Err(Status::Recovering);
+        }
+        self.fs.recounts.end(demand);
+        Ok(())
+    }
+
+    /// Checks a demand against the committed usage alone, with the limits raised by `slack`.
+    pub(super) fn check_counted(&mut self, demand: &Demand, slack: u64) -> Result<(), Status> {
+        let ns = &self.state.ns;
+        let excess = |(subject, bytes): (&Subject, &u64)| {
+            let limit = ns.limit(*subject).bytes.filter(|_| *bytes > 0)?.saturating_add(slack);
+            let excess = ns.used_by(*subject).bytes.saturating_add(*bytes).saturating_sub(limit);
+            (excess > 0).then_some((*subject, excess))
+        };
+        let over: BTreeMap<Subject, u64> = demand.bytes.iter().filter_map(excess).collect();
+        let Some(excess) = over.values().copied().max() else {
+            self.fs.recounts.end(demand);
+            return Ok(());
+        };
+        if !self.recount(demand, &over.into_keys().collect(), excess) {
+            return Err(Status::Recovering);
+        }
+        // After a timeout the waiter stays, so that the next refusal does not wait again.
+        if self.fs.recounts.waiter(demand, self.now.mono).1 < WAIT_MS {
+            self.fs.recounts.end(demand);
+        }
+        Err(Status::Quota)
+    }
+
+    /// Recalls allowances. Returns `Recovering`, or `Quota` once the demand has waited for `wait_ms`.
+    fn await_allowances(
+        &mut self,
+        demand: &Demand,
+        short: BTreeSet<Subject>,
+        only: Option<Holder>,
+        wait_ms: u64,
+    ) -> Status {
+        self.recall_allowances(&short, only);
+        let (waiter, waited_ms) = self.fs.recounts.waiter(demand, self.now.mono);
+        if waited_ms >= wait_ms {
+            waiter.contended.clear();
+            return Status::Quota;
+        }
+        // The flushes may have to reopen them.
+        waiter.chunks.clear();
+        waiter.scans = 0;
+        waiter.contended = if only.is_none() { short } else { BTreeSet::new() };
+        Status::Recovering
+    }
+
+    /// Returns whether a request waits for the allowances under one of these quotas.
+    pub(super) fn is_contended(&self, subjects: &[Subject]) -> bool {
+        let mut waiters = self.fs.recounts.0.values();
+        waiters.any(|waiter| subjects.iter().any(|subject| waiter.contended.contains(subject)))
+    }
+
+    /// Finalizes the chunks that count by estimate. Returns true when that is done, cannot free `excess` bytes, or has
+    /// timed out.
+    fn recount(&mut self, demand: &Demand, over: &BTreeSet<Subject>, excess: u64) -> bool {
+        let (waiter, waited_ms) = self.fs.recounts.waiter(demand, self.now.mono);
+        waiter.contended.clear();
+        if waited_ms >= WAIT_MS {
+            waiter.chunks.clear();
+            return true;
+        }
+        if waiter.chunks.iter().any(|chunk| self.state.chunks.get(*chunk).is_some_and(|meta| meta.open)) {
+            return false;
+        }
+        let scans = waiter.scans;
+        let (chunks, holes_max) = self.estimated_chunks(over, &demand.sources);
+        let (waiter, _) = self.fs.recounts.waiter(demand, self.now.mono);
+        if chunks.is_empty() || holes_max < excess || scans >= SCANS_MAX {
+            return *waiter.barrier.get_or_insert(self.engine.last_proposal()) <= self.state.applied;
+        }
+        waiter.scans += u8::from(chunks.len() < CHUNKS_MAX);
+        waiter.chunks.extend(&chunks);
+        self.finalize_now(chunks);
+        false
+    }
+
+    /// Recounts a quota that looks full, without delaying its writers. Returns true when that has ended.
+    pub(crate) fn recount_once(&mut self, subject: Subject) -> bool {
+        let demand =
+            Demand { asker: Asker::Leader, bytes: BTreeMap::from([(subject, 1)]), sources: Vec::new() };
+        let is_over = match self.fs.recounts.0.get(&demand.key()) {
+            Some(waiter) if waiter.chunks.is_empty() => true,
+            _ => self.check_counted(&demand, 0) != Err(Status::Recovering),
+        };
+        if is_over {
+            self.fs.recounts.end(&demand);
+        }
+        is_over
+    }
+
+    /// Returns the first open chunks under these quotas or in these sources, and the most that all of them can be
+    /// overcounted.
+    fn estimated_chunks(&self, subjects: &BTreeSet<Subject>, sources: &[Ino]) -> (Vec<ChunkId>, u64) {
+        let sources: BTreeSet<Ino> = sources.iter().copied().collect();
+        let is_wanted = |subject| {
+            subjects.contains(&subject)
+                || matches!(subject, Subject::Directory(dir) if sources.contains(&dir))
+        };
+        let (mut chunks, mut holes_max) = (Vec::new(), 0_u64);
+        for (chunk, meta) in self.state.chunks.open() {
+            // A finalized chunk counts at least one block.
+            let holes = self.chunk_bytes(&meta).div_ceil(BLOCK_SIZE.into()).saturating_sub(1);
+            if holes > 0
+                && self.may_hold_bytes(chunk, &meta)
+                && (sources.contains(&meta.ino) || self.state.ns.counts_against(meta.ino, is_wanted))
+            {
+                holes_max = holes_max.saturating_add(holes * u64::from(BLOCK_SIZE));
+                chunks.extend((chunks.len() < CHUNKS_MAX).then_some(chunk));
+            }
+        }
+        (chunks, holes_max)
+    }
+
+    /// Fails with `Recovering` while a request depends on the chunk's block count.
+    pub(super) fn check_not_recounted(&self, chunk: ChunkId) -> Result<(), Status> {
+        let holds = |((asker, ..), waiter): (&Key, &Waiter)| {
+            *asker != Asker::Leader && !waiter.is_stuck && waiter.chunks.contains(&chunk)
+        };
+        if self.fs.recounts.0.iter().any(holds) { Err(Status::Recovering) } else { Ok(()) }
+    }
+
+    /// Has the files that `buffered` returns at a demand's first attempt flushed.
+    ///
+    /// # Errors
+    /// `Recovering` until they are.
+    pub(super) fn await_flushes(
+        &mut self,
+        demand: &Demand,
+        buffered: impl FnOnce(&Core) -> BTreeSet<(SessionId, Ino)>,
+    ) -> Result<(), Status> {
+        let (now, waiter) = (self.now.mono, self.fs.recounts.0.get(&demand.key()));
+        let files =
+            if waiter.is_some_and(|it| it.flushes.is_some()) { BTreeSet::new() } else { buffered(self) };
+        let (waiter, waited_ms) = self.fs.recounts.waiter(demand, now);
+        let Flushes { files, answered, asked } =
+            waiter.flushes.get_or_insert(Flushes { files, ..Flushes::default() });
+        files.retain(|(session, ino)| {
+            let wait_ms = if answered.contains(session) { WAIT_MS } else { 2 * FLUSH_EVERY_MS };
+            waited_ms < wait_ms && self.coherence.grants().is_open(*ino, *session, true)
+        });
+        if files.is_empty() {
+            return Ok(());
+        }
+        if asked.is_none_or(|at| now.ms_since(at) >= FLUSH_EVERY_MS) {
+            *asked = Some(now);
+            let mut notices: BTreeMap<SessionId, QuotaNotice> = BTreeMap::new();
+            files.iter().for_each(|(session, ino)| notices.entry(*session).or_default().flush.push(*ino));
+            self.send_notices(notices);
+        }
+        Err(Status::Recovering)
     }
 
     pub(crate) fn recounts_tick(&mut self) {
-        let (chunks, now, mut pending) = (&self.state.chunks, self.now.mono, Vec::new());
-        self.fs.recounts.0.retain(|_, recount| {
-            recount
-                .chunks
-                .retain(|chunk| now < recount.deadline && chunks.get(*chunk).is_some_and(|meta| meta.open));
-            pending.extend(&recount.chunks);
-            now.ms_since(recount.last_refusal) < IDLE_MS
-        });
-        self.finalize_now(pending);
+        let (mut waiters, now) = (std::mem::take(&mut self.fs.recounts.0), self.now.mono);
+        waiters.retain(|_, waiter| now.ms_since(waiter.last_retry) < IDLE_MS);
+        for ((asker, ..), waiter) in &mut waiters {
+            let is_open = |chunk: &ChunkId| self.state.chunks.get(*chunk).is_some_and(|meta| meta.open);
+            let open: Vec<ChunkId> = waiter.chunks.iter().copied().filter(is_open).collect();
+            if *asker == Asker::Leader {
+                // Nothing keeps them closed, so each gets one attempt.
+                waiter.chunks.retain(|chunk| self.replication.finalizer().is_closing(*chunk));
+            } else {
+                self.finalize_now(open.iter().copied());
+                waiter.is_stuck = open.iter().any(|chunk| !self.replication.finalizer().is_closing(*chunk));
+            }
+        }
+        self.fs.recounts.0 = waiters;
     }
 }

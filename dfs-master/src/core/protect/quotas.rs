@@ -1,18 +1,22 @@
-//! Serves usage reports, and sets and lists quotas.
+//! Serves usage reports, sets and lists quotas, and makes their figures exact for restores and clones.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::admin::Severity;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
 use dfs_proto::protect::{
-    Limit, ListQuotas, QuotaList, QuotaReport, SetQuota, ShowUsage, Subject, UsageReport,
+    CopyTree, Limit, ListQuotas, QuotaList, QuotaReport, RestoreTrash, SetQuota, ShowUsage, Subject,
+    TRASH_BATCH, UsageReport,
 };
+use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
 use super::paths::Paths;
 use super::{Refusal, Request, Step, refusal};
 use crate::core::Core;
+use crate::core::engine::request::decode;
+use crate::core::fs::recount::{Asker, Demand};
 use crate::core::state::namespace::{READ, SEARCH, SubtreeId};
 use crate::core::state::protect::ProtectCommand;
 
@@ -22,6 +26,8 @@ const ENTRIES_MAX: usize = 8192;
 const PAGE: usize = 512;
 /// The most quotas in a cluster. The leader checks each of them every second.
 const QUOTAS_MAX: usize = 65_536;
+/// Newly full quotas that are recounted each second. Each recount scans the open chunks.
+const FULL_PER_ROUND: usize = 16;
 
 impl Core {
     pub(super) fn show_usage(
@@ -148,6 +154,69 @@ impl Core {
         Ok(())
     }
 
+    /// Defers a restore or a clone that might not fit, until the quotas that it adds to have exact figures. The request's
+    /// own checks then decide.
+    pub(super) fn prepare_quotas(&mut self, request: &Request, body: &[u8]) -> Result<(), Status> {
+        let op = request.caller.op;
+        let (bytes, sources) = match op {
+            _ if self.state.ns.quotas.is_empty() => return Ok(()),
+            Op::CopyTree => (self.copy_bound(request, &decode(body)?), Vec::new()),
+            Op::RestoreTrash => self.undelete_bound(request, &decode(body)?),
+            _ => return Ok(()),
+        };
+        self.prepare_room(&Demand { asker: Asker::Tool(request.caller.conn, op), bytes, sources })
+    }
+
+    fn may_add_to(&self, request: &Request, dir: Ino) -> bool {
+        self.tool_confinement(request.limits).change(&[dir]).is_ok()
+            && self.state.ns.may_populate(&request.user, dir).is_ok()
+    }
+
+    /// Returns the most that a copy from a snapshot adds to each quota.
+    fn copy_bound(&self, request: &Request, copy: &CopyTree) -> BTreeMap<Subject, u64> {
+        let (ns, user) = (&self.state.ns, &request.user);
+        let snapshot = ns.snapshots().of_inode(copy.from).filter(|_| self.may_add_to(request, copy.parent));
+        let Some(snapshot) = snapshot else { return BTreeMap::new() };
+        let bytes = ns.usage(copy.from).unwrap_or(snapshot.usage).bytes;
+        let target = match &copy.name {
+            Some(name) => ns.child(copy.parent, name).map(|(ino, _)| ino),
+            None => Some(copy.parent),
+        };
+        let is_affected = |subject: &Subject| match *subject {
+            Subject::Directory(dir) => {
+                target.is_some_and(|target| ns.charged_dirs(dir).any(|at| at == target))
+            }
+            // Root's copies keep their owners.
+            Subject::User(uid) => user.is_root() || uid == user.uid,
+            Subject::Group(gid) => user.is_root() || gid == user.gid,
+        };
+        let others = ns.quotas().map(|(subject, _)| subject).filter(is_affected);
+        ns.quotas_above(copy.parent).chain(others).map(|subject| (subject, bytes)).collect()
+    }
+
+    /// Returns the most that a restore from the trash adds to each quota, and its files.
+    fn undelete_bound(
+        &self,
+        request: &Request,
+        restore: &RestoreTrash,
+    ) -> (BTreeMap<Subject, u64>, Vec<Ino>) {
+        let ns = &self.state.ns;
+        let (mut dirs, mut owners, mut files, mut total) = (BTreeSet::new(), Vec::new(), Vec::new(), 0_u64);
+        for entry in restore.entries.iter().take(TRASH_BATCH) {
+            let is_own = |inode: &_| request.user.owns(inode) && ns.trash().holds(entry.ino);
+            let Some(inode) = ns.inode(entry.ino).ok().filter(is_own) else { continue };
+            dirs.insert(entry.parent);
+            if inode.kind == FileKind::File {
+                total = total.saturating_add(ns.size_of(entry.ino, &inode).bytes);
+                owners.extend([Subject::User(inode.uid), Subject::Group(inode.gid)]);
+                files.push(entry.ino);
+            }
+        }
+        let dirs = dirs.into_iter().filter(|dir| self.may_add_to(request, *dir));
+        let subjects = dirs.flat_map(|dir| ns.quotas_above(dir)).chain(owners);
+        (subjects.map(|subject| (subject, total)).collect(), files)
+    }
+
     /// Records an event for each quota that has become full. It is repeated only after usage has fallen by a tenth.
     pub(super) fn observe_quotas(&mut self) {
         let ns = &self.state.ns;
@@ -159,8 +228,11 @@ impl Core {
                 || is_near(limit.inodes, used.inodes)
         });
         let full: Vec<Subject> = self.live_quotas().filter(|subject| ns.is_quota_full(*subject)).collect();
-        for subject in full {
-            if self.protection.full_quotas.insert(subject) {
+        let new = full.into_iter().filter(|subject| !self.protection.full_quotas.contains(subject));
+        for subject in new.take(FULL_PER_ROUND).collect::<Vec<_>>() {
+            // An estimate may be all that fills it.
+            if self.recount_once(subject) {
+                self.protection.full_quotas.insert(subject);
                 let label = self.subject_label(subject);
                 self.event(
                     Severity::Warning,

@@ -6,13 +6,20 @@ use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::RenameMode;
-use dfs_proto::protect::{Limit, Subject, Usage};
+use dfs_proto::protect::{Limit, PoolId, Subject, Usage};
 use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::usage::excess;
 use super::{Caller, Namespace, S_ISGID};
 use crate::core::state::ops::{NsCommand, Publish, Rename, Setattr, Share};
+
+/// What a change adds to each quota that it affects.
+pub(crate) type Growth = Vec<(Subject, Usage)>;
+
+fn each(subjects: impl IntoIterator<Item = Subject>, more: Usage) -> Growth {
+    subjects.into_iter().map(|subject| (subject, more)).collect()
+}
 
 impl Namespace {
     /// Returns all quotas in order, including those of directories in the trash.
@@ -54,6 +61,43 @@ impl Namespace {
         subjects.filter_map(|subject| Some((subject, self.limit(subject).bytes?)))
     }
 
+    /// Returns the quotas on users and groups.
+    pub(crate) fn owner_quotas(&self) -> impl Iterator<Item = Subject> + '_ {
+        self.quotas.range(Subject::User(0)..).map(|(subject, _)| *subject)
+    }
+
+    /// Returns the pool of a file that has a name and is under a byte quota.
+    pub(crate) fn pool_of(&self, ino: Ino) -> Option<PoolId> {
+        let mut pool = PoolId::default();
+        for (subject, _) in self.byte_quotas(ino) {
+            match subject {
+                Subject::Directory(dir) => pool.dir = pool.dir.or(Some(dir)),
+                Subject::User(uid) => pool.uid = Some(uid),
+                Subject::Group(gid) => pool.gid = Some(gid),
+            }
+        }
+        (pool != PoolId::default() && self.inodes.get(ino)?.nlink > 0).then_some(pool)
+    }
+
+    /// Returns the subjects that the files of a pool count against.
+    pub(crate) fn pool_quotas(&self, pool: PoolId) -> impl Iterator<Item = Subject> + '_ {
+        let dirs = pool.dir.into_iter().flat_map(|dir| self.quotas_above(dir));
+        dirs.chain(pool.uid.map(Subject::User)).chain(pool.gid.map(Subject::Group))
+    }
+
+    /// Returns the bytes left under the subject's limit, or `u64::MAX` if it has none.
+    pub(crate) fn room(&self, subject: Subject) -> u64 {
+        self.limit(subject).bytes.map_or(u64::MAX, |limit| limit.saturating_sub(self.used_by(subject).bytes))
+    }
+
+    /// Returns whether the inode's bytes are part of the subject's usage, whether or not that has a quota.
+    pub(crate) fn counts_against(&self, ino: Ino, is_wanted: impl Fn(Subject) -> bool) -> bool {
+        self.inodes.get(ino).filter(|inode| inode.nlink > 0).is_some_and(|inode| {
+            let dirs = self.charged_dirs(self.charged_dir(ino, &inode)).map(Subject::Directory);
+            [Subject::User(inode.uid), Subject::Group(inode.gid)].into_iter().chain(dirs).any(is_wanted)
+        })
+    }
+
     /// Returns whether the subject's usage has reached a limit.
     #[must_use]
     pub fn is_quota_full(&self, subject: Subject) -> bool {
@@ -61,7 +105,11 @@ impl Namespace {
             .is_err()
     }
 
-    fn check_fits(&self, subjects: impl IntoIterator<Item = Subject>, more: Usage) -> Result<(), Status> {
+    pub(crate) fn check_fits(
+        &self,
+        subjects: impl IntoIterator<Item = Subject>,
+        more: Usage,
+    ) -> Result<(), Status> {
         let exceeds = |limit: Option<u64>, used: u64, more: u64| {
             more > 0 && limit.is_some_and(|limit| used.saturating_add(more) > limit)
         };
@@ -79,44 +127,57 @@ impl Namespace {
 
     /// Fails with `Quota` if a command that is otherwise valid would exceed a limit.
     pub(crate) fn check_quotas(&self, command: &NsCommand) -> Result<(), Status> {
+        self.check_growth(self.growth(command)?)
+    }
+
+    fn check_growth(&self, growth: Growth) -> Result<(), Status> {
+        growth.into_iter().try_for_each(|(subject, more)| self.check_fits([subject], more))
+    }
+
+    /// Returns what a command that is otherwise valid adds to quotas.
+    pub(crate) fn growth(&self, command: &NsCommand) -> Result<Growth, Status> {
         if self.quotas.is_empty() {
-            return Ok(());
+            return Ok(Growth::new());
         }
         match command {
-            NsCommand::Create(op) => self.check_new_inode(op.parent, &op.by),
-            NsCommand::Mkdir(op) => self.check_new_inode(op.parent, &op.by),
-            NsCommand::Mknod(op) => self.check_new_inode(op.parent, &op.by),
-            NsCommand::Symlink(op) => self.check_new_inode(op.parent, &op.by),
-            NsCommand::Stage(op) if op.replaces(self).is_none() => self.check_new_inode(op.parent, &op.by),
-            NsCommand::Publish(op) => self.check_publish(op),
-            NsCommand::LinkUnnamed(op) => self.check_first_name(op.ino, op.parent),
-            NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => self.check_move(op),
-            NsCommand::Setattr(op) => self.check_new_owner(op),
-            NsCommand::Share(op) => self.check_share(op),
-            _ => Ok(()),
+            NsCommand::Create(op) => self.new_inode_growth(op.parent, &op.by),
+            NsCommand::Mkdir(op) => self.new_inode_growth(op.parent, &op.by),
+            NsCommand::Mknod(op) => self.new_inode_growth(op.parent, &op.by),
+            NsCommand::Symlink(op) => self.new_inode_growth(op.parent, &op.by),
+            NsCommand::Stage(op) if op.replaces(self).is_none() => self.new_inode_growth(op.parent, &op.by),
+            NsCommand::Publish(op) => self.publish_growth(op),
+            NsCommand::LinkUnnamed(op) => self.first_name_growth(op.ino, op.parent),
+            NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => Ok(self.move_growth(op)),
+            NsCommand::Setattr(op) => self.new_owner_growth(op),
+            NsCommand::Share(op) => self.share_growth(op),
+            _ => Ok(Growth::new()),
         }
     }
 
-    fn check_new_inode(&self, parent: Ino, by: &Caller) -> Result<(), Status> {
+    fn new_inode_growth(&self, parent: Ino, by: &Caller) -> Result<Growth, Status> {
         let dir = self.dir(parent)?;
         let gid = if dir.mode & S_ISGID == 0 { by.gid } else { dir.gid };
-        self.check_room(parent, (by.uid, gid), Usage { inodes: 1, ..Usage::default() })
+        Ok(each(self.quotas_on(parent, by.uid, gid), Usage { inodes: 1, ..Usage::default() }))
     }
 
     /// Checks a new name in `parent`. Only an inode without a name adds to the usage.
     pub(crate) fn check_first_name(&self, ino: Ino, parent: Ino) -> Result<(), Status> {
+        self.check_growth(self.first_name_growth(ino, parent)?)
+    }
+
+    fn first_name_growth(&self, ino: Ino, parent: Ino) -> Result<Growth, Status> {
         let inode = self.inode(ino)?;
         if inode.nlink > 0 {
-            Ok(())
+            Ok(Growth::new())
         } else {
-            self.check_room(parent, (inode.uid, inode.gid), self.size_of(ino, &inode))
+            Ok(each(self.quotas_on(parent, inode.uid, inode.gid), self.size_of(ino, &inode)))
         }
     }
 
-    /// Checks the growth over the replaced file, whose owners are charged for the new one.
-    fn check_publish(&self, op: &Publish) -> Result<(), Status> {
+    /// Returns the growth over the replaced file, whose owners are charged for the new one.
+    fn publish_growth(&self, op: &Publish) -> Result<Growth, Status> {
         let Some((old_ino, _)) = self.child(op.parent, &op.name) else {
-            return self.check_first_name(op.ino, op.parent);
+            return self.first_name_growth(op.ino, op.parent);
         };
         let (old, new) = (self.inode(old_ino)?, self.inode(op.ino)?);
         let (size, old_size) = (self.size_of(op.ino, &new), self.size_of(old_ino, &old));
@@ -129,10 +190,11 @@ impl Namespace {
         let counts = |dir: Option<Ino>, subject| {
             dir.is_some_and(|dir| self.quotas_on(dir, old.uid, old.gid).any(|other| other == subject))
         };
-        self.quotas_on(op.parent, old.uid, old.gid).try_for_each(|subject| {
+        let growth = |subject| {
             let is_freed = counts(charged, subject) && !counts(dirs.first().copied(), subject);
-            self.check_fits([subject], if is_freed { excess(size, old_size) } else { size })
-        })
+            (subject, if is_freed { excess(size, old_size) } else { size })
+        };
+        Ok(self.quotas_on(op.parent, old.uid, old.gid).map(growth).collect())
     }
 
     /// Returns the usage that leaves `dir` with this name. It is zero if another name carries the charge.
@@ -146,45 +208,41 @@ impl Namespace {
         carried().map(|charge| charge.tree).unwrap_or_default()
     }
 
-    fn check_move(&self, op: &Rename) -> Result<(), Status> {
+    fn move_growth(&self, op: &Rename) -> Growth {
         // A rename between two names of one inode changes nothing.
         let is_same_inode = self.child(op.parent, &op.name) == self.child(op.new_parent, &op.new_name);
         if op.parent == op.new_parent || is_same_inode {
-            return Ok(());
+            return Growth::new();
         }
         let (source, target) =
             (self.carried_by(op.parent, &op.name), self.carried_by(op.new_parent, &op.new_name));
-        let check = |from, to, more| {
+        let entering = |from, to, more| {
             let common: Vec<Subject> = self.quotas_above(from).collect();
-            self.check_fits(self.quotas_above(to).filter(|subject| !common.contains(subject)), more)
+            each(self.quotas_above(to).filter(|subject| !common.contains(subject)), more)
         };
-        check(op.parent, op.new_parent, excess(source, target))?;
+        let mut growth = entering(op.parent, op.new_parent, excess(source, target));
         if op.mode == RenameMode::Exchange {
-            check(op.new_parent, op.parent, excess(target, source))
-        } else {
-            Ok(())
+            growth.extend(entering(op.new_parent, op.parent, excess(target, source)));
         }
+        growth
     }
 
-    fn check_new_owner(&self, op: &Setattr) -> Result<(), Status> {
+    fn new_owner_growth(&self, op: &Setattr) -> Result<Growth, Status> {
         let inode = self.inode(op.ino)?;
         let user = op.uid.filter(|uid| *uid != inode.uid).map(Subject::User);
         let group = op.gid.filter(|gid| *gid != inode.gid).map(Subject::Group);
         let owners = user.into_iter().chain(group).filter(|_| inode.nlink > 0);
-        self.check_fits(owners, self.size_of(op.ino, &inode))
+        Ok(each(owners.filter(|owner| self.quotas.contains_key(owner)), self.size_of(op.ino, &inode)))
     }
 
-    fn check_share(&self, op: &Share) -> Result<(), Status> {
+    fn share_growth(&self, op: &Share) -> Result<Growth, Status> {
         let inode = self.inode(op.ino)?;
         let blocks =
             |ino, index, size| self.filled_at(ino, index).unwrap_or(self.blocks_below(size, op.index));
         let new = blocks(op.from, op.from_index, inode.size.max(op.size_at_least));
         let old = self.chunk_at(op.ino, op.index)?.map_or(0, |_| blocks(op.ino, op.index, inode.size));
         let bytes = u64::from(new.saturating_sub(old)) * u64::from(BLOCK_SIZE);
-        self.check_room(
-            self.charged_dir(op.ino, &inode),
-            (inode.uid, inode.gid),
-            Usage { bytes, ..Usage::default() },
-        )
+        let subjects = self.quotas_on(self.charged_dir(op.ino, &inode), inode.uid, inode.gid);
+        Ok(each(subjects, Usage { bytes, ..Usage::default() }))
     }
 }

@@ -1,0 +1,132 @@
+//! Keeps the pools of files under byte quotas, and returns their allowances when they expire or are recalled.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::protect::{PoolId, PoolUse, QuotaNotice, ReturnAllowances};
+use tokio::task::JoinSet;
+
+use crate::deadline::Until;
+use crate::inode::{Inode, Pool};
+use crate::mutex::lock;
+use crate::net::{LinkId, Net};
+use crate::rpc::Scope;
+use crate::shared::Shared;
+
+pub(super) type Pools = BTreeMap<PoolId, Arc<Pool>>;
+
+impl<N: Net> Shared<N> {
+    /// Returns the shared pool with this id, or without one a pool for one file.
+    pub(crate) fn pool(&self, id: Option<PoolId>) -> Arc<Pool> {
+        let new = || Arc::new(Pool::new(id));
+        id.map_or_else(new, |id| Arc::clone(lock(&self.io.pools).entry(id).or_insert_with(new)))
+    }
+
+    /// Returns the bytes that a shared pool's files have accepted, and that the master does not count yet.
+    pub(super) fn pool_use(&self, pool: &Arc<Pool>) -> Option<PoolUse> {
+        let of_file = |inode: &Arc<Inode>| {
+            let state = inode.lock();
+            if state.budget.is_in(pool) { state.uncommitted() } else { 0 }
+        };
+        let uncommitted = || self.inodes.all().iter().map(of_file).fold(0, u64::saturating_add);
+        pool.id.map(|pool| PoolUse { pool, uncommitted: uncommitted() })
+    }
+
+    pub(crate) fn quotas_changed(self: &Arc<Self>, link: LinkId, notice: QuotaNotice) {
+        for (ino, id) in notice.files {
+            if let Some(inode) = self.inode(ino) {
+                inode.lock().budget.join(Some(self.pool(id)));
+            }
+        }
+        for id in notice.recall {
+            let pool = self.pool(Some(id));
+            pool.revoke();
+            self.spawn(Arc::clone(self).recall_pool(link, pool));
+        }
+        if !notice.flush.is_empty() {
+            self.spawn(Arc::clone(self).flush_for_master(link, notice.flush));
+        }
+    }
+
+    async fn recall_pool(self: Arc<Self>, link: LinkId, pool: Arc<Pool>) {
+        // Other clients can use the spare bytes before the flush ends.
+        if self.give_back(link, &pool).await == Some(0) {
+            return;
+        }
+        let Ok(_turn) = pool.flush_turn.try_lock() else { return };
+        let mut inodes = self.inodes.all();
+        inodes.retain(|inode| inode.lock().budget.is_in(&pool));
+        self.flush_all(inodes).await;
+        self.give_back(link, &pool).await;
+    }
+
+    async fn flush_for_master(self: Arc<Self>, link: LinkId, flushed: Vec<Ino>) {
+        let mut inodes: Vec<_> = flushed.iter().filter_map(|ino| self.inode(*ino)).collect();
+        inodes.retain(|inode| !inode.lock().is_settled());
+        if !inodes.is_empty() {
+            // The master waits longer for a client that has answered.
+            self.send_return(link, &ReturnAllowances::default()).await;
+            self.flush_all(inodes).await;
+        }
+        self.send_return(link, &ReturnAllowances { pools: Vec::new(), flushed }).await;
+    }
+
+    /// Flushes files in parallel. Their handles report any failure.
+    async fn flush_all(self: &Arc<Self>, inodes: Vec<Arc<Inode>>) {
+        let mut tasks = JoinSet::new();
+        for inode in inodes.into_iter().filter(|inode| !inode.lock().is_settled()) {
+            let shared = Arc::clone(self);
+            tasks.spawn_on(async move { shared.settle(&inode, shared.patience()).await }, &self.runtime);
+        }
+        while let Some(flushed) = tasks.join_next().await {
+            if let Ok(Err(error)) = flushed {
+                log::debug!("cannot flush a file for a quota: {error}");
+            }
+        }
+    }
+
+    /// Ends a pool's allowance, and reports its uncommitted bytes. Returns them if the master has answered.
+    async fn give_back(&self, link: LinkId, pool: &Arc<Pool>) -> Option<u64> {
+        let _turn = pool.turn.lock().await;
+        pool.revoke();
+        self.report_use(link, pool, self.pool_use(pool)?).await
+    }
+
+    /// The caller holds the pool's turn.
+    async fn report_use(&self, link: LinkId, pool: &Pool, used: PoolUse) -> Option<u64> {
+        let is_answered =
+            self.send_return(link, &ReturnAllowances { pools: vec![used], flushed: Vec::new() }).await;
+        pool.set_reserved_on((!is_answered || used.uncommitted > 0).then_some(link));
+        is_answered.then_some(used.uncommitted)
+    }
+
+    /// Sends the message once, unless the link has changed: the next master may not know it. A master repeats its recalls.
+    async fn send_return(&self, link: LinkId, request: &ReturnAllowances) -> bool {
+        let until = Until::within(self.config.master_deadline);
+        self.session.view().link == Some(link)
+            && matches!(self.ask_once(request, Scope::Any, until).await, Ok(Some(_)))
+    }
+
+    /// Returns the expired allowances, so that nobody waits for this client if it dies. Drops unused pools.
+    pub(crate) fn sweep_pools(self: &Arc<Self>) {
+        let (now, link) = (self.now(), self.session.view().link);
+        let is_reserved = |pool: &Pool| link.is_some() && pool.reserved_on() == link;
+        let expired: Vec<Arc<Pool>> = {
+            let mut pools = lock(&self.io.pools);
+            pools.retain(|_, pool| Arc::strong_count(pool) > 1 || is_reserved(pool));
+            pools.values().filter(|pool| is_reserved(pool) && pool.has_expired(now)).cloned().collect()
+        };
+        for (pool, link) in expired.into_iter().zip(link.into_iter().cycle()) {
+            let shared = Arc::clone(self);
+            self.spawn(async move {
+                let Ok(_turn) = pool.turn.try_lock() else { return };
+                if pool.has_expired(shared.now())
+                    && let Some(used) = shared.pool_use(&pool).filter(|used| used.uncommitted == 0)
+                {
+                    shared.report_use(link, &pool, used).await;
+                }
+            });
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Limits the figures of statfs by directory quotas.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::FsStats;
+use dfs_proto::protect::{SpaceReport, Subject};
+
+use crate::core::Core;
+
+impl Core {
+    /// Limits the cluster's figures by the directory quotas on and above an inode. The nearest one gives the usage.
+    pub(super) fn limit_stats(&self, stats: FsStats, ino: Ino) -> SpaceReport {
+        let (ns, mut space) = (&self.state.ns, SpaceReport::from(stats));
+        let subjects: Vec<Subject> = ns.quotas_above(ns.snapshots().anchor(ino)).collect();
+        for subject in subjects.into_iter().rev() {
+            let (limit, used) = (ns.limit(subject), ns.used_by(subject));
+            if limit.bytes.is_some() {
+                space.free_bytes = space.free_bytes.min(ns.room(subject));
+                space.total_bytes = used.bytes.saturating_add(space.free_bytes);
+                space.limit_bytes = limit.bytes;
+            }
+            if let Some(inodes) = limit.inodes {
+                space.free_inodes = space.free_inodes.min(inodes.saturating_sub(used.inodes));
+                space.inodes = used.inodes;
+            }
+        }
+        space
+    }
+}
