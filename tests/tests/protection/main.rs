@@ -6,6 +6,7 @@
 mod exports;
 mod operations;
 mod quota;
+mod quota_bounds;
 mod shell;
 mod snapshot;
 mod trash;
