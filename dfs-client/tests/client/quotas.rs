@@ -3,8 +3,9 @@
 use std::future::pending;
 use std::time::Duration;
 
-use dfs_client::{Client, Error, FileHandle, SetAttrs};
+use dfs_client::{Caller, Client, Error, FileHandle, SetAttrs};
 use dfs_proto::ids::Ino;
+use dfs_proto::protect::{PoolId, PoolUse, QuotaNotice, ReturnAllowances};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use tokio::time::sleep;
@@ -176,4 +177,107 @@ async fn an_older_master_is_sent_no_operation_that_it_does_not_know() {
     let listing = client.readdir_with_xattr(Ino::ROOT, 0, b"user.a").await.map(drop);
     assert_eq!([staged, path, listing], [Err(Error::NotSupported); 3]);
     assert_eq!(net.take_log(), [Op::Getxattr]);
+}
+
+const POOL: PoolId = PoolId { dir: Some(Ino::ROOT), uid: Some(7), gid: None };
+
+/// Opens files that share a pool.
+async fn pooled(count: usize) -> (FakeNet, Client<FakeNet>, Vec<FileHandle>) {
+    let net = FakeNet::new();
+    net.world().master.protection.quota = Some(LIMIT);
+    net.world().master.protection.pool = Some(POOL);
+    let (client, mut files) = (net.client().await, Vec::new());
+    for n in 0..count {
+        files.push(make(&client, &n.to_string()).await);
+    }
+    net.take_log();
+    (net, client, files)
+}
+
+fn returned(uncommitted: u64) -> ReturnAllowances {
+    ReturnAllowances { pools: vec![PoolUse { pool: POOL, uncommitted }], flushed: Vec::new() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_files_share_one_allowance() {
+    let (net, client, files) = pooled(50).await;
+    for (n, file) in (0..).zip(&files) {
+        let expected = if n < LIMIT / BLOCK { Ok(()) } else { Err(Error::Quota) };
+        assert_eq!(write(&client, file, 0, 1).await, expected, "file {n}");
+        if n == ALLOWANCE.bytes / BLOCK / 2 - 1 {
+            assert_eq!(net.take_log(), [Op::Reserve]);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recall_ends_the_allowance_and_flushes_its_files() {
+    let (net, client, files) = pooled(2).await;
+    for file in &files {
+        write(&client, file, 0, BLOCK).await.unwrap();
+    }
+    net.notify(&QuotaNotice { recall: vec![POOL], ..QuotaNotice::default() });
+    sleep(Duration::from_millis(100)).await;
+    assert_eq!(net.world().master.protection.returns, [returned(2 * BLOCK), returned(0)]);
+    assert_eq!(client.try_write(&files[0], BLOCK, b"x", false), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_allowance_is_returned_once() {
+    let (net, client, files) = pooled(1).await;
+    write(&client, &files[0], 0, 1).await.unwrap();
+    sleep(Duration::from_millis(ALLOWANCE.valid_ms - 100)).await;
+    assert_eq!(net.world().master.protection.returns, []);
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(net.world().master.protection.returns, [returned(0)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pool_falls_back_to_files_on_an_older_master() {
+    let (net, client, files) = pooled(1).await;
+    write(&client, &files[0], 0, BLOCK).await.unwrap();
+    net.world().master.protection.pool = None;
+    net.cut_links();
+    sleep(Duration::from_secs(5)).await;
+    write(&client, &files[0], BLOCK, LIMIT - BLOCK).await.unwrap();
+    assert_eq!(write(&client, &files[0], LIMIT, 1).await, Err(Error::Quota));
+    sleep(Duration::from_secs(5)).await;
+    assert!(!net.take_log().contains(&Op::ReturnAllowances));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_notice_flushes_an_open_file_and_brings_it_under_a_quota() {
+    let net = FakeNet::new();
+    let client = net.client().await;
+    let file = make(&client, "a").await;
+    write(&client, &file, 0, LIMIT).await.unwrap();
+    net.world().master.protection.quota = Some(LIMIT);
+    net.world().master.protection.pool = Some(POOL);
+    net.take_log();
+    let (files, flush) = (vec![(file.ino(), Some(POOL))], vec![file.ino()]);
+    net.notify(&QuotaNotice { files, flush, ..QuotaNotice::default() });
+    sleep(Duration::from_millis(100)).await;
+    assert!(net.take_log().ends_with(&[Op::Commit, Op::ReturnAllowances]));
+    assert_eq!(net.world().master.protection.returns.last().unwrap().flushed, [file.ino()]);
+    assert_eq!(write(&client, &file, LIMIT, 1).await, Err(Error::Quota));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_of_owner_follows_the_flush_where_owners_have_quotas() {
+    let (net, client, files) = pooled(1).await;
+    write(&client, &files[0], 0, BLOCK).await.unwrap();
+    net.take_log();
+    let (chown, root) = (SetAttrs { uid: Some(7), ..SetAttrs::default() }, Caller { uid: 0, gid: 0, pid: 1 });
+    client.setattr(files[0].ino(), Some(&files[0]), chown, root).await.unwrap();
+    assert_eq!(net.take_log(), [Op::Write, Op::Commit, Op::Setattr]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_pays_only_for_its_part_after_the_allocated_blocks() {
+    let (_net, client, file) = limited(false).await;
+    let extend = SetAttrs { size: Some(2 * LIMIT), ..SetAttrs::default() };
+    client.setattr(file.ino(), Some(&file), extend, WHO).await.unwrap();
+    write(&client, &file, 0, LIMIT - BLOCK).await.unwrap();
+    assert_eq!(write(&client, &file, 0, LIMIT + 1).await, Err(Error::Quota));
+    assert_eq!(write(&client, &file, 0, LIMIT).await, Ok(()));
 }

@@ -385,7 +385,13 @@ impl Master {
         let has = file.chunks.contains_key(&ChunkIndex(0));
         let first = (has || access.write).then(|| self.place(session, ino, ChunkIndex(0)));
         let allowance = self.protection.quota.map(|quota| Allowance { bytes: quota.min(4096), ..ALLOWANCE });
-        Opened { attr, grant, first, allowance: allowance.filter(|_| access.write) }
+        Opened {
+            attr,
+            grant,
+            first,
+            allowance: allowance.filter(|_| access.write),
+            quotas: self.protection.hints(),
+        }
     }
 
     pub(crate) fn place(&mut self, session: SessionId, ino: Ino, index: ChunkIndex) -> ChunkPlace {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ChunkId, ChunkVersion};
 use dfs_proto::meta::{Done, FsStats, MapWrite, XattrValue};
-use dfs_proto::protect::{Allowance, Paused, Reserve, Reserved};
+use dfs_proto::protect::{Allowance, Paused, PoolId, QuotaHints, Reserve, Reserved, ReturnAllowances};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
@@ -19,12 +19,22 @@ pub(crate) struct Protection {
     /// The master predates quotas.
     pub(crate) is_old: bool,
     pub(crate) quota: Option<u64>,
+    /// The pool of all files. Without one, the master predates pools.
+    pub(crate) pool: Option<PoolId>,
     pub(crate) reserves: Vec<Reserve>,
+    pub(crate) returns: Vec<ReturnAllowances>,
     pub(crate) paused: Vec<Paused>,
     /// Chunks that a snapshot has finalized.
     pub(crate) held: BTreeSet<ChunkId>,
     /// The version of each chunk's last recovery that lost unsynced writes.
     pub(crate) lossy: BTreeMap<ChunkId, ChunkVersion>,
+}
+
+impl Protection {
+    pub(super) fn hints(&self) -> Option<QuotaHints> {
+        let owner_quotas = self.pool?.uid.is_some();
+        Some(QuotaHints { pool: self.pool, is_counted: false, owner_quotas })
+    }
 }
 
 impl World {
@@ -68,7 +78,9 @@ impl World {
             Op::Reserve => {
                 let reserve: Reserve = frame.decode().unwrap();
                 protection.reserves.push(reserve);
-                let free = free.map(|free| free.saturating_sub(reserve.uncommitted));
+                let pooled = reserve.pooled.filter(|_| protection.pool.is_some());
+                let uncommitted = pooled.map_or(reserve.uncommitted, |used| used.uncommitted);
+                let free = free.map(|free| free.saturating_sub(uncommitted));
                 if free.is_some_and(|free| free < reserve.bytes) {
                     return Err(Status::Quota);
                 }
@@ -76,7 +88,11 @@ impl World {
                     bytes: free.min(ALLOWANCE.bytes).max(reserve.bytes),
                     ..ALLOWANCE
                 };
-                Outgoing::reply(head, &Reserved { allowance: free.map(allow) })
+                Outgoing::reply(head, &Reserved { allowance: free.map(allow), pool: protection.pool })
+            }
+            Op::ReturnAllowances => {
+                protection.returns.push(frame.decode().unwrap());
+                Outgoing::reply(head, &Done {})
             }
             Op::MapWrite => return self.copy_on_write(&frame.decode().unwrap()).map(|()| None),
             _ => return Ok(None),
