@@ -7,6 +7,7 @@ mod exports;
 mod limits;
 mod operations;
 mod quota;
+mod quota_bounds;
 mod shell;
 mod snapshot;
 mod snapshot_undo;

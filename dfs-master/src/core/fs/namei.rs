@@ -111,7 +111,7 @@ impl Core {
         command: NsCommand,
         remover: Option<Remover>,
     ) -> Result<(), Status> {
-        self.state.ns.check(&command)?;
+        self.check_change(client, &command)?;
         let caller = Caller { dirs: command.parents(), ..client.caller };
         let command = match remover {
             Some(remover) => Command::Remove { command, remover },
