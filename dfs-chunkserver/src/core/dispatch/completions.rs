@@ -64,7 +64,7 @@ impl Core {
             DiskWork::FillDigest(fill) => self.fill_digest(now, fill, &done, out),
             DiskWork::Close { job, chunks } => self.closed_on_disk(job, &chunks, &done, out),
             DiskWork::Clone { call, from, digest, to } => {
-                self.cloned_on_disk(call, (from, digest), to, &done, out);
+                self.cloned_on_disk(now, call, (from, digest), to, &done, out);
             }
             DiskWork::Stock { chunk, range, call } => {
                 self.stock_on_disk(now, (chunk, range, call), done, out)
