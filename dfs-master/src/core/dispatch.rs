@@ -136,6 +136,7 @@ impl Core {
         self.leave_tick();
         self.close_tick();
         self.truncate_tick();
+        self.unshare_tick();
         self.allowances_tick();
         self.recounts_tick();
         self.scrub_tick();

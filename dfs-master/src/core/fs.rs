@@ -12,6 +12,7 @@ mod publish;
 mod inspect;
 pub(crate) mod truncate;
 mod reflink;
+mod unshare;
 mod holes;
 mod allocation;
 mod allowances;
@@ -20,15 +21,15 @@ pub(crate) mod freeze;
 
 use std::collections::BTreeSet;
 
-use dfs_proto::ids::ChunkId;
+use dfs_proto::ids::{ChunkId, Ino};
 
 use self::allowances::Allowances;
 use self::freeze::Freeze;
 use self::holes::Drops;
 use self::recount::Recounts;
-use self::reflink::Unsharing;
 use self::size_query::Writers;
 use self::truncate::Truncates;
+use self::unshare::Unsharing;
 use crate::core::engine::request::Caller;
 use crate::core::state::command::Origin;
 
@@ -44,6 +45,8 @@ pub(crate) struct Fs {
     allowances: Allowances,
     recounts: Recounts,
     freeze: Option<Freeze>,
+    /// Files whose flush cannot end, found during the freeze.
+    stuck_files: BTreeSet<Ino>,
 }
 
 impl Fs {

@@ -5,6 +5,7 @@
 mod barrier;
 mod copy;
 mod expiry;
+mod finalizing;
 mod paths;
 mod pauses;
 mod quotas;

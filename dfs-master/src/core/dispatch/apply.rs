@@ -107,6 +107,7 @@ impl Core {
                 self.schedule_deletion(*chunk, &sizes);
                 self.forget_chunk(*chunk);
             }
+            self.references_dropped(&record.command, &sizes);
             self.applied(entry.index, &record, &outcome);
             self.log_counts(outgrown);
         }
@@ -203,7 +204,7 @@ impl Core {
             }
             Command::Allocate { ino, index: at, chunk } => {
                 self.allocated(chunk.id);
-                self.spare_allocated(index, Pointer { ino: *ino, index: at.awaited() }, chunk.id);
+                self.spare_allocated(Pointer { ino: *ino, index: at.awaited() }, chunk.id);
             }
             Command::Dismiss(departure) => self.dismissed(index, departure, &outcome.answer),
             Command::Unshare(unshare) => self.unshared(unshare, &outcome.answer),
