@@ -1,7 +1,11 @@
 //! Clones the replica of a finalized chunk into a new chunk on the same disk, for copy-on-write.
 //!
-//! The master asks every member and then puts the clone into the file. Until then, no capability names it. A failed
+//! The master asks the members that it chose, and then puts the clone into the file. Until then, no capability names it. A failed
 //! clone leaves a replica that serves nothing, and the master deletes its chunk.
+//!
+//! Blocks are copied with their checksums and without verification, so the clone's members can repair each other as the
+//! source's can. A clone with fewer members may lack the only good copy of a block. Its source is therefore verified and
+//! repaired first.
 
 use dfs_proto::control::CloneChunk;
 use dfs_proto::ids::ChunkId;
@@ -40,7 +44,13 @@ impl Core {
             replica.ops =
                 source.ops.for_clone(source.size_epoch, Done { seq: to.seq, size_epoch: to.size_epoch });
         }
-        let op = DiskOp::Clone { from, header: replica.header(), seq: to.seq };
+        let is_reduced =
+            self.replicas.get(&from).is_some_and(|source| source.members.len() > to.members.len());
+        let op = if is_reduced && !self.damage.is_hurt(from) {
+            DiskOp::Examine { chunk: from }
+        } else {
+            DiskOp::Clone { from, header: replica.header(), seq: to.seq }
+        };
         self.replicas.insert(replica);
         self.replicas.index_sessions(to.chunk);
         self.work.disk(disk, DiskWork::Clone { call, from, digest, to: to.chunk }, op, out);
@@ -49,12 +59,13 @@ impl Core {
     fn begin_clone(&mut self, now: Micros, body: &CloneChunk) -> Result<DiskIx, Status> {
         self.node.obey_while_serving(now, body.term)?;
         self.check_writable(body.from)?;
-        if self.damage.is_hurt(body.from) {
-            // It is mended first.
+        if self.awaits_block_repair(body.from) {
             return Err(Status::Corrupt);
         }
         let to = body.to.chunk;
-        if self.replicas.contains(to) || self.replicas.is_trashing(to) {
+        // The request is repeated after a verification has found corrupt blocks.
+        let has_begun = self.replicas.get(&to).is_some_and(|own| own.made || own.disk_ops > 0);
+        if has_begun || self.replicas.is_trashing(to) {
             return Err(Status::Busy);
         }
         let source = self.replicas.get(&body.from).ok_or(Status::NoChunk)?;
@@ -70,19 +81,41 @@ impl Core {
         Ok(disk)
     }
 
+    /// Returns whether the replica has corrupt blocks that another member may still repair. Unrecoverable blocks keep their
+    /// checksums in a finalized chunk and in its clone, so they fail only the reads and writes that touch them.
+    pub(super) fn awaits_block_repair(&self, chunk: ChunkId) -> bool {
+        self.damage.is_hurt(chunk) && {
+            let unrecoverable = self.damage.hopeless(usize::MAX).into_iter().filter(|(of, _)| *of == chunk);
+            u32::try_from(unrecoverable.count()) != Ok(self.damage.count(chunk))
+        }
+    }
+
     pub(crate) fn cloned_on_disk(
         &mut self,
+        now: Micros,
         call: CallToken,
         (from, digest): (ChunkId, u128),
         to: ChunkId,
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
+        if let DiskDone::Examined { bad, .. } = done
+            && bad.is_empty()
+            && let Some(own) = self.replicas.get(&to)
+        {
+            let op = DiskOp::Clone { from, header: own.header(), seq: own.applied.highest() };
+            return self.work.disk(own.disk, DiskWork::Clone { call, from, digest, to }, op, out);
+        }
         for chunk in [from, to] {
             self.replicas.disk_op_over(chunk);
             self.drained(chunk, out);
         }
         let made = match done {
+            DiskDone::Examined { bad, .. } => {
+                let seq = self.replicas.get(&from).map(|source| source.applied.highest()).unwrap_or_default();
+                self.damage_found(now, from, bad, seq, out);
+                return refuse(call, Status::Corrupt, out);
+            }
             DiskDone::Digest(found) if *found == digest => Ok(()),
             // The disk gave other bytes than it was given, which a scrub finds as well.
             DiskDone::Digest(_) => Err(DiskFault::BadChecksum),

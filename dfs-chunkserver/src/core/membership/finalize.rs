@@ -83,8 +83,7 @@ impl Core {
 
     /// Refuses everything of the opening from now on.
     fn close_chunk(&mut self, asked: &CloseChunk) -> Result<Step, Status> {
-        // What its bytes must hash to is for bytes that are there.
-        let hurt = self.damage.is_hurt(asked.chunk);
+        let hurt = self.awaits_block_repair(asked.chunk);
         let writable = self.check_writable(asked.chunk);
         let term = self.node.term();
         let replica = self.replicas.get_mut(&asked.chunk).ok_or(Status::NoChunk)?;

@@ -143,3 +143,39 @@ fn clone_on_a_full_or_failing_disk_is_refused_and_keeps_the_source() {
     assert!(matches!(ask(&mut bench, 2, body), Reply::Failed(_)));
     assert_eq!([1, 2].map(|at| first_byte(&bench, at, CHUNK)), [1, 1]);
 }
+
+fn flip_first_block(bench: &Bench, at: u16) {
+    assert!(bench.nodes[&num(at)].disk.flip_bit(&format!("chunks/07/{CHUNK}.chunk"), (128 << 10) + 9, 1));
+}
+
+#[test]
+fn a_clone_with_fewer_members_waits_for_the_repair_of_its_source() {
+    let mut bench = Bench::new(2);
+    bench.create(&[1, 2]);
+    bench.pass(5, &[1, 2]);
+    let digest = closed(&mut bench);
+    flip_first_block(&bench, 2);
+    let mut body = clone_of(&bench, digest);
+    body.to.members = bench.members(&[2]);
+    assert_eq!(ask(&mut bench, 2, body.clone()), Reply::Failed(Status::Corrupt));
+    bench.pass(100, &[1, 2]);
+    assert_eq!(ask(&mut bench, 2, body), Reply::Done);
+    assert_eq!(bench.nodes[&num(2)].store.verify(OWN).unwrap().bad, [0; 0]);
+}
+
+#[test]
+fn an_unrecoverable_block_prevents_neither_finalization_nor_a_clone_and_stays_corrupt() {
+    let mut bench = Bench::new(2);
+    bench.create(&[1, 2]);
+    bench.pass(5, &[1, 2]);
+    [1, 2].into_iter().for_each(|at| flip_first_block(&bench, at));
+    assert_eq!(bench.read(1, bench.cap(1, 1), 0), Err(Status::Corrupt));
+    bench.pass(100, &[1, 2]);
+    assert_eq!(bench.nodes[&num(1)].core.hopeless_blocks(9), [(CHUNK, 0)]);
+    let digest = closed(&mut bench);
+    for at in [1, 2] {
+        let body = clone_of(&bench, digest);
+        assert_eq!(ask(&mut bench, at, body), Reply::Done);
+        assert_eq!(bench.nodes[&num(at)].store.verify(OWN).unwrap().bad, [0]);
+    }
+}
