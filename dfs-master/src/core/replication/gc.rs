@@ -7,6 +7,7 @@
 
 mod aged;
 mod backlog;
+mod clones;
 mod rate_limit;
 mod reclaim;
 mod trash;
@@ -85,6 +86,8 @@ pub(crate) struct Gc {
     /// Tombstones whose replicas are not all known to be gone, by the records that made them.
     unfinished: BTreeSet<(LogIndex, ChunkId)>,
     cursor: (LogIndex, ChunkId),
+    /// Those of them that are of discarded clones.
+    discarded: BTreeSet<(LogIndex, ChunkId)>,
     /// Where the search for tombstones that are past their time goes on.
     horizon_cursor: ChunkId,
     /// Records older than the delay, and than the one of servers that are short of space.
@@ -279,13 +282,20 @@ impl Core {
         let expedited = self.replication.gc.reclaim.expedited(now);
         let limit = if short.is_empty() { old } else { soon };
         let limit = if expedited.is_empty() { limit } else { applied };
-        for (index, chunk) in self.replication.gc.next_unfinished(limit) {
+        let mut tombstones = self.replication.gc.next_discarded();
+        let others = self.replication.gc.next_unfinished(limit);
+        tombstones.extend(others.into_iter().filter(|key| !self.replication.gc.discarded.contains(key)));
+        for (index, chunk) in tombstones {
             let Some(tombstone) = self.state.tombstones.get(chunk).filter(|tombstone| !tombstone.done) else {
                 self.replication.gc.unfinished.remove(&(index, chunk));
                 continue;
             };
+            let is_discarded = self.replication.gc.discarded.contains(&(index, chunk));
             let is_due = |server: &ServerNum| {
-                index <= old || (index <= soon && short.contains(server)) || expedited.contains(server)
+                is_discarded
+                    || index <= old
+                    || (index <= soon && short.contains(server))
+                    || expedited.contains(server)
             };
             if index > old && !tombstone.servers.iter().any(is_due) {
                 continue;
@@ -304,7 +314,7 @@ impl Core {
                 if !is_due(server) {
                     continue;
                 }
-                let order = DeleteChunk { chunk, up_to: None, tombstone: index, surplus: false };
+                let order = DeleteChunk { chunk, up_to: None, tombstone: index, surplus: is_discarded };
                 orders.entry(*server).or_default().push(order);
             }
             if !any {
@@ -419,6 +429,7 @@ impl Core {
         !holds
             && meta.is_active()
             && !meta.open
+            && self.faults(chunk, meta).is_none()
             && meta.members.iter().enumerate().filter(|member| serves(*member)).count()
                 >= self.state.goal_of(meta)
     }

@@ -123,16 +123,20 @@ pub(crate) enum Need {
     Write,
     /// Enough to take over a replica from a full server.
     Takeover,
+    /// Enough to accept writes, and at least this many bytes.
+    Bytes(u64),
 }
 
 impl Need {
     /// Returns how many more bytes a disk or server has to free.
-    fn deficit(self, (total, free): (u64, u64)) -> u64 {
-        let spare = match self {
-            Need::Write => 0,
-            Need::Takeover => total / SPARE_PARTS,
+    pub(super) fn deficit(self, (total, free): (u64, u64)) -> u64 {
+        let to_write = total / FULL_PARTS + 1;
+        let needed = match self {
+            Need::Write => to_write,
+            Need::Takeover => to_write + total / SPARE_PARTS,
+            Need::Bytes(bytes) => to_write.max(bytes),
         };
-        (total / FULL_PARTS + spare + 1).saturating_sub(free)
+        needed.saturating_sub(free)
     }
 }
 
@@ -150,6 +154,7 @@ impl Core {
             Command::Ns(NsCommand::Share(share)) => {
                 self.replica_sizes(share.ino, share.index).take(1).collect()
             }
+            Command::Unshare(unshare) => self.replica_sizes(unshare.ino, unshare.index).take(1).collect(),
             Command::Protect(ProtectCommand::Sweep) => ns
                 .chunks_to_sweep()
                 .map(|(chunk, blocks)| (chunk, (blocks + OVERHEAD_BLOCKS) * BLOCK_SIZE))
@@ -183,7 +188,7 @@ impl Core {
     }
 
     /// Returns, per server, the bytes of unlinked files that are about to receive tombstones.
-    fn orphan_bytes(&self) -> BTreeMap<ServerNum, u64> {
+    pub(super) fn orphan_bytes(&self) -> BTreeMap<ServerNum, u64> {
         let is_closing = |ino: &Ino| {
             let seen = self.replication.gc.reclaim.open_orphans.get(ino);
             !self.coherence.grants().is_in_use(*ino)
@@ -260,7 +265,12 @@ impl Core {
     }
 
     /// Expedites the server's deletions, and purges trash if they are too few. Returns whether they may free `deficit` bytes and are making progress.
-    fn try_to_free(&mut self, server: ServerNum, deficit: u64, orphans: &BTreeMap<ServerNum, u64>) -> bool {
+    pub(super) fn try_to_free(
+        &mut self,
+        server: ServerNum,
+        deficit: u64,
+        orphans: &BTreeMap<ServerNum, u64>,
+    ) -> bool {
         self.expedite(server);
         let (now, chunk_size) = (self.now.mono, u64::from(self.state.ns.chunk_size().bytes()));
         let stall_ms = STALL_MS + self.checkpoint_pause_ms();
@@ -269,7 +279,8 @@ impl Core {
         // Preallocation can double the disk usage of a recently written chunk.
         let at_most = 2 * (size.bytes + orphans.get(&server).unwrap_or(&0)) + size.unknown * chunk_size;
         let is_enough = at_most >= deficit;
-        if !is_enough && !self.demand_trash(server, deficit + chunk_size) {
+        // What a deleted snapshot frees is known only after its sweep.
+        if !is_enough && !self.state.ns.needs_sweep() && !self.demand_trash(server, deficit + chunk_size) {
             self.replication.gc.reclaim.server(server).waiting = None;
             return false;
         }
@@ -299,22 +310,13 @@ impl Core {
         waits
     }
 
-    /// Expedites deletions on a server that had no space to copy a shared chunk. Returns whether the writer should wait.
-    pub(crate) fn awaits_space_for_clone(&mut self, server: ServerNum) -> bool {
-        // A copy can also fail on a server that is not full.
-        self.awaits_space(Need::Write, |other| other == server)
-            || (!self.is_full(server)
-                && self.try_to_free(server, 1, &self.orphan_bytes())
-                && self.may_wait_uncertain(server))
-    }
-
     /// Expedites deletions on servers that could take over from a full primary. Returns whether the writer should wait.
     pub(in crate::core::replication) fn awaits_space_for_takeover(&mut self, primary: ServerNum) -> bool {
         self.awaits_space(Need::Takeover, |other| other != primary) && self.may_wait_uncertain(primary)
     }
 
     /// Bounds a wait that a steady stream of unrelated deletions would otherwise prolong forever.
-    fn may_wait_uncertain(&mut self, server: ServerNum) -> bool {
+    pub(super) fn may_wait_uncertain(&mut self, server: ServerNum) -> bool {
         extend(&mut self.replication.gc.reclaim.server(server).uncertain, self.now.mono, EXPEDITE_MS)
             < UNCERTAIN_WAIT_MS
     }

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::units::{ChunkIndex, Micros};
 
-use super::Gc;
+use super::{ChunkSizes, Gc};
 use crate::core::Core;
 use crate::core::state::chunks::{ChunkMeta, Members};
+use crate::core::state::command::Command;
 
-/// A search that found nothing for a server is repeated after this long, or when the trash has grown.
+/// A search that found nothing for a server is repeated after this long, or when the trash has grown or may have
+/// become the last user of a chunk.
 const EXHAUSTED_MS: u64 = 30_000;
 
 /// The space that writers need from the trash.
@@ -18,6 +20,8 @@ pub(super) struct TrashDemand {
     bytes: BTreeMap<ServerNum, u64>,
     /// Servers without purgeable data: until when, and the next entry id at the time.
     exhausted: BTreeMap<ServerNum, (Micros, u64)>,
+    /// A chunk has lost a reference since the current search began, so the search may have missed it.
+    is_outdated: bool,
 }
 
 impl Gc {
@@ -46,10 +50,26 @@ impl Core {
         let mark = (self.now.mono.plus_ms(EXHAUSTED_MS), self.state.ns.trash().clock().next_id);
         let demand = &mut self.replication.gc.trash;
         demand.bytes = left;
-        if is_exhausted {
+        if is_exhausted && !std::mem::take(&mut demand.is_outdated) {
             demand
                 .exhausted
                 .extend(std::mem::take(&mut demand.bytes).into_keys().map(|server| (server, mark)));
+        }
+    }
+
+    /// Handles a record that has dropped references to `chunks`. Those that remain may now be only in the trash.
+    pub(crate) fn references_dropped(&mut self, command: &Command, chunks: &ChunkSizes) {
+        let is_purgeable = |chunk: &ChunkId| {
+            self.state.chunks.get(*chunk).is_some_and(|meta| self.is_only_in_trash(*chunk, &meta))
+        };
+        if !self.state.ns.trash().is_empty() && chunks.keys().any(is_purgeable) {
+            let demand = &mut self.replication.gc.trash;
+            demand.exhausted.clear();
+            demand.is_outdated = !demand.bytes.is_empty();
+            if matches!(command, Command::Protect(_)) {
+                // `df` takes the purgeable bytes from the scan.
+                self.cluster.request_scan();
+            }
         }
     }
 
