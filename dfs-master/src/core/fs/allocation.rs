@@ -43,6 +43,9 @@ impl Core {
     pub(crate) fn unused_dropped(&mut self, chunks: &[Unused]) {
         for unused in chunks {
             self.fs.dropping.remove(&unused.chunk);
+            if unused.index.is_spare() {
+                self.discard_clone(unused.chunk);
+            }
         }
     }
 }

@@ -1,10 +1,13 @@
 //! Delays the requests that would keep a tree from becoming quiet for a snapshot. Clients retry them.
 
+use std::collections::BTreeSet;
+
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Create, Link, Open, Publish, Rename};
+use dfs_proto::meta::{Create, Link, MapWrite, Open, Publish, Rename};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
+use super::Fs;
 use crate::core::Core;
 use crate::core::engine::request::decode;
 
@@ -16,9 +19,32 @@ pub(crate) struct Freeze {
     pub(crate) blocks_writes: bool,
 }
 
+impl Fs {
+    /// Returns the files that needed an unavailable chunk or more servers during the freeze.
+    pub(crate) fn stuck_files(&self) -> &BTreeSet<Ino> {
+        &self.stuck_files
+    }
+}
+
 impl Core {
     pub(crate) fn set_freeze(&mut self, freeze: Option<Freeze>) {
         self.fs.freeze = freeze;
+        if freeze.is_none() {
+            self.fs.stuck_files.clear();
+        }
+    }
+
+    /// Notes a refused request for a write location, if it keeps a flush from ending.
+    pub(super) fn note_refused_write(&mut self, &MapWrite { ino, index, .. }: &MapWrite, status: Status) {
+        if self.fs.freeze.is_none_or(|freeze| freeze.blocks_writes) || !status.passes() {
+            return;
+        }
+        let chunk = self.state.ns.chunk_at(ino, index).ok().flatten();
+        let is_unavailable =
+            |chunk| self.state.chunks.get(chunk).is_some_and(|meta| self.is_unavailable(chunk, &meta));
+        if status == Status::NoServers || chunk.is_some_and(is_unavailable) {
+            self.fs.stuck_files.insert(ino);
+        }
     }
 
     /// Fails with `Recovering` if the request would add a writer to the frozen tree.

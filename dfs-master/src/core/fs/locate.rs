@@ -83,6 +83,10 @@ impl Core {
     }
 
     pub(crate) fn map_write(&mut self, client: &Client, request: &MapWrite) -> Result<(), Status> {
+        self.locate_for_write(client, request).inspect_err(|status| self.note_refused_write(request, *status))
+    }
+
+    fn locate_for_write(&mut self, client: &Client, request: &MapWrite) -> Result<(), Status> {
         let MapWrite { ino, index, failed, only, acked, since } = *request;
         let session = client.session;
         if ino.is_in_snapshot() {
@@ -144,13 +148,19 @@ impl Core {
     }
 
     /// Ends a sync of a chunk that is immutable or has left its slot. See [`MapWrite::since`].
-    fn check_needs_sync(&self, slot: Pointer, chunk: ChunkId, since: ChunkVersion) -> Result<(), Status> {
+    fn check_needs_sync(&mut self, slot: Pointer, chunk: ChunkId, since: ChunkVersion) -> Result<(), Status> {
         let made_here = |meta: &ChunkMeta| meta.headed() == slot || meta.pointers().any(|at| at == slot);
         let Some(meta) = self.state.chunks.get(chunk).filter(made_here) else { return Ok(()) };
         let is_immutable = self.state.is_immutable(chunk, &meta);
         let has_left = self.state.ns.chunk_at(slot.ino, slot.index)? != Some(chunk);
         if (is_immutable || has_left) && meta.lossy > since {
             return Err(Status::Lost);
+        }
+        if is_immutable && !has_left && meta.open && self.may_be_written(chunk) {
+            // A snapshot has suspended it, so only its finalization makes the writes durable.
+            self.check_disks(chunk, &meta)?;
+            self.finalize_source(chunk)?;
+            return Err(Status::Recovering);
         }
         // A truncation moves a chunk to the trash without finalizing it, so a write may have reached it afterwards.
         let is_of_slot = meta.pointers().any(|at| at == slot);

@@ -8,19 +8,20 @@ mod queue;
 
 use std::collections::BTreeMap;
 
+use dfs_proto::admin::{DamagedReplica, ReplicaFault};
 use dfs_proto::control::Zero;
-use dfs_proto::ids::{ChunkVersion, Ino, LogIndex, SizeEpoch};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, SizeEpoch};
 use dfs_proto::meta::{self, Done, SetTime};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
-use dfs_proto::units::Micros;
+use dfs_proto::units::{BLOCK_SIZE, Micros};
 
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::{Asked, Then};
 use crate::core::engine::request::{Caller, Client};
 use crate::core::replication::recovery::MemberStanding;
-use crate::core::state::chunks::Pointer;
+use crate::core::state::chunks::{ChunkMeta, Pointer};
 use crate::core::state::command::{Answer, Command, Origin};
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand, TruncateBy, TruncateStep};
@@ -104,11 +105,17 @@ impl Core {
             handle.is_some_and(|handle| self.coherence.grants().writes(ino, client.session, handle));
         let by = TruncateBy { caller: by, by_handle };
         let step = self.state.ns.truncate_step(ino, size)?;
-        if let TruncateStep::Boundary { chunk, .. } = step
+        if let TruncateStep::Boundary { chunk, from, .. } = step
             && let Some(meta) = self.state.chunks.get(chunk)
         {
             // Once it is in the log, nothing can be done with the file until the chunk was zeroed.
             self.check_disks(chunk, &meta)?;
+            if !meta.members.iter().any(|server| self.cluster.servers().is_up(server, self.now.mono)) {
+                return Err(Status::Recovering);
+            }
+            if self.is_unrecoverable(chunk, &meta, from) {
+                return Err(Status::Io);
+            }
         }
         let (command, cuts) = match step {
             TruncateStep::Direct => (NsCommand::Truncate(ops::Truncate { ino, size, now, by }), false),
@@ -136,6 +143,13 @@ impl Core {
         let index = self.propose(origin, Command::Ns(command), Then::Cut(Box::new(cut)))?;
         self.fs.truncations.queues.cut_begins(ino, index);
         Ok(())
+    }
+
+    /// Returns whether a truncation at this offset must keep part of a block that is known to be unrecoverable.
+    pub(crate) fn is_unrecoverable(&self, chunk: ChunkId, meta: &ChunkMeta, offset: u32) -> bool {
+        let has_block = |replica: &DamagedReplica| matches!(&replica.why, ReplicaFault::Corrupt { blocks } if blocks.contains(&(offset / BLOCK_SIZE)));
+        !offset.is_multiple_of(BLOCK_SIZE)
+            && self.faults(chunk, meta).is_some_and(|all| all.iter().any(has_block))
     }
 
     /// A record of a cut was applied.
@@ -246,6 +260,9 @@ impl Core {
             // Nothing was written yet. A recovery voids the old capabilities, so that no late write of an
             // older epoch makes the file, and the primary then knows the chunk and can zero it.
             Err(Status::NoChunk) => self.recover_anyway(boundary.chunk, &meta),
+            Err(Status::Deadline) if meta.version == version => {
+                self.replace_slow_primary(boundary.chunk, &meta)
+            }
             Err(status) => {
                 log::debug!("inode {ino}: truncation cannot zero the end of the last chunk yet: {status}");
                 self.recover_on_demand(boundary.chunk, &meta);

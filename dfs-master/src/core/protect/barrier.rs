@@ -2,24 +2,27 @@
 //!
 //! 1. Delay new writers, and wait for the records that were proposed before.
 //! 2. Pause the clients that buffer writes, until they have flushed.
-//! 3. Issue no write capability, and finalize every chunk that an earlier one can still reach.
+//! 3. Issue no write capability, and finalize or suspend every chunk that an earlier one can still reach.
 //! 4. Log the snapshot, and release the writers.
 //!
 //! Invariant (P2): when the record is applied, no capability allows a write to a chunk in the snapshot.
 
 use std::collections::VecDeque;
 
-use dfs_proto::ids::{ChunkId, Ino, LogIndex};
+use dfs_proto::admin::Severity;
+use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum};
 use dfs_proto::planted;
 use dfs_proto::protect::SNAPSHOT_DEADLINE_MS;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use super::finalizing::Finalizing;
 use super::pauses::Pauses;
 use super::{Refusal, Step, refusal};
 use crate::core::Core;
 use crate::core::engine::request::Caller;
 use crate::core::fs::freeze::Freeze;
+use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::protect::{NewSnapshot, ProtectCommand};
 
 /// Snapshots that wait for their turn.
@@ -28,10 +31,10 @@ const QUEUE_MAX: usize = 256;
 const FREEZE_MAX_MS: u64 = 30_000;
 /// After a failure, writers get this long before the next snapshot delays them again.
 const REST_MS: u64 = 2_000;
-/// Chunks that are finalized at the same time.
-const CHUNKS_AT_ONCE: usize = 4096;
-/// The interval between attempts to finalize a chunk.
-const RETRY_MS: u64 = 100;
+/// A snapshot waits at most this long for the leases of unresponsive servers before it delays writers.
+const PREPARE_MAX_MS: u64 = 10_000;
+/// A server that has sent no heartbeat for this long may be about to lose its lease.
+const UNRESPONSIVE_MS: u64 = 2_000;
 
 #[derive(Debug)]
 pub(super) struct Job {
@@ -39,6 +42,8 @@ pub(super) struct Job {
     /// `None` for a scheduled snapshot.
     pub(super) caller: Option<Caller>,
     deadline: Micros,
+    /// When it could first have begun.
+    turn: Option<Micros>,
 }
 
 #[derive(Debug, Default)]
@@ -48,7 +53,6 @@ enum Phase {
     /// The tree is frozen, and the records up to `after` may still change it.
     Quiescing {
         after: LogIndex,
-        chunks: Vec<(ChunkId, Micros)>,
     },
     Proposed,
 }
@@ -59,6 +63,7 @@ pub(super) struct Barrier {
     jobs: VecDeque<Job>,
     phase: Phase,
     pub(super) pauses: Pauses,
+    pub(super) chunks: Finalizing,
     is_awake: bool,
     rests_until: Micros,
 }
@@ -94,7 +99,7 @@ impl Core {
         }
         // The margin leaves time for the record and the reply.
         let deadline = self.now.mono.plus_ms(SNAPSHOT_DEADLINE_MS - SNAPSHOT_DEADLINE_MS / 6);
-        barrier.jobs.push_back(Job { snapshot, caller, deadline });
+        barrier.jobs.push_back(Job { snapshot, caller, deadline, turn: None });
         barrier.wake();
         Ok(())
     }
@@ -112,8 +117,7 @@ impl Core {
     /// Advances the snapshots as far as possible. Returns whether it may have proposed a record.
     pub(crate) fn snapshot_pump(&mut self) -> bool {
         let barrier = &mut self.protection.barrier;
-        let is_blocked =
-            matches!(barrier.phase, Phase::Quiescing { after, .. } if self.state.applied < after);
+        let is_blocked = matches!(barrier.phase, Phase::Quiescing { after } if self.state.applied < after);
         let is_late = barrier.jobs.front().is_some_and(|job| self.now.mono >= job.deadline);
         if barrier.jobs.is_empty() || (is_blocked && !is_late) || !std::mem::take(&mut barrier.is_awake) {
             return false;
@@ -135,8 +139,16 @@ impl Core {
             // A session that has not resumed since the election may buffer writes to any file.
             Phase::Idle if now < barrier.rests_until || !self.coherence.sessions().all_spoke() => Ok(()),
             Phase::Idle => {
-                job.deadline = job.deadline.min(now.plus_ms(FREEZE_MAX_MS));
-                barrier.phase = Phase::Quiescing { after: self.engine.last_proposal(), chunks: Vec::new() };
+                let may_wait = now.ms_since(*job.turn.get_or_insert(now)) < PREPARE_MAX_MS;
+                self.awaits_truncation(root)?;
+                if may_wait && self.awaits_lease(root) {
+                    return Ok(());
+                }
+                let barrier = &mut self.protection.barrier;
+                if let Some(job) = barrier.jobs.front_mut() {
+                    job.deadline = job.deadline.min(now.plus_ms(FREEZE_MAX_MS));
+                }
+                barrier.phase = Phase::Quiescing { after: self.engine.last_proposal() };
                 barrier.wake();
                 self.set_freeze(Some(Freeze { root, blocks_writes: false }));
                 Ok(())
@@ -145,13 +157,49 @@ impl Core {
         }
     }
 
+    /// Returns whether an open chunk below `root` is on a server that does not respond and still has its lease. Only
+    /// the lease's end lets the chunk continue, and writers need not wait for that.
+    fn awaits_lease(&self, root: Ino) -> bool {
+        let now = self.now.mono;
+        let unresponsive = self.cluster.servers().iter().filter(|(server, live)| {
+            let responds =
+                self.cluster.servers().is_up(*server, now) && now.ms_since(live.heard) < UNRESPONSIVE_MS;
+            !responds && !live.lease.is_over(now)
+        });
+        let unresponsive: Vec<ServerNum> = unresponsive.map(|(server, _)| server).collect();
+        !unresponsive.is_empty()
+            && self.state.chunks.open().any(|(chunk, meta)| {
+                unresponsive.iter().any(|server| meta.members.contains(*server))
+                    && self.is_writable_below(root, chunk, &meta)
+            })
+    }
+
+    /// Returns whether a file below `root` is being truncated.
+    ///
+    /// # Errors
+    /// If such a truncation cannot end.
+    fn awaits_truncation(&self, root: Ino) -> Result<bool, Refusal> {
+        let mut awaits = false;
+        for (ino, intent) in self.state.ns.intents().filter(|(ino, _)| self.state.ns.is_below(root, *ino)) {
+            let chunk = intent.boundary.chunk;
+            if self.state.chunks.get(chunk).is_some_and(|meta| {
+                self.is_unavailable(chunk, &meta) || self.is_unrecoverable(chunk, &meta, intent.boundary.from)
+            }) {
+                let why = format!(
+                    "no snapshot was taken: the truncation of inode {ino} waits for an unavailable chunk; see `dfs damaged`"
+                );
+                return Err(refusal(Status::TimedOut, why));
+            }
+            awaits = true;
+        }
+        Ok(awaits)
+    }
+
     fn timeout_reason(&self) -> Refusal {
+        let pending = self.protection.barrier.chunks.pending();
         let why = match &self.protection.barrier.phase {
-            Phase::Quiescing { chunks, .. } if !chunks.is_empty() => {
-                format!(
-                    "{} chunks could not be finalized in time; check `dfs status` and repeat",
-                    chunks.len()
-                )
+            Phase::Quiescing { .. } if pending > 0 => {
+                format!("{pending} chunks could not be finalized in time; check `dfs status` and repeat")
             }
             Phase::Quiescing { .. } => {
                 "clients could not flush their writes in time; check `dfs status` and repeat".to_owned()
@@ -165,24 +213,25 @@ impl Core {
     }
 
     fn quiesce(&mut self, root: Ino) -> Result<(), Refusal> {
+        let awaits_truncation = self.awaits_truncation(root)?;
         self.pause_writers(root);
         let is_flushed = self.drive_pauses();
         self.set_freeze(Some(Freeze { root, blocks_writes: is_flushed }));
+        if !is_flushed {
+            // A suspended chunk may be recovered and get a write capability now.
+            self.protection.barrier.chunks = Finalizing::default();
+        }
         if !is_flushed || !self.finalize_pending() {
             return Ok(());
         }
         let (committed, writable) = self.writable_chunks(root);
         if !committed.is_empty() && !planted!(SnapshotSkipsFinalize) {
-            let barrier = &mut self.protection.barrier;
-            if let Phase::Quiescing { chunks, .. } = &mut barrier.phase {
-                *chunks = committed.into_iter().map(|chunk| (chunk, Micros(0))).collect();
-            }
+            self.protection.barrier.chunks.add(committed);
             self.finalize_pending();
             return Ok(());
         }
-        let ns = &self.state.ns;
         let Some(job) = self.protection.barrier.jobs.front() else { return Ok(()) };
-        if !ns.intents().any(|(ino, _)| ns.is_below(root, ino)) {
+        if !awaits_truncation {
             let unresponsive = self.protection.barrier.pauses.unresponsive();
             let snapshot = NewSnapshot { writable, unresponsive, ..job.snapshot.clone() };
             match self.propose_step(ProtectCommand::CreateSnapshot(snapshot), Step::Snapshot) {
@@ -197,42 +246,25 @@ impl Core {
     /// Returns the chunks below `root` that a client may still write: those within their file's size, and the others.
     fn writable_chunks(&self, root: Ino) -> (Vec<ChunkId>, Vec<ChunkId>) {
         let (mut committed, mut beyond) = (Vec::new(), Vec::new());
-        for (chunk, meta) in self.state.chunks.open().filter(|(chunk, _)| self.may_be_written(*chunk)) {
-            if !meta.index.is_spare() && meta.pointers().any(|slot| self.state.ns.is_below(root, slot.ino)) {
+        let suspended = self.protection.barrier.chunks.suspended();
+        for (chunk, meta) in self.state.chunks.open() {
+            if self.is_writable_below(root, chunk, &meta) && !suspended.contains(&chunk) {
                 if self.state.is_committed(chunk, &meta) { &mut committed } else { &mut beyond }.push(chunk);
             }
         }
         (committed, beyond)
     }
 
-    /// Starts to finalize the next chunks that the snapshot waits for. Returns whether none is left.
-    fn finalize_pending(&mut self) -> bool {
-        let Phase::Quiescing { chunks, .. } = &mut self.protection.barrier.phase else { return false };
-        let (mut pending, now) = (std::mem::take(chunks), self.now.mono);
-        pending.retain(|(chunk, _)| {
-            let meta = self
-                .state
-                .chunks
-                .get(*chunk)
-                .filter(|meta| meta.open && self.state.is_committed(*chunk, meta));
-            meta.is_some() && self.may_be_written(*chunk)
-        });
-        let due = pending.iter_mut().take(CHUNKS_AT_ONCE).filter(|(_, due)| *due <= now);
-        self.finalize_now(due.map(|(chunk, due)| {
-            *due = now.plus_ms(RETRY_MS);
-            *chunk
-        }));
-        let is_done = pending.is_empty();
-        if let Phase::Quiescing { chunks, .. } = &mut self.protection.barrier.phase {
-            *chunks = pending;
-        }
-        is_done
+    fn is_writable_below(&self, root: Ino, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        self.may_be_written(chunk)
+            && !meta.index.is_spare()
+            && meta.pointers().any(|slot| self.state.ns.is_below(root, slot.ino))
     }
 
     pub(super) fn snapshot_logged(&mut self, result: Result<(), Status>) {
         if result == Err(Status::Recovering) {
             // A commit or a truncation overtook the record.
-            self.protection.barrier.phase = Phase::Quiescing { after: LogIndex(0), chunks: Vec::new() };
+            self.protection.barrier.phase = Phase::Quiescing { after: LogIndex(0) };
             self.protection.barrier.wake();
         } else {
             self.end_snapshot(result.map_err(super::snapshots::explain));
@@ -245,7 +277,15 @@ impl Core {
         let barrier = &mut self.protection.barrier;
         barrier.phase = Phase::Idle;
         barrier.wake();
+        let suspended = std::mem::take(&mut barrier.chunks).suspended().len();
         if let Some(job) = barrier.jobs.pop_front() {
+            if suspended > 0 && result.is_ok() {
+                let message = format!(
+                    "{}: {suspended} chunks of the snapshot were unavailable and could not be synced; see `dfs damaged`",
+                    self.path_label(job.snapshot.root)
+                );
+                self.event(Severity::Warning, "snapshot-created", &message);
+            }
             self.report_snapshot(&job, result);
         }
     }

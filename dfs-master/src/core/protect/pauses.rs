@@ -30,6 +30,8 @@ struct Sent {
     last: Option<(Micros, ConnId)>,
     is_understood: bool,
     is_flushed: bool,
+    /// It has a file whose flush cannot end. It stays in force, but a pause of its other files is awaited in its place.
+    is_replaced: bool,
 }
 
 /// The pauses for one snapshot.
@@ -44,6 +46,13 @@ pub(super) struct Pauses {
 }
 
 impl Pauses {
+    fn add(&mut self, session: SessionId, inos: Vec<Ino>, first: Micros) {
+        self.last_number += 1;
+        let (is_understood, is_flushed, is_replaced) = (false, false, false);
+        let sent = Sent { session, inos, first, last: None, is_understood, is_flushed, is_replaced };
+        self.sent.insert(self.last_number, sent);
+    }
+
     /// Returns the names of the clients that did not respond.
     pub(super) fn unresponsive(&self) -> Vec<String> {
         let name = |session| self.names.get(session).cloned().unwrap_or_else(|| format!("session {session}"));
@@ -69,15 +78,32 @@ impl Core {
             pauses
                 .names
                 .extend(self.state.sessions.get(session).map(|logged| (session, logged.name.clone())));
-            pauses.last_number += 1;
-            let (inos, first) = (part.to_vec(), self.now.mono);
-            let sent = Sent { session, inos, first, last: None, is_understood: false, is_flushed: false };
-            pauses.sent.insert(pauses.last_number, sent);
+            pauses.add(session, part.to_vec(), self.now.mono);
+        }
+    }
+
+    /// Stops waiting for the flush of files that cannot be written, and names their clients as unresponsive.
+    fn skip_stuck_files(&mut self) {
+        let (stuck, pauses) = (self.fs.stuck_files(), &mut self.protection.barrier.pauses);
+        let mut replacements = Vec::new();
+        for sent in pauses.sent.values_mut().filter(|sent| !sent.is_flushed && !sent.is_replaced) {
+            if !stuck.is_empty() && sent.inos.iter().any(|ino| stuck.contains(ino)) {
+                sent.is_replaced = true;
+                replacements.push((
+                    sent.session,
+                    sent.inos.iter().copied().filter(|ino| !stuck.contains(ino)).collect(),
+                ));
+            }
+        }
+        for (session, inos) in replacements {
+            pauses.unresponsive.insert(session);
+            pauses.add(session, inos, self.now.mono);
         }
     }
 
     /// Sends and repeats the pauses. Returns whether every responsive client has flushed.
     pub(super) fn drive_pauses(&mut self) -> bool {
+        self.skip_stuck_files();
         let mut all = std::mem::take(&mut self.protection.barrier.pauses.sent);
         let waiting = all
             .iter_mut()
@@ -105,7 +131,7 @@ impl Core {
             self.notify(conn, &Pause { number, inos: sent.inos.clone() });
         }
         let still_held = |core: &Core, ino: &Ino| core.coherence.grants().has_write_grant(*ino, session);
-        if sent.is_flushed || !sent.inos.iter().any(|ino| still_held(self, ino)) {
+        if sent.is_flushed || sent.is_replaced || !sent.inos.iter().any(|ino| still_held(self, ino)) {
             return true;
         }
         if !sent.is_understood && now.ms_since(sent.first) >= RECALL_AFTER_MS {

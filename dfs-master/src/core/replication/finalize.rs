@@ -11,6 +11,7 @@
 //! durably logged first. Otherwise a lost log tail would make valid data look corrupt.
 
 pub(crate) mod abandoned;
+mod awaited;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +21,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, LogIndex, OpenNum, Seq, ServerNum, S
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use self::awaited::Awaited;
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::Asked;
@@ -50,6 +52,7 @@ pub(crate) struct Opening {
 #[derive(Clone, Debug)]
 struct Job {
     of: Opening,
+    since: Micros,
     /// Members that have not answered.
     waits: BTreeSet<ServerNum>,
     /// The secondaries were asked.
@@ -68,7 +71,7 @@ pub(crate) enum Why {
     Hole,
     /// What may still be under way to it is to be over.
     Unsettled,
-    /// A snapshot is about to hold it, or a quota needs its block count.
+    /// A snapshot or a copy-on-write waits for it, or a quota needs its block count.
     Demanded,
     /// It is closed, and what its headers say of the file is old.
     Noted,
@@ -120,6 +123,7 @@ impl Idle {
 pub(crate) struct Closing {
     idle: Idle,
     jobs: BTreeMap<ChunkId, Job>,
+    awaited: Awaited,
     /// When the next ones may begin.
     next: Micros,
     /// Members may refuse the opening that the log names: the next writer gets another.
@@ -141,6 +145,7 @@ impl Closing {
     pub(crate) fn forget(&mut self, chunk: ChunkId) {
         self.begin_anew(chunk);
         self.writers.remove(&chunk);
+        self.awaited.forget(chunk);
         self.reconfigured.remove(&chunk);
     }
 
@@ -220,6 +225,11 @@ impl Closing {
         self.jobs.contains_key(&chunk)
     }
 
+    /// Returns whether a finalization is in progress that a new backfill must not cancel.
+    pub(super) fn is_closing_for_waiter(&self, chunk: ChunkId) -> bool {
+        self.is_closing(chunk) && self.awaited.contains(chunk)
+    }
+
     #[must_use]
     pub(crate) fn diverged(&self) -> u64 {
         self.diverged
@@ -283,6 +293,7 @@ impl Core {
     pub(crate) fn close_tick(&mut self) {
         let durable = self.engine.log().durable;
         self.replication.finalizer.opened.retain(|_, index| *index > durable);
+        self.replication.finalizer.awaited.expire(self.now.mono);
         // Those that a mount waits for do not keep a wave of others from beginning.
         let under_way =
             self.replication.finalizer.jobs.values().any(|job| matches!(job.why, Why::Idle | Why::Noted));
@@ -327,7 +338,14 @@ impl Core {
     pub(crate) fn begin_close(&mut self, chunk: ChunkId, meta: &ChunkMeta, why: Why) -> Option<ServerNum> {
         let primary = meta.members.primary().filter(|_| self.all_serve(chunk, meta, None))?;
         let of = Opening { version: meta.version, open_num: meta.open_num };
-        let job = Job { of, waits: meta.members.iter().collect(), spread: false, held: None, why };
+        let job = Job {
+            of,
+            since: self.now.mono,
+            waits: meta.members.iter().collect(),
+            spread: false,
+            held: None,
+            why,
+        };
         self.replication.finalizer.jobs.insert(chunk, job);
         Some(primary)
     }
@@ -400,6 +418,7 @@ impl Core {
         chunks: &[(ChunkId, Opening)],
         result: Result<Closed, Status>,
     ) {
+        let failure = result.as_ref().err().copied();
         let mut answers = result.map(|closed| closed.answers).unwrap_or_default().into_iter();
         let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         let (mut done, mut holes, mut counts) = (Vec::new(), Vec::new(), Vec::new());
@@ -411,9 +430,13 @@ impl Core {
             let Some(CloseAnswer::Closed { digest, seq, blocks }) = answer else {
                 log::debug!("chunk {chunk}: {server} refused to finalize it: {answer:?}");
                 self.close_failed(*chunk);
-                if answer == Some(CloseAnswer::Refused(Status::NoChunk)) {
+                match (answer, failure) {
                     // The log calls it written, by a size that reaches there: nobody else may ever ask for it.
-                    self.missing(*chunk, server);
+                    (Some(CloseAnswer::Refused(Status::NoChunk)), _) => self.missing(*chunk, server),
+                    (Some(CloseAnswer::Refused(status)), _) | (_, Some(status)) => {
+                        self.member_failed_to_finalize(*chunk, server, status);
+                    }
+                    _ => {}
                 }
                 continue;
             };

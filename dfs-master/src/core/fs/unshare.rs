@@ -1,0 +1,439 @@
+//! Copy-on-write: gives a chunk slot a private copy of an immutable chunk, its *source*.
+//!
+//! An immutable chunk gets no write capability (I19, P3). A client that wants to write or truncate it is told to retry.
+//! Meanwhile the members that [`plan`] chooses clone their replicas on their own disks. When all have finished, the clone
+//! takes the slot, and re-replication brings it to its goal.
+//!
+//! The clone is allocated first, at a spare index beyond any file size, so that no replica belongs to a chunk that the log
+//! does not know. If a member fails, the clone is discarded, and the next attempt goes without that member. A new leader
+//! discards the clones that it finds.
+
+mod plan;
+
+use std::collections::BTreeMap;
+
+use dfs_proto::checksum::is_of_nothing;
+use dfs_proto::control::CloneChunk;
+use dfs_proto::ids::{ChunkId, Seq, ServerNum};
+use dfs_proto::meta::Done;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use self::plan::{Fault, Plan};
+use crate::core::Core;
+use crate::core::dispatch::continuations::Asked;
+use crate::core::state::chunks::{ChunkMeta, Pointer};
+use crate::core::state::command::{Answer, Command, NewChunk, Unshare, Unused};
+
+/// A disk may have to copy a whole chunk, and to sync it.
+const CLONE_DEADLINE_MS: u32 = 60_000;
+/// A member is slow if it needs this much longer than three times the time of the fastest one.
+const LAG_MS: u64 = 5_000;
+/// Further copies avoid a slow server for this long, so that it costs one wait and not one per chunk.
+const AVOID_SLOW_MS: u64 = 60_000;
+/// A member that is not ready is asked again at this interval, and for at most this long.
+const RESEND_MS: u64 = 100;
+const NOT_READY_MAX_MS: u64 = 5_000;
+/// Clones and moves for one write. Then it fails with EIO.
+const ATTEMPTS_MAX: u32 = 16;
+/// A job ends when no client has asked for this long. A waiting client asks every second.
+const ABANDONED_MS: u64 = 10_000;
+/// After a refusal, the faults of a job's servers count for this long, so that concurrent writes fail together.
+const REFUSED_MS: u64 = 1_000;
+
+/// The copy-on-write of one slot.
+#[derive(Debug)]
+struct Job {
+    source: ChunkId,
+    /// The estimated size of a replica.
+    bytes: u64,
+    phase: Phase,
+    faults: BTreeMap<ServerNum, Fault>,
+    source_state: SourceState,
+    attempts: u32,
+    space_retries: u32,
+    last_request: Micros,
+    refused: Option<Micros>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SourceState {
+    Trusted,
+    /// A clone failed in a way that an unreadable source would explain.
+    Suspect,
+    /// A recovery has examined it for this job.
+    Verified,
+}
+
+#[derive(Debug)]
+enum Phase {
+    /// The next request chooses what to do.
+    Planning,
+    /// No member can clone, so a replica of the source moves to a server that can.
+    Moving {
+        from: ServerNum,
+        to: ServerNum,
+    },
+    /// The clone's allocation is proposed.
+    Allocating {
+        own: ChunkId,
+        digest: u128,
+    },
+    Cloning(Attempt),
+    /// The record that puts the clone into the slot is proposed.
+    Placing(ChunkId),
+}
+
+#[derive(Debug)]
+struct Attempt {
+    own: ChunkId,
+    digest: u128,
+    since: Micros,
+    /// The members that have not finished.
+    waits: BTreeMap<ServerNum, Wait>,
+    /// When those count as slow. Set once one member has finished.
+    slow_at: Option<Micros>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Wait {
+    /// When to send the request. `None` while it is in flight.
+    due: Option<Micros>,
+    first_refusal: Option<Micros>,
+}
+
+impl Job {
+    fn new(source: ChunkId, bytes: u64, now: Micros) -> Job {
+        Job {
+            source,
+            bytes,
+            phase: Phase::Planning,
+            faults: BTreeMap::new(),
+            source_state: SourceState::Trusted,
+            attempts: 0,
+            space_retries: 0,
+            last_request: now,
+            refused: None,
+        }
+    }
+
+    /// Returns the clone that is being made.
+    fn own(&self) -> Option<ChunkId> {
+        match self.phase {
+            Phase::Planning | Phase::Moving { .. } => None,
+            Phase::Allocating { own, .. } | Phase::Cloning(Attempt { own, .. }) | Phase::Placing(own) => {
+                Some(own)
+            }
+        }
+    }
+}
+
+/// The copies in progress: at most one per slot that a client waits for.
+#[derive(Debug, Default)]
+pub(crate) struct Unsharing {
+    jobs: BTreeMap<Pointer, Job>,
+    /// Slow servers, and until when they are avoided.
+    slow: BTreeMap<ServerNum, Micros>,
+}
+
+impl Core {
+    /// Starts or continues the copy of the chunk in a slot. Returns the status for the client that waits for it.
+    pub(super) fn unshare(&mut self, slot: Pointer, source: ChunkId, meta: &ChunkMeta) -> Status {
+        let now = self.now.mono;
+        let is_current = |job: &Job| {
+            let is_over = job.refused.is_some_and(|at| now.ms_since(at) >= REFUSED_MS);
+            job.own().is_some() || (job.source == source && !is_over)
+        };
+        let job = self.fs.unsharing.jobs.remove(&slot).filter(is_current);
+        let mut job = job.unwrap_or_else(|| Job::new(source, self.replica_size(slot), now));
+        job.last_request = now;
+        let status = match job.phase {
+            Phase::Planning => self.begin_attempt(slot, &mut job, meta).err().unwrap_or(Status::Recovering),
+            _ => Status::Recovering,
+        };
+        job.refused = if status.passes() { None } else { job.refused.or(Some(now)) };
+        self.fs.unsharing.jobs.insert(slot, job);
+        status
+    }
+
+    fn begin_attempt(&mut self, slot: Pointer, job: &mut Job, meta: &ChunkMeta) -> Result<(), Status> {
+        if let Some(discarded) = self.state.ns.chunk_at(slot.ino, slot.index.spare())? {
+            self.drop_spare(slot, discarded);
+            return Ok(());
+        }
+        if job.attempts >= ATTEMPTS_MAX {
+            log::error!(
+                chunk:% = job.source, ino:% = slot.ino;
+                "copy-on-write gave up after {ATTEMPTS_MAX} attempts; check `dfs status`"
+            );
+            return Err(Status::Io);
+        }
+        match self.plan_unshare(slot, job, meta)? {
+            Plan::Wait => return Ok(()),
+            Plan::Clone(members) => {
+                let own = self.new_id()?;
+                let chunk = NewChunk { id: own, members };
+                if !self.propose_own(Command::Allocate { ino: slot.ino, index: slot.index.spare(), chunk }) {
+                    return Ok(());
+                }
+                job.phase = Phase::Allocating { own, digest: meta.digest };
+            }
+            Plan::Move { from, to } => {
+                if !self.move_replica(job.source, meta, from, to) {
+                    return Ok(());
+                }
+                log::info!(chunk:% = job.source; "no member can clone the chunk; moving a replica from {from} to {to}");
+                job.phase = Phase::Moving { from, to };
+            }
+        }
+        job.attempts += 1;
+        Ok(())
+    }
+
+    /// Runs `step` on the slot's job, if there is one, and then advances the job.
+    fn update_unshare(&mut self, slot: Pointer, step: impl FnOnce(&mut Core, &mut Job)) {
+        let Some(mut job) = self.fs.unsharing.jobs.remove(&slot) else { return };
+        step(self, &mut job);
+        if self.advance_unshare(slot, &mut job) {
+            self.fs.unsharing.jobs.insert(slot, job);
+        } else {
+            self.discard_attempt(slot, &mut job);
+            self.verify_source(&mut job);
+        }
+    }
+
+    pub(crate) fn unshare_tick(&mut self) {
+        let now = self.now.mono;
+        self.fs.unsharing.slow.retain(|_, until| now < *until);
+        for slot in self.fs.unsharing.jobs.keys().copied().collect::<Vec<_>>() {
+            self.update_unshare(slot, |_, _| {});
+        }
+    }
+
+    /// Returns whether the job is still needed.
+    fn advance_unshare(&mut self, slot: Pointer, job: &mut Job) -> bool {
+        if matches!(job.phase, Phase::Allocating { .. } | Phase::Placing(_)) {
+            return true;
+        }
+        let is_wanted = self.now.mono.ms_since(job.last_request) < ABANDONED_MS
+            && self.state.ns.chunk_at(slot.ino, slot.index) == Ok(Some(job.source));
+        let source = self.state.chunks.get(job.source);
+        let Some(source) = source.filter(|meta| is_wanted && self.state.is_immutable(job.source, meta))
+        else {
+            return false;
+        };
+        match &mut job.phase {
+            &mut Phase::Moving { from, to } if self.replication.backfills().is_copying_to(job.source, to) => {
+                self.lacks_space(job.source, from);
+            }
+            &mut Phase::Moving { to, .. } => {
+                job.faults.extend((!source.members.contains(to)).then_some((to, Fault::TakesNoReplica)));
+                job.phase = Phase::Planning;
+            }
+            Phase::Cloning(attempt) => match self.advance_attempt(slot, attempt, (job.source, &source)) {
+                Progress::Waiting => {}
+                Progress::Failed => self.discard_attempt(slot, job),
+                Progress::Proposed => job.phase = Phase::Placing(attempt.own),
+            },
+            Phase::Planning | Phase::Allocating { .. } | Phase::Placing(_) => {}
+        }
+        true
+    }
+
+    fn advance_attempt(
+        &mut self,
+        slot: Pointer,
+        attempt: &mut Attempt,
+        (from, source): (ChunkId, &ChunkMeta),
+    ) -> Progress {
+        let (now, own, digest) = (self.now.mono, attempt.own, attempt.digest);
+        let is_lost = |(server, wait): (&ServerNum, &Wait)| {
+            !self.cluster.servers().is_up(*server, now)
+                || (wait.due.is_some() && !source.members.contains(*server))
+        };
+        let Some(meta) = self.state.chunks.get(own).filter(|_| !attempt.waits.iter().any(is_lost)) else {
+            return Progress::Failed;
+        };
+        let in_flight =
+            attempt.waits.iter().filter(|(_, wait)| wait.due.is_none()).map(|(server, _)| *server);
+        let slow: Vec<ServerNum> =
+            in_flight.filter(|_| attempt.slow_at.is_some_and(|at| now >= at)).collect();
+        if !slow.is_empty() {
+            log::warn!(chunk:% = from, servers:? = slow; "copy-on-write continues without slow servers");
+            self.fs
+                .unsharing
+                .slow
+                .extend(slow.into_iter().map(|server| (server, now.plus_ms(AVOID_SLOW_MS))));
+            return Progress::Failed;
+        }
+        if source.open {
+            // A change of its members has reopened it. The clones that exist stay valid.
+            return if self.finalize_source(from).is_ok() { Progress::Waiting } else { Progress::Failed };
+        }
+        if source.digest != digest {
+            return Progress::Failed;
+        }
+        if attempt.waits.is_empty() {
+            let unshare = Unshare { ino: slot.ino, index: slot.index, own, digest };
+            let is_quiet =
+                self.state.ns.intent(slot.ino).is_none() && !self.replication.recovery().is_running(from);
+            let is_proposed = is_quiet && self.propose_own(Command::Unshare(unshare));
+            return if is_proposed { Progress::Proposed } else { Progress::Waiting };
+        }
+        for (&server, wait) in
+            attempt.waits.iter_mut().filter(|(_, wait)| wait.due.is_some_and(|at| at <= now))
+        {
+            let mut to = self.active_config(own, &meta, Vec::new(), Seq(1));
+            (to.index, to.closed) = (slot.index, true);
+            let (term, version, note) = (self.term(), source.version, self.note_of(slot.ino));
+            let request = CloneChunk { term, from, version, digest, to, note };
+            let asked = Asked::Clone { place: slot, own, server };
+            if !self.call(server, &request, asked, CLONE_DEADLINE_MS, self.state.applied) {
+                return Progress::Failed;
+            }
+            wait.due = None;
+        }
+        Progress::Waiting
+    }
+
+    /// Handles an applied allocation. If it is a slot's clone, its members make it.
+    pub(crate) fn spare_allocated(&mut self, slot: Pointer, allocated: ChunkId) {
+        self.update_unshare(slot, |core, job| {
+            let Phase::Allocating { own, digest } = job.phase else { return };
+            if own != allocated {
+                return;
+            }
+            let since = core.now.mono;
+            // The members of an empty chunk may have no file to copy, and the slot becomes a hole anyway.
+            let members =
+                core.state.chunks.get(own).filter(|_| !is_of_nothing(digest)).map(|meta| meta.members);
+            let wait = Wait { due: Some(since), first_refusal: None };
+            let waits = members.unwrap_or_default().iter().map(|server| (server, wait)).collect();
+            job.phase = Phase::Cloning(Attempt { own, digest, since, waits, slow_at: None });
+        });
+    }
+
+    /// Handles a member's reply to a clone request.
+    pub(crate) fn cloned(
+        &mut self,
+        slot: Pointer,
+        own: ChunkId,
+        server: ServerNum,
+        result: Result<Done, Status>,
+    ) {
+        self.update_unshare(slot, |core, job| {
+            let now = core.now.mono;
+            let mut current = match &mut job.phase {
+                Phase::Cloning(attempt) if attempt.own == own => Some(attempt),
+                _ => None,
+            };
+            let Err(status) = result else {
+                if let Some(attempt) = current {
+                    attempt.waits.remove(&server);
+                    attempt.slow_at.get_or_insert(now.plus_ms(2 * now.ms_since(attempt.since) + LAG_MS));
+                }
+                return;
+            };
+            if is_not_ready(status) {
+                let Some(wait) = current.as_mut().and_then(|attempt| attempt.waits.get_mut(&server)) else { return };
+                if now.ms_since(*wait.first_refusal.get_or_insert(now)) < NOT_READY_MAX_MS {
+                    wait.due = Some(now.plus_ms(RESEND_MS));
+                    return;
+                }
+            }
+            let is_current = current.is_some();
+            log::warn!(chunk:% = job.source, server:%, ino:% = slot.ino; "copy-on-write failed on a member: {status}");
+            core.note_fault(job, server, status);
+            if is_current {
+                core.discard_attempt(slot, job);
+            }
+        });
+    }
+
+    fn note_fault(&mut self, job: &mut Job, server: ServerNum, status: Status) {
+        let now = self.now.mono;
+        match status {
+            Status::NoSpace => _ = job.faults.insert(server, Fault::Full(now)),
+            Status::Deadline | Status::Disconnected | Status::Overloaded => {
+                self.fs.unsharing.slow.insert(server, now.plus_ms(AVOID_SLOW_MS));
+            }
+            _ => {
+                job.faults.insert(server, Fault::Broken);
+                if job.source_state == SourceState::Trusted {
+                    job.source_state = SourceState::Suspect;
+                }
+            }
+        }
+    }
+
+    /// Handles an applied `Unshare` record.
+    pub(crate) fn unshared(&mut self, unshare: &Unshare, answer: &Answer) {
+        let Unshare { ino, index, own, .. } = *unshare;
+        let slot = Pointer { ino, index };
+        self.update_unshare(slot, |core, job| match answer {
+            _ if job.own() != Some(own) => {}
+            Answer::Done => job.phase = Phase::Planning,
+            _ => core.discard_attempt(slot, job),
+        });
+        if let Some(meta) = self.state.chunks.get(own).filter(|_| *answer == Answer::Done)
+            && meta.members.len() < self.state.goal_of(&meta)
+        {
+            let members = meta.members.len();
+            self.replication.request_repair(own, members, members < self.state.min_write(&meta));
+        }
+    }
+
+    /// Drops the job's clone, and counts its replicas as space that is about to be free.
+    fn discard_attempt(&mut self, slot: Pointer, job: &mut Job) {
+        let Some(own) = job.own() else { return };
+        job.phase = Phase::Planning;
+        let Some(meta) = self.state.chunks.get(own) else { return };
+        for server in meta.members.iter().filter(|server| !job.faults.contains_key(server)) {
+            self.expect_deletion(server, own, job.bytes);
+        }
+        self.drop_spare(slot, own);
+    }
+
+    /// Starts a recovery of a suspect source, and returns whether there was one. It excludes the replicas that their
+    /// servers cannot read. The members that remain get a second try.
+    fn verify_source(&mut self, job: &mut Job) -> bool {
+        let source = self.state.chunks.get(job.source).filter(|_| job.source_state == SourceState::Suspect);
+        let Some(meta) = source else { return false };
+        self.recover_anyway(job.source, &meta);
+        job.source_state = SourceState::Verified;
+        job.faults.retain(|_, fault| *fault != Fault::Broken);
+        true
+    }
+
+    /// Drops an allocation at a spare index, unless a job is making it.
+    pub(crate) fn drop_spare(&mut self, slot: Pointer, own: ChunkId) {
+        let is_in_use = self.fs.unsharing.jobs.get(&slot).is_some_and(|job| job.own() == Some(own));
+        let unused = Unused { ino: slot.ino, index: slot.index.spare(), chunk: own };
+        if !is_in_use
+            && !self.fs.dropping.contains(&own)
+            && self.propose_own(Command::DropUnused { chunks: vec![unused] })
+        {
+            self.fs.dropping.insert(own);
+        }
+    }
+}
+
+/// The result of advancing an attempt.
+enum Progress {
+    Waiting,
+    Failed,
+    Proposed,
+}
+
+/// Returns whether a member refused before it began, for a reason that normally passes: it lacks the newest
+/// configuration or a measurement of its space, or is repairing a block.
+fn is_not_ready(status: Status) -> bool {
+    matches!(
+        status,
+        Status::Recovering
+            | Status::WrongChunkVersion
+            | Status::NotServing
+            | Status::Overloaded
+            | Status::Corrupt
+    )
+}

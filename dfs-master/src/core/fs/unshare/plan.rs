@@ -1,0 +1,184 @@
+//! Chooses the next step of a copy-on-write. In order of preference:
+//!
+//! 1. Clone on the members that serve, have space and are not slow. Re-replication replaces the others.
+//! 2. Wait for deletions that free space on a member.
+//! 3. Move a replica of the source to a server that has space for it and for its clone.
+//! 4. Refuse the write, before any copy is made.
+
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use super::Job;
+use crate::core::Core;
+use crate::core::replication::recovery::MemberStanding;
+use crate::core::state::chunks::{ChunkMeta, Pointer};
+use crate::core::state::min_write_for;
+
+/// If the only possible members lack space although their heartbeats show some, they are asked again this often and at
+/// this interval. They may have emptied their trash meanwhile.
+const SPACE_RETRIES: u32 = 3;
+const SPACE_RETRY_MS: u64 = 1_500;
+/// A move waits while its target receives this many replicas.
+const MOVES_PER_SERVER: usize = 4;
+
+/// Why a job does not use a server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Fault {
+    /// It had no space for the clone at this time.
+    Full(Micros),
+    /// It could not read its replica or write the clone.
+    Broken,
+    /// A move to it failed.
+    TakesNoReplica,
+}
+
+pub(super) enum Plan {
+    Wait,
+    Clone(Vec<ServerNum>),
+    Move { from: ServerNum, to: ServerNum },
+}
+
+impl Core {
+    /// Finalizes a source, so that its replicas are known to be equal.
+    ///
+    /// # Errors
+    /// If no member has the space or a working disk for that.
+    pub(in crate::core::fs) fn finalize_source(&mut self, source: ChunkId) -> Result<(), Status> {
+        self.finalize_awaited([source]);
+        match self.finalization_obstacle(source) {
+            Some((server, Status::NoSpace)) if self.awaits_space_for_clone(server, 0) => Ok(()),
+            Some((_, status)) if !status.passes() => Err(status),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(super) fn plan_unshare(
+        &mut self,
+        slot: Pointer,
+        job: &mut Job,
+        meta: &ChunkMeta,
+    ) -> Result<Plan, Status> {
+        if meta.open {
+            return self.finalize_source(job.source).map(|()| Plan::Wait);
+        }
+        let Some(holders) = self.serving_holders(job.source, meta) else {
+            self.recover_on_demand(job.source, meta);
+            return Ok(Plan::Wait);
+        };
+        // A server that has lost its broken replica can take a new one.
+        job.faults.retain(|server, fault| *fault != Fault::Broken || meta.members.contains(*server));
+        let retries_soon = self.retry_full_holders(job, &holders);
+        let untried = select(&holders, |server| !job.faults.contains_key(&server));
+        let roomy = select(&untried, |server| self.fits(server, job.bytes));
+        let full = select(&holders, |server| {
+            !roomy.contains(&server) && job.faults.get(&server) != Some(&Fault::Broken)
+        });
+        let goal = self.state.goal_at(slot.ino).max(1);
+        if roomy.is_empty() || self.possible_replicas(&roomy, job.bytes) < goal {
+            let freeing = full.iter().filter(|server| self.awaits_space_for_clone(**server, job.bytes));
+            if freeing.count() > 0 {
+                return Ok(Plan::Wait);
+            }
+        }
+        let quick = select(&roomy, |server| {
+            !self.fs.unsharing.slow.contains_key(&server) && !self.is_stalled(server)
+        });
+        // A heartbeat's figure is seconds old, so only a member's own refusal can fail the write.
+        let mut members =
+            [quick, roomy, untried].into_iter().find(|servers| !servers.is_empty()).unwrap_or_default();
+        members.truncate(goal);
+        if self.possible_replicas(&members, job.bytes) >= min_write_for(goal) {
+            if !members.is_empty() {
+                return Ok(Plan::Clone(members));
+            }
+            if let Some(plan) = self.plan_move(job, meta, &holders) {
+                return Ok(plan);
+            }
+        }
+        if retries_soon || self.verify_source(job) || self.awaits_space_elsewhere(&holders, 2 * job.bytes) {
+            return Ok(Plan::Wait);
+        }
+        Err(if !full.is_empty() {
+            Status::NoSpace
+        } else if members.is_empty() {
+            Status::DiskFailed
+        } else {
+            self.cluster.choose(&members, 1, 1).err().unwrap_or(Status::NoSpace)
+        })
+    }
+
+    /// Returns the members that serve and stay, or `None` if there is none or another is about to serve.
+    fn serving_holders(&self, source: ChunkId, meta: &ChunkMeta) -> Option<Vec<ServerNum>> {
+        let mut holders = Vec::new();
+        for (at, server) in
+            meta.members.iter().enumerate().filter(|(_, server)| meta.leaving != Some(*server))
+        {
+            match self.member_standing(source, meta, at, server) {
+                MemberStanding::Serving(_) => holders.push(server),
+                MemberStanding::Waiting => return None,
+                MemberStanding::Unconfirmed | MemberStanding::Gone => {}
+            }
+        }
+        (!holders.is_empty() && !self.replication.recovery().is_running(source)).then_some(holders)
+    }
+
+    /// Gives full holders another try if no other is left and their heartbeats show space. Returns whether one is due soon.
+    fn retry_full_holders(&self, job: &mut Job, holders: &[ServerNum]) -> bool {
+        if job.space_retries >= SPACE_RETRIES || holders.iter().any(|server| !job.faults.contains_key(server))
+        {
+            return false;
+        }
+        let refusal = |server: &ServerNum| match job.faults.get(server) {
+            Some(Fault::Full(at)) if self.fits(*server, job.bytes) => Some((*server, *at)),
+            _ => None,
+        };
+        let refusals: Vec<_> = holders.iter().filter_map(refusal).collect();
+        if !refusals.is_empty()
+            && refusals.iter().all(|(_, at)| self.now.mono.ms_since(*at) >= SPACE_RETRY_MS)
+        {
+            job.faults.retain(|server, _| refusals.iter().all(|(full, _)| full != server));
+            job.space_retries += 1;
+        }
+        !refusals.is_empty()
+    }
+
+    /// Returns how many replicas a clone on `members` can have after re-replication.
+    fn possible_replicas(&self, members: &[ServerNum], bytes: u64) -> usize {
+        let others = self.cluster.candidates().iter().map(|candidate| candidate.server);
+        members.len() + others.filter(|server| !members.contains(server) && self.fits(*server, bytes)).count()
+    }
+
+    /// Returns `None` if no server can take a replica.
+    fn plan_move(&mut self, job: &mut Job, meta: &ChunkMeta, holders: &[ServerNum]) -> Option<Plan> {
+        // A backfill needs a primary that can read its replica.
+        if self.verify_source(job) || !self.all_serve(job.source, meta, None) {
+            self.recover_on_demand(job.source, meta);
+            return Some(Plan::Wait);
+        }
+        if !meta.learners.is_empty()
+            || meta.leaving.is_some()
+            || self.replication.backfills().is_running(job.source)
+        {
+            return Some(Plan::Wait);
+        }
+        let candidates = self.cluster.candidates().iter().map(|candidate| candidate.server);
+        let is_unfit =
+            |server: &ServerNum| job.faults.contains_key(server) || !self.fits(*server, 2 * job.bytes);
+        let unfit: Vec<ServerNum> = candidates.filter(is_unfit).chain(meta.members.iter()).collect();
+        let to = *self.cluster.choose(&unfit, 1, 1).ok()?.first()?;
+        let is_busy =
+            self.replication.backfills().copies_to().get(&to).is_some_and(|count| *count >= MOVES_PER_SERVER);
+        // A secondary leaves without a recovery.
+        let from = *holders.last()?;
+        Some(if is_busy || !self.can_get(to, job.source, meta) {
+            Plan::Wait
+        } else {
+            Plan::Move { from, to }
+        })
+    }
+}
+
+fn select(servers: &[ServerNum], is_wanted: impl Fn(ServerNum) -> bool) -> Vec<ServerNum> {
+    servers.iter().copied().filter(|server| is_wanted(*server)).collect()
+}

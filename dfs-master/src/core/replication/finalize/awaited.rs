@@ -1,0 +1,174 @@
+//! Finalizes chunks that a snapshot, a copy-on-write or an fsync waits for.
+//!
+//! An idle chunk can wait for a member that fails to finalize it. An awaited one continues without that member, as it
+//! would for a write. It also interrupts its backfills, which resume later.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::control::{COMMAND_BATCH, ServerEvent};
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::replication::recovery::MemberStanding;
+use crate::core::state::chunks::ChunkMeta;
+use crate::core::state::command::Command;
+
+/// How long a backfill, or a member that reports a stalled disk, may delay the finalization.
+const PATIENCE_MS: u64 = 2_000;
+/// A chunk whose recovery takes longer than this counts as unavailable.
+const RECOVERY_MAX_MS: u64 = 10_000;
+/// An obstacle counts for this long, unless it recurs.
+const OBSTACLE_MS: u64 = 2_000;
+/// A chunk is no longer awaited after this long without a request. Waiters repeat theirs at least once a second.
+const IDLE_MS: u64 = 5_000;
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    since: Micros,
+    last_request: Micros,
+    /// The member that has missed a deadline.
+    late: Option<ServerNum>,
+    /// The latest failure of a member without which the chunk cannot continue.
+    obstacle: Option<(ServerNum, Status, Micros)>,
+}
+
+/// The awaited chunks.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Awaited(BTreeMap<ChunkId, Entry>);
+
+impl Awaited {
+    pub(super) fn contains(&self, chunk: ChunkId) -> bool {
+        self.0.contains_key(&chunk)
+    }
+
+    pub(super) fn forget(&mut self, chunk: ChunkId) {
+        self.0.remove(&chunk);
+    }
+
+    pub(super) fn expire(&mut self, now: Micros) {
+        self.0.retain(|_, entry| now.ms_since(entry.last_request) < IDLE_MS);
+    }
+}
+
+impl Core {
+    /// Starts or continues to finalize chunks. The caller repeats the call for as long as it waits.
+    pub(crate) fn finalize_awaited(&mut self, chunks: impl IntoIterator<Item = ChunkId>) {
+        let (chunks, now): (Vec<ChunkId>, _) = (chunks.into_iter().collect(), self.now.mono);
+        for &chunk in &chunks {
+            let Some(meta) = self.state.chunks.get(chunk) else { continue };
+            let closing = &mut self.replication.finalizer;
+            let new = Entry { since: now, last_request: now, late: None, obstacle: None };
+            let entry = closing.awaited.0.entry(chunk).or_insert(new);
+            entry.last_request = now;
+            if now.ms_since(entry.since) < PATIENCE_MS {
+                continue;
+            }
+            let job = closing.jobs.get(&chunk).filter(|job| now.ms_since(job.since) >= PATIENCE_MS);
+            let is_asked = |server: &ServerNum| {
+                job.is_some_and(|job| {
+                    job.waits.contains(server) && (job.spread || meta.members.primary() == Some(*server))
+                })
+            };
+            let asked: Vec<ServerNum> = meta.members.iter().filter(is_asked).collect();
+            if let Some(server) = asked.into_iter().find(|server| self.is_stalled(*server)) {
+                self.member_failed_to_finalize(chunk, server, Status::Deadline);
+            }
+            meta.learners.iter().for_each(|learner| self.drop_learner(chunk, *learner));
+        }
+        self.finalize_now(chunks);
+    }
+
+    /// Returns whether the server reports a disk that does not respond.
+    pub(crate) fn is_stalled(&self, server: ServerNum) -> bool {
+        let disks = self.cluster.servers().get(server).into_iter().flat_map(|live| &live.disks);
+        disks.filter(|disk| disk.failed.is_none()).any(|disk| disk.stalled)
+    }
+
+    /// Excludes a member that failed to finalize an awaited chunk, if a healthier one remains.
+    pub(super) fn member_failed_to_finalize(&mut self, chunk: ChunkId, server: ServerNum, status: Status) {
+        let (is_stalled, now) = (self.is_stalled(server), self.now.mono);
+        let Some(entry) = self.replication.finalizer.awaited.0.get_mut(&chunk) else { return };
+        let is_unfit = match status {
+            Status::DiskFailed | Status::Io | Status::NoSpace => true,
+            // A busy disk may need more than one deadline for its sync.
+            Status::Deadline => is_stalled || entry.late.replace(server) == Some(server),
+            _ => false,
+        };
+        let Some(meta) = self.state.chunks.get(chunk).filter(|_| is_unfit) else { return };
+        let is_healthy = |(at, other): (usize, ServerNum)| {
+            other != server
+                && matches!(self.member_standing(chunk, &meta, at, other), MemberStanding::Serving(_))
+                && !(status == Status::NoSpace && self.is_full(other))
+                && !self.is_stalled(other)
+                && self.cluster.servers().get(other).is_some_and(|live| !live.is_read_only())
+        };
+        if meta.members.iter().enumerate().any(is_healthy) {
+            log::warn!(chunk:%, server:%; "excluding a replica that cannot be finalized: {status}");
+            self.exclude(chunk, server);
+        } else if let Some(entry) = self.replication.finalizer.awaited.0.get_mut(&chunk) {
+            entry.obstacle = Some((server, status, now));
+        }
+    }
+
+    /// Excludes a primary that has not answered a command in time. It would have reported a secondary that delays it.
+    pub(crate) fn replace_slow_primary(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+        // A full secondary stays while it deletes, and the primary waits for it.
+        let can_take_over = |server| !self.is_full(server) && !self.is_stalled(server);
+        match meta.members.as_slice() {
+            [primary, others @ ..] if !others.is_empty() && others.iter().copied().all(can_take_over) => {
+                log::warn!(chunk:%, server:% = primary; "excluding a primary that does not respond");
+                self.exclude(chunk, *primary);
+            }
+            _ => self.recover_on_demand(chunk, meta),
+        }
+    }
+
+    /// Returns the member that keeps an awaited chunk from being finalized and cannot be excluded, with its error.
+    pub(crate) fn finalization_obstacle(&self, chunk: ChunkId) -> Option<(ServerNum, Status)> {
+        let (server, status, at) = self.replication.finalizer.awaited.0.get(&chunk)?.obstacle?;
+        (self.now.mono.ms_since(at) < OBSTACLE_MS).then_some((server, status))
+    }
+
+    /// Returns whether the chunk can be neither written nor finalized until a server returns or an operator acts.
+    pub(crate) fn is_unavailable(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        let entry = self.replication.finalizer.awaited.0.get(&chunk);
+        let is_overdue = entry.is_some_and(|entry| self.now.mono.ms_since(entry.since) >= RECOVERY_MAX_MS);
+        meta.members.iter().enumerate().all(|(at, server)| self.fault(chunk, meta, at, server).is_some())
+            || (is_overdue && !meta.is_active())
+            || self.finalization_obstacle(chunk).is_some()
+    }
+
+    /// Logs that active chunks need a recovery, without starting one: a scan or a client does that once it can succeed.
+    /// Returns whether all records were proposed.
+    pub(crate) fn deactivate(&mut self, chunks: &[ChunkId]) -> bool {
+        let generation = self.generation();
+        let raised = |chunk: &ChunkId| {
+            let meta = self.state.chunks.get(*chunk).filter(ChunkMeta::is_active)?;
+            // A recovery logs its own version.
+            (!self.replication.recovery.is_running(*chunk)).then(|| (*chunk, meta.fence().raised(generation)))
+        };
+        let raised: Vec<_> = chunks.iter().filter_map(raised).collect();
+        raised
+            .chunks(COMMAND_BATCH)
+            .all(|part| self.propose_own(Command::Recovering { chunks: part.to_vec() }))
+    }
+
+    /// Tells the members of an inactive chunk to serve nothing of it until its recovery. Unlike a fence, this needs no disk,
+    /// and reaches a paused server before its next lease does (L5).
+    pub(crate) fn suspend_members(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+        assert!(!meta.is_active(), "{chunk} is suspended while it is active");
+        for server in meta.members.iter() {
+            let event = ServerEvent::NotMember { chunk, version: meta.fence(), config: meta.config };
+            self.cluster.tell(server, self.state.applied, event);
+        }
+    }
+
+    /// Returns whether each member has applied all its events, or cannot serve before it has.
+    pub(crate) fn members_are_informed(&self, meta: &ChunkMeta) -> bool {
+        meta.members.iter().filter_map(|server| self.cluster.servers().get(server)).all(|live| {
+            live.lease.is_over(self.now.mono) || (live.boot.is_some() && live.events.backlog() == 0)
+        })
+    }
+}
