@@ -16,7 +16,6 @@ use dfs_proto::units::Micros;
 use super::forget_members;
 use crate::core::cluster::liveness::{Incarnation, LiveServer};
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::state::command::LearnerChange;
 use crate::core::{Core, placement};
 
 /// Notes kept; a server whose note was dropped refuses the next write, and is noted again.
@@ -117,27 +116,6 @@ impl Core {
     /// Whether the server's replica is to go elsewhere: an operator drains it, or its disk refuses writes to it.
     pub(crate) fn should_leave(&self, chunk: ChunkId, server: ServerNum) -> bool {
         self.is_emptied(server) || self.noted(chunk, server).is_some()
-    }
-
-    /// Starts to copy the chunk to `to`; the replica on `from` leaves afterwards. Returns whether the log took the record.
-    pub(crate) fn move_replica(
-        &mut self,
-        chunk: ChunkId,
-        meta: &ChunkMeta,
-        from: ServerNum,
-        to: ServerNum,
-    ) -> bool {
-        let Some(primary) = meta.members.primary() else { return false };
-        self.lacks_space(chunk, from);
-        self.replication.backfills.begin(chunk, primary, to, self.now.mono);
-        self.add_learners(&[LearnerChange { chunk, server: to }])
-    }
-
-    /// Notes that a writer waits for the replica to leave its server. The note fades unless it is repeated.
-    pub(crate) fn lacks_space(&mut self, chunk: ChunkId, server: ServerNum) {
-        if let Some(live) = self.cluster.servers().get(server).filter(|_| !self.is_read_only(chunk, server)) {
-            self.note(chunk, server, (live.incarnation, Refuses::Growth(self.now.mono)));
-        }
     }
 
     /// Whether the replica moves because a writer found no room there.

@@ -220,7 +220,7 @@ impl Core {
             || meta.leaving.is_some()
             || self.replication.recovery.is_running(chunk)
             || self.replication.backfills.is_running(chunk)
-            || self.replication.finalizer.is_closing_for_waiter(chunk)
+            || self.replication.finalizer.defers_backfill(chunk)
         {
             return Step::Later;
         }
