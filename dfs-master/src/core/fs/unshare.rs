@@ -23,7 +23,7 @@ use self::plan::{Fault, Plan};
 use crate::core::Core;
 use crate::core::dispatch::continuations::Asked;
 use crate::core::state::chunks::{ChunkMeta, Pointer};
-use crate::core::state::command::{Answer, Command, NewChunk, Unshare, Unused};
+use crate::core::state::command::{Answer, Command, LearnerChange, NewChunk, Unshare, Unused};
 
 /// A disk may have to copy a whole chunk, and to sync it.
 const CLONE_DEADLINE_MS: u32 = 60_000;
@@ -50,6 +50,7 @@ struct Job {
     phase: Phase,
     faults: BTreeMap<ServerNum, Fault>,
     source_state: SourceState,
+    has_moved: bool,
     attempts: u32,
     space_retries: u32,
     last_request: Micros,
@@ -69,11 +70,8 @@ enum SourceState {
 enum Phase {
     /// The next request chooses what to do.
     Planning,
-    /// No member can clone, so a replica of the source moves to a server that can.
-    Moving {
-        from: ServerNum,
-        to: ServerNum,
-    },
+    /// No member can clone, so a replica of the source moves to this server.
+    Moving(ServerNum),
     /// The clone's allocation is proposed.
     Allocating {
         own: ChunkId,
@@ -110,6 +108,7 @@ impl Job {
             phase: Phase::Planning,
             faults: BTreeMap::new(),
             source_state: SourceState::Trusted,
+            has_moved: false,
             attempts: 0,
             space_retries: 0,
             last_request: now,
@@ -120,7 +119,7 @@ impl Job {
     /// Returns the clone that is being made.
     fn own(&self) -> Option<ChunkId> {
         match self.phase {
-            Phase::Planning | Phase::Moving { .. } => None,
+            Phase::Planning | Phase::Moving(_) => None,
             Phase::Allocating { own, .. } | Phase::Cloning(Attempt { own, .. }) | Phase::Placing(own) => {
                 Some(own)
             }
@@ -179,11 +178,14 @@ impl Core {
                 job.phase = Phase::Allocating { own, digest: meta.digest };
             }
             Plan::Move { from, to } => {
-                if !self.move_replica(job.source, meta, from, to) {
+                let (chunk, primary) = (job.source, meta.members.primary().unwrap_or(from));
+                self.replication.track_backfill(chunk, primary, to, self.now.mono);
+                if !self.add_learners(&[LearnerChange { chunk, server: to }]) {
                     return Ok(());
                 }
+                self.replication.begin_move(chunk, from, to);
                 log::info!(chunk:% = job.source; "no member can clone the chunk; moving a replica from {from} to {to}");
-                job.phase = Phase::Moving { from, to };
+                (job.phase, job.has_moved) = (Phase::Moving(to), true);
             }
         }
         job.attempts += 1;
@@ -199,6 +201,9 @@ impl Core {
         } else {
             self.discard_attempt(slot, &mut job);
             self.verify_source(&mut job);
+            if job.has_moved {
+                self.replication.end_move(job.source);
+            }
         }
     }
 
@@ -223,10 +228,8 @@ impl Core {
             return false;
         };
         match &mut job.phase {
-            &mut Phase::Moving { from, to } if self.replication.backfills().is_copying_to(job.source, to) => {
-                self.lacks_space(job.source, from);
-            }
-            &mut Phase::Moving { to, .. } => {
+            &mut Phase::Moving(to) if self.replication.backfills().is_copying_to(job.source, to) => {}
+            &mut Phase::Moving(to) => {
                 job.faults.extend((!source.members.contains(to)).then_some((to, Fault::TakesNoReplica)));
                 job.phase = Phase::Planning;
             }

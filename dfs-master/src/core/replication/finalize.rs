@@ -225,9 +225,9 @@ impl Closing {
         self.jobs.contains_key(&chunk)
     }
 
-    /// Returns whether a finalization is in progress that a new backfill must not cancel.
-    pub(super) fn is_closing_for_waiter(&self, chunk: ChunkId) -> bool {
-        self.is_closing(chunk) && self.awaited.contains(chunk)
+    /// Returns whether the chunk must be finalized before its next backfill.
+    pub(super) fn defers_backfill(&self, chunk: ChunkId) -> bool {
+        self.awaited.defers_backfill(chunk)
     }
 
     #[must_use]

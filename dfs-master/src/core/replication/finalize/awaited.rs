@@ -19,6 +19,8 @@ use crate::core::state::command::Command;
 const PATIENCE_MS: u64 = 2_000;
 /// A chunk whose recovery takes longer than this counts as unavailable.
 const RECOVERY_MAX_MS: u64 = 10_000;
+/// Backfills wait for the finalization for at most this long.
+const DEFER_MAX_MS: u64 = 30_000;
 /// An obstacle counts for this long, unless it recurs.
 const OBSTACLE_MS: u64 = 2_000;
 /// A chunk is no longer awaited after this long without a request. Waiters repeat theirs at least once a second.
@@ -39,8 +41,10 @@ struct Entry {
 pub(super) struct Awaited(BTreeMap<ChunkId, Entry>);
 
 impl Awaited {
-    pub(super) fn contains(&self, chunk: ChunkId) -> bool {
-        self.0.contains_key(&chunk)
+    pub(super) fn defers_backfill(&self, chunk: ChunkId) -> bool {
+        self.0.get(&chunk).is_some_and(|entry| {
+            entry.obstacle.is_none() && entry.last_request.ms_since(entry.since) < DEFER_MAX_MS
+        })
     }
 
     pub(super) fn forget(&mut self, chunk: ChunkId) {
@@ -75,7 +79,9 @@ impl Core {
             if let Some(server) = asked.into_iter().find(|server| self.is_stalled(*server)) {
                 self.member_failed_to_finalize(chunk, server, Status::Deadline);
             }
-            meta.learners.iter().for_each(|learner| self.drop_learner(chunk, *learner));
+            if self.replication.finalizer.defers_backfill(chunk) {
+                meta.learners.iter().for_each(|learner| self.drop_learner(chunk, *learner));
+            }
         }
         self.finalize_now(chunks);
     }

@@ -1,5 +1,5 @@
 //! Clones a chunk without moving data: a chunk slot of one file references another file's chunk. The first write
-//! through either file gives that file a private copy (`core/fs/reflink.rs`).
+//! through either file gives that file a private copy (`core/fs/unshare.rs`).
 
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
 use dfs_proto::status::Status;
