@@ -34,6 +34,7 @@ mod fs {
 
 mod protect {
     mod allowances;
+    mod bad_replicas;
     mod snapshots;
     mod support;
     mod trash;
