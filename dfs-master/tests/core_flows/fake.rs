@@ -81,6 +81,10 @@ pub(crate) struct FakeServer {
     pub(crate) clones_for_ever: bool,
     /// Why it makes no chunk out of another.
     pub(crate) clones_none: Option<Status>,
+    /// Misses the deadline of every ZERO.
+    pub(crate) hangs_at_zero: bool,
+    /// Why it finalizes no chunk.
+    pub(crate) closes_none: Option<Status>,
     /// Has begun a copy, and can't end it.
     pub(crate) takes_no_copy: bool,
     /// CLOSE messages that it got.
@@ -143,6 +147,8 @@ impl FakeServer {
             deaf_to_withdraw: false,
             clones_for_ever: false,
             clones_none: None,
+            hangs_at_zero: false,
+            closes_none: None,
             takes_no_copy: false,
             closes: 0,
             noted: BTreeMap::new(),
@@ -298,7 +304,8 @@ impl FakeServer {
                 self.learners_asked.push(asked);
                 encode(&Done {})
             }
-            Op::Close => self.close(&decode(body)),
+            Op::Zero if self.hangs_at_zero => return Err(Status::Deadline),
+            Op::Close => self.closes_none.map_or_else(|| Ok(self.close(&decode(body))), Err)?,
             Op::CloneChunk => self.clone_chunk(decode(body))?,
             Op::Zero => {
                 let zero: Zero = decode(body);
@@ -354,6 +361,12 @@ impl FakeServer {
         let CloneChunk { from, version, digest, to, .. } = asked;
         let source = self.replicas.get(&from).filter(|r| r.active && r.version == version && r.closed);
         let source = source.filter(|r| r.digest == digest).ok_or(Status::Recovering)?;
+        if source.failed {
+            return Err(Status::DiskFailed);
+        }
+        if self.free_bytes.is_some_and(|free| free <= self.total_bytes / 100) {
+            return Err(Status::NoSpace);
+        }
         let (applied, synced) = (to.seq, to.seq);
         let own = Replica { version: to.version, config: to.config, applied, synced, ..source.clone() };
         let own = Replica { open_num: to.open_num, members: to.members, ..own };

@@ -299,7 +299,7 @@ fn a_new_leader_finishes_and_keeps_the_answer() {
     let client = cluster.client();
     let (attr, places) = two_chunks(&mut cluster, client);
     for member in &places[1].members {
-        cluster.kill(member.server);
+        cluster.server_mut(member.server).alive = false;
     }
     let _ = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
     assert_eq!(cluster.core.state().ns.intents().count(), 1);

@@ -203,27 +203,6 @@ fn a_file_is_cut_in_a_chunk_of_its_own() {
 }
 
 #[test]
-fn a_full_disk_is_told_and_what_was_begun_is_dropped() {
-    let mut cluster = Cluster::new(3, 3);
-    let client = cluster.client();
-    let (_, to, place) = shared(&mut cluster, client);
-    let last = place.members[2].server;
-    cluster.server_mut(last).clones_none = Some(Status::NoSpace);
-    assert_eq!(written(&mut cluster, client, to.ino), Err(Status::NoSpace));
-    assert_eq!(cluster.core.state().ns.chunk_count(to.ino), Ok(1));
-    assert_eq!(chunk_of(&mut cluster, client, to.ino), place.chunk());
-    cluster.server_mut(last).clones_none = None;
-    cluster.run(1_000);
-    let own = written(&mut cluster, client, to.ino).unwrap();
-    cluster.run(120_000);
-    // None is left of the first try.
-    for member in &place.members {
-        let replicas = &cluster.server(member.server).replicas;
-        assert_eq!(replicas.keys().copied().collect::<Vec<_>>(), [place.chunk(), own]);
-    }
-}
-
-#[test]
 fn what_a_leader_has_begun_the_next_one_drops() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();

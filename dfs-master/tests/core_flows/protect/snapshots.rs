@@ -81,7 +81,7 @@ fn a_failed_snapshot_releases_the_writers() {
     let mut site = Site::new();
     let (attr, place) = site.cluster.written_file(site.client, "f");
     site.cluster.commit_synced(site.client, &attr, &place, 100);
-    place.members.iter().for_each(|member| site.cluster.kill(member.server));
+    site.cluster.servers.iter_mut().for_each(|server| server.closes_none = Some(Status::Recovering));
     let (req, pause) = begin(&mut site);
     confirm(&mut site, &pause);
     assert_eq!(site.cluster.create(site.client, "g", 99).map(drop), Err(Status::Recovering));
@@ -89,7 +89,6 @@ fn a_failed_snapshot_releases_the_writers() {
     assert!(last_notice(&site, Op::Unpause).is_some());
     assert_eq!(names(&mut site), [""; 0]);
     site.cluster.create(site.client, "g", 99).unwrap();
-    place.members.iter().for_each(|member| site.cluster.revive(member.server, false));
     let client = site.client;
     site.cluster.until(30_000, |cluster| cluster.map_write(client, attr.ino, 0).is_ok());
 }
@@ -143,14 +142,14 @@ fn a_wrong_date_costs_a_schedule_one_snapshot_and_does_not_stop_it() {
 #[test]
 fn a_failing_schedule_is_reported_and_recovers() {
     let mut site = Site::new();
-    let (_, place) = site.file("f");
-    place.members.iter().for_each(|member| site.cluster.kill(member.server));
+    site.file("f");
+    site.cluster.servers.iter_mut().for_each(|server| server.closes_none = Some(Status::Recovering));
     let schedule = Schedule { daily: 1, ..Schedule::default() };
     site.order(&SetSchedule { dir: Ino::ROOT, schedule }).unwrap();
     site.cluster.run(dfs_proto::protect::SNAPSHOT_DEADLINE_MS + DUE_MS);
     assert_eq!((site.report().snapshots, site.report().snapshot_schedules_failing), (0, 1));
     assert!(site.events("snapshot-failed") > 0);
-    place.members.iter().for_each(|member| site.cluster.revive(member.server, false));
+    site.cluster.servers.iter_mut().for_each(|server| server.closes_none = None);
     site.cluster.run(600_000);
     assert_eq!((site.report().snapshots, site.report().snapshot_schedules_failing), (1, 0));
 }

@@ -1,0 +1,344 @@
+//! Snapshots and the copy-on-write after them, with dead, full, slow and unreadable replicas.
+
+use dfs_master::core::ReqId;
+use dfs_proto::conn::Role;
+use dfs_proto::ids::{ChunkId, Ino, ServerNum};
+use dfs_proto::meta::{Attr, ChunkPlace, MapWrite};
+use dfs_proto::protect::{CreateSnapshot, DeleteSnapshot, Pause, Paused, TRASH_KEEP_DEFAULT_S};
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
+
+use super::support::{Site, name};
+use crate::cluster::{Cluster, RW, TICK_MS, set_size};
+use crate::replication::space::{is_refused, leave};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Fault {
+    Dead,
+    Paused,
+    Full,
+    /// Its heartbeats show space, but the replica's disk has none.
+    DiskFull,
+    Slow,
+    Unreadable,
+    /// It can read the replica but not write a clone.
+    WriteError,
+}
+
+/// Starts a cluster whose deletion delay is longer than any test.
+fn site(servers: usize, goal: u8) -> Site {
+    let mut cluster = Cluster::with(servers, goal, |config| {
+        (config.gc_delay_ms, config.trash_keep_s) = (3_600_000, TRASH_KEEP_DEFAULT_S);
+        config.repair_delay_ms = 8_000;
+    });
+    let (client, tool) = (cluster.client(), cluster.connect(Role::Tool));
+    Site { cluster, client, tool }
+}
+
+fn snapshot() -> CreateSnapshot {
+    CreateSnapshot { root: Ino::ROOT, name: Some(name("s")), token: 7 }
+}
+
+/// Returns a file that a snapshot holds and that is open for writing.
+fn held_file(site: &mut Site) -> (Attr, ChunkPlace) {
+    let (attr, place) = site.file("f");
+    site.order(&snapshot()).unwrap();
+    site.cluster.open(site.client, attr.ino, 2, RW).unwrap();
+    (attr, place)
+}
+
+fn inject(cluster: &mut Cluster, server: ServerNum, chunk: ChunkId, fault: Fault) {
+    match fault {
+        Fault::Dead => cluster.kill(server),
+        Fault::Paused => cluster.server_mut(server).cut_off = true,
+        Fault::Full => leave(cluster, &[server], 0),
+        Fault::DiskFull => cluster.server_mut(server).clones_none = Some(Status::NoSpace),
+        Fault::Slow => cluster.server_mut(server).clones_for_ever = true,
+        Fault::Unreadable => cluster.server_mut(server).replicas.get_mut(&chunk).unwrap().failed = true,
+        Fault::WriteError => cluster.server_mut(server).clones_none = Some(Status::DiskFailed),
+    }
+}
+
+/// Lets time pass, and completes backfills.
+fn run(cluster: &mut Cluster, ms: u64) {
+    for _ in 0..ms / 100 {
+        cluster.run(100);
+        let up = cluster.servers.iter().filter(|server| server.alive && !server.cut_off);
+        up.map(|server| server.num)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|server| cluster.fill_some(server));
+    }
+}
+
+/// Asks for a write location as a client does, for at most `limit_ms`.
+fn locate(site: &mut Site, ino: Ino, limit_ms: u64) -> Result<ChunkPlace, Status> {
+    let end = site.cluster.now_ms + limit_ms;
+    loop {
+        match site.cluster.map_write(site.client, ino, 0) {
+            Err(status) if status.passes() && site.cluster.now_ms < end => run(&mut site.cluster, 200),
+            result => return result,
+        }
+    }
+}
+
+/// Returns the replicas on responsive servers of chunks that no file has.
+fn leftovers(cluster: &Cluster) -> Vec<ChunkId> {
+    let up = cluster.servers.iter().filter(|server| server.alive && !server.cut_off);
+    let is_used =
+        |chunk: &ChunkId| cluster.core.state().chunks.get(*chunk).is_some_and(|meta| !meta.index.is_spare());
+    up.flat_map(|server| server.replicas.keys().copied()).filter(|chunk| !is_used(chunk)).collect()
+}
+
+fn assert_restored(site: &mut Site, chunks: [ChunkId; 2], goal: u8, case: &str) {
+    run(&mut site.cluster, 10_000);
+    for chunk in chunks {
+        let members = site.cluster.meta(chunk).members;
+        assert_eq!(members.len(), usize::from(goal), "{case}");
+        for server in members.iter().map(|server| site.cluster.server(server)) {
+            let replica = &server.replicas[&chunk];
+            assert!(server.alive && !server.cut_off && !replica.failed && replica.digest == 11, "{case}");
+        }
+    }
+    assert_eq!(leftovers(&site.cluster), [], "{case}");
+    site.cluster.core.state().check().unwrap();
+}
+
+#[test]
+fn a_write_replaces_any_bad_member_and_leaves_no_copy() {
+    use Fault::{Dead, DiskFull, Full, Paused, Slow, Unreadable, WriteError};
+    for fault in [Dead, Paused, Full, DiskFull, Slow, Unreadable, WriteError] {
+        for (goal, bad) in [(2, &[0][..]), (2, &[1]), (3, &[0]), (3, &[2]), (3, &[0, 1])] {
+            let (mut site, case) = (site(5, goal), format!("{fault:?} at {bad:?} of {goal}"));
+            let (attr, source) = held_file(&mut site);
+            for at in bad {
+                inject(&mut site.cluster, source.members[*at].server, source.chunk(), fault);
+            }
+            let own = locate(&mut site, attr.ino, 15_000).expect(&case);
+            assert_ne!(own.chunk(), source.chunk());
+            assert_restored(&mut site, [source.chunk(), own.chunk()], goal, &case);
+        }
+    }
+}
+
+#[test]
+fn a_write_moves_to_another_server_if_no_holder_can_clone() {
+    for fault in [Fault::Full, Fault::DiskFull, Fault::WriteError] {
+        for goal in [1, 2, 3] {
+            let (mut site, case) = (site(2 * usize::from(goal), goal), format!("{fault:?} at goal {goal}"));
+            let (attr, source) = held_file(&mut site);
+            source
+                .members
+                .iter()
+                .for_each(|member| inject(&mut site.cluster, member.server, source.chunk(), fault));
+            let own = locate(&mut site, attr.ino, 20_000).expect(&case);
+            assert_restored(&mut site, [source.chunk(), own.chunk()], goal, &case);
+        }
+    }
+}
+
+#[test]
+fn a_write_that_cannot_succeed_fails_and_works_once_the_fault_is_gone() {
+    let cases = [
+        (Fault::Full, 2, 2, Status::NoSpace),
+        (Fault::DiskFull, 2, 2, Status::NoSpace),
+        (Fault::WriteError, 2, 2, Status::DiskFailed),
+        // One replica is too few for a write at goal 3.
+        (Fault::Full, 3, 2, Status::NoSpace),
+    ];
+    for (fault, goal, bad, expected) in cases {
+        let mut site = site(goal.into(), goal);
+        let (attr, source) = held_file(&mut site);
+        let bad: Vec<ServerNum> = source.members.iter().take(bad).map(|member| member.server).collect();
+        bad.iter().for_each(|server| inject(&mut site.cluster, *server, source.chunk(), fault));
+        assert_eq!(locate(&mut site, attr.ino, 15_000), Err(expected), "{fault:?}");
+        assert_eq!(site.cluster.core.state().ns.chunk_at(attr.ino, ChunkIndex(0)), Ok(Some(source.chunk())));
+        assert!(site.cluster.servers.iter().all(|server| server.replicas.len() + server.deleted.len() == 1));
+        site.cluster.servers.iter_mut().for_each(|server| server.clones_none = None);
+        leave(&mut site.cluster, &bad, 50);
+        assert_eq!(locate(&mut site, attr.ino, 5_000).unwrap().members.len(), usize::from(goal));
+    }
+}
+
+#[test]
+fn a_write_fails_if_every_replica_is_unreadable_or_no_target_takes_a_move() {
+    for (fault, expected) in [(Fault::Unreadable, Status::DiskFailed), (Fault::Full, Status::NoSpace)] {
+        let mut site = site(3, 1);
+        let (attr, source) = held_file(&mut site);
+        inject(&mut site.cluster, source.members[0].server, source.chunk(), fault);
+        site.cluster.servers.iter_mut().for_each(|server| server.takes_no_copy = true);
+        assert_eq!(locate(&mut site, attr.ino, 15_000), Err(expected));
+        assert_eq!(site.cluster.meta(source.chunk()).members.as_slice(), [source.members[0].server]);
+    }
+}
+
+#[test]
+fn a_slow_server_is_awaited_once_and_a_member_that_is_not_ready_briefly() {
+    let mut site = site(2, 2);
+    let files = ["a", "b"].map(|name| site.file(name).0.ino);
+    site.order(&snapshot()).unwrap();
+    files.iter().for_each(|ino| drop(site.cluster.open(site.client, *ino, ino.0, RW).unwrap()));
+    site.cluster.servers[0].clones_for_ever = true;
+    assert_eq!(locate(&mut site, files[0], 4_600), Err(Status::Recovering));
+    locate(&mut site, files[0], 1_500).unwrap();
+    locate(&mut site, files[1], 600).unwrap();
+
+    for (refusal_ms, members) in [(4_600, 2), (5_600, 1)] {
+        let mut site = self::site(2, 2);
+        let (attr, _) = held_file(&mut site);
+        site.cluster.servers[0].clones_none = Some(Status::Corrupt);
+        site.cluster.servers[0].takes_no_copy = true;
+        let early = locate(&mut site, attr.ino, refusal_ms);
+        site.cluster.servers[0].clones_none = None;
+        assert_eq!(early.or_else(|_| locate(&mut site, attr.ino, 1_000)).unwrap().members.len(), members);
+    }
+}
+
+#[test]
+fn a_clone_is_deleted_when_its_writer_or_its_leader_is_gone() {
+    for restarts in [false, true] {
+        let mut site = site(2, 2);
+        let (attr, _) = held_file(&mut site);
+        site.cluster.servers[0].clones_none = Some(Status::Recovering);
+        assert_eq!(site.cluster.map_write(site.client, attr.ino, 0), Err(Status::Recovering));
+        assert_eq!(leftovers(&site.cluster).len(), 1);
+        if restarts {
+            site.restart();
+        }
+        run(&mut site.cluster, 10_000);
+        assert_eq!(leftovers(&site.cluster), []);
+    }
+}
+
+#[test]
+fn a_snapshot_continues_without_a_member_that_cannot_finalize() {
+    for (status, at) in [Status::NoSpace, Status::DiskFailed, Status::Deadline].into_iter().zip([0, 1, 0]) {
+        let mut site = site(3, 2);
+        let (_, place) = site.file("f");
+        site.cluster.server_mut(place.members[at].server).closes_none = Some(status);
+        let began = site.cluster.now_ms;
+        site.order(&snapshot()).unwrap();
+        let meta = site.cluster.meta(place.chunk());
+        assert!(site.cluster.now_ms - began < 3_000, "{status}");
+        assert_eq!((meta.open, meta.members.as_slice()), (false, &[place.members[1 - at].server][..]));
+    }
+}
+
+#[test]
+fn a_snapshot_suspends_an_unavailable_chunk_and_delays_no_other_writer() {
+    for fault in [Fault::Dead, Fault::Paused] {
+        let mut site = site(2, 1);
+        let (attr, place) = site.file("f");
+        let (chunk, server, version) = (place.chunk(), place.members[0].server, place.capability.version);
+        inject(&mut site.cluster, server, chunk, fault);
+        site.cluster.run(2_000);
+        let req = site.cluster.send(site.tool, &snapshot(), 0, 0);
+        let mut delayed_ms = 0;
+        for _ in 0..100 {
+            site.cluster.run(TICK_MS);
+            let result = site.cluster.open(site.client, Ino::ROOT, 9, RW);
+            delayed_ms += TICK_MS * u64::from(result == Err(Status::Recovering));
+        }
+        site.reply::<CreateSnapshot>(req).unwrap();
+        assert!(delayed_ms < 500, "{fault:?}: {delayed_ms} ms");
+        assert_eq!(site.events("snapshot-created"), 1, "the operator is warned");
+
+        // The writer's fsync must not succeed before its data is on a disk.
+        site.cluster.open(site.client, attr.ino, 2, RW).unwrap();
+        let (only, since) = (Some(chunk), Some(version));
+        let sync = MapWrite { ino: attr.ino, index: place.index, failed: None, only, acked: None, since };
+        assert_eq!(site.cluster.ask(site.client.conn, &sync), Err(Status::Recovering));
+        if fault == Fault::Dead {
+            site.cluster.revive(server, false);
+        } else {
+            site.cluster.server_mut(server).cut_off = false;
+            site.cluster.heartbeat(site.cluster.at(server));
+        }
+        let replica = &site.cluster.server(server).replicas[&chunk];
+        assert!(!replica.active || replica.version > version, "P2: the old capability works again");
+        site.cluster.until(5_000, |cluster| cluster.ask(site.client.conn, &sync) == Err(Status::Exists));
+        assert!(!site.cluster.meta(chunk).open);
+        assert_ne!(locate(&mut site, attr.ino, 2_000).unwrap().chunk(), chunk);
+        site.cluster.core.state().check().unwrap();
+    }
+}
+
+/// Plays a client that can flush every file but `stuck`, until the snapshot is taken or `limit_ms` have passed.
+fn flush_all_but(site: &mut Site, stuck: Ino, req: ReqId, limit_ms: u64) -> Option<Status> {
+    for _ in 0..limit_ms / TICK_MS {
+        assert_eq!(site.cluster.map_write(site.client, stuck, 0), Err(Status::Recovering));
+        for (conn, op, body) in std::mem::take(&mut site.cluster.notified) {
+            if op == Op::Pause {
+                let Pause { number, inos } = rmp_serde::from_slice(&body).unwrap();
+                site.cluster.send(conn, &Paused { number, flushed: !inos.contains(&stuck) }, 0, 0);
+            }
+        }
+        site.cluster.run(TICK_MS);
+        if let Some(answered) = site.cluster.answer(site.tool, req) {
+            return Some(answered.status);
+        }
+    }
+    None
+}
+
+#[test]
+fn a_snapshot_does_not_wait_for_a_flush_to_an_unavailable_chunk() {
+    let mut site = site(2, 1);
+    let (attr, place) = site.cluster.written_file(site.client, "stuck");
+    site.cluster.commit_synced(site.client, &attr, &place, 100);
+    site.cluster.kill(place.members[0].server);
+    site.cluster.run(7_000);
+    let (other, healthy) = site.cluster.written_file(site.client, "other");
+    site.cluster.commit_synced(site.client, &other, &healthy, 100);
+    let req = site.cluster.send(site.tool, &snapshot(), 0, 0);
+    assert_eq!(flush_all_but(&mut site, attr.ino, req, 1_000), Some(Status::Ok));
+    assert!(!site.cluster.meta(healthy.chunk()).open);
+    assert_eq!(site.order(&snapshot()).unwrap().unresponsive.len(), 1);
+}
+
+#[test]
+fn a_truncation_of_an_unavailable_chunk_freezes_no_tree() {
+    for is_logged in [false, true] {
+        let mut site = site(2, 1);
+        let (attr, place) = site.file("f");
+        let server = place.members[0].server;
+        inject(&mut site.cluster, server, place.chunk(), if is_logged { Fault::Paused } else { Fault::Dead });
+        site.cluster.send(site.client.conn, &set_size(attr.ino, 100), 1_000, 1_000);
+        site.cluster.run(7_000);
+        let began = site.cluster.now_ms;
+        assert_eq!(site.order(&snapshot()).is_err(), is_logged);
+        assert!(site.cluster.now_ms - began < 500);
+    }
+}
+
+#[test]
+fn a_truncation_continues_without_a_primary_that_does_not_answer() {
+    let mut site = site(3, 2);
+    let (attr, place) = site.file("f");
+    site.cluster.server_mut(place.members[0].server).hangs_at_zero = true;
+    let req = site.cluster.send(site.client.conn, &set_size(attr.ino, 100), 1_000, 1_000);
+    site.cluster.run(1_000);
+    assert_eq!(site.cluster.answer(site.client.conn, req).unwrap().status, Status::Ok);
+    assert_eq!(site.cluster.meta(place.chunk()).members.primary(), Some(place.members[1].server));
+}
+
+#[test]
+fn a_writer_waits_for_the_space_of_a_deleted_snapshot() {
+    for keep_s in [0, TRASH_KEEP_DEFAULT_S] {
+        let mut site = site(3, 3);
+        site.order(&dfs_proto::protect::SetTrash { dir: Ino::ROOT, keep_s: Some(keep_s) }).unwrap();
+        let (_, held) = site.file("old");
+        let id = site.order(&snapshot()).unwrap().snapshot.id;
+        site.unlink("old");
+        let (_, place) = site.cluster.written_file(site.client, "new");
+        leave(&mut site.cluster, &[1, 2, 3].map(ServerNum), 1);
+        let client = site.client;
+        site.cluster.until(5_000, |cluster| is_refused(cluster, client, &place) == Err(Status::NoSpace));
+        site.cluster.ask(site.tool, &DeleteSnapshot { id }).unwrap();
+        site.cluster.until(3_000, |cluster| {
+            assert_eq!(is_refused(cluster, client, &place), Err(Status::Recovering), "retention {keep_s}");
+            cluster.servers.iter().all(|server| server.deleted == [held.chunk()])
+        });
+    }
+}
