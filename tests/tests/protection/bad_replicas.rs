@@ -50,7 +50,8 @@ fn shared_chunks_stay_writable_with_corrupt_paused_and_dead_servers() {
     let cluster = production();
     run(
         &cluster,
-        "install -d -o 5001 d $LOCAL/d; for name in write truncate punch block source; do new $name 1500K; done
+        "install -d -o 5001 d $LOCAL/d; dfs goal set d 2
+        for name in write truncate punch block source; do new $name 1500K; done
         new small 5000; new paused 2M; snapshot one
         dfs clone d/source d/clone; chown 5001 d/clone
         as 5001 cp $LOCAL/d/source $LOCAL/d/clone
@@ -86,15 +87,15 @@ fn shared_chunks_stay_writable_with_corrupt_paused_and_dead_servers() {
     );
     wait_for_repair(&cluster, &["d", "d/.snapshots/one"]);
 
-    // The only replica of an open chunk is on a dead server, and a client has buffered data for it.
+    // The only replica of an open chunk is on a dead server, and an append waits for it.
     run(&cluster, "dfs goal set d 1; new single 100K; dfs goal set d 2");
     let dead = first_chunk("single").holders.remove(0);
     run(
         &cluster,
         &format!(
-            "exec 3>>d/single; dev kill {dead}; timeout 120 dd if=$LOCAL/d/small status=none >&3 & writer=$!
+            "dev kill {dead}; dd if=$LOCAL/d/small of=d/single oflag=append conv=notrunc status=none & writer=$!
             dfs snapshot create d two; patch write 9; new other 1M
-            dev start {dead}; wait $writer; exec 3>&-
+            dev start {dead}; wait $writer
             cmp -n 100K d/.snapshots/two/single $LOCAL/d/single; cat $LOCAL/d/small >> $LOCAL/d/single; agrees one"
         ),
     );
@@ -120,7 +121,11 @@ fn a_write_after_a_snapshot_uses_other_servers_and_the_space_of_a_deleted_snapsh
             at.display()
         )
     };
-    run(&cluster, "install -d -o 5001 d $LOCAL/d; new file 4M; new old 40M; snapshot one; both 'rm old'");
+    run(
+        &cluster,
+        "install -d -o 5001 d $LOCAL/d; dfs goal set d 2
+        new file 4M; new old 40M; snapshot one; both 'rm old'",
+    );
     let holders = cluster.holders(&cluster.path("d/file"));
     run(&cluster, &format!("{} {} patch file 100; agrees one", fill(&holders[0]), fill(&holders[1])));
 
