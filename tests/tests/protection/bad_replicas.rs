@@ -106,7 +106,7 @@ fn a_write_after_a_snapshot_uses_other_servers_and_the_space_of_a_deleted_snapsh
     let images = TempDir::with_prefix_in("dfs-test.", "/var/tmp").unwrap();
     let volumes = SERVERS.map(|name| {
         let at = images.path().join(name);
-        Volume::create(FsKind::Ext4, &at.with_extension("img"), 256 << 20, &at).unwrap()
+        Volume::create(FsKind::Ext4, &at.with_extension("img"), 320 << 20, &at).unwrap()
     });
     let cluster = production();
     for (name, volume) in SERVERS.iter().zip(&volumes) {
