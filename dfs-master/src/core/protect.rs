@@ -7,6 +7,7 @@ mod charges;
 mod copy;
 mod excess;
 mod expiry;
+mod finalizing;
 mod paths;
 mod pauses;
 mod quotas;

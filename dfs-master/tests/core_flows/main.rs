@@ -36,6 +36,7 @@ mod protect {
     mod allowances;
     mod limits;
     mod restores;
+    mod bad_replicas;
     mod snapshots;
     mod support;
     mod trash;
