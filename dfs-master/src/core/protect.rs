@@ -41,6 +41,8 @@ use crate::core::state::security::Limits;
 /// The interval of the work that need not run on every tick.
 const ROUND_MS: u64 = 1_000;
 
+const SHORT_OF_MEMORY: &str = "the master is near its memory limit; see `dfs status`";
+
 /// The leader's state.
 #[derive(Debug, Default)]
 pub(crate) struct Protection {

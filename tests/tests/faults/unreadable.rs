@@ -13,7 +13,7 @@ const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
 
 /// Starts a cluster with a replica on each server, so a failed replica must be replaced in place.
 fn production() -> Cluster {
-    Cluster::group(3, &["--secure", "--tcp", "--replicas", "3"])
+    Cluster::production(&["--replicas", "3"])
 }
 
 /// Runs a script in the test's directory, with the mount in `$M`.

@@ -22,10 +22,6 @@ snapshot() { dfs snapshot create d "$1" >/dev/null; cp -r "$LOCAL/d" "$LOCAL/$1"
 agrees() { diff -r d "$LOCAL/d"; for name; do diff -r "d/.snapshots/$name" "$LOCAL/$name"; done; }
 "#;
 
-fn production() -> Cluster {
-    Cluster::secure(&["--masters", "3", "--tcp"])
-}
-
 fn run(cluster: &Cluster, script: &str) {
     Shell::new(cluster).with_credential(cluster.admin_credential()).run(&format!("{FUNCTIONS}{script}"));
 }
@@ -47,7 +43,7 @@ fn wait_for_repair(cluster: &Cluster, dirs: &[&str]) {
 
 #[test]
 fn shared_chunks_stay_writable_with_corrupt_paused_and_dead_servers() {
-    let cluster = production();
+    let cluster = Cluster::production(&[]);
     run(
         &cluster,
         "install -d -o 5001 d $LOCAL/d; dfs goal set d 2
@@ -108,7 +104,7 @@ fn a_write_after_a_snapshot_uses_other_servers_and_the_space_of_a_deleted_snapsh
         let at = images.path().join(name);
         Volume::create(FsKind::Ext4, &at.with_extension("img"), 320 << 20, &at).unwrap()
     });
-    let cluster = production();
+    let cluster = Cluster::production(&[]);
     for (name, volume) in SERVERS.iter().zip(&volumes) {
         let (disk, at) = (format!("$LOCAL/cluster/{name}/disk"), volume.path().display());
         run(&cluster, &format!("dev stop {name}; mv {disk} {at}; ln -s {at}/disk {disk}; dev start {name}"));

@@ -2,12 +2,12 @@
 
 use dfs_tests::cluster::Cluster;
 
-use crate::undo::shell_for_users;
+use crate::shell::Shell;
 
 #[test]
 fn a_user_is_stopped_before_the_master_is() {
     let cluster = Cluster::production(&[]);
-    let shell = shell_for_users(&cluster);
+    let shell = Shell::for_users(&cluster);
     shell.run(
         r#"install -d -o 5001 -g 5001 home; dfs quota set home --bytes 1M; python() { as 5001 /usr/bin/python3 -c "$1"; }
         fails 'quota exceeded' python 'if True:
@@ -41,7 +41,7 @@ fn a_user_is_stopped_before_the_master_is() {
 #[test]
 fn a_master_near_its_memory_limit_serves_reads_and_deletions() {
     let cluster = Cluster::production(&["--", "master", "--memory-limit", "64MiB"]);
-    let shell = shell_for_users(&cluster);
+    let shell = Shell::for_users(&cluster);
     // Root has no share of its own, so only the master's limit stops it.
     shell.run(
         r#"echo text > kept; dfs trash set . --keep off

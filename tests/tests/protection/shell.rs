@@ -66,6 +66,13 @@ impl<'a> Shell<'a> {
         Shell { cluster, dir: cluster.mount(), credential: None }
     }
 
+    /// Returns a shell on a secure cluster, with a client credential that all users can read.
+    pub(crate) fn for_users(cluster: &'a Cluster) -> Shell<'a> {
+        let credential = cluster.join("users", &["--role", "client", "--squash", "none"]);
+        std::fs::set_permissions(&credential, std::fs::Permissions::from_mode(0o644)).unwrap();
+        Shell::new(cluster).with_credential(credential)
+    }
+
     /// Starts the scripts in another directory.
     pub(crate) fn at(self, dir: impl Into<PathBuf>) -> Shell<'a> {
         Shell { dir: dir.into(), ..self }

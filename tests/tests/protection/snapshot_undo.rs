@@ -7,22 +7,11 @@ use dfs_tests::cluster::Cluster;
 
 use crate::shell::Shell;
 
-fn production() -> Cluster {
-    Cluster::secure(&["--masters", "3", "--tcp"])
-}
-
-/// Returns a shell whose credential all users can read.
-fn shell_for_users(cluster: &Cluster) -> Shell<'_> {
-    let credential = cluster.join("users", &["--role", "client", "--squash", "none"]);
-    std::fs::set_permissions(&credential, std::fs::Permissions::from_mode(0o644)).unwrap();
-    Shell::new(cluster).with_credential(credential)
-}
-
 #[test]
 fn restores_respect_quotas_links_and_owners() {
-    let cluster = production();
+    let cluster = Cluster::production(&[]);
     let (admin, users) =
-        (Shell::new(&cluster).with_credential(cluster.admin_credential()), shell_for_users(&cluster));
+        (Shell::new(&cluster).with_credential(cluster.admin_credential()), Shell::for_users(&cluster));
     admin.run(
         "mkdir -p t/{left,right/deep}; fill t/left/big 3; fill t/right/deep/small 1; put t/one same; cp -p t/one t/two
         touch -d 2020-02-02 t/e{1,2,3}; put t/pair linked; ln t/pair t/left/pair; chown -R 5001:5001 t; chmod 777 t t/right
@@ -57,7 +46,7 @@ fn restores_respect_quotas_links_and_owners() {
 
 #[test]
 fn backups_skip_unchanged_files_in_snapshots_of_one_name() {
-    let cluster = production();
+    let cluster = Cluster::production(&[]);
     let shell = Shell::new(&cluster).with_credential(cluster.admin_credential());
     let tools = r#"
         export RESTIC_PASSWORD=p RESTIC_REPOSITORY=$LOCAL/restic RESTIC_CACHE_DIR=$LOCAL/cache

@@ -1,17 +1,8 @@
 //! A restore from the trash gives back one deletion, and discloses nothing. All in the production configuration.
 
-use std::os::unix::fs::PermissionsExt;
-
 use dfs_tests::cluster::Cluster;
 
 use crate::shell::Shell;
-
-/// Returns a shell whose credential all users can read.
-pub(crate) fn shell_for_users(cluster: &Cluster) -> Shell<'_> {
-    let credential = cluster.join("users", &["--role", "client", "--squash", "none"]);
-    std::fs::set_permissions(&credential, std::fs::Permissions::from_mode(0o644)).unwrap();
-    Shell::new(cluster).with_credential(credential)
-}
 
 /// Runs a script as an ordinary user, in a directory of that user's.
 fn as_user(shell: &Shell, dir: &str, script: &str) {
@@ -33,7 +24,7 @@ undo() { local before; before=$(find "$1" | sort); "${@:2}"; dfs trash restore "
 #[test]
 fn databases_and_repositories_survive_their_restore() {
     let cluster = Cluster::production(&[]);
-    let shell = shell_for_users(&cluster);
+    let shell = Shell::for_users(&cluster);
     as_user(
         &shell,
         "programs",
@@ -84,7 +75,7 @@ fn databases_and_repositories_survive_their_restore() {
 #[test]
 fn the_trash_shows_only_what_the_live_tree_would() {
     let cluster = Cluster::production(&[]);
-    let shell = shell_for_users(&cluster);
+    let shell = Shell::for_users(&cluster);
     shell.run(
         r#"paths() { as 5002 dfs --json trash list "$1" | jq -r '.entries[].path | sub(".*/"; "")' | xargs; }
         install -d -o 5001 -m 1733 inbox; install -d -o 5001 -m 700 private; install -d -o 5001 -m 711 hall; install -d -o 5002 own

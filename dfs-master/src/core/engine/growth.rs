@@ -16,7 +16,6 @@ use crate::core::io::Memory;
 use crate::core::state::command::Command;
 use crate::core::state::namespace::{Caller as User, INODE_BYTES, ROW_BYTES};
 use crate::core::state::ops::NsCommand;
-use crate::core::state::protect::ProtectCommand;
 
 /// The percentages of the memory limit at which each pressure begins. The rest is for checkpoints and requests.
 const THRESHOLDS: [(u64, MemoryPressure); 3] =
@@ -96,7 +95,7 @@ impl Core {
         if is_refused { Err(Status::NoSpace) } else { Ok(()) }
     }
 
-    /// Checks a command that is about to be proposed.
+    /// Checks a command that is about to be proposed. Snapshots and copies are checked when they are requested.
     pub(super) fn check_growth(&mut self, command: &Command) -> Result<(), Status> {
         match command {
             Command::Ns(command) => self.check_ns_growth(command),
@@ -110,7 +109,6 @@ impl Core {
             },
             // Writers have been told that their data was accepted, so new chunks are refused last. A spare replaces one.
             Command::Allocate { index, .. } if !index.is_spare() => self.check_memory(0),
-            Command::Protect(ProtectCommand::Copy { uid, .. }) => self.check_memory(*uid),
             _ => Ok(()),
         }
     }

@@ -12,7 +12,7 @@ use dfs_proto::protect::{
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::{Refusal, Request, Step, refusal};
+use super::{Refusal, Request, SHORT_OF_MEMORY, Step, refusal};
 use crate::core::Core;
 use crate::core::state::command::SAFETY_VERSION;
 use crate::core::state::namespace::{Held, Holdings, SNAPSHOTS_MAX, SubtreeId};
@@ -83,8 +83,7 @@ impl Core {
 
     /// Checks that the snapshot's creator may have it. `gid` selects the group quota that applies.
     pub(super) fn check_snapshot_limits(&mut self, new: &NewSnapshot, gid: u32) -> Result<(), Refusal> {
-        let short = "the master is near its memory limit; see `dfs status`";
-        self.check_memory(new.creator).map_err(|status| refusal(status, short))?;
+        self.check_memory(new.creator).map_err(|status| refusal(status, SHORT_OF_MEMORY))?;
         let is_same = |it: &NewSnapshot| (it.root, it.token) == (new.root, new.token);
         if new.creator == 0 || self.protection.barrier.queued().any(is_same) {
             return Ok(());

@@ -21,10 +21,11 @@ use self::forecast::{Shortage, Strategy};
 use self::jobs::{IDLE_MS, Job, Jobs};
 use self::plan::{Plan, Target};
 use self::rights::Rights;
-use super::{Refusal, Request, Step, refusal};
+use super::{Refusal, Request, SHORT_OF_MEMORY, Step, refusal};
 use crate::core::Core;
 use crate::core::state::command::SAFETY_VERSION;
-use crate::core::state::namespace::{SEARCH, Snapshot, check_name};
+use crate::core::state::namespace::{ROW_BYTES, SEARCH, Snapshot, check_name, live_number};
+use crate::core::state::ops::CopyStep;
 use crate::core::state::protect::{CLONES_MAX, ProtectCommand};
 
 /// The longest path in [`CopyTree::name`], as Linux's `PATH_MAX`.
@@ -87,18 +88,52 @@ impl Core {
             self.batch_copied(&request, copy.token, Ok(progress));
             return Ok(());
         }
+        self.check_clone_growth(&request, copy, &steps)?;
         self.propose_step(ProtectCommand::Copy { steps, uid }, Step::Copied(request, copy.token, progress))?;
         self.protection.copies.jobs.suspend(job);
         Ok(())
     }
 
+    /// Checks a clone's batch against the limits on metadata. A restore only returns a tree to an earlier size.
+    fn check_clone_growth(
+        &mut self,
+        request: &Request,
+        copy: &CopyTree,
+        steps: &[CopyStep],
+    ) -> Result<(), Refusal> {
+        let (ns, user) = (&self.state.ns, &request.user);
+        let is_restore = |snapshot: &Snapshot| {
+            snapshot.kind != SnapshotKind::Temporary && ns.is_below(snapshot.root, copy.parent)
+        };
+        if !copy.exclusive && ns.snapshots().of_inode(copy.from).is_some_and(is_restore) {
+            return Ok(());
+        }
+        let attributes = steps.iter().map(|step| match *step {
+            CopyStep::Create { from, .. } | CopyStep::Restore { from, .. } => ns.attribute_bytes(from),
+            CopyStep::Link { .. } => ROW_BYTES,
+            CopyStep::Remove { .. } | CopyStep::Finish { .. } => 0,
+        });
+        let more = attributes.sum();
+        self.check_memory(user.uid)
+            .map_err(|status| refusal(status, format!("the copy is incomplete: {SHORT_OF_MEMORY}")))?;
+        let fits = self.check_metadata_room(copy.parent, (user.uid, user.gid), user.uid, more);
+        fits.map_err(|status| {
+            refusal(status, "the copy is incomplete, because it would exceed a limit on metadata")
+        })
+    }
+
     fn plan_copy(&mut self, request: &Request, copy: &CopyTree) -> Result<Plan, Refusal> {
+        self.check_memory(request.user.uid).map_err(|status| refusal(status, SHORT_OF_MEMORY))?;
         let CopyTree { from, parent, exclusive, .. } = *copy;
         let ns = &self.state.ns;
         let outside = || refusal(Status::Invalid, "the source is not inside a snapshot");
         let snapshot = ns.snapshots().of_inode(from).ok_or_else(outside)?;
         ns.live_dir(parent)?;
         ns.may_populate(&request.user, parent)?;
+        let source = live_number(from);
+        if ns.dir(from).is_ok() && copy.name.is_some() {
+            ns.check_move_depth(source, live_number(ns.inode(from)?.parent), parent)?;
+        }
         let target = Target { from, parent, path: self.resolve_path(request, copy)? };
         let existing = match target.path.first() {
             Some((_, name)) => ns.child(parent, name).map(|(ino, _)| ino),
@@ -173,10 +208,8 @@ impl Core {
 
     /// Decides whether a checked restore may begin.
     fn admit_restore(&self, plan: &Plan) -> Result<Strategy, Refusal> {
-        let group = &self.state.group;
-        let version = if group.is_formed() { group.record_version } else { self.config.record_version };
         let others = self.protection.copies.jobs.running(self.now.mono);
-        let verdict = plan.forecast().judge(&self.state.ns, &others, version >= SAFETY_VERSION);
+        let verdict = plan.forecast().judge(&self.state.ns, &others, self.supports_version(SAFETY_VERSION));
         verdict.map_err(|shortage| match shortage {
             Shortage::Contended => refusal(Status::Overloaded, "another restore is using the same quota; try again"),
             Shortage::Clones => refusal(

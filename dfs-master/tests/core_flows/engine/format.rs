@@ -417,7 +417,7 @@ fn a_checkpoint_with_protection_matches_its_fixture() {
     assert_eq!(include_str!("../../fixtures/checkpoint.v7"), checkpoint_lines(&state));
 }
 
-/// Returns commands of version 8 that succeed after [`protected_state`].
+/// Returns the commands of version 8. After [`protected_state`], they add every new kind of checkpoint entry.
 fn safety_samples() -> Vec<Command> {
     let (now, dir) = (Timespec { sec: 1, nsec: 6 }, Ino(2));
     let remove = |(parent, name, intent): (Ino, &str, Intent)| Command::Remove {
@@ -441,6 +441,10 @@ fn safety_samples() -> Vec<Command> {
             uid: 5,
         },
         ProtectCommand::LimitUserSnapshots { per_user: 6 },
+        ProtectCommand::Copy {
+            steps: vec![ops::CopyStep::Restore { from: Ino(8), parent: dir, name: "r".into(), owner: None }],
+            uid: 7,
+        },
     ];
     removals.map(remove).into_iter().chain(others.map(Command::Protect)).collect()
 }

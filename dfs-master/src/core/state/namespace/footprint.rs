@@ -88,12 +88,21 @@ impl Namespace {
         Some(self.limit(subject).bytes?.saturating_add(QUOTA_MARGIN))
     }
 
-    /// Returns the footprint of a live inode alone.
-    pub(crate) fn footprint_of(&self, ino: Ino, inode: &Inode) -> Footprint {
-        let xattrs = if inode.xattrs { xattr_bytes(self.xattrs.get(ino.0)) } else { 0 };
+    /// Returns the footprint of the attributes that a copy of the inode gets.
+    pub(crate) fn attribute_bytes(&self, ino: Ino) -> u64 {
+        self.inode(ino).map_or(0, |inode| self.attributes_of(ino, &Inode { nlink: 1, ..inode }))
+    }
+
+    fn attributes_of(&self, ino: Ino, inode: &Inode) -> u64 {
+        let xattrs = if inode.xattrs { xattr_bytes(self.xattrs_of(ino)) } else { 0 };
         let target = if inode.kind == FileKind::Symlink { inode.size } else { 0 };
         let links = if inode.kind == FileKind::Dir { 0 } else { u64::from(inode.nlink.saturating_sub(1)) };
-        let attributes = (xattrs + target + links * ROW_BYTES).saturating_sub(INODE_BYTES);
+        (xattrs + target + links * ROW_BYTES).saturating_sub(INODE_BYTES)
+    }
+
+    /// Returns the footprint of a live inode alone.
+    pub(crate) fn footprint_of(&self, ino: Ino, inode: &Inode) -> Footprint {
+        let attributes = self.attributes_of(ino, inode);
         let entries = self.trash.holders.get(ino.0).map_or(0, |ids| ids.len() as u64) * TRASH_ENTRY_BYTES;
         if inode.nlink > 0 || entries == 0 {
             return Footprint { attributes, trash: entries };
