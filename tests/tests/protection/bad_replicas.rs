@@ -19,6 +19,7 @@ both() { for dir in "$MNT/d" "$LOCAL/d"; do (cd "$dir"; as 5001 timeout 120 bash
 new() { as 5001 dd if=/dev/urandom of="$LOCAL/d/$1" bs="$2" count=1 iflag=fullblock status=none; as 5001 cp "$LOCAL/d/$1" "d/$1"; }
 patch() { both "echo changed | dd of=$1 bs=8 seek=$2 oflag=seek_bytes conv=notrunc,fsync status=none"; }
 snapshot() { dfs snapshot create d "$1" >/dev/null; cp -r "$LOCAL/d" "$LOCAL/$1"; }
+free() { json "[.servers[] | select(.name == \"$1\") | .disks[].free_bytes] | add" --master "$(address)" server list; }
 agrees() { diff -r d "$LOCAL/d"; for name; do diff -r "d/.snapshots/$name" "$LOCAL/$name"; done; }
 "#;
 
@@ -113,11 +114,12 @@ fn a_write_after_a_snapshot_uses_other_servers_and_the_space_of_a_deleted_snapsh
         let (disk, at) = (format!("$LOCAL/cluster/{name}/disk"), volume.path().display());
         run(&cluster, &format!("dev stop {name}; mv {disk} {at}; ln -s {at}/disk {disk}; dev start {name}"));
     }
-    // Leaves less than the servers' reserve.
+    // Leaves less than the servers' reserve, and waits until the master knows.
     let fill = |name: &str| {
         let at = images.path().join(name);
         format!(
-            "fallocate -l $(($(df -B1 --output=avail {0} | tail -1) - 8 * 2**20)) {0}/ballast;",
+            "fallocate -l $(($(df -B1 --output=avail {0} | tail -1) - 8 * 2**20)) {0}/ballast
+            eventually is 0 free {name};",
             at.display()
         )
     };
