@@ -131,8 +131,13 @@ impl Staging {
             if let Ok(space) = user.fs.space(dir).await {
                 let available = space.available_bytes();
                 // Sparse files that are being written can make the available space look smaller than it is.
-                let recounted =
-                    async { user.fs.create_atomic(target, 0o600).await?.check_space(needed).await };
+                // The directories between this one and the target may not exist yet.
+                let name = if target.parent() == Some(dir) {
+                    target.to_owned()
+                } else {
+                    dir.join(".dfs-space-check")
+                };
+                let recounted = async { user.fs.create_atomic(name, 0o600).await?.check_space(needed).await };
                 let fits = needed <= available || (needed <= space.total_bytes() && recounted.await.is_ok());
                 return if fits { Ok(()) } else { Err(Error::NoSpace { needed, available }) };
             }

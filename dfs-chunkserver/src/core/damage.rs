@@ -45,6 +45,8 @@ struct Spot {
     since: (ChunkVersion, Seq),
     /// No member has the block.
     hopeless: bool,
+    /// The same, as a secondary has learned it from its primary. Only the primary reports such blocks.
+    is_lost_at_primary: bool,
     /// Someone did not answer: asked again when the timer is due, and not before.
     later: bool,
 }
@@ -62,7 +64,8 @@ impl Damage {
             if let Some(spot) = hurt.spots.get_mut(&block) {
                 spot.since = spot.since.max(since);
             } else if self.blocks < BLOCKS_MAX {
-                hurt.spots.insert(block, Spot { since, hopeless: false, later: false });
+                hurt.spots
+                    .insert(block, Spot { since, hopeless: false, is_lost_at_primary: false, later: false });
                 hurt.tries = 0;
                 self.blocks += 1;
                 fresh.push(block);
@@ -116,6 +119,19 @@ impl Damage {
             news += usize::from(!std::mem::replace(&mut spot.hopeless, true));
         }
         news
+    }
+
+    /// Notes that the primary has found no intact copy of these blocks.
+    pub(crate) fn lost_at_primary(&mut self, chunk: ChunkId, range: Range) {
+        let spots = self.chunks.get_mut(&chunk).map(|hurt| hurt.spots.range_mut(blocks_of(range)));
+        spots.into_iter().flatten().for_each(|(_, spot)| spot.is_lost_at_primary = true);
+    }
+
+    /// Returns whether the replica has corrupt blocks in the range that another member may still repair.
+    pub(crate) fn is_repairable(&self, chunk: ChunkId, range: Option<Range>) -> bool {
+        let blocks = range.map_or(0..u32::MAX, blocks_of);
+        let mut spots = self.chunks.get(&chunk).into_iter().flat_map(|hurt| hurt.spots.range(blocks.clone()));
+        spots.any(|(_, spot)| !spot.hopeless && !spot.is_lost_at_primary)
     }
 
     /// Blocks that a member may have which did not answer.

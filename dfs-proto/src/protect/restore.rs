@@ -127,7 +127,9 @@ pub fn plan<'a>(items: &'a [Item], request: &Request, probe: impl Fn(&Path) -> F
     let is_named = request.id.is_some() || probe(request.path) != Found::Directory;
     let is_top = |item: &&Item| item.path == request.path && request.id.is_none_or(|id| id == item.entry.id);
     let top = below.iter().copied().rfind(is_top).filter(|_| is_named);
-    let selection = select(&below, top, request.scope);
+    let selection = select(&below, top, request.scope, |item| {
+        request.to.is_some() || probe(&item.path) == Found::Nothing
+    });
     let mut planner = Planner {
         request,
         probe,

@@ -252,7 +252,8 @@ impl Core {
         let DiskDone::Stock { entries, data } = done else { return self.end_mending(now, chunk, out) };
         self.damage_found(now, chunk, &damaged_of(range, &entries), seq, out);
         let Some(replica) = self.replicas.get(&chunk) else { return };
-        if entries.iter().all(|entry| *entry == LOST) {
+        // Unrecoverable blocks are sent all the same, so that the member stops waiting for them.
+        if entries.iter().all(|entry| *entry == LOST) && self.damage.is_repairable(chunk, Some(range)) {
             return self.end_mending(now, chunk, out);
         }
         let kind = ForwardKind::Mend;

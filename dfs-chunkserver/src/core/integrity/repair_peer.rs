@@ -1,6 +1,7 @@
 //! A member's side of block repair: serves fetches, and applies repair data from the primary.
 
 use bytes::Bytes;
+use dfs_proto::checksum::LOST;
 use dfs_proto::chunk::{ForwardMeta, Range};
 use dfs_proto::ids::{ChunkId, Seq};
 use dfs_proto::status::Status;
@@ -62,6 +63,10 @@ impl Core {
         let Some(range) = range else { return refuse(call, Status::Invalid, out) };
         if self.damage.is_older(chunk, range, meta.version, meta.seq) {
             return refuse(call, Status::Stale, out);
+        }
+        if meta.crcs.iter().all(|entry| *entry == LOST) {
+            self.damage.lost_at_primary(chunk, range);
+            return answer(call, Reply::Done, out);
         }
         let Some(replica) = self.replicas.get_mut(&chunk) else {
             return refuse(call, Status::NoChunk, out);

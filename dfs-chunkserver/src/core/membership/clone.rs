@@ -84,10 +84,7 @@ impl Core {
     /// Returns whether the replica has corrupt blocks that another member may still repair. Unrecoverable blocks keep their
     /// checksums in a finalized chunk and in its clone, so they fail only the reads and writes that touch them.
     pub(super) fn awaits_block_repair(&self, chunk: ChunkId) -> bool {
-        self.damage.is_hurt(chunk) && {
-            let unrecoverable = self.damage.hopeless(usize::MAX).into_iter().filter(|(of, _)| *of == chunk);
-            u32::try_from(unrecoverable.count()) != Ok(self.damage.count(chunk))
-        }
+        self.damage.is_repairable(chunk, None)
     }
 
     pub(crate) fn cloned_on_disk(

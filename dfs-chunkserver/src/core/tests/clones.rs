@@ -170,7 +170,7 @@ fn an_unrecoverable_block_prevents_neither_finalization_nor_a_clone_and_stays_co
     bench.pass(5, &[1, 2]);
     [1, 2].into_iter().for_each(|at| flip_first_block(&bench, at));
     assert_eq!(bench.read(1, bench.cap(1, 1), 0), Err(Status::Corrupt));
-    bench.pass(100, &[1, 2]);
+    bench.pass(2_000, &[1, 2]);
     assert_eq!(bench.nodes[&num(1)].core.hopeless_blocks(9), [(CHUNK, 0)]);
     let digest = closed(&mut bench);
     for at in [1, 2] {

@@ -18,7 +18,7 @@ impl Core {
         }
         // Nobody else may know what was at the place, and nobody may be about to repeat a write to what comes there.
         let alone = grants.held(ino, client.session).kind == GrantKind::Write;
-        if !alone || grants.is_written(from) {
+        if !alone || grants.is_written(from) || self.zeroing_obstacle(from).is_some() {
             return Err(Status::Busy);
         }
         let chunk = self.state.ns.chunk_at(from, from_index)?.ok_or(Status::Busy)?;

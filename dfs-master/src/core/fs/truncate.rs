@@ -264,8 +264,11 @@ impl Core {
             // older epoch makes the file, and the primary then knows the chunk and can zero it.
             Err(Status::NoChunk) => self.recover_anyway(boundary.chunk, &meta),
             Err(Status::NoSpace) => {
-                self.defer_zeroing(ino, size_epoch);
+                self.defer_zeroing(ino, size_epoch, Status::NoSpace);
                 self.recover_on_demand(boundary.chunk, &meta);
+            }
+            Err(_) if self.is_unrecoverable(boundary.chunk, &meta, boundary.from) => {
+                self.defer_zeroing(ino, size_epoch, Status::Io);
             }
             Err(Status::Deadline) if meta.version == version => {
                 self.replace_slow_primary(boundary.chunk, &meta)

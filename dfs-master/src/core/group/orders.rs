@@ -65,6 +65,8 @@ impl Core {
 
     fn why_not_to_join(&self, request: &JoinMaster, own_address: &str) -> Option<String> {
         let (group, address) = (&self.state.group, &request.address);
+        // A single master uses every version that it knows.
+        let logged_version = if group.is_formed() { PROTECTION_VERSION } else { self.config.record_version };
         if request.token == 0 || request.name.is_empty() || request.name.len() > TEXT_MAX {
             Some(format!("the name must have 1 to {TEXT_MAX} bytes"))
         } else if group.joined_with(request.token).is_some() {
@@ -87,7 +89,7 @@ impl Core {
             ))
         } else if group.masters.len() >= MASTERS_MAX {
             Some(format!("the group already has {MASTERS_MAX} members; remove one first"))
-        } else if self.state.ns.uses_protection() && request.record_version < PROTECTION_VERSION {
+        } else if self.state.ns.uses_protection() && request.record_version < logged_version {
             Some("the cluster uses quotas, the trash or snapshots; upgrade the new master".to_owned())
         } else if request.record_version < group.record_version {
             Some(format!(

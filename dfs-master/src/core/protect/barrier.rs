@@ -182,6 +182,11 @@ impl Core {
         let mut awaits = false;
         for (ino, intent) in self.state.ns.intents().filter(|(ino, _)| self.state.ns.is_below(root, *ino)) {
             let chunk = intent.boundary.chunk;
+            if self.zeroing_obstacle(ino) == Some(Status::NoSpace) {
+                let why =
+                    format!("no snapshot was taken: the truncation of inode {ino} waits for disk space");
+                return Err(refusal(Status::NoSpace, why));
+            }
             if self.state.chunks.get(chunk).is_some_and(|meta| {
                 self.is_unavailable(chunk, &meta) || self.is_unrecoverable(chunk, &meta, intent.boundary.from)
             }) {

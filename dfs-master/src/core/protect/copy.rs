@@ -40,6 +40,13 @@ pub(super) struct Copies {
     sources: BTreeMap<u64, Micros>,
 }
 
+impl Copies {
+    /// Returns whether the token is that of a restore which the quotas can no longer stop.
+    pub(super) fn has_headroom(&self, token: u64) -> bool {
+        self.jobs.plan(token).is_some_and(Plan::has_headroom)
+    }
+}
+
 /// Explains the failure of a copy that may have changed its target.
 fn explain(status: Status) -> Refusal {
     match status {
@@ -88,24 +95,25 @@ impl Core {
             self.batch_copied(&request, copy.token, Ok(progress));
             return Ok(());
         }
-        self.check_clone_growth(&request, copy, &steps)?;
+        self.check_clone_growth(&request, copy, &job.plan, &steps)?;
         self.propose_step(ProtectCommand::Copy { steps, uid }, Step::Copied(request, copy.token, progress))?;
         self.protection.copies.jobs.suspend(job);
         Ok(())
     }
 
-    /// Checks a clone's batch against the limits on metadata. A restore only returns a tree to an earlier size.
+    /// Checks a clone's batch against the limits on metadata. A restore is checked before it begins.
     fn check_clone_growth(
         &mut self,
         request: &Request,
         copy: &CopyTree,
+        plan: &Plan,
         steps: &[CopyStep],
     ) -> Result<(), Refusal> {
         let (ns, user) = (&self.state.ns, &request.user);
         let is_restore = |snapshot: &Snapshot| {
             snapshot.kind != SnapshotKind::Temporary && ns.is_below(snapshot.root, copy.parent)
         };
-        if !copy.exclusive && ns.snapshots().of_inode(copy.from).is_some_and(is_restore) {
+        if plan.is_admitted() && ns.snapshots().of_inode(copy.from).is_some_and(is_restore) {
             return Ok(());
         }
         let attributes = steps.iter().map(|step| match *step {
@@ -125,6 +133,11 @@ impl Core {
     fn plan_copy(&mut self, request: &Request, copy: &CopyTree) -> Result<Plan, Refusal> {
         self.check_memory(request.user.uid).map_err(|status| refusal(status, SHORT_OF_MEMORY))?;
         let CopyTree { from, parent, exclusive, .. } = *copy;
+        if !request.user.is_root() {
+            let fits =
+                self.check_metadata_room(parent, (request.user.uid, request.user.gid), request.user.uid, 1);
+            fits.map_err(|status| refusal(status, "a limit on metadata is reached; nothing was changed"))?;
+        }
         let ns = &self.state.ns;
         let outside = || refusal(Status::Invalid, "the source is not inside a snapshot");
         let snapshot = ns.snapshots().of_inode(from).ok_or_else(outside)?;

@@ -162,6 +162,9 @@ impl Core {
         let op = request.caller.op;
         let (bytes, sources) = match op {
             _ if self.state.ns.quotas.is_empty() => return Ok(()),
+            Op::CopyTree if self.protection.copies.has_headroom(decode::<CopyTree>(body)?.token) => {
+                return Ok(());
+            }
             Op::CopyTree => (self.copy_bound(request, &decode(body)?), Vec::new()),
             Op::RestoreTrash => self.undelete_bound(request, &decode(body)?),
             _ => return Ok(()),

@@ -257,7 +257,8 @@ impl Core {
         let (mut inos, mut chunks, mut next) = (Vec::new(), 0, Ino(0));
         for ino in self.state.ns.orphans().skip_while(|ino| *ino < from).take(ORPHANS) {
             next = Ino(ino.0 + 1);
-            if self.coherence.grants().is_in_use(ino) || self.state.ns.intent(ino).is_some() {
+            // A truncation in progress ends with its file: it may be waiting for the space that this frees.
+            if self.coherence.grants().is_in_use(ino) {
                 self.replication.gc.reclaim.open_orphans.entry(ino).or_insert(self.now.mono);
                 continue;
             }

@@ -44,8 +44,10 @@ fn protection_commands_are_refused_until_every_member_is_upgraded() {
 }
 
 #[test]
-fn an_older_master_cannot_join_once_version_7_records_are_logged() {
+fn an_older_master_cannot_join_once_newer_records_may_be_logged() {
     let mut group = Group::single();
     group.order(&SetTrash { dir: Ino::ROOT, keep_s: Some(60) });
-    assert!(group.join(OLD_VERSION).unwrap().contains("upgrade the new master"));
+    for version in [OLD_VERSION, VERSION - 1] {
+        assert!(group.join(version).unwrap().contains("upgrade the new master"));
+    }
 }

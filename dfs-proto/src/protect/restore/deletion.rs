@@ -40,7 +40,12 @@ pub fn is_version(entry: &TrashEntry) -> bool {
 }
 
 /// Selects among `items`, which are oldest first. `top` is the entry of the requested path, if it has to be restored.
-pub(super) fn select(items: &[&Item], top: Option<&Item>, scope: Scope) -> Selection {
+pub(super) fn select(
+    items: &[&Item],
+    top: Option<&Item>,
+    scope: Scope,
+    is_missing: impl Fn(&Item) -> bool,
+) -> Selection {
     let ids = |items: &[&Item]| items.iter().map(|item| item.entry.id).collect();
     if scope == Scope::Everything {
         return Selection { wanted: ids(items), ..Selection::default() };
@@ -54,32 +59,38 @@ pub(super) fn select(items: &[&Item], top: Option<&Item>, scope: Scope) -> Selec
     let routine = routine_removals(&candidates, top);
     let deliberate: Vec<&Item> =
         candidates.iter().copied().filter(|item| !routine.contains(&item.entry.id)).collect();
-    if deliberate.is_empty() {
-        // A tree that a program built and removed itself is then the best guess, and cannot affect existing files.
-        let parents: HashSet<Ino> = candidates.iter().map(|item| item.entry.parent).collect();
-        if let Some(tree) = candidates.iter().rfind(|item| parents.contains(&item.entry.ino)) {
-            let below: Vec<&Item> =
-                items.iter().copied().filter(|it| it.path.starts_with(&tree.path)).collect();
-            let mut selection = select(&below, Some(tree), scope);
-            selection.routine.extend(routine.difference(&ids(&below)));
-            return selection;
-        }
-    }
-    let wanted = if scope == Scope::AllDeletions && top.is_none() {
-        ids(&deliberate)
-    } else {
-        let runs =
-            deliberate.iter().rev().filter_map(|item| Some((run_of(item.entry.remover?), item.entry.id)));
-        let mut deletion = Deletion { starts: runs.collect(), start: u64::MAX, ..Deletion::default() };
-        deliberate
-            .iter()
-            .rev()
-            .map(|item| &item.entry)
-            .filter(|it| deletion.take(it))
-            .map(|it| it.id)
-            .collect()
+    let wanted = match top {
+        None if scope == Scope::AllDeletions => ids(&deliberate),
+        _ => latest(&deliberate, |item| top.is_some() || is_missing(item)),
     };
     Selection { wanted, routine }
+}
+
+/// Returns the latest deletion that has a missing entry, or else the latest of all. Linkers, `git checkout` and `tar` delete
+/// files to write them again, which must not hide the deletions before.
+fn latest(items: &[&Item], is_missing: impl Fn(&Item) -> bool) -> HashSet<u64> {
+    let starts =
+        items.iter().rev().filter_map(|item| Some((run_of(item.entry.remover?), item.entry.id))).collect();
+    let (mut passed, mut last) = (HashSet::new(), None);
+    for end in (0..items.len()).rev() {
+        if passed.contains(&items[end].entry.id) {
+            continue;
+        }
+        let (mut deletion, mut taken) = (Deletion { start: u64::MAX, ..Deletion::default() }, Vec::new());
+        for item in items[..=end].iter().rev().filter(|item| !passed.contains(&item.entry.id)) {
+            if deletion.first.is_some_and(|first| elapsed(item.entry.deleted, first.deleted) >= PROCESS_GAP) {
+                break;
+            }
+            taken.extend(deletion.take(&item.entry, &starts).then_some(item));
+        }
+        let ids: HashSet<u64> = taken.iter().map(|item| item.entry.id).collect();
+        if taken.iter().any(|item| is_missing(item)) {
+            return ids;
+        }
+        passed.extend(&ids);
+        last.get_or_insert(ids);
+    }
+    last.unwrap_or_default()
 }
 
 /// Returns the routine removals, with the contents of such directories and the earlier entries of such names.
@@ -123,8 +134,7 @@ struct Deletion<'a> {
     written: Option<Timespec>,
     has_files: bool,
     dirs: HashSet<Ino>,
-    /// The first entry id of every run, and the lowest of those that belong to it.
-    starts: HashMap<Run, u64>,
+    /// The id of the first entry of any of its runs.
     start: u64,
     /// Whether each run belongs to it.
     runs: HashMap<Run, bool>,
@@ -134,8 +144,8 @@ struct Deletion<'a> {
 }
 
 impl<'a> Deletion<'a> {
-    /// Adds the next older entry if it belongs to the deletion.
-    fn take(&mut self, entry: &'a TrashEntry) -> bool {
+    /// Adds the next older entry if it belongs to the deletion. `starts` has the first entry id of every run.
+    fn take(&mut self, entry: &'a TrashEntry, starts: &HashMap<Run, u64>) -> bool {
         let belongs = self.first.is_none_or(|first| self.continues(entry, first));
         if let Some(remover) = entry.remover {
             self.runs.insert(run_of(remover), belongs);
@@ -151,7 +161,7 @@ impl<'a> Deletion<'a> {
         if let Some(remover) = entry.remover {
             self.processes.insert(remover.process, entry.deleted);
             self.families.insert(remover.family);
-            self.start = self.starts.get(&run_of(remover)).map_or(self.start, |start| self.start.min(*start));
+            self.start = starts.get(&run_of(remover)).map_or(self.start, |start| self.start.min(*start));
         }
         self.first = Some(entry);
         true

@@ -1,12 +1,14 @@
-//! Ends the wait for a truncation whose boundary chunk cannot be zeroed, because its disks are full.
+//! Ends the wait for a truncation whose boundary chunk cannot be zeroed, because its disks are full or its last block is
+//! unrecoverable.
 //!
 //! The intent is logged and the new size is visible, so the truncation can no longer fail. Its caller gets success, and
-//! the zeroing continues in the background. Until that ends, requests that could expose the old bytes get `NoSpace`.
+//! the zeroing continues in the background. Until that ends, requests that could expose the old bytes get `NoSpace` or `Io`.
 
 use std::collections::BTreeMap;
 
 use dfs_proto::ids::{Ino, SizeEpoch};
 use dfs_proto::meta::SetTime;
+use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::{Cut, Phase, Truncates};
@@ -25,24 +27,29 @@ pub(super) type Delays = BTreeMap<(Ino, SizeEpoch), Delay>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Delay {
     Since(Micros),
-    NeedsSpace,
+    /// With the error for requests that must wait for it.
+    Deferred(Status),
 }
 
 impl Core {
-    /// Returns whether the file's truncation is deferred until there is space.
-    pub(super) fn zeroing_needs_space(&self, ino: Ino) -> bool {
+    /// Returns why the file's truncation is deferred, if it is.
+    pub(crate) fn zeroing_obstacle(&self, ino: Ino) -> Option<Status> {
         let Truncates { jobs, delays, .. } = &self.fs.truncations;
         let is_ending = jobs.get(&ino).is_none_or(|(_, phase)| *phase == Phase::Ending);
         let delay =
             self.state.ns.intent(ino).and_then(|intent| delays.get(&(ino, intent.boundary.size_epoch)));
-        delay == Some(&Delay::NeedsSpace) && !is_ending
+        match delay {
+            Some(Delay::Deferred(status)) if !is_ending => Some(*status),
+            _ => None,
+        }
     }
 
     /// Replies to the truncation's caller, with the records that its end would have caused.
-    pub(super) fn defer_zeroing(&mut self, ino: Ino, size_epoch: SizeEpoch) {
-        if self.fs.truncations.delays.insert((ino, size_epoch), Delay::NeedsSpace) != Some(Delay::NeedsSpace)
+    pub(super) fn defer_zeroing(&mut self, ino: Ino, size_epoch: SizeEpoch, why: Status) {
+        if self.fs.truncations.delays.insert((ino, size_epoch), Delay::Deferred(why))
+            != Some(Delay::Deferred(why))
         {
-            log::warn!(ino:%; "no space to zero the end of a truncated file; it is read-only until there is");
+            log::warn!(ino:%; "cannot zero the end of a truncated file, which is read-only until then: {why}");
         }
         let job = self.fs.truncations.jobs.get_mut(&ino).filter(|(_, phase)| *phase != Phase::Ending);
         let Some((cut, _)) = job else { return };
@@ -77,10 +84,14 @@ impl Core {
             self.fs.truncations.delays.insert(key, delay);
             let is_full = || {
                 let meta = self.state.chunks.get(boundary.chunk);
-                meta.is_some_and(|meta| meta.members.iter().any(|server| self.is_full(server)))
+                let is_unusable = |server| self.is_full(server) || !self.cluster.servers().is_up(server, now);
+                meta.is_some_and(|meta| {
+                    meta.members.iter().all(is_unusable)
+                        && meta.members.iter().any(|server| self.is_full(server))
+                })
             };
             if matches!(delay, Delay::Since(began) if now.ms_since(began) >= WAIT_MAX_MS && is_full()) {
-                self.defer_zeroing(ino, boundary.size_epoch);
+                self.defer_zeroing(ino, boundary.size_epoch, Status::NoSpace);
             }
         }
     }

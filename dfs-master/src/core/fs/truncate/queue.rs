@@ -97,8 +97,8 @@ impl Core {
         }
         let (Client { caller, session, origin }, now) = (*client, self.now.mono);
         let Some((ino, truncates)) = self.file_to_write(caller.op, body) else { return false };
-        if self.zeroing_needs_space(ino) {
-            self.fail(caller, Status::NoSpace);
+        if let Some(status) = self.zeroing_obstacle(ino) {
+            self.fail(caller, status);
             return true;
         }
         let is_being_cut = self.is_being_cut(ino);

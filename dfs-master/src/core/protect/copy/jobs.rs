@@ -70,6 +70,10 @@ impl Jobs {
         }
     }
 
+    pub(super) fn plan(&self, token: u64) -> Option<&Plan> {
+        self.0.get(&token).map(|job| &job.plan)
+    }
+
     fn has_room(&self, uid: u32) -> bool {
         self.0.values().filter(|job| job.uid == uid).count() < PER_USER_MAX
             && (uid == 0 || self.0.values().filter(|job| job.uid != 0).count() < USERS_MAX)

@@ -136,6 +136,10 @@ impl Plan {
         self.strategy.is_some()
     }
 
+    pub(super) fn has_headroom(&self) -> bool {
+        self.strategy.is_some_and(|strategy| strategy.has_headroom)
+    }
+
     pub(super) fn forecast(&self) -> &Forecast {
         &self.forecast
     }

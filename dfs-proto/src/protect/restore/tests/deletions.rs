@@ -132,19 +132,28 @@ fn an_existing_directory_gets_its_latest_deliberate_deletion() {
 }
 
 #[test]
+fn a_deletion_whose_names_exist_again_does_not_hide_the_one_before() {
+    let items = history(&[("d/notes", 0, rm(1)), ("d/out", 1, by(2, Deliberate))]);
+    assert_eq!(outcome(&items, &["d/", "d/out"], "d", Scope::LatestDeletion), "d/notes OtherDeletion:d/out");
+}
+
+#[test]
 fn a_remover_with_an_open_file_counts_only_if_it_removes_the_directory() {
     let items = history(&[("d/db", 0, by(1, Unsure)), ("d/", 1, by(1, Deliberate))]);
     assert_eq!([deleted(&items), existing(&items[..1])], ["d d/db", "Routine:d/db"]);
 }
 
 #[test]
-fn a_temporary_directory_returns_only_if_there_is_no_other_deletion() {
+fn a_temporary_directory_returns_only_by_name() {
     let items = history(&[
         ("d/notes", 0, rm(1)),
         ("d/s/t", 5_000, by(2, Deliberate)),
         ("d/s/", 5_001, by(2, Routine)),
     ]);
-    assert_eq!([existing(&items), existing(&items[1..])], ["d/notes Routine:d/s Routine:d/s/t", "d/s d/s/t"]);
+    assert_eq!(
+        [existing(&items), outcome(&items, &["d/"], "d/s", Scope::LatestDeletion)],
+        ["d/notes Routine:d/s Routine:d/s/t", "d/s d/s/t"]
+    );
 }
 
 #[test]
