@@ -164,17 +164,18 @@ fn a_clone_with_fewer_members_waits_for_the_repair_of_its_source() {
 }
 
 #[test]
-fn a_primary_clones_an_unrecoverable_block_and_it_stays_corrupt() {
+fn an_unrecoverable_block_prevents_neither_finalization_nor_a_clone_and_stays_corrupt() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.pass(5, &[1, 2]);
-    let digest = closed(&mut bench);
-    flip_first_block(&bench, 1);
-    flip_first_block(&bench, 2);
+    [1, 2].into_iter().for_each(|at| flip_first_block(&bench, at));
     assert_eq!(bench.read(1, bench.cap(1, 1), 0), Err(Status::Corrupt));
     bench.pass(2_000, &[1, 2]);
     assert_eq!(bench.nodes[&num(1)].core.hopeless_blocks(9), [(CHUNK, 0)]);
-    let body = clone_of(&bench, digest);
-    assert_eq!(ask(&mut bench, 1, body), Reply::Done);
-    assert_eq!(bench.nodes[&num(1)].store.verify(OWN).unwrap().bad, [0]);
+    let digest = closed(&mut bench);
+    for at in [1, 2] {
+        let body = clone_of(&bench, digest);
+        assert_eq!(ask(&mut bench, at, body), Reply::Done);
+        assert_eq!(bench.nodes[&num(at)].store.verify(OWN).unwrap().bad, [0]);
+    }
 }
