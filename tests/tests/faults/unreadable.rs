@@ -56,6 +56,11 @@ fn wait_for_repair(cluster: &Cluster) {
     });
 }
 
+fn wait_for_findings(cluster: &Cluster) {
+    let finds = |check: &&str| cluster.try_dfs(&[check]).status.code() == Some(1);
+    cluster.wait_for("findings of both checks", |_| ["damaged", "fsck"].iter().all(finds));
+}
+
 #[test]
 fn unreadable_files_and_packs_are_reported_and_repaired_without_a_scrub() {
     let cluster = production();
@@ -127,7 +132,7 @@ fn data_without_a_good_replica_is_neither_served_nor_deleted() {
     away.iter().for_each(|file| fs::rename(file, file.with_extension("away")).unwrap());
     fs::read(cluster.path("away")).unwrap_err();
     cluster.wait_for("the loss", |status| status["chunks_unavailable"] == 1);
-    assert_eq!(["damaged", "fsck"].map(|check| cluster.try_dfs(&[check]).status.code()), [Some(1); 2]);
+    wait_for_findings(&cluster);
     assert!(cluster.dfs(&["file", "info", &cluster.path("away").display().to_string()]).contains("damaged"));
     away.iter().for_each(|file| fs::rename(file.with_extension("away"), file).unwrap());
     wait_for_repair(&cluster);
@@ -150,5 +155,5 @@ fn data_without_a_good_replica_is_neither_served_nor_deleted() {
             dd if=$M/corrupt bs=512k skip=1 iflag=direct status=none | cmp - src 0 512K",
         );
     }
-    assert_eq!(["damaged", "fsck"].map(|check| cluster.try_dfs(&[check]).status.code()), [Some(1); 2]);
+    wait_for_findings(&cluster);
 }
