@@ -140,6 +140,10 @@ pub(crate) enum DiskWork {
         chunk: ChunkId,
         from: Option<u32>,
     },
+    /// A replica's header and table, outside the disk's pass.
+    ScrubHead {
+        disk: DiskIx,
+    },
     /// The primary's own digest, to compare with the members'.
     Agree {
         chunk: ChunkId,

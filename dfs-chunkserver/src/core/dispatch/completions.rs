@@ -81,6 +81,7 @@ impl Core {
                 self.mended_on_disk((chunk, range, call), &done, out);
             }
             DiskWork::Scrub { disk, chunk, from } => self.scrubbed(now, (disk, chunk, from), done, out),
+            DiskWork::ScrubHead { disk } => self.head_scrubbed(disk, &done),
             DiskWork::Agree { chunk, version } => self.own_digest(chunk, version, &done, out),
             DiskWork::Look { job, chunks } => self.looked_on_disk(now, job, &chunks, &done, out),
             DiskWork::Examine { call, chunk } => self.examined_on_disk(call, chunk, done, out),

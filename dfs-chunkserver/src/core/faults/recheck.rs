@@ -41,6 +41,8 @@ struct Suspect {
     due: Micros,
     pause_ms: u64,
     stage: Stage,
+    /// Blocks were repaired since its recheck began.
+    is_outdated: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,7 +82,10 @@ impl Core {
             && !suspects.contains_key(&chunk)
             && let Some(disk) = self.replicas.get(&chunk).map(|replica| replica.disk)
         {
-            self.enqueue(chunk, Suspect { disk, due, pause_ms: PAUSE_MIN_MS, stage: Stage::New });
+            self.enqueue(
+                chunk,
+                Suspect { disk, due, pause_ms: PAUSE_MIN_MS, stage: Stage::New, is_outdated: false },
+            );
         }
     }
 
@@ -95,6 +100,13 @@ impl Core {
         let pause_ms = if stage == suspect.stage { suspect.pause_ms } else { PAUSE_MIN_MS };
         let (due, pause_ms) = (now.plus_ms(pause_ms), (pause_ms + pause_ms / 2).min(PAUSE_MAX_MS));
         self.enqueue(chunk, Suspect { due, pause_ms, stage, ..suspect });
+    }
+
+    /// Discards the result of a recheck in flight, which may name blocks that have just been repaired.
+    pub(crate) fn outdate_recheck(&mut self, chunk: ChunkId) {
+        if let Some(suspect) = self.faults.rechecks.suspects.get_mut(&chunk) {
+            suspect.is_outdated = true;
+        }
     }
 
     /// Starts the disk's next recheck that is due.
@@ -125,6 +137,7 @@ impl Core {
             }
             (Standing::Active | Standing::Unsure, _) | (Standing::Failed, Stage::Unreadable) => {
                 let disk = suspect.disk;
+                self.faults.rechecks.suspects.insert(chunk, Suspect { is_outdated: false, ..suspect });
                 self.faults.rechecks.running.insert(disk);
                 self.work.disk(disk, DiskWork::Recheck { disk, chunk, of }, DiskOp::Examine { chunk }, out);
             }
@@ -152,7 +165,9 @@ impl Core {
         if let Some(&suspect) = self.faults.rechecks.suspects.get(&chunk) {
             let replica = self.replicas.get(&chunk).filter(|replica| (replica.version, replica.config) == of);
             let next = match (replica.map(|replica| replica.standing), done) {
-                (Some(Standing::Active | Standing::Unsure), DiskDone::Examined { bad, .. }) => {
+                (Some(Standing::Active | Standing::Unsure), DiskDone::Examined { bad, .. })
+                    if !suspect.is_outdated =>
+                {
                     self.repair_found_blocks(now, chunk, suspect.stage, bad, out)
                 }
                 (
@@ -190,7 +205,12 @@ impl Core {
             && let Some(disk) = self.replicas.get(&chunk).map(|replica| replica.disk)
         {
             // Damage to many blocks may have reached the header and the table, which reads take from memory.
-            self.work.disk(disk, DiskWork::Nothing, DiskOp::Scrub { chunk, from: None, hurried: true }, out);
+            self.work.disk(
+                disk,
+                DiskWork::ScrubHead { disk },
+                DiskOp::Scrub { chunk, from: None, hurried: true },
+                out,
+            );
         }
         let stage = Stage::Repairing { first: *bad.first()?, count: bad.len() };
         let known = self.damage.count(chunk);

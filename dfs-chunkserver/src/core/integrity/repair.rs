@@ -200,6 +200,9 @@ impl Core {
             DiskDone::Mended(MendDone { mended, bad, differ }) => {
                 let left = bad.iter().chain(differ).copied().collect();
                 self.damage.mended(chunk, range, *mended, &left);
+                if *mended > 0 {
+                    self.outdate_recheck(chunk);
+                }
                 Some(!differ.is_empty())
             }
             DiskDone::Failed(fault @ (DiskFault::Io | DiskFault::Missing)) => {

@@ -336,6 +336,14 @@ impl Core {
         self.timers.add(now.plus_ms(if hurried { 0 } else { PAUSE_MS }), Timer::Scrub { disk });
     }
 
+    /// Counts what a scrub outside the disk's pass has rewritten.
+    pub(crate) fn head_scrubbed(&mut self, disk: DiskIx, done: &DiskDone) {
+        if let (Some(pass), DiskDone::Scrubbed(done)) = (self.scrubs.disks.get_mut(usize::from(disk.0)), done)
+        {
+            pass.rewritten += u64::from(done.rewritten);
+        }
+    }
+
     fn step_over(
         &mut self,
         now: Micros,
