@@ -66,7 +66,7 @@ impl BadServer {
             for sample in &dir.samples {
                 let ino = phase.client.lookup(dir.ino, sample.name.as_bytes(), ROOT).await?.ino;
                 for chunk in phase.tool.ask(&FileInfo { ino, from: ChunkIndex(0) }).await?.chunks {
-                    chunks.insert(chunk.chunk, sample.needed_byte(chunk.index.0.into(), chunk_bytes.into()));
+                    chunks.insert(chunk.chunk, sample.needed_byte(chunk.index.0, chunk_bytes.into()));
                     members.extend(chunk.members.iter().map(|member| member.server));
                 }
             }
