@@ -19,6 +19,8 @@ pub(crate) struct Damage {
     /// Blocks in the table.
     blocks: usize,
     counts: DamageCounts,
+    /// Recently repaired blocks. A read that overlapped the repair may report one again.
+    repaired: BTreeSet<(ChunkId, u32)>,
 }
 
 /// Since this process began.
@@ -47,6 +49,8 @@ struct Spot {
     hopeless: bool,
     /// Someone did not answer: asked again when the timer is due, and not before.
     later: bool,
+    /// It was repaired recently, so it counts as found only if it needs another repair.
+    is_repeat: bool,
 }
 
 impl Damage {
@@ -62,14 +66,15 @@ impl Damage {
             if let Some(spot) = hurt.spots.get_mut(&block) {
                 spot.since = spot.since.max(since);
             } else if self.blocks < BLOCKS_MAX {
-                hurt.spots.insert(block, Spot { since, hopeless: false, later: false });
+                let is_repeat = self.repaired.contains(&(chunk, block));
+                hurt.spots.insert(block, Spot { since, hopeless: false, later: false, is_repeat });
+                self.counts.found += u64::from(!is_repeat);
                 hurt.tries = 0;
                 self.blocks += 1;
                 fresh.push(block);
             }
         }
         self.drop_healed(chunk);
-        self.counts.found += fresh.len() as u64;
         fresh
     }
 
@@ -92,9 +97,16 @@ impl Damage {
     pub(crate) fn mended(&mut self, chunk: ChunkId, range: Range, count: u32, left: &BTreeSet<u32>) {
         self.counts.mended += u64::from(count);
         let Some(hurt) = self.chunks.get_mut(&chunk) else { return };
-        let before = hurt.spots.len();
-        hurt.spots.retain(|block, _| left.contains(block) || !blocks_of(range).contains(block));
-        let gone = before - hurt.spots.len();
+        if self.repaired.len() >= BLOCKS_MAX {
+            self.repaired.clear();
+        }
+        let (mut gone, mut repeats) = (0_usize, 0_u64);
+        for (block, spot) in hurt.spots.extract_if(blocks_of(range), |block, _| !left.contains(block)) {
+            self.repaired.insert((chunk, block));
+            gone += 1;
+            repeats += u64::from(spot.is_repeat);
+        }
+        self.counts.found += u64::from(count).saturating_sub(gone as u64 - repeats).min(repeats);
         if gone > 0 {
             hurt.tries = 0;
             self.blocks -= gone;
@@ -113,6 +125,7 @@ impl Damage {
         let Some(hurt) = self.chunks.get_mut(&chunk) else { return 0 };
         let mut news = 0;
         for (_, spot) in hurt.spots.range_mut(blocks_of(range)) {
+            self.counts.found += u64::from(std::mem::take(&mut spot.is_repeat));
             news += usize::from(!std::mem::replace(&mut spot.hopeless, true));
         }
         news
