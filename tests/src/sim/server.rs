@@ -402,6 +402,10 @@ impl Running {
     fn maintain(&mut self, fabric: &mut Fabric) {
         // As in the real server, a failed step is retried.
         let has_more = self.store.maintain(fabric.now_us() / MAINTENANCE_ROUND_US).unwrap_or(false);
+        let suspects = self.store.take_suspects();
+        if !suspects.is_empty() {
+            self.step(fabric, Input::Suspects(suspects));
+        }
         self.look_at_disk(fabric);
         let delay = fabric.between(1_000, if has_more { 20_000 } else { 2 * MAINTENANCE_ROUND_US });
         self.later(fabric, delay, Todo::Maintain);

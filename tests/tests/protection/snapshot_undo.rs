@@ -1,7 +1,7 @@
 //! Restores and backups from snapshots in the production configuration.
 
 use std::fs::File;
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use dfs_tests::cluster::Cluster;
 

@@ -71,17 +71,18 @@ pub(super) fn select(
 fn latest(items: &[&Item], is_missing: impl Fn(&Item) -> bool) -> HashSet<u64> {
     let starts =
         items.iter().rev().filter_map(|item| Some((run_of(item.entry.remover?), item.entry.id))).collect();
-    let (mut passed, mut last) = (HashSet::new(), None);
+    let (mut passed, mut last) = (HashSet::<u64>::new(), None);
     for end in (0..items.len()).rev() {
         if passed.contains(&items[end].entry.id) {
             continue;
         }
-        let (mut deletion, mut taken) = (Deletion { start: u64::MAX, ..Deletion::default() }, Vec::new());
+        let (mut deletion, mut taken) =
+            (Deletion { start: u64::MAX, ..Deletion::default() }, Vec::<&Item>::new());
         for item in items[..=end].iter().rev().filter(|item| !passed.contains(&item.entry.id)) {
             if deletion.first.is_some_and(|first| elapsed(item.entry.deleted, first.deleted) >= PROCESS_GAP) {
                 break;
             }
-            taken.extend(deletion.take(&item.entry, &starts).then_some(item));
+            taken.extend(deletion.take(&item.entry, &starts).then_some(*item));
         }
         let ids: HashSet<u64> = taken.iter().map(|item| item.entry.id).collect();
         if taken.iter().any(|item| is_missing(item)) {
