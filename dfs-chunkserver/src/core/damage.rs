@@ -12,6 +12,8 @@ use crate::core::replica::blocks::Blocks;
 
 /// Most blocks remembered: 16 MiB of damage. A disk with more of it is one to be replaced, not mended.
 const BLOCKS_MAX: usize = 4096;
+/// A block that is corrupt again after this many repairs is on a part of the disk that does not keep its data.
+const REPAIRS_MAX: u8 = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct Damage {
@@ -19,8 +21,8 @@ pub(crate) struct Damage {
     /// Blocks in the table.
     blocks: usize,
     counts: DamageCounts,
-    /// Recently repaired blocks. A read that overlapped the repair may report one again.
-    repaired: BTreeSet<(ChunkId, u32)>,
+    /// Recently repaired blocks, with the number of repairs. A read that overlapped a repair may report one again.
+    repaired: BTreeMap<(ChunkId, u32), u8>,
 }
 
 /// Since this process began.
@@ -68,7 +70,7 @@ impl Damage {
             if let Some(spot) = hurt.spots.get_mut(&block) {
                 spot.since = spot.since.max(since);
             } else if self.blocks < BLOCKS_MAX {
-                let is_repeat = self.repaired.contains(&(chunk, block));
+                let is_repeat = self.repaired.contains_key(&(chunk, block));
                 hurt.spots.insert(
                     block,
                     Spot { since, hopeless: false, is_lost_at_primary: false, later: false, is_repeat },
@@ -107,7 +109,8 @@ impl Damage {
         }
         let (mut gone, mut repeats) = (0_usize, 0_u64);
         for (block, spot) in hurt.spots.extract_if(blocks_of(range), |block, _| !left.contains(block)) {
-            self.repaired.insert((chunk, block));
+            let repairs = self.repaired.entry((chunk, block)).or_default();
+            *repairs = repairs.saturating_add(u8::from(count > 0));
             gone += 1;
             repeats += u64::from(spot.is_repeat);
         }
@@ -117,6 +120,13 @@ impl Damage {
             self.blocks -= gone;
         }
         self.drop_healed(chunk);
+    }
+
+    /// Returns whether one of the blocks has been repaired so often that another repair is pointless.
+    pub(crate) fn is_worn_out(&self, chunk: ChunkId, blocks: &[u32]) -> bool {
+        blocks
+            .iter()
+            .any(|block| self.repaired.get(&(chunk, *block)).is_some_and(|repairs| *repairs >= REPAIRS_MAX))
     }
 
     fn drop_healed(&mut self, chunk: ChunkId) {
@@ -157,6 +167,7 @@ impl Damage {
 
     /// The chunk's bytes here are nobody's concern any more.
     pub(crate) fn forget(&mut self, chunk: ChunkId) {
+        self.repaired.extract_if((chunk, 0)..=(chunk, u32::MAX), |_, _| true).for_each(drop);
         if let Some(hurt) = self.chunks.remove(&chunk) {
             self.blocks -= hurt.spots.len();
         }
@@ -295,6 +306,21 @@ mod tests {
             !damage.is_older(CHUNK, blocks(4, 1), ChunkVersion(3), Seq(1)),
             "another version counts anew"
         );
+    }
+
+    #[test]
+    fn a_block_is_worn_out_after_too_many_repairs_that_replaced_it() {
+        let mut damage = Damage::default();
+        for _ in 0..REPAIRS_MAX {
+            for replaced in [0, 1] {
+                assert!(!damage.is_worn_out(CHUNK, &[4]));
+                damage.add(CHUNK, &[4], (V, Seq(1)));
+                damage.mended(CHUNK, blocks(4, 1), replaced, &BTreeSet::new());
+            }
+        }
+        assert!(damage.is_worn_out(CHUNK, &[3, 4]) && !damage.is_worn_out(CHUNK, &[3]));
+        damage.forget(CHUNK);
+        assert!(!damage.is_worn_out(CHUNK, &[4]), "a new replica has new blocks");
     }
 
     #[test]

@@ -54,6 +54,10 @@ impl Core {
         seq: Seq,
         out: &mut Vec<Effect>,
     ) {
+        if self.damage.is_worn_out(chunk, blocks) {
+            // A waiting write would otherwise alternate with the repair forever, and postpone the recheck.
+            return self.fail_replica(chunk, DiskFault::Io, out);
+        }
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let fresh = self.damage.add(chunk, blocks, (replica.version, seq));
         if fresh.is_empty() {

@@ -65,7 +65,10 @@ impl Tool {
     pub(super) async fn ask<R: Request>(&mut self, request: &R) -> Result<R::Reply, NetError> {
         loop {
             match self.operator.ask_within(request, DEADLINE).await {
-                Err(NetError::Status(Status::Recovering | Status::Overloaded | Status::NotLeader, _)) => {}
+                Err(NetError::Status(
+                    Status::Recovering | Status::Recalling | Status::Overloaded | Status::NotLeader,
+                    _,
+                )) => {}
                 Err(NetError::Deadline | NetError::Closed | NetError::Unreachable { .. }) => {
                     self.unanswered += 1;
                 }
