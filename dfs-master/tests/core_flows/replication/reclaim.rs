@@ -101,6 +101,23 @@ fn a_full_secondary_stays_while_it_deletes() {
 }
 
 #[test]
+fn deletions_that_free_nothing_delay_a_writer_briefly_if_other_servers_have_space() {
+    let (mut cluster, client) = cluster();
+    let (_, place) = cluster.written_file(client, "f");
+    let primary = place.members[0].server;
+    // One file for each second, all with a replica on the primary.
+    let holders: Vec<Client> = (0..15).map(|_| unlinked_file(&mut cluster)).collect();
+    leave(&mut cluster, &[primary], 1);
+    let waited_s = holders.iter().position(|holder| {
+        cluster.ask(holder.conn, &CloseSession { settled: true }).unwrap();
+        cluster.run(1_000);
+        is_refused(&mut cluster, client, &place) != Err(Status::Recovering)
+    });
+    assert!(matches!(waited_s, Some(10..=12)), "{waited_s:?}");
+    assert!(!cluster.meta(place.chunk()).members.contains(primary));
+}
+
+#[test]
 fn enospc_is_immediate_if_deletions_cannot_free_enough() {
     let (mut cluster, client) = cluster();
     let (attr, place) = cluster.written_file(client, "f");

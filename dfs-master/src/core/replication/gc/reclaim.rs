@@ -65,6 +65,8 @@ struct ServerState {
     mismatch: Option<Streak>,
     /// Requests that wait under [`UNCERTAIN_WAIT_MS`].
     uncertain: Option<Streak>,
+    /// Requests that wait although other servers have space.
+    avoidable: Option<Streak>,
 }
 
 /// Pending deletions and the demand for them.
@@ -284,8 +286,12 @@ impl Core {
             self.replication.gc.reclaim.server(server).waiting = None;
             return false;
         }
+        let others = placement::roomy(self.cluster.candidates()).into_iter().filter(|other| *other != server);
+        let is_avoidable = others.count() >= self.state.goal().min(2);
         let state = self.replication.gc.reclaim.server(server);
+        // If another program keeps the disk full, a steady stream of deletions never makes space.
         extend(&mut state.waiting, now, STALL_MS) < stall_ms
+            && (!is_avoidable || extend(&mut state.avoidable, now, STALL_MS) < UNCERTAIN_WAIT_MS)
     }
 
     /// Expedites deletions on the selected servers that lack space. Returns whether a writer should wait for any of them.
