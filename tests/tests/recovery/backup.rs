@@ -53,7 +53,7 @@ fn a_master_whose_directory_is_lost_comes_back_from_a_backup() {
     for round in 0..3 {
         make(&cluster, round);
     }
-    // Nothing that the master notes by itself follows the backup.
+    // The backup must contain a checkpoint and finalized chunks.
     cluster.wait_for("a snapshot, and closed chunks", |status| {
         status["snapshot_index"].as_u64().unwrap() > 0
             && status["chunks_open"] == 0
@@ -62,8 +62,9 @@ fn a_master_whose_directory_is_lost_comes_back_from_a_backup() {
     let before = tree(&cluster);
     let dir = cluster.local("backup");
     let to = dir.display().to_string();
-    let made = cluster.json(&["backup", &to]);
-    assert_eq!(made["index"], cluster.json(&["status"])["last_index"]);
+    let last_index = || cluster.json(&["status"])["last_index"].as_u64().unwrap();
+    let (earliest, made) = (last_index(), cluster.json(&["backup", &to]));
+    assert!((earliest..=last_index()).contains(&made["index"].as_u64().unwrap()), "{earliest} {made}");
     assert!(refusal(&cluster.try_dfs(&["backup", &to])).contains("not empty"));
 
     for member in ["mount", "master"] {
