@@ -159,6 +159,22 @@ fn a_restarted_member_stays_if_it_holds_the_same() {
 }
 
 #[test]
+fn a_restarted_member_whose_disk_hangs_is_excluded_if_another_is_intact() {
+    let mut cluster = Cluster::new(3, 3);
+    let client = cluster.client();
+    let (_, place) = cluster.written_file(client, "f");
+    let hung = place.members[1].server;
+    cluster.kill(hung);
+    cluster.server_mut(hung).hangs = true;
+    cluster.revive(hung, false);
+    let (next, took_ms) = wait_writable(&mut cluster, client, &place);
+    assert!(
+        !nums(&next).contains(&hung) && (29_000..40_000).contains(&took_ms),
+        "{next:?} after {took_ms} ms"
+    );
+}
+
+#[test]
 fn a_fenced_member_that_lost_the_outcome_is_recovered_again() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();

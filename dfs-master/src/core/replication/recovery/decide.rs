@@ -164,9 +164,13 @@ impl Core {
     /// Whether the chunk can go on without a member that lives, and has said only that it serves nothing older.
     fn can_do_without(&self, chunk: ChunkId, at: usize, server: ServerNum, asking: &Asking) -> bool {
         let is_mute = asking.mute.get(&server).is_some_and(|then| self.process(server) == Some(*then));
-        // One that found its replica when it started may be comparing its blocks, for minutes.
-        let is_late =
-            || self.held_all_along(chunk, at, server) && self.now.mono.ms_since(asking.since) >= MUTE_WAIT_MS;
+        // A restarted server may verify its replica for minutes. That is worth the wait only if no other is intact.
+        let is_intact = |answer: &FenceAnswer| matches!(answer, FenceAnswer::Holds(state) if state.class == ReplicaClass::Intact);
+        let is_dispensable = || {
+            self.held_all_along(chunk, at, server)
+                || asking.answers.values().any(|(_, answer)| is_intact(answer))
+        };
+        let is_late = || self.now.mono.ms_since(asking.since) >= MUTE_WAIT_MS && is_dispensable();
         is_mute && (self.replication.recovery.left_out(chunk).contains(&server) || is_late())
     }
 
