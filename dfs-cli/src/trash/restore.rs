@@ -7,10 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
-use dfs_proto::protect::restore::{Found, Item, LeftOut, Obstacle, Request, Scope, Step, plan};
+use dfs_proto::protect::restore::{Found, Item, LeftOut, Obstacle, Request, Scope, Step, journals_of, plan};
 use dfs_proto::protect::{RestoreTrash, TRASH_BATCH, Undelete};
 use dfs_proto::security::CROSS_EXPORT;
 use dfs_proto::status::Status;
+use dfs_proto::units::NAME_MAX;
 use dfs_proto::words::{in_words, shell_word};
 
 use super::entries::Listing;
@@ -41,8 +42,8 @@ pub(crate) struct Args {
     /// Restore this entry of `dfs trash list PATH` instead of the newest. A directory brings its contents
     #[arg(long, value_name = "N")]
     id: Option<u64>,
-    /// Restore every name that has an entry, including journals, locks and earlier deletions. An old journal can roll back
-    /// its database, so combine this with --to
+    /// Restore every name that has an entry, including journals, locks and earlier deletions. An old SQLite journal gets
+    /// the suffix .old. Other programs' old files can mislead them, so combine this with --to
     #[arg(long)]
     all: bool,
 }
@@ -55,6 +56,7 @@ struct Restorer<'a> {
     restored: u64,
     skipped: Vec<(PathBuf, Status)>,
     left_out: Vec<(&'a Item, LeftOut)>,
+    renamed: Vec<PathBuf>,
 }
 
 pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
@@ -71,8 +73,15 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         .first()
         .filter(|_| to.is_none())
         .map_or_else(|| source.path(), |name| source.dir.join(name));
-    let listing = Listing::fetch(&source, &top, args.since)?;
+    let mut listing = Listing::fetch(&source, &top, args.since)?;
     let path = select(&source, &listing, args.id)?;
+    if top == path && listing.items.iter().any(|item| item.path == path && item.entry.kind == FileKind::File)
+    {
+        for journal in journals_of(&path).iter().filter(|journal| name_of(journal).len() <= NAME_MAX) {
+            listing.items.extend(Listing::fetch(&source, journal, None)?.items);
+        }
+        listing.items.sort_by_key(|item| item.entry.id);
+    }
 
     let (destination, to) = (to.as_ref().unwrap_or(&source), to.as_ref().map(Location::path));
     let scope = match (args.all, args.since) {
@@ -91,6 +100,7 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         restored: 0,
         skipped,
         left_out: plan.left_out,
+        renamed: plan.renamed,
     };
     restorer.run(&plan.steps).map_err(|error| {
         let hint = format!("; continue with `dfs trash restore {}`", shell_word(&destination.given));
@@ -212,9 +222,10 @@ impl Restorer<'_> {
                 serde_json::json!({ "id": entry.id, "path": path.to_string_lossy(), "reason": reason })
             });
             let (skipped, left_out) = (Vec::from_iter(skipped), Vec::from_iter(left_out));
-            print_json(
-                &serde_json::json!({ "restored": self.restored, "skipped": skipped, "left_out": left_out }),
-            )?;
+            let renamed = Vec::from_iter(self.renamed.iter().map(|path| path.to_string_lossy()));
+            print_json(&serde_json::json!({
+                "restored": self.restored, "skipped": skipped, "left_out": left_out, "renamed": renamed
+            }))?;
         }
         if let ([(path, status)], 0) = (&self.skipped[..], self.restored)
             && path == top
@@ -238,6 +249,10 @@ impl Restorer<'_> {
             }
             if self.skipped.len() > NAMED_MAX {
                 say!("Skipped {} more; --json names all.", self.skipped.len() - NAMED_MAX);
+            }
+            if let Some(first) = self.renamed.first() {
+                let journals = counted(self.renamed.len() as u64, "old journal", "old journals");
+                say!("Renamed {journals} that could damage a database, as in {}.", name(first));
             }
             say_left_out(origin, &self.left_out);
         }
@@ -278,7 +293,8 @@ fn say_left_out(origin: &Location, left_out: &[(&Item, LeftOut)]) {
     }
     if !left_out.is_empty() {
         say!(
-            "To restore those too, name them or add --all. An old journal or lock can damage its program's data."
+            "To restore those too, name them, or add --since for other deletions or --all for everything. An old \
+             journal or lock can damage its program's data."
         );
     }
 }

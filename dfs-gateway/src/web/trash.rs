@@ -14,9 +14,10 @@ use axum::extract::Query;
 use dfs_client::fs::common::errno;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Name};
-use dfs_proto::protect::restore::{self, Found, Item, Request, Step, is_version, plan};
+use dfs_proto::protect::restore::{self, Found, Item, Request, Step, is_version, journals_of, plan};
 use dfs_proto::protect::{ListTrash, PurgeTrash, RestoreTrash, TRASH_BATCH, Undelete};
 use dfs_proto::status::Status;
+use dfs_proto::units::NAME_MAX;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -161,10 +162,18 @@ pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>)
         (existing, top) = (names::split(existing)?.0, existing);
     }
     let _turn = scope.web.trash_turns.acquire().await;
-    let (items, truncated) = fetch(&scope, top).await?;
+    let (mut items, truncated) = fetch(&scope, top).await?;
     if truncated {
         let message = format!("cannot restore more than {ITEMS_MAX} items here; `dfs trash restore` can");
         return Err(Error::too_large(message));
+    }
+    if top == &*path && find(&items, id)?.entry.kind == FileKind::File {
+        for journal in journals_of(&path) {
+            if journal.file_name().is_some_and(|name| name.len() <= NAME_MAX) {
+                items.extend(fetch(&scope, &journal).await?.0);
+            }
+        }
+        items.sort_by_key(|item| item.entry.id);
     }
     let item = find(&items, id)?;
     if item.entry.is_abbreviated {

@@ -3,25 +3,24 @@
 //! - By default, only the entries of one deletion are used. Each name gets its newest entry among them.
 //! - A deleted directory brings the entries that were in it, and not those of an older directory with its name.
 //! - An existing directory is merged into. Any other existing name is skipped.
+//! - A database brings the journals that were deleted with it, and gets no others.
 //! - Missing directories above the requested path are restored without their other contents.
 
 mod deletion;
+mod journals;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use self::deletion::{Selection, select};
 pub use self::deletion::{elapsed, is_version};
+pub use self::journals::journals_of;
 use super::TrashEntry;
 use crate::ids::Ino;
 use crate::meta::FileKind;
-
-/// SQLite applies the files with these suffixes to the database beside them, whichever database they came from.
-const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 
 /// A trash entry with its absolute path, as the caller sees it.
 #[derive(Debug)]
@@ -48,7 +47,7 @@ pub enum Scope {
     LatestDeletion,
     /// In an existing directory, all deletions. A deleted directory still returns as it was.
     AllDeletions,
-    /// Also routine removals and replaced files.
+    /// Also routine removals and replaced files. A journal that could damage a database gets another name.
     Everything,
 }
 
@@ -99,6 +98,8 @@ pub struct Plan<'a> {
     /// By destination.
     pub skipped: Vec<(PathBuf, Obstacle)>,
     pub left_out: Vec<(&'a Item, LeftOut)>,
+    /// The destinations of old journals that get another name.
+    pub renamed: Vec<PathBuf>,
 }
 
 /// How a destination directory is provided.
@@ -119,7 +120,8 @@ struct Planner<'a, 'r, P> {
     plan: Plan<'a>,
 }
 
-/// Plans a restore. `items` are oldest first, and must include the entries of the missing directories above the requested path.
+/// Plans a restore. `items` are oldest first, and must include the entries of the missing directories above the requested path,
+/// and those of its [journals](journals_of).
 pub fn plan<'a>(items: &'a [Item], request: &Request, probe: impl Fn(&Path) -> Found) -> Plan<'a> {
     let dirs = items.iter().filter(|item| item.entry.kind == FileKind::Dir);
     let deleted_dirs = dirs.map(|item| (item.entry.ino, item)).collect();
@@ -152,6 +154,11 @@ pub fn plan<'a>(items: &'a [Item], request: &Request, probe: impl Fn(&Path) -> F
             _ => {}
         }
     }
+    if let Some(top) =
+        top.filter(|_| !has_contents && !planner.plan.steps.is_empty() && planner.plan.skipped.is_empty())
+    {
+        planner.restore_journals(items, top);
+    }
     // A directory is removed after its contents, so this order finds it first.
     for item in below.iter().rev().filter(|item| item.entry.is_abbreviated && has_contents) {
         planner.restore_in_place(item);
@@ -170,8 +177,14 @@ impl<'a, P: Fn(&Path) -> Found> Planner<'a, '_, P> {
     /// Restores the newest wanted entry of one name, or records why there is none.
     fn restore_newest(&mut self, versions: &[&'a Item]) {
         match versions.iter().rfind(|item| self.is_wanted(item)) {
-            Some(item) if self.is_foreign_journal(item) => self.plan.left_out.push((item, LeftOut::Routine)),
-            Some(item) => self.restore(item),
+            Some(item) if !self.is_foreign_journal(item) => self.restore(item),
+            Some(item) if self.request.scope == Scope::Everything => {
+                let to = journals::harmless_name(&self.destination(&item.path));
+                if self.place(item, to.clone()) {
+                    self.plan.renamed.push(to);
+                }
+            }
+            Some(item) => self.plan.left_out.push((item, LeftOut::Routine)),
             None => versions
                 .iter()
                 .rfind(|item| !is_version(&item.entry))
@@ -190,19 +203,42 @@ impl<'a, P: Fn(&Path) -> Found> Planner<'a, '_, P> {
         }
     }
 
-    /// Returns whether the entry would become the journal of a database that this restore does not bring.
+    /// Returns whether the entry would become the journal of a database that it was not deleted with.
     fn is_foreign_journal(&self, item: &Item) -> bool {
         let to = self.destination(&item.path);
-        let mut databases = JOURNAL_SUFFIXES
-            .iter()
-            .filter_map(|suffix| to.as_os_str().as_bytes().strip_suffix(suffix.as_bytes()));
-        self.request.scope != Scope::Everything
-            && item.entry.kind == FileKind::File
-            && databases.any(|path| (self.probe)(Path::new(OsStr::from_bytes(path))) == Found::Other)
+        let Some(database) = journals::database_of(&to).filter(|_| item.entry.kind == FileKind::File) else {
+            return false;
+        };
+        // The other scopes select only entries that were deleted together.
+        let planned = self.planned_at(database).filter(|_| self.request.scope == Scope::Everything);
+        (self.probe)(database) == Found::Other
+            || planned.is_some_and(|it| it.entry.kind == FileKind::File && !journals::belongs_to(item, it))
+    }
+
+    /// Returns the entry that is planned for `path`, which must be a prefix of the name that is being planned.
+    fn planned_at(&self, path: &Path) -> Option<&'a Item> {
+        let planned = self.plan.steps.iter().rev().filter_map(|step| match step {
+            Step::Restore { item, to } => Some((*item, to)),
+            Step::RestoreInPlace { .. } | Step::MakeDir { .. } => None,
+        });
+        planned
+            .take_while(|(_, to)| to.as_os_str().as_bytes().starts_with(path.as_os_str().as_bytes()))
+            .find_map(|(item, to)| (to == path).then_some(item))
+    }
+
+    fn restore_journals(&mut self, items: &'a [Item], database: &Item) {
+        let destinations = journals_of(&self.destination(&database.path));
+        for (path, to) in journals_of(&database.path).into_iter().zip(destinations) {
+            if let Some(item) =
+                items.iter().rfind(|item| item.path == path && journals::belongs_to(item, database))
+            {
+                self.place(item, to);
+            }
+        }
     }
 
     fn restore(&mut self, item: &'a Item) {
-        if self.place(item) && item.entry.kind == FileKind::Dir {
+        if self.place(item, self.destination(&item.path)) && item.entry.kind == FileKind::Dir {
             self.used_dirs.insert(item.entry.ino);
         }
     }
@@ -220,8 +256,7 @@ impl<'a, P: Fn(&Path) -> Found> Planner<'a, '_, P> {
     }
 
     /// Plans one entry. Returns false if it is skipped.
-    fn place(&mut self, item: &'a Item) -> bool {
-        let to = self.destination(&item.path);
+    fn place(&mut self, item: &'a Item, to: PathBuf) -> bool {
         let is_dir = item.entry.kind == FileKind::Dir;
         match self.find(&item.path, &to, Some(item.entry.parent)) {
             Some(Found::Nothing) => {

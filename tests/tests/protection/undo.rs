@@ -33,7 +33,10 @@ fn databases_and_repositories_survive_their_restore() {
         says 'Left out 1 name that programs removed in the course of their work: delete/db-journal' dfs trash restore delete
         is 502 rows delete/db; is text cat delete/notes
         fails 'no deletion there' dfs trash restore delete
-        dfs trash restore delete/db-journal --to journal; dfs trash restore wal --all --to all; test -e all/db-wal
+        dfs trash restore delete/db-journal --to journal; sqlite3 delete/db 'insert into t values (2)'
+        says 'Renamed 1 old journal' dfs trash restore delete --all; is 503 rows delete/db; test -e delete/db-journal.old
+        python3 -c "import os, sqlite3; db = sqlite3.connect('wal/db'); db.execute('insert into t values (1)'); db.commit(); os._exit(0)"
+        rm wal/db*; dfs trash restore wal/db --to moved; is 502 rows moved
 
         git init -q -b main repo; git config --global user.name a; git config --global user.email a@example.org
         for n in 1 2; do put repo/f $n; git -C repo add f; git -C repo commit -qm $n; done

@@ -122,7 +122,7 @@ fn routine_removals(items: &[&Item], top: Option<&Item>) -> HashSet<u64> {
 
 type Run = (u32, u32);
 
-fn run_of(remover: Remover) -> Run {
+pub(super) fn run_of(remover: Remover) -> Run {
     (remover.process, remover.writes)
 }
 

@@ -165,6 +165,37 @@ fn no_journal_lands_beside_an_existing_database() {
 }
 
 #[test]
+fn a_named_database_brings_only_the_journals_that_were_deleted_with_it() {
+    let named = |items: &[Item]| outcome(items, &["d/"], "d/db", Scope::LatestDeletion);
+    let mut items = history(&[
+        ("d/db-journal", 0, by(1, Routine)),
+        ("d/db-shm", 10, rm(2)),
+        ("d/db", 11, rm(2)),
+        ("d/db-wal", 12, rm(2)),
+    ]);
+    assert_eq!(named(&items), "d/db d/db-wal d/db-shm");
+    assert_eq!(outcome(&items, &["d/", "d/db"], "d/db", Scope::LatestDeletion), "");
+    items[2].entry.mtime = at(11);
+    items[3].entry.created = Some(at(12));
+    assert_eq!(named(&items), "d/db", "one is older than the last write, and one is a successor's");
+    for (gap, expected) in [(ms(PROCESS_GAP) - 1, "d/db d/db-wal"), (ms(PROCESS_GAP), "d/db")] {
+        assert_eq!(named(&history(&[("d/db", 0, rm(1)), ("d/db-wal", gap, rm(2))])), expected);
+    }
+}
+
+#[test]
+fn everything_gives_old_journals_harmless_names() {
+    let items = history(&[("d/db-journal", 0, by(1, Routine)), ("d/db", 10, rm(2)), ("d/db-wal", 11, rm(2))]);
+    let renamed = |live: &[&str]| {
+        let (path, existing) = (Path::new("/m/d"), Path::new("/m"));
+        plan(&items, &Request { path, id: None, to: None, existing, scope: Scope::Everything }, probe(live))
+            .renamed
+    };
+    assert_eq!(renamed(&["d/"]), [Path::new("/m/d/db-journal.old")]);
+    assert_eq!(renamed(&["d/", "d/db"]), ["/m/d/db-journal.old", "/m/d/db-wal.old"].map(Path::new));
+}
+
+#[test]
 fn a_journal_of_an_unknown_process_is_left_out() {
     assert_eq!(
         deleted(&history(&[("d/db-journal", 0, None), ("d/db", 1, None), ("d/", 2, None)])),
