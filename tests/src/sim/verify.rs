@@ -463,7 +463,8 @@ fn check_closed(world: &mut World) {
         }
         // One that may have lost what it had tells its writers so for as long as it is there, and is kept.
         // So is one that was immutable when it was finalized, because a snapshot or the trash had it.
-        let may_stay = meta.lossy.0 > 0 || meta.made_for.is_some() || world.shape.protection.snapshots;
+        let has_snapshots = world.shape.protection.snapshots || world.shape.protection.degraded;
+        let may_stay = meta.lossy.0 > 0 || meta.made_for.is_some() || has_snapshots;
         if meta.digest == digest_of(&[]).0 && !may_stay {
             world.violate("holes", format!("chunk {chunk} has nothing but holes, and is kept as {meta:?}"));
         }
