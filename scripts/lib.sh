@@ -65,11 +65,14 @@ build_optimised() {
   bin=$root/target/optimised/bin
 }
 
-# build_for_tests: the programs that tests run, in a directory of their own: `cargo test` puts its unoptimised ones in target/debug.
-# Sets $bin.
+# test_cargo ARGUMENT...: cargo for the one build that daemons and tests share. Commands that default to the test profile must name dev.
+test_cargo() { (cd "$root" && RUSTC_WORKSPACE_WRAPPER=$root/scripts/test-rustc.sh cargo "$@"); }
+
+# build_for_tests: the programs that tests run, in a directory of their own: `cargo test` puts its unoptimised ones
+# in target/debug. Sets $bin.
 build_for_tests() {
   say "building dfs for the tests"
-  (cd "$root" && cargo build --quiet --locked --workspace --bins)
+  test_cargo build --quiet --locked --workspace --bins
   bin=$root/target/for-tests
   mkdir -p "$bin"
   find "$root/target/debug" -maxdepth 1 -type f -executable -exec ln -f -t "$bin" {} +

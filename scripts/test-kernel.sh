@@ -13,7 +13,7 @@ list=${*:-$(sed -E '/^(#|$)/d' scripts/kernel/tests.txt)}
 runs=()
 while read -r module filters; do
   file=$(compgen -G "tests/tests/*/$module.rs") || die "there is no test module $module"
-  program=$(cargo test --workspace --locked --quiet --no-run --message-format=json-render-diagnostics \
+  program=$(test_cargo test --profile dev --workspace --locked --quiet --no-run --message-format=json-render-diagnostics \
     --test "$(basename "${file%/*}")" | jq -ers '.[] | select(.target.kind == ["test"]) | .executable')
   read -ra words <<<"$filters"
   tests=$("$program" --list --format terse "${words[@]}" | sed -n "s/^\($module::.*\): test$/\1/p")
