@@ -209,8 +209,8 @@ impl<'a, P: Fn(&Path) -> Found> Planner<'a, '_, P> {
         let Some(database) = journals::database_of(&to).filter(|_| item.entry.kind == FileKind::File) else {
             return false;
         };
-        // The other scopes select only entries that were deleted together.
-        let planned = self.planned_at(database).filter(|_| self.request.scope == Scope::Everything);
+        // The entries of one deletion belong together.
+        let planned = self.planned_at(database).filter(|_| self.request.scope != Scope::LatestDeletion);
         (self.probe)(database) == Found::Other
             || planned.is_some_and(|it| it.entry.kind == FileKind::File && !journals::belongs_to(item, it))
     }

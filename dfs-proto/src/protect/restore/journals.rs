@@ -53,6 +53,7 @@ pub(super) fn belongs_to(journal: &Item, database: &Item) -> bool {
             .iter()
             .all(|entry| entry.kind == FileKind::File && entry.cause == Cause::Deleted)
         && (journal.parent, journal.deleted_by) == (database.parent, database.deleted_by)
-        && database.mtime <= journal.deleted
+        // Programs can set an mtime to any time.
+        && (database.mtime <= journal.deleted || database.mtime > database.deleted)
         && journal.created.is_none_or(|created| created <= database.deleted)
 }

@@ -184,6 +184,15 @@ fn a_named_database_brings_only_the_journals_that_were_deleted_with_it() {
 }
 
 #[test]
+fn a_journal_does_not_return_with_a_database_of_another_deletion() {
+    let mut items = history(&[("d/db", 0, rm(1)), ("d/db-wal", 1, rm(1)), ("d/db", 5_000, rm(2))]);
+    items[2].entry.mtime = at(4_000);
+    assert_eq!(outcome(&items, &["d/"], "d", Scope::AllDeletions), "d/db Routine:d/db-wal");
+    items[0].entry.mtime = at(9_000);
+    assert_eq!(outcome(&items[..2], &["d/"], "d", Scope::AllDeletions), "d/db d/db-wal", "a future mtime");
+}
+
+#[test]
 fn everything_gives_old_journals_harmless_names() {
     let items = history(&[("d/db-journal", 0, by(1, Routine)), ("d/db", 10, rm(2)), ("d/db-wal", 11, rm(2))]);
     let renamed = |live: &[&str]| {
