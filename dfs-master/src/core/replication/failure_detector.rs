@@ -185,7 +185,10 @@ impl Core {
             return false;
         }
         // A primary reports a full secondary as unresponsive. Excluding it would cost a replica for no reason.
-        if self.is_full(server) && self.awaits_space(Need::Write, |other| other == server) {
+        if self.is_full(server)
+            && self.awaits_space(Need::Write, |other| other == server)
+            && !self.gives_up_on_full(&meta, server)
+        {
             self.replication.suspicions.forget(chunk);
             return false;
         }

@@ -242,6 +242,7 @@ impl Core {
                 .reclaim
                 .open_orphans
                 .retain(|ino, _| self.state.ns.inode(*ino).is_ok_and(|inode| inode.nlink == 0));
+            self.end_avoidable_waits();
             self.reclaim_for_repair();
             self.delete_round(raising);
         }

@@ -169,7 +169,7 @@ impl Core {
         let meta = self.state.chunks.get(chunk).filter(|meta| meta.is_active() && meta.version == version);
         // Else it has other members by now, or soon.
         let Some(meta) = meta.filter(|meta| meta.members.primary() == Some(server)) else { return Ok(()) };
-        if !self.all_serve(chunk, &meta, Some(server)) || self.reclaim_for_write(server)? {
+        if !self.all_serve(chunk, &meta, Some(server)) || self.reclaim_for_write(&meta, server)? {
             return Ok(());
         }
         match self.replace_full_primary(chunk, &meta, server) {

@@ -167,11 +167,13 @@ fn a_restarted_member_whose_disk_hangs_is_excluded_if_another_is_intact() {
     cluster.kill(hung);
     cluster.server_mut(hung).hangs = true;
     cluster.revive(hung, false);
-    let (next, took_ms) = wait_writable(&mut cluster, client, &place);
-    assert!(
-        !nums(&next).contains(&hung) && (29_000..40_000).contains(&took_ms),
-        "{next:?} after {took_ms} ms"
-    );
+    // To a new leader, the process is neither new nor confirmed.
+    cluster.restart(0);
+    cluster.rejoin_all();
+    let is_member = |cluster: &mut Cluster| cluster.meta(place.chunk()).members.contains(hung);
+    cluster.run(25_000);
+    assert!(is_member(&mut cluster), "it may be verifying its replica");
+    cluster.until(20_000, |cluster| !is_member(cluster));
 }
 
 #[test]

@@ -76,7 +76,11 @@ impl Core {
         });
         let goal = self.state.goal_at(slot.ino).max(1);
         if roomy.is_empty() || self.possible_replicas(&roomy, job.bytes) < goal {
-            let freeing = full.iter().filter(|server| self.awaits_space_for_clone(**server, job.bytes));
+            let is_avoidable = self.possible_replicas(&roomy, job.bytes) >= min_write_for(goal);
+            let freeing = full.iter().filter(|server| {
+                self.awaits_space_for_clone(**server, job.bytes)
+                    && (!is_avoidable || self.may_wait_avoidably(**server))
+            });
             if freeing.count() > 0 {
                 return Ok(Plan::Wait);
             }

@@ -13,7 +13,9 @@ use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Micros};
 use super::backlog::{Backlog, Size};
 use crate::core::Core;
 use crate::core::placement::{self, FULL_PARTS, SPARE_PARTS};
+use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::Command;
+use crate::core::state::min_write_for;
 use crate::core::state::ops::NsCommand;
 use crate::core::state::protect::ProtectCommand;
 
@@ -286,12 +288,38 @@ impl Core {
             self.replication.gc.reclaim.server(server).waiting = None;
             return false;
         }
-        let others = placement::roomy(self.cluster.candidates()).into_iter().filter(|other| *other != server);
-        let is_avoidable = others.count() >= self.state.goal().min(2);
         let state = self.replication.gc.reclaim.server(server);
-        // If another program keeps the disk full, a steady stream of deletions never makes space.
         extend(&mut state.waiting, now, STALL_MS) < stall_ms
-            && (!is_avoidable || extend(&mut state.avoidable, now, STALL_MS) < UNCERTAIN_WAIT_MS)
+    }
+
+    /// Bounds the wait of a writer that could continue without the full server. If another program keeps the disk full, a
+    /// steady stream of deletions never makes space.
+    pub(crate) fn may_wait_avoidably(&mut self, server: ServerNum) -> bool {
+        extend(&mut self.replication.gc.reclaim.server(server).avoidable, self.now.mono, STALL_MS)
+            < UNCERTAIN_WAIT_MS
+    }
+
+    /// Returns whether a chunk can continue without its full member, and has waited long enough for it.
+    pub(in crate::core::replication) fn gives_up_on_full(
+        &mut self,
+        meta: &ChunkMeta,
+        server: ServerNum,
+    ) -> bool {
+        let mut roomy = placement::roomy(self.cluster.candidates());
+        roomy.retain(|other| *other != server);
+        let is_replaceable = roomy.iter().any(|other| !meta.members.contains(*other));
+        let others: Vec<ServerNum> = meta.members.iter().filter(|member| *member != server).collect();
+        let is_dispensable = others.len() >= 2 && others.iter().all(|other| roomy.contains(other));
+        (is_replaceable || is_dispensable) && !self.may_wait_avoidably(server)
+    }
+
+    /// Lets writers wait again for the servers that have got space.
+    pub(super) fn end_avoidable_waits(&mut self) {
+        let awaited =
+            self.replication.gc.reclaim.servers.iter().filter(|(_, state)| state.avoidable.is_some());
+        let freed: Vec<ServerNum> =
+            awaited.map(|(server, _)| *server).filter(|server| !self.is_full(*server)).collect();
+        freed.into_iter().for_each(|server| self.replication.gc.reclaim.server(server).avoidable = None);
     }
 
     /// Expedites deletions on the selected servers that lack space. Returns whether a writer should wait for any of them.
@@ -336,11 +364,14 @@ impl Core {
         let low = self.cluster.candidates().iter().filter(|candidate| candidate.room() < headroom);
         let low: Vec<ServerNum> = low.map(|candidate| candidate.server).collect();
         low.iter().for_each(|server| self.expedite(*server));
-        let too_few = !low.is_empty() && placement::takers(self.cluster.candidates()).0 < goal;
-        if too_few && self.awaits_space(Need::Write, |server| low.contains(&server)) {
-            return Err(Status::Recovering);
+        let takers = if low.is_empty() { goal } else { placement::takers(self.cluster.candidates()).0 };
+        if takers >= goal || !self.awaits_space(Need::Write, |server| low.contains(&server)) {
+            return Ok(());
         }
-        Ok(())
+        let full: Vec<ServerNum> = low.into_iter().filter(|server| self.is_full(*server)).collect();
+        let waits =
+            takers < min_write_for(goal) || full.into_iter().any(|server| self.may_wait_avoidably(server));
+        if waits { Err(Status::Recovering) } else { Ok(()) }
     }
 
     /// Frees space for re-replication while chunks are below their goal and too few servers can take a replica.
@@ -357,6 +388,7 @@ impl Core {
     /// `Recovering` while the writer should wait.
     pub(in crate::core::replication) fn reclaim_for_write(
         &mut self,
+        meta: &ChunkMeta,
         server: ServerNum,
     ) -> Result<bool, Status> {
         let (now, deficit) = (self.now.mono, self.disk_deficit(server));
@@ -365,6 +397,7 @@ impl Core {
         let is_full = self.is_full(server);
         let is_partly_full = !is_full && deficit.is_some();
         let is_freeing = is_freeing && (!is_partly_full || self.may_wait_uncertain(server));
+        let is_freeing = is_freeing && !(is_full && self.gives_up_on_full(meta, server));
         let state = self.replication.gc.reclaim.server(server);
         // The master does not know which disk holds the replica, so only a retry can tell whether it has space.
         if !is_full && state.backlog.deleted_before(heard, now) && is_freeing {

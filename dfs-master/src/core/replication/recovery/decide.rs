@@ -165,7 +165,7 @@ impl Core {
     fn can_do_without(&self, chunk: ChunkId, at: usize, server: ServerNum, asking: &Asking) -> bool {
         let is_mute = asking.mute.get(&server).is_some_and(|then| self.process(server) == Some(*then));
         // A restarted server may verify its replica for minutes. That is worth the wait only if no other is intact.
-        let is_intact = |answer: &FenceAnswer| matches!(answer, FenceAnswer::Holds(state) if state.class == ReplicaClass::Intact);
+        let is_intact = |answer: &FenceAnswer| matches!(answer, FenceAnswer::Holds(state) if state.class == ReplicaClass::Intact && state.bad_blocks == 0);
         let is_dispensable = || {
             self.held_all_along(chunk, at, server)
                 || asking.answers.values().any(|(_, answer)| is_intact(answer))
