@@ -1,8 +1,16 @@
 #!/usr/bin/env bash
 # Format, lints and docs. Warnings are errors here.
 #   scripts/check.sh quick     only what needs no compiler
+#   scripts/check.sh lints     only clippy, and the test of the other linters
+#   scripts/check.sh docs      only rustdoc
 . "$(dirname "$0")/lib.sh"
 cd "$root"
+lints() {
+  say "linters on bad files"; scripts/lint/self-test.sh
+  say "clippy"; cargo clippy --workspace --all-targets --locked --quiet -- -D warnings
+}
+docs() { say "docs"; RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet; }
+case ${1:-} in lints | docs) "$1"; exit ;; esac
 say "format"; cargo fmt --all --check
 say "scripts"
 for s in scripts/*.sh scripts/*/*.sh .ci/run; do bash -n "$s"; done
@@ -14,6 +22,5 @@ say "invariants"; python3 scripts/check-invariants.py
 bad=$(git ls-files '*/src/*.rs' | while read -r f; do head -n 1 "$f" | grep -q '^//!' || echo "$f"; done)
 [ -z "$bad" ] || die "no //! header: $bad"
 [ "${1:-}" != quick ] || exit 0
-say "linters on bad files"; scripts/lint/self-test.sh
-say "clippy"; cargo clippy --workspace --all-targets --locked --quiet -- -D warnings
-say "docs"; RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet
+lints
+docs

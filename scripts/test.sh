@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
-# Installs what the tests need and runs all of them: the checks, the unit, model and crash tests, seeds of the simulator,
-# the mounted and kill tests with real processes, the status page in a browser, power cuts on loop-mounted filesystems, faults in
-# network namespaces, the POSIX suites, databases through kills, the gateway, and packages on machines that boot systemd. As root, with
-# /dev/fuse, loop devices, network namespaces and a cgroup hierarchy. scripts/test-long.sh has the runs that do not fit into an hour.
+# Installs what the tests need and runs them. As root, with /dev/fuse, loop devices, network namespaces and a cgroup hierarchy.
+# Usage: scripts/test.sh          checks and lints; unit, model and crash tests; the simulator; clusters of real processes with kills,
+#                                 power cuts and network faults; the POSIX suites, databases, the gateway and compatibility
+#        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, the quickstart in
+#                                 a fresh clone, rustdoc, the longest fault tests, load, and the oldest kernel
+# scripts/test-long.sh has the runs that do not fit into CI.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
+[[ $* =~ ^(|system)$ ]] || die "usage: scripts/test.sh [system]"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount file systems"
 need_packages fuse3 chromium fonts-dejavu-core acl attr curl git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng python3 libcap2-bin sqlite3 restic borgbackup
 need_fuse
 begin=$(now_ms)
 took() { say "$1: $((($(now_ms) - begin) / 1000)) s since the start"; }
-scripts/check.sh quick; took "quick checks done"
-scripts/check-units.sh; took "units done"
 PATH=$PATH:$tools
 command -v cargo-nextest >/dev/null || need_built_tool cargo-nextest
 test_cargo build --quiet --locked --workspace --bins --tests
@@ -35,13 +36,12 @@ beside() {
   # A process group of its own, so that it can be ended with all that it began.
   set -m
   # The exit code goes to a file: `wait` can lose that of a job that ended long ago, when process IDs wrap around.
-  (SECONDS=0; trap "echo \$? \$SECONDS >'$said/$1.code'" EXIT; renice -n 10 $BASHPID >/dev/null; "${@:2}") >"$said/$1" 2>&1 &
+  (SECONDS=0; trap 'exit 143' TERM HUP INT; trap "echo \$? \$SECONDS >'$said/$1.code'" EXIT; renice -n 10 $BASHPID >/dev/null; "${@:2}") >"$said/$1" 2>&1 &
   set +m
   beside[$1]=$!
 }
 # What has no time limit, and nothing waits for, takes the processor only when nobody else wants it.
 idly() { chrt --idle --pid 0 $BASHPID; "$@"; }
-after() { until [ -s "$said/$1.code" ]; do sleep 1; done; "${@:2}"; }
 # ended NAME CODE SECONDS
 ended() {
   [ "$2" = 0 ] || failures+=("$1")
@@ -75,44 +75,62 @@ simulate() {
 }
 mounted() { scripts/posix.sh && scripts/databases.sh 6; }
 examples() { test_cargo test --profile dev --workspace --locked --quiet --doc; }
-# From the lists that were made before, so that it does not wait for cargo's lock.
-rust_tests() { cargo nextest run --cargo-metadata "$said/packages.json" --binaries-metadata "$said/programs.json"; }
-# With the programs of the tests. scripts/test-long.sh builds them in a fresh clone, as a user does.
+# rust_tests PROFILE: from the lists that were made before, so that it does not wait for cargo's lock.
+rust_tests() { cargo nextest run --profile "$1" --cargo-metadata "$said/packages.json" --binaries-metadata "$said/programs.json"; }
+# With the programs of the tests. The system tests build them, as a user does.
 quickstart() {
+  local dir code=0
   dir=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-quickstart.XXXXXX")
-  local code=0
   scripts/quickstart.sh "$dir" || code=$?
   "$bin/dfs" dev down --dir "$dir/cluster"
   rm -rf --one-file-system "$dir"
   return $code
 }
+hear_of_all() { for name in "${!beside[@]}"; do hear_of "$name"; done; }
+heavy_clients=(test_spark.py test_browser.py)
+
+main_tests() {
+  stage quick-checks scripts/check.sh quick
+  stage units scripts/check-units.sh
+  stage links scripts/test-manual.sh check
+  stage examples-in-docs examples
+  beside dependencies idly scripts/check-dependencies.sh
+  beside gateway-clients scripts/test-gateway.sh prepare
+  beside simulated-clusters idly simulate
+  beside posix-and-databases mounted
+  beside lints idly scripts/check.sh lints
+  stage tests rust_tests default
+  hear_of gateway-clients
+  beside reference scripts/reference.sh --check
+  beside quickstart quickstart
+  beside compatibility scripts/test-compat.sh
+  stage gateway scripts/test-gateway.sh "${heavy_clients[@]/#/--ignore=}"
+  hear_of_all
+}
+
+system_tests() {
+  # What was built is packed; a release build would take longer than the rest of it.
+  beside packages scripts/test-systemd.sh prepare
+  stage long-tests rust_tests system
+  hear_of packages
+  beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
+  beside automount scripts/test-automount.sh
+  # The machines leave a processor free, and nothing else needs cargo's lock any more.
+  beside rustdoc idly scripts/check.sh docs
+  beside quickstart idly scripts/test-install.sh quickstart
+  stage machines scripts/test-systemd.sh five
+  hear_of spark-and-browser
+  stage manual scripts/test-manual.sh
+  hear_of_all
+  # Runs alone: other load would move the bottlenecks that it sets up.
+  stage load-adaptive-replication scripts/test-load.sh
+  # Runs alone: emulation needs both processors.
+  stage oldest-kernel scripts/test-kernel.sh
+}
 
 cargo metadata --locked --format-version 1 >"$said/packages.json"
 test_cargo nextest list --cargo-profile dev --workspace --bins --tests --locked --cargo-quiet --list-type binaries-only \
   --message-format json >"$said/programs.json"
-stage examples-in-docs examples
-beside dependencies idly scripts/check-dependencies.sh
-# What was built is packed; a release build would take longer than the rest of it.
-beside packages scripts/test-systemd.sh prepare
-beside gateway-clients scripts/test-gateway.sh prepare
-beside simulated-clusters idly simulate
-beside posix-and-databases mounted
-# They would hold cargo's lock while the packages need it.
-beside lints after packages idly scripts/check.sh
-stage tests rust_tests
-hear_of packages
-hear_of gateway-clients
-beside gateway scripts/test-gateway.sh
-beside reference scripts/reference.sh --check
-beside quickstart quickstart
-beside automount scripts/test-automount.sh
-beside compatibility scripts/test-compat.sh
-stage machines scripts/test-systemd.sh five
-stage manual scripts/test-manual.sh
-for name in "${!beside[@]}"; do hear_of "$name"; done
-# Runs alone: other load would move the bottlenecks that it sets up.
-stage load-adaptive-replication scripts/test-load.sh
-# Runs alone: emulation needs both processors.
-stage oldest-kernel scripts/test-kernel.sh
+"${1:-main}_tests"
 [ ${#failures[@]} = 0 ] || die "failed: ${failures[*]}"
 say "all passed"

@@ -93,7 +93,12 @@ fn replicas_follow_the_goal_of_a_directory() {
     comes_to(&cluster, &old, 1);
     comes_to(&cluster, &new, 1);
     let why = cluster.dfs(&["chunk", "explain", &text(&new)]);
-    assert!(why.contains("its goal is 1 now and it has 4 replicas; removing the surplus"), "{why}");
+    // The second applies if the chunk was not finalized yet.
+    let reasons = [
+        "its goal is 1 now and it has 4 replicas; removing the surplus",
+        "removing the replicas above its goal",
+    ];
+    assert!(reasons.iter().any(|reason| why.contains(reason)), "{why}");
 
     // It is in the master's log.
     cluster.dev("kill", &["master"]);
