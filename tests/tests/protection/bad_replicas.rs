@@ -71,6 +71,8 @@ fn shared_chunks_stay_writable_with_corrupt_paused_and_dead_servers() {
         "for name in write clone block small; do patch $name 100; done
         both 'truncate -s 70001 truncate; fallocate -p -o 5000 -l 1M punch'; agrees one",
     );
+    // A new leader would delete the clones that were discarded so far only after the deletion delay.
+    wait_for_repair(&cluster, &["d", "d/.snapshots/one"]);
 
     // The leader dies while it waits for a paused member's clone.
     let (paused, leader) = (first_chunk("paused").holders.remove(1), cluster.leader());

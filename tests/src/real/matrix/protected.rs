@@ -165,7 +165,10 @@ fn cross(rig: &mut Rig, bad: Bad, leader: Leader) -> anyhow::Result<Bounds> {
     scene.check(rig, READER).context("during the fault")?;
     end_fault(rig, bad)?;
     rig.checks_with_fsck = true;
-    disks::scrub(rig)?;
+    // On the slow faulty disk, a pass does not catch up with the replicas that rebalancing adds.
+    if corrupts {
+        disks::scrub(rig)?;
+    }
     scene.check(rig, WRITER).context("after the fault")?;
     Ok(Bounds { still: CALL_LIMIT, others: CALL_LIMIT })
 }
