@@ -178,7 +178,7 @@ def test_the_state_is_invisible_even_to_root_and_has_no_trash(cluster, gateway):
         return requests.get(f"{gateway.webhdfs_url}/webhdfs/v1{path}?op={op}", auth=(admin.key, admin.secret))
 
     names = [entry["pathSuffix"] for entry in get("/", "LISTSTATUS").json()["FileStatuses"]["FileStatus"]]
-    assert "home" in names and ".dfs-gateway" not in names
+    assert "statelink" in names and ".dfs-gateway" not in names
     for directory in ("/.dfs-gateway", "/statelink"):
         assert get(f"{directory}/keys/{admin.key}", "OPEN").status_code == 403
     assert status_of(lambda: gateway.s3(admin).get_object(Bucket="statelink", Key=f"keys/{admin.key}")) in (403, 404)
