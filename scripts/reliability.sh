@@ -39,6 +39,7 @@ esac
 [ "$(id -u)" = 0 ] || die "run as root: it mounts filesystems and makes network namespaces"
 need_packages fuse3 e2fsprogs xfsprogs iproute2 nftables util-linux
 need_fuse
+scripts/delay.sh --prepare
 build_release
 export DFS_BIN=$bin
 parts=("$@")
@@ -82,22 +83,22 @@ simulate() {
     xargs -r -n 1 -P "$(nproc)" bash -c 'slice "$1"' - || return
   [ "$(recorded 'map(.violations) | add')" = 0 ]
 }
-# in_lanes TOOL: runs TOOL with each line of arguments, LANES at once, and adds the records in the order of the lines.
+# in_lanes COMMAND...: runs COMMAND with each line of arguments, LANES at once, and adds the records in the order of the lines.
 in_lanes() (
   reports=$(mktemp -d)
   trap 'rm -rf "$reports"' EXIT
   code=0
-  awk -v dir="$reports" '{ printf "%s --report %s/%04d\n", $0, dir, NR }' | xargs -L 1 -P "${LANES:-1}" "$bin/$1" || code=1
+  awk -v dir="$reports" '{ printf "%s --report %s/%04d\n", $0, dir, NR }' | xargs -L 1 -P "${LANES:-1}" "$@" || code=1
   cat "$reports"/* >>"$new"
   exit $code
 )
 powercut() {
   printf -- "--quiet --cuts ${CUTS:-50} --fs %s --spread %s --masters %s\n" \
-    ext4 each 3 xfs each 3 ext4 one 3 xfs one 3 ext4 each 1 xfs one 1 | in_lanes powercut
+    ext4 each 3 xfs each 3 ext4 one 3 xfs one 3 ext4 each 1 xfs one 1 | in_lanes scripts/delay.sh 1 "$bin/powercut"
 }
 crashimages() { "$bin/crashimages" --images "${IMAGES:-2000}" --runs 4 --report "$new"; }
 flips() { "$bin/flips" --flips "${FLIPS:-2000}" --report "$new"; }
-matrix() { "$bin/matrix" --list | awk -v options="--times ${TIMES:-3} --slack-ms ${SLACK_MS:-1000} --pace ${PACE:-1}" '{ print "--row", $1, options }' | in_lanes matrix; }
+matrix() { "$bin/matrix" --list | awk -v options="--times ${TIMES:-3} --slack-ms ${SLACK_MS:-1000} --pace ${PACE:-1}" '{ print "--row", $1, options }' | in_lanes "$bin/matrix"; }
 planted() { REPORT=$new scripts/planted.sh; }
 
 for part in "${parts[@]}"; do

@@ -8,27 +8,13 @@
 . "$root/scripts/bench/seaweedfs.sh"
 set -o pipefail
 [ $# = 3 ] || die "usage: measure.sh SYSTEM DELAY_MS RESULT"
-[ "${BENCH_NAMESPACE_OF:-}" = $$ ] || BENCH_NAMESPACE_OF=$$ exec unshare --net "$0" "$@"
 system=$1 delay_ms=$2 result=$3
+network=("$root/scripts/delay.sh" "$delay_ms")
+[ "$delay_ms" != 0 ] || network=(unshare --net)
+[ "${BENCH_NAMESPACE_OF:-}" = $$ ] || BENCH_NAMESPACE_OF=$$ exec "${network[@]}" "$0" "$@"
 bench=$root/scripts/bench data=$result.d
 # MooseFS refuses 127.0.0.1; moosefs.sh uses this address.
 moosefs_address=10.77.0.1
-
-# Redirects all IPv4 packets of this namespace's loopback device through delay.c, which holds each for half the round trip.
-start_delay() {
-  gcc -O2 -Wall -o "$data/delay" "$bench/delay.c"
-  [ ! -d /proc/sys/net/ipv6 ] || sysctl -q net.ipv6.conf.all.disable_ipv6=1
-  ip tuntap add delay mode tun vnet_hdr
-  sysctl -q net.ipv4.conf.{all,delay}.rp_filter=0 net.ipv4.conf.delay.{accept_local,route_localnet}=1
-  ip link set lo mtu 65000
-  ip link set delay mtu 65000 txqueuelen 10000 up
-  # Real-time priority keeps the delay constant while the processors are busy.
-  chrt --fifo 1 "$data/delay" delay $((delay_ms * 500)) &
-  delay_pid=$!
-  tc qdisc add dev lo clsact
-  tc filter add dev lo egress protocol ip u32 match u32 0 0 action mirred egress redirect dev delay
-  ping -q -c 1 -i 0.1 -w 5 127.0.0.1 >/dev/null || die "no packet passes the delay device"
-}
 
 # Records the median round-trip time, and fails unless it is near the requested one.
 check_round_trip() {
@@ -68,7 +54,6 @@ stop() {
   [ -z "${moosefs_started:-}" ] || "$bench/moosefs.sh" down >/dev/null 2>&1
   ! grep -qF " $mnt " /proc/mounts || umount --lazy "$mnt"
   stop_seaweedfs
-  [ -z "${delay_pid:-}" ] || kill "$delay_pid"
   exit $code
 }
 
@@ -78,7 +63,6 @@ export KEEP=1 LC_ALL=C
 trap stop EXIT
 trap 'exit 130' INT TERM
 ip link set lo up
-[ "$delay_ms" = 0 ] || start_delay
 check_round_trip
 case $system in
   dfs-tcp) start_dfs --tcp ;;

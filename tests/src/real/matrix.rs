@@ -2,7 +2,7 @@
 //! read, sync, truncate, make, rename and remove on two mounts. Each row says what may stall and for how long; the
 //! models judge what was read, and at the end every chunk has its replicas, and they are equal.
 //!
-//! The cluster has the production configuration: three masters, TLS, the trash and default chunks.
+//! The cluster has the production configuration: three masters, TLS, the trash, default chunks and a network with delay.
 
 mod rig;
 mod rows;

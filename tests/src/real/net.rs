@@ -1,11 +1,13 @@
 //! Hosts with a network of their own: a namespace each, joined by a bridge that lies in one more namespace. Links
-//! are cut one way or both, and made slow. Nothing of it shows in the machine's own network, and all of it goes
-//! with the namespaces.
+//! have a delay, are cut one way or both, and made slow. Nothing of it shows in the machine's own network, and all
+//! of it goes with the namespaces.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::Context;
 
+use super::daemon::{Daemon, Host};
 use super::volume::run;
 
 /// Tells the networks of one process apart.
@@ -13,6 +15,9 @@ static NETWORKS: AtomicU32 = AtomicU32::new(0);
 /// Bytes that a slow link sends at once, and how long it lets packets wait: ordinary values of tbf.
 const BURST: &str = "16kb";
 const QUEUE_LATENCY: &str = "400ms";
+/// The round-trip time between two hosts.
+const ROUND_TRIP_MS: &str = "1";
+const DELAY_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/delay.sh");
 
 /// A host of a network.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -24,23 +29,26 @@ pub struct Network {
     /// Begins the name of each namespace.
     prefix: String,
     made: Vec<String>,
+    /// One process per host, which delays its incoming packets.
+    delays: Vec<Daemon>,
 }
 
 impl Network {
-    /// So many hosts.
+    /// Creates `hosts` hosts. The processes that delay their packets log to `dir`.
     ///
     /// # Errors
     /// When we are not root, or a tool is missing.
-    pub fn new(hosts: u8) -> anyhow::Result<Network> {
+    pub fn new(hosts: u8, dir: &Path) -> anyhow::Result<Network> {
         let number = NETWORKS.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("dfs-{}-{number}", std::process::id());
-        let mut network = Network { prefix, made: Vec::new() };
+        let mut network = Network { prefix, made: Vec::new(), delays: Vec::new() };
         let switch = format!("{}-switch", network.prefix);
         network.make(&switch)?;
         ip(&["-n", &switch, "link", "add", "br0", "type", "bridge"])?;
         ip(&["-n", &switch, "link", "set", "br0", "up"])?;
         for host in (0..hosts).map(Port) {
             network.join(host, &switch).with_context(|| format!("host {}", host.0))?;
+            network.delay(host, dir)?;
         }
         Ok(network)
     }
@@ -67,6 +75,17 @@ impl Network {
             "add rule inet dfs in ip saddr @cut drop",
         ];
         self.filter(host, &rules.join(" ; "))
+    }
+
+    fn delay(&mut self, host: Port, dir: &Path) -> anyhow::Result<()> {
+        let name = format!("delay{}", host.0);
+        let log = dir.join(format!("{name}.log"));
+        let mut relay = Daemon::new(&name, log.clone());
+        let at = Host { netns: Some(self.namespace(host)), boot_id: None };
+        relay.spawn(&at, Path::new(DELAY_SCRIPT), &[ROUND_TRIP_MS, "--device", "eth0"].map(str::to_owned))?;
+        relay.wait_ready(|| std::fs::read_to_string(&log).ok()?.ends_with("ready\n").then_some(()))?;
+        self.delays.push(relay);
+        Ok(())
     }
 
     /// The name of a host's namespace.

@@ -103,7 +103,7 @@ impl Rig {
     pub(super) fn new(options: &Options, needs: Needs) -> anyhow::Result<Rig> {
         let dir =
             TempDir::with_prefix_in("dfs-matrix.", &options.dir).context("no directory for the state")?;
-        let network = Network::new(u8::try_from(needs.masters() + SERVERS + MOUNTS + 1)?)?;
+        let network = Network::new(u8::try_from(needs.masters() + SERVERS + MOUNTS + 1)?, dir.path())?;
         let under = SharedDir::new(&dir.path().join("vol"))?;
         let root = dir.path().join("vol/state");
         let volume = Volume::create(FsKind::Ext4, &dir.path().join("state.img"), STATE_BYTES, &root)?;

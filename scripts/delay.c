@@ -82,6 +82,8 @@ int main(int count, char **arguments) {
   // The default slack would add 50 microseconds to each packet.
   prctl(PR_SET_TIMERSLACK, 1);
   for (unsigned slot = 0; slot < SLOTS; slot++) unused[slot] = slot;
+  puts("ready");
+  fflush(stdout);
   for (;;)
     if (!(receive(device, delay_ns) | deliver(device))) wait_for_work(device);
 }
