@@ -13,7 +13,7 @@ use crate::cache::Caches;
 use crate::chunk::ChunkOps;
 use crate::config::{Config, SharedUpcalls};
 use crate::file::Files;
-use crate::inode::InodeTable;
+use crate::inode::{InodeTable, LockQuotas};
 use crate::io::Io;
 use crate::lease::Leases;
 use crate::memory::Memory;
@@ -44,6 +44,7 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) chunks: ChunkOps,
     pub(crate) cache: Caches,
     pub(crate) inodes: InodeTable,
+    pub(crate) lock_quotas: LockQuotas,
     pub(crate) rpc: Rpc,
     pub(crate) leases: Mutex<Leases>,
     pub(crate) session: Session,
@@ -71,6 +72,7 @@ impl<N: Net> Shared<N> {
             chunks: ChunkOps::default(),
             cache: Caches::default(),
             inodes: InodeTable::default(),
+            lock_quotas: LockQuotas::default(),
             rpc: Rpc::new(&config),
             leases: Mutex::default(),
             session: Session::new(),

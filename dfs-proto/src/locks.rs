@@ -4,6 +4,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The most locks and waiting requests of one session; more get ENOLCK. Each takes some hundred bytes of the master's memory.
+pub const SESSION_LOCKS_MAX: usize = 65_536;
+
 /// What others may not do meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize, Deserialize)]
 pub enum LockKind {
@@ -122,6 +125,18 @@ pub struct Locked<O> {
     pub kind: LockKind,
 }
 
+impl<O: Eq> Locked<O> {
+    /// Returns whether the two cannot be held together, if their classes are ignored.
+    fn conflicts(&self, owner: &O, range: Range, kind: LockKind) -> bool {
+        self.owner != *owner && self.range.overlaps(range) && self.kind.max(kind) == LockKind::Write
+    }
+
+    fn blocks(&self, wanted: &Locked<O>) -> bool {
+        self.conflicts(&wanted.owner, wanted.range, wanted.kind)
+            && LockClass::of(self.pid).conflicts_with(LockClass::of(wanted.pid))
+    }
+}
+
 /// The locks of one file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecordLocks<O> {
@@ -147,15 +162,12 @@ impl<O: Copy + Eq> RecordLocks<O> {
 
     /// Those of others that keep `owner` from locking like this.
     pub fn conflicts(&self, owner: O, range: Range, kind: LockKind) -> impl Iterator<Item = &Locked<O>> {
-        let strict = move |held: &Locked<O>| kind == LockKind::Write || held.kind == LockKind::Write;
-        self.held.iter().filter(move |held| held.owner != owner && held.range.overlaps(range) && strict(held))
+        self.held.iter().filter(move |held| held.conflicts(&owner, range, kind))
     }
 
     /// Returns the locks that block `wanted`: its [`RecordLocks::conflicts`], except those of an independent [`LockClass`].
     pub fn blockers(&self, wanted: Locked<O>) -> impl Iterator<Item = &Locked<O>> {
-        let class = LockClass::of(wanted.pid);
-        self.conflicts(wanted.owner, wanted.range, wanted.kind)
-            .filter(move |held| class.conflicts_with(LockClass::of(held.pid)))
+        self.held.iter().filter(move |held| held.blocks(&wanted))
     }
 
     /// Whether `owner` has locked all of this, at least so strictly.
@@ -172,6 +184,39 @@ impl<O: Copy + Eq> RecordLocks<O> {
     #[must_use]
     pub fn has_any(&self, owner: O, range: Range) -> bool {
         self.held.iter().any(|held| held.owner == owner && held.range.overlaps(range))
+    }
+
+    /// Returns whether unlocking `range` would split one of the owner's locks in two.
+    #[must_use]
+    pub fn would_split(&self, owner: O, range: Range) -> bool {
+        let surrounds = |held: Range| held.start < range.start && range.end < held.end;
+        self.held.iter().any(|held| held.owner == owner && surrounds(held.range))
+    }
+
+    /// Adds all locks of another table, whose owners have none here. Returns false and changes nothing if a lock here
+    /// blocks one of them. Takes O(n log n) time, where repeated calls of [`RecordLocks::lock`] would take O(n²).
+    pub fn merge(&mut self, added: &[Locked<O>]) -> bool {
+        let mut all: Vec<(bool, &Locked<O>)> = self.held.iter().map(|held| (false, held)).collect();
+        all.extend(added.iter().map(|new| (true, new)));
+        all.sort_by_key(|(_, lock)| lock.range.start);
+        // Of the locks that start earlier, only the one that ends last matters for each side, class and kind.
+        let mut farthest: Vec<(bool, &Locked<O>)> = Vec::new();
+        let group = |side: bool, lock: &Locked<O>| (side, LockClass::of(lock.pid), lock.kind);
+        for (side, lock) in all {
+            if farthest.iter().any(|(other_side, other)| *other_side != side && other.blocks(lock)) {
+                return false;
+            }
+            match farthest
+                .iter_mut()
+                .find(|(other_side, other)| group(*other_side, other) == group(side, lock))
+            {
+                Some((_, other)) if other.range.end < lock.range.end => *other = lock,
+                Some(_) => {}
+                None => farthest.push((side, lock)),
+            }
+        }
+        self.held.extend_from_slice(added);
+        true
     }
 
     /// `owner` locks the range, in place of what it had of it. What keeps it out was looked at before.
@@ -277,13 +322,40 @@ mod tests {
         }
     }
 
-    #[test]
-    fn ranges_come_to_what_a_model_of_bytes_comes_to() {
+    /// Returns a generator of numbers below its argument.
+    fn random() -> impl FnMut(u64) -> u64 {
         let mut seed = 1_u64;
-        let mut below = |bound: u64| {
+        move |bound| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (seed >> 33) % bound
-        };
+        }
+    }
+
+    #[test]
+    fn merge_finds_the_same_conflicts_as_single_locks() {
+        let mut below = random();
+        let mut refused = 0;
+        for _ in 0..2000 {
+            let mut draw = |owner: u64| {
+                let start = below(40);
+                let class = [LockClass::Unspecified, LockClass::Fcntl, LockClass::Flock]
+                    [usize::try_from(below(3)).unwrap()];
+                let kind = if below(4) == 0 { LockKind::Write } else { LockKind::Read };
+                Locked { owner, pid: class.tag(1), range: Range { start, end: start + below(12) }, kind }
+            };
+            let mut locks = RecordLocks { held: (0..4).map(&mut draw).collect() };
+            let added: Vec<_> = (4..8).map(&mut draw).collect();
+            let is_free = added.iter().all(|new| locks.blockers(*new).next().is_none());
+            assert_eq!(locks.merge(&added), is_free, "{locks:?} {added:?}");
+            assert_eq!(locks.iter().count(), if is_free { 8 } else { 4 });
+            refused += usize::from(!is_free);
+        }
+        assert!((400..1600).contains(&refused), "{refused}");
+    }
+
+    #[test]
+    fn ranges_come_to_what_a_model_of_bytes_comes_to() {
+        let mut below = random();
         for _ in 0..300 {
             let mut locks = RecordLocks::default();
             let mut model: Model = vec![[None; 3]; usize::try_from(BYTES).unwrap()];
@@ -297,7 +369,9 @@ mod tests {
                 match below(4) {
                     0 => {
                         let had = bytes().any(|byte| model[byte][owner].is_some());
+                        let (before, splits) = (locks.iter().count(), locks.would_split(owner, range));
                         assert_eq!(locks.unlock(owner, range), had);
+                        assert_eq!(locks.iter().count() > before, splits);
                         bytes().for_each(|byte| model[byte][owner] = None);
                     }
                     1 => {

@@ -2,7 +2,7 @@
 //! belongs to one session and is replaced by `file::reopen`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Access, Attr};
@@ -11,6 +11,7 @@ use dfs_proto::units::Timespec;
 use crate::error::{Error, Result};
 use crate::inode::Inode;
 use crate::inode::errseq::Seen;
+use crate::inode::lock_quota::{LockCharge, LockQuota};
 use crate::inode::read_pattern::Stream;
 use crate::inode::state::State;
 use crate::mutex::lock;
@@ -31,6 +32,8 @@ pub(crate) struct Descriptor {
     pub(crate) first_id: Handle,
     access: Access,
     pages: Pages,
+    /// The quota of the user who first locked the file through this handle. Without one, only the session's limit applies.
+    pub(crate) lock_quota: OnceLock<LockQuota>,
     /// Locked after the inode's state and before the client's leaf locks.
     binding: Mutex<Binding>,
 }
@@ -122,8 +125,15 @@ impl FileHandle {
             last_write: AtomicU64::new(0),
         });
         let binding = Mutex::new(Binding { open, phase: Phase::Open });
-        let descriptor =
-            Arc::new(Descriptor { ino: inode.ino, btime: attr.btime, first_id: id, access, pages, binding });
+        let descriptor = Arc::new(Descriptor {
+            ino: inode.ino,
+            btime: attr.btime,
+            first_id: id,
+            access,
+            pages,
+            lock_quota: OnceLock::new(),
+            binding,
+        });
         state.handles.bind(id, &descriptor);
         FileHandle(descriptor)
     }
@@ -135,6 +145,11 @@ impl FileHandle {
     /// Returns the most recent open. Its session may have ended.
     pub(crate) fn open(&self) -> Arc<OpenFile> {
         Arc::clone(&self.binding().open)
+    }
+
+    /// Charges a request that can add a lock, if the handle has a lock quota.
+    pub(crate) fn reserve_lock(&self) -> Result<Option<LockCharge>> {
+        self.0.lock_quota.get().map(LockQuota::reserve).transpose()
     }
 
     /// Returns the file's inode number.

@@ -9,6 +9,8 @@ use dfs_proto::locks::{LockKind, Locked, Range, RecordLocks};
 use dfs_proto::meta::LockClaim;
 use tokio::time::Instant;
 
+use crate::inode::lock_quota::LockCharge;
+
 /// A close that may be a handle's last.
 #[derive(Clone, Copy, Debug)]
 struct Announced {
@@ -20,6 +22,8 @@ struct Announced {
 #[derive(Debug, Default)]
 pub(crate) struct LockState {
     held: RecordLocks<u64>,
+    /// Each owner's share of its user's quota: one for every range in `held`.
+    charges: BTreeMap<u64, LockCharge>,
     /// Which owners have locked through which handles.
     by_handle: BTreeSet<(Handle, u64)>,
     /// The numbers of the requests that wait in the master's queue.
@@ -34,6 +38,10 @@ pub(crate) struct LockState {
 impl LockState {
     pub(crate) fn has_any(&self, owner: u64, range: Range) -> bool {
         self.held.has_any(owner, range)
+    }
+
+    pub(crate) fn would_split(&self, owner: u64, range: Range) -> bool {
+        self.held.would_split(owner, range)
     }
 
     /// Splits `range` into the parts that `owner` has locked and the parts that it has not.
@@ -65,16 +73,34 @@ impl LockState {
     pub(crate) fn lock(&mut self, handle: Handle, Locked { owner, pid, range, kind }: Locked<u64>) {
         self.held.lock(owner, pid, range, kind);
         self.by_handle.insert((handle, owner));
+        self.recount(owner);
+    }
+
+    /// Turns the reservation of a granted request into the charge for all of the owner's locks.
+    pub(crate) fn charge(&mut self, owner: u64, reserved: LockCharge) {
+        self.charges.entry(owner).or_insert(reserved);
+        self.recount(owner);
+    }
+
+    fn recount(&mut self, owner: u64) {
+        let Some(charge) = self.charges.get_mut(&owner) else { return };
+        match self.held.iter().filter(|held| held.owner == owner).count() {
+            0 => drop(self.charges.remove(&owner)),
+            count => charge.resize(count),
+        }
     }
 
     /// Downgrades the owner's locks in `range` that are stricter than `kind`. Returns whether there were any.
     pub(crate) fn weaken(&mut self, owner: u64, range: Range, kind: LockKind) -> bool {
-        self.held.weaken(owner, range, kind)
+        let had = self.held.weaken(owner, range, kind);
+        self.recount(owner);
+        had
     }
 
     /// Releases the owner's locks in `range`. Returns whether there were any.
     pub(crate) fn unlock(&mut self, owner: u64, range: Range) -> bool {
         let had = self.held.unlock(owner, range);
+        self.recount(owner);
         if !self.has_any(owner, Range::ALL) {
             // The kernel reuses owner numbers.
             self.by_handle.retain(|(_, other)| *other != owner);
@@ -94,6 +120,9 @@ impl LockState {
         self.by_handle.retain(|(other, _)| *other != handle);
         let elsewhere = |owner: &u64| self.by_handle.iter().any(|(_, other)| other == owner);
         owners.retain(|owner| !elsewhere(owner) && self.held.unlock(*owner, Range::ALL));
+        for owner in &owners {
+            self.charges.remove(owner);
+        }
         self.announced.remove(&handle);
         self.unlocks_due.extend(&owners);
         owners

@@ -12,6 +12,14 @@ use crate::lock::LockAsk;
 use crate::net::Net;
 
 impl<N: Net> Client<N> {
+    /// Charges the handle's future locks to a user, so that one user cannot take all locks of the session. A request beyond the
+    /// user's half of them fails with [`Error::NoLocks`]. Root has no such limit. Only the first user of a handle counts.
+    pub fn charge_locks_to(&self, file: &FileHandle, uid: u32) {
+        if uid != 0 {
+            file.0.lock_quota.get_or_init(|| self.shared.lock_quotas.of(uid));
+        }
+    }
+
     /// Locks a range, replacing the owner's locks in it (F_SETLK, F_SETLKW). With `interrupted`, it waits for
     /// conflicting locks until that future resolves. Without it, a conflict is [`Error::Locked`].
     ///
@@ -28,9 +36,13 @@ impl<N: Net> Client<N> {
     ) -> Result<()> {
         let shared = &self.shared;
         let mut interrupted = std::pin::pin!(interrupted);
+        let reserved = file.reserve_lock()?;
         loop {
             let open = file.open();
             let Err(error) = shared.lock(&open, ask, interrupted.as_mut().as_pin_mut()).await else {
+                if let Some(reserved) = reserved {
+                    open.inode.lock().locks.charge(ask.owner, reserved);
+                }
                 return Ok(());
             };
             let recovered = Box::pin(shared.recover(file, &open, error, shared.patience()));
@@ -74,6 +86,8 @@ impl<N: Net> Client<N> {
     /// Unlocks a range (F_UNLCK). Needs no request if the owner holds none of it and no request waits.
     pub async fn unlock(&self, file: &FileHandle, owner: u64, range: Range) -> Result<()> {
         let (shared, until) = (&self.shared, self.shared.patience());
+        let splits = file.open().inode.lock().locks.would_split(owner, range);
+        let _reserved = if splits { file.reserve_lock()? } else { None };
         shared
             .across_sessions(
                 file,

@@ -311,7 +311,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let lock = locks::Lock { owner: owner.0, start, end, typ, process: pid };
-        self.guarded(req, Kind::Setlk, ino, || locks::set(&self.shared, req.pid(), fh, lock, sleep, reply));
+        self.guarded(req, Kind::Setlk, ino, || locks::set(&self.shared, caller(req), fh, lock, sleep, reply));
     }
 
     fn flock(
@@ -325,7 +325,9 @@ impl Filesystem for Adapter {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        self.guarded(req, Kind::Setlk, ino, || locks::flock(&self.shared, req.pid(), fh, typ, sleep, reply));
+        self.guarded(req, Kind::Setlk, ino, || {
+            locks::flock(&self.shared, caller(req), fh, typ, sleep, reply)
+        });
     }
 
     fn release(

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use dfs_client::{Error, LockAsk};
+use dfs_client::{Caller, Error, LockAsk};
 use dfs_proto::locks::{LockClass, LockKind, Range};
 use dfs_proto::meta::LockHeld;
 use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLock};
@@ -41,17 +41,18 @@ fn kind_of(typ: i32) -> Option<LockKind> {
     }
 }
 
-/// `thread` is the one that waits.
+/// Serves F_SETLK and F_SETLKW.
 pub(crate) fn set(
     shared: &Arc<Shared>,
-    thread: u32,
+    caller: Caller,
     fh: FileHandle,
     lock: Lock,
     waits: bool,
     reply: ReplyEmpty,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    let client = shared.client.clone();
+    let (client, thread) = (shared.client.clone(), caller.pid);
+    client.charge_locks_to(&file, caller.uid);
     if lock.typ == libc::F_UNLCK {
         let Some(range) = lock.range() else { return reply.error(Errno::EINVAL) };
         shared.tasks.run(thread, async move { client.unlock(&file, lock.owner, range).await }, empty(reply));
@@ -66,14 +67,15 @@ pub(crate) fn set(
 /// Serves flock(2). The lock belongs to the open file and ends with its release.
 pub(crate) fn flock(
     shared: &Arc<Shared>,
-    thread: u32,
+    caller: Caller,
     fh: FileHandle,
     typ: i32,
     waits: bool,
     reply: ReplyEmpty,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    let client = shared.client.clone();
+    let (client, thread) = (shared.client.clone(), caller.pid);
+    client.charge_locks_to(&file, caller.uid);
     if typ == libc::F_UNLCK {
         return shared.tasks.run(thread, async move { client.funlock(&file).await }, empty(reply));
     }

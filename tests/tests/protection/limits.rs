@@ -59,3 +59,26 @@ fn a_master_near_its_memory_limit_serves_reads_and_deletions() {
     shell.run("rm -r big; eventually mkdir -m 777 again; eventually as 5001 mkdir again/more");
     shell.fsck();
 }
+
+#[test]
+fn a_user_cannot_take_all_locks_of_a_mount() {
+    let cluster = Cluster::production(&[]);
+    Shell::for_users(&cluster).run(
+        r#"install -d -m 777 shared; /usr/bin/python3 -c 'if True:
+          import errno, fcntl, os, sqlite3
+          def refused(*args):
+            try: fcntl.lockf(*args)
+            except OSError as error: return error.errno == errno.ENOLCK
+          os.seteuid(5001)
+          files = [open(f"shared/{n}", "w") for n in range(128)]
+          for file in files:
+            for n in range(256): fcntl.lockf(file, fcntl.LOCK_EX, 3, n * 4)
+          assert refused(files[0], fcntl.LOCK_EX, 1, 5000), "one more lock"
+          assert refused(files[0], fcntl.LOCK_UN, 1, 1), "an unlock that splits a range"
+          os.seteuid(0); os.seteuid(5002)
+          sqlite3.connect("shared/db").executescript("create table t(a); insert into t values (1)")
+          os.seteuid(0); os.seteuid(5001)
+          files.pop().close()
+          fcntl.lockf(files[0], fcntl.LOCK_EX, 1, 5000); fcntl.lockf(files[0], fcntl.LOCK_UN, 1, 1)'"#,
+    );
+}

@@ -9,7 +9,7 @@ mod closing;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::locks::{LockClass, LockKind, Locked, Range, RecordLocks};
+use dfs_proto::locks::{LockClass, LockKind, Locked, Range, RecordLocks, SESSION_LOCKS_MAX};
 use dfs_proto::meta::{CancelLock, LockClaim, LockGiven, LockHeld, LockSet, LockTested, SetLock, TestLock};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
@@ -18,9 +18,6 @@ use self::closing::{Closing, Query};
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
-
-/// Locks and requests that wait, of one session: beyond it ENOLCK. Some hundred bytes each.
-const OF_SESSION_MAX: usize = 65_536;
 
 /// Who locks: an owner of a mount's kernel.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -81,6 +78,9 @@ impl FileLocks {
         let SetLock { ino, owner, pid, range, kind, wait } = *ask;
         let owner = Owner { session, owner };
         let Some(kind) = kind else {
+            if self.inodes.get(&ino).is_some_and(|inode| inode.held.would_split(owner, range)) {
+                self.has_room(session)?;
+            }
             self.change(ino, session, given, |inode| inode.held.unlock(owner, range));
             return Ok(LockSet { held: true });
         };
@@ -147,15 +147,19 @@ impl FileLocks {
                 false
             });
         }
-        for claim in claims {
-            let owner = Owner { session, owner: claim.owner };
+        let mut by_inode: BTreeMap<Ino, Vec<Locked<Owner>>> = BTreeMap::new();
+        for &LockClaim { ino, owner, pid, range, kind } in claims {
+            by_inode.entry(ino).or_default().push(Locked {
+                owner: Owner { session, owner },
+                pid,
+                range,
+                kind,
+            });
+        }
+        for (ino, claimed) in by_inode {
             let mut kept_out = false;
-            self.change(claim.ino, session, &mut Vec::new(), |inode| {
-                let wanted = Locked { owner, pid: claim.pid, range: claim.range, kind: claim.kind };
-                kept_out = inode.held.blockers(wanted).next().is_some();
-                if !kept_out {
-                    inode.held.lock(owner, claim.pid, claim.range, claim.kind);
-                }
+            self.change(ino, session, &mut Vec::new(), |inode| {
+                kept_out = !inode.held.merge(&claimed);
                 false
             });
             if kept_out {
@@ -201,7 +205,7 @@ impl FileLocks {
     }
 
     fn has_room(&self, session: SessionId) -> Result<(), Status> {
-        if self.count(session) < OF_SESSION_MAX { Ok(()) } else { Err(Status::NoLocks) }
+        if self.count(session) < SESSION_LOCKS_MAX { Ok(()) } else { Err(Status::NoLocks) }
     }
 
     /// Changes what `session` has of an inode; where that may have freed something, those who wait get it.

@@ -155,10 +155,19 @@ fn a_session_that_comes_back_has_what_it_says() {
 #[test]
 fn a_session_has_a_bound() {
     let mut table = Table::default();
-    for at in 0..OF_SESSION_MAX as u64 {
-        table.locks.counts.insert(A, usize::try_from(at).unwrap());
-    }
-    table.locks.counts.insert(A, OF_SESSION_MAX);
-    assert_eq!(table.set(A, &ask(X, (0, 0), READ, None)), Err(Status::NoLocks));
+    let claim = |at: u64| {
+        let range = Range { start: at * 10, end: at * 10 + 5 };
+        LockClaim { ino: X, owner: 7, pid: 70, range, kind: LockKind::Read }
+    };
+    let claims: Vec<LockClaim> = (1..SESSION_LOCKS_MAX as u64).map(claim).collect();
+    assert_eq!(table.locks.claim(A, &claims, &mut Vec::new()), Ok(()));
+    assert_eq!(table.set(A, &ask(X, (0, 5), READ, None)), HELD);
+    assert_eq!(table.set(A, &ask(Y, (0, 0), READ, None)), Err(Status::NoLocks));
     assert_eq!(table.set(B, &ask(X, (0, 0), READ, None)), HELD);
+    // An unlock in the middle of a range adds a lock; one at its end does not.
+    assert_eq!(table.set(A, &ask(X, (2, 2), None, None)), Err(Status::NoLocks));
+    assert_eq!(table.set(A, &ask(X, (5, 5), None, None)), HELD);
+    assert_eq!(table.set(A, &ask(X, (10, 15), None, None)), HELD);
+    assert_eq!(table.set(A, &ask(X, (2, 2), None, None)), HELD);
+    assert_eq!(table.locks.count(A), SESSION_LOCKS_MAX);
 }
