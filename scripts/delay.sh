@@ -38,8 +38,8 @@ delay_command() {
   local fastest_ms
   [ "${DELAY_NAMESPACE_OF:-}" = $$ ] || DELAY_NAMESPACE_OF=$$ exec unshare --net "$0" "$round_trip_ms" "$@"
   ip link set lo up
-  # The relay ends with this process, which becomes COMMAND.
-  read -r _ < <(exec setpriv --pdeathsig KILL "$0" "$round_trip_ms" --device lo) || die "the delay did not start"
+  # The relay ends with this process, which becomes COMMAND. It must outlive a Ctrl-C, because COMMAND's cleanup needs the network.
+  read -r _ < <(exec setsid setpriv --pdeathsig KILL "$0" "$round_trip_ms" --device lo) || die "the delay did not start"
   fastest_ms=$(ping -n -q -c 3 -i 0.01 -w 5 127.0.0.1 | sed -n 's/^rtt.* = \([0-9]*\).*/\1/p')
   [ "${fastest_ms:-0}" -ge "$round_trip_ms" ] || die "the loopback device does not have a round trip of $round_trip_ms ms"
   exec "$@"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what the tests need and runs them. As root, with /dev/fuse, loop devices, network namespaces and a cgroup hierarchy.
+# Installs what the tests need and runs them. As root, with /dev/fuse, /dev/net/tun, loop devices, network namespaces and a cgroup hierarchy.
 # Usage: scripts/test.sh          checks and lints; unit, model and crash tests; the simulator; clusters of real processes with kills,
 #                                 power cuts and network faults; the POSIX suites, databases, the gateway and compatibility
 #        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, the quickstart in

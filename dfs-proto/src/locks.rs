@@ -193,6 +193,13 @@ impl<O: Copy + Eq> RecordLocks<O> {
         self.held.iter().any(|held| held.owner == owner && surrounds(held.range))
     }
 
+    /// Returns whether the request replaces or repeats one of the owner's locks, and so cannot add to their number.
+    #[must_use]
+    pub fn would_replace(&self, owner: O, range: Range, kind: LockKind) -> bool {
+        let mut own = self.held.iter().filter(|held| held.owner == owner);
+        own.any(|held| range.covers(held.range) || (held.kind == kind && held.range.covers(range)))
+    }
+
     /// Adds all locks of another table, whose owners have none here. Returns false and changes nothing if a lock here
     /// blocks one of them. Takes O(n log n) time, where repeated calls of [`RecordLocks::lock`] would take O(n²).
     pub fn merge(&mut self, added: &[Locked<O>]) -> bool {
@@ -390,7 +397,10 @@ mod tests {
                         });
                         assert_eq!(locks.conflicts(owner, range, kind).next().is_some(), kept_out);
                         if !kept_out {
+                            let (before, replaces) =
+                                (locks.iter().count(), locks.would_replace(owner, range, kind));
                             locks.lock(owner, 1, range, kind);
+                            assert!(!replaces || locks.iter().count() <= before);
                             bytes().for_each(|byte| model[byte][owner] = Some(kind));
                         }
                     }

@@ -72,6 +72,7 @@ impl<N: Net> Shared<N> {
     /// Suspends or fails each handle of an inode whose session has ended. Must run before its dirty data is dropped.
     pub(super) fn suspend_handles(&self, ino: Ino, state: &mut State) {
         self.pass_errors_to_suspended(ino, state);
+        state.locks.clear_charges();
         for file in state.handles.take_descriptors() {
             let mut binding = file.binding();
             if binding.phase != Phase::Open {

@@ -44,6 +44,10 @@ impl LockState {
         self.held.would_split(owner, range)
     }
 
+    pub(crate) fn would_replace(&self, owner: u64, range: Range, kind: LockKind) -> bool {
+        self.held.would_replace(owner, range, kind)
+    }
+
     /// Splits `range` into the parts that `owner` has locked and the parts that it has not.
     pub(crate) fn parts(&self, owner: u64, range: Range) -> Vec<(Range, Option<LockKind>)> {
         self.held.parts(owner, range)
@@ -80,6 +84,11 @@ impl LockState {
     pub(crate) fn charge(&mut self, owner: u64, reserved: LockCharge) {
         self.charges.entry(owner).or_insert(reserved);
         self.recount(owner);
+    }
+
+    /// Stops charging the locks, because they have ended with the session.
+    pub(crate) fn clear_charges(&mut self) {
+        self.charges.clear();
     }
 
     fn recount(&mut self, owner: u64) {

@@ -36,7 +36,10 @@ impl<N: Net> Client<N> {
     ) -> Result<()> {
         let shared = &self.shared;
         let mut interrupted = std::pin::pin!(interrupted);
-        let reserved = file.reserve_lock()?;
+        // A waiting request counts as a lock, even if it is a conversion.
+        let adds_lock = interrupted.is_some()
+            || !file.open().inode.lock().locks.would_replace(ask.owner, ask.range, ask.kind);
+        let reserved = if adds_lock { file.reserve_lock()? } else { None };
         loop {
             let open = file.open();
             let Err(error) = shared.lock(&open, ask, interrupted.as_mut().as_pin_mut()).await else {

@@ -39,6 +39,8 @@ impl Network {
     /// # Errors
     /// When we are not root, or a tool is missing.
     pub fn new(hosts: u8, dir: &Path) -> anyhow::Result<Network> {
+        // It may install packages, which the hosts' namespaces cannot reach.
+        run(DELAY_SCRIPT, &["--prepare"])?;
         let number = NETWORKS.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("dfs-{}-{number}", std::process::id());
         let mut network = Network { prefix, made: Vec::new(), delays: Vec::new() };

@@ -70,11 +70,12 @@ fn a_user_cannot_take_all_locks_of_a_mount() {
             try: fcntl.lockf(*args)
             except OSError as error: return error.errno == errno.ENOLCK
           os.seteuid(5001)
-          files = [open(f"shared/{n}", "w") for n in range(128)]
+          files = [open(f"shared/{n}", "w+") for n in range(128)]
           for file in files:
             for n in range(256): fcntl.lockf(file, fcntl.LOCK_EX, 3, n * 4)
           assert refused(files[0], fcntl.LOCK_EX, 1, 5000), "one more lock"
           assert refused(files[0], fcntl.LOCK_UN, 1, 1), "an unlock that splits a range"
+          fcntl.lockf(files[0], fcntl.LOCK_SH | fcntl.LOCK_NB, 3, 4)
           os.seteuid(0); os.seteuid(5002)
           sqlite3.connect("shared/db").executescript("create table t(a); insert into t values (1)")
           os.seteuid(0); os.seteuid(5001)

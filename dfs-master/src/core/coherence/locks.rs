@@ -19,6 +19,10 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
 
+/// The limit for unlocks that split a range. It is higher than that for locks, because the client has already forgotten the
+/// range: after a refusal it stays locked until the client closes the file.
+const SESSION_SPLITS_MAX: usize = 2 * SESSION_LOCKS_MAX;
+
 /// Who locks: an owner of a mount's kernel.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Owner {
@@ -78,8 +82,10 @@ impl FileLocks {
         let SetLock { ino, owner, pid, range, kind, wait } = *ask;
         let owner = Owner { session, owner };
         let Some(kind) = kind else {
-            if self.inodes.get(&ino).is_some_and(|inode| inode.held.would_split(owner, range)) {
-                self.has_room(session)?;
+            if self.count(session) >= SESSION_SPLITS_MAX
+                && self.inodes.get(&ino).is_some_and(|inode| inode.held.would_split(owner, range))
+            {
+                return Err(Status::NoLocks);
             }
             self.change(ino, session, given, |inode| inode.held.unlock(owner, range));
             return Ok(LockSet { held: true });
@@ -101,7 +107,11 @@ impl FileLocks {
             });
             return Ok(LockSet { held: false });
         }
-        self.has_room(session)?;
+        if self.has_room(session).is_err()
+            && !self.inodes.get(&ino).is_some_and(|inode| inode.held.would_replace(owner, range, kind))
+        {
+            return Err(Status::NoLocks);
+        }
         self.change(ino, session, given, |inode| {
             let weaker = kind == LockKind::Read && inode.held.has_any(owner, range);
             inode.held.lock(owner, pid, range, kind);

@@ -159,15 +159,16 @@ fn a_session_has_a_bound() {
         let range = Range { start: at * 10, end: at * 10 + 5 };
         LockClaim { ino: X, owner: 7, pid: 70, range, kind: LockKind::Read }
     };
-    let claims: Vec<LockClaim> = (1..SESSION_LOCKS_MAX as u64).map(claim).collect();
-    assert_eq!(table.locks.claim(A, &claims, &mut Vec::new()), Ok(()));
+    let claims: Vec<LockClaim> = (1..SESSION_SPLITS_MAX as u64).map(claim).collect();
+    assert_eq!(table.locks.claim(A, &claims[..SESSION_LOCKS_MAX - 1], &mut Vec::new()), Ok(()));
     assert_eq!(table.set(A, &ask(X, (0, 5), READ, None)), HELD);
     assert_eq!(table.set(A, &ask(Y, (0, 0), READ, None)), Err(Status::NoLocks));
     assert_eq!(table.set(B, &ask(X, (0, 0), READ, None)), HELD);
+    assert_eq!(table.set(A, &ask(X, (10, 15), WRITE, None)), HELD, "a conversion adds no lock");
     // An unlock in the middle of a range adds a lock; one at its end does not.
-    assert_eq!(table.set(A, &ask(X, (2, 2), None, None)), Err(Status::NoLocks));
-    assert_eq!(table.set(A, &ask(X, (5, 5), None, None)), HELD);
-    assert_eq!(table.set(A, &ask(X, (10, 15), None, None)), HELD);
-    assert_eq!(table.set(A, &ask(X, (2, 2), None, None)), HELD);
-    assert_eq!(table.locks.count(A), SESSION_LOCKS_MAX);
+    assert_eq!(table.locks.claim(A, &claims, &mut Vec::new()), Ok(()));
+    assert_eq!(table.set(A, &ask(X, (12, 12), None, None)), HELD);
+    assert_eq!(table.set(A, &ask(X, (22, 22), None, None)), Err(Status::NoLocks));
+    assert_eq!(table.set(A, &ask(X, (25, 25), None, None)), HELD);
+    assert_eq!(table.locks.count(A), SESSION_SPLITS_MAX);
 }
