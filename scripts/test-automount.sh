@@ -5,7 +5,7 @@
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/machines.sh"
 [ "$(id -u)" = 0 ] || die "run as root: it makes a machine's disk"
-need_packages user-mode-linux e2fsprogs
+need_packages user-mode-linux e2fsprogs gcc libc6-dev
 ls "$root"/target/packages/*.deb >/dev/null || die "no packages: scripts/package.sh makes them"
 make_tree
 image=$root/target/systemd/image
@@ -122,9 +122,10 @@ exec systemctl reboot
 T
 } >"$work/inside"
 
+gcc -O2 -Wall -shared -fPIC -o "$work/uml-xstate.so" "$root/scripts/kernel/uml-xstate.c"
 begin=$(now_ms)
 # Of the disk, what changes goes to a file of its own. Its log is its console.
-setsid linux.uml mem=1G "ubd0=$work/changes,$image" root=/dev/ubda rw con=null con0=null,fd:1 con1=null \
+LD_PRELOAD=$work/uml-xstate.so setsid linux.uml mem=1G "ubd0=$work/changes,$image" root=/dev/ubda rw con=null con0=null,fd:1 con1=null \
   systemd.setenv=DFS_TEST="$work/inside" umid="dfs-$$" uml_dir="$work" </dev/null >"$work/console" 2>&1 & machine=$!
 until ! kill -0 $machine 2>/dev/null; do
   [ $(($(now_ms) - begin)) -lt $((${LIMIT:-900} * 1000)) ] || die "the machine did not come to its end in ${LIMIT:-900} s: it hangs at its reboot, if all rounds are there"
