@@ -14,6 +14,7 @@ pub mod threads;
 pub mod held;
 pub mod daemon;
 pub mod volume;
+pub mod mounts;
 pub mod net;
 pub mod faulty;
 pub mod nodes;

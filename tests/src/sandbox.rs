@@ -8,12 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 use tempfile::TempDir;
 
 use crate::cluster::binaries;
-use crate::real::clock;
 use crate::real::daemon::{Daemon, Host};
+use crate::real::{clock, mounts};
 
 /// Time limit of a script or a wait.
 const LIMIT_S: u64 = 120;
@@ -29,16 +28,11 @@ impl Sandbox {
     /// Moves the calling thread into new namespaces, in which `hosts` is the only name service.
     #[must_use]
     pub fn enter(hosts: &str) -> Sandbox {
-        // SAFETY: these flags affect neither memory nor the descriptor table.
-        let unshared = unsafe { libc::unshare(libc::CLONE_NEWNS | libc::CLONE_NEWNET) };
+        // SAFETY: this flag affects neither memory nor the descriptor table.
+        let unshared = unsafe { libc::unshare(libc::CLONE_NEWNET) };
         assert_eq!(unshared, 0, "unshare needs root: {}", std::io::Error::last_os_error());
-        mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
-            .expect("private mounts");
         let base = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
-        // This namespace's copies of other tests' mounts would keep their filesystems alive.
-        detach_mounts(|at| {
-            at.strip_prefix(&base).is_ok_and(|rest| rest.to_string_lossy().starts_with("dfs-"))
-        });
+        mounts::enter_private_namespace(&base).expect("private mounts");
         let dir = TempDir::with_prefix_in("dfs-test.", base).expect("temporary directory");
         let sandbox = Sandbox { daemons: BTreeMap::new(), dir };
         sandbox.set_hosts(hosts);
@@ -146,17 +140,6 @@ impl Drop for Sandbox {
             self.daemons.iter().for_each(|(name, daemon)| eprintln!("== {name}\n{}", daemon.log_tail(30)));
         }
         self.daemons.clear();
-        detach_mounts(|at| at.starts_with(self.dir.path()));
-    }
-}
-
-/// Detaches the selected mounts from this thread's namespace.
-fn detach_mounts(selected: impl Fn(&Path) -> bool) {
-    let table = std::fs::read_to_string("/proc/thread-self/mounts").unwrap_or_default();
-    for at in table.lines().rev().filter_map(|line| line.split(' ').nth(1)).map(Path::new) {
-        if selected(at) && !binaries().starts_with(at) {
-            // Its owner may have removed the mount point meanwhile.
-            _ = unmount(at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
-        }
+        mounts::detach(|at| at.starts_with(self.dir.path()));
     }
 }

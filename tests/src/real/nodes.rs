@@ -371,7 +371,7 @@ fn words(list: &[&str]) -> Vec<String> {
 
 /// Whether something is mounted exactly there.
 pub(crate) fn is_mounted(at: &Path) -> bool {
-    let table = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let table = std::fs::read_to_string("/proc/thread-self/mounts").unwrap_or_default();
     let at = at.display().to_string();
     table.lines().any(|line| line.split(' ').nth(1) == Some(at.as_str()))
 }

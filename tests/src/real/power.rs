@@ -99,11 +99,13 @@ impl std::fmt::Display for Report {
     }
 }
 
-/// Cuts the power so often, or until something is violated.
+/// Cuts the power so often, or until something is violated. Moves the calling thread into a new mount namespace.
 ///
 /// # Errors
 /// When the machine can't do it: no root, no loop devices, no tool. What the cluster does wrong is in the report.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
+    // Each daemon gets a mount namespace for its boot ID.
+    super::mounts::enter_private_namespace(&options.dir)?;
     let mut rig = rig::Rig::new(options)?;
     while rig.report.cuts < options.cuts && rig.report.violations.is_empty() {
         if let Err(error) = rig.round() {
