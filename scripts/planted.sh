@@ -16,6 +16,8 @@ few=(AckOneShort SkipDataSync ServeWithoutLease NewMasterDoesNotWait SkipZero Re
 # What the simulator can't reach, or not within the seeds here, is a test's: package, target, name.
 declare -A tests=(
   [SkipReadBound]="dfs-client --test client reads_that_may_be_old_or_are_spoiled_are_made_elsewhere"
+  [ReopenWithoutLock]="dfs-client --test client locks_go_with_the_session_and_the_file_with_them"
+  [LossNotRecorded]="dfs-master --test core_flows what_a_reboot_may_have_lost_is_waited_for_and_not_for_ever"
   [MergeUnverified]="dfs-chunkserver --test store every_rotten_bit_of_data_is_noticed"
   [SyncErrorForgotten]="dfs-chunkserver --test store a_failed_sync_is_final"
   [SuspectForgotten]="dfs-chunkserver --test store a_failed_sync_is_known_until_the_kernel_is_gone"

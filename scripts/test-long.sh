@@ -13,6 +13,7 @@ say "protected files during lasting faults"
 "$bin/simulate" --seed 2001 --seeds 200 --degraded true
 mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print "--row=" $1 }')
 "$bin/matrix" "${rows[@]}"
+scripts/planted.sh --few
 say "stress tools"
 scripts/stress.sh
 say "databases on a group of masters"
