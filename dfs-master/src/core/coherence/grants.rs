@@ -286,13 +286,20 @@ impl Grants {
 
     /// The grants that stand in the way of opening (`write`: for writing or cutting): those of others,
     /// and the session's own where the inode is to be shared from now on.
+    ///
+    /// After a failover, a Write grant can exist beside another session's reader (see [`Grants::claim`]). It is no conflict
+    /// for its holder, which returns it only after its truncation has ended and would therefore wait for itself.
     #[must_use]
     pub(super) fn conflicts(&self, ino: Ino, session: SessionId, write: bool) -> Vec<RecallOf> {
         let Some(inode) = self.inodes.get(&ino) else { return Vec::new() };
         let write = inode.writes(session, write);
-        let shared = write && inode.opened_by_others(session, false);
         let conflicts = |held: &&Held| {
-            if held.session == session { shared } else { write || held.grant.kind == GrantKind::Write }
+            let buffers = held.grant.kind == GrantKind::Write;
+            if held.session == session {
+                write && inode.opened_by_others(session, buffers)
+            } else {
+                write || buffers
+            }
         };
         let recall = |held: &Held| RecallOf { session: held.session, ino, grant: held.grant.id };
         inode.held.iter().filter(conflicts).map(recall).collect()

@@ -4,8 +4,11 @@ use dfs_proto::admin::EvictSession;
 use dfs_proto::conn::Role;
 use dfs_proto::group::HandOver;
 use dfs_proto::ids::{Handle, Ino, NodeId, SessionId};
-use dfs_proto::meta::{Create, Creds, KeepAlive, Open, ResumeSession};
+use dfs_proto::meta::{
+    Create, Creds, GrantBack, GrantKind, KeepAlive, MapRead, Open, OpenClaim, ResumeSession,
+};
 use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
 
 use super::harness::{Group, Link};
 use crate::cluster::{RO, RW, resume_of};
@@ -47,6 +50,33 @@ fn an_isolated_leader_stops_serving_and_answers_nothing_undecided() {
     group.run(2_000);
     assert_ne!(group.leader(), link.0);
     assert!(group.is_closed(link) && !group.is_answered(undecided) && !group.is_answered(read));
+}
+
+#[test]
+fn a_writer_can_truncate_beside_a_reader_that_resumed_late() {
+    let mut group = Group::of(3);
+    let ((link, writer), (_, reader)) = (group.session(), group.session());
+    let ino = group.ask(link, &create("f", 1)).unwrap().opened.attr.ino;
+    group.fail_over();
+    let mut resume_with = |session, write, grant| {
+        let opens = vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, grant }];
+        let link = group.connect(group.leader(), Role::Client);
+        let resume = ResumeSession { cache_lease: true, opens, ..resume_of(session) };
+        (link, group.ask(link, &resume).unwrap().grants)
+    };
+    let (reader, _) = resume_with(reader, false, GrantKind::Read);
+    let (writer, grants) = resume_with(writer, true, GrantKind::Write);
+    let [(_, grant)] = grants[..] else { panic!("{grants:?}") };
+    assert_eq!(grant.kind, GrantKind::Write);
+
+    let read = MapRead { ino, first: ChunkIndex(0), count: 1 };
+    assert_eq!(group.ask(reader, &read).err(), Some(Status::Recalling));
+    // The writer answers that recall only after its truncation.
+    let truncate = Open { ino, handle: Handle(2), access: RW, truncate: true, creds: Creds::default() };
+    assert_eq!(group.ask(writer, &truncate).err(), None);
+    assert_eq!(group.ask(reader, &read).err(), Some(Status::Recalling));
+    group.ask(writer, &GrantBack { grants: vec![(ino, grant.id)], unsettled: Vec::new() }).unwrap();
+    assert_eq!(group.ask(reader, &read).err(), None);
 }
 
 #[test]
