@@ -81,8 +81,8 @@ pub(crate) struct FakeServer {
     pub(crate) clones_for_ever: bool,
     /// Why it makes no chunk out of another.
     pub(crate) clones_none: Option<Status>,
-    /// Misses the deadline of every ZERO.
-    pub(crate) hangs_at_zero: bool,
+    /// The error of every ZERO.
+    pub(crate) zero_error: Option<Status>,
     /// Why it finalizes no chunk.
     pub(crate) closes_none: Option<Status>,
     /// Has begun a copy, and can't end it.
@@ -147,7 +147,7 @@ impl FakeServer {
             deaf_to_withdraw: false,
             clones_for_ever: false,
             clones_none: None,
-            hangs_at_zero: false,
+            zero_error: None,
             closes_none: None,
             takes_no_copy: false,
             closes: 0,
@@ -304,7 +304,7 @@ impl FakeServer {
                 self.learners_asked.push(asked);
                 encode(&Done {})
             }
-            Op::Zero if self.hangs_at_zero => return Err(Status::Deadline),
+            Op::Zero if let Some(status) = self.zero_error => return Err(status),
             Op::Close => self.closes_none.map_or_else(|| Ok(self.close(&decode(body))), Err)?,
             Op::CloneChunk => self.clone_chunk(decode(body))?,
             Op::Zero => {

@@ -9,6 +9,9 @@ use super::liveness::{Incarnation, Inventory, Standing};
 use crate::core::Core;
 use crate::core::placement::{self, Candidate, NoPlace};
 
+/// A new leader waits at most this long for servers' inventories before it tells a writer that there is no space.
+const INVENTORY_WAIT_MS: u64 = 30_000;
+
 impl Cluster {
     /// Chooses servers for `want` more replicas, and at least `least`, besides `holders`.
     pub(crate) fn choose(
@@ -39,6 +42,20 @@ impl Cluster {
 }
 
 impl Core {
+    /// Turns `NoSpace` into `Recovering` while a new leader does not know the space of all servers that may be running.
+    pub(crate) fn defer_no_space(&self, status: Status) -> Status {
+        let (now, Cluster { servers, candidates, .. }) = (self.now.mono, &self.cluster);
+        let is_expected = |server: &crate::core::state::servers::Server| {
+            !server.draining
+                && !self.is_maintained(server.num)
+                && servers.get(server.num).is_some_and(|live| live.standing(now) != Standing::Gone)
+        };
+        let is_early = status == Status::NoSpace
+            && now.ms_since(servers.elected()) < INVENTORY_WAIT_MS
+            && self.state.servers.iter().filter(|server| is_expected(server)).count() > candidates.len();
+        if is_early { Status::Recovering } else { status }
+    }
+
     /// Who can take new replicas now.
     pub(crate) fn refresh_candidates(&mut self) {
         let now = self.now.mono;

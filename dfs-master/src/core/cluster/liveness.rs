@@ -196,6 +196,10 @@ impl LiveServers {
         LiveServers { table: BTreeMap::new(), untold: BTreeSet::new(), elected, lease_ms }
     }
 
+    pub(super) fn elected(&self) -> Micros {
+        self.elected
+    }
+
     /// Makes room for a server of the log.
     pub(crate) fn expect(&mut self, server: ServerNum) -> &mut LiveServer {
         let (elected, lease_ms) = (self.elected, self.lease_ms);

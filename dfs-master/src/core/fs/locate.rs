@@ -83,7 +83,8 @@ impl Core {
     }
 
     pub(crate) fn map_write(&mut self, client: &Client, request: &MapWrite) -> Result<(), Status> {
-        self.locate_for_write(client, request).inspect_err(|status| self.note_refused_write(request, *status))
+        let result = self.locate_for_write(client, request).map_err(|status| self.defer_no_space(status));
+        result.inspect_err(|status| self.note_refused_write(request, *status))
     }
 
     fn locate_for_write(&mut self, client: &Client, request: &MapWrite) -> Result<(), Status> {

@@ -258,6 +258,7 @@ impl Core {
         let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { AGAIN_MS };
         *phase = Phase::Waiting(self.now.mono.plus_ms(wait_ms));
         let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.cut_is_void(ino) };
+        let is_stalled = meta.members.primary().is_some_and(|primary| self.is_stalled(primary));
         match result {
             Ok(Done {}) => self.end_cut(ino, size_epoch),
             // Nothing was written yet. A recovery voids the old capabilities, so that no late write of an
@@ -270,7 +271,8 @@ impl Core {
             Err(_) if self.is_unrecoverable(boundary.chunk, &meta, boundary.from) => {
                 self.defer_zeroing(ino, size_epoch, Status::Io);
             }
-            Err(Status::Deadline) if meta.version == version => {
+            // A primary refuses the ZERO while that of an earlier leader hangs on its disk.
+            Err(status) if meta.version == version && (status == Status::Deadline || is_stalled) => {
                 self.replace_slow_primary(boundary.chunk, &meta)
             }
             Err(status) => {

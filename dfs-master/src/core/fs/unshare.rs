@@ -150,6 +150,7 @@ impl Core {
             Phase::Planning => self.begin_attempt(slot, &mut job, meta).err().unwrap_or(Status::Recovering),
             _ => Status::Recovering,
         };
+        let status = self.defer_no_space(status);
         job.refused = if status.passes() { None } else { job.refused.or(Some(now)) };
         self.fs.unsharing.jobs.insert(slot, job);
         status

@@ -61,7 +61,7 @@ fn a_writer_can_truncate_beside_a_reader_that_resumed_late() {
     let mut resume_with = |session, write, grant| {
         let opens = vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, grant }];
         let link = group.connect(group.leader(), Role::Client);
-        let resume = ResumeSession { cache_lease: true, opens, ..resume_of(session) };
+        let resume = ResumeSession { cache_lease: true, promises: false, opens, ..resume_of(session) };
         (link, group.ask(link, &resume).unwrap().grants)
     };
     let (reader, _) = resume_with(reader, false, GrantKind::Read);

@@ -213,10 +213,13 @@ fn a_clone_is_deleted_when_its_writer_or_its_leader_is_gone() {
 
 #[test]
 fn a_snapshot_continues_without_a_member_that_cannot_finalize() {
-    for (status, at) in [Status::NoSpace, Status::DiskFailed, Status::Deadline].into_iter().zip([0, 1, 0]) {
+    let statuses = [Status::NoSpace, Status::DiskFailed, Status::Deadline, Status::Recovering];
+    for (status, at) in statuses.into_iter().zip([0, 1, 0, 1]) {
         let mut site = site(3, 2);
         let (_, place) = site.file("f");
-        site.cluster.server_mut(place.members[at].server).closes_none = Some(status);
+        let member = site.cluster.server_mut(place.members[at].server);
+        // A busy replica counts as failed only on a disk that does not respond.
+        (member.closes_none, member.stalled) = (Some(status), status == Status::Recovering);
         let began = site.cluster.now_ms;
         site.order(&snapshot()).unwrap();
         let meta = site.cluster.meta(place.chunk());
@@ -314,13 +317,16 @@ fn a_truncation_of_an_unavailable_chunk_freezes_no_tree() {
 
 #[test]
 fn a_truncation_continues_without_a_primary_that_does_not_answer() {
-    let mut site = site(3, 2);
-    let (attr, place) = site.file("f");
-    site.cluster.server_mut(place.members[0].server).hangs_at_zero = true;
-    let req = site.cluster.send(site.client.conn, &set_size(attr.ino, 100), 1_000, 1_000);
-    site.cluster.run(1_000);
-    assert_eq!(site.cluster.answer(site.client.conn, req).unwrap().status, Status::Ok);
-    assert_eq!(site.cluster.meta(place.chunk()).members.primary(), Some(place.members[1].server));
+    for (status, stalled) in [(Status::Deadline, false), (Status::Recovering, true)] {
+        let mut site = site(3, 2);
+        let (attr, place) = site.file("f");
+        let primary = site.cluster.server_mut(place.members[0].server);
+        (primary.zero_error, primary.stalled) = (Some(status), stalled);
+        let req = site.cluster.send(site.client.conn, &set_size(attr.ino, 100), 1_000, 1_000);
+        site.cluster.run(if stalled { 3_000 } else { 1_000 });
+        assert_eq!(site.cluster.answer(site.client.conn, req).unwrap().status, Status::Ok);
+        assert_eq!(site.cluster.meta(place.chunk()).members.primary(), Some(place.members[1].server));
+    }
 }
 
 #[test]

@@ -68,6 +68,21 @@ fn a_refused_writer_waits_for_the_deletion_and_keeps_its_replicas() {
 }
 
 #[test]
+fn steady_deletions_do_not_keep_a_writer_on_a_refusing_primary_that_reports_space() {
+    let (mut cluster, client) = cluster();
+    let (_, place) = cluster.written_file(client, "f");
+    leave(&mut cluster, &ALL, 50);
+    let began = cluster.now_ms;
+    cluster.until(20_000, |cluster| {
+        deleted_file(cluster);
+        assert_ne!(is_refused(cluster, client, &place), Err(Status::NoSpace));
+        cluster.run(400);
+        !cluster.meta(place.chunk()).members.contains(place.members[0].server)
+    });
+    assert!((15_000..17_000).contains(&(cluster.now_ms - began)), "{}", cluster.now_ms - began);
+}
+
+#[test]
 fn an_allocation_waits_instead_of_losing_a_replica() {
     let (mut cluster, client) = cluster();
     let (attr, _) = cluster.written_file(client, "f");

@@ -3,8 +3,8 @@
 use dfs_proto::admin::MaintainServer;
 use dfs_proto::conn::Role;
 use dfs_proto::control::ReportTrouble;
-use dfs_proto::ids::{ChunkVersion, ServerNum};
-use dfs_proto::meta::{ChunkPlace, FailedPlace, MapWrite, SuspectReport, Suspicion};
+use dfs_proto::ids::{ChunkVersion, Handle, ServerNum};
+use dfs_proto::meta::{ChunkPlace, FailedPlace, GrantKind, MapWrite, OpenClaim, SuspectReport, Suspicion};
 use dfs_proto::status::Status;
 
 use crate::cluster::{Client, Cluster};
@@ -195,4 +195,28 @@ fn a_write_that_only_its_primary_had_room_for_leaves_two_replicas() {
     });
     cluster.until(1_000, |cluster| cluster.meta(place.chunk()).is_active());
     assert_eq!(members(&cluster, &place), all[1..], "it was never acknowledged");
+}
+
+#[test]
+fn a_new_leader_waits_for_other_servers_before_it_reports_no_space() {
+    let mut cluster = Cluster::new(3, 2);
+    let client = cluster.client();
+    let (_, place) = cluster.written_file(client, "f");
+    let holders = members(&cluster, &place);
+    leave(&mut cluster, &holders, 0);
+    let other = cluster.servers.iter().map(|server| server.num).find(|num| !holders.contains(num)).unwrap();
+    cluster.kill(other);
+    cluster.restart(0);
+    cluster.rejoin_all();
+    let open = OpenClaim {
+        ino: place.capability.ino,
+        handle: Handle(1),
+        write: true,
+        write_only: false,
+        grant: GrantKind::Write,
+    };
+    let client = cluster.resume(client, vec![open]);
+    cluster.run(1_100);
+    assert_eq!(is_refused(&mut cluster, client, &place), Err(Status::Recovering));
+    cluster.until(10_000, |cluster| is_refused(cluster, client, &place) == Err(Status::NoSpace));
 }

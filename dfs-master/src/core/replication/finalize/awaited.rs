@@ -100,7 +100,8 @@ impl Core {
             Status::DiskFailed | Status::Io | Status::NoSpace => true,
             // A busy disk may need more than one deadline for its sync.
             Status::Deadline => is_stalled || entry.late.replace(server) == Some(server),
-            _ => false,
+            // It refuses while an earlier operation on the replica hangs.
+            _ => is_stalled,
         };
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| is_unfit) else { return };
         let is_healthy = |(at, other): (usize, ServerNum)| {

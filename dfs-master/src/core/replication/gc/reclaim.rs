@@ -39,6 +39,8 @@ const MISMATCH_WAIT_MS: u64 = 3_000;
 const MISMATCH_RETRY_MS: u64 = 5_000;
 /// Longest wait for deletions that may not help the writer, because they may be on other disks or servers.
 const UNCERTAIN_WAIT_MS: u64 = 10_000;
+/// A primary that has refused writes for this long is replaced if possible, whatever space it reports.
+const REFUSALS_MAX_MS: u64 = 15_000;
 
 /// Estimated replica sizes of the chunks that a record may drop.
 pub(crate) type ChunkSizes = BTreeMap<ChunkId, u32>;
@@ -69,6 +71,8 @@ struct ServerState {
     uncertain: Option<Streak>,
     /// Requests that wait although other servers have space.
     avoidable: Option<Streak>,
+    /// All writes that it has refused. Deletions do not end this streak.
+    refusals: Option<Streak>,
 }
 
 /// Pending deletions and the demand for them.
@@ -305,12 +309,16 @@ impl Core {
         meta: &ChunkMeta,
         server: ServerNum,
     ) -> bool {
+        self.can_continue_without(meta, server) && !self.may_wait_avoidably(server)
+    }
+
+    fn can_continue_without(&self, meta: &ChunkMeta, server: ServerNum) -> bool {
         let mut roomy = placement::roomy(self.cluster.candidates());
         roomy.retain(|other| *other != server);
         let is_replaceable = roomy.iter().any(|other| !meta.members.contains(*other));
         let others: Vec<ServerNum> = meta.members.iter().filter(|member| *member != server).collect();
         let is_dispensable = others.len() >= 2 && others.iter().all(|other| roomy.contains(other));
-        (is_replaceable || is_dispensable) && !self.may_wait_avoidably(server)
+        is_replaceable || is_dispensable
     }
 
     /// Lets writers wait again for the servers that have got space.
@@ -392,6 +400,11 @@ impl Core {
         server: ServerNum,
     ) -> Result<bool, Status> {
         let (now, deficit) = (self.now.mono, self.disk_deficit(server));
+        // A server that reports space also gets backfills. They fail, and their deletions would renew the waits below forever.
+        let refused_ms = extend(&mut self.replication.gc.reclaim.server(server).refusals, now, EXPEDITE_MS);
+        if refused_ms >= REFUSALS_MAX_MS && self.can_continue_without(meta, server) {
+            return Ok(false);
+        }
         let is_freeing = self.try_to_free(server, deficit.unwrap_or(1), &self.orphan_bytes());
         let heard = self.cluster.servers().get(server).map(|live| live.heard).unwrap_or_default();
         let is_full = self.is_full(server);
