@@ -258,7 +258,12 @@ impl Core {
         let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { AGAIN_MS };
         *phase = Phase::Waiting(self.now.mono.plus_ms(wait_ms));
         let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.cut_is_void(ino) };
-        let is_stalled = meta.members.primary().is_some_and(|primary| self.is_stalled(primary));
+        let is_stuck = match (meta.members.primary(), self.fs.truncations.delays.get(&(ino, size_epoch))) {
+            (Some(primary), Some(full_disk::Delay::Since(since))) => {
+                self.is_stuck(boundary.chunk, &meta, primary, *since)
+            }
+            _ => false,
+        };
         match result {
             Ok(Done {}) => self.end_cut(ino, size_epoch),
             // Nothing was written yet. A recovery voids the old capabilities, so that no late write of an
@@ -272,7 +277,7 @@ impl Core {
                 self.defer_zeroing(ino, size_epoch, Status::Io);
             }
             // A primary refuses the ZERO while that of an earlier leader hangs on its disk.
-            Err(status) if meta.version == version && (status == Status::Deadline || is_stalled) => {
+            Err(status) if meta.version == version && (status == Status::Deadline || is_stuck) => {
                 self.replace_slow_primary(boundary.chunk, &meta)
             }
             Err(status) => {

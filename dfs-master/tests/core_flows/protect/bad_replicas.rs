@@ -223,7 +223,8 @@ fn a_snapshot_continues_without_a_member_that_cannot_finalize() {
         let began = site.cluster.now_ms;
         site.order(&snapshot()).unwrap();
         let meta = site.cluster.meta(place.chunk());
-        assert!(site.cluster.now_ms - began < 3_000, "{status}");
+        let took_ms = site.cluster.now_ms - began;
+        assert!(took_ms < 3_500 && (status != Status::Recovering || took_ms >= 2_000), "{status}: {took_ms}");
         assert_eq!((meta.open, meta.members.as_slice()), (false, &[place.members[1 - at].server][..]));
     }
 }
@@ -323,7 +324,7 @@ fn a_truncation_continues_without_a_primary_that_does_not_answer() {
         let primary = site.cluster.server_mut(place.members[0].server);
         (primary.zero_error, primary.stalled) = (Some(status), stalled);
         let req = site.cluster.send(site.client.conn, &set_size(attr.ino, 100), 1_000, 1_000);
-        site.cluster.run(if stalled { 3_000 } else { 1_000 });
+        site.cluster.run(if stalled { 3_500 } else { 1_000 });
         assert_eq!(site.cluster.answer(site.client.conn, req).unwrap().status, Status::Ok);
         assert_eq!(site.cluster.meta(place.chunk()).members.primary(), Some(place.members[1].server));
     }

@@ -92,16 +92,34 @@ impl Core {
         disks.filter(|disk| disk.failed.is_none()).any(|disk| disk.stalled)
     }
 
+    /// Returns whether a member that has refused a command since `since` should count as hung. It refuses while an earlier
+    /// operation on the replica is stuck. The stalled disk may be another one, so all other members must be sound.
+    pub(crate) fn is_stuck(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        server: ServerNum,
+        since: Micros,
+    ) -> bool {
+        let is_sound = |(at, other): (usize, ServerNum)| {
+            matches!(self.member_standing(chunk, meta, at, other), MemberStanding::Serving(_))
+                && self.fault(chunk, meta, at, other).is_none()
+        };
+        self.is_stalled(server)
+            && self.now.mono.ms_since(since) >= PATIENCE_MS
+            && meta.members.iter().enumerate().filter(|(_, other)| *other != server).all(is_sound)
+    }
+
     /// Excludes a member that failed to finalize an awaited chunk, if a healthier one remains.
     pub(super) fn member_failed_to_finalize(&mut self, chunk: ChunkId, server: ServerNum, status: Status) {
         let (is_stalled, now) = (self.is_stalled(server), self.now.mono);
         let Some(entry) = self.replication.finalizer.awaited.0.get_mut(&chunk) else { return };
+        let since = entry.since;
         let is_unfit = match status {
             Status::DiskFailed | Status::Io | Status::NoSpace => true,
             // A busy disk may need more than one deadline for its sync.
             Status::Deadline => is_stalled || entry.late.replace(server) == Some(server),
-            // It refuses while an earlier operation on the replica hangs.
-            _ => is_stalled,
+            _ => self.state.chunks.get(chunk).is_some_and(|meta| self.is_stuck(chunk, &meta, server, since)),
         };
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| is_unfit) else { return };
         let is_healthy = |(at, other): (usize, ServerNum)| {

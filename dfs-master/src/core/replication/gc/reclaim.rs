@@ -400,12 +400,12 @@ impl Core {
         server: ServerNum,
     ) -> Result<bool, Status> {
         let (now, deficit) = (self.now.mono, self.disk_deficit(server));
+        let is_freeing = self.try_to_free(server, deficit.unwrap_or(1), &self.orphan_bytes());
         // A server that reports space also gets backfills. They fail, and their deletions would renew the waits below forever.
         let refused_ms = extend(&mut self.replication.gc.reclaim.server(server).refusals, now, EXPEDITE_MS);
         if refused_ms >= REFUSALS_MAX_MS && self.can_continue_without(meta, server) {
             return Ok(false);
         }
-        let is_freeing = self.try_to_free(server, deficit.unwrap_or(1), &self.orphan_bytes());
         let heard = self.cluster.servers().get(server).map(|live| live.heard).unwrap_or_default();
         let is_full = self.is_full(server);
         let is_partly_full = !is_full && deficit.is_some();
