@@ -7,6 +7,9 @@ use crate::core::Core;
 use crate::core::cluster::liveness::{Inventory, Standing};
 use crate::core::state::chunks::ChunkMeta;
 
+/// A server that stops during its inventory, with its connection open, is awaited for this long.
+const INVENTORY_SILENCE_MS: u64 = 30_000;
+
 /// A member's standing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MemberStanding {
@@ -52,7 +55,10 @@ impl Core {
             (Standing::Silent, _) => MemberStanding::Waiting,
             // A restarted server that registered and has not sent its first heartbeat yet.
             (Standing::Gone, Some(_))
-                if live.is_reachable() && !meta.open && live.inventory == Inventory::Awaited =>
+                if live.is_reachable()
+                    && !meta.open
+                    && live.inventory == Inventory::Awaited
+                    && self.now.mono.ms_since(live.heard) < INVENTORY_SILENCE_MS =>
             {
                 MemberStanding::Waiting
             }
