@@ -224,7 +224,8 @@ fn a_snapshot_continues_without_a_member_that_cannot_finalize() {
         site.order(&snapshot()).unwrap();
         let meta = site.cluster.meta(place.chunk());
         let took_ms = site.cluster.now_ms - began;
-        assert!(took_ms < 3_500 && (status != Status::Recovering || took_ms >= 2_000), "{status}: {took_ms}");
+        let expected_ms = if status == Status::Recovering { 2_000..3_500 } else { 0..3_000 };
+        assert!(expected_ms.contains(&took_ms), "{status}: {took_ms}");
         assert_eq!((meta.open, meta.members.as_slice()), (false, &[place.members[1 - at].server][..]));
     }
 }
