@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::ids::Ino;
+use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{DirEntry, READDIR_MAX, Readdir};
 use dfs_proto::units::Micros;
 
@@ -27,6 +27,8 @@ pub(crate) struct Page {
     /// When that was, or it was last found to be what the master would say.
     pub(crate) asked: Micros,
     pub(crate) told: Told,
+    /// The log index at which the master read it.
+    pub(crate) index: LogIndex,
     pub(crate) parent: Ino,
     pub(crate) entries: Arc<[DirEntry]>,
     pub(crate) end: bool,
@@ -62,7 +64,8 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn ask_page(&self, dir: Ino, cookie: u64) -> Result<Page> {
         let request = Readdir { dir, cookie, max: READDIR_MAX, plus: true };
         let asked = self.now();
-        let Answer { body: listing, told, .. } = self.ask_in(&request, Scope::Any, self.patience()).await?;
+        let Answer { body: listing, told, index, .. } =
+            self.ask_in(&request, Scope::Any, self.patience()).await?;
         {
             let mut attrs = lock(&self.cache.attrs);
             for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
@@ -73,6 +76,7 @@ impl<N: Net> Shared<N> {
             after: cookie,
             asked,
             told,
+            index,
             parent: listing.parent,
             // An empty page that is not the end would have the caller ask for ever.
             end: listing.end || listing.entries.is_empty(),

@@ -111,6 +111,12 @@ impl State {
         self.attrs.need_commit() || self.size.needs_commit()
     }
 
+    /// Returns whether attributes that the master read at `as_of` may lack the mtime of this client's writes, because
+    /// their commit is pending or has overtaken the reply.
+    pub(crate) fn outdates(&self, as_of: LogIndex) -> bool {
+        self.attrs.need_commit() || self.attrs.is_newer_than(as_of)
+    }
+
     /// Returns `attr` with this client's deferred changes and buffered writes applied.
     pub(crate) fn show(&self, mut attr: Attr) -> Attr {
         self.attrs.overlay(&mut attr);

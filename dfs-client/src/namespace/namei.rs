@@ -84,7 +84,7 @@ impl<N: Net> Client<N> {
             }
             Err(error) => return Err(error),
         };
-        let Answer { body: attr, told, .. } = answer;
+        let Answer { body: attr, told, index, .. } = answer;
         {
             let mut leases = lock(&shared.leases);
             let now = shared.now();
@@ -97,8 +97,8 @@ impl<N: Net> Client<N> {
             shared.note_attr(&attr, told);
             return Ok(Found::Inode(ToldAttr { attr, told }));
         };
-        let waits = inode.lock().attrs.need_commit();
-        if waits {
+        let is_outdated = inode.lock().outdates(index);
+        if is_outdated {
             // Only the lookup's lease covers the name.
             return Ok(Found::Inode(ToldAttr { attr: self.getattr(attr.ino).await?.attr, told }));
         }

@@ -243,8 +243,10 @@ impl<N: Net> Shared<N> {
         for entry in entries.iter_mut().filter(|entry| entry.attr.is_some()) {
             if let Some(inode) = self.inode(entry.ino) {
                 let state = inode.lock();
-                // A time that the master has yet to give is asked for by name.
-                entry.attr = entry.attr.filter(|_| !state.attrs.need_commit()).map(|attr| state.show(attr));
+                // The caller looks up an entry without attributes. An older page was checked against its leases above.
+                let is_outdated =
+                    if age.is_zero() { state.outdates(page.index) } else { state.attrs.need_commit() };
+                entry.attr = entry.attr.filter(|_| !is_outdated).map(|attr| state.show(attr));
             }
         }
         let end = page.end && at + entries.len() == page.entries.len();

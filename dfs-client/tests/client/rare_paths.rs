@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::{CacheState, Client, Error, FileHandle, SetAttrs};
+use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Recall, SetTime};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -169,6 +170,30 @@ async fn punch_succeeds_when_the_master_keeps_the_empty_chunk() {
     assert_eq!(client.punch(&file, 0, CHUNK.into()).await, Ok(()));
     assert_eq!(net.world().dropped, 0);
     assert_eq!(get(&client, &file, 0, 100).await, vec![0; OLD.len()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reply_overtaken_by_a_commit_never_shows_the_new_size_with_the_old_mtime() {
+    for op in [Op::Lookup, Op::Readdir] {
+        let (net, client, file) = setup(false).await;
+        net.world().master.files.get_mut(&file.ino()).unwrap().attr.mtime = Timespec { sec: 5, nsec: 0 };
+        put(&client, &file, 8, &", more".into()).await;
+        net.fault(op, Fault::LateReply(STALL));
+        let stat = async {
+            match op {
+                Op::Lookup => Some(client.lookup(Ino::ROOT, b"a", WHO).await.unwrap().attr),
+                _ => client.readdir(&client.opendir(Ino::ROOT), 0).await.unwrap().entries[0].attr,
+            }
+        };
+        let flush = async {
+            sleep(STALL / 2).await;
+            client.flush(&file).await.unwrap();
+        };
+        let (shown, ()) = tokio::join!(stat, flush);
+        let committed = net.world().master.files[&file.ino()].attr;
+        let expected = (op == Op::Lookup).then_some((14, committed.mtime));
+        assert_eq!(shown.map(|attr| (attr.size, attr.mtime)), expected, "{op:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
