@@ -55,9 +55,12 @@ def test_session_ends_on_expiry_password_change_and_account_removal(cluster, gat
 
 def test_login_ends_the_oldest_session_beyond_the_limit(cluster, gateway, account, web):
     sessions = cluster.mount / ".dfs-gateway/sessions" / web.http.cookies["dfs_session"].split(".")[0]
-    record = json.loads(next(sessions.iterdir()).read_text())
+    (oldest,) = sessions.iterdir()
+    record = json.loads(oldest.read_text())
     for number in range(98):
-        (sessions / str(number)).write_text(json.dumps({**record, "expires": record["expires"] + 1}))
+        (sessions / str(number)).write_text(json.dumps(record))
+    # Expiry times are in seconds, so the next login could tie with this one.
+    oldest.write_text(json.dumps({**record, "expires": record["expires"] - 1}))
     Web.login(gateway, account)
     assert web.get("session") == {"user": account.name}
     Web.login(gateway, account)
