@@ -15,32 +15,29 @@ give() {
 }
 if [ "$(cat "$kept/commit" 2>/dev/null)" = "$commit" ]; then give; exit; fi
 need_packages git
-from=$commit
-if ! git cat-file -e "$commit^{commit}" 2>/dev/null && ! git fetch --quiet --unshallow 2>/dev/null; then
-  say "THIS CLONE LACKS $commit, which is version $version: the upgrade is from this version's programs with that number"
-  from=HEAD
-fi
-tree=$root/target/previous programs=(dfs-master dfs-chunkserver dfs-fuse dfs)
+has_release() { git cat-file -e "$commit^{commit}" 2>/dev/null; }
+has_release || git fetch --quiet --unshallow || true
+has_release || die "cannot build release $version: this clone lacks its commit $commit, and 'git fetch --unshallow' did not bring it." \
+  "Use a clone with the full history."
+tree=$root/target/previous programs=(dfs-master dfs-chunkserver dfs-fuse dfs-gateway dfs)
 drop_tree() {
   git worktree remove --force "$tree" 2>/dev/null || true
   git worktree prune
 }
 trap drop_tree EXIT
 drop_tree
-git worktree add --quiet --detach "$tree" "$from"
+git worktree add --quiet --detach "$tree" "$commit"
 sed -i '/^\[profile\./,$d' "$tree/Cargo.toml"
 sed -n '/^\[profile\./,$p' Cargo.toml >>"$tree/Cargo.toml"
-[ "$from" = "$commit" ] || sed -i "s/^version = \"[0-9.]*\"\$/version = \"$version\"/" "$tree/Cargo.toml"
 say "building dfs $version"
 mkdir "$tree/programs"
-# Unoptimised: they are there to be replaced. Only what is ours: the rest is as it was built. dfs-tests is named for its libraries'
+# Unoptimised: they are there to be replaced. Only what is ours: the rest is as it was built. The whole workspace, for its libraries'
 # features, which are those of the tests. This version's programs are back in target/debug with the next build.
 unoptimised=(--config 'profile.dev.package.dfs-tests.opt-level=0')
 for package in "$tree"/dfs-*/; do
   unoptimised+=(--config "profile.dev.package.$(basename "$package").opt-level=0")
 done
-(cd "$tree" && cargo build "${unoptimised[@]}" --quiet --target-dir "$root/target" \
-  -p dfs-master -p dfs-chunkserver -p dfs-fuse -p dfs-cli -p dfs-tests "${programs[@]/#/--bin=}")
+(cd "$tree" && cargo build "${unoptimised[@]}" --quiet --target-dir "$root/target" --workspace "${programs[@]/#/--bin=}")
 for program in "${programs[@]}"; do cp "target/debug/$program" "$tree/programs/"; done
 [ "$("$tree/programs/dfs" --version)" = "dfs $version" ] || die "packaging/previous: $commit is not version $version"
 DFS_BIN=$tree/programs "$tree/scripts/package.sh"
