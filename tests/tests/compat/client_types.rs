@@ -2,24 +2,26 @@
 //! when a caller's struct literal or exhaustive match would. Do not adapt it to a change: add new types instead.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use dfs_client::client::ConnectError;
+use dfs_client::fs::{Condition, Metadata, PublishOptions};
 use dfs_client::net::tcp::TcpConfig;
 use dfs_client::net::{LinkId, NetError, Notice, Peer};
 use dfs_client::{
-    CacheState, Caller, Changed, Config, Counts, DirPage, Error, Found, Hedging, LockAsk, Patience, Seek,
-    SetAttrs, Told, ToldAttr,
+    CacheState, Caller, Changed, ChunkLocation, Config, Counts, DirPage, Error, Found, Hedging, LockAsk,
+    Patience, Publication, Seek, SetAttrs, Told, ToldAttr,
 };
 use dfs_proto::conn::PeerAddr;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ClusterId, Ino, OsBootId, ServerId, ServerNum, SizeEpoch};
 use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{
-    Access, Attr, DirEntry, FileKind, FsStats, LockHeld, Name, Removed, RenameMode, Renamed, ServerAddr,
-    SetTime, SetxattrMode,
+    Access, Attr, DirEntry, FileKind, FsStats, LockHeld, Name, Precondition, Removed, RenameMode, Renamed,
+    ServerAddr, SetTime, SetxattrMode, XattrListing,
 };
+use dfs_proto::security::{Export, Squash};
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
@@ -32,8 +34,8 @@ macro_rules! literals {
 
 /// Matches each enum with exactly these variants.
 macro_rules! exhaustive {
-    ($($name:ident { $($variant:ident $(($($item:pat),*))? $({ $field:ident })?),* })*) => {
-        $(const _: fn($name) = |value| match value { $($name::$variant $(($($item),*))? $({ $field: _ })?)|* => {} };)*
+    ($($name:ident { $($variant:ident $(($($item:pat),*))? $({ $($field:ident),* })?),* })*) => {
+        $(const _: fn($name) = |value| match value { $($name::$variant $(($($item),*))? $({ $($field: _),* })?)|* => {} };)*
     };
 }
 
@@ -103,4 +105,19 @@ exhaustive! {
         NotServing, Redirect, Recovering, BadChecksum, Corrupt, BadCapability, OldEpoch, TailLost, Lost,
         NeedGroups, Disconnected, NoServers, AlreadyRegistered, DiskFailed, Behind, Recalling, NoChunk, NoSource
     }
+}
+
+// Added by release 0.3.0.
+literals! {
+    ChunkLocation { offset: u64, len: u64, replicas: Vec<String> }
+    Export { root: Ino, read_only: bool, squash: Squash }
+    Publication { condition: Precondition, mtime: Option<Timespec>, xattr: Option<(Name, Name)> }
+    PublishOptions { condition: Condition, modified: Option<SystemTime>, xattr: Option<(String, Vec<u8>)> }
+    XattrListing { entries: Vec<(DirEntry, Option<Name>)>, end: bool }
+}
+
+exhaustive! {
+    Condition { Any, Absent, Unchanged(Metadata { .. }) }
+    Precondition { Any, Absent, Unchanged { ino, size, mtime } }
+    Squash { None, Root, All { uid, gid } }
 }

@@ -9,7 +9,10 @@ use dfs_proto::status::Status;
 
 use crate::scan::{Shape, shapes};
 
-const RELEASED: &str = include_str!("../../fixtures/0.2.0/names.txt");
+const RELEASES: [(&str, &str); 2] = [
+    ("0.2.0", include_str!("../../fixtures/0.2.0/names.txt")),
+    ("0.3.0", include_str!("../../fixtures/0.3.0/names.txt")),
+];
 
 /// Tells whether a file's types are encoded only with postcard, which stores no names.
 fn is_postcard_only(file: &Path) -> bool {
@@ -86,8 +89,10 @@ fn released_names_are_unchanged() {
     // The next release takes its fixture from here.
     let next = Path::new(env!("CARGO_TARGET_TMPDIR")).join("names.txt");
     dfs_disk::real::replace_file_at(&next, listing(&current).as_bytes()).unwrap();
-    let found = incompatibilities(RELEASED, &current);
-    assert!(found.is_empty(), "incompatible with 0.2.0:\n{}", found.join("\n"));
+    for (version, released) in RELEASES {
+        let found = incompatibilities(released, &current);
+        assert!(found.is_empty(), "incompatible with {version}:\n{}", found.join("\n"));
+    }
 }
 
 #[test]
