@@ -1,13 +1,16 @@
 #!/usr/bin/env bash
-# Operates a cluster with the commands of release 0.2.0 and checks each exit code. It also lists the flags, config keys,
+# Operates a cluster with the commands of the releases and checks each exit code. It also lists the flags, config keys,
 # JSON keys, routes and metrics that it sees: every recorded line must still be there, and new lines are allowed.
-# Usage: scripts/compat/commands.sh check|record FIXTURE_DIR     Record with DFS_BIN set to the release's programs.
+# This file has the commands of 0.2.0, and commands-0.3.0.sh has the later ones.
+# Usage: scripts/compat/commands.sh check FIXTURE_DIR... | record FIXTURE_DIR     Record with DFS_BIN set to the release's programs.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../lib.sh"
+# shellcheck source=scripts/compat/commands-0.3.0.sh
+. "$(dirname "$0")/commands-0.3.0.sh"
 set -Eo pipefail
 trap 'echo "${0##*/}: line $LINENO failed: $BASH_COMMAND" >&2' ERR
-[[ $# = 2 && $1 =~ ^(check|record)$ ]] || die "usage: scripts/compat/commands.sh check|record FIXTURE_DIR"
-recorded=$(realpath "$2")/interface.txt
+[[ ($# -ge 2 && $1 = check) || ($# = 2 && $1 = record) ]] || die "usage: scripts/compat/commands.sh check FIXTURE_DIR... | record FIXTURE_DIR"
+mapfile -t fixtures < <(realpath -m "${@:2}")
 need_packages curl fuse3 jq
 export LC_ALL=C PATH=$bin:$PATH
 
@@ -141,13 +144,18 @@ online_commands() {
 # fetch MEMBER ROUTE
 fetch() { curl -fsS --noproxy '*' --max-time 30 -o out -w '%{content_type}\n' "http://$(dev admin "$1")$2" | note "route $1 $2:"; }
 
+# note_metrics MEMBER: notes the metrics and labels in ./out.
+note_metrics() {
+  sed -n 's/^# TYPE //p' out | note "metric $1:"
+  sed -E '/^#/d; /\{/!d; s/="[^"]*"//g; s/\}.*//' out | awk -F '[{,]' '{ for (i = 2; i <= NF; i++) print $1, $i }' | note "label $1:"
+}
+
 admin_ports() {
   local member route event
   wait_status "log mirror" 60 '.copies != []'
   for member in master cs1 mount; do
     for route in /healthz /readyz /metrics; do fetch "$member" "$route"; done
-    sed -n 's/^# TYPE //p' out | note "metric $member:"
-    sed -E '/^#/d; /\{/!d; s/="[^"]*"//g; s/\}.*//' out | awk -F '[{,]' '{ for (i = 2; i <= NF; i++) print $1, $i }' | note "label $member:"
+    note_metrics "$member"
   done
   for route in / /page.{css,js,svg}; do fetch master "$route"; done
   for route in /api/v1/{status,servers,sessions,scrub,policy,heat,changes,damaged,history}; do
@@ -199,9 +207,12 @@ mount_options
 online_commands
 admin_ports
 offline_commands
+commands_of_0_3_0
 
 sort -u -o observed observed
-[ "$1" = check ] || cp observed "$recorded"
-lost=$(comm -23 "$recorded" observed)
-[ -z "$lost" ] || die "parts of the released interface are missing:"$'\n'"$lost"
-echo "all $(wc -l <"$recorded") recorded parts of the interface are present"
+[ "$1" = check ] || cp observed "${fixtures[0]}/interface.txt"
+for fixture in "${fixtures[@]}"; do
+  lost=$(comm -23 "$fixture/interface.txt" observed)
+  [ -z "$lost" ] || die "parts of the interface of ${fixture##*/} are missing:"$'\n'"$lost"
+  echo "all $(wc -l <"$fixture/interface.txt") recorded parts of the interface of ${fixture##*/} are present"
+done

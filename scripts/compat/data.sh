@@ -1,15 +1,21 @@
 #!/usr/bin/env bash
 # Opens a cluster directory that a release wrote, compares every inode with the recorded listing, and writes to it.
-# `grow` adds two masters while the cluster is in use, and compares after the original master is killed.
+# The fixture of 0.2.0 is an open cluster with one master. Later ones are secure groups that also have the state of features.sh.
+# `grow` adds two masters to an open cluster while it is in use, and compares after the original master is killed.
 # Usage: scripts/compat/data.sh check|grow|record FIXTURE_DIR     Record with DFS_BIN set to the release's programs.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../lib.sh"
 set -o pipefail
 [[ $# = 2 && $1 =~ ^(check|grow|record)$ ]] || die "usage: scripts/compat/data.sh check|grow|record FIXTURE_DIR"
 fixture=$(realpath "$2")
-need_packages acl attr fuse3 jq libcap2-bin xz-utils
+need_packages acl attr curl fuse3 iproute2 jq libcap2-bin util-linux xz-utils
+[ "$1" != record ] || need_packages faketime
+# A group's log holds the addresses of its masters. In a network namespace, their ports are always free.
+[ -n "${DFS_COMPAT_NETNS:-}" ] || DFS_COMPAT_NETNS=1 exec unshare --net "$0" "$@"
+ip link set lo up
 export LC_ALL=C PATH=$bin:$PATH
 umask 022
+three_voters='[.group.masters[]? | select(.role != "learner" and .up and (.catching_up | not))] | length == 3'
 
 # write_at FILE OFFSET TEXT
 write_at() { printf %s "$3" | dd of="$1" seek="$2" oflag=seek_bytes conv=notrunc,fsync status=none; }
@@ -78,10 +84,24 @@ list_tree() (
   dfs --json --master "$master" policy show | jq -c '[.. | .max_replicas? // empty]'
 )
 
-# Writes the same tree twice: one ends up in a checkpoint, the other only in the log.
+is_secure() { jq -e .secure "$work/cluster/dev.json" >/dev/null; }
+# with_gateway COMMAND...
+with_gateway() (
+  eval "$(dev env)"
+  "$@"
+)
+# features create|verify NAME
+features() { with_gateway "$root/scripts/compat/features.sh" "$1" "$mnt" "$2-features" "$work/cluster/secrets"; }
+list_credentials() { dfs --json --master "$master" credential list --all | jq -c '.credentials[] | [.id, .role, .name]' | sort; }
+master_dirs() { find "$work/cluster" -maxdepth 1 -name 'master*' -printf '%f\n'; }
+kill_masters() { local name; for name in $(master_dirs); do dev kill "$name"; done; }
+
+# Writes the same state twice: once it ends up in a checkpoint, and once only in the log.
 record() {
-  start_cluster
+  start_cluster --secure --masters 3 --gateway --tcp --base-port 9400
+  dfs trash set "$mnt" --keep 36525d
   populate "$mnt/checkpoint"
+  features create checkpoint
   dev down
   dev up -- master --snapshot-records 10
   dfs --master "$master" policy set --max-replicas 5
@@ -89,27 +109,36 @@ record() {
   dev down
   dev up -- master --snapshot-records 400000
   populate "$mnt/log"
+  features create log
+  # A link lasts at most ten years from the command's clock.
+  FAKETIME_DONT_FAKE_MONOTONIC=1 with_gateway faketime -f +90y dfs --json share create /log/nested --user dev --expires 3650d |
+    jq -er .url >"$work/cluster/secrets/share-url"
   dev stop mount
   dev start mount
   list_tree >"$fixture/tree.txt"
+  list_credentials >"$fixture/credentials.txt"
   dev stop mount
-  dev kill master
+  dev stop gateway
+  kill_masters
   dev kill cs1
   dev down
-  jq '.mount = null | .master_options = []' "$work/cluster/dev.json" >"$work/dev.json"
-  find "$work/cluster/master/log" -type f -exec fallocate --dig-holes {} \;
-  tar -cSJf "$fixture/cluster.tar.xz" --sort=name -C "$work" dev.json -C cluster master cs1 cs2 cs3
+  cd "$work/cluster"
+  compgen -G 'cs*/disk/packs/*.pack' >/dev/null || die "the chunk servers wrote no packs"
+  jq '.mount = null | .master_options = []' dev.json >../dev.json
+  mv ../dev.json .
+  find master*/log cs*/disk/packs -type f -exec fallocate --dig-holes {} \;
+  tar -cSJf "$fixture/cluster.tar.xz" --sort=name dev.json master? cs? run/*.addr admin.credential credentials gateway secrets
 }
 
-checkpoints() { find "$work/cluster/master/snapshot" -name '*.snap' | sort; }
-# wait_for_checkpoint EARLIER_CHECKPOINTS
+checkpoints() { find "$work"/cluster/master*/snapshot -name '*.snap' | sort; }
+# wait_for_checkpoint EARLIER_CHECKPOINTS: until every master has a new one.
 wait_for_checkpoint() {
   for _ in {1..600}; do
-    [ "$(checkpoints)" = "$1" ] || return 0
+    [ "$(checkpoints | grep -vxF "$1" | sed 's,/snapshot/.*,,' | uniq | wc -l)" != "$(master_dirs | wc -l)" ] || return 0
     touch "$mnt"
     sleep 0.1
   done
-  die "the master wrote no checkpoint within 60 s"
+  die "a master wrote no checkpoint within 60 s"
 }
 
 verify() {
@@ -122,19 +151,34 @@ verify() {
 
 unpack() {
   work=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs.XXXXXX")
+  # features.sh also acts as another user.
+  chmod 755 "$work"
   mnt=$work/mnt
   trap stop_cluster EXIT
   mkdir "$work/cluster"
   tar -xJf "$fixture/cluster.tar.xz" -C "$work/cluster"
 }
 
-# The old data has correct totals, and the trash is off until it is turned on.
+verify_features() {
+  # `dfs dev up` would replace a credential that it cannot read.
+  list_credentials | diff -u "$fixture/credentials.txt" - || die "the credentials differ from their recorded listing"
+  wait_status "three voters" 60 "$three_voters"
+  features verify checkpoint
+  features verify log
+  curl -fsS --noproxy '*' --max-time 60 "$(<"$work/cluster/secrets/share-url")/api/file?path=/deeper/file" | cmp - <(seq 3000)
+}
+
+# The old data has correct totals. In a cluster of 0.2.0, the trash is off until it is turned on.
 verify_protection() {
   local expected
   expected=$(find "$mnt" -printf '%i %y %s %b\n' | sort -u |
     awk '$2 == "f" { length_ += $3; bytes += $4 * 512 } END { printf "[%d,%d,%d]", NR, length_, bytes }')
   [ "$(dfs --json du "$mnt" | jq -c '.paths[0] | [.inodes, .length, .bytes]')" = "$expected" ] ||
     die "dfs du differs from a count of the tree, $expected: $(dfs --json du "$mnt")"
+  if is_secure; then
+    verify_features
+    return
+  fi
   echo data >"$mnt/unprotected"
   rm "$mnt/unprotected"
   status | jq -e '.protection | .trash_keep_s == 0 and .trash_entries == 0' >/dev/null || die "the upgrade turned the trash on"
@@ -143,7 +187,7 @@ verify_protection() {
 check() {
   local dir earlier
   unpack
-  dfs-master check --data "$work/cluster/master"
+  for dir in $(master_dirs); do dfs-master check --data "$work/cluster/$dir"; done
   earlier=$(checkpoints)
   dev up --mount "$mnt" >/dev/null
   master=$(dev addr)
@@ -156,7 +200,8 @@ check() {
   seq 5000 >"$mnt/new"
   sync "$mnt/new"
   dev stop mount
-  dev kill master
+  ! is_secure || dev stop gateway
+  kill_masters
   dev down
   dev up -- master --snapshot-records 10 >/dev/null
   wait_for_checkpoint "$earlier"
@@ -245,7 +290,7 @@ grow() {
   wait_for_writes
   add_master second
   add_master third
-  wait_status "three voters" 60 '[.group.masters[]? | select(.role != "learner" and .up and (.catching_up | not))] | length == 3'
+  wait_status "three voters" 60 "$three_voters"
   wait_for_writes
 
   # The mount and the chunk servers were given only this master's address.
