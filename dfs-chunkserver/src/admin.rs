@@ -1,4 +1,4 @@
-//! The server's admin port: is it alive, does it serve, and its figures.
+//! The server's admin port: liveness, readiness and metrics.
 
 mod metrics;
 
@@ -14,16 +14,16 @@ use tokio::sync::oneshot;
 use crate::clock;
 use crate::driver::server::Server;
 
-/// Beside the port of the chunks.
+/// The default address, next to the data port.
 pub(crate) const USUAL: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), dfs_proto::conn::port::CHUNK_SERVER_ADMIN);
 
-/// A disk that has not answered by then hangs. Less than the admin port waits for all of it.
+/// The time after which a disk counts as hung. It is shorter than the admin port's limit for the whole request.
 const DISK_LIMIT: Duration = Duration::from_millis(1500);
 
 struct Port(Arc<Server>);
 
-/// Serves the port for as long as the process lives.
+/// Serves the port until the process exits.
 pub(crate) fn serve(port: Bound, server: &Arc<Server>, keyring: &Keyring) -> anyhow::Result<()> {
     let inside = Inside::new(server.runtime.clone());
     port.with_keyring(keyring).serve(inside, Arc::new(Port(Arc::clone(server))), Router::new(), async {})
@@ -32,7 +32,7 @@ pub(crate) fn serve(port: Bound, server: &Arc<Server>, keyring: &Keyring) -> any
 impl Daemon for Port {
     fn alive(&self) -> Answer<()> {
         let server = Arc::clone(&self.0);
-        // Who gets here has a thread of the runtime, and then the core.
+        // Completing this proves that a runtime thread and the core's lock are available.
         Box::pin(async move {
             server.with_core(|_core| ());
             Ok(())
@@ -58,7 +58,7 @@ impl Daemon for Port {
     }
 }
 
-/// Whether each disk's threads come to do something, and the disk lets itself be asked.
+/// Checks that each disk's threads make progress, and that the disk reports its free space.
 async fn disks_answer(server: &Server) -> Result<(), String> {
     let asked: Vec<_> = server
         .disks
@@ -66,7 +66,7 @@ async fn disks_answer(server: &Server) -> Result<(), String> {
         .map(|disk| {
             let (on, (tell, told)) = (Arc::clone(disk), oneshot::channel());
             let queued = disk.try_submit(move || {
-                // Nobody listens once the limit is over.
+                // The receiver is gone after the time limit.
                 let _late = tell.send(on.measure());
             });
             (disk, queued, told)

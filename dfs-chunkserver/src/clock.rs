@@ -3,13 +3,13 @@
 use dfs_proto::units::Micros;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-/// Time since the kernel started, pauses of the machine included: what leases are counted in.
+/// Returns the time since the kernel started, including suspensions of the machine. Leases use this clock.
 #[must_use]
 pub(crate) fn now() -> Micros {
     micros(clock_gettime(ClockId::Boottime))
 }
 
-/// Processor time that this process has used.
+/// Returns the processor time that this process has used.
 #[must_use]
 pub(crate) fn cpu() -> Micros {
     micros(clock_gettime(ClockId::ProcessCPUTime))
@@ -39,7 +39,7 @@ fn run_queue_us() -> u64 {
     std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(waited_us).sum()
 }
 
-/// Wall-clock seconds since 1970, for people, and for the next process; nothing here is timed by it.
+/// Returns wall-clock seconds since 1970, for operators and for the next process. No timeout depends on it.
 #[must_use]
 pub(crate) fn wall_s() -> u64 {
     micros(clock_gettime(ClockId::Realtime)).0 / 1_000_000

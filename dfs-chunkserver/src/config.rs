@@ -9,7 +9,7 @@ use dfs_daemon::settings::FileArgs;
 use dfs_proto::conn::{BadEndpoint, Endpoint, MasterList, port};
 use dfs_proto::values;
 
-/// Disk threads beyond this only wait for one another.
+/// More threads per disk would only wait for one another.
 const IO_THREADS_MAX: usize = 64;
 const MEGABYTE: u64 = 1_000_000;
 const DAY: Duration = Duration::from_hours(24);
@@ -68,7 +68,7 @@ pub struct Args {
     pub file: FileArgs,
 }
 
-/// What the server runs with.
+/// The validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Resolved again at each dial.
@@ -84,13 +84,13 @@ pub struct Config {
     pub name: String,
     pub port_file: Option<PathBuf>,
     pub io_threads: usize,
-    /// `None` to learn it.
+    /// `None` if the capacity is to be estimated.
     pub capacity_bytes_per_s: Option<u64>,
     pub scrub_period_ms: u64,
     pub admin: AdminArgs,
 }
 
-/// What is wrong with the command line.
+/// An invalid command line.
 #[derive(Debug, thiserror::Error)]
 pub enum BadConfig {
     #[error("--master {0}")]
@@ -110,10 +110,10 @@ pub enum BadConfig {
 }
 
 impl Args {
-    /// Checks everything that can be checked without touching anything.
+    /// Validates the arguments, as far as that is possible without I/O.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// The first invalid argument.
     pub fn check(self) -> Result<Config, BadConfig> {
         self.admin.check()?;
         let master = MasterList::parse(&self.master).map_err(BadConfig::Master)?;

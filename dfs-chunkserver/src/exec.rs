@@ -1,5 +1,5 @@
-//! What a [`DiskOp`] of the core does to a chunk [`Store`]. The same for the real server, which calls it on a
-//! disk's threads, and for a simulator. It may wait for the disk; it decides nothing.
+//! Executes the core's [`DiskOp`]s on a chunk [`Store`], both for the real server's disk threads and for the simulator.
+//! It may block on the disk, and makes no decisions.
 
 use bytes::Bytes;
 use dfs_disk::Disk;
@@ -18,12 +18,12 @@ use crate::store::{
     Scrubbed, Stock, Store, StoreError, ToClose, Verified, Write, is_ours,
 };
 
-/// Where and when an operation happens.
+/// The environment of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Context {
-    /// The kernel that runs now.
+    /// The running kernel's boot id.
     pub os_boot: OsBootId,
-    /// Wall-clock seconds: what names in the trash say, and how the next process knows how long the scrub rested.
+    /// Wall-clock seconds, used in trash names and to tell the next process how long the scrub was paused.
     pub now_s: u64,
 }
 
@@ -42,7 +42,7 @@ fn fits<D: Disk>(
     if has_space { Ok(()) } else { store.overwrites(chunk, ranges) }
 }
 
-/// Does one operation.
+/// Executes one operation.
 pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> DiskDone {
     let done = |result: Result<(), StoreError>| match result {
         Ok(()) => DiskDone::Done,
@@ -120,15 +120,14 @@ fn progress_of(mark: &ScrubMark) -> Progress {
     Progress { passes, elapsed_ms, last_ms, cursor, done, damaged }
 }
 
-/// How far the last process's scrub of a disk was, for the core.
+/// Returns the scrub progress that the previous process saved on a disk.
 #[must_use]
 pub fn scrub_mark<D: Disk>(store: &Store<D>, now_s: u64) -> ScrubMark {
     let Progress { passes, elapsed_ms, last_ms, cursor, done, damaged } = store.progress(now_s);
     ScrubMark { passes, elapsed_ms, last_ms, cursor, done, damaged }
 }
 
-/// What a store that was just opened has, for the core. After a clean end everything is as good as under the
-/// same kernel.
+/// Lists the replicas of a newly opened store for the core. After a clean shutdown, they all count as `same_kernel`.
 #[must_use]
 pub fn found(opened: &Opened, disk: DiskIx, os_boot: OsBootId) -> Vec<FoundReplica> {
     let one = |header: &Header| FoundReplica {
@@ -149,20 +148,20 @@ pub fn found(opened: &Opened, disk: DiskIx, os_boot: OsBootId) -> Vec<FoundRepli
     opened.replicas.iter().map(one).collect()
 }
 
-/// The blocks' checksums as a reply carries them: a hole is a block of zeros.
+/// Returns the blocks' checksums for a reply, in which a hole counts as a block of zeros.
 #[must_use]
 pub fn wire_crcs(blocks: &ReadBlocks) -> Vec<u32> {
     blocks.crcs.iter().map(|crc| crc.unwrap_or(Crc::of_zero_block()).0).collect()
 }
 
-/// What the core is told of an error.
+/// Converts a store error to the core's fault.
 #[must_use]
 pub fn fault_of(error: &StoreError) -> DiskFault {
     match error {
         StoreError::NoChunk(_) => DiskFault::Missing,
         StoreError::BadChecksum { .. } | StoreError::Invalid => DiskFault::BadChecksum,
         StoreError::Corrupt { block, .. } => DiskFault::Corrupt { block: *block },
-        // Nothing was changed, and it is asked again.
+        // Nothing was changed, and the operation will be retried.
         StoreError::NoSpace | StoreError::NotKept(_) => DiskFault::NoSpace,
         StoreError::Io { source, .. } if is_ours(source) => DiskFault::Exhausted,
         StoreError::Exists(_)
@@ -186,7 +185,7 @@ fn header_of(context: Context, header: &ReplicaHeader) -> Header {
     }
 }
 
-/// Makes the replica known, unless it is.
+/// Creates the replica if `create` is set. If the replica exists, updates its header.
 fn make<D: Disk>(
     store: &Store<D>,
     context: Context,
@@ -195,8 +194,8 @@ fn make<D: Disk>(
     let Some(header) = create else { return Ok(()) };
     match store.create(header_of(context, header)) {
         Err(StoreError::Exists(_)) => match set_header(store, context, header) {
-            // A configuration of the same version overtook this on its way to the disk: what its header says is newer, and
-            // the bytes are the chunk's all the same.
+            // A configuration of the same version overtook this write on its way to the disk. Its header is newer, but
+            // the data still belongs to the chunk.
             Err(StoreError::Older { version, .. }) if version == header.version => Ok(()),
             other => other,
         },
@@ -216,7 +215,7 @@ fn set_header<D: Disk>(store: &Store<D>, context: Context, header: &ReplicaHeade
         os_boot: Some(context.os_boot),
         ..HeaderChange::default()
     };
-    // A member that a power cut turned back into a learner would be thrown away.
+    // A member that a power cut turned back into a learner would be discarded.
     let durability = if was_learner && !header.learner { Durability::Synced } else { Durability::Later };
     store.set_header(header.chunk, &change, durability).map(drop)
 }
@@ -228,7 +227,7 @@ fn begin_learner<D: Disk>(
     keep: bool,
 ) -> Result<(), StoreError> {
     if keep {
-        // Durable before the first block changes: half old and half new, it is nobody's copy.
+        // Must be durable before the first block changes: a mix of old and new blocks is not a valid replica.
         let change = HeaderChange {
             version: Some(header.version),
             config: Some(header.config),
@@ -266,7 +265,7 @@ fn fence<D: Disk>(store: &Store<D>, items: &[FenceItem]) -> DiskDone {
     }
 }
 
-/// By its table alone.
+/// Summarizes a replica from its checksum table, without reading its data.
 fn held<D: Disk>(store: &Store<D>, chunk: ChunkId) -> Result<FencedReplica, StoreError> {
     let synced = store.header(chunk)?.seq_synced;
     let table = store.table(chunk)?;
@@ -308,19 +307,19 @@ fn clone<D: Disk>(
     match store.close_many(&[close]).pop() {
         Some(Ok(Some(held))) => Ok(DiskDone::Digest(held.digest.0)),
         Some(Err(error)) => Err(error),
-        // Nobody else knows of it.
+        // Cannot happen, because no other operation knows the clone yet.
         Some(Ok(None)) | None => Err(StoreError::Invalid),
     }
 }
 
 fn digest<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
     match store.table(chunk) {
-        // What is lost of it is nobody's digest.
+        // A table with lost entries has no valid digest.
         Ok(table) => match table.entries.iter().position(|entry| *entry == LOST) {
             Some(at) => DiskDone::Failed(DiskFault::Corrupt { block: u32::try_from(at).unwrap_or(u32::MAX) }),
             None => DiskDone::Digest(table.digest.0),
         },
-        // A replica that nothing was ever written to.
+        // The replica was never written.
         Err(StoreError::NoChunk(_)) => DiskDone::Digest(digest_of(&[]).0),
         Err(error) => DiskDone::Failed(fault_of(&error)),
     }
@@ -328,7 +327,7 @@ fn digest<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
 
 fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
     if !store.is_on_disk(chunk) {
-        // A descriptor may still show what nobody finds after a restart.
+        // An open descriptor may still read a file that would be gone after a restart.
         return DiskDone::Failed(DiskFault::Missing);
     }
     let look = || -> Result<DiskDone, StoreError> {
@@ -376,7 +375,7 @@ fn reconcile<D: Disk>(store: &Store<D>, chunk: ChunkId, settle: Settle) -> DiskD
     sync().unwrap_or_else(|error| DiskDone::Failed(fault_of(&error)))
 }
 
-/// Neighbouring blocks that are no holes.
+/// Groups the blocks into contiguous runs without holes.
 fn runs_of(blocks: &ReadBlocks) -> Vec<BlockRun> {
     let mut runs: Vec<BlockRun> = Vec::new();
     let mut at = 0;
@@ -432,7 +431,7 @@ mod tests {
         }
     }
 
-    /// Zeros of a truncation that are on their way to the disk when a learner becomes a member (seed 21297).
+    /// A truncation is on its way to the disk when a learner becomes a member (seed 21297).
     #[test]
     fn a_write_that_a_configuration_overtook_is_no_failure_of_the_disk() {
         let disk = SimDisk::new(1, 1 << 30);
@@ -452,7 +451,7 @@ mod tests {
         assert_eq!(execute(&store, CONTEXT, &DiskOp::Header(header(2, 3))), DiskDone::Done);
         assert_eq!(execute(&store, CONTEXT, &zero(header(2, 2))), DiskDone::Done);
         assert_eq!(store.header(CHUNK).unwrap().config, ConfigNum(3), "it does not go back");
-        // Of an older version it is what a fence is there to stop.
+        // A write of an older version must fail, as the fence requires.
         assert_eq!(execute(&store, CONTEXT, &zero(header(1, 9))), DiskDone::Failed(DiskFault::Io));
     }
 }

@@ -1,5 +1,5 @@
-//! `dfs-chunkserver headers`: what the headers on disks say whose server does not run, or which copies of the master's log
-//! are there, one JSON object a line. It changes nothing, and stops at the first disk that can't be read.
+//! `dfs-chunkserver headers`: lists the replica headers or log mirrors on a stopped server's disks, as one JSON object
+//! per line. It changes nothing, and stops at the first unreadable disk.
 
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::MetadataExt;
@@ -25,7 +25,7 @@ pub struct HeadersArgs {
     pub copies: bool,
 }
 
-/// Why a listing was not made.
+/// Why a listing failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HeadersError {
     #[error("disk {path}: {source}")]
@@ -95,7 +95,7 @@ fn print_copies(
     Ok(())
 }
 
-/// When one of the files was written last; 0 where nobody can say.
+/// Returns the latest modification time of a log mirror's files, or 0 if it is unknown.
 pub(crate) fn last_written(copy: &Path) -> i64 {
     let files = ["log", "snapshot"].map(|sub| std::fs::read_dir(copy.join(sub)));
     let times = files.into_iter().flatten().flatten().flatten().filter_map(|file| file.metadata().ok());

@@ -12,12 +12,12 @@ use dfs_daemon::settings::Settings;
 use dfs_daemon::{descriptors, logging, memory, pages, reload};
 use dfs_proto::words::{in_words, printable, wrong_usage};
 
-/// Threads that serve connections; disks have their own. A write to a disk that has been quick is done by whoever read
-/// it, one at a time: should that disk hang, the other threads go on, with heartbeats too.
+/// Bounds of the threads that serve connections. Disks have their own. A write to a fast disk runs on the thread that
+/// received it, one at a time. If that disk hangs, the other threads keep serving and sending heartbeats.
 const WORKERS_MIN: usize = 2;
 const WORKERS_MAX: usize = 4;
 
-/// The one other thing that the program does than serve.
+/// The only subcommand.
 const HEADERS: &str = "headers";
 
 /// The exit code after which systemd does not restart the server.
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
         return complain(&error);
     }
     match start(config, read.settings) {
-        // Threads of a disk that hangs must not keep the process.
+        // A hung disk's threads must not keep the process alive.
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let code = complain(error.as_ref());
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
 }
 
 fn complain(error: &(dyn std::error::Error + 'static)) -> ExitCode {
-    // Where standard error is closed there is nobody to tell.
+    // If standard error is closed, the failure cannot be reported.
     drop(writeln!(std::io::stderr(), "dfs-chunkserver: {}", printable(&in_words(error))));
     ExitCode::FAILURE
 }
@@ -71,7 +71,7 @@ fn list_headers() -> ExitCode {
     };
     match headers::run(&args) {
         Ok(()) => ExitCode::SUCCESS,
-        // Whoever reads the listing wants no more of it, and says why.
+        // The reader has closed the pipe, and reports its own reason.
         Err(HeadersError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
             ExitCode::FAILURE
         }
@@ -81,7 +81,7 @@ fn list_headers() -> ExitCode {
 
 fn start(config: Config, settings: Settings<Args>) -> anyhow::Result<()> {
     descriptors::init();
-    // Before the first thread, which inherits it.
+    // Must precede the first thread, which inherits the setting.
     memory::promise_io_flusher();
     let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, NonZero::get);
     let workers = (cores / 2).clamp(WORKERS_MIN, WORKERS_MAX);

@@ -1,4 +1,4 @@
-//! A chunk server's life: start, serve, stop.
+//! Starts, runs and stops a chunk server.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -33,25 +33,25 @@ use crate::exec;
 use crate::log_mirror::{Around, MirrorSet, Said, Sources, keep};
 use crate::store::Mhwm;
 
-/// How long a graceful stop may take in all (an init system kills after 10 s at the earliest).
+/// The time limit of a graceful stop. Init systems kill after 10 s at the earliest.
 const STOP_LIMIT: Duration = Duration::from_secs(9);
 const GOODBYE_LIMIT: Duration = Duration::from_secs(2);
-/// How often disks are asked for their space, and how often their trash is looked at.
+/// Intervals at which disks are measured, and at which their trash is checked.
 const SPACE_EVERY: Duration = Duration::from_secs(2);
 const TRASH_EVERY: Duration = Duration::from_secs(60);
 /// Minimum time between the extra measurements that follow deletions and refused writes.
 const REMEASURE_PAUSE: Duration = Duration::from_millis(200);
-/// How often a start that waits for the master says that it does.
+/// Interval at which a start that waits for the master reports progress.
 const WAITING_EVERY: Duration = Duration::from_secs(5);
-/// Looks at the trash that a replica there outlives: an hour (D3).
+/// Trash checks that a deleted replica survives, which makes one hour (D3).
 const TRASH_LOOKS: usize = 60;
-/// A disk with less than one part in so many free is short of space.
+/// A disk is short of space if less than one part in this many is free.
 const SHORT_PARTS: u64 = 10;
 
-/// Serves until told to stop.
+/// Serves until the process is signalled to stop.
 ///
 /// # Errors
-/// When it can't start; the text says what to do.
+/// Fails if the server cannot start. The message names the remedy.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     heap::configure();
     let startup = Startup::begin("starting")?;
@@ -60,8 +60,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let admin_port = config.admin.bind(Some(admin::USUAL))?;
     let addr = listeners[0].local_addr().clone();
     let ready = open_disks(&config, &keyring, &addr, &startup).await?;
-    // Not before: a socket that nobody listens at proves to others that the last process is dead, and opening
-    // disks after a crash can take long.
+    // Bind only now. A socket without a listener proves to peers that the previous process is dead, and opening the
+    // disks can take long after a crash.
     let unix = bind_unix(&config).await?;
     let (reports, reports_out) = mpsc::channel(REPORTS_MAX);
     let Ready { ids, cluster, masters, advertise, stores, missing } = ready;
@@ -107,7 +107,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(link.run(reports_out));
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let is_serving = tokio::select! {
-        // Fails only together with the link, which runs for ever.
+        // This fails only if the link ends, which it never does.
         ready = async { wait_ready.wait_for(|ready| *ready).await.is_ok() } => ready,
         _ = terminate.recv() => false,
         _ = interrupt.recv() => false,
@@ -121,7 +121,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             _ = interrupt.recv() => {}
         }
     }
-    // A server that is still sending its inventory has a lease to give back too.
+    // A server that is still sending its inventory also has a lease to release.
     let conn = master.borrow().clone();
     stop(&server, conn, ids).await
 }
@@ -149,7 +149,7 @@ fn start_background_tasks(server: &Arc<Server>, cluster: ClusterId, masters: &Ma
     tokio::spawn(watch(Arc::clone(server)));
 }
 
-/// The server, as the copy of the master's log needs it.
+/// The log mirror's view of the server.
 struct AroundCopy {
     server: Arc<Server>,
     scrub_period_ms: u64,
@@ -178,7 +178,7 @@ impl Around for AroundCopy {
     }
 }
 
-/// The copies of the master's log on the server's disks, whose locks it has.
+/// Opens the log mirrors on the server's disks, whose locks it holds.
 fn mirrors(server: &Server, cluster: ClusterId) -> anyhow::Result<MirrorSet<RealDisk>> {
     let disks = server.disks.iter().map(|disk| RealDisk::new(&disk.path)).collect::<Result<_, _>>()?;
     Ok(MirrorSet::open(disks, cluster))
@@ -229,7 +229,7 @@ fn make_server(
     Ok(Arc::new(Server::new(core, disks, load, reports, runtime)))
 }
 
-/// For ever: no master is a reason to wait, not to end.
+/// Reports startup progress forever. A missing master is a reason to wait, not to exit.
 async fn wait_for_master(config: &Config, startup: &Startup) {
     startup.stage(&format!("registering with the master at {}", config.master));
     loop {
@@ -238,8 +238,8 @@ async fn wait_for_master(config: &Config, startup: &Startup) {
     }
 }
 
-/// Tells the service manager that this process turns: a task of the runtime that serves everybody runs, and the
-/// core is not held by a thread that hangs.
+/// Feeds the service manager's watchdog. This shows that the serving runtime runs tasks, and that no hung thread holds
+/// the core's lock.
 async fn watch(server: Arc<Server>) {
     let mut watchdog = Watchdog::of_manager();
     loop {
@@ -264,13 +264,13 @@ fn tell_ready(config: &Config, addr: &PeerAddr, missing: &[DiskReport]) -> anyho
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Space and trash, for as long as the process lives. What is in the trash has its hour by the time that this process
-/// runs: a clock that is set ahead takes nothing of it.
+/// Measures free space and empties the trash, until the process exits. The trash's hour counts in this process's
+/// running time, so setting the clock forward does not shorten it.
 async fn housekeeping(server: Arc<Server>) {
     let mut space = tokio::time::interval(SPACE_EVERY);
     let mut trash = tokio::time::interval(TRASH_EVERY);
     trash.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // Of each look, the oldest first: how far each disk's trash was.
+    // The disks' trash marks at each check, oldest first.
     let mut looks: VecDeque<Vec<u64>> = VecDeque::with_capacity(TRASH_LOOKS + 1);
     loop {
         tokio::select! {
@@ -293,11 +293,11 @@ async fn housekeeping(server: Arc<Server>) {
 
 fn measure_on_thread(server: &Arc<Server>, at: usize) {
     let (Some(disk), on) = (server.disks.get(at), Arc::clone(server)) else { return };
-    // A disk with a full queue is measured another time.
+    // A disk with a full queue is measured next time.
     let _queued = disk.try_submit(move || measure(&on, at));
 }
 
-/// Tells the core what a disk has left. Trash counts as free, so a disk that is short gives it back at once.
+/// Reports a disk's free space to the core. Trash counts as free, so a disk that is short of space empties it at once.
 fn measure(server: &Arc<Server>, at: usize) {
     let Some(disk) = server.disks.get(at) else { return };
     let mut space = disk.measure();
@@ -328,7 +328,7 @@ fn empty_trash(disk: &DiskHandle, mark: u64) {
     }
 }
 
-/// Gives the lease back, lets what is under way end, and leaves the disks synced and marked so.
+/// Releases the lease, waits for operations in flight, and syncs the disks and marks them clean.
 async fn stop(server: &Arc<Server>, master: Option<dfs_proto::conn::Conn>, ids: Ids) -> anyhow::Result<()> {
     let began = clock::now();
     log::info!("stopping");
@@ -361,8 +361,8 @@ async fn stop(server: &Arc<Server>, master: Option<dfs_proto::conn::Conn>, ids: 
     Ok(())
 }
 
-/// Has the disk synced and marked so, if nothing is under way there: what is written later would not be in it. `done` is
-/// dropped when that is over.
+/// Queues the job that syncs the disk and marks it clean. Returns false if the disk is busy, because the sync would
+/// miss later writes. `done` is dropped when the job ends.
 fn ends_clean(disk: &Arc<DiskHandle>, done: mpsc::Sender<()>) -> bool {
     let on = Arc::clone(disk);
     disk.end_with(move || {

@@ -11,15 +11,15 @@ use crate::driver::disks::DiskHandle;
 use crate::driver::server::Server;
 use crate::store::Metrics;
 
-/// What the core said at one moment.
+/// A snapshot of the core's state.
 struct Said {
     has_lease: bool,
     scrub: ScrubReport,
-    /// By disk.
+    /// The replica count of each disk.
     replicas: Vec<usize>,
 }
 
-/// The figures of now.
+/// Collects the current metrics.
 pub(super) fn of(server: Arc<Server>) -> Figures {
     let now = clock::now();
     let said = server.with_core(|core| Said {
@@ -100,7 +100,7 @@ fn disk_times(page: &mut Page<'_>, disks: &[Arc<DiskHandle>]) -> fmt::Result {
     )
 }
 
-/// A family of the store's counters: its name, its help, and which.
+/// A family of store counters: its name, help text and accessor.
 type Family = (&'static str, &'static str, fn(&Metrics) -> u64);
 
 const COUNTED: &[Family] = &[

@@ -10,7 +10,7 @@ use dfs_proto::units::{BLOCK_SIZE, IO_MAX};
 
 use crate::core::replica::blocks::Blocks;
 
-/// Most blocks remembered: 16 MiB of damage. A disk with more of it is one to be replaced, not mended.
+/// Most blocks in the table: 16 MiB of corrupt data. A disk with more should be replaced instead of repaired.
 const BLOCKS_MAX: usize = 4096;
 /// A block that is corrupt again after this many repairs is on a part of the disk that does not keep its data.
 const REPAIRS_MAX: u8 = 8;
@@ -25,33 +25,34 @@ pub(crate) struct Damage {
     repaired: BTreeMap<(ChunkId, u32), u8>,
 }
 
-/// Since this process began.
+/// Block counts since this process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DamageCounts {
-    /// Blocks found not to match.
+    /// Blocks found corrupt.
     pub found: u64,
-    /// Blocks replaced by another member's.
+    /// Blocks repaired from another member.
     pub mended: u64,
 }
 
 #[derive(Debug, Default)]
 struct Hurt {
     spots: BTreeMap<u32, Spot>,
-    /// Since something was mended last.
+    /// Repair attempts since the last progress.
     tries: u32,
-    /// A timer will have it looked at.
+    /// A repair timer is set.
     waits: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Spot {
-    /// The last write that may have changed the block before it was found, or that was refused for it since.
+    /// The last write that may have changed the block before it was found corrupt, or that the corruption has failed
+    /// since.
     since: (ChunkVersion, Seq),
-    /// No member has the block.
+    /// No member has an intact copy.
     hopeless: bool,
-    /// The same, as a secondary has learned it from its primary. Only the primary reports such blocks.
+    /// The primary has told this secondary that no intact copy exists. Only the primary reports such blocks.
     is_lost_at_primary: bool,
-    /// Someone did not answer: asked again when the timer is due, and not before.
+    /// A member did not reply, so the next attempt waits for the timer.
     later: bool,
     /// It was repaired recently, so it counts as found only if it needs another repair.
     is_repeat: bool,
@@ -62,7 +63,7 @@ impl Damage {
         self.counts
     }
 
-    /// Notes blocks; which of them are new.
+    /// Records corrupt blocks, and returns those that are new.
     pub(crate) fn add(&mut self, chunk: ChunkId, blocks: &[u32], since: (ChunkVersion, Seq)) -> Vec<u32> {
         let mut fresh = Vec::new();
         for &block in blocks {
@@ -85,7 +86,7 @@ impl Damage {
         fresh
     }
 
-    /// A write of these blocks begins.
+    /// Records the start of a write to these blocks.
     pub(crate) fn written(&mut self, chunk: ChunkId, blocks: &Blocks, at: (ChunkVersion, Seq)) {
         let Some(hurt) = self.chunks.get_mut(&chunk) else { return };
         for spot in hurt.spots.iter_mut().filter(|(block, _)| blocks.contains(**block)).map(|(_, spot)| spot)
@@ -94,13 +95,13 @@ impl Damage {
         }
     }
 
-    /// Whether a write of the same version that came after `seq` may have changed a damaged block of the range.
+    /// Returns whether a write after `seq`, in the same version, may have changed a corrupt block of the range.
     pub(crate) fn is_older(&self, chunk: ChunkId, range: Range, version: ChunkVersion, seq: Seq) -> bool {
         let Some(hurt) = self.chunks.get(&chunk) else { return false };
         hurt.spots.range(blocks_of(range)).any(|(_, spot)| spot.since.0 == version && spot.since.1 > seq)
     }
 
-    /// What of a range is mended: all but these.
+    /// Records that `count` blocks of the range were repaired. Only those in `left` are still corrupt.
     pub(crate) fn mended(&mut self, chunk: ChunkId, range: Range, count: u32, left: &BTreeSet<u32>) {
         self.counts.mended += u64::from(count);
         let Some(hurt) = self.chunks.get_mut(&chunk) else { return };
@@ -135,7 +136,7 @@ impl Damage {
         }
     }
 
-    /// No member has what is left of the range; how many blocks that was not known of.
+    /// Marks the remaining corrupt blocks of the range as unrecoverable. Returns how many were not marked before.
     pub(crate) fn give_up(&mut self, chunk: ChunkId, range: Range) -> usize {
         let Some(hurt) = self.chunks.get_mut(&chunk) else { return 0 };
         let mut news = 0;
@@ -146,7 +147,7 @@ impl Damage {
         news
     }
 
-    /// Notes that the primary has found no intact copy of these blocks.
+    /// Records that the primary has found no intact copy of these blocks.
     pub(crate) fn lost_at_primary(&mut self, chunk: ChunkId, range: Range) {
         let spots = self.chunks.get_mut(&chunk).map(|hurt| hurt.spots.range_mut(blocks_of(range)));
         spots.into_iter().flatten().for_each(|(_, spot)| spot.is_lost_at_primary = true);
@@ -159,13 +160,13 @@ impl Damage {
         spots.any(|(_, spot)| !spot.hopeless && !spot.is_lost_at_primary)
     }
 
-    /// Blocks that a member may have which did not answer.
+    /// Postpones the repair of blocks that an unresponsive member may have.
     pub(crate) fn put_off(&mut self, chunk: ChunkId, range: Range) {
         let spots = self.chunks.get_mut(&chunk).map(|hurt| hurt.spots.range_mut(blocks_of(range)));
         spots.into_iter().flatten().for_each(|(_, spot)| spot.later = true);
     }
 
-    /// The chunk's bytes here are nobody's concern any more.
+    /// Removes a chunk's entries, when they no longer describe a replica in use.
     pub(crate) fn forget(&mut self, chunk: ChunkId) {
         self.repaired.extract_if((chunk, 0)..=(chunk, u32::MAX), |_, _| true).for_each(drop);
         if let Some(hurt) = self.chunks.remove(&chunk) {
@@ -177,19 +178,19 @@ impl Damage {
         self.chunks.contains_key(&chunk)
     }
 
-    /// How many blocks of a chunk are damaged.
+    /// Returns the number of corrupt blocks of a chunk.
     pub(crate) fn count(&self, chunk: ChunkId) -> u32 {
         let hurt = self.chunks.get(&chunk).map_or(0, |hurt| hurt.spots.len());
         u32::try_from(hurt).unwrap_or(u32::MAX)
     }
 
-    /// How many are damaged, and of how many of them no member has a good copy.
+    /// Returns the number of corrupt blocks, and how many of them are unrecoverable.
     pub(crate) fn standing(&self) -> (u64, u64) {
         let spots = self.chunks.values().flat_map(|hurt| hurt.spots.values());
         (self.blocks as u64, spots.filter(|spot| spot.hopeless).count() as u64)
     }
 
-    /// The first blocks of which no member has a good copy.
+    /// Returns the first `most` unrecoverable blocks.
     pub(crate) fn hopeless(&self, most: usize) -> Vec<(ChunkId, u32)> {
         let mut blocks = Vec::new();
         for (&chunk, hurt) in &self.chunks {
@@ -204,15 +205,15 @@ impl Damage {
         blocks
     }
 
-    /// The first damaged blocks, for the next process.
+    /// Returns the first `most` corrupt blocks, to be saved for the next process.
     pub(crate) fn first(&self, most: usize) -> Vec<(ChunkId, u32)> {
         let all =
             self.chunks.iter().flat_map(|(&chunk, hurt)| hurt.spots.keys().map(move |&block| (chunk, block)));
         all.take(most).collect()
     }
 
-    /// Damaged blocks that follow one another, as much as one message carries in each range. Those of which no
-    /// member has a good copy, and those that were put off, only if they are to be tried again.
+    /// Returns the corrupt blocks as contiguous ranges that each fit in one message. Includes unrecoverable and
+    /// postponed blocks only if `again` is set.
     pub(crate) fn runs(&self, chunk: ChunkId, again: bool) -> Vec<Range> {
         let mut runs: Vec<Range> = Vec::new();
         let Some(hurt) = self.chunks.get(&chunk) else { return runs };
@@ -226,7 +227,7 @@ impl Damage {
         runs
     }
 
-    /// A damaged block among these, and whether no member has it.
+    /// Returns a corrupt block among `blocks`, and whether it is unrecoverable. Prefers an unrecoverable one.
     pub(crate) fn among(&self, chunk: ChunkId, blocks: &Blocks) -> Option<(u32, bool)> {
         let spots = self.chunks.get(&chunk)?.spots.iter().filter(|(block, _)| blocks.contains(**block));
         let mut found: Vec<(u32, bool)> = spots.map(|(&block, spot)| (block, spot.hopeless)).collect();
@@ -234,19 +235,19 @@ impl Damage {
         found.first().copied()
     }
 
-    /// Whether the chunk is damaged and no timer is set for it; one is from now on.
+    /// Returns whether the chunk has corrupt blocks and no repair timer. If so, the caller must set one.
     pub(crate) fn wants_timer(&mut self, chunk: ChunkId) -> bool {
         self.chunks.get_mut(&chunk).is_some_and(|hurt| !std::mem::replace(&mut hurt.waits, true))
     }
 
-    /// The timer is due.
+    /// Records that the chunk's repair timer has fired.
     pub(crate) fn timer_due(&mut self, chunk: ChunkId) {
         if let Some(hurt) = self.chunks.get_mut(&chunk) {
             hurt.waits = false;
         }
     }
 
-    /// Counts a try; how many there were before it.
+    /// Counts a repair attempt, and returns the number of earlier ones.
     pub(crate) fn tried(&mut self, chunk: ChunkId) -> u32 {
         let Some(hurt) = self.chunks.get_mut(&chunk) else { return 0 };
         hurt.tries = hurt.tries.saturating_add(1);

@@ -1,7 +1,7 @@
 //! Client I/O and primary-backup replication.
 //!
 //! Owns sync jobs, pending commit notices, space-check reservations and stream counts. May use `faults` and the layers
-//! below it. It never calls backfill, repair or fencing: handlers return what happened, and `dispatch` continues from
+//! below it. It never calls backfill, repair or fencing: handlers return their outcome, and `dispatch` continues from
 //! there.
 
 pub mod copy_range;

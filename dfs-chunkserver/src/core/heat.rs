@@ -9,7 +9,7 @@ use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Micros;
 
-/// Chunks watched at once.
+/// Most chunks tracked at once.
 const WATCHED: usize = 512;
 /// A rate halves in this time without requests.
 const HALF_LIFE_US: f64 = 10_000_000.0;
@@ -22,21 +22,21 @@ const REPORTED_READ_MILLI: u64 = 1_000;
 /// A rate over a shorter period would exaggerate a burst.
 const PERIOD_MIN_MS: u64 = 500;
 
-/// A chunk that has this part of all reads here is why the server is busy.
+/// A chunk counts as a cause of the server's load if it has at least one in this many of all reads.
 const MUCH_READ: f64 = 16.0;
 
-/// Half-lives after which the scale is brought back to one: far below what a float can hold.
+/// Half-lives after which the scale is reset to one, long before a float would overflow.
 const RESCALE: f64 = 64.0;
 
-/// Costs are kept as if everything had happened at `base`: instead of the old ones decaying, new ones count
-/// for more, by the scale of their time. So they compare without arithmetic.
+/// The sketch. Costs are stored relative to `base`: instead of decaying old costs, it scales new ones up by their time.
+/// Stored costs are therefore directly comparable.
 #[derive(Debug, Default)]
 pub(crate) struct Heat {
     base: Micros,
     reported: Micros,
     chunks: BTreeMap<ChunkId, Cost>,
-    /// The same chunks by their cost, so that the coldest is found without looking at all: every first write
-    /// of a small file replaces it.
+    /// The same chunks ordered by cost, to find the coldest without a scan. Every first write of a small file replaces
+    /// it.
     coldest: BTreeSet<(u64, ChunkId)>,
 }
 
@@ -52,7 +52,7 @@ struct Cost {
     written: bool,
 }
 
-/// Which of the two costs a request adds to.
+/// The cost that a request adds to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {
     Read,
@@ -64,7 +64,7 @@ impl Cost {
         self.read + self.write
     }
 
-    /// Compares as the total does, which is never negative.
+    /// Returns a key that sorts like the total, which is never negative.
     fn order(self) -> u64 {
         self.total().to_bits()
     }
@@ -94,7 +94,7 @@ impl Heat {
         self.coldest.insert((cost.order(), chunk));
     }
 
-    /// What a unit counts for now.
+    /// Returns the current weight of one cost unit.
     fn scale(&mut self, now: Micros) -> f64 {
         let half_lives = half_lives(self.base, now);
         if half_lives < RESCALE {
@@ -115,7 +115,7 @@ impl Heat {
         self.coldest = self.chunks.iter().map(|(&chunk, cost)| (cost.order(), chunk)).collect();
     }
 
-    /// The newcomer inherits the coldest one's cost: an over-estimate, so a hot chunk is never missed.
+    /// Replaces the coldest chunk. The new one inherits its cost, which overestimates, so a hot chunk is never missed.
     fn replace_coldest(&mut self, chunk: ChunkId) {
         let Some((order, coldest)) = self.coldest.pop_first() else { return };
         if let Some(cost) = self.chunks.remove(&coldest) {
@@ -124,7 +124,7 @@ impl Heat {
         }
     }
 
-    /// Whether a good part of what is read here is read of this chunk.
+    /// Returns whether the chunk has a large share of this server's reads.
     pub(crate) fn is_much_read(&self, chunk: ChunkId) -> bool {
         let all: f64 = self.chunks.values().map(|cost| cost.read).sum();
         self.chunks.get(&chunk).is_some_and(|cost| cost.read > 0.0 && cost.read * MUCH_READ >= all)
@@ -139,7 +139,7 @@ impl Heat {
     /// Returns the `most` busiest chunks, busiest first, followed by all others that a threshold could apply to.
     pub(crate) fn hottest(&mut self, now: Micros, most: usize) -> Vec<ChunkHeat> {
         let scale = self.scale(now);
-        // Below a thousandth of a request a second nothing is learned from it.
+        // Rates below 0.001 requests per second carry no information.
         self.chunks.retain(|_, cost| milli_rate(cost.total() / scale) > 0);
         self.sort();
         let mut hot: Vec<ChunkHeat> = self
@@ -177,13 +177,13 @@ impl Heat {
 }
 
 fn half_lives(from: Micros, to: Micros) -> f64 {
-    // A rate is a measure, not a count: rounding to 53 bits is nothing.
+    // Rates are estimates, so rounding to 53 bits does not matter.
     #[expect(clippy::cast_precision_loss, reason = "see above")]
     let since = to.0.saturating_sub(from.0) as f64;
     since / HALF_LIFE_US
 }
 
-/// Thousandths of a unit a second: the decayed cost times ln 2 over the half-life.
+/// Converts a decayed cost to thousandths of a unit per second: the cost times ln 2, divided by the half-life.
 fn milli_rate(cost: f64) -> u64 {
     let rate = cost * std::f64::consts::LN_2 / (HALF_LIFE_US / 1e6) * 1000.0;
     #[expect(

@@ -19,56 +19,56 @@ use dfs_proto::note::FileNote;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
-/// A request that is owed a reply, numbered by the driver.
+/// Identifies a request that awaits a reply. The driver assigns it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct CallToken(pub u64);
 
-/// A disk operation that is owed an [`Input::Disk`], numbered by the core.
+/// Identifies a disk operation that awaits an [`Input::Disk`]. The core assigns it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct DiskToken(pub u64);
 
-/// A message to another chunk server that is owed an [`Input::Peer`], numbered by the core.
+/// Identifies a request to another chunk server that awaits an [`Input::Peer`]. The core assigns it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct PeerToken(pub u64);
 
-/// A disk of this server: its place in the list that the core was made with.
+/// A disk of this server, as its index in the list given to `Core::new`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct DiskIx(pub u16);
 
-/// A disk as the core has to know it.
+/// A disk's state at startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DiskSetup {
     pub id: DiskId,
     pub free_bytes: u64,
-    /// How far the last process's scrub was.
+    /// The scrub progress of the previous process.
     pub scrub: ScrubMark,
 }
 
-/// How far a disk's scrub is, as the disk keeps it for the next process.
+/// A disk's scrub progress, as saved for the next process.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScrubMark {
-    /// Passes that ended.
+    /// Completed passes.
     pub passes: u64,
-    /// How long this pass has taken, and how long the one before took.
+    /// The elapsed time of this pass, and the duration of the previous one.
     pub elapsed_ms: u64,
     pub last_ms: u64,
-    /// The last replica that this pass looked at; 0 when it has looked at none.
+    /// The last replica that this pass has scrubbed, or 0 if there is none.
     pub cursor: ChunkId,
-    /// How many it looked at.
+    /// Replicas that this pass has scrubbed.
     pub done: u64,
-    /// Damaged blocks, [`DAMAGED_KEPT`] at most.
+    /// At most [`DAMAGED_KEPT`] corrupt blocks.
     pub damaged: Vec<(ChunkId, u32)>,
 }
 
-/// Most damaged blocks that a disk keeps for the next process.
+/// Most corrupt blocks that a disk saves for the next process.
 pub const DAMAGED_KEPT: usize = 256;
 
-/// What a disk holds of a chunk at start, from its header and fence log.
+/// A replica found at startup, as described by its header and the fence log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FoundReplica {
     pub disk: DiskIx,
     pub chunk: ChunkId,
-    /// The higher of header and fence log.
+    /// The higher of the versions in the header and the fence log.
     pub version: ChunkVersion,
     pub config: ConfigNum,
     pub open_num: OpenNum,
@@ -76,23 +76,23 @@ pub struct FoundReplica {
     pub ino: Ino,
     pub index: ChunkIndex,
     pub synced: Seq,
-    /// The digest of its clean close, if nothing was written since.
+    /// The digest from its finalization, if nothing was written since.
     pub closed: Option<u128>,
     pub learner: bool,
     /// A write or sync of it failed under an earlier process.
     pub failed: bool,
-    /// The kernel has not rebooted since the replica joined its config: the page cache was kept. True as
-    /// well after a clean shutdown.
+    /// The page cache has survived, because the kernel has not rebooted since the replica joined its configuration.
+    /// Also true after a clean shutdown.
     pub same_kernel: bool,
 }
 
-/// What happened.
+/// An event for the core to handle.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The master took this server in. All memberships wait for a new confirmation.
+    /// The master has accepted this server's registration. Every replica needs a new confirmation.
     Registered(Registered),
-    /// The connection to the master is gone, or a new registration is about to be sent. Events count from 1
-    /// after it, so none is taken until [`Input::Registered`]. The lease runs on.
+    /// The connection to the master is lost, or a new registration is about to be sent. Event numbers then restart at
+    /// 1, so no event is applied until [`Input::Registered`]. The lease stays valid.
     MasterLost,
     Heartbeat(HeartbeatReply),
     /// A client's WRITE, as decoded.
@@ -113,11 +113,11 @@ pub enum Input {
     ForwardSync {
         call: CallToken,
         chunks: Vec<ForwardSyncChunk>,
-        /// The asker wants the digest of the only chunk named.
+        /// The reply must include the digest of the only chunk listed.
         digest: bool,
     },
     Committed(Vec<(ChunkId, ChunkVersion, Seq)>),
-    /// A member has damaged blocks of a chunk that this server leads.
+    /// A secondary requests block repair from this server, its primary.
     AskMend(AskMend),
     Apply {
         call: CallToken,
@@ -155,7 +155,7 @@ pub enum Input {
         call: CallToken,
         body: Withdraw,
     },
-    /// The master wants every replica scrubbed now.
+    /// The master requests a forced scrub of every replica.
     StartScrub {
         call: CallToken,
         body: StartScrub,
@@ -172,49 +172,50 @@ pub enum Input {
         call: CallToken,
         body: Examine,
     },
-    /// A disk finished what it was given.
+    /// A disk operation has finished.
     Disk {
         token: DiskToken,
         done: DiskDone,
     },
-    /// Another server answered, or it is known that it did not.
+    /// A request to another server got a reply or failed.
     Peer {
         token: PeerToken,
         answer: PeerAnswer,
     },
-    /// The master answered an [`Effect::LearnerReady`]: `Ok` takes the learner in (the config follows as an event).
+    /// The master's reply to an [`Effect::LearnerReady`]. `Ok` accepts the learner, and the configuration follows as an
+    /// event.
     LearnerJudged {
         report: LearnerReady,
         status: Status,
     },
-    /// A disk's free space, measured.
+    /// A measurement of a disk's free space.
     DiskSpace {
         disk: DiskIx,
         total_bytes: u64,
         free_bytes: u64,
     },
-    /// A disk does not answer, while another one works: until it is measured again it gets new replicas only if no
-    /// other has room.
+    /// A disk is unresponsive while another one works. Until its next measurement, it gets new replicas only if no
+    /// other disk has space.
     DiskHangs {
         disk: DiskIx,
     },
-    /// A sync of a disk failed: nothing more is written to it, by this process.
+    /// A sync failed on a disk, so this process writes nothing more to it.
     DiskReadOnly {
         disk: DiskIx,
     },
-    /// Replicas may be unreadable, by a finding outside the core's own operations.
+    /// An operation outside the core found that these replicas may be unreadable.
     Suspects(Vec<ChunkId>),
-    /// Time passed; due whenever `Core::next_wake` says.
+    /// The time that `Core::next_wake` returned has come.
     Tick,
-    /// This process stops: nothing is served from here on.
+    /// The process is stopping, and serves nothing from now on.
     Stop,
 }
 
-/// What has to be done.
+/// An action for the driver to perform.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Effect {
     Disk(DiskTask),
-    /// Send a FORWARD; answer with [`Input::Peer`]. Not sent again by the driver.
+    /// Send a FORWARD, and return its result as [`Input::Peer`]. The driver does not retry.
     Forward {
         to: Member,
         token: PeerToken,
@@ -227,30 +228,30 @@ pub enum Effect {
         chunks: Vec<ForwardSyncChunk>,
         digest: bool,
     },
-    /// One way.
+    /// Send a commit notice. It has no reply.
     Committed {
         to: Member,
         chunks: Vec<(ChunkId, ChunkVersion, Seq)>,
     },
-    /// One way; asked again while it stands.
+    /// Request block repair from the primary. It has no reply, and is repeated while the blocks are corrupt.
     AskMend {
         to: Member,
         ask: AskMend,
     },
-    /// Answer a request. Every call that came in is answered exactly once.
+    /// Reply to a request. Every call gets exactly one reply.
     Reply {
         call: CallToken,
         reply: Reply,
     },
-    /// A parked read can be tried again with `Core::begin_read`.
+    /// Retry a parked read with `Core::begin_read`.
     RetryRead {
         call: CallToken,
     },
-    /// Tell the master; no answer is needed. What still stands is told again each second.
+    /// Report to the master, without waiting for a reply. Unresolved reports are repeated every second.
     Trouble(ReportTrouble),
-    /// Tell the master; its answer comes back as [`Input::LearnerJudged`]. Repeated each second until then.
+    /// Report to the master, and return its reply as [`Input::LearnerJudged`]. Repeated every second until then.
     LearnerReady(LearnerReady),
-    /// The master does not grant a lease any more: register again.
+    /// Register again, because the master no longer grants a lease.
     Reregister,
 }
 
@@ -273,74 +274,75 @@ pub struct ReplicaHeader {
     pub ino: Ino,
     pub index: ChunkIndex,
     pub learner: bool,
-    /// Written under this opening, or may be.
+    /// The replica is not finalized, so it may be written in this write epoch.
     pub open: bool,
-    /// How many members the config has; 0 when that is not known.
+    /// The number of members in the configuration, or 0 if unknown.
     pub members: u8,
-    /// What a replica that is being made keeps of its file.
+    /// The back-reference to store in a new replica.
     pub note: Option<Box<FileNote>>,
 }
 
-/// Work for a disk. Operations of one chunk that touch the same blocks are never given out together.
+/// Work for a disk. Operations that touch the same blocks of a chunk are never in flight together.
 #[derive(Clone, PartialEq, Debug)]
 pub enum DiskOp {
-    /// Verifies the payload against `crcs` and writes it, merging partial blocks. Answer: `Done`.
+    /// Verifies the payload against `crcs` and writes it, merging partial blocks. Result: `Done`.
     Write {
         chunk: ChunkId,
-        /// Make the file first; one that is there already is kept.
+        /// Creates the file first, unless it exists.
         create: Option<ReplicaHeader>,
         ranges: Vec<Range>,
         crcs: Vec<u32>,
         payload: Bytes,
     },
-    /// The ranges become zeros; blocks wholly inside give their space back. Answer: `Done`.
+    /// Zeroes the ranges, and frees the blocks that they cover entirely. Result: `Done`.
     Punch { chunk: ChunkId, create: Option<ReplicaHeader>, ranges: Vec<Range> },
-    /// A truncation's: the range becomes zeros, durably. Answer: `Done`.
+    /// Durably zeroes the range for a truncation. Result: `Done`.
     Zero { chunk: ChunkId, create: Option<ReplicaHeader>, range: Range, size_epoch: SizeEpoch },
-    /// Makes everything written so far durable. Answer: `Synced`, one result a chunk.
+    /// Makes all earlier writes durable. Result: `Synced`, with one entry per chunk.
     Sync { chunks: Vec<(ChunkId, Seq)> },
-    /// Replaces the header, not necessarily durably. Answer: `Done`.
+    /// Replaces the header, not necessarily durably. Result: `Done`.
     Header(ReplicaHeader),
-    /// Durably refuses everything below the versions, then says what the replicas hold by their tables. Answer: `Fenced`.
+    /// Durably fences out older versions, then summarizes each replica from its checksum table. Result: `Fenced`.
     Fence { chunks: Vec<FenceItem> },
-    /// Answer: `Digest`.
+    /// Computes the replica's digest. Result: `Digest`.
     Digest { chunk: ChunkId },
-    /// Reads the written blocks of a range. Answer: `Blocks`.
+    /// Reads the written blocks of a range. Result: `Blocks`.
     ReadBlocks { chunk: ChunkId, range: Range },
-    /// What the table of checksums says of a range. Answer: `Table`.
+    /// Reads the checksum table's entries for a range. Result: `Table`.
     Table { chunk: ChunkId, range: Range },
-    /// Makes durable what is there, and settles blocks with invalid checksums. Answer: `Resolved`.
+    /// Resolves blocks with invalid checksums, and syncs the replica. Result: `Resolved`.
     Reconcile { chunk: ChunkId, settle: Settle },
-    /// Which of these chunks have their files on the disk. Answer: `Looked`.
+    /// Checks which of these chunks have their files on the disk. Result: `Looked`.
     Look { chunks: Vec<ChunkId> },
-    /// Compares every block with its checksum. Answer: `Examined`.
+    /// Verifies every block against its checksum. Result: `Examined`.
     Examine { chunk: ChunkId },
     /// Checks that a write only overwrites blocks, or else that the disk has `min_free` bytes free now, if that is given.
-    /// Answer: `Done`, or `NoSpace`.
+    /// Result: `Done`, or `NoSpace`.
     Fits { chunk: ChunkId, ranges: Vec<Range>, min_free: Option<u64> },
-    /// Makes a replica to be filled: from the one that is here if it is to be kept, durably marked as no
-    /// member's copy; else an empty one, and an old one goes to the trash. Answer: `Done`.
+    /// Prepares a learner's replica. With `keep`, durably marks the existing replica as a learner. Otherwise creates an
+    /// empty one, and moves any old one to the trash. Result: `Done`.
     BeginLearner { header: ReplicaHeader, keep: bool },
-    /// Compares the blocks from `offset` with another replica's table, their bytes read, and makes holes where
-    /// that one has some. Answer: `Differ`.
+    /// Reads the blocks from `offset` and compares them with another replica's table. Punches holes where that replica
+    /// has them. Result: `Differ`.
     Compare { chunk: ChunkId, offset: u32, entries: Vec<u32> },
-    /// Makes everything durable, and then headers that say so with the digest. Answer: `Closed`, one result a chunk.
+    /// Syncs the replicas, then writes finalized headers with their digests. Result: `Closed`, with one entry per
+    /// chunk.
     Close { chunks: Vec<CloseItem> },
-    /// Makes a replica with the bytes and checksums of another, durable and closed at `seq`. Answer: `Digest`, of what the
-    /// disk has now.
+    /// Creates a replica with the data and checksums of another, durable and finalized at `seq`. Result: the new
+    /// replica's `Digest`.
     Clone { from: ChunkId, header: ReplicaHeader, seq: Seq },
-    /// Reads whole blocks for a member whose own are damaged, damaged ones and holes named. Answer: `Stock`.
+    /// Reads whole blocks for another member's repair or pull, marking corrupt blocks and holes. Result: `Stock`.
     Stock { chunk: ChunkId, range: Range },
-    /// Replaces damaged blocks by a member's, the bad bytes kept as evidence first. Answer: `Mended`.
+    /// Replaces corrupt blocks with a member's, after saving the corrupt bytes as evidence. Result: `Mended`.
     Mend { chunk: ChunkId, offset: u32, entries: Vec<u32>, data: Bytes, insist: bool },
-    /// Looks at a replica past the page cache: at its head, or at the next blocks from one on. Not hurried, it is
-    /// done when the disk has nothing else to do. Answer: `Scrubbed`.
+    /// Verifies a replica, bypassing the page cache: its header and table, or the next blocks starting at `from`.
+    /// Unless forced, it runs only while the disk is idle. Result: `Scrubbed`.
     Scrub { chunk: ChunkId, from: Option<u32>, hurried: bool },
-    /// Remembers how far the scrub is. Answer: `Done`.
+    /// Saves the scrub progress. Result: `Done`.
     KeepScrub(ScrubMark),
-    /// Moves the file to the trash, if there is one, or unlinks it at once. Answer: `Done`.
+    /// Moves the file, if there is one, to the trash, or unlinks it at once. Result: `Done`.
     Trash { chunk: ChunkId, at_once: bool },
-    /// Remembers the highest term and durable log index seen. Answer: `Done`.
+    /// Saves the highest term and durable log index seen. Result: `Done`.
     HighWater { generation: Generation, term: Term, index: LogIndex },
 }
 
@@ -388,13 +390,13 @@ pub struct FenceItem {
 pub struct CloseItem {
     pub chunk: ChunkId,
     pub open_num: OpenNum,
-    /// The last write that is in it.
+    /// The last write that the finalized replica includes.
     pub seq: Seq,
-    /// What the replica keeps of its file from now on.
+    /// The replica's new back-reference.
     pub note: Option<FileNote>,
 }
 
-/// How a disk operation ended.
+/// The result of a disk operation.
 #[derive(Clone, PartialEq, Debug)]
 pub enum DiskDone {
     Done,
@@ -402,19 +404,19 @@ pub enum DiskDone {
     Synced(Vec<Result<(), DiskFault>>),
     Fenced(Vec<Result<FencedReplica, DiskFault>>),
     Digest(u128),
-    /// The digest and how many blocks are no holes, or none when the chunk was written again meanwhile.
+    /// For each chunk, its digest and number of data blocks, or `None` if it was written again meanwhile.
     Closed(Vec<Result<Option<(u128, u32)>, DiskFault>>),
     /// Runs of whole blocks, in order.
     Blocks(Vec<BlockRun>),
-    /// One entry a block.
+    /// One entry per block.
     Table(Vec<u32>),
-    /// One a block compared, and whether it has to be copied.
+    /// For each compared block, whether it must be copied.
     Differ(Vec<bool>),
     Resolved {
         digest: u128,
         torn: u32,
     },
-    /// One entry a block, as a table of checksums holds them, and the bytes of those that are checksums.
+    /// One checksum table entry per block, and the data of the blocks that are neither holes nor corrupt.
     Stock {
         entries: Vec<u32>,
         data: Bytes,
@@ -434,33 +436,33 @@ pub enum DiskDone {
     },
 }
 
-/// What a step of a scrub found.
+/// The result of one scrub step.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScrubDone {
-    /// Read from the disk.
+    /// Bytes read from the disk.
     pub bytes: u64,
-    /// Slots, sectors and blocks that were right in memory and are written anew.
+    /// Header slots, table sectors and blocks that were rewritten from intact copies in memory.
     pub rewritten: u32,
-    /// Blocks that do not match.
+    /// Corrupt blocks.
     pub bad: Vec<u32>,
-    /// Where the next step begins; `None` behind the last block.
+    /// Where the next step starts, or `None` after the last block.
     pub next: Option<u32>,
 }
 
-/// How far a mending got.
+/// The result of a block repair.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MendDone {
     pub mended: u32,
-    /// Blocks still damaged: the member's are too.
+    /// Blocks that stay corrupt because the source's are corrupt too.
     pub bad: Vec<u32>,
-    /// Blocks still damaged: the member has others than the own checksums stand for.
+    /// Blocks that stay corrupt because the source's do not match the local checksums.
     pub differ: Vec<u32>,
 }
 
 /// Why a disk operation failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DiskFault {
-    /// The bytes given do not match their checksums; nothing was written.
+    /// The supplied data does not match its checksums. Nothing was written.
     #[error("checksum mismatch in received data")]
     BadChecksum,
     /// A stored block that had to be read does not match its checksum; nothing was written.
@@ -470,7 +472,7 @@ pub enum DiskFault {
     NoSpace,
     #[error("the chunk file is missing")]
     Missing,
-    /// The system failed it, or the disk failed before.
+    /// An I/O error occurred, or the disk had failed earlier.
     #[error("the disk failed")]
     Io,
     /// Says nothing about the replica or its disk.
@@ -479,7 +481,7 @@ pub enum DiskFault {
 }
 
 impl DiskFault {
-    /// What a caller in another process is told.
+    /// Returns the status that a remote caller receives.
     #[must_use]
     pub fn status(self) -> Status {
         match self {
@@ -492,7 +494,7 @@ impl DiskFault {
     }
 }
 
-/// What a fenced replica holds on its disk.
+/// A summary of a fenced replica's data on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FencedReplica {
     pub synced: Seq,
@@ -501,7 +503,7 @@ pub struct FencedReplica {
     pub digest: u128,
 }
 
-/// Blocks that follow one another, with their stored checksums.
+/// Contiguous blocks, with their stored checksums.
 #[derive(Clone, PartialEq, Debug)]
 pub struct BlockRun {
     pub range: Range,
@@ -509,13 +511,13 @@ pub struct BlockRun {
     pub data: Bytes,
 }
 
-/// What another server said.
+/// The outcome of a request to another server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PeerAnswer {
     Ok,
-    /// To a comparison or a pull: a bit a block, the lowest first, set where the block has to be copied.
+    /// The reply to a comparison or pull: one bit per block, lowest first, set if the block must be copied.
     Compared(Bytes),
-    /// To a fetch.
+    /// The reply to a fetch.
     Stock {
         entries: Vec<u32>,
         data: Bytes,
@@ -524,9 +526,9 @@ pub enum PeerAnswer {
         results: Vec<Status>,
         digest: Option<u128>,
     },
-    /// It answered with an error.
+    /// The server replied with an error.
     Refused(Status),
-    /// No connection, or no answer in time; it may or may not have acted.
+    /// There was no connection, or no reply in time. The server may or may not have executed the request.
     Silent,
     /// Its Unix socket refused the connection: that process is dead.
     Dead,
@@ -539,14 +541,14 @@ pub enum Reply {
     Written {
         chunk: ChunkId,
         seq: Seq,
-        /// An earlier try was applied under this size epoch, and cut by a truncation since.
+        /// An earlier attempt was applied under this size epoch, and a truncation has followed it.
         cut: Option<SizeEpoch>,
     },
-    /// To FORWARD, AddLearner and Zero.
+    /// The reply to FORWARD, AddLearner and Zero.
     Done,
-    /// To a FORWARD that compares, or has a learner pull.
+    /// The reply to a comparison or pull.
     Compared(Bytes),
-    /// To a FORWARD that fetches.
+    /// The reply to a fetch.
     Stock {
         entries: Vec<u32>,
         data: Bytes,
@@ -570,11 +572,11 @@ pub enum Reply {
     Examined(Examined),
 }
 
-/// Who this process is.
+/// This process's incarnation, and the high-water mark that it starts with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     pub boot: BootId,
-    /// The newest generation that its disks remember, and the highest term and durable index of it.
+    /// The newest generation saved on its disks, with that generation's highest term and durable index.
     pub generation: Generation,
     pub max_term: Term,
     pub max_index: LogIndex,

@@ -41,37 +41,37 @@ use crate::core::replica::seq_window::SeqWindow;
 #[derive(Debug)]
 pub(crate) struct Replica {
     pub(crate) chunk: ChunkId,
-    /// Where the file is, or will be once the first write makes it.
+    /// The disk that has the file, or will have it after the first write.
     pub(crate) disk: DiskIx,
-    /// Whether the file is there.
+    /// The file exists.
     pub(crate) made: bool,
     pub(crate) version: ChunkVersion,
     pub(crate) config: ConfigNum,
     pub(crate) open_num: OpenNum,
-    /// Nothing is written under `open_num` any more.
+    /// Write epoch `open_num` accepts no more writes.
     pub(crate) closed: bool,
-    /// The term of the master that had it closed.
+    /// The term of the master that finalized it.
     pub(crate) closed_in: Term,
-    /// What the bytes of a clean close under `open_num` hash to; the header on the disk says it too.
+    /// The digest from the finalization of `open_num`. The header on disk has it too.
     pub(crate) digest: Option<u128>,
-    /// The header on the disk is of an earlier opening: the next write replaces it.
+    /// The header on disk has an earlier write epoch, so the next write must replace it.
     pub(crate) header_due: bool,
-    /// The last version whose recovery may have lost what was not synced.
+    /// The last version whose recovery may have lost unsynced writes.
     pub(crate) lossy: ChunkVersion,
     pub(crate) size_epoch: SizeEpoch,
-    /// `size_epoch` of before a cut whose zeros are not here yet.
+    /// The previous `size_epoch`, while a truncation has not been applied locally yet.
     pub(crate) uncut: Option<SizeEpoch>,
     pub(crate) ino: Ino,
     pub(crate) index: ChunkIndex,
-    /// What the file that is still to be made keeps of the file that it is a part of.
+    /// The back-reference to store when the file is created.
     pub(crate) note: Option<Box<FileNote>>,
-    /// The config's members, primary first; empty until a config is known.
+    /// The configuration's members, primary first. Empty until a configuration is known.
     pub(crate) members: Vec<Member>,
     pub(crate) origin: Origin,
     pub(crate) standing: Standing,
-    /// It has left `version` for this config: no confirmation of one before counts.
+    /// The configuration for which it withdrew from `version`. Confirmations of earlier ones are ignored.
     pub(crate) withdrawn: ConfigNum,
-    /// Not filled to the end: no member's copy, whatever it holds.
+    /// Its backfill is incomplete, so it does not count as a member's replica, whatever it holds.
     pub(crate) learner: bool,
     /// A backfill reached the digest comparison or failed to compare. If it ended unpromoted, this file may be the cause.
     pub(crate) suspect_base: bool,
@@ -81,50 +81,51 @@ pub(crate) struct Replica {
     /// Every write up to here is on all members.
     pub(crate) committed: Seq,
     pub(crate) ops: OpTable,
-    /// Applied or being applied, not known to be on all members. A primary needs none: its locks say it.
+    /// Writes that are applied or in flight, but not known to be on all members. A primary uses its locks instead.
     pub(crate) pending: Vec<(Seq, Blocks)>,
-    /// FORWARDs that the disk has now.
+    /// FORWARDs in flight on the disk.
     pub(crate) applying: Vec<Applying>,
     pub(crate) begun: Begun,
-    /// Disk operations under way.
+    /// Disk operations in flight.
     pub(crate) disk_ops: u32,
     pub(crate) lead: Option<Box<Lead>>,
-    /// What a learner has under way.
+    /// A learner's work in progress.
     pub(crate) filling: Option<Box<Filling>>,
 }
 
-/// What is known about the bytes' history.
+/// The history of a replica's data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Origin {
-    /// This process has held it since it joined its config or made it.
+    /// This process has held it since it was created or joined its configuration.
     Held,
     /// It was on the disk when this process started.
     Found {
         same_kernel: bool,
-        /// What it holds, once all its blocks were compared with their checksums.
+        /// Its summary, once all its blocks have been verified against their checksums.
         verified: Option<FencedReplica>,
     },
 }
 
-/// Where the replica stands.
+/// A replica's membership state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Standing {
-    /// On the disk, never confirmed for this boot.
+    /// Found on disk, and never confirmed for this incarnation.
     Unconfirmed,
-    /// Was confirmed for this boot, but by an earlier registration: takes forwards, serves nothing.
+    /// Confirmed for this incarnation, but under an earlier registration. It applies forwarded writes and serves no
+    /// clients.
     Unsure,
     Active,
-    /// Being filled by its primary.
+    /// Being backfilled by its primary.
     Learner,
-    /// Refuses everything below its version until an Active comes.
+    /// Refuses all requests below its fence's version until an `Active` event arrives.
     Fenced,
-    /// The config goes on without this server.
+    /// The configuration excludes this server.
     Removed,
-    /// Its disk failed it.
+    /// A disk error took it out of service.
     Failed,
 }
 
-/// A FORWARD that the disk has; who sent it again meanwhile is answered with the first.
+/// A FORWARD in flight on the disk. Its duplicates get the same reply.
 #[derive(Debug)]
 pub(crate) struct Applying {
     pub(crate) seq: Seq,
@@ -153,7 +154,7 @@ impl Replica {
         }
     }
 
-    /// A replica without a file, of no config.
+    /// Creates a replica without a file or a configuration.
     pub(crate) fn empty(chunk: ChunkId, disk: DiskIx) -> Replica {
         Replica {
             chunk,
@@ -207,13 +208,14 @@ impl Replica {
         }
     }
 
-    /// The epoch of the last cut whose zeros are here.
+    /// Returns the size epoch of the last truncation that was applied locally.
     pub(crate) fn cut_to(&self) -> SizeEpoch {
         self.uncut.unwrap_or(self.size_epoch)
     }
 
-    /// The zeros of a cut are here. Nobody reads any more under the size of before, and should this be the primary next,
-    /// nobody writes under it, and what is asked for again was before the cut.
+    /// Records that a truncation was applied locally. Reads under the previous size are refused from now on. If this
+    /// replica becomes the primary, it also refuses such writes, and knows that a retried write preceded the
+    /// truncation.
     pub(crate) fn was_cut(&mut self, to: SizeEpoch) {
         self.size_epoch = self.size_epoch.max(to);
         if to == self.size_epoch {
@@ -221,18 +223,18 @@ impl Replica {
         }
     }
 
-    /// The header that the next write has to bring to the disk first.
+    /// Returns the header that the next write must store first, if any.
     pub(crate) fn due_header(&self) -> Option<ReplicaHeader> {
         (!self.made || self.header_due).then(|| self.header())
     }
 
-    /// A write brought the file, or the header of another opening, to the disk.
+    /// Records that a write has created the file or stored the header of a new write epoch.
     pub(crate) fn is_on_disk(&mut self) {
         (self.made, self.header_due) = (true, false);
         self.note = None;
     }
 
-    /// Begins another opening, if it is one.
+    /// Starts write epoch `open_num`, if it is newer than the current one.
     pub(crate) fn reopen(&mut self, open_num: OpenNum) {
         if open_num > self.open_num {
             self.open_num = open_num;
@@ -241,7 +243,7 @@ impl Replica {
         }
     }
 
-    /// Whether writes of that opening are over.
+    /// Returns whether that write epoch has ended.
     pub(crate) fn is_over(&self, open_num: OpenNum) -> bool {
         open_num < self.open_num || (self.closed && open_num == self.open_num)
     }
@@ -254,7 +256,7 @@ impl Replica {
         }
     }
 
-    /// Whether a fence has to know first which of its blocks are whole.
+    /// Returns whether a fence must first verify the replica's blocks.
     pub(crate) fn is_unverified(&self) -> bool {
         self.standing == Standing::Fenced && matches!(self.origin, Origin::Found { verified: None, .. })
     }
@@ -263,7 +265,7 @@ impl Replica {
         if let Origin::Found { verified, .. } = self.origin { verified } else { None }
     }
 
-    /// Remembers what the comparison came to; `None` when its blocks have changed since.
+    /// Caches the result of a verification. `None` clears it after the blocks have changed.
     pub(crate) fn keep_verified(&mut self, held: Option<FencedReplica>) {
         if let Origin::Found { verified, .. } = &mut self.origin {
             *verified = held;
@@ -274,7 +276,7 @@ impl Replica {
         self.members.first().is_some_and(|first| first.server == me)
     }
 
-    /// Whether it takes part in writes of `version`: confirmed for it in this process.
+    /// Returns whether the replica takes part in writes of `version`, which needs a confirmation in this process.
     pub(crate) fn takes_part(&self) -> bool {
         match self.standing {
             Standing::Active | Standing::Unsure | Standing::Learner => true,
@@ -282,12 +284,12 @@ impl Replica {
         }
     }
 
-    /// Who has to have what is acknowledged or synced, besides the members.
+    /// Returns the learner that must have every acknowledged or synced write, like a member.
     pub(crate) fn mandatory_learner(&self) -> Option<Member> {
         self.lead.as_ref()?.fills.iter().find_map(|fill| fill.mandatory())
     }
 
-    /// Every write up to `committed` is on all members: its blocks are pending no longer.
+    /// Records that every write up to `committed` is on all members, so its blocks are no longer pending.
     pub(crate) fn commit(&mut self, committed: Seq) {
         if committed > self.committed {
             self.committed = committed;
@@ -299,9 +301,11 @@ impl Replica {
         self.pending.iter().any(|(_, pending)| pending.overlaps(blocks))
     }
 
-    /// Takes the numbers of a config that the master confirmed. An unclean change (a higher version) starts
-    /// from what the recovery's base had; a clean one keeps what is here. So does the confirmation of a closed
-    /// replica that was found on the disk: it has all that was ever written, up to its synced number.
+    /// Adopts a configuration that the master has confirmed.
+    ///
+    /// An unclean change (a higher version) starts from the state of the recovery's base. A clean change keeps the
+    /// local state. So does the confirmation of a finalized replica found on disk, which has every write up to its
+    /// synced sequence number.
     pub(crate) fn adopt(&mut self, config: &ActiveConfig, term: Term) {
         let unclean = config.version > self.version
             || self.standing == Standing::Fenced
@@ -309,8 +313,8 @@ impl Replica {
         self.version = config.version;
         self.config = config.config;
         self.reopen(config.open_num);
-        // A master that had it closed lets nobody write under that opening. So what it says of before came late: without its
-        // digest the replica could not be copied.
+        // The master that finalized the replica allows no more writes in that epoch, so a configuration that says
+        // otherwise is late. Without its digest, the replica could not be cloned.
         let stays_closed = !unclean && self.digest.is_some() && self.closed && self.closed_in == term;
         if config.open_num == self.open_num && !stays_closed {
             self.closed = config.closed;
@@ -320,7 +324,7 @@ impl Replica {
         }
         self.lossy = self.lossy.max(config.lossy);
         if !self.made {
-            // Of a replica with bytes, only a zeroing raises it: it says which one was applied here.
+            // Once a replica has data, only an applied truncation raises its size epoch.
             self.size_epoch = config.size_epoch;
         }
         self.ino = config.ino;
@@ -347,7 +351,7 @@ pub(crate) fn check_standing(replica: &Replica, version: ChunkVersion) -> Result
     match replica.standing {
         Standing::Active if replica.version == version => Ok(()),
         Standing::Active if replica.version > version => Err(Status::WrongChunkVersion),
-        // The master knows a newer config than we were told of; it is on its way.
+        // The master has a newer configuration, which is on its way.
         Standing::Active => Err(Status::Recovering),
         Standing::Fenced => Err(Status::Recovering),
         Standing::Removed => Err(Status::WrongChunkVersion),

@@ -1,5 +1,5 @@
-//! The core on a bench: three of them, each with a chunk store on a simulated disk, joined by a queue that a
-//! test can hold back. The test plays the clients and the master.
+//! Tests the core on a bench: several cores, each with a store on a simulated disk, joined by a queue that a test can
+//! hold back. The test acts as the clients and the master.
 
 mod bench;
 mod clones;

@@ -22,17 +22,17 @@ pub(crate) struct Work {
     peer: BTreeMap<PeerToken, PeerWork>,
 }
 
-/// What a disk operation was for.
+/// The purpose of a disk operation.
 #[derive(Debug)]
 pub(crate) enum DiskWork {
-    /// Nobody waits.
+    /// The result is not needed.
     Nothing,
-    /// A write or zeroing of a primary.
+    /// A primary's write or truncation.
     Flight {
         id: FlightId,
         op: AppliedOp,
     },
-    /// Whether a write adds to the primary's disk, which is nearly full.
+    /// The check whether a write fits on the primary's nearly full disk.
     Room {
         call: CallToken,
         meta: Box<WriteMeta>,
@@ -46,18 +46,18 @@ pub(crate) enum DiskWork {
         seq: Seq,
         op: AppliedOp,
     },
-    /// A piece for a learner, at the learner.
+    /// A learner's write of a piece from the primary.
     Fill {
         chunk: ChunkId,
         version: ChunkVersion,
         call: CallToken,
     },
-    /// A comparison, at the learner.
+    /// A learner's comparison of a part.
     Compare {
         chunk: ChunkId,
         call: CallToken,
     },
-    /// The start of a learner, at the learner.
+    /// A learner's preparation of its replica.
     Begin {
         chunk: ChunkId,
         call: CallToken,
@@ -67,12 +67,12 @@ pub(crate) enum DiskWork {
         job: JobId,
         chunks: Vec<ChunkId>,
     },
-    /// All of a primary's sync.
+    /// The sync for a primary's FORWARD_SYNC.
     ForwardSync {
         job: JobId,
         chunks: Vec<ChunkId>,
     },
-    /// The digest that goes with it.
+    /// The digest that a FORWARD_SYNC requested.
     ForwardDigest {
         job: JobId,
     },
@@ -80,12 +80,12 @@ pub(crate) enum DiskWork {
         job: JobId,
         chunks: Vec<ChunkId>,
     },
-    /// Whether the blocks of a fenced replica are whole.
+    /// The verification of a fenced replica's blocks.
     Verify {
         disk: DiskIx,
         chunk: ChunkId,
     },
-    /// Whether a suspect replica is readable, as a member of this configuration.
+    /// The check whether a suspect replica is readable, as a member of this configuration.
     Recheck {
         disk: DiskIx,
         chunk: ChunkId,
@@ -95,9 +95,9 @@ pub(crate) enum DiskWork {
         call: CallToken,
         chunk: ChunkId,
     },
-    /// What a learner pulled from a member, at the learner.
+    /// A learner's write of a piece that it pulled from a member.
     Pulled(Pulled),
-    /// What a part of a fill is or holds, at the primary.
+    /// The primary's read of a backfill part's checksums or data.
     FillRead(FillId),
     /// The primary's own digest, to compare with the learner's.
     FillDigest(FillId),
@@ -105,31 +105,31 @@ pub(crate) enum DiskWork {
         job: JobId,
         chunks: Vec<ChunkId>,
     },
-    /// A replica of `to` out of that of `from`, which hashes to `digest`.
+    /// The clone of replica `from`, whose digest is `digest`, into `to`.
     Clone {
         call: CallToken,
         from: ChunkId,
         digest: u128,
         to: ChunkId,
     },
-    /// Blocks for a primary whose own are damaged.
+    /// A read of blocks for another server's fetch.
     Stock {
         chunk: ChunkId,
         range: Range,
         call: CallToken,
     },
-    /// Blocks for a member whose own are damaged, read at the primary.
+    /// The primary's read of repair data for a secondary.
     MendRead {
         chunk: ChunkId,
         version: ChunkVersion,
     },
-    /// A primary's damaged blocks.
+    /// The repair of the primary's corrupt blocks.
     MendOwn {
         chunk: ChunkId,
         version: ChunkVersion,
         range: Range,
     },
-    /// Those of another member, at that member.
+    /// A secondary's repair of its corrupt blocks.
     Mended {
         chunk: ChunkId,
         range: Range,
@@ -163,7 +163,7 @@ pub(crate) enum DiskWork {
     },
 }
 
-/// Which write of a primary.
+/// Identifies a primary's write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FlightId {
     pub(crate) chunk: ChunkId,
@@ -171,41 +171,41 @@ pub(crate) struct FlightId {
     pub(crate) seq: Seq,
 }
 
-/// Which fill of a primary, and which part of it; `None` for what concerns all of it.
+/// Identifies a primary's backfill and one of its parts. `part` is `None` for messages about the whole backfill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FillId {
     pub(crate) chunk: ChunkId,
-    /// Of one process: what comes back for an earlier fill is nobody's.
+    /// Unique within this process, so that late results of an earlier backfill are ignored.
     pub(crate) attempt: u64,
     pub(crate) part: Option<u32>,
 }
 
-/// Which piece of a learner's pull.
+/// Identifies a piece of a learner's pull.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Pulled {
     pub(crate) chunk: ChunkId,
     pub(crate) pull: u64,
     pub(crate) range: Range,
-    /// Who was asked, as the learner counts its sources.
+    /// The index of the source that the fetch went to.
     pub(crate) from: usize,
-    /// Who was asked for it so far, a bit each.
+    /// The sources tried so far, one bit each.
     pub(crate) tried: u32,
 }
 
-/// Whose write it was, for the op table once it is applied.
+/// The origin of a write, which the op table records once it is applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct AppliedOp {
     pub(crate) session: SessionId,
     pub(crate) op: OpId,
     pub(crate) done: OpId,
     pub(crate) size_epoch: SizeEpoch,
-    /// The truncation that a zeroing belongs to.
+    /// The new size epoch, if the operation is a truncation.
     pub(crate) cut: Option<SizeEpoch>,
 }
 
 impl AppliedOp {
     pub(crate) fn of(meta: &ForwardMeta) -> AppliedOp {
-        // Only a record of a fill names an operation with a Zero; it has no `done` of its own.
+        // A Zero names an operation only if it carries a backfill's op record. Its `done` then holds the size epoch.
         let (done, size_epoch) = match meta.kind {
             ForwardKind::Zero => (OpId(0), SizeEpoch(u32::try_from(meta.done.0).unwrap_or(u32::MAX))),
             _ => (meta.done, meta.size_epoch),
@@ -215,7 +215,7 @@ impl AppliedOp {
     }
 }
 
-/// What a message to a peer was for.
+/// The purpose of a request to a peer.
 #[derive(Debug)]
 pub(crate) enum PeerWork {
     Flight {
@@ -228,19 +228,19 @@ pub(crate) enum PeerWork {
         chunks: Vec<ForwardSyncChunk>,
     },
     Fill(FillId),
-    /// A learner's, to a member that has what it lacks.
+    /// A learner's fetch of missing blocks.
     Pull(Pulled),
-    /// To mend the own blocks.
+    /// The primary's fetch of repair data for its own blocks.
     Fetch {
         chunk: ChunkId,
         version: ChunkVersion,
     },
-    /// To mend a member's.
+    /// Repair data for a secondary.
     Mend {
         chunk: ChunkId,
         version: ChunkVersion,
     },
-    /// A member's digest.
+    /// A request for a member's digest.
     Agree {
         chunk: ChunkId,
         version: ChunkVersion,
@@ -249,7 +249,7 @@ pub(crate) enum PeerWork {
 }
 
 impl Work {
-    /// A number that nothing else has.
+    /// Returns a number that is unique within this process.
     pub(crate) fn number(&mut self) -> u64 {
         self.next += 1;
         self.next
@@ -288,7 +288,7 @@ impl Work {
         out.push(Effect::ForwardSync { to, token, chunks, digest });
     }
 
-    /// Returns what the operation was for, and its [source](DiskOp::source).
+    /// Returns the operation's purpose and its [source](DiskOp::source).
     pub(crate) fn disk_done(&mut self, token: DiskToken) -> Option<(DiskWork, Option<ChunkId>)> {
         self.disk.remove(&token)
     }

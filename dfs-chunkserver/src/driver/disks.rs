@@ -23,60 +23,59 @@ use crate::driver::load::{SlowReads, Waits};
 use crate::exec::{Context, execute};
 use crate::store::{ReadBlocks, ReadMode, Store, StoreError, StoreSpace};
 
-/// Most operations that wait for one disk: as many requests as one connection may have in flight.
+/// Most operations queued per disk. It equals the requests that one connection may have in flight.
 const QUEUE_MAX: usize = 1024;
-/// A disk that takes longer on average has no write done on a caller's thread: two thread switches cost a
-/// twentieth of it.
+/// The average write latency from which no write runs inline. Two thread switches cost a twentieth of it.
 const QUICK_US: u64 = 1_000;
-/// The same while a sync runs: a write may then wait for the journal, and whoever does it serves others, too. A
-/// hand-over costs some tens of microseconds.
+/// The same limit during a sync. A write may then wait for the journal, and block a thread that also serves other
+/// requests. A hand-over costs some tens of microseconds.
 const QUICK_BESIDE_US: u64 = 200;
-/// Beside a sync that takes longer no write is quick.
+/// No write runs inline once a sync has taken this long.
 const LONG_SYNC_MS: u64 = 100;
-/// A disk that was not measured for so long hangs, or has so much to do that it had better get nothing new: all of its
-/// threads wait for it. It is measured every two seconds.
+/// A disk is measured every two seconds. If that has not succeeded for this long, all its threads are waiting: it is
+/// hung, or too busy to get new replicas.
 const SILENT_MS: u64 = 10_000;
-/// Weight of the newest measurement, one part in so many.
+/// The newest measurement has a weight of one in this many.
 const EWMA_PARTS: u64 = 8;
 
-/// Something to do on a disk's thread.
+/// Work for a disk's thread.
 type Job = Box<dyn FnOnce() + Send>;
 
-/// One disk.
+/// A disk's store, queue and health.
 pub(crate) struct DiskHandle {
     pub(crate) store: Arc<Store<RealDisk>>,
     pub(crate) path: PathBuf,
     os_boot: OsBootId,
     queue: Arc<Queue>,
-    /// An operation runs on a caller's thread: no second one does.
+    /// An operation is running inline. Only one may at a time.
     inline_busy: AtomicBool,
-    /// The core was told that the disk is read-only.
+    /// The core has been notified that the disk is read-only.
     told_read_only: AtomicBool,
     failures: Mutex<Failures>,
-    /// Files are being synced to be closed.
+    /// A job is syncing files in order to close them.
     tidying: Arc<AtomicBool>,
-    /// Syncs under way: writes may wait for them.
+    /// Syncs in flight, for which writes may wait.
     syncs: AtomicU32,
-    /// Truncations under way: writes of their chunks do.
+    /// Truncations in flight, for which writes of the same chunks wait.
     cuts: AtomicU32,
-    /// When the first sync or truncation of those under way began.
+    /// When the first of the syncs or truncations in flight began.
     syncing_since: AtomicU64,
-    /// What a write takes, decaying average; and what one takes that begins while a sync runs.
+    /// Decaying averages of write latency: without a sync in flight, and for writes that start during one.
     write_us: AtomicU64,
     beside_us: AtomicU64,
     pub(crate) times: Times,
     slow_reads: SlowReads,
-    /// As last measured, or why it could not be.
+    /// The result of the last measurement.
     space: Mutex<Result<StoreSpace, String>>,
-    /// When that was.
+    /// The time of that measurement.
     measured: AtomicU64,
-    /// For how many seconds it has not answered, while another disk of the server does; else 0.
+    /// Seconds for which the disk has been unresponsive while another disk works, or 0.
     hangs_s: AtomicU64,
     /// Device number of the filesystem, read once because a disk can hang.
     pub(crate) device: Option<u64>,
 }
 
-/// How long the disk takes, since the process began.
+/// A disk's latencies and errors since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct Times {
     /// Reads that were not in the page cache.
@@ -84,11 +83,11 @@ pub(crate) struct Times {
     pub(crate) writes: Histogram,
     /// Operations that end with a sync.
     pub(crate) syncs: Histogram,
-    /// Operations that the disk failed.
+    /// Operations that failed with an I/O error.
     pub(crate) errors: Count,
 }
 
-/// What became of a try to do an operation at once.
+/// The result of [`DiskHandle::try_inline`].
 pub(crate) enum Inline {
     Done(DiskDone),
     NotNow(DiskOp),
@@ -102,17 +101,17 @@ struct Queue {
 
 struct Jobs {
     waiting: VecDeque<Job>,
-    /// For when nothing else waits or runs.
+    /// Jobs that run only when no other job waits or runs.
     idle: VecDeque<Job>,
     running: usize,
     /// Jobs that wait because all threads are busy.
     crowd: Waits,
-    /// The last job is there: none comes after it, and threads end when nothing waits any more.
+    /// The last job has been queued. No more are accepted, and the threads exit when the queue is empty.
     closed: bool,
 }
 
 impl DiskHandle {
-    /// Starts the disk's threads. They may use what the runtime's handle gives.
+    /// Starts the disk's threads, inside the runtime's context.
     pub(crate) fn start(
         store: Arc<Store<RealDisk>>,
         path: PathBuf,
@@ -142,7 +141,7 @@ impl DiskHandle {
             cuts: AtomicU32::new(0),
             syncing_since: AtomicU64::new(0),
             write_us: AtomicU64::new(0),
-            // Nothing is known: the first ones are measured on the disk's threads.
+            // The latency is unknown, so the first such writes are measured on the disk's threads.
             beside_us: AtomicU64::new(QUICK_US),
             times: Times::default(),
             slow_reads: SlowReads::default(),
@@ -152,7 +151,7 @@ impl DiskHandle {
         })
     }
 
-    /// Does the operation here and now if that is quick; else gives it back.
+    /// Runs the operation on this thread if it is likely to be quick. Otherwise returns it.
     pub(crate) fn try_inline(&self, op: DiskOp) -> Inline {
         let quick = matches!(op, DiskOp::Write { .. }) && self.is_quick();
         if !quick || self.inline_busy.swap(true, Ordering::Acquire) {
@@ -163,7 +162,7 @@ impl DiskHandle {
         Inline::Done(done)
     }
 
-    /// Whether a write is likely to be over at once. Beside a sync that takes long none is: the disk may hang.
+    /// Returns whether a write is likely to finish at once. During a long sync it is not, because the disk may be hung.
     fn is_quick(&self) -> bool {
         let (average, quick_us) = self.pace();
         let syncs_long = || {
@@ -173,7 +172,7 @@ impl DiskHandle {
         average.load(Ordering::Relaxed) < quick_us && self.cuts.load(Ordering::Relaxed) == 0 && !syncs_long()
     }
 
-    /// What a write that begins now takes on average, and below what that is quick.
+    /// Returns the average latency that applies to a write starting now, and the limit below which it counts as quick.
     fn pace(&self) -> (&AtomicU64, u64) {
         match self.syncs.load(Ordering::Relaxed) {
             0 => (&self.write_us, QUICK_US),
@@ -181,7 +180,7 @@ impl DiskHandle {
         }
     }
 
-    /// Where it is counted that such an operation runs, if writes may wait for it.
+    /// Returns the in-flight counter for this kind of operation, if writes may wait for it.
     fn held_up_by(&self, op: &DiskOp) -> Option<&AtomicU32> {
         match op {
             DiskOp::Zero { .. } => Some(&self.cuts),
@@ -189,7 +188,7 @@ impl DiskHandle {
         }
     }
 
-    /// Does the operation on one of the disk's threads; `then` is told there.
+    /// Runs the operation on one of the disk's threads, and calls `then` there with the result.
     pub(crate) fn submit(self: &Arc<Self>, op: DiskOp, then: impl FnOnce(DiskDone) + Send + 'static) {
         let disk = Arc::clone(self);
         let whom = trace::current();
@@ -212,15 +211,14 @@ impl DiskHandle {
         );
     }
 
-    /// Does the operation on one of the disk's threads once nothing else waits for the disk, and nothing runs.
+    /// Runs the operation on one of the disk's threads, once no other job waits or runs.
     pub(crate) fn submit_idle(self: &Arc<Self>, op: DiskOp, then: impl FnOnce(DiskDone) + Send + 'static) {
         let disk = Arc::clone(self);
         self.queue.jobs().idle.push_back(Box::new(move || then(disk.run(&op))));
         self.queue.wake.notify_one();
     }
 
-    /// Does something else on one of the disk's threads. False, and nothing done, when too much waits, or the last job was
-    /// there.
+    /// Runs another job on one of the disk's threads. Drops it and returns false if the queue is full or closed.
     #[must_use]
     pub(crate) fn try_submit(&self, job: impl FnOnce() + Send + 'static) -> bool {
         let whom = trace::current();
@@ -260,7 +258,7 @@ impl DiskHandle {
         }
     }
 
-    /// Reads what is not in the page cache: waits for the disk.
+    /// Reads data that is not in the page cache. Blocks on the disk.
     pub(crate) fn read(&self, chunk: ChunkId, offset: u32, len: u32) -> Result<ReadBlocks, StoreError> {
         let began = clock::now();
         let blocks = self.store.read(chunk, offset, len, ReadMode::MayBlock);
@@ -273,25 +271,25 @@ impl DiskHandle {
         blocks
     }
 
-    /// Has the disk written no more when replica after replica fails there. To be called now and then.
+    /// Makes the disk read-only if several of its replicas fail in a row. Must be called periodically.
     pub(crate) fn look_at_failures(&self) {
         let failed = self.store.metrics().failed;
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         if failures.see(failed, clock::now()) && !self.store.suspect() {
             log::error!("disk {}: several consecutive replicas have failed", self.path.display());
             let store = Arc::clone(&self.store);
-            // What is noted on the disk may take long.
+            // Recording this on the disk may block.
             self.queue.push(Box::new(move || store.distrust()), Bound::Exempt);
         }
     }
 
-    /// True once, when the disk takes no writes any more.
+    /// Returns true once, after the disk has become read-only.
     #[must_use]
     pub(crate) fn turned_read_only(&self) -> bool {
         self.store.suspect() && !self.told_read_only.swap(true, Ordering::Relaxed)
     }
 
-    /// Has one of the disk's threads sync and close files when too many are open.
+    /// Queues a job that syncs and closes files, if too many are open.
     fn tidy_soon(&self) {
         if !self.store.wants_tidying() || self.tidying.swap(true, Ordering::Acquire) {
             return;
@@ -308,11 +306,11 @@ impl DiskHandle {
         let took = now.0.saturating_sub(began.0);
         self.times.writes.took_us(took);
         let old = average.load(Ordering::Relaxed);
-        // Two threads that measure at once lose one of the two: it is an average.
+        // Concurrent updates can lose a sample, which is acceptable for an average.
         average.store((old * (EWMA_PARTS - 1) + took) / EWMA_PARTS, Ordering::Relaxed);
     }
 
-    /// Asks the disk for its space. May wait for it.
+    /// Measures the disk's space. May block.
     pub(crate) fn measure(&self) -> Result<StoreSpace, String> {
         let space = self.store.space().map_err(|error| error.to_string());
         self.space.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&space);
@@ -320,25 +318,27 @@ impl DiskHandle {
         space
     }
 
-    /// What [`DiskHandle::measure`] last found.
+    /// Returns the last result of [`DiskHandle::measure`].
     pub(crate) fn last_space(&self) -> Result<StoreSpace, String> {
         self.space.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// For how many seconds the disk was not measured, if these are too many.
+    /// Returns the seconds since the last measurement, if it is overdue.
     pub(crate) fn silent_s(&self, now: Micros) -> Option<u64> {
         let silent_ms = now.ms_since(Micros(self.measured.load(Ordering::Relaxed)));
         (silent_ms >= SILENT_MS && !dfs_daemon::descriptors::exhausted()).then_some(silent_ms / 1000)
     }
 
-    /// Whether the disk answers, and takes writes.
+    /// Returns whether the disk is responsive and writable.
     #[must_use]
     pub(crate) fn works(&self, now: Micros) -> bool {
         !self.store.suspect() && self.silent_s(now).is_none() && self.last_space().is_ok()
     }
 
-    /// Whether the disk is to get nothing new because it does not answer. Not where no other disk works: the
-    /// master would have all that is here copied elsewhere, and writers told that it failed, where to wait is right.
+    /// Returns whether the disk is excluded from new replicas because it is unresponsive.
+    ///
+    /// It is not excluded if no other disk works. The master would re-replicate all of this server's chunks and writers
+    /// would get errors, when waiting is better.
     #[must_use]
     pub(crate) fn is_left_out(&self, now: Micros, another_works: bool) -> bool {
         let hangs_s = self.silent_s(now).filter(|_| another_works).unwrap_or(0);
@@ -351,12 +351,12 @@ impl DiskHandle {
         hangs_s > 0
     }
 
-    /// For how many seconds a disk has not answered that is left out for it.
+    /// Returns the seconds for which an excluded disk has been unresponsive.
     pub(crate) fn hangs_s(&self) -> Option<u64> {
         Some(self.hangs_s.load(Ordering::Relaxed)).filter(|seconds| *seconds > 0)
     }
 
-    /// Whether nothing runs and nothing waits.
+    /// Returns whether no job runs or waits.
     #[must_use]
     pub(crate) fn is_idle(&self) -> bool {
         let jobs = self.queue.jobs();
@@ -368,8 +368,8 @@ impl DiskHandle {
         self.queue.jobs().crowd.take(now).max(self.slow_reads.take())
     }
 
-    /// Does `last` on one of the disk's threads, and nothing after it, here or on a caller's thread. False, and nothing done,
-    /// while something runs or waits: what that writes would come after `last`.
+    /// Runs `last` on one of the disk's threads, and allows no later operation, queued or inline. Does nothing and
+    /// returns false while a job runs or waits, because its writes could follow `last`.
     #[must_use]
     pub(crate) fn end_with(&self, last: impl FnOnce() + Send + 'static) -> bool {
         if self.inline_busy.swap(true, Ordering::Acquire) {
@@ -383,10 +383,10 @@ impl DiskHandle {
     }
 }
 
-/// Replicas that fail within this time of each other have a disk that fails.
+/// Two replica failures within this time indicate a failing disk.
 const FAILS_AGAIN_MS: u64 = 600_000;
 
-/// When replicas failed: one is a bad place, two are a bad disk.
+/// Tracks replica failures. One indicates a bad spot, and two a bad disk.
 #[derive(Debug, Default)]
 struct Failures {
     seen: u64,
@@ -394,7 +394,8 @@ struct Failures {
 }
 
 impl Failures {
-    /// Takes in how many have failed since the disk was opened. Whether it is to get nothing more.
+    /// Records the total of failed replicas since the disk was opened. Returns whether the disk should become
+    /// read-only.
     fn see(&mut self, failed: u64, now: Micros) -> bool {
         let new = failed - self.seen;
         if new == 0 {
@@ -406,7 +407,7 @@ impl Failures {
     }
 }
 
-/// Whether it waits for the disk to have all of it.
+/// Returns whether the operation waits until its data is durable.
 fn ends_with_sync(op: &DiskOp) -> bool {
     matches!(
         op,
@@ -418,11 +419,11 @@ fn ends_with_sync(op: &DiskOp) -> bool {
     )
 }
 
-/// Whether a full queue refuses.
+/// Whether a job is refused when the queue is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Bound {
     Kept,
-    /// The core's operations: their number is bounded by the requests in flight.
+    /// For the core's operations, whose number is bounded by the requests in flight.
     Exempt,
 }
 
@@ -475,7 +476,7 @@ impl Queue {
                 drop(jobs);
                 job();
                 jobs = self.jobs();
-                // What waits now goes on at once: the crowd is counted when the next job has left the queue.
+                // A waiting job starts at once, so the backlog is counted after that job has left the queue.
                 jobs.running -= 1;
             } else if jobs.closed {
                 return;
@@ -492,7 +493,8 @@ impl Jobs {
         self.crowd.set(crowd, clock::now);
     }
 
-    /// What a thread does next. Whoever ends the last job that runs comes here again, so an idle job is not missed.
+    /// Dequeues a thread's next job. The thread that finishes the last running job calls this again, so no idle job is
+    /// missed.
     fn next(&mut self) -> Option<Job> {
         let waiting = self.waiting.pop_front();
         if waiting.is_none() && self.running == 0 && !self.closed { self.idle.pop_front() } else { waiting }

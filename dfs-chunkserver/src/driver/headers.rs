@@ -25,10 +25,10 @@ use crate::headers::{last_written, listed, listed_disk};
 use crate::log_mirror;
 use crate::store::Whose;
 
-/// An answer and its payload, or why there is none.
+/// A reply and its payload, or an error status and message.
 type Answer<R> = Result<(<R as Request>::Reply, Bytes), (Status, String)>;
 
-/// Answers [`ListHeaders`], [`ListCopies`] and [`ReadCopy`], on a thread of the disk.
+/// Serves [`ListHeaders`], [`ListCopies`] and [`ReadCopy`] on one of the disk's threads.
 pub(crate) fn answer(server: &Arc<Server>, conn: &Conn, frame: &Frame, reply: Responder) {
     let is_tool = matches!(&conn.peer().said, PeerSaid::Hello(hello) if hello.role == Role::Tool);
     if !is_tool {
@@ -45,7 +45,7 @@ pub(crate) fn answer(server: &Arc<Server>, conn: &Conn, frame: &Frame, reply: Re
     }
 }
 
-/// `work` gets the disk of the number that the request has, if there is one.
+/// Runs `work` for the disk that the request names, or with `None` if there is no such disk.
 fn on_disk<R: Request>(
     server: &Arc<Server>,
     frame: &Frame,

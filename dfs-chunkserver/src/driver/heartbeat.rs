@@ -29,14 +29,14 @@ use crate::driver::startup::{Ids, disk_report, public_addr};
 use crate::log_mirror::Said;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// A control request's deadline of one try.
+/// The deadline for one attempt of a control request.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
-/// A heartbeat that is not answered by then would grant little; the next one grants more.
+/// The deadline of a heartbeat. A later reply would extend the lease less than the next heartbeat's.
 const BEAT_LIMIT: Duration = Duration::from_secs(2);
-/// First and longest pause between tries to reach the master.
+/// The first and the longest pause between attempts to reach the master.
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// Heartbeats between two looks at the table of servers when nothing asks for it.
+/// Heartbeats between periodic fetches of the server table.
 const SERVERS_EVERY: u32 = 10;
 /// The pause between the parts of a continued registration's inventory, which leaves the new leader time for clients.
 const INVENTORY_PAUSE: Duration = Duration::from_millis(1);
@@ -51,7 +51,7 @@ enum Events {
     MoreWaiting,
 }
 
-/// What the master has to be told, and how to reach it.
+/// The connection to the master, and the state that is reported over it.
 pub(crate) struct Link {
     pub(crate) server: Arc<Server>,
     pub(crate) config: Config,
@@ -63,16 +63,16 @@ pub(crate) struct Link {
     pub(crate) addr: PeerAddr,
     /// Turns true once it is leased and its inventory is complete.
     pub(crate) ready: watch::Sender<bool>,
-    /// The connection that stands.
+    /// The current connection.
     pub(crate) conn: watch::Sender<Option<Conn>>,
     pub(crate) cores: u64,
     pub(crate) copy: Said,
-    /// Disks that the server goes on without since its start.
+    /// Disks that were excluded at startup.
     pub(crate) missing: Vec<DiskReport>,
 }
 
 impl Link {
-    /// Serves the master for ever.
+    /// Keeps the server connected and registered. Never returns.
     pub(crate) async fn run(self, mut reports: mpsc::Receiver<Report>) {
         let mut pause = RETRY_MIN;
         let mut logged = String::new();
@@ -116,7 +116,7 @@ impl Link {
         hello.with_keyring(&self.keyring)
     }
 
-    /// Until the connection is of no more use.
+    /// Registers and sends heartbeats until the connection fails.
     async fn serve(
         &self,
         conn: &Conn,
@@ -193,7 +193,7 @@ impl Link {
         Ok(())
     }
 
-    /// `Ok` when the master wants a new registration.
+    /// Sends heartbeats, reports and the inventory. Returns `Ok` when the master requests a new registration.
     async fn beat_until_refused(
         &self,
         conn: &Conn,
@@ -278,7 +278,7 @@ impl Link {
                 let has_advanced = self.server.with_core(|core| core.applied_events()) > heartbeat.applied;
                 Ok(if is_full && has_advanced { Events::MoreWaiting } else { Events::NoneKnown })
             }
-            // The master is slow, or busy: the next heartbeat may do better while the lease runs on.
+            // The master is slow or busy. The lease is still running, and the next heartbeat may succeed.
             Err(CallError::Deadline | CallError::Status(Status::Overloaded, _)) => Ok(Events::NoneKnown),
             Err(error) => Err(error),
         }
@@ -306,7 +306,7 @@ impl Link {
         Ok(())
     }
 
-    /// Sends a report without waiting for its answer here: heartbeats go on.
+    /// Sends a report in the background, so that heartbeats continue.
     fn send_report(&self, conn: &Conn, report: Report) {
         let (conn, server) = (conn.clone(), Arc::clone(&self.server));
         tokio::spawn(async move {
@@ -316,7 +316,7 @@ impl Link {
                         log::debug!("cannot send a failure report: {error}");
                     }
                 }
-                // What waited here can be of a fill that was given up; the learner may be filled anew by now.
+                // A queued report may concern an abandoned backfill, and the learner may be in a new one by now.
                 Report::Learner(report)
                     if report.ready && !server.with_core(|core| core.stands_by(&report)) => {}
                 Report::Learner(report) => {
@@ -327,7 +327,7 @@ impl Link {
     }
 }
 
-/// Takes the master's word on a learner. No word is none: it is asked again.
+/// Passes the master's reply about a learner to the core. Without a reply, the core repeats the report.
 fn judge(server: &Arc<Server>, report: LearnerReady, answer: Result<(), CallError>) {
     let status = match answer {
         Ok(()) => Status::Ok,
@@ -348,7 +348,7 @@ fn judge(server: &Arc<Server>, report: LearnerReady, answer: Result<(), CallErro
     server.input(Input::LearnerJudged { report, status });
 }
 
-/// Gives the lease back.
+/// Releases the lease.
 pub(crate) async fn say_goodbye(conn: Option<Conn>, ids: Ids, limit: Duration) {
     let Some(conn) = conn else { return };
     if let Err(error) = conn.call(&GracefulStop { boot: ids.boot }, limit).await {
@@ -356,7 +356,7 @@ pub(crate) async fn say_goodbye(conn: Option<Conn>, ids: Ids, limit: Duration) {
     }
 }
 
-/// Time that went by since `began`.
+/// Returns the time elapsed since `began`.
 pub(crate) fn since(began: Micros) -> Duration {
     Duration::from_micros(clock::now().0.saturating_sub(began.0))
 }

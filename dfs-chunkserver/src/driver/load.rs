@@ -26,32 +26,32 @@ use self::capacity::{LinkCapacity, Queueing, ReadCapacity, UNTIL_LEARNED};
 use self::link::NetworkLink;
 use self::sockets::Activity;
 
-/// Requests in flight that make a server look full: more only wait for one another.
+/// Requests in flight at which the server counts as saturated. More would only wait for one another.
 const QUEUE_FULL: u64 = 64;
-/// Service times are counted by powers of two of microseconds.
+/// Buckets of the service time histogram, one per power of two of microseconds.
 const BUCKETS: usize = 32;
 
 /// Less traffic cannot load any link noticeably.
 const IDLE_BYTES_PER_S: u64 = 100_000;
 /// A lower bound this high is reported as the utilisation.
 const FULL_PERMILLE: u16 = 900;
-/// Below this utilisation, a link has room for both forwarded writes and reads.
+/// Below this utilisation, a link has capacity for both forwarded writes and reads.
 const CONTENDED_PERMILLE: u16 = 600;
 /// Probes kept per period, in case heartbeats stop.
 const PROBES_MAX: usize = 64;
-/// Rates over less than this say little: nothing is learned from them.
+/// A shorter period gives unreliable rates, so no capacity is learned from it.
 const PERIOD_MIN_US: u64 = 200_000;
 
-/// Counted as requests come and go.
+/// Load counters, updated as requests start and finish.
 #[derive(Debug)]
 pub(crate) struct LoadMeter {
     in_flight: AtomicU64,
     requests: AtomicU64,
     bytes_in: AtomicU64,
-    /// As sockets took them: what waits for them has not gone out.
+    /// Bytes that sockets have accepted. Bytes still queued for a socket do not count.
     sent: Arc<AtomicU64>,
     times: [AtomicU64; BUCKETS],
-    /// Since the process began.
+    /// Request latencies since the process started.
     ops: OpTimes,
     totals: Totals,
     pub(crate) link: NetworkLink,
@@ -60,14 +60,14 @@ pub(crate) struct LoadMeter {
     read_bytes: AtomicU64,
     /// In the last period, the link was busy or its utilisation was unknown.
     contended: AtomicBool,
-    /// Of the last sample.
+    /// The utilisation in the last sample.
     utilisation: AtomicU16,
-    /// Bytes a second; 0 while it is not known.
+    /// Bytes per second, or 0 while unknown.
     capacity: AtomicU64,
     samples: Mutex<Samples>,
 }
 
-/// Bytes since the process began, up to the last sample, and of copies up to now.
+/// Byte totals since the process started: of traffic up to the last sample, and of backfills up to now.
 #[derive(Debug, Default)]
 struct Totals {
     bytes_in: Count,
@@ -75,7 +75,7 @@ struct Totals {
     copied: Count,
 }
 
-/// Bytes that came, left, and left as parts of copies.
+/// Bytes received, sent, and sent for backfills.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moved {
     pub(crate) bytes_in: u64,
@@ -83,7 +83,7 @@ pub(crate) struct Moved {
     pub(crate) copied: u64,
 }
 
-/// What goes on from one sample to the next, also over connections to the master.
+/// State that carries over between samples, and across reconnections to the master.
 #[derive(Debug)]
 struct Samples {
     last: At,
@@ -93,7 +93,7 @@ struct Samples {
     probes_us: Vec<u64>,
 }
 
-/// A sample's moment, and what had gone by then.
+/// The time of a sample, and the cumulative times at that moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct At {
     pub(crate) now: Micros,
@@ -103,7 +103,7 @@ pub(crate) struct At {
     pub(crate) worker_busy: Micros,
 }
 
-/// What is known elsewhere of the time since the last sample.
+/// External inputs for the period since the last sample.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Around {
     pub(crate) cores: u64,
@@ -112,7 +112,7 @@ pub(crate) struct Around {
 }
 
 impl LoadMeter {
-    /// A meter that begins at `at`, of a server that can so much, or is to learn what it can.
+    /// Creates a meter that starts at `at`. Without a configured capacity, it learns one.
     #[must_use]
     pub(crate) fn new(capacity_bytes_per_s: Option<u64>, at: At) -> LoadMeter {
         LoadMeter {
@@ -154,23 +154,23 @@ impl LoadMeter {
         }
     }
 
-    /// Where the bytes are counted that leave this server.
+    /// Returns the counter of bytes that this server sends.
     #[must_use]
     pub(crate) fn sent(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.sent)
     }
 
-    /// A request came in.
+    /// Records the start of a request.
     pub(crate) fn begin(&self, bytes: usize) {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// It was answered, `took` later, with an error or without.
+    /// Records the end of a request, with its latency and outcome.
     pub(crate) fn end(&self, op: Op, took: Micros, ok: bool) {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
-        // What programs wait for: copies and syncs take long without anybody's loss.
+        // Count only the latency that applications wait for. Slow backfills and syncs are harmless.
         if matches!(op, Op::Read | Op::Write) {
             self.times[bucket(took)].fetch_add(1, Ordering::Relaxed);
         }
@@ -192,13 +192,14 @@ impl LoadMeter {
         }
     }
 
-    /// How long requests took since the process began.
+    /// Returns the request latencies since the process started.
     pub(crate) fn ops(&self) -> &OpTimes {
         &self.ops
     }
 
     pub(crate) fn moved(&self) -> Moved {
-        // A sample in between moves bytes from one to the other: counted first here, they are never counted twice.
+        // A concurrent sample moves bytes from these counters to the totals. They are read first, so that no byte
+        // counts twice.
         let waiting = (self.bytes_in.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed));
         Moved {
             bytes_in: self.totals.bytes_in.get() + waiting.0,
@@ -207,12 +208,12 @@ impl LoadMeter {
         }
     }
 
-    /// Requests that are not answered.
+    /// Returns the number of requests in flight.
     pub(crate) fn in_flight(&self) -> u64 {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    /// How busy the server was when last sampled, in permille, and what it can move if that is known.
+    /// Returns the last sample's utilisation in permille, and the capacity, which is 0 if unknown.
     pub(crate) fn last_sample(&self) -> (u16, u64) {
         (self.utilisation.load(Ordering::Relaxed), self.capacity.load(Ordering::Relaxed))
     }
@@ -225,7 +226,7 @@ impl LoadMeter {
         self.link.read_delay(now, conn_id, bytes, self.capacity.load(Ordering::Relaxed))
     }
 
-    /// What a reply's header says.
+    /// Returns the load fields for a reply header.
     #[must_use]
     pub(crate) fn header(&self) -> Load {
         let queue = self.in_flight.load(Ordering::Relaxed);

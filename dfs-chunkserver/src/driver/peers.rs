@@ -25,36 +25,36 @@ use crate::clock;
 use crate::core::io::PeerAnswer;
 use crate::core::relay::SOURCE_LIMIT_MS;
 
-/// How long a member may take for a FORWARD or a sync (the I/O deadline of one try).
+/// The deadline for one attempt of a FORWARD or a sync.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// Time limit for a learner to fetch a part. It is only a backstop: the learner replies once its sources stop making
 /// progress, and no write waits for it.
 const PULL_LIMIT: Duration = Duration::from_secs(120);
 const DIAL_LIMIT: Duration = Duration::from_secs(2);
-/// How long the master may take to tell of a server that has joined since the table was fetched.
+/// How long to wait for a new table that lists a recently joined server.
 const TABLE_LIMIT: Duration = Duration::from_secs(1);
 const DOUBT_AGAIN_US: u64 = 1_000_000;
-/// `word0` of a FORWARD_SYNC whose answer shall carry the chunk's digest in its first two words.
+/// `word0` of a FORWARD_SYNC whose reply must carry the chunk's digest in its first two words.
 pub(crate) const WITH_DIGEST: u64 = 1;
 
-/// The table and the connections.
+/// The table of server addresses, and the connection pool.
 #[derive(Debug)]
 pub(crate) struct Peers {
     pool: Pool,
     resolver: Resolver,
     os_boot: OsBootId,
     addrs: watch::Sender<BTreeMap<ServerNum, Addrs>>,
-    /// Someone was not found.
+    /// Requests a new table, because a server was unknown or unreachable.
     pub(crate) stale: Notify,
-    /// When the table was last doubted because of an answer.
+    /// When a reply last caused such a request.
     doubted: AtomicU64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Addrs {
-    /// Only for a process under the same kernel.
+    /// Set only for a server under the same kernel.
     unix: Option<PeerAddr>,
-    /// As advertised: it may be a name.
+    /// The advertised address, which may be a host name.
     tcp: Arc<str>,
 }
 
@@ -65,7 +65,7 @@ struct Unreachable {
     why: String,
 }
 
-/// A member's blocks, if what came is whole.
+/// Decodes the reply to a fetch, and checks that it is complete.
 fn stock_of(frame: &Frame) -> PeerAnswer {
     match entries_from_bytes(&frame.meta, frame.payload.len()) {
         Some(entries) => PeerAnswer::Stock { entries, data: frame.payload.clone() },
@@ -74,7 +74,7 @@ fn stock_of(frame: &Frame) -> PeerAnswer {
 }
 
 impl Peers {
-    /// No peer is known yet.
+    /// Creates an empty table.
     #[must_use]
     pub(crate) fn new(hello: Hello, handler: Arc<dyn Handler>, os_boot: OsBootId) -> Peers {
         let pool = Pool::new(hello, handler, DIAL_LIMIT);
@@ -88,12 +88,12 @@ impl Peers {
         }
     }
 
-    /// Introduces itself so from the next dial on.
+    /// Sets the hello for future connections.
     pub(crate) fn set_hello(&self, hello: Hello) {
         self.pool.set_hello(hello);
     }
 
-    /// Takes the master's table.
+    /// Replaces the table with the master's.
     pub(crate) fn set_servers(&self, servers: &Servers) {
         let table = servers.list.iter().map(|server| {
             let same_kernel = server.os_boot == self.os_boot;
@@ -109,7 +109,8 @@ impl Peers {
         self.addrs.borrow().get(&server).cloned()
     }
 
-    /// Of a server that is not in the table, after a new one has come: it is not silent for being new.
+    /// Returns a server's addresses. For an unknown server, waits for a new table, so that a new server does not count
+    /// as unresponsive.
     async fn find(&self, server: ServerNum) -> Option<Addrs> {
         if self.addrs(server).is_none() {
             self.stale.notify_one();
@@ -120,7 +121,7 @@ impl Peers {
         self.addrs(server)
     }
 
-    /// The connection that stands, without dialling.
+    /// Returns the existing connection, without dialling.
     fn live(&self, server: ServerNum) -> Option<Conn> {
         let addrs = self.addrs(server)?;
         let local = addrs.unix.and_then(|unix| self.pool.live(&unix));
@@ -178,7 +179,7 @@ impl Peers {
         conn.peer().boot().ok_or_else(|| "the peer did not identify itself".to_owned())
     }
 
-    /// Sends a FORWARD and waits for its answer.
+    /// Sends a FORWARD and waits for its reply.
     pub(crate) async fn forward(&self, to: Member, meta: ForwardMeta, payload: Bytes) -> PeerAnswer {
         let words = Words {
             word0: meta.chunk.0,
@@ -197,7 +198,7 @@ impl Peers {
         }
     }
 
-    /// Has a member sync chunks.
+    /// Sends a FORWARD_SYNC and waits for its reply.
     pub(crate) async fn sync(&self, to: Member, chunks: Vec<ForwardSyncChunk>, digest: bool) -> PeerAnswer {
         let Ok(out) = Outgoing::request(&ForwardSync { chunks }) else {
             return PeerAnswer::Refused(Status::Malformed);
@@ -220,7 +221,7 @@ impl Peers {
         }
     }
 
-    /// Reads the source of a copy, which may be here; `None` when that is refused or takes too long.
+    /// Reads the source of a range copy, which may be this server. Returns `None` on a refusal or timeout.
     pub(crate) async fn read(&self, from: ServerNum, out: Outgoing) -> Option<Frame> {
         let limit = Duration::from_millis(SOURCE_LIMIT_MS);
         tokio::time::timeout(limit, self.call(from, out, limit)).await.ok()?.ok()
@@ -242,7 +243,8 @@ impl Peers {
         })
     }
 
-    /// Another process may have the address by now, and the member another one. Mostly it only starts, so not too often.
+    /// Requests a new table, because the member may have moved and another process may have its address. This is
+    /// rate-limited, because usually the member is only starting.
     fn doubt(&self) {
         let now_us = clock::now().0;
         let last = self.doubted.load(Ordering::Relaxed);
@@ -252,8 +254,7 @@ impl Peers {
         }
     }
 
-    /// Tells a member what is committed, if a connection stands. A member that misses it learns with the
-    /// next write.
+    /// Sends a commit notice, if a connection exists. A member that misses it gets the commit with the next write.
     pub(crate) fn committed(&self, to: Member, message: Committed) {
         let Some(conn) = self.live(to.server) else { return };
         match Outgoing::request(&message) {
@@ -266,7 +267,7 @@ impl Peers {
         }
     }
 
-    /// Asks a primary for good blocks. What does not reach it is asked again.
+    /// Requests block repair from a primary. The core repeats a request that is lost.
     pub(crate) async fn ask_mend(&self, to: Member, ask: AskMend) {
         let Ok(conn) = self.conn(to.server).await else { return };
         match Outgoing::request(&ask).map(|out| conn.notify(out)) {
@@ -276,7 +277,7 @@ impl Peers {
         }
     }
 
-    /// Ends all connections.
+    /// Closes all connections.
     pub(crate) fn close(&self) {
         self.pool.close_all();
     }

@@ -19,11 +19,11 @@ use crate::driver::server::Server;
 use crate::exec::{fault_of, wire_crcs};
 use crate::store::{ReadBlocks, ReadMode, StoreError};
 
-/// How often a read is begun again because writes overtook it. Each time cost one read from the page cache;
-/// then the client may as well try elsewhere.
+/// Most restarts of a read that writes overtake. Each costs one read from the page cache. After that, the client may as
+/// well try another replica.
 const TRIES_MAX: u32 = 16;
 
-/// A READ that is owed an answer.
+/// A READ that awaits its reply.
 pub(crate) struct ReadCall {
     pub(crate) reply: Responder,
     pub(crate) header: Header,
@@ -36,7 +36,7 @@ pub(crate) struct ReadCall {
 }
 
 impl Server {
-    /// Takes a READ's frame.
+    /// Handles a READ frame.
     pub(crate) fn read(self: &Arc<Self>, conn: &Conn, frame: &Frame, reply: Responder) {
         let Some(mut request) = ReadRequest::from_frame(frame) else {
             return reply.fail(Status::Malformed, "READ without a capability");
@@ -62,7 +62,8 @@ impl Server {
         });
     }
 
-    /// Answers which blocks of a chunk hold data: bits in the meta bytes, which the header's checksum covers.
+    /// Replies with a bitmap of the chunk's data blocks. The bitmap is in the meta bytes, which the header's checksum
+    /// covers.
     pub(crate) fn data_map(self: &Arc<Self>, conn: &Conn, frame: &Frame, reply: Responder) {
         let Some((mut cap, _)) = Capability::from_bytes(&frame.meta) else {
             return reply.fail(Status::Malformed, "DATA_MAP without a capability");
@@ -80,7 +81,7 @@ impl Server {
             return reply.send(Outgoing::error(&header, Status::NoChunk, ""));
         };
         let (server, at) = (Arc::clone(self), Arc::clone(disk));
-        // A full queue drops the job, and the request is answered by that.
+        // A full queue drops the job, and dropping its responder fails the request.
         let _ = disk.try_submit(move || {
             let bits = at.store.data_map(cap.chunk);
             if bits.is_err() {
@@ -97,7 +98,7 @@ impl Server {
         });
     }
 
-    /// Begins a read, or begins it again.
+    /// Starts or restarts a read.
     pub(crate) fn serve_read(self: &Arc<Self>, read: ReadCall) {
         let start = self.with_core(|core| core.begin_read(clock::now(), &read.request));
         match start {
@@ -122,7 +123,7 @@ impl Server {
             return self.finish_read(read, &ticket, cached);
         }
         let (server, waits) = (Arc::clone(self), Arc::clone(disk));
-        // The queue is bounded: one that is full drops the job, and with it the request is refused.
+        // A full queue drops the job, and dropping `held` refuses the request.
         let mut held = HeldRead { server: Arc::clone(self), read: Some(read) };
         let queued = disk.try_submit(move || {
             if let Some(read) = held.read.take() {
@@ -187,14 +188,14 @@ impl Server {
         read.reply.send(Outgoing::error(&read.header, status, "").with_load(self.load.header()));
     }
 
-    /// A parked read whose wait ended with an error.
+    /// Fails a parked read whose wait ended with an error.
     pub(crate) fn refuse_read(&self, read: ReadCall, reply: &Reply) {
         let status = if let Reply::Failed(status) = reply { *status } else { Status::NotServing };
         self.end_read_with(read, status);
     }
 }
 
-/// A read in a disk's queue, answered even if its job is dropped.
+/// A read in a disk's queue. It gets a reply even if its job is dropped.
 struct HeldRead {
     server: Arc<Server>,
     read: Option<ReadCall>,

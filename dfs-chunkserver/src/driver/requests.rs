@@ -252,7 +252,7 @@ fn take_message<R: Request>(
     }
 }
 
-/// Answers a call as the core decided.
+/// Encodes and sends the core's reply to a call.
 pub(crate) fn send_reply(call: OwedCall, reply: &Reply, load: Load) {
     let header = &call.header;
     let out = match reply {
@@ -287,7 +287,7 @@ pub(crate) fn send_reply(call: OwedCall, reply: &Reply, load: Load) {
     call.reply.send(out.with_load(load));
 }
 
-/// A digest in the first two words, low half first.
+/// Encodes a digest in the first two words, low half first.
 fn digest_words(digest: u128) -> Words {
     let low = digest & u128::from(u64::MAX);
     Words {

@@ -29,7 +29,7 @@ use crate::driver::peers::Peers;
 use crate::driver::reads::ReadCall;
 use crate::driver::startup::disk_ix;
 
-/// Most reports to the master that wait to be sent; what stands is reported again.
+/// Most reports queued for the master. The core repeats unresolved ones.
 pub(crate) const REPORTS_MAX: usize = 1024;
 
 /// One chunk server process.
@@ -40,17 +40,17 @@ pub(crate) struct Server {
     peers: OnceLock<Peers>,
     pub(crate) load: LoadMeter,
     reports: mpsc::Sender<Report>,
-    /// The master has to be registered with again.
+    /// The server must register again.
     pub(crate) reregister: AtomicBool,
     /// Asks for an early measurement of the disks' free space.
     pub(crate) remeasure: Notify,
     pub(crate) runtime: tokio::runtime::Handle,
-    /// When the timer task wakes by itself.
+    /// The time at which the timer task next wakes.
     armed: AtomicU64,
     rearm: Notify,
 }
 
-/// What the core wants the master to know.
+/// A report from the core to the master.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Report {
     Trouble(ReportTrouble),
@@ -63,13 +63,13 @@ struct State {
     calls: HashMap<CallToken, Owed>,
 }
 
-/// A request that the core has.
+/// A request that awaits the core's reply.
 pub(crate) enum Owed {
     Call(OwedCall),
     Read(ReadCall),
 }
 
-/// What is needed to answer.
+/// The state needed to reply to a call.
 pub(crate) struct OwedCall {
     pub(crate) reply: Responder,
     pub(crate) header: Header,
@@ -110,7 +110,7 @@ impl Server {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks the core something.
+    /// Runs a closure under the core's lock.
     pub(crate) fn with_core<T>(&self, ask: impl FnOnce(&mut Core) -> T) -> T {
         ask(&mut self.state().core)
     }
@@ -122,7 +122,7 @@ impl Server {
         }
     }
 
-    /// Takes a request to the core.
+    /// Passes a request to the core.
     pub(crate) fn request(
         self: &Arc<Self>,
         reply: Responder,
@@ -139,14 +139,14 @@ impl Server {
         self.perform_all(effects, owed);
     }
 
-    /// Takes anything else to the core.
+    /// Passes an input that needs no reply to the core.
     pub(crate) fn input(self: &Arc<Self>, input: Input) {
         let mut effects = Vec::new();
         let owed = self.state().step(clock::now(), input, &mut effects);
         self.perform_all(effects, owed);
     }
 
-    /// Carries out effects, and what follows from those that were done at once.
+    /// Performs effects, and the further effects of those that complete inline.
     pub(crate) fn perform_all(self: &Arc<Self>, effects: Vec<Effect>, owed: Vec<Owed>) {
         self.arm();
         let mut inputs = Vec::new();
@@ -227,8 +227,8 @@ impl Server {
         }
     }
 
-    /// Tells the core of disks that turned read-only by what it did not ask for, closing files or failing too often,
-    /// and of those that hang.
+    /// Notifies the core of hung disks, and of disks that became read-only outside its own operations: while closing
+    /// files, or after repeated failures.
     pub(crate) fn look_at_disks(self: &Arc<Self>) {
         let now = clock::now();
         let one_works = self.disks.iter().any(|disk| disk.works(now));
@@ -243,14 +243,14 @@ impl Server {
         }
     }
 
-    /// Does the operation now if it is quick, else on the disk's threads.
+    /// Runs the operation inline if it is quick, and otherwise on the disk's threads.
     fn disk(self: &Arc<Self>, task: DiskTask) -> Option<Input> {
         let DiskTask { disk: at, token, op } = task;
         let disk = self.disks.get(usize::from(at.0))?;
         let then = {
             let (server, handle) = (Arc::clone(self), Arc::clone(disk));
             move |done| {
-                // Before what follows from the operation that found out.
+                // The core must learn this before the result of the operation that caused it.
                 if handle.turned_read_only() {
                     server.input(Input::DiskReadOnly { disk: at });
                 }
@@ -270,7 +270,7 @@ impl Server {
         }
     }
 
-    /// Sends at once, on this thread; a task only waits for the answer.
+    /// Sends a request from this thread at once. A task only waits for the reply.
     fn ask_peer(
         self: &Arc<Self>,
         token: PeerToken,
@@ -301,7 +301,7 @@ impl Server {
         crate::driver::requests::send_reply(call, reply, self.load.header());
     }
 
-    /// Keeps a read that waits for a write; gives it back when too many do.
+    /// Parks a read that waits for a write. Returns the read if too many are parked.
     pub(crate) fn park(&self, read: ReadCall) -> Option<ReadCall> {
         let mut state = self.state();
         let request = read.request;
@@ -322,7 +322,7 @@ impl Server {
         }
     }
 
-    /// Ticks the core when it is due, for ever.
+    /// Delivers [`Input::Tick`] whenever a timer is due. Never returns.
     pub(crate) async fn run_timers(self: Arc<Self>) {
         loop {
             let next = self.state().core.next_wake();
@@ -351,14 +351,14 @@ impl State {
         call
     }
 
-    /// One step of the core, with whoever its effects answer, in their order.
+    /// Runs one step of the core. Returns the requests that its effects reply to, in order.
     fn step(&mut self, now: Micros, input: Input, effects: &mut Vec<Effect>) -> Vec<Owed> {
         let from = effects.len();
         self.core.step(now, input, effects);
         let mut owed = Vec::new();
         for effect in &effects[from..] {
             if let Effect::Reply { call, .. } | Effect::RetryRead { call } = effect {
-                // Every call is answered once, so its entry is there.
+                // Every call gets exactly one reply, so its entry exists.
                 owed.extend(self.calls.remove(call));
             }
         }

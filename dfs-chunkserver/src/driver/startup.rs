@@ -1,6 +1,6 @@
 //! Opens the configured disks, and labels new ones for the master's cluster.
 //!
-//! Every startup error is one sentence that says what to do.
+//! Every startup error is one sentence that names the remedy.
 
 mod advertise;
 mod credential;
@@ -28,7 +28,7 @@ pub(crate) use self::credential::open_keyring;
 use self::credential::{denied, is_denial};
 use self::disks::{DISK_MIN, look_at_all};
 
-/// Pause between tries to reach the master.
+/// The pause between attempts to reach the master.
 const RETRY: Duration = Duration::from_millis(200);
 /// The additional pause after a denial, which cost the master a TLS handshake.
 const DENIAL_PAUSE: Duration = Duration::from_millis(800);
@@ -77,7 +77,7 @@ pub(crate) enum StartError {
 }
 
 impl StartError {
-    /// Whether a disk fails, and the server can go on without it.
+    /// Returns whether the error is a disk failure, so that the server can start without that disk.
     fn is_of_disk(&self) -> bool {
         match self {
             StartError::Unusable { source, .. } => {
@@ -101,7 +101,7 @@ impl StartError {
     }
 }
 
-/// Who this process is.
+/// The ids of this server, its incarnation and the kernel's boot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Ids {
     pub(crate) server: ServerId,
@@ -109,10 +109,10 @@ pub(crate) struct Ids {
     pub(crate) os_boot: OsBootId,
 }
 
-/// A disk that may be written to, and what was found on it.
+/// A store that is ready for use, with its path and the result of its startup scan.
 pub(crate) type Taken = (PathBuf, Arc<Store<RealDisk>>, Opened);
 
-/// Disks that are ready, and whose.
+/// The opened disks, and the server and cluster that they belong to.
 #[derive(Debug)]
 pub(crate) struct Ready {
     pub(crate) ids: Ids,
@@ -122,18 +122,18 @@ pub(crate) struct Ready {
     /// The configured or detected address.
     pub(crate) advertise: Endpoint,
     pub(crate) stores: Vec<Taken>,
-    /// Disks that failed, and that the server goes on without.
+    /// Failed disks, which the server runs without.
     pub(crate) missing: Vec<DiskReport>,
 }
 
-/// Random bits.
+/// Returns 128 random bits.
 pub(crate) fn random() -> Result<u128, StartError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(StartError::Random)?;
     Ok(u128::from_le_bytes(bytes))
 }
 
-/// This boot of the kernel.
+/// Returns the kernel's boot id.
 fn os_boot() -> Result<OsBootId, StartError> {
     let text = std::fs::read_to_string(OS_BOOT_FILE).map_err(StartError::OsBoot)?;
     let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
@@ -141,11 +141,10 @@ fn os_boot() -> Result<OsBootId, StartError> {
     bits.map(OsBootId).map_err(|error| StartError::OsBoot(std::io::Error::other(error)))
 }
 
-/// Opens all disks; empty ones join the cluster of the master that `config` names. Waits for the master for
-/// as long as it takes.
+/// Opens all disks. Empty ones join the cluster of the master that `config` names. Waits indefinitely for the master.
 ///
 /// # Errors
-/// Whatever only a person can change.
+/// Any problem that needs an operator.
 pub(crate) async fn open_disks(
     config: &Config,
     keyring: &Keyring,
@@ -269,7 +268,7 @@ impl Search<'_> {
     }
 }
 
-/// The first registration of a server without a labelled disk: it learns where it belongs.
+/// Registers a server that has no labelled disk yet, to learn its cluster and generation.
 async fn join(config: &Config, conn: &Conn, ids: Ids, addr: &PeerAddr) -> Result<Registered, CallError> {
     let register = Register {
         cluster: None,
@@ -297,8 +296,7 @@ pub(crate) fn public_addr(config: &Config, bound: &PeerAddr) -> String {
     config.advertise.clone().or_port(port).to_string()
 }
 
-/// A disk as the master is told of it, from when it was last measured: a disk that hangs must not hold up
-/// heartbeats.
+/// Builds a disk's report from its last measurement, so that a hung disk cannot delay heartbeats.
 pub(crate) fn disk_report(disk: &DiskHandle, replicas: usize) -> DiskReport {
     let space = disk.last_space();
     let failed = match &space {
@@ -320,7 +318,7 @@ pub(crate) fn disk_report(disk: &DiskHandle, replicas: usize) -> DiskReport {
     }
 }
 
-/// A disk that the server goes on without, as the master is told of one that failed.
+/// Builds the report of a disk that was excluded at startup, which shows as failed.
 fn missing_report(path: &Path, why: &StartError) -> DiskReport {
     DiskReport {
         disk: DiskId(0),
@@ -335,7 +333,7 @@ fn missing_report(path: &Path, why: &StartError) -> DiskReport {
     }
 }
 
-/// The place of a disk in the core's list.
+/// Converts a position in the disk list to the core's index.
 pub(crate) fn disk_ix(at: usize) -> DiskIx {
     DiskIx(u16::try_from(at).unwrap_or(u16::MAX))
 }

@@ -11,8 +11,8 @@
 //! Steps 4 and 5 run for one at a time, because a report is valid
 //! for one configuration and each promotion creates the next.
 //!
-//! It opens and closes with FORWARDs of kind Zero whose `create` names the learner alone: no client's write
-//! looks like that.
+//! A backfill opens and closes with FORWARDs of kind Zero whose `create` names only the learner. No client write has
+//! that form.
 
 mod part;
 mod pipeline;
@@ -55,7 +55,7 @@ impl Core {
         let is_full = lead.fills.len() >= LEARNERS_MAX;
         match lead.fills.iter_mut().find(|fill| fill.learner().server == body.learner.server) {
             Some(fill) if fill.learner() == body.learner => {
-                // The master asks again, so its earlier reply to the report no longer holds.
+                // The master has repeated its request, so its earlier reply to the report no longer holds.
                 if fill.is_reported() {
                     fill.mark_ready();
                     self.report_learner(now, body.chunk, out);
@@ -228,7 +228,7 @@ impl Core {
         self.remind_later(now, chunk);
     }
 
-    /// Whether a report that a learner is ready is true still.
+    /// Returns whether a report that a learner is ready is still valid.
     #[must_use]
     pub fn stands_by(&self, report: &LearnerReady) -> bool {
         let Some(replica) = self.replicas.get(&report.chunk) else { return false };
@@ -236,14 +236,14 @@ impl Core {
             && replica.reported_learner() == Some(report.learner)
     }
 
-    /// Reports a learner again that the master has not answered for.
+    /// Repeats the report of a ready learner, if the master has not replied to it.
     pub(crate) fn remind_learner(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         if self.find_fill(chunk, Fill::is_ready).is_some() {
             self.report_learner(now, chunk, out);
         }
     }
 
-    /// The master's word on a report. Another than of the fill that is here came late.
+    /// Handles the master's reply to a report. Ignores a late reply that concerns another backfill.
     pub(crate) fn learner_judged(
         &mut self,
         now: Micros,
@@ -259,19 +259,19 @@ impl Core {
         let Some(fill) = fill.filter(|fill| fill.is_ready()) else { return };
         let id = fill.id(chunk);
         match status {
-            // A report that was sent again is of no more use, whatever its answer.
+            // From now on, replies to repeats of the report are ignored.
             Status::Ok => fill.mark_accepted(),
             Status::NoChunk
             | Status::WrongChunkVersion
             | Status::Invalid
             | Status::Exists
             | Status::NotFound => self.drop_fill(now, id, out),
-            // It is asked again.
+            // The reminder timer repeats the report.
             _ => {}
         }
     }
 
-    /// Gives a learner up, if that harms nobody. True when it did.
+    /// Abandons a learner, unless it was reported as ready. Returns whether it was abandoned.
     pub(crate) fn learner_failed(
         &mut self,
         now: Micros,

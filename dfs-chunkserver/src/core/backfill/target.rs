@@ -17,7 +17,7 @@ use crate::core::replica::{Replica, Standing};
 use crate::core::work::{AppliedOp, DiskWork};
 
 impl Core {
-    /// Whether it is a fill's opening or closing message.
+    /// Returns whether the FORWARD opens or closes a backfill of this server.
     pub(crate) fn begins_learner(&self, meta: &ForwardMeta) -> bool {
         meta.kind == ForwardKind::Zero && self.node.me().is_some_and(|me| meta.create == [me])
     }
@@ -42,7 +42,7 @@ impl Core {
             old.version >= meta.version
                 && matches!(old.standing, Standing::Active | Standing::Unsure | Standing::Fenced)
         });
-        // Also a learner that a newer primary has filled: a config may count on it before this server hears of that.
+        // This includes a learner of a newer primary: a configuration may include it before this server is notified.
         let newer = there.is_some_and(|old| old.version > meta.version);
         // The next process picks the newer of two files on different disks, so their versions must differ.
         let may_move = |old: &Replica| (old.version, old.config) < (meta.version, meta.config);
@@ -110,7 +110,7 @@ impl Core {
         }
     }
 
-    /// A piece of what the primary had already.
+    /// Stores a piece of the primary's existing data.
     pub(crate) fn take_fill(
         &mut self,
         call: CallToken,
@@ -137,7 +137,7 @@ impl Core {
         self.work.disk(replica.disk, work, op, out);
     }
 
-    /// What the primary has of a piece: the blocks that are not the same here are asked for.
+    /// Compares the primary's checksums of a part with the local blocks. The reply lists the blocks that differ.
     pub(crate) fn take_compare(&mut self, call: CallToken, meta: ForwardMeta, out: &mut Vec<Effect>) {
         let chunk = meta.chunk;
         let (Some(replica), [range]) = (self.replicas.get_mut(&chunk), meta.ranges.as_slice()) else {
@@ -192,7 +192,7 @@ impl Core {
     ) {
         match done {
             DiskDone::Failed(fault) => {
-                // Of a checksum or a full disk the primary learns; nothing was applied.
+                // A bad checksum or a full disk changed nothing, so it is only reported to the primary.
                 if !matches!(fault, DiskFault::BadChecksum | DiskFault::NoSpace) {
                     self.fail_replica(chunk, *fault, out);
                 }

@@ -16,7 +16,7 @@ use dfs_proto::security::{Authn, PrincipalRole};
 use dfs_proto::status::Status;
 use dfs_proto::units::IO_MAX;
 
-/// How long the source may take: the client, which waits five seconds, can ask other members too.
+/// Time limit for the read of the source. It leaves the client, which waits five seconds, time to try other members.
 pub const SOURCE_LIMIT_MS: u64 = 2_000;
 
 fn source(copy: &CopyRange) -> ReadRequest {
@@ -40,7 +40,7 @@ pub fn reader_of(peer: Authn, read: &Frame) -> Option<PrincipalId> {
     Some(PrincipalId(u64::from_le_bytes(read.payload[..].try_into().ok()?)))
 }
 
-/// The write, if the source's answer is whole and provably not older than the copy.
+/// Builds the write, if the source's reply is intact and provably not older than the copy request.
 #[must_use]
 pub fn write_of(copy: &CopyRange, answer: &Frame) -> Option<(WriteMeta, Bytes)> {
     let (stamp, lease) = (Stamp::from_words(&answer.header.words), copy.from.lease);

@@ -21,24 +21,24 @@ use crate::core::replica::{Replica, Standing};
 use crate::core::work::timers::Timer;
 use crate::core::work::{AppliedOp, DiskWork, FlightId, PeerWork, Work};
 
-/// How long a commit may wait for a FORWARD to ride on, or for those of other chunks. Until then who reads
-/// the blocks elsewhere is sent here; a message for each file that is made costs every server more.
+/// How long a commit notice may wait for a FORWARD to carry it, or to be batched with those of other chunks. Until it
+/// is sent, secondaries redirect reads of the blocks here. One message per new file would cost every server more.
 pub(crate) const COMMIT_DELAY_US: u64 = 20_000;
-/// First pause before a write is sent again to a member that did not take it, and the longest.
+/// The first and the longest pause before a write is resent to a member that did not apply it.
 const RESEND_MIN_MS: u64 = 2;
 const RESEND_MAX_MS: u64 = 200;
-/// A member that answers "not yet" is reported after so many tries, about half a second: configs reach
-/// members at slightly different times.
+/// Transient refusals after which a member is reported, about half a second's worth. Configurations reach members at
+/// slightly different times.
 const PATIENT_TRIES: u32 = 8;
-/// A learner that does not take a write after so many is given up while that harms nobody.
+/// Failed attempts of a write after which a learner is abandoned, unless it was reported as ready.
 const LEARNER_TRIES: u32 = 3;
 
 /// A member's reply to a forwarded write.
 pub(crate) struct AckReport {
     pub(crate) member: Member,
-    /// The member refused the write for good or failed it too often. A learner is then dropped.
+    /// The member refused the write permanently or failed it too often. A learner is then dropped.
     pub(crate) is_failing: bool,
-    /// What to report to the master about the member.
+    /// The suspicion to report to the master.
     pub(crate) suspicion: Option<Suspicion>,
 }
 
@@ -54,7 +54,7 @@ pub(crate) enum WriteOutcome {
 }
 
 impl Core {
-    /// Sends a write to all other members, then to the own disk.
+    /// Sends a write to all other members, then to the local disk.
     pub(super) fn launch(
         &mut self,
         meta: ForwardMeta,
@@ -76,7 +76,7 @@ impl Core {
         let learners = lead.learners();
         let others = members.iter().copied().filter(|member| *member != me).chain(learners);
         let mut acks = Vec::with_capacity(members.len());
-        // The write itself has its number already but is on no member.
+        // This write already has its sequence number, but no member has applied it.
         let committed = lead.committed().min(Seq(meta.seq.0.saturating_sub(1)));
         for member in others {
             send(&mut self.work, lead, member, &meta, &payload, &members, committed, out);
@@ -115,11 +115,11 @@ impl Core {
             .and_then(|lead| lead.flights.get_mut(&seq));
         match (fault, flight) {
             (None, Some(flight)) => flight.local = Local::Applied,
-            // Nothing changed here; what it was elsewhere, the answers tell.
+            // Nothing changed locally. The members' replies decide the outcome.
             (Some(fault @ (DiskFault::BadChecksum | DiskFault::NoSpace)), Some(flight)) => {
                 flight.local = Local::Refused(fault);
             }
-            // Nor here; others may have it. It is applied when the block is mended from one of them.
+            // Nothing changed locally, but others may have applied it. It is retried after the block is repaired.
             (Some(DiskFault::Corrupt { .. }), Some(flight)) => flight.local = Local::Damaged,
             (Some(DiskFault::BadChecksum | DiskFault::NoSpace | DiskFault::Corrupt { .. }) | None, None) => {}
             (Some(fault), _) => self.fail_replica(chunk, fault, out),
@@ -164,7 +164,7 @@ impl Core {
         Some(AckReport { member, is_failing, suspicion: suspicion(reply, tries) })
     }
 
-    /// Sends a write again to those whose pause is over.
+    /// Resends a write to the members whose retry pause has ended.
     pub(crate) fn resend(&mut self, now: Micros, chunk: ChunkId, seq: Seq, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get_mut(&chunk).filter(|replica| replica.takes_part()) else {
             return;
@@ -175,7 +175,8 @@ impl Core {
         let Some(mut flight) = lead.flights.remove(&seq) else { return };
         let refused_here = flight.refused_here().map(DiskFault::status);
         for ack in &mut flight.acks {
-            // Who refused it as we did must not take it now: it is to be given up.
+            // A member that gave the same refusal as the local disk must not apply the write now, because it is to
+            // fail.
             let alike = refused_here.is_some() && ack.refused() == refused_here;
             if let AckState::Again { tries, at, .. } = ack.state
                 && at <= now
@@ -234,10 +235,10 @@ impl Core {
         let owed = committed > lead.told;
         replica.commit(committed);
         let zeroed = flight.meta.kind == dfs_proto::chunk::ForwardKind::Zero;
-        // Without lease or confirmation others may have gone on without us; the retry finds the op.
+        // Without a lease or confirmation, this server may have been excluded. The client's retry finds the op.
         let serving = self.node.is_serving(now) && replica.standing == Standing::Active;
         if serving {
-            // Whoever is a member now, not whoever was one when it began.
+            // Check the current members, not those at the start of the write.
             let missing = replica.members.iter().skip(1).find(|member| !flight.is_acked_by(member.server));
             assert!(missing.is_none(), "I4: {missing:?} lacks write {seq} of {chunk}, which is acknowledged");
         }
@@ -263,7 +264,7 @@ impl Core {
         self.data.owed_commits.insert(chunk);
     }
 
-    /// Tells secondaries what is committed and no FORWARD has told them.
+    /// Sends secondaries the commit notices that no FORWARD has carried.
     pub(crate) fn tell_committed(&mut self, out: &mut Vec<Effect>) {
         let Some(me) = self.node.me() else { return };
         let mut told: BTreeMap<Member, Vec<_>> = BTreeMap::new();
@@ -281,7 +282,7 @@ impl Core {
         out.extend(told.into_iter().map(|(to, chunks)| Effect::Committed { to, chunks }));
     }
 
-    /// Reports a member again that stalls the chunk's writes.
+    /// Repeats the report of a member that stalls the chunk's writes.
     pub(crate) fn report_stalled_write(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let Some(lead) = replica.lead.as_ref() else { return };
@@ -324,8 +325,8 @@ fn again(now: Micros, tries: u32, why: Option<Status>) -> AckState {
     AckState::Again { tries, at: now.plus_ms(pause), why }
 }
 
-/// Refusals that a short wait may end: the member does not know the config yet, has too much to do, its disk is
-/// full, the bytes were damaged on the way, or a block there is damaged and will be mended.
+/// Returns whether a short wait may end the refusal. The member may lack the configuration, be overloaded, have a full
+/// disk or await a block repair, or the data was corrupted in transit.
 fn is_passing(status: Status) -> bool {
     matches!(
         status,
@@ -339,8 +340,8 @@ fn is_passing(status: Status) -> bool {
     )
 }
 
-/// What the master is told at an answer: silence at once, for it judges by its own lease; "not yet" only
-/// when it lasts. A member whose replica failed reports that itself.
+/// Returns the suspicion that a reply raises. An unresponsive member is reported at once, because the master decides by
+/// its own lease. A transient refusal is reported only if it lasts. A member whose replica failed reports that itself.
 fn suspicion(reply: &PeerAnswer, tries: u32) -> Option<Suspicion> {
     match reply {
         PeerAnswer::Ok | PeerAnswer::Compared(_) | PeerAnswer::Stock { .. } | PeerAnswer::Synced { .. } => {
@@ -349,7 +350,7 @@ fn suspicion(reply: &PeerAnswer, tries: u32) -> Option<Suspicion> {
         PeerAnswer::Dead => Some(Suspicion::RefusedUnix),
         PeerAnswer::Silent => Some(Suspicion::Silent),
         PeerAnswer::Refused(status) if is_passing(*status) && tries < PATIENT_TRIES => None,
-        // It knows a newer version: the news is on its way to us as well.
+        // The member knows a newer version, which is on its way to this server too.
         PeerAnswer::Refused(Status::WrongChunkVersion) => None,
         PeerAnswer::Refused(_) => Some(Suspicion::Silent),
     }

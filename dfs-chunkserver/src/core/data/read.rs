@@ -17,14 +17,14 @@ use crate::core::replica::map::ReplicaRef;
 use crate::core::replica::primary_state::PARKED_MAX;
 use crate::core::replica::{Replica, check_standing};
 
-/// How a read goes on.
+/// The result of [`Core::begin_read`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ReadStart {
     /// Read the ticket's range from its disk, then call [`Core::end_read`].
     Go(ReadTicket),
-    /// The chunk has no file here: answer zero blocks, with this stamp.
+    /// The replica has no file: reply with zero blocks and this stamp.
     Nothing(Stamp),
-    /// A write holds the range: `Core::park_read`, and try again when told.
+    /// A write locks the range: call `Core::park_read`, and retry on `Effect::RetryRead`.
     Wait,
     Refused(Status),
 }
@@ -43,12 +43,12 @@ pub struct ReadTicket {
     pending: bool,
 }
 
-/// What becomes of a read's data.
+/// The result of [`Core::end_read`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadEnd {
-    /// Send it, with this stamp.
+    /// Send the data with this stamp.
     Send(Stamp),
-    /// A write overtook it: throw it away and begin again.
+    /// A write overtook the read: discard the data and start again.
     Again,
     Refused(Status),
 }
@@ -96,7 +96,7 @@ impl Core {
                 return Ok(ReadStart::Wait);
             }
         } else if replica.is_pending(&blocks) && !planted!(ShowPending) {
-            // The reader's word is for what this member has acknowledged.
+            // The reader's `at_rest` claim covers only writes that this member has acknowledged.
             if !request.at_rest || !replica.applying.is_empty() {
                 return Err(Status::Redirect);
             }
@@ -129,25 +129,26 @@ impl Core {
     fn readable(&self, cap: &Capability) -> Result<ReplicaRef<'_>, Status> {
         let replica = self.replicas.get(&cap.chunk).ok_or_else(|| self.why_missing(cap))?;
         check_standing(&replica, cap.version)?;
-        // The reader has the size of before a truncation, behind which somebody may be writing. The epochs of another file
-        // that has the chunk say nothing, and nobody writes it then.
+        // The reader has the size from before a truncation, and a writer may be writing beyond the new end. The epochs
+        // of another file that shares the chunk are not comparable, and a shared chunk is never written.
         let of_file = (cap.ino, cap.index) == (replica.ino, replica.index);
         if of_file && cap.size_epoch < replica.size_epoch { Err(Status::OldEpoch) } else { Ok(replica) }
     }
 
-    /// Whether it may be told which blocks of a replica hold data, and on which disk that is; `None` while the replica has no
-    /// file. To be asked before the disk is, and again after. What was acknowledged is on every member, and what is under way
-    /// may show or not: nobody waits.
+    /// Checks a DATA_MAP request. Returns the stamp and the replica's disk, or `None` while the replica has no file.
+    ///
+    /// Call it both before and after the disk access. It never waits: acknowledged writes are on every member, and
+    /// writes in flight may or may not show.
     ///
     /// # Errors
-    /// As of a read.
+    /// The same as for a read.
     pub fn may_tell_data(&self, now: Micros, cap: &Capability) -> Result<(Stamp, Option<DiskIx>), Status> {
         let stamp = self.may_read(now, cap)?;
         let replica = self.readable(cap)?;
         Ok((stamp, replica.made.then_some(replica.disk)))
     }
 
-    /// Keeps a read that was told to wait until the writes before it are done. False when too many wait.
+    /// Parks a read until the writes before it have finished. Returns false if too many are parked.
     pub fn park_read(&mut self, call: CallToken, request: &ReadRequest) -> bool {
         let lead = self.replicas.get_mut(&request.capability.chunk).and_then(|replica| replica.lead.as_mut());
         let Some(lead) = lead.filter(|lead| lead.parked.len() < PARKED_MAX) else { return false };
@@ -155,7 +156,7 @@ impl Core {
         true
     }
 
-    /// Checks a read after the disk was read and just before the answer goes out.
+    /// Checks a read after the disk access, just before the reply is sent.
     pub fn end_read(
         &mut self,
         now: Micros,
@@ -183,9 +184,12 @@ impl Core {
         }
     }
 
-    /// What a capability for a replica that is not here is told. That there is none, which a reader may take for zeros, is
-    /// said only where there never was one: not to a capability that was given before this server registered, since what was
-    /// here then may have gone with the power, and not where others may have gone on without us.
+    /// Returns the status for a capability whose replica is not here.
+    ///
+    /// A reader may treat `NoChunk` as zeros, so it is returned only if there never was a replica. That is not certain
+    /// if:
+    /// - the capability predates this server's registration, because a power cut may have lost the replica;
+    /// - the replica set may have excluded this server.
     pub(super) fn why_missing(&self, cap: &Capability) -> Status {
         let left = self.replicas.removed().contains(cap.chunk)
             || self.replicas.is_fenced_out(cap.chunk, cap.version);
@@ -196,7 +200,7 @@ impl Core {
     }
 }
 
-/// Reads that waited for writes that are done now.
+/// Resumes the parked reads whose writes have finished.
 pub(crate) fn wake_reads(replica: &mut Replica, out: &mut Vec<Effect>) {
     let Some(lead) = replica.lead.as_mut() else { return };
     let parked = std::mem::take(&mut lead.parked);

@@ -19,8 +19,8 @@ use crate::core::replica::{Applying, Standing};
 use crate::core::work::{AppliedOp, DiskWork};
 
 impl Core {
-    /// The checks of a secondary. Not the lease: a primary that others have left behind can't get a write
-    /// acknowledged, because whom they kept was fenced; and a write applied here in vain does no harm.
+    /// Checks a FORWARD at a secondary. It needs no lease: a deposed primary cannot get a write acknowledged, because
+    /// the remaining members were fenced, and a write applied here in vain is harmless.
     pub(crate) fn admit_forward(&mut self, meta: &ForwardMeta) -> Result<(), Status> {
         if meta.ranges.last().is_none_or(|range| range.end() > self.node.chunk_size()) {
             return Err(Status::Invalid);
@@ -46,7 +46,7 @@ impl Core {
         if replica.version > meta.version {
             return Err(Status::WrongChunkVersion);
         }
-        // Fenced, or of another version: the config that says more is on its way.
+        // The replica is fenced or has an older version, so a new configuration is on its way.
         if replica.version < meta.version || replica.standing == Standing::Fenced {
             return Err(Status::Recovering);
         }
@@ -54,11 +54,11 @@ impl Core {
             Standing::Failed => Err(Status::DiskFailed),
             Standing::Removed => Err(Status::WrongChunkVersion),
             _ if !replica.takes_part() => Err(Status::NotServing),
-            // What is here can be fetched, and nothing else be done.
+            // A read-only disk serves only fetches.
             _ if meta.kind != ForwardKind::Fetch && self.is_read_only(meta.chunk) => Err(Status::DiskFailed),
             Standing::Learner if meta.kind == ForwardKind::Mend => Err(Status::WrongRole),
             Standing::Learner => Ok(()),
-            // From any member, the primary too: its learner pulls.
+            // Learners fetch from any member, including the primary.
             _ if meta.kind == ForwardKind::Fetch => Ok(()),
             _ if fills(meta.kind) || replica.lead.is_some() => Err(Status::WrongRole),
             _ => Ok(()),
@@ -78,7 +78,7 @@ impl Core {
         self.heat.note(now, chunk, Access::Write, u32::try_from(payload.len()).unwrap_or(u32::MAX));
         let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
         if replica.is_over(meta.open_num) {
-            // Another opening may be on its way to one that is not confirmed again yet.
+            // A replica that awaits its confirmation may be about to receive another write epoch.
             let sure = replica.standing == Standing::Active;
             return refuse(call, if sure { Status::BadCapability } else { Status::Recovering }, out);
         }
@@ -112,7 +112,7 @@ impl Core {
         self.work.disk(replica.disk, work, op, out);
     }
 
-    /// The disk is done with a FORWARD.
+    /// Handles the disk's result for a FORWARD.
     pub(crate) fn forward_on_disk(
         &mut self,
         now: Micros,
@@ -126,14 +126,14 @@ impl Core {
         let calls = at.map(|at| replica.applying.swap_remove(at).calls).unwrap_or_default();
         let reply = match done {
             DiskDone::Failed(fault @ (DiskFault::BadChecksum | DiskFault::NoSpace)) => {
-                // Nothing changed here; the primary decides what becomes of the write.
+                // Nothing changed locally. The primary decides the write's outcome.
                 replica.pending.retain(|(pending, _)| *pending != seq);
                 Reply::Failed(fault.status())
             }
             DiskDone::Failed(fault @ DiskFault::Corrupt { block })
                 if replica.standing != Standing::Learner =>
             {
-                // It comes again when the block is mended.
+                // The primary resends the write, which succeeds after the block is repaired.
                 replica.pending.retain(|(pending, _)| *pending != seq);
                 self.damage_found(now, chunk, &[*block], seq, out);
                 Reply::Failed(fault.status())
@@ -152,7 +152,7 @@ impl Core {
         }
     }
 
-    /// The primary says what is on all members.
+    /// Applies a primary's commit notice.
     pub(crate) fn committed(&mut self, chunks: &[(ChunkId, ChunkVersion, Seq)]) {
         for &(chunk, version, seq) in chunks {
             if let Some(replica) = self.replicas.get_mut(&chunk).filter(|replica| replica.version == version)
@@ -163,7 +163,7 @@ impl Core {
     }
 }
 
-/// What only a learner takes.
+/// Returns whether only a learner accepts this kind of FORWARD.
 fn fills(kind: ForwardKind) -> bool {
     matches!(kind, ForwardKind::Fill | ForwardKind::Compare | ForwardKind::Pull)
 }

@@ -20,7 +20,7 @@ use crate::core::work::jobs::JobId;
 use crate::core::work::timers::Timer;
 use crate::core::work::{DiskWork, PeerWork};
 
-/// How long members are asked again: a client waits five seconds.
+/// How long requests to members are retried. A client waits five seconds.
 const SYNC_LIMIT_MS: u64 = 4_500;
 const SYNC_AGAIN_MS: u64 = 50;
 /// Most chunks of one SYNC.
@@ -31,9 +31,9 @@ const SYNC_CHUNKS_MAX: usize = 4096;
 pub(super) struct SyncJob {
     call: CallToken,
     chunks: Vec<SyncPart>,
-    /// When it is given up.
+    /// The deadline for retries.
     until: Micros,
-    /// Members to ask again, with what.
+    /// Members to retry, with their chunks.
     again: Vec<(Member, Vec<ForwardSyncChunk>)>,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct SyncJob {
 #[derive(Debug)]
 struct SyncPart {
     chunk: ChunkId,
-    /// Answers still to come.
+    /// Outstanding results.
     waits: u32,
     status: Status,
 }
@@ -52,7 +52,7 @@ pub(super) struct ForwardSyncJob {
     calls: Vec<CallToken>,
     results: Vec<(ChunkId, Status)>,
     digest: Option<u128>,
-    /// Disk answers still to come.
+    /// Outstanding disk results.
     waits: u32,
 }
 
@@ -102,13 +102,13 @@ impl Core {
         self.settle_sync(job, out);
     }
 
-    /// Who has to sync a chunk.
+    /// Returns the local disk and the other servers that must sync a chunk.
     fn sync_targets(&self, now: Micros, asked: &SyncChunk) -> Result<Targets, Status> {
         let cap = &asked.capability;
         if !self.node.lease().is_valid(now) {
             return Err(Status::NotServing);
         }
-        // A right to read is enough: fsync is for whoever has the file open.
+        // The read right is enough, because any process that has the file open may call fsync.
         self.node.check_capability(now, cap)?;
         let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&cap.chunk).ok_or_else(|| self.why_missing(cap))?;
@@ -132,7 +132,7 @@ impl Core {
         Ok(Targets { disk: replica.made.then_some(replica.disk), others, ask })
     }
 
-    /// The own disk is done with a client's sync.
+    /// Handles the local disk's result for a client's sync.
     pub(crate) fn sync_on_disk(
         &mut self,
         job: JobId,
@@ -154,7 +154,7 @@ impl Core {
         self.settle_sync(job, out);
     }
 
-    /// Another member answered a client's sync, or did not.
+    /// Handles a member's reply for a client's sync, or its timeout.
     pub(crate) fn sync_answered(
         &mut self,
         now: Micros,
@@ -182,11 +182,11 @@ impl Core {
             let over = self.data.syncs.get_mut(job).is_none_or(|job| now >= job.until);
             match status {
                 Status::Ok => self.sync_part(job, ask.chunk, Status::Ok),
-                // The version went on meanwhile: what has to be synced, and where, is another question.
+                // The version has changed, so other data may need a sync, and on other members.
                 _ if self.version_of(ask.chunk) != Some(ask.version) => {
                     self.sync_part(job, ask.chunk, Status::WrongChunkVersion);
                 }
-                // It has left the chunk since: whoever reads, reads from those that stay.
+                // The server has left the replica set, and reads go only to the remaining members.
                 _ if !self.has_to_sync(ask.chunk, to.server) => self.sync_part(job, ask.chunk, Status::Ok),
                 Status::NoSpace => self.sync_part(job, ask.chunk, Status::NoSpace),
                 _ if over => self.sync_part(job, ask.chunk, Status::Recovering),
@@ -194,7 +194,7 @@ impl Core {
             }
         }
         if let Some(what) = silence(reply) {
-            // Of each: the master leaves a member out chunk by chunk, and one after the other would take its time for each.
+            // Report all chunks at once. The master excludes a member per chunk, and the delays would otherwise add up.
             let silent = again.iter().map(|ask| ask.chunk);
             self.suspect_of(now, silent, to, what, out);
         }
@@ -205,7 +205,7 @@ impl Core {
         self.settle_sync(job, out);
     }
 
-    /// Asks again who did not answer.
+    /// Resends a sync to the members that have not confirmed it.
     pub(crate) fn sync_again(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let Some(sync) = self.data.syncs.get_mut(job) else { return };
         for (to, chunks) in std::mem::take(&mut sync.again) {
@@ -229,7 +229,7 @@ impl Core {
 
     fn sync_part(&mut self, job: JobId, chunk: ChunkId, status: Status) {
         let Some(sync) = self.data.syncs.get_mut(job) else { return };
-        // A chunk named twice was asked for twice.
+        // A chunk that is listed twice was requested twice.
         if let Some(part) = sync.chunks.iter_mut().find(|part| part.chunk == chunk && part.waits > 0) {
             part.waits -= 1;
             if part.status == Status::Ok {
@@ -310,7 +310,7 @@ impl Core {
         self.settle_forward_sync(job, out);
     }
 
-    /// The disk to sync; none if the replica has no file yet.
+    /// Checks one chunk of a FORWARD_SYNC. Returns the disk to sync, or `None` if the replica has no file yet.
     fn admit_sync(&mut self, ask: &ForwardSyncChunk) -> Result<Option<DiskIx>, Status> {
         if ask.to != self.node.boot() || self.node.is_stopped() {
             return Err(Status::NotServing);
@@ -363,7 +363,8 @@ impl Core {
         }
     }
 
-    /// One sync for all that came while the disk had another; those for a digest, or of another version, after it.
+    /// Starts one sync for all requests that were queued behind the previous one. Those that want a digest or name
+    /// another version follow it.
     fn sync_waited(&mut self, waited: Vec<(CallToken, ForwardSyncChunk, bool)>, out: &mut Vec<Effect>) {
         let plain = waited.iter().filter(|(_, _, digest)| !digest);
         let newest = plain.map(|(_, ask, _)| *ask).max_by_key(|ask| (ask.version, ask.seq));
@@ -408,12 +409,12 @@ struct Targets {
     ask: ForwardSyncChunk,
 }
 
-/// One result a chunk, whatever the disk answered.
+/// Expands any disk result to one result per chunk.
 fn sync_results(chunks: &[ChunkId], done: &DiskDone) -> Vec<(ChunkId, Result<(), DiskFault>)> {
     let one = |at: usize| match done {
         DiskDone::Synced(results) => results.get(at).copied().unwrap_or(Err(DiskFault::Io)),
         DiskDone::Failed(fault) => Err(*fault),
-        // No answer to a sync: nothing is known to be durable.
+        // This is not a sync result, so nothing is known to be durable.
         _ => Err(DiskFault::Io),
     };
     chunks.iter().enumerate().map(|(at, &chunk)| (chunk, one(at))).collect()

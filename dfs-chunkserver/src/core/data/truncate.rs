@@ -63,7 +63,7 @@ impl Core {
         self.check_writable(body.chunk)
     }
 
-    /// Gives the zeroing its number. From here on writes of older epochs are refused.
+    /// Assigns the truncation its sequence number and sends it. From now on, writes of older size epochs are refused.
     pub(crate) fn begin_zero(
         &mut self,
         chunk: ChunkId,
@@ -76,12 +76,12 @@ impl Core {
         let chunk_size = self.node.chunk_size();
         let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
         if size_epoch <= replica.cut_to() {
-            // The same zeroing waited behind itself and is done now.
+            // A duplicate of this truncation was ahead in the queue and has finished.
             return answer(call, Reply::Done, out);
         }
         let Some(lead) = replica.lead.as_mut() else { return refuse(call, Status::NotServing, out) };
         if lead.fills.iter().any(|fill| !fill.takes_writes()) {
-            // The learner was told the epoch of before, and would not hear of this one.
+            // The learner was sent the previous size epoch, and would miss this one.
             return refuse(call, Status::Recovering, out);
         }
         lead.last = Seq(lead.last.0 + 1);

@@ -18,11 +18,11 @@ use crate::core::replica::seq_window::WINDOW;
 use crate::core::replica::{Replica, Standing, check_standing};
 use crate::core::work::DiskWork;
 
-/// Most numbers between the oldest write in flight and the newest. Half the window, so that a member never
-/// forgets a number that may still come.
+/// Largest span of sequence numbers in flight. It is half the window, so that a member never drops a number that may
+/// still arrive.
 const SPAN_MAX: u64 = WINDOW / 2;
 
-/// A write that may begin.
+/// A write whose blocks are unlocked, so it can start.
 pub(crate) struct Beginning {
     pub(crate) meta: WriteMeta,
     pub(crate) payload: Bytes,
@@ -39,12 +39,13 @@ impl Core {
         payload: Bytes,
         out: &mut Vec<Effect>,
     ) {
-        // Holes are what a full disk is given its space back with.
+        // Punching holes is how a full disk regains space.
         let fits = meta.zeros;
         self.take_write(now, call, meta, payload, fits, out);
     }
 
-    /// `fits`: the own disk is known to have room for it.
+    /// Validates and deduplicates a write, then starts or queues it. `fits` means that the local disk is known to have
+    /// space for it.
     fn take_write(
         &mut self,
         now: Micros,
@@ -116,7 +117,7 @@ impl Core {
         }
     }
 
-    /// Everything that entitles a client to write here (I6, L5), and a replica to write to.
+    /// Checks that the client may write here (I6, L5), and creates the replica of a new chunk.
     fn admit_write(&mut self, now: Micros, meta: &WriteMeta) -> Result<(), Status> {
         let cap = &meta.capability;
         if !self.node.lease().is_valid(now) {
@@ -139,15 +140,15 @@ impl Core {
             return Err(Status::Redirect);
         }
         if cap.config > replica.config {
-            // A write must reach the members of the newest config.
+            // A write must reach the members of the newest configuration.
             return Err(Status::Recovering);
         }
         check_epoch(&replica, cap)?;
         self.check_writable(cap.chunk)
     }
 
-    /// Makes the replica of a new chunk. Its first write's capability is L5's confirmation: it names the
-    /// members and their boots, so another incarnation makes nothing.
+    /// Creates the replica of a new chunk. The first write's capability is L5's confirmation. It names the members and
+    /// their boot ids, so another incarnation creates nothing.
     fn make_new(
         &mut self,
         cap: &Capability,
@@ -169,7 +170,7 @@ impl Core {
         self.make_replica(&config)
     }
 
-    /// Makes a replica as a member of a config that a new chunk begins with, if there is none.
+    /// Creates a replica as a member of a new chunk's first configuration, unless it exists.
     pub(super) fn make_replica(&mut self, new: &NewChunk<'_>) -> Result<(), Status> {
         let me = self.node.me().ok_or(Status::NotServing)?;
         if self.replicas.is_fenced_out(new.chunk, new.version) {
@@ -183,8 +184,8 @@ impl Core {
         if self.replicas.is_trashing(new.chunk) {
             return Err(Status::Overloaded);
         }
-        // Others may have gone on without this server before it registered, and of a chunk that it has not the master
-        // can't have told it.
+        // The replica set may have excluded this server before it registered. The master cannot have told it so for a
+        // chunk that it does not hold.
         if !self.node.lease().was_given_since(new.given) {
             return Err(Status::BadCapability);
         }
@@ -211,8 +212,8 @@ impl Core {
         Ok(())
     }
 
-    /// Gives a write its number and sends it on its way. What can have changed while it waited is checked
-    /// again.
+    /// Assigns a write its sequence number and sends it. First repeats the checks whose results can change while it
+    /// waits.
     pub(crate) fn begin_write(&mut self, now: Micros, write: Beginning, out: &mut Vec<Effect>) {
         let Beginning { meta, payload, blocks, calls } = write;
         let cap = meta.capability;
@@ -235,7 +236,7 @@ impl Core {
         self.launch(forward, payload, blocks, calls, op, out);
     }
 
-    /// Whether the chunk still takes the write, and another number.
+    /// Checks that the chunk still accepts the write, and has capacity for another one in flight.
     fn check_room(&self, cap: &Capability) -> Result<(), Status> {
         let replica = self.replicas.get(&cap.chunk).ok_or(Status::NoChunk)?;
         check_epoch(&replica, cap)?;
@@ -246,7 +247,7 @@ impl Core {
     }
 }
 
-/// A config that a chunk begins with.
+/// The first configuration of a chunk.
 pub(super) struct NewChunk<'a> {
     pub(super) chunk: ChunkId,
     pub(super) version: dfs_proto::ids::ChunkVersion,
@@ -260,7 +261,7 @@ pub(super) struct NewChunk<'a> {
     pub(super) note: Option<&'a FileNote>,
 }
 
-/// A write issued before the last truncation, or before the last close, is refused.
+/// Refuses a write that was issued before the last truncation or finalization.
 fn check_epoch(replica: &Replica, cap: &Capability) -> Result<(), Status> {
     if cap.size_epoch < replica.size_epoch && !planted!(OldEpochWrite) {
         return Err(Status::OldEpoch);
@@ -271,7 +272,7 @@ fn check_epoch(replica: &Replica, cap: &Capability) -> Result<(), Status> {
     Ok(())
 }
 
-/// What the other members are sent of a write; receiver, `committed` and `create` are filled in for each.
+/// Builds a write's FORWARD. `to`, `committed` and `create` are set later for each member.
 fn forward_of(meta: WriteMeta, seq: Seq, replica: &Replica) -> ForwardMeta {
     let cap = meta.capability;
     ForwardMeta {
@@ -297,7 +298,7 @@ fn forward_of(meta: WriteMeta, seq: Seq, replica: &Replica) -> ForwardMeta {
     }
 }
 
-/// What a write, or a zeroing, does on a member's disk.
+/// Returns the disk operation that applies a write or truncation at a member.
 pub(crate) fn disk_op(create: Option<ReplicaHeader>, meta: ForwardMeta, payload: Bytes) -> DiskOp {
     let ForwardMeta { kind, chunk, size_epoch, ranges, crcs, .. } = meta;
     match (kind, ranges.first()) {

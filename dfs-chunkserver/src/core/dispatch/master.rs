@@ -12,10 +12,10 @@ use crate::core::Core;
 use crate::core::io::{CallToken, Effect, Reply, answer, refuse};
 use crate::core::work::timers::Timer;
 
-/// How long an ended session is remembered, and a replica that was removed: longer than the longest lease that a
-/// session can have (the master's `--session-lease-ms`), after which no capability of before is valid anyway.
+/// How long ended sessions and removed replicas are remembered. It exceeds the longest session lease (the master's
+/// `--session-lease-ms`), after which all earlier capabilities have expired.
 const CAPABILITIES_OVER_US: u64 = 120_000_000;
-/// The durable index moves with every heartbeat; the disks hear of it this often.
+/// Interval at which the durable index is persisted. It changes with every heartbeat.
 const HIGH_WATER_MS: u64 = 10_000;
 
 impl Core {

@@ -13,25 +13,25 @@ use crate::core::Core;
 use crate::core::io::{CallToken, DiskIx, Effect, refuse};
 use crate::core::work::timers::Timer;
 
-/// A writer that waits tries again many times a second; the master needs to hear it once, and again if it
-/// forgot.
+/// Interval between reports of a chunk. A waiting writer retries many times a second, but the master needs only one
+/// report, and a repeat in case it lost that.
 const TELL_EVERY_MS: u64 = 1_000;
-/// Replicas that nobody writes to, told at once and looked at for it, and how long it takes until the first is told again:
-/// what it is told is gone with its process, and nobody answers.
+/// For idle replicas on read-only disks: how many one step reports, how many it scans, and the pause between passes.
+/// Passes repeat because the master neither persists nor acknowledges the reports.
 const STRANDED_BATCH: usize = 512;
 const STRANDED_LOOK: usize = 8_192;
 const STRANDED_AGAIN_MS: u64 = 30_000;
 
 impl Core {
-    /// A sync of the disk failed. It gets no new replicas.
+    /// Handles a disk whose sync failed. It gets no new replicas.
     pub(crate) fn disk_is_read_only(&mut self, now: Micros, disk: DiskIx) {
         if self.disks.mark_read_only(disk) {
             self.timers.add(now.plus_ms(TELL_EVERY_MS), Timer::Stranded);
         }
     }
 
-    /// Names the next replicas on such disks, so that they come to be elsewhere. When no disk takes writes the master knows by
-    /// that alone, and counts these twice at worst.
+    /// Reports the next batch of replicas on read-only disks, so that the master re-replicates them. If no disk is
+    /// writable, the master already knows, and at worst counts these twice.
     pub(crate) fn tell_stranded(&mut self, now: Micros, out: &mut Vec<Effect>) {
         let looked: Vec<(ChunkId, DiskIx)> = self
             .replicas
@@ -43,7 +43,7 @@ impl Core {
         let told: Vec<ChunkId> = told.take(STRANDED_BATCH).collect();
         let last =
             if told.len() == STRANDED_BATCH { told.last() } else { looked.last().map(|(chunk, _)| chunk) };
-        // A pass may end within a batch: then the next begins with nothing left to look at.
+        // If a full batch ends at the last replica, the next step scans nothing and ends the pass.
         let (next, wait) = match last {
             Some(last) if looked.len() == STRANDED_LOOK || told.len() == STRANDED_BATCH => {
                 (ChunkId(last.0.saturating_add(1)), TELL_EVERY_MS)
@@ -71,13 +71,15 @@ impl Core {
         self.replicas.get(&chunk).is_some_and(|replica| self.disks.is_read_only(replica.disk))
     }
 
+    /// Checks that the replica's disk is writable.
+    ///
     /// # Errors
-    /// `DiskFailed` when the replica's disk takes no writes.
+    /// `DiskFailed` if the disk is read-only.
     pub(crate) fn check_writable(&self, chunk: ChunkId) -> Result<(), Status> {
         if self.is_read_only(chunk) { Err(Status::DiskFailed) } else { Ok(()) }
     }
 
-    /// Refuses a write of the chunk. If that is for its disk, the master is told.
+    /// Refuses a write. If the cause is a read-only disk, also reports that to the master.
     pub(crate) fn refuse_write(
         &mut self,
         now: Micros,

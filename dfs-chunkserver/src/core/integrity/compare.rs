@@ -22,7 +22,7 @@ use crate::core::replica::primary_state::Lead;
 use crate::core::work::{DiskWork, PeerWork};
 
 impl Core {
-    /// Asks every member of a chunk that this server leads, unless something is under way in it.
+    /// Requests all members' digests of a chunk whose primary this server is, unless the chunk has work in progress.
     pub(super) fn agree(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(me) = self.node.me() else { return };
         let hurt = self.damage.is_hurt(chunk);
@@ -93,7 +93,7 @@ impl Core {
         if let Some(replica) = self.replicas.get_mut(&chunk)
             && replica.lead.as_ref().is_some_and(|lead| lead.is_as_begun(replica.applied.highest()))
         {
-            // A pass would leave one for each chunk of the server.
+            // Otherwise a scrub pass would leave primary state behind for every chunk.
             replica.lead = None;
         }
         if untouched && !self.damage.is_hurt(chunk) {
@@ -124,8 +124,8 @@ impl Core {
     }
 }
 
-/// The digest that the members agreed on, if one has it; else the one that most have, of those that as many have the
-/// primary's.
+/// Chooses the correct digest: the finalized one if any member has it, or else the most common one. The primary's
+/// breaks a tie.
 fn believed(digests: &BTreeMap<Member, u128>, own: Option<u128>, agreed: Option<u128>) -> Option<u128> {
     let count = |digest: u128| digests.values().filter(|other| **other == digest).count();
     let rank = |digest: u128| (agreed == Some(digest), count(digest), own == Some(digest));

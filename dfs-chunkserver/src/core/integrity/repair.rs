@@ -25,14 +25,14 @@ use crate::core::replica::repair::{Mend, NextSource};
 use crate::core::replica::{Standing, opening};
 use crate::core::work::{AppliedOp, DiskWork, FlightId, PeerWork};
 
-/// First pause between two tries, and the longest.
+/// The first and the longest pause between repair attempts.
 const AGAIN_MIN_MS: u64 = 500;
 const AGAIN_MAX_MS: u64 = 60_000;
-/// Asks of members that a primary keeps for one chunk; who finds no room asks again.
+/// Most repair requests that a primary queues per chunk. A member repeats a request that did not fit.
 const ASKS_MAX: usize = 64;
 
 impl Core {
-    /// Tries again later, ever later while nothing helps and nobody waits.
+    /// Schedules another attempt. Backs off while attempts make no progress and no write waits.
     fn mend_again(&mut self, now: Micros, chunk: ChunkId) {
         let replica = self.replicas.get(&chunk);
         let lead = replica.as_ref().and_then(|replica| replica.lead.as_ref());
@@ -43,13 +43,13 @@ impl Core {
         self.mend_in(now, chunk, AGAIN_MIN_MS.saturating_mul(1 << tries).min(longest));
     }
 
-    /// The timer: does what can be done for the damaged blocks of a chunk.
+    /// Handles the repair timer: starts the repair of a chunk's corrupt blocks, or requests it from the primary.
     pub(crate) fn mend(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         self.damage.timer_due(chunk);
         let Some(replica) = self.replicas.get(&chunk) else { return self.damage.forget(chunk) };
         match replica.standing {
             Standing::Active | Standing::Unsure => {}
-            // Compared and filled as a whole, or on its way out.
+            // The replica is being compared and backfilled in full, or is about to be deleted.
             Standing::Learner | Standing::Removed | Standing::Failed => return self.damage.forget(chunk),
             Standing::Unconfirmed | Standing::Fenced => return self.mend_again(now, chunk),
         }
@@ -69,7 +69,7 @@ impl Core {
         }
     }
 
-    /// A member has damaged blocks.
+    /// Queues a secondary's request for the repair of its corrupt blocks.
     pub(crate) fn asked_to_mend(&mut self, now: Micros, ask: &AskMend, out: &mut Vec<Effect>) {
         let Some(me) = self.node.me().filter(|_| !self.node.is_stopped()) else { return };
         let chunk_size = self.node.chunk_size();
@@ -91,8 +91,8 @@ impl Core {
         self.start_mending(now, ask.chunk, false, out);
     }
 
-    /// Begins the next mending of a chunk, if there is one and its blocks are free. The own blocks first: others
-    /// are mended from them.
+    /// Starts the chunk's next repair whose blocks are unlocked. The primary's blocks come first, because secondaries
+    /// are repaired from them.
     pub(crate) fn start_mending(&mut self, now: Micros, chunk: ChunkId, again: bool, out: &mut Vec<Effect>) {
         let runs = self.damage.runs(chunk, again);
         let Some(me) = self.node.me() else { return };
@@ -136,7 +136,7 @@ impl Core {
         replica.lead.as_mut()?.mend.as_mut()
     }
 
-    /// Asks the source for its copy.
+    /// Requests the blocks from the current source.
     fn fetch(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let Some(mend) = replica.lead.as_ref().and_then(|lead| lead.mend.as_ref()) else { return };
@@ -147,7 +147,7 @@ impl Core {
         self.work.forward(source, work, meta, Bytes::new(), out);
     }
 
-    /// The source answered, or did not.
+    /// Handles the source's reply, or its timeout.
     pub(crate) fn fetched(
         &mut self,
         now: Micros,
@@ -188,7 +188,8 @@ impl Core {
         }
     }
 
-    /// Takes a disk's word on a mending: whether other blocks were given than expected. `None` when it failed.
+    /// Records the disk's result for a repair. Returns whether the repair data differed from the expected checksums, or
+    /// `None` if the operation failed.
     pub(super) fn note_mended(
         &mut self,
         chunk: ChunkId,
@@ -241,7 +242,7 @@ impl Core {
         }
     }
 
-    /// The own blocks are read, for a member.
+    /// Sends a secondary the repair data that the local disk has read.
     pub(crate) fn read_to_mend(
         &mut self,
         now: Micros,
@@ -264,7 +265,7 @@ impl Core {
         self.work.forward(member, PeerWork::Mend { chunk, version }, meta, data, out);
     }
 
-    /// A member has taken what it was given, or has not: it asks again.
+    /// Ends the repair of a secondary, whatever its reply. If the repair failed, the secondary requests another.
     pub(crate) fn mend_answered(
         &mut self,
         now: Micros,
@@ -284,7 +285,7 @@ impl Core {
         }
     }
 
-    /// Writes that met the damage go on, or fail for it; then whoever waited.
+    /// Retries or fails the writes that hit the corrupt blocks, then resumes the waiting requests.
     fn after_mending(&mut self, now: Micros, chunk: ChunkId, range: Range, out: &mut Vec<Effect>) {
         let blocks = Blocks::of(&[range]);
         let lead = self.replicas.get_mut(&chunk).and_then(|replica| replica.lead.as_mut());
@@ -324,8 +325,9 @@ impl Core {
 }
 
 impl Lead {
-    /// The range, or its first block that can be mended now, for the primary itself or for another member: where
-    /// no write is under way but those that wait for it, and nothing is being copied.
+    /// Returns the range if it can be repaired now, or else its first block that can. `of` is the secondary to repair,
+    /// or `None` for the primary. No backfill may lock the blocks, and all their writes in flight must be waiting for
+    /// this repair.
     fn free_part(&self, range: Range, of: Option<ServerNum>) -> Option<Range> {
         let blocks = (range.offset..range.end()).step_by(BLOCK_SIZE as usize);
         let parts = blocks.map(|offset| Range { offset, len: BLOCK_SIZE });
@@ -346,13 +348,13 @@ impl Lead {
     }
 }
 
-/// Whole blocks of a chunk, no more than one message carries.
+/// Returns whether the range consists of whole blocks of a chunk and fits in one message.
 pub(super) fn is_whole(range: Range, chunk_size: u32) -> bool {
     let aligned = range.offset.is_multiple_of(BLOCK_SIZE) && range.len.is_multiple_of(BLOCK_SIZE);
     aligned && range.len > 0 && range.len <= IO_MAX && range.end() <= chunk_size
 }
 
-/// The blocks that are damaged where this was read.
+/// Returns the blocks that were corrupt at the member that read `entries`.
 pub(super) fn damaged_of(range: Range, entries: &[u32]) -> Vec<u32> {
     let blocks = (range.offset / BLOCK_SIZE..).zip(entries);
     blocks.filter(|(_, entry)| **entry == LOST).map(|(block, _)| block).collect()

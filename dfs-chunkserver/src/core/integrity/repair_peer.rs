@@ -13,7 +13,7 @@ use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, Reply, answer, refuse
 use crate::core::work::DiskWork;
 
 impl Core {
-    /// A primary wants what is here, to mend its own.
+    /// Serves a fetch, for a primary's block repair or a learner's pull.
     pub(crate) fn take_fetch(&mut self, call: CallToken, meta: &ForwardMeta, out: &mut Vec<Effect>) {
         let chunk = meta.chunk;
         let range = meta.ranges.first().copied().filter(|range| is_whole(*range, self.node.chunk_size()));
@@ -50,7 +50,7 @@ impl Core {
         }
     }
 
-    /// The primary gives what it has for damaged blocks here.
+    /// Applies the primary's repair data to the local corrupt blocks.
     pub(crate) fn take_mend(
         &mut self,
         call: CallToken,

@@ -21,25 +21,25 @@ use crate::core::replica::{Replica, Standing};
 use crate::core::work::DiskWork;
 use crate::core::work::timers::Timer;
 
-/// How long a pass may take.
+/// The default period of a pass.
 pub const PERIOD_MS: u64 = 14 * 24 * 3_600_000;
-/// A pass is planned to end this much before its time: parts of a hundred.
+/// The percentage of its period within which a pass is planned to end.
 const PLANNED_PERCENT: u64 = 90;
-/// A pass is behind when it has done so much less than it should have: parts of a hundred.
+/// A pass is behind if it lags its schedule by this percentage of the replicas.
 const BEHIND_PERCENT: u64 = 10;
-/// Between two steps: at most 50 MiB/s, of a disk that has nothing else to do.
+/// The pause between steps. It limits an otherwise idle disk to 50 MiB/s.
 const PAUSE_MS: u64 = 20;
 /// Most replicas that one step passes over in search of the disk's next one.
 const SEARCH_MAX: usize = 2048;
 /// The pause after passing over that many, if some did not serve. It lets a new registration's confirmations catch up.
 const UNCONFIRMED_PAUSE_MS: u64 = 1_000;
-/// How often the plan is looked at again: the number of replicas changes.
+/// Interval at which the schedule is recomputed, because the number of replicas changes.
 const LOOK_MS: u64 = 60_000;
-/// How long a pass that somebody asked for waits at its end for replicas that do not serve.
+/// How long a forced pass waits at its end for replicas that are not serving.
 const LINGER_MS: u64 = 10_000;
-/// How often it looks.
+/// The polling interval of that wait.
 const LINGER_LOOK_MS: u64 = 500;
-/// How often the disk is told how far the scrub is: what a crash has looked at twice.
+/// Interval at which progress is saved. A crash repeats at most this much of the pass.
 const KEEP_MS: u64 = 60_000;
 
 /// The scrubs of a server's disks.
@@ -47,7 +47,7 @@ const KEEP_MS: u64 = 60_000;
 pub(crate) struct Scrubs {
     period_ms: u64,
     disks: Vec<Pass>,
-    /// The timers run.
+    /// The timers have been started.
     started: bool,
     diverged: u64,
 }
@@ -55,23 +55,23 @@ pub(crate) struct Scrubs {
 /// A disk's pass.
 #[derive(Debug)]
 struct Pass {
-    /// What is kept of it, but for its time.
+    /// The progress that is saved on disk. Its elapsed time is as of `since`.
     kept: ScrubMark,
-    /// When this process took it up, after `kept.elapsed_ms`.
+    /// When this process started or resumed the pass. `kept.elapsed_ms` had passed by then.
     since: Micros,
-    /// Its disk has a step now.
+    /// A step is in flight.
     busy: bool,
-    /// The replica being looked at, and the block that is next; `None` for its head.
+    /// The current replica and its next block, or `None` for its header and table.
     at: Option<(ChunkId, Option<u32>)>,
     hurried: bool,
-    /// What did not serve when its turn came.
+    /// Replicas that were not serving at their turn.
     skipped: BTreeSet<ChunkId>,
-    /// Nothing else has been left to look at since then.
+    /// Since when only skipped replicas have been left.
     lingers: Option<Micros>,
-    /// Replicas of the disk, when they were counted last: a server may have a million.
+    /// The disk's replicas at the last count. It is cached because a server may have a million.
     total: u64,
     counted: Option<Micros>,
-    /// That it is late was said.
+    /// The warning that the pass is behind has been logged.
     told: bool,
     kept_at: Micros,
     bytes: u64,
@@ -98,7 +98,7 @@ impl Scrubs {
         Scrubs { period_ms: PERIOD_MS, disks: progress.map(pass).collect(), started: false, diverged: 0 }
     }
 
-    /// Chunks whose replicas were found to differ.
+    /// Counts a chunk whose replicas differ.
     pub(super) fn note_diverged(&mut self) {
         self.diverged += 1;
     }
@@ -109,7 +109,7 @@ impl Pass {
         self.kept.elapsed_ms.saturating_add(now.ms_since(self.since))
     }
 
-    /// When the next replica is due, in milliseconds of the pass.
+    /// Returns when the next replica is due, in milliseconds since the start of the pass.
     fn due_ms(&self, period_ms: u64, total: u64) -> u64 {
         let planned = u128::from(period_ms) * u128::from(PLANNED_PERCENT) / 100;
         let total = total.max(1);
@@ -135,12 +135,12 @@ impl Pass {
 }
 
 impl Core {
-    /// How long a pass may take.
+    /// Sets the period within which a pass must end.
     pub fn set_scrub_period_ms(&mut self, period_ms: u64) {
         self.scrubs.period_ms = period_ms.max(1);
     }
 
-    /// Begins scrubbing, once in a process.
+    /// Starts scrubbing, once per process.
     pub(crate) fn start_scrubs(&mut self, now: Micros) {
         if std::mem::replace(&mut self.scrubs.started, true) {
             return;
@@ -150,7 +150,7 @@ impl Core {
             if let Ok(at) = u16::try_from(at) {
                 self.timers.add(now.plus_ms(PAUSE_MS), Timer::Scrub { disk: DiskIx(at) });
             }
-            // What the last process had not mended.
+            // Restore the corrupt blocks that the previous process had not repaired.
             for (chunk, block) in std::mem::take(&mut pass.kept.damaged) {
                 if let Some(replica) = self.replicas.get(&chunk) {
                     self.damage.add(chunk, &[block], (replica.version, Seq(0)));
@@ -162,7 +162,7 @@ impl Core {
         hurt.into_iter().for_each(|chunk| self.mend_in(now, chunk, 0));
     }
 
-    /// Somebody wants everything looked at now.
+    /// Starts a forced pass on every disk.
     pub(crate) fn hurry_scrubs(
         &mut self,
         now: Micros,
@@ -174,7 +174,7 @@ impl Core {
             return refuse(call, status, out);
         }
         for (at, pass) in self.scrubs.disks.iter_mut().enumerate() {
-            // A hurried pass that is under way began before what the asker has in mind, so it begins again.
+            // Restart even a forced pass, because it began before the event that prompted this request.
             pass.begin(now, true);
             pass.counted = None;
             if let Ok(at) = u16::try_from(at) {
@@ -184,7 +184,7 @@ impl Core {
         answer(call, Reply::Done, out);
     }
 
-    /// The timer: gives the disk its next step if that is due.
+    /// Handles the scrub timer: starts the disk's next step if it is due.
     pub(crate) fn scrub(&mut self, now: Micros, disk: DiskIx, out: &mut Vec<Effect>) {
         let ix = usize::from(disk.0);
         let failed = self.disks.has_failed(disk);
@@ -277,7 +277,7 @@ impl Core {
         Some((again, None))
     }
 
-    /// Whether a pass that somebody asked for waits for what does not serve yet.
+    /// Returns whether a forced pass should keep waiting for replicas that are not serving yet.
     fn lingers(&mut self, now: Micros, disk: DiskIx) -> bool {
         let Some(pass) = self.scrubs.disks.get_mut(usize::from(disk.0)) else { return false };
         let replicas = &self.replicas;
@@ -286,12 +286,12 @@ impl Core {
         pass.hurried && !pass.skipped.is_empty() && now.ms_since(since) < LINGER_MS
     }
 
-    /// Every replica was looked at: the next pass begins.
+    /// Ends a pass that has visited every replica, and starts the next.
     fn pass_over(&mut self, now: Micros, disk: DiskIx, total: u64, out: &mut Vec<Effect>) {
         let Some(pass) = self.scrubs.disks.get_mut(usize::from(disk.0)) else { return };
         let took = pass.elapsed_ms(now);
         let planned = u128::from(self.scrubs.period_ms) * u128::from(PLANNED_PERCENT) / 100;
-        // Fewer replicas than when it was planned: it rests until its time is over.
+        // There were fewer replicas than planned for, so the pass idles until its planned end.
         if !pass.hurried && u128::from(took) < planned {
             pass.at = None;
             self.timers.add(now.plus_ms(LOOK_MS), Timer::Scrub { disk });
@@ -307,7 +307,7 @@ impl Core {
         self.timers.add(now.plus_ms(LOOK_MS), Timer::Scrub { disk });
     }
 
-    /// The disk is done with a step.
+    /// Handles the disk's result for a step.
     pub(crate) fn scrubbed(
         &mut self,
         now: Micros,
@@ -358,7 +358,7 @@ impl Core {
             return;
         }
         (pass.at, pass.kept.cursor) = (None, pass.kept.cursor.max(chunk));
-        // It served when its turn came, if not before.
+        // The replica may have been skipped earlier in this pass.
         pass.skipped.remove(&chunk);
         pass.kept.done += 1;
         if now.ms_since(pass.kept_at) >= KEEP_MS {
@@ -375,13 +375,13 @@ impl Core {
 
     fn scrub_failed(&mut self, chunk: ChunkId, fault: DiskFault, out: &mut Vec<Effect>) {
         match fault {
-            // Its file is gone, or its disk can't read it.
+            // The file is missing or unreadable.
             DiskFault::Missing | DiskFault::Io
                 if self.replicas.get(&chunk).as_deref().is_some_and(may_scrub) =>
             {
                 self.fail_replica(chunk, fault, out);
             }
-            // No room for evidence: it is found again.
+            // For example, there is no space for evidence. The next pass finds the problem again.
             DiskFault::NoSpace
             | DiskFault::BadChecksum
             | DiskFault::Corrupt { .. }
@@ -404,7 +404,7 @@ impl Core {
         self.work.disk(disk, DiskWork::Nothing, op, out);
     }
 
-    /// Before the process ends.
+    /// Saves the progress on all writable disks, at shutdown.
     pub(crate) fn keep_scrubs(&mut self, now: Micros, out: &mut Vec<Effect>) {
         for disk in self.disks.all() {
             if self.scrubs.started && !self.disks.is_read_only(disk) {
@@ -413,7 +413,7 @@ impl Core {
         }
     }
 
-    /// How the disks are, for the master.
+    /// Returns the scrub and corruption status, for the master.
     #[must_use]
     pub fn scrub_report(&self, now: Micros) -> ScrubReport {
         let counts = self.damage.counts();
@@ -444,14 +444,14 @@ impl Core {
             elapsed_s: elapsed_ms / 1000,
             period_s: self.scrubs.period_ms / 1000,
             oldest_s: all.then_some((elapsed_ms + pass.kept.last_ms) / 1000),
-            // Nothing is looked for where nothing could be mended.
+            // A read-only disk is not scrubbed, because nothing on it could be repaired.
             hurried: pass.hurried && !self.disks.is_read_only(disk),
             behind: pass.is_behind(now, self.scrubs.period_ms, total),
         })
     }
 }
 
-/// A replica that serves, and nobody else makes equal to another right now.
+/// Returns whether the replica has a file and is an active member, so no backfill or recovery is rewriting it.
 fn may_scrub(replica: &Replica) -> bool {
     replica.made && matches!(replica.standing, Standing::Active | Standing::Unsure)
 }

@@ -33,7 +33,7 @@ impl Core {
         let CloneChunk { from, digest, to, note, .. } = body;
         let mut replica = Replica::empty(to.chunk, disk);
         replica.adopt(&to, self.node.term());
-        // Until its bytes are there.
+        // It serves nothing until its data is on disk.
         replica.standing = Standing::Unconfirmed;
         replica.disk_ops = 1;
         replica.note = note.map(Box::new);
@@ -114,7 +114,7 @@ impl Core {
                 return refuse(call, Status::Corrupt, out);
             }
             DiskDone::Digest(found) if *found == digest => Ok(()),
-            // The disk gave other bytes than it was given, which a scrub finds as well.
+            // The disk returned different data than was written, which a scrub also detects.
             DiskDone::Digest(_) => Err(DiskFault::BadChecksum),
             DiskDone::Failed(fault) => Err(*fault),
             _ => Err(DiskFault::Io),
@@ -129,7 +129,7 @@ impl Core {
                 answer(call, Reply::Done, out);
             }
             Err(fault) => {
-                // Of a full disk the file was taken back.
+                // On a full disk, the store has removed the file again.
                 replica.made = fault != DiskFault::NoSpace;
                 refuse(call, fault.status(), out);
             }

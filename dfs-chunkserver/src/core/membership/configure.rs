@@ -43,12 +43,12 @@ impl Core {
         replica.adopt(config, term);
         replica.goal = config.goal;
         let header = replica.header();
-        // How many members a config had is not known of one that was found on the disk.
+        // A replica that was found on disk does not know its configuration's member count.
         let before = ReplicaHeader {
             members: if before.members == 0 { header.members } else { before.members },
             ..before
         };
-        // A server with a million closed replicas confirms them at its start, and their headers are right.
+        // Skip unchanged headers: at startup, a server may confirm a million finalized replicas.
         if replica.made && (header.open || header != before) {
             replica.header_due = false;
             self.work.disk(replica.disk, DiskWork::Nothing, DiskOp::Header(header), out);
@@ -77,7 +77,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let Some(replica) = self.replicas.get_mut(&chunk) else {
-            // A first write of an older version may be on its way still, and would make one.
+            // A first write of an older version may still be in flight, and would create a replica.
             return self.replicas.raise_fence(chunk, version);
         };
         if (version, config) < (replica.version, replica.config) {

@@ -21,7 +21,7 @@ use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 use crate::core::work::timers::Timer;
 
-/// A FENCE is answered with what is known by then; the master waits ten seconds.
+/// The time after which a FENCE is answered with the results so far. The master waits ten seconds.
 const FENCE_LIMIT_MS: u64 = 8_000;
 
 #[derive(Debug)]
@@ -40,11 +40,11 @@ struct FencePart {
 
 #[derive(Clone, Debug)]
 enum FenceState {
-    /// Until the disk is done with what it had of the chunk.
+    /// Waits for the chunk's disk operations to finish.
     Draining,
-    /// The disk has the fence.
+    /// The disk is writing the fence.
     Fencing,
-    /// Until the replica's blocks were compared with their checksums.
+    /// Waits until the replica's blocks are verified against their checksums.
     Verifying,
     Answered(FenceAnswer),
 }
@@ -76,7 +76,7 @@ impl Core {
         self.settle_fence(job, out);
     }
 
-    /// Refuses everything of the chunk below `version` from now on.
+    /// Refuses all further requests for the chunk below `version`.
     fn fence_chunk(&mut self, chunk: ChunkId, version: ChunkVersion, out: &mut Vec<Effect>) -> FenceState {
         let refused = |status| FenceState::Answered(FenceAnswer::Refused(status));
         if self.replicas.is_fenced_out(chunk, version) {
@@ -100,14 +100,14 @@ impl Core {
         else {
             return refused(Status::DiskFailed);
         };
-        // Only members are fenced. One that was being filled is a member once it was full and the log said so:
-        // it has all that was acknowledged, though it was not told yet.
+        // Only members are fenced. A learner is a member once its backfill has completed and the master has logged
+        // that. It then has all acknowledged writes, even if it has not been notified yet.
         replica.standing = Standing::Fenced;
         self.replicas.step_down(chunk, Status::Recovering, out);
         FenceState::Draining
     }
 
-    /// Gives the disks what has drained.
+    /// Submits the fences of the drained replicas to their disks.
     fn start_fencing(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let mut items: BTreeMap<DiskIx, Vec<FenceItem>> = BTreeMap::new();
         let Some(fence) = self.membership.fence_jobs.get_mut(job) else { return };
@@ -118,8 +118,8 @@ impl Core {
                 Some(replica) if replica.standing == Standing::Failed => {
                     part.state = FenceState::Answered(FenceAnswer::Refused(Status::DiskFailed));
                 }
-                // The chunk went on while this waited, and the store would refuse a version that is behind. A master
-                // that still cares asks again.
+                // The chunk has moved on during the wait, and the store would refuse an outdated version. The master
+                // retries if it still needs the fence.
                 Some(replica) if replica.standing != Standing::Fenced || !is_current => {
                     part.state = FenceState::Answered(FenceAnswer::Refused(Status::NotServing));
                 }
@@ -127,7 +127,7 @@ impl Core {
                 Some(replica) if !replica.made => part.state = FenceState::Answered(FenceAnswer::Missing),
                 Some(replica) => {
                     part.state = FenceState::Fencing;
-                    // A disk that hangs gets no second one.
+                    // Counting it keeps a retry from queueing a second fence on a hung disk.
                     replica.disk_ops += 1;
                     let item = FenceItem { chunk: part.chunk, version: part.version };
                     items.entry(replica.disk).or_default().push(item);
@@ -180,7 +180,7 @@ impl Core {
                     FenceState::Verifying
                 }
                 Ok(held) => FenceState::Answered(self.state_of(chunk, held)),
-                // It is as good as before, and fenced in memory: the master asks again.
+                // The replica is unchanged and fenced in memory. The master retries.
                 Err(DiskFault::NoSpace) => FenceState::Answered(FenceAnswer::Refused(Status::NoSpace)),
                 Err(fault) => {
                     self.fail_replica(chunk, fault, out);
@@ -197,8 +197,8 @@ impl Core {
         chunks.iter().for_each(|chunk| self.drained(*chunk, out));
     }
 
-    /// Has the blocks of a replica compared with their checksums, before those that were asked for earlier: after a crash a disk
-    /// can be at those for minutes, and this one may be what a client waits for.
+    /// Queues a replica's verification ahead of earlier ones. After a crash those can take minutes, and a client may be
+    /// waiting for this one.
     fn verify(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let on = replica.disk;
@@ -225,7 +225,7 @@ impl Core {
                     out,
                 );
             }
-            // It is gone by now, or has gone on.
+            // The replica was deleted or is no longer fenced.
             self.answer_verified(chunk, out);
         }
     }
@@ -249,7 +249,7 @@ impl Core {
                     self.fail_replica(chunk, DiskFault::Io, out)
                 }
                 DiskDone::Examined { synced, good, bad, digest, is_unchanged, .. } => {
-                    // The master takes bad blocks for torn. Corrupt ones are repaired among the members that it keeps.
+                    // The master treats bad blocks as torn. Corrupt ones are repaired among the members that it keeps.
                     let bad_blocks =
                         if *is_unchanged { 0 } else { u32::try_from(bad.len()).unwrap_or(u32::MAX) };
                     let held =
@@ -267,7 +267,7 @@ impl Core {
         self.verify_next(on, out);
     }
 
-    /// Answers fences that waited for the comparison.
+    /// Replies to the fences that waited for the verification.
     fn answer_verified(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let replica = self.replicas.get(&chunk);
         let reply = match replica.map(|replica| (replica.standing, replica.verified())) {
@@ -301,7 +301,7 @@ impl Core {
             applied: replica.applied.highest(),
             synced: held.synced,
             good_blocks: held.good_blocks,
-            // Where every block was compared just now, that is what counts.
+            // A found replica has just been verified in full, so that count is exact.
             bad_blocks: match replica.origin {
                 Origin::Held => held.bad_blocks.max(self.damage.count(chunk)),
                 Origin::Found { .. } => held.bad_blocks,
@@ -311,7 +311,7 @@ impl Core {
         })
     }
 
-    /// Time is up: what has not answered by now counts as failed this time.
+    /// Handles a FENCE's deadline: chunks without a result fail this attempt.
     pub(crate) fn fence_over(&mut self, job: JobId, out: &mut Vec<Effect>) {
         if let Some(fence) = self.membership.fence_jobs.get_mut(job) {
             for part in &mut fence.chunks {
@@ -337,8 +337,8 @@ impl Core {
         }
     }
 
-    /// Syncs a replica that goes on without enough others, and settles blocks that no survivor has whole. Only of a
-    /// fenced one: nobody reads or writes it now.
+    /// Syncs a replica that continues without enough other members, and resolves blocks that no survivor has intact.
+    /// The replica must be fenced, so that it has no readers or writers.
     pub(crate) fn reconcile(&mut self, call: CallToken, body: &Reconcile, out: &mut Vec<Effect>) {
         if let Err(status) = self.node.obey(body.term) {
             return refuse(call, status, out);
@@ -365,13 +365,13 @@ impl Core {
         match done {
             DiskDone::Resolved { digest, torn } => {
                 if *torn > 0 {
-                    // What was found damaged is settled; what is not, the next read or scrub finds again.
+                    // The known corrupt blocks are resolved. The next read or scrub finds any that remain.
                     self.damage.forget(chunk);
                 }
                 answer(call, Reply::Reconciled(Reconciled { digest: *digest, torn_resolved: *torn }), out);
             }
             DiskDone::Failed(fault) => {
-                // Without room to keep what was damaged nothing was changed.
+                // Without space for the evidence, nothing was changed.
                 if *fault != DiskFault::NoSpace {
                     self.fail_replica(chunk, *fault, out);
                 }

@@ -22,7 +22,7 @@ use crate::core::replica::seq_window::SeqWindow;
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 
-/// What a chunk's close takes.
+/// The next step of a chunk's finalization.
 enum Step {
     Done(CloseAnswer),
     Disk(DiskIx),
@@ -41,7 +41,7 @@ struct ClosePart {
     version: ChunkVersion,
     open_num: OpenNum,
     seq: Seq,
-    /// None while the disk has it.
+    /// `None` while the disk operation is in flight.
     answer: Option<CloseAnswer>,
 }
 
@@ -81,7 +81,7 @@ impl Core {
         self.settle_close(job, out);
     }
 
-    /// Refuses everything of the opening from now on.
+    /// Refuses all further writes of the write epoch, and starts the finalization.
     fn close_chunk(&mut self, asked: &CloseChunk) -> Result<Step, Status> {
         let hurt = self.awaits_block_repair(asked.chunk);
         let writable = self.check_writable(asked.chunk);
@@ -102,7 +102,8 @@ impl Core {
             );
             return Err(Status::Recovering);
         }
-        // Numbers that were given out and took effect nowhere count too: a member that was filled since has them.
+        // Sequence numbers that were assigned but applied nowhere count too, because a member backfilled since then has
+        // them.
         let last = replica.lead.as_ref().map_or(Seq(0), |lead| lead.last).max(replica.applied.highest());
         let seq = asked.seq.unwrap_or(last);
         if seq < last {
@@ -118,21 +119,21 @@ impl Core {
             replica.closed = true;
             return Ok(Step::Done(CloseAnswer::Closed { digest, seq, blocks: None }));
         }
-        // To write the header of the close would take a replica out that can be read.
+        // Writing the finalized header to a read-only disk would fail a replica that is still readable.
         writable?;
         if asked.open_num != replica.open_num {
-            // Else what it says is so, also if this close comes to nothing: others may copy the replica by it.
+            // Within the same epoch the digest stays valid even if this attempt fails, and clones may rely on it.
             replica.digest = None;
         }
         replica.open_num = asked.open_num;
         if !replica.made {
-            // All of its bytes were lost with every member's power before a sync: there is nothing to write down.
+            // A power cut on every member lost all of its data before a sync, so there is nothing to persist.
             let digest = digest_of(&[]).0;
             (replica.closed, replica.digest) = (true, Some(digest));
             return Ok(Step::Done(CloseAnswer::Closed { digest, seq, blocks: None }));
         }
         replica.closed = true;
-        // A fence waits for the disk, so that the header of this close is not written over a later one.
+        // A fence waits for this operation, so that its header cannot overwrite a later one.
         replica.disk_ops += 1;
         Ok(Step::Disk(replica.disk))
     }
@@ -153,7 +154,7 @@ impl Core {
             self.replicas.disk_op_over(chunk);
             let reply = match result {
                 Ok(held) => self.close_ended(job, chunk, held),
-                // The replica stays open on the disk, and the master tries again.
+                // The replica stays unfinalized on disk, and the master retries.
                 Err(DiskFault::NoSpace) => CloseAnswer::Refused(Status::NoSpace),
                 Err(fault) => {
                     self.fail_replica(chunk, fault, out);
@@ -170,7 +171,7 @@ impl Core {
         self.settle_close(job, out);
     }
 
-    /// What became of a close, unless the chunk went on meanwhile.
+    /// Records the digest and returns the reply, unless the chunk has changed meanwhile.
     fn close_ended(&mut self, job: JobId, chunk: ChunkId, held: Option<(u128, u32)>) -> CloseAnswer {
         let part = self
             .membership

@@ -19,7 +19,7 @@ use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 
 /// A file that a LOOK finds missing is rechecked after this delay, so that the repair does not hide it from `dfs fsck`,
-/// which reports only what it finds three times.
+/// which reports a problem only after finding it three times.
 const AFTER_LOOK_MS: u64 = 30_000;
 
 /// A LOOK whose files are being looked up.
@@ -27,7 +27,7 @@ const AFTER_LOOK_MS: u64 = 30_000;
 pub(super) struct LookJob {
     call: CallToken,
     held: Holdings,
-    /// Disks still to answer.
+    /// Disks whose results are outstanding.
     waits: usize,
 }
 
@@ -120,7 +120,7 @@ impl Core {
         for (at, chunk) in chunks.iter().enumerate() {
             let there = matches!(done, DiskDone::Looked(there) if there.get(at) == Some(&true));
             gone.extend((!there).then_some(*chunk));
-            // One that was deleted meanwhile is not missing: the master knows of it.
+            // A replica that was deleted meanwhile is not missing, because the master knows of the deletion.
             let replica = self.replicas.get(chunk);
             if let Ok(at) = job.held.replicas.binary_search_by_key(chunk, |held| held.chunk) {
                 job.held.replicas[at].state = match replica {

@@ -15,7 +15,7 @@ use crate::core::replica::Standing;
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 
-/// Removals that are remembered, some 50 MiB of them. What would be beyond waits.
+/// Most removals remembered, about 50 MiB. Further deletions must wait.
 const DEPARTED_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
@@ -69,13 +69,14 @@ impl Core {
         }
     }
 
-    /// Whether there is something that may go; an error when what is here may not.
+    /// Returns whether there is a replica to delete. Fails if the replica must not be deleted.
     fn may_delete(&self, asked: &DeleteChunk, checkpoint: LogIndex) -> Result<bool, Status> {
         if asked.tombstone > checkpoint {
             return Err(Status::Invalid);
         }
         let Some(replica) = self.replicas.get(&asked.chunk) else { return Ok(false) };
-        // What is left of a copy that was broken off is of the configuration that it was to follow, and was no member of it.
+        // The remains of an interrupted backfill carry the configuration that they were to follow, but were never a
+        // member of it.
         let broken_off = replica.learner && replica.standing != Standing::Learner;
         let config = ConfigNum(replica.config.0.saturating_sub(u32::from(broken_off)));
         match asked.up_to {

@@ -32,23 +32,23 @@ impl Core {
         let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get_mut(&asked.chunk).ok_or(Status::NoChunk)?;
         if !replica.made {
-            // A first write that is on its way would make a file that no configuration counts on.
+            // A first write in flight would create a file that no configuration includes.
             return Err(Status::NoChunk);
         }
         if replica.version != asked.version || replica.config > asked.config {
             return Err(Status::WrongChunkVersion);
         }
         match replica.standing {
-            // A primary knows of writes that nobody else has numbered: only a recovery takes its place.
+            // Only the primary knows all assigned sequence numbers, so only a recovery can replace it.
             _ if replica.is_primary(me.server) => Err(Status::Recovering),
             Standing::Active | Standing::Unsure | Standing::Unconfirmed | Standing::Removed => {
                 replica.standing = Standing::Removed;
-                // A confirmation of the configuration before may be on its way.
+                // A confirmation of the previous configuration may still arrive.
                 replica.withdrawn = asked.config;
                 Ok(())
             }
             Standing::Failed => Err(Status::DiskFailed),
-            // The news that it is filled, or why it is fenced, is on its way.
+            // The configuration that promotes the learner or ends the fence is on its way.
             Standing::Fenced | Standing::Learner => Err(Status::NotServing),
         }
     }

@@ -10,7 +10,7 @@ use dfs_proto::ids::Term;
 use dfs_proto::planted;
 use dfs_proto::units::{MasterMs, Micros};
 
-/// Two clocks drift apart by at most one part in this many: the fault model's 1 % each.
+/// Each clock drifts by at most one part in this many, which is the fault model's 1 %.
 const DRIFT_PARTS: u64 = 100;
 
 #[derive(Debug, Default)]
@@ -28,27 +28,27 @@ struct Registration {
 
 #[derive(Clone, Copy, Debug)]
 struct Grant {
-    /// When the heartbeat that it answers was sent, on our clock.
+    /// When the granted heartbeat was sent, on the local clock.
     sent: Micros,
     until: Micros,
     stamp: Stamp,
 }
 
 impl Lease {
-    /// A master took us in. What another one granted before is void: it may not know who serves now.
+    /// Starts a registration. Voids any earlier grant, because its master may not know the current members.
     pub(super) fn register(&mut self, body: &Registered) {
         let given_since = Given { key: body.key.id, expires: body.given_since };
         self.registered = Some(Registration { term: body.term, lease_ms: body.lease_ms, given_since });
         self.grant = None;
     }
 
-    /// Whether the capability was given since the master took us in.
+    /// Returns whether the capability was issued after this registration began.
     pub(crate) fn was_given_since(&self, given: Given) -> bool {
         let since = self.registered.map(|registration| registration.given_since);
         since.is_some_and(|since| given.key.same_term(since.key) && given.expires > since.expires)
     }
 
-    /// Takes a grant. A reply to an older heartbeat never shortens what a newer one gave.
+    /// Applies a grant. A reply to an older heartbeat never shortens the lease.
     pub(super) fn granted(&mut self, reply: &HeartbeatReply) {
         let Some(registration) = self.registered else { return };
         if reply.term != registration.term || self.grant.is_some_and(|grant| grant.sent >= reply.t_send) {
@@ -61,18 +61,18 @@ impl Lease {
         });
     }
 
-    /// A new registration begins: nothing of the last one is taken from now on. What it granted runs on.
+    /// Ends the registration, so that its further replies are ignored. The current grant stays valid.
     pub(super) fn unregister(&mut self) {
         self.registered = None;
     }
 
-    /// Gives the lease up: no lease until registered again.
+    /// Releases the lease. A new one needs a new registration.
     pub(super) fn drop_grant(&mut self) {
         self.registered = None;
         self.grant = None;
     }
 
-    /// The stamp of the grant in force.
+    /// Returns the stamp of the current grant, or `None` if the lease is not valid.
     pub(crate) fn stamp(&self, now: Micros) -> Option<Stamp> {
         self.grant.filter(|grant| now < grant.until || planted!(ServeWithoutLease)).map(|grant| grant.stamp)
     }
@@ -81,13 +81,13 @@ impl Lease {
         self.stamp(now).is_some()
     }
 
-    /// Whether the master of `term` is the one that took us in.
+    /// Returns whether this server is registered with the master of `term`.
     pub(crate) fn is_registered_at(&self, term: Term) -> bool {
         self.registered.is_some_and(|registration| registration.term == term)
     }
 
-    /// Whether the master's clock can have passed `expires` by now. The master read its clock after we sent
-    /// the heartbeat, so its time now is at most the stamp plus all that went by since the sending.
+    /// Returns whether the master's clock may have passed `expires`. The master read its clock after the heartbeat was
+    /// sent, so its time is at most the stamp plus the time since sending.
     pub(crate) fn may_be_past(&self, expires: MasterMs, now: Micros) -> bool {
         let Some(grant) = self.grant else { return true };
         let since = now.ms_since(grant.sent);

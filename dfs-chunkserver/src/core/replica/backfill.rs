@@ -42,7 +42,7 @@ pub(crate) struct Fill {
     locked: bool,
     /// Outstanding messages that concern no part.
     waits: u32,
-    /// How often the learner was asked to sync what was copied.
+    /// Attempts so far to sync the learner.
     syncs: u32,
 }
 
@@ -52,7 +52,7 @@ enum Stage {
     Beginning,
     /// Parts are compared and copied.
     Copying,
-    /// The learner syncs what it has.
+    /// The learner syncs the copied data.
     Syncing,
     /// Waits until no other learner is being promoted.
     Synced,
@@ -66,7 +66,7 @@ enum Stage {
     Taken,
 }
 
-/// What the primary does after a learner's reply that concerns no part.
+/// The primary's next step after a learner's reply that concerns no part.
 pub(crate) enum AfterReply {
     Wait,
     Fail,
@@ -76,7 +76,7 @@ pub(crate) enum AfterReply {
     Compare,
 }
 
-/// What the primary does next while copying.
+/// The primary's next step while copying.
 pub(crate) enum NextPart {
     Wait,
     /// Lock the blocks of this new part.

@@ -8,12 +8,12 @@ use dfs_proto::units::BLOCK_SIZE;
 /// Recent writes remembered for R3. A read that is overtaken by more writes is repeated.
 const BEGUN_MAX: usize = 64;
 
-/// Blocks of a chunk: the unit of locks and of pending ranges, because a read returns whole blocks.
+/// A set of a chunk's blocks. Locks and pending ranges use whole blocks, because a read returns whole blocks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Blocks(Vec<(u32, u32)>);
 
 impl Blocks {
-    /// The blocks that ascending, disjoint ranges touch.
+    /// Returns the blocks that `ranges` touch. The ranges must be ascending and disjoint.
     pub(crate) fn of(ranges: &[Range]) -> Blocks {
         let mut runs: Vec<(u32, u32)> = Vec::with_capacity(ranges.len());
         for range in ranges.iter().filter(|range| range.len > 0) {
@@ -26,12 +26,12 @@ impl Blocks {
         Blocks(runs)
     }
 
-    /// Every block.
+    /// Returns the set of all blocks.
     pub(crate) fn all() -> Blocks {
         Blocks(vec![(0, u32::MAX)])
     }
 
-    /// One after the other.
+    /// Returns the block numbers in ascending order.
     pub(crate) fn each(&self) -> impl Iterator<Item = u32> + '_ {
         self.0.iter().flat_map(|&(from, to)| from..to)
     }
@@ -45,7 +45,7 @@ impl Blocks {
     }
 }
 
-/// Writes that began lately, for the check that none overlapped a read (R3).
+/// Recently started writes, to check that none overlapped a read (R3).
 #[derive(Debug, Default)]
 pub(crate) struct Begun {
     count: u64,
@@ -70,7 +70,7 @@ impl Begun {
         self.last.push_back(blocks.clone());
     }
 
-    /// Whether a write that overlaps `blocks` may have begun after `count` writes had.
+    /// Returns whether a write after the first `count` may have overlapped `blocks`.
     pub(crate) fn since(&self, count: u64, blocks: &Blocks) -> bool {
         let new = self.count.saturating_sub(count);
         match usize::try_from(new) {

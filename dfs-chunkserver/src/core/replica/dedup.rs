@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use dfs_proto::control::OpRecord;
 use dfs_proto::ids::{OpId, Seq, SessionId, SizeEpoch};
 
-/// How far above `done` a write's id may lie: bounds the table per session.
+/// How far a write's id may exceed `done`. This bounds the table per session.
 pub(crate) const OPS_MAX: u64 = 64;
 
 #[derive(Clone, Debug, Default)]
@@ -19,25 +19,25 @@ pub(crate) struct OpTable {
 
 #[derive(Clone, Debug, Default)]
 struct SessionOps {
-    /// Everything below it was answered, and its answer received.
+    /// The client has received the replies to all operations below this id.
     done: OpId,
-    /// Ordered by id; at most [`OPS_MAX`] plus what arrived before `done` rose.
+    /// Ordered by id. Holds at most [`OPS_MAX`] entries, plus those that arrived before `done` rose.
     applied: Vec<(OpId, Done)>,
 }
 
-/// Where a write came, and under which size epoch: a truncation of a higher one has cut it.
+/// A write's sequence number and size epoch. A truncation with a higher epoch came after it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Done {
     pub(crate) seq: Seq,
     pub(crate) size_epoch: SizeEpoch,
 }
 
-/// What the table knows of a write.
+/// The result of looking up a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OpSeen {
     New,
     Applied(Done),
-    /// Answered long ago, or too far above what the session still waits for.
+    /// Completed long ago, or too far above the session's oldest outstanding operation.
     Refused,
 }
 
@@ -75,7 +75,7 @@ impl OpTable {
         table
     }
 
-    /// What is known of `op`, which came with `done`.
+    /// Looks up `op`, whose request carried `done`.
     pub(crate) fn look(&self, session: SessionId, op: OpId, done: OpId) -> OpSeen {
         let known = self.sessions.get(&session);
         let done = known.map_or(done, |ops| ops.done.max(done));
@@ -89,7 +89,7 @@ impl OpTable {
         }
     }
 
-    /// Notes an applied write, and forgets what is below `done`. Whether the session is new here.
+    /// Records an applied write, and evicts those below `done`. Returns whether the session is new to this table.
     pub(crate) fn insert(&mut self, session: SessionId, op: OpId, done: OpId, what: Done) -> bool {
         let fresh = !self.sessions.contains_key(&session);
         let ops = self.sessions.entry(session).or_default();

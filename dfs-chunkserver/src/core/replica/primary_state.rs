@@ -18,56 +18,56 @@ use crate::core::replica::comparison::Comparison;
 use crate::core::replica::repair::Mend;
 use crate::core::work::FillId;
 
-/// Writes of one chunk in flight, and as many again waiting for blocks: four full op windows.
+/// Most writes in flight per chunk, which is four full op windows. As many again may wait for locks.
 pub(crate) const FLIGHTS_MAX: usize = 256;
-/// Reads of one chunk that wait for writes.
+/// Most reads per chunk that wait for writes.
 pub(crate) const PARKED_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(crate) struct Lead {
-    /// The last sequence number given out.
+    /// The last sequence number assigned.
     pub(crate) last: Seq,
-    /// What the others were told of `committed`.
+    /// The `committed` that was last sent to the other members.
     pub(crate) told: Seq,
-    /// Boxed: an emptied map keeps room for eleven, and there is one for each chunk that was written lately.
+    /// Boxed, because an emptied map keeps space for eleven entries, and every recently written chunk has such a map.
     pub(crate) flights: BTreeMap<Seq, Box<Flight>>,
     /// In order of arrival.
     pub(crate) queue: VecDeque<Waiting>,
     pub(crate) parked: Vec<(CallToken, Blocks)>,
-    /// Members of a new chunk that have not acknowledged a write yet: FORWARDs to them say how to make it.
+    /// Members of a new chunk that have not acknowledged a write yet. Their FORWARDs say how to create the replica.
     pub(crate) unmade: BTreeSet<ServerNum>,
     pub(crate) fills: Vec<Fill>,
-    /// Members with damaged blocks that wait for them.
+    /// Secondaries' queued requests for block repair.
     pub(crate) asks: Vec<(Member, Range)>,
     pub(crate) mend: Option<Mend>,
     pub(crate) comparison: Option<Comparison>,
 }
 
-/// A write, or a zeroing, that has its number.
+/// A write or truncation that has a sequence number and is in flight.
 #[derive(Debug)]
 pub(crate) struct Flight {
     pub(crate) blocks: Blocks,
-    /// What the others are sent, but for `to`, `committed` and `create`.
+    /// The FORWARD for the other members, except for `to`, `committed` and `create`.
     pub(crate) meta: ForwardMeta,
     pub(crate) payload: Bytes,
     pub(crate) local: Local,
     pub(crate) acks: Vec<Ack>,
-    /// Who asked; a retry joins.
+    /// The calls that await the reply: the original and its retries.
     pub(crate) calls: Vec<CallToken>,
 }
 
-/// How far the primary's own disk is.
+/// The state of a write on the primary's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Local {
     Running,
     Applied,
-    /// Not applied: it brings a part of a block that is damaged here, and is applied once that is mended.
+    /// Not applied, because it covers part of a corrupt block. It is retried after the repair.
     Damaged,
-    /// Not applied, and nothing changed: the bytes do not match their checksums, or the disk is full.
+    /// Not applied, and nothing changed: the data does not match its checksums, or the disk is full.
     Refused(DiskFault),
 }
 
-/// One other member's part in a flight.
+/// The state of a write at one other member.
 #[derive(Debug)]
 pub(crate) struct Ack {
     pub(crate) member: Member,
@@ -79,19 +79,19 @@ pub(crate) enum AckState {
     Sent {
         tries: u32,
     },
-    /// To be sent again at that time.
+    /// To be resent at `at`.
     Again {
         tries: u32,
         at: Micros,
-        /// What it answered; `None` when it did not.
+        /// The member's refusal, or `None` if it did not reply.
         why: Option<Status>,
     },
     Acked,
-    /// It answered that it can't: only a new config helps.
+    /// The member refused permanently, so only a new configuration helps.
     Refused(Status),
 }
 
-/// What waits until the blocks it needs are free.
+/// A request that waits for its blocks to be unlocked.
 #[derive(Debug)]
 pub(crate) enum Waiting {
     Write {
@@ -144,7 +144,7 @@ impl Lead {
         self.fills.iter().filter(|fill| fill.takes_writes()).map(|fill| fill.learner()).collect()
     }
 
-    /// Whether nothing is under way that changes a replica's bytes.
+    /// Returns whether no operation that changes a replica's data is in progress.
     pub(crate) fn is_at_rest(&self) -> bool {
         self.flights.is_empty() && self.queue.is_empty() && self.fills.is_empty() && self.mend.is_none()
     }
@@ -155,29 +155,29 @@ impl Lead {
         self.is_at_rest() && !waits && self.unmade.is_empty()
     }
 
-    /// Whether one that begins at `seq` is no different.
+    /// Returns whether it equals a new state that starts at `seq`.
     pub(crate) fn is_as_begun(&self, seq: Seq) -> bool {
         self.is_idle() && (self.last, self.told) == (seq, seq)
     }
 
-    /// Whether a write in flight touches `blocks`.
+    /// Returns whether a write in flight touches `blocks`.
     pub(crate) fn is_written(&self, blocks: &Blocks) -> bool {
         self.flights.values().any(|flight| flight.blocks.overlaps(blocks))
     }
 
-    /// Whether something that changes or copies `blocks` holds them.
+    /// Returns whether a write, backfill or repair has locked any of `blocks`.
     pub(crate) fn is_locked(&self, blocks: &Blocks) -> bool {
         self.is_written(blocks)
             || self.fills.iter().any(|fill| fill.locks(blocks))
             || self.mend.as_ref().is_some_and(|mend| mend.blocks().overlaps(blocks))
     }
 
-    /// Whether a newcomer has to wait: for what holds its blocks, or behind who waits for them.
+    /// Returns whether a new request must wait, because its blocks are locked or an earlier request waits for them.
     pub(crate) fn must_wait(&self, blocks: &Blocks) -> bool {
         self.is_locked(blocks) || self.queue.iter().any(|waiting| waiting.blocks().overlaps(blocks))
     }
 
-    /// The first waiting one that can go on now; one behind another with common blocks can't.
+    /// Dequeues the first request that can run now. A request never overtakes an earlier one that shares a block.
     pub(crate) fn next_runnable(&mut self) -> Option<Waiting> {
         let at = (0..self.queue.len()).find(|&at| {
             let blocks = self.queue[at].blocks();
@@ -187,7 +187,7 @@ impl Lead {
         self.queue.remove(at)
     }
 
-    /// The calls of a write on its way, so that its retry can join.
+    /// Returns the calls of a queued or in-flight write, so that its retry can join them.
     pub(crate) fn calls_of(&mut self, session: SessionId, op: OpId) -> Option<&mut Vec<CallToken>> {
         let flight = self
             .flights
@@ -205,14 +205,14 @@ impl Lead {
         })
     }
 
-    /// The highest number up to which every write is on all members.
+    /// Returns the highest sequence number up to which every write is on all members.
     pub(crate) fn committed(&self) -> Seq {
         self.flights.first_key_value().map_or(self.last, |(first, _)| Seq(first.0 - 1))
     }
 }
 
 impl Ack {
-    /// What it last answered, if that was an error.
+    /// Returns the member's last reply, if it was an error.
     pub(crate) fn refused(&self) -> Option<Status> {
         match self.state {
             AckState::Refused(status) => Some(status),
@@ -223,7 +223,7 @@ impl Ack {
 }
 
 impl Flight {
-    /// Applied here and by every other member.
+    /// Returns whether the primary and every other member have applied the write.
     pub(crate) fn is_done(&self) -> bool {
         let missing = self.acks.iter().filter(|ack| ack.state != AckState::Acked).count();
         self.local == Local::Applied && missing <= usize::from(planted!(AckOneShort))
@@ -233,7 +233,7 @@ impl Flight {
         self.acks.iter().any(|ack| ack.member.server == server && ack.state == AckState::Acked)
     }
 
-    /// What everyone refused it for: it took effect nowhere.
+    /// Returns the status with which all members refused the write, which then took effect nowhere.
     pub(crate) fn refused_by_all(&self) -> Option<Status> {
         let status = self.refused_here()?.status();
         self.acks.iter().all(|ack| ack.refused() == Some(status)).then_some(status)

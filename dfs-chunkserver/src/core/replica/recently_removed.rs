@@ -8,7 +8,7 @@ use dfs_proto::units::Micros;
 #[derive(Debug, Default)]
 pub(crate) struct RecentlyRemoved {
     since: BTreeMap<ChunkId, Micros>,
-    /// The same in the order of time, and what was removed again since.
+    /// The same entries in time order, including earlier removals of a chunk that was removed again.
     order: VecDeque<(Micros, ChunkId)>,
 }
 
@@ -26,7 +26,7 @@ impl RecentlyRemoved {
         self.order.len()
     }
 
-    /// Forgets those for which `lives` does not hold.
+    /// Evicts the entries whose time fails `lives`.
     pub(crate) fn forget(&mut self, lives: impl Fn(Micros) -> bool) {
         while let Some((at, chunk)) = self.order.pop_front_if(|(at, _)| !lives(*at)) {
             if self.since.get(&chunk) == Some(&at) {

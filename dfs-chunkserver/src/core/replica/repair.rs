@@ -33,7 +33,7 @@ struct Source {
     differs: Option<Member>,
     /// All members were tried, so that member's block is accepted.
     insist: bool,
-    /// Some member did not answer.
+    /// A member did not reply.
     silent: bool,
 }
 

@@ -11,27 +11,27 @@ const WORDS: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SeqWindow {
     highest: Seq,
-    /// Everything at or below it counts as applied: where this replica joined the order.
+    /// The number at which this replica joined the write order. All numbers up to it count as applied.
     floor: Seq,
     bits: [u64; WORDS],
 }
 
-/// What is known of a number.
+/// The result of looking up a sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Seen {
     New,
     Applied,
-    /// Too old to say.
+    /// Below the window, so its state is unknown.
     Forgotten,
 }
 
 impl SeqWindow {
-    /// A replica that holds everything up to `seq`.
+    /// Creates the window of a replica that has every write up to `seq`.
     pub(crate) fn starting_at(seq: Seq) -> SeqWindow {
         SeqWindow { highest: seq, floor: seq, bits: [0; WORDS] }
     }
 
-    /// The highest number applied.
+    /// Returns the highest applied number.
     pub(crate) fn highest(&self) -> Seq {
         self.highest
     }
@@ -55,7 +55,7 @@ impl SeqWindow {
         if self.bits[word] & bit != 0 { Seen::Applied } else { Seen::New }
     }
 
-    /// Notes that `seq` is applied.
+    /// Records that `seq` is applied.
     pub(crate) fn mark(&mut self, seq: Seq) {
         if seq > self.highest {
             let from = (self.highest.0 + 1).max((seq.0 + 1).saturating_sub(WINDOW));

@@ -231,7 +231,7 @@ impl Replicas {
     }
 
     /// Ends this server's role as primary or learner, and fails all waiting requests with `status`. Disk operations may
-    /// still be in flight. The reply to FENCE includes what they apply.
+    /// still be in flight. The reply to FENCE includes their effects.
     pub(crate) fn step_down(&mut self, chunk: ChunkId, status: Status, out: &mut Vec<Effect>) {
         self.stop_pulling(chunk, status, out);
         let Some(lead) = self.get_mut(&chunk).and_then(|replica| replica.lead.take()) else {

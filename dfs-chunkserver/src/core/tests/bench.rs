@@ -1,4 +1,4 @@
-//! The bench itself.
+//! The test bench: cores, their stores, and the message queue between them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -42,14 +42,14 @@ pub(crate) struct Node {
     told_read_only: bool,
 }
 
-/// Something on its way.
+/// A message or disk operation in flight.
 #[derive(Clone, Debug)]
 pub(crate) enum Packet {
     Disk {
         on: ServerNum,
         task: DiskTask,
     },
-    /// Any message between servers; `call` is what it is at the receiver.
+    /// A request between servers. `input` is its form at the receiver.
     Peer {
         from: ServerNum,
         to: Member,
@@ -75,26 +75,26 @@ pub(crate) struct Bench {
     queue: VecDeque<Packet>,
     pub(crate) held: Vec<Packet>,
     hold: Option<fn(&Packet) -> bool>,
-    /// Whose messages reach nobody.
+    /// Servers that are partitioned from all others.
     pub(crate) cut: Vec<ServerNum>,
     next_call: u64,
-    /// Peer calls at their receiver.
+    /// The sender of each peer request that is being served.
     calls: BTreeMap<CallToken, (ServerNum, PeerToken)>,
     pub(crate) replies: BTreeMap<CallToken, Reply>,
     pub(crate) retry_reads: Vec<CallToken>,
     pub(crate) troubles: Vec<(ServerNum, ReportTrouble)>,
     pub(crate) learners: Vec<LearnerReady>,
-    /// What registrations say: capabilities that end by then are of before.
+    /// Sent in registration replies. Capabilities that expire by then predate the registration.
     pub(crate) given_since: MasterMs,
-    /// Bytes that fills sent.
+    /// Bytes that primaries sent to learners.
     pub(crate) filled: usize,
     /// Bytes that learners fetched.
     pub(crate) pulled: usize,
-    /// Bytes of checksums that fills sent to be compared.
+    /// Bytes of checksums that primaries sent for comparison.
     pub(crate) compared: usize,
 }
 
-/// The same of all servers here; that each has its own, other tests see to.
+/// Returns the key that all servers share here. Other tests check that each has its own.
 pub(crate) fn key() -> IssuedKey {
     IssuedKey::derive(&[3; 16], ServerNum(1), KeyId(1))
 }
@@ -126,7 +126,7 @@ pub(crate) fn num(n: u16) -> ServerNum {
 }
 
 impl Bench {
-    /// `n` servers, numbered from 1, registered and with a lease.
+    /// Creates `n` registered servers with leases, numbered from 1.
     pub(crate) fn new(n: u16) -> Bench {
         Bench::with_chunks_of(CHUNK_SIZE, n)
     }
@@ -224,7 +224,7 @@ impl Bench {
         self.step(server, Input::Registered(body));
     }
 
-    /// A heartbeat, answered.
+    /// Delivers a heartbeat reply that grants a lease.
     pub(crate) fn beat(&mut self, server: ServerNum) {
         let body = HeartbeatReply {
             t_send: self.now,
@@ -268,7 +268,7 @@ impl Bench {
         CallToken(self.next_call)
     }
 
-    /// Sends something that is answered, and lets everything run.
+    /// Sends a request, and runs the bench until it is idle.
     pub(crate) fn ask(&mut self, server: u16, input: impl FnOnce(CallToken) -> Input) -> CallToken {
         let call = self.call();
         self.step(num(server), input(call));
@@ -276,7 +276,7 @@ impl Bench {
         call
     }
 
-    /// A write of one byte value, with its op id.
+    /// Fills a range with one byte value, under op id `op`.
     pub(crate) fn write(&mut self, at: u16, cap: Capability, op: u64, range: Range, byte: u8) -> CallToken {
         self.write_new(at, cap, op, range, byte, Vec::new())
     }
@@ -306,7 +306,7 @@ impl Bench {
         self.ask(at, |call| Input::Write { call, meta, payload })
     }
 
-    /// A write of zeros, with its op id.
+    /// Zeroes a range, under op id `op`.
     pub(crate) fn punch(&mut self, at: u16, cap: Capability, op: u64, range: Range) -> CallToken {
         let meta = WriteMeta {
             capability: sealed(cap),
@@ -321,7 +321,7 @@ impl Bench {
         self.ask(at, |call| Input::Write { call, meta, payload: Bytes::new() })
     }
 
-    /// The first write of a chunk on these servers.
+    /// Sends the first write of a chunk with these members.
     pub(crate) fn create(&mut self, members: &[u16]) {
         let create = self.members(members);
         let call =
@@ -348,7 +348,7 @@ impl Bench {
         self.active_with(to, version, config, members, Vec::new(), Seq(0));
     }
 
-    /// The members are what they were, and the chunk is closed.
+    /// Confirms the chunk as finalized, in its first configuration.
     pub(crate) fn confirm_closed(&mut self, to: &[u16], members: Vec<Member>) {
         let body = ActiveConfig { closed: true, ..active(1, 1, members) };
         for n in to {
@@ -416,7 +416,7 @@ impl Bench {
         self.ask(at, |call| Input::Zero { call, body })
     }
 
-    /// A whole read of a block: its first byte, or why not.
+    /// Reads a block with both checks, and returns its first byte.
     pub(crate) fn read(&mut self, at: u16, cap: Capability, block: u32) -> Result<u8, Status> {
         let request = read_of(cap, block);
         let now = self.now;
@@ -441,12 +441,12 @@ impl Bench {
         }
     }
 
-    /// Keeps back what fits, from now on.
+    /// Holds back all further packets that match.
     pub(crate) fn hold(&mut self, what: fn(&Packet) -> bool) {
         self.hold = Some(what);
     }
 
-    /// Lets what was kept back go.
+    /// Delivers the held packets, and stops holding.
     pub(crate) fn release(&mut self) {
         self.hold = None;
         let held = std::mem::take(&mut self.held);
@@ -454,12 +454,12 @@ impl Bench {
         self.run();
     }
 
-    /// Until the other members have heard what is committed.
+    /// Advances time until the secondaries have received their commit notices.
     pub(crate) fn pass_commits(&mut self) {
         self.pass(COMMIT_DELAY_US.div_ceil(1000), &[]);
     }
 
-    /// Lets time pass, with heartbeats for these.
+    /// Advances time, with heartbeats for the servers in `beating`.
     pub(crate) fn pass(&mut self, ms: u64, beating: &[u16]) {
         for _ in 0..ms {
             self.now = self.now.plus_ms(1);
@@ -543,7 +543,7 @@ impl Bench {
         self.queue.push_back(Packet::Answer { to, token, answer });
     }
 
-    /// Until nothing is on its way but what is held.
+    /// Delivers packets until only held ones remain.
     pub(crate) fn run(&mut self) {
         while let Some(packet) = self.queue.pop_front() {
             if self.hold.is_some_and(|hold| hold(&packet)) {
@@ -583,7 +583,7 @@ impl Bench {
         }
     }
 
-    /// All replicas of these servers, byte for byte.
+    /// Asserts that these servers' replicas are identical and intact.
     pub(crate) fn assert_equal(&self, servers: &[u16]) {
         let tables: Vec<_> =
             servers.iter().map(|n| self.nodes[&num(*n)].store.table(CHUNK).unwrap()).collect();

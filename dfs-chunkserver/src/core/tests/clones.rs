@@ -1,4 +1,4 @@
-//! Chunks made out of others: what they hold, who refuses, and what a restart finds.
+//! Chunk clones: their contents, refusals, and state after a restart.
 
 use dfs_disk::sim::Call;
 use dfs_proto::chunk::{Capability, Range};
@@ -13,7 +13,7 @@ use crate::store::ReadMode;
 
 const OWN: ChunkId = ChunkId(8);
 
-/// The digest of the closed chunk on every server.
+/// Finalizes the chunk on both servers, and returns its digest.
 fn closed(bench: &mut Bench) -> u128 {
     let (version, open_num) = (ChunkVersion(1), OpenNum(1));
     let asked = CloseChunk { chunk: CHUNK, version, open_num, seq: None, note: None, anew: false };
@@ -70,7 +70,7 @@ fn a_closed_replica_becomes_another_chunks_and_stays_what_it_is() {
         let own = told.iter().find(|replica| replica.chunk == OWN).unwrap();
         assert_eq!((own.closed, own.ino, own.index), (Some(digest), Ino(3), ChunkIndex(4)));
     }
-    // The one is written, and the other does not change.
+    // A write to the clone does not change the source.
     let mut cap = bench.cap(1, 1);
     (cap.chunk, cap.ino, cap.index, cap.open_num) = (OWN, Ino(3), ChunkIndex(4), OpenNum(2));
     let call = bench.write(1, cap, 2, Range { offset: 0, len: CHUNK_SIZE }, 9);
@@ -127,7 +127,7 @@ fn rotten_bytes_are_not_taken_for_good_ones() {
     let body = clone_of(&bench, digest);
     assert!(matches!(ask(&mut bench, 1, body), Reply::Failed(_)));
     bench.nodes[&num(1)].disk.heal();
-    // What is left of it serves nothing.
+    // The failed clone serves nothing.
     assert_eq!(bench.nodes[&num(1)].core.serves(OWN), None);
 }
 

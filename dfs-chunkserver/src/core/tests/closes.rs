@@ -1,4 +1,4 @@
-//! Clean close: what is refused after it, what a restart keeps of it, and what it refuses to be.
+//! Finalization: the writes that it excludes, its state after a restart, and its refusals.
 
 use dfs_proto::chunk::{Capability, Range};
 use dfs_proto::control::{Close, CloseAnswer, CloseChunk};
@@ -26,7 +26,7 @@ fn of_opening(bench: &Bench, open_num: u32) -> Capability {
     Capability { open_num: OpenNum(open_num), ..bench.cap(1, 1) }
 }
 
-/// Digest and last write of a replica that closes.
+/// Finalizes a replica, and returns its digest and last write.
 fn closes(bench: &mut Bench, at: u16, open_num: u32) -> (u128, Seq) {
     match close(bench, at, open_num) {
         CloseAnswer::Closed { digest, seq, .. } => (digest, seq),
@@ -126,7 +126,7 @@ fn a_restarted_member_counts_on_from_where_it_closed() {
     assert_eq!(bench.read(2, bench.cap(1, 1), 0), Ok(2));
     let late = bench.write(1, bench.cap(1, 1), 7, BLOCK0, 9);
     assert_eq!(bench.replies[&late], Reply::Failed(Status::BadCapability), "closed over the restart too");
-    // Numbered from 1 again, the third, which never stopped, would take it for one that it has.
+    // If numbering restarted at 1, the third server, which kept running, would treat this write as a duplicate.
     let cap = of_opening(&bench, 2);
     let next = bench.write(1, cap, 7, BLOCK0, 3);
     assert_eq!(bench.replies[&next], Reply::Written { chunk: CHUNK, seq: Seq(6), cut: None });
@@ -158,7 +158,7 @@ fn replicas_keep_what_they_are_told_of_their_file() {
         assert_eq!((header.members, header.extent), (3, 4096));
     }
     bench.pass(5, &[1, 2, 3]);
-    // What a close tells replaces it; of a file that lost its name, only the size.
+    // Finalization replaces the back-reference. For an unlinked file, it replaces only the size.
     for (open_num, told, anew) in
         [(1, "/moved", false), (2, "", false), (2, "/ignored", false), (2, "/again", true)]
     {

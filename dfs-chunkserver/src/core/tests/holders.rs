@@ -16,7 +16,7 @@ fn bound_capability_serves_only_its_holder_and_an_unbound_one_everybody() {
     let (plain, now) = (sealed(bench.cap(1, 1)), bench.now);
     let bound = key().bind(&plain, HOLDER);
     let core = &mut bench.nodes.get_mut(&num(1)).unwrap().core;
-    // Not `Bench::read`, which would seal the capability again.
+    // Not `Bench::read`, which would recompute the capability's MAC.
     let mut read = |capability, caller| {
         let capability = core.unbind(capability, caller);
         core.begin_read(now, &ReadRequest { capability, ..read_of(plain, 0) })

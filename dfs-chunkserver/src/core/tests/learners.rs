@@ -1,4 +1,4 @@
-//! Filling a learner while writes go on.
+//! Backfill of a learner while writes continue.
 
 use dfs_proto::checksum::crc32c;
 use dfs_proto::chunk::Range;
@@ -23,7 +23,7 @@ fn filled_while_writes_go_on_it_ends_equal() {
     assert!(bench.replies.contains_key(&before), "the learner has not begun: nobody waits for it");
     let mut op = 3;
     while bench.learners.is_empty() {
-        // One message of the fill at a time, a write between each.
+        // Deliver one backfill message at a time, with a write after each.
         let Some(packet) = (!bench.held.is_empty()).then(|| bench.held.remove(0)) else { break };
         bench.deliver(packet);
         let at = u32::try_from(op).unwrap() * 1000 % (CHUNK_SIZE - 3000);
@@ -35,7 +35,7 @@ fn filled_while_writes_go_on_it_ends_equal() {
     assert_eq!(report.learner, bench.member(4));
     bench.release();
     bench.assert_equal(&[1, 2, 3, 4]);
-    // From now on it is waited for.
+    // From now on, writes wait for the learner.
     bench.hold(|packet| is_forward_to(packet, 4));
     let waits = bench.write(1, bench.cap(1, 1), op, BLOCK0, 9);
     assert!(!bench.replies.contains_key(&waits));
@@ -46,7 +46,7 @@ fn filled_while_writes_go_on_it_ends_equal() {
     bench.active(&[1, 2, 3, 4], 1, 2, members);
     bench.pass_commits();
     assert_eq!(bench.read(4, bench.cap(1, 2), 0), Ok(9));
-    // It has the op table: as primary of the next version it knows a retry.
+    // It has the op table, so it recognizes a retry as primary of the next version.
     let state = bench.fence(4, 2);
     let Some(dfs_proto::control::FenceAnswer::Holds(state)) = state else { panic!("{state:?}") };
     let members = bench.members(&[4]);
@@ -62,7 +62,7 @@ fn a_full_learner_that_was_not_told_yet_says_what_it_holds() {
     bench.create(&[1, 2]);
     bench.add_learner(1, 1, 1, 3);
     assert!(bench.learners[0].ready);
-    // The log made it a member, or it would not be fenced.
+    // The master fences it only if the log has made it a member.
     let state = bench.fence(3, 2);
     let Some(dfs_proto::control::FenceAnswer::Holds(state)) = state else { panic!("{state:?}") };
     assert_eq!(state.class, dfs_proto::control::ReplicaClass::Intact);
@@ -76,7 +76,7 @@ fn a_learner_that_was_taken_in_is_not_dropped_by_a_second_answer() {
         bench.add_learner(1, 1, 1, 3);
         let report = bench.learners[0];
         assert!(report.ready);
-        // It was reported twice; the second report found that it is a member already.
+        // It was reported twice, and the second report found it to be a member already.
         if taken {
             bench.step(num(1), Input::LearnerJudged { report, status: Status::Ok });
         }
@@ -85,7 +85,7 @@ fn a_learner_that_was_taken_in_is_not_dropped_by_a_second_answer() {
         let call = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
         assert_eq!(bench.replies.contains_key(&call), !taken, "only the master's word lets it go");
         if taken {
-            // A master that thinks better of it asks again, and gets another report.
+            // A master that changes its decision repeats the request, and gets another report.
             bench.learners.clear();
             bench.add_learner(1, 1, 1, 3);
             assert_eq!(bench.learners, [report]);
@@ -127,7 +127,7 @@ fn a_learner_that_fails_is_given_up_and_harms_nobody() {
     assert!(bench.learners.iter().any(|report| !report.ready));
 }
 
-/// The only member, whose disk is full, with a learner; and a write that adds a block.
+/// Sends a write that adds a block to a sole member that has a full disk and a learner.
 fn refused_beside_a_learner(hold: fn(&Packet) -> bool) -> (Bench, CallToken) {
     let mut bench = Bench::new(3);
     let create = bench.members(&[1]);
@@ -176,13 +176,13 @@ fn a_learner_of_an_empty_replica_has_a_file() {
     bench.assert_equal(&[1, 2, 3]);
     let members = bench.members(&[1, 2, 3]);
     bench.active(&[1, 2, 3], 1, 2, members);
-    // Of what was synced no member may say that it has none of it: nobody could tell that from a loss.
+    // No member may report a synced chunk as missing, because that would look like data loss.
     bench.restart(num(3));
     let state = bench.fence(3, 2);
     assert!(matches!(state, Some(dfs_proto::control::FenceAnswer::Holds(_))), "{state:?}");
 }
 
-/// The first half of the chunk, then servers 1 and 2 go on without server 3, under version 2.
+/// Writes the first half of the chunk. Servers 1 and 2 then continue without server 3, under version 2.
 fn left_behind() -> Bench {
     let mut bench = Bench::new(3);
     let members = bench.members(&[1, 2, 3]);
@@ -204,7 +204,7 @@ fn a_deposed_primary_begins_no_fill_over_a_newer_one() {
     bench.add_learner(1, 1, 1, 3);
     let late = bench.held.remove(0);
     bench.release();
-    // Others went on without it, and filled the same server.
+    // A new primary has taken over, and backfills the same server.
     let state = bench.fence(2, 2);
     let Some(dfs_proto::control::FenceAnswer::Holds(state)) = state else { panic!("{state:?}") };
     let members = bench.members(&[2]);
@@ -222,8 +222,8 @@ fn a_deposed_primary_begins_no_fill_over_a_newer_one() {
     assert_eq!(bench.read(3, bench.cap(2, 3), 0), Ok(9));
 }
 
-/// The chunk's configuration is still the one that it was to follow: what a full disk or a dead source left of the copy
-/// would stay for as long as that.
+/// The chunk still has the configuration that the backfill was to follow. The remains left by a full disk or a dead
+/// source would otherwise stay until that changes.
 #[test]
 fn what_is_left_of_a_copy_may_go_and_a_copy_under_way_may_not() {
     let mut bench = Bench::new(3);
@@ -378,13 +378,13 @@ fn a_learner_of_an_empty_chunk() {
     assert!(bench.learners[0].ready, "{:?}", bench.learners);
 }
 
-/// Bytes on their way to the learner's disk.
+/// Matches a write to the learner's disk.
 fn is_write_on_3(packet: &Packet) -> bool {
     is_disk_of(packet, 3)
         && matches!(packet, Packet::Disk { task, .. } if matches!(task.op, DiskOp::Write { .. }))
 }
 
-/// What a member has, on its way to the learner.
+/// Matches a member's reply to the learner's fetch.
 fn is_stock_for_3(packet: &Packet) -> bool {
     matches!(packet, Packet::Answer { to, answer: PeerAnswer::Stock { .. }, .. } if *to == num(3))
 }
@@ -453,7 +453,7 @@ fn a_learner_that_was_taken_in_and_has_left_stands_in_no_ones_way() {
     bench.add_learner(1, 1, 1, 3);
     let report = bench.learners[0];
     assert!(report.ready && bench.nodes[&num(1)].core.stands_by(&report));
-    // The config with it was told to a connection that is gone.
+    // The configuration that included it was sent on a connection that was lost.
     let members = bench.members(&[1, 2]);
     bench.active(&[1, 2], 1, 3, members);
     assert!(!bench.nodes[&num(1)].core.stands_by(&report), "it may wait to be sent still");
@@ -488,7 +488,7 @@ fn a_learner_may_take_long_to_sync_what_was_copied() {
     bench.release();
     assert!(bench.learners.iter().all(|report| report.ready) && !bench.learners.is_empty());
     bench.assert_equal(&[1, 2, 3]);
-    // One that never answers is given up.
+    // A learner that never replies is abandoned.
     bench.step(num(1), Input::LearnerJudged { report: bench.learners[0], status: Status::NoChunk });
     bench.learners.clear();
     bench.hold(is_sync);

@@ -1,4 +1,4 @@
-//! A secondary leaves while reads and writes go on.
+//! Removal of a secondary while reads and writes continue.
 
 use dfs_proto::chunk::Range;
 use dfs_proto::control::{Delete, DeleteChunk, ServerEvent, Withdraw, WithdrawChunk};
@@ -54,14 +54,14 @@ fn a_confirmation_from_before_comes_too_late() {
     let all = bench.members(&[1, 2, 3]);
     bench.active(&[3], 1, 1, all.clone());
     assert_eq!(bench.read(3, bench.cap(1, 1), 0), Err(Status::WrongChunkVersion));
-    // A recovery took the place of the departure, and kept it.
+    // A recovery superseded the removal, and kept the replica.
     let state = bench.fence(3, 2);
     assert!(matches!(state, Some(dfs_proto::control::FenceAnswer::Holds(_))), "{state:?}");
     bench.active_with(&[3], 2, 2, all, Vec::new(), Seq(1));
     assert_eq!(bench.read(3, bench.cap(2, 2), 0), Ok(1));
 }
 
-/// A reader's place of before may say that nothing was ever written, and "no chunk" would be zeros to it.
+/// A reader's cached chunk location may say that nothing was ever written, so it would treat `NoChunk` as zeros.
 #[test]
 fn who_left_and_was_removed_does_not_say_that_nothing_was_written() {
     let mut bench = Bench::new(3);
@@ -82,7 +82,7 @@ fn who_left_and_was_removed_does_not_say_that_nothing_was_written() {
         bench.replies[&sync],
         Reply::Synced { results: vec![Status::WrongChunkVersion], digest: None }
     );
-    // It is forgotten when no capability of before can be valid any more.
+    // The removal is evicted once all earlier capabilities have expired.
     for _ in 0..13 {
         bench.pass(10_000, &[]);
         bench.beat(num(3));

@@ -1,4 +1,4 @@
-//! What a server says it has; and blocks that an operator gives up.
+//! Inventories and examinations of replicas, and blocks whose loss an operator accepts.
 
 use dfs_disk::Disk;
 use dfs_proto::chunk::{Capability, Range};
@@ -46,11 +46,11 @@ fn a_look_asks_the_disk_and_needs_no_lease() {
     let numbers = (replica.version, replica.config, replica.ino, replica.state, replica.learner);
     assert_eq!(numbers, expected);
     assert_eq!(look(&mut bench, ChunkId(CHUNK.0 + 1)).replicas, []);
-    // Somebody removes the file under the server's open descriptor.
+    // Remove the file while the server has it open.
     bench.nodes[&num(1)].disk.remove(FILE).unwrap();
     assert_eq!(look(&mut bench, ChunkId(0)).replicas[0].state, HeldState::Gone);
     assert_eq!(examine(&mut bench, CHUNK).replica.unwrap().state, HeldState::Gone);
-    // An older master is told nothing.
+    // An outdated master is refused.
     let body = Look { term: Term(0), from: ChunkId(0) };
     let call = bench.ask(1, |call| Input::Look { call, body });
     assert!(matches!(bench.replies[&call], Reply::Failed(_)), "{:?}", bench.replies[&call]);
@@ -96,7 +96,7 @@ fn rotten_blocks_become_zeros_when_they_are_given_up_and_no_others() {
         let call = bench.ask(1, |call| Input::Reconcile { call, body });
         bench.replies.remove(&call).unwrap()
     };
-    // Nobody may use it meanwhile.
+    // The replica must be fenced first.
     assert_eq!(reconcile(&mut bench, 2, Settle::Zeros), Reply::Failed(Status::WrongChunkVersion));
     bench.fence(1, 2).unwrap();
     let settled = |reply| match reply {

@@ -1,4 +1,4 @@
-//! Blocks that rot: mended from another member, or refused for good, and never a wrong byte in between.
+//! Corrupt blocks are repaired from another member or refused permanently, and never return wrong data.
 
 use dfs_proto::chunk::{ForwardKind, Range};
 use dfs_proto::control::FenceAnswer;
@@ -26,12 +26,12 @@ fn flip_block(bench: &Bench, server: u16, block: u64) {
 fn three() -> Bench {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
-    // Until the others know that all have it, they serve none of it.
+    // Secondaries serve the data only after the commit notice.
     bench.pass_commits();
     bench
 }
 
-/// What was kept of bad bytes at a server: part, and place in the file.
+/// Returns the evidence that a server has saved: each entry's kind and file offset.
 fn kept(bench: &Bench, server: u16) -> Vec<(BadPart, u64)> {
     let all = bench.nodes[&num(server)].store.evidence().unwrap();
     all.iter().map(|evidence| (evidence.part, evidence.at)).collect()
@@ -200,7 +200,7 @@ fn a_learner_fetches_from_another_what_one_has_rotten() {
         bench.add_learner(1, 1, 1, 3);
         assert!(bench.learners[0].ready);
         assert_eq!(bench.filled, 0, "the primary had nothing to send");
-        // Who was asked for it has found its rot, and had it mended.
+        // If a fetch reached the corrupt replica, that server has detected and repaired the block.
         bench.pass(1_000, &[]);
         let found = bench.troubles.iter().any(|(server, _)| *server == num(rotten));
         assert_eq!(found, bench.nodes[&num(rotten)].store.verify(CHUNK).unwrap().bad.is_empty());
@@ -224,7 +224,7 @@ fn a_member_that_is_away_is_asked_now_and_then() {
     bench.create(&[1, 2]);
     flip_block(&bench, 1, 3);
     bench.cut.push(num(2));
-    // Its refusal comes at once, as that of a host whose server is down does.
+    // The fetch fails at once, as it does when the host is up and its server is down.
     assert_eq!(bench.read(1, bench.cap(1, 1), 3), Err(Status::Corrupt));
     bench.run();
     bench.cut.clear();

@@ -1,4 +1,4 @@
-//! A disk whose syncs fail: what is whole there is read, fenced and copied from, and nothing is written to it.
+//! A disk whose syncs fail: its intact replicas can be read, fenced and copied, and nothing is written to it.
 
 use dfs_disk::sim::Call;
 use dfs_proto::chunk::{Capability, Range};
@@ -14,7 +14,7 @@ const BLOCK0: Range = Range { offset: 0, len: 4096 };
 /// The chunk whose sync fails.
 const OTHER: ChunkId = ChunkId(8);
 
-/// The chunk of these members is synced everywhere; then a sync of another one fails on `broken`'s disk.
+/// Syncs the chunk on all members, then fails a sync of another chunk on the disk of `broken`.
 fn broken(members: &[u16], broken: u16) -> Bench {
     let mut bench = Bench::new(3);
     bench.create(members);
@@ -32,14 +32,14 @@ fn broken(members: &[u16], broken: u16) -> Bench {
     bench
 }
 
-/// What was said of chunks of read-only disks, and by whom.
+/// Returns the server and chunk of each report of this kind.
 fn told(bench: &Bench, what: Suspicion) -> Vec<(u16, ChunkId)> {
     let reports = bench.troubles.iter().flat_map(|(_, trouble)| &trouble.reports);
     let told = reports.filter(|report| report.what == what);
     told.map(|report| (report.server.0, report.chunk.unwrap())).collect()
 }
 
-/// Who refused a write for it.
+/// Returns the servers that reported refusing a write because of a read-only disk.
 fn said(bench: &Bench) -> Vec<u16> {
     told(bench, Suspicion::ReadOnly).into_iter().map(|(server, _)| server).collect()
 }
@@ -76,7 +76,7 @@ fn a_secondary_takes_no_write_and_is_read_on() {
     assert_eq!(said(&bench), [2]);
     assert_eq!(bench.read(2, bench.cap(1, 1), 0), Ok(1));
     assert!(!failed(&bench));
-    // The chunk goes on without it.
+    // The chunk continues without it.
     for n in [1, 2] {
         assert!(matches!(bench.fence(n, 2), Some(FenceAnswer::Holds(_))), "{n}");
     }
@@ -107,7 +107,7 @@ fn it_is_fenced_and_copied_from_and_its_files_stay_as_they_are() {
     assert!(matches!(closed.answers[0], CloseAnswer::Refused(_)));
     assert_eq!(dfs_disk::read_file(&header, &path, 1 << 20).unwrap(), file);
     assert!(!failed(&bench));
-    // A new process of it is at the version that its disk says.
+    // After a restart, the replica has the version that is on its disk.
     bench.nodes[&num(1)].disk.heal();
     bench.restart(num(1));
     let told: Vec<_> = bench.nodes[&num(1)].core.inventory();

@@ -1,4 +1,4 @@
-//! Reads: from every member, never stale, never of what not all have.
+//! Every member serves reads, which never return stale or uncommitted data.
 
 use dfs_proto::chunk::{Range, ReadRequest};
 use dfs_proto::control::{Apply, ServerEvent};

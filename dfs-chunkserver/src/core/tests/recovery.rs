@@ -1,4 +1,4 @@
-//! Fences and new configs: nothing older gets through, nothing acknowledged is lost.
+//! Fences and new configurations: no older request succeeds, and no acknowledged write is lost.
 
 use dfs_proto::chunk::{Capability, Range};
 use dfs_proto::control::{
@@ -50,7 +50,7 @@ fn the_primary_dies_and_its_write_is_rolled_forward_once() {
     let next = bench.write(2, cap, 3, BLOCK0, 3);
     assert_eq!(bench.replies[&next], Reply::Written { chunk: CHUNK, seq: Seq(3), cut: None });
     bench.assert_equal(&[2, 3]);
-    // The old primary comes to: its forwards are refused, its client is never told "written".
+    // The old primary resumes. Its forwards are refused, and its client gets no acknowledgement.
     bench.release();
     bench.pass(20, &[]);
     bench.assert_equal(&[2, 3]);
@@ -68,7 +68,7 @@ fn the_primary_dies_after_a_truncation_and_the_next_knows_of_it() {
     bench.active_with(&[2, 3], 2, 2, members, state.ops, state.applied);
     let old = bench.cap(2, 2);
     let new = dfs_proto::chunk::Capability { size_epoch: SizeEpoch(1), ..old };
-    // Its answer was lost with the primary: what it wrote is cut.
+    // The reply was lost with the primary, and the written data has been truncated since.
     let retry = bench.write(2, new, 2, BLOCK0, 2);
     let cut = Some(SizeEpoch(0));
     assert_eq!(bench.replies[&retry], Reply::Written { chunk: CHUNK, seq: Seq(2), cut });
@@ -120,7 +120,7 @@ fn a_fence_waits_for_the_disk() {
     bench.release();
     let fenced = bench.replies.values().any(|reply| matches!(reply, Reply::Fenced(_)));
     assert!(fenced);
-    // One that hangs is answered for after a while.
+    // A fence on a hung disk is refused at its deadline.
     bench.hold(|packet| is_disk_of(packet, 1));
     assert_eq!(bench.fence(1, 2), None);
     bench.pass(8_001, &[1, 2]);
@@ -133,7 +133,7 @@ fn a_fence_waits_for_the_disk() {
     );
 }
 
-/// The master goes on without a member that has said no more than that.
+/// The master excludes a member that replied only with a timeout.
 #[test]
 fn after_a_fence_that_its_disk_did_not_answer_a_member_serves_nothing_older() {
     let mut bench = Bench::new(3);
@@ -160,7 +160,7 @@ fn a_fence_that_found_no_room_leaves_a_good_replica() {
     let disk = bench.nodes[&num(1)].disk.clone();
     disk.set_capacity(0);
     let refused = FenceAnswer::Refused(Status::NoSpace);
-    // What the log has ahead goes first.
+    // Use up the fence log's preallocated space first.
     let last = (2..10_000).find(|version| bench.fence(1, *version) == Some(refused.clone())).unwrap();
     assert_eq!(bench.fence(1, last), Some(refused));
     disk.set_capacity(1 << 30);
@@ -201,7 +201,7 @@ fn a_restarted_member_tells_what_its_disk_has() {
     assert_eq!((state.class, state.bad_blocks, state.good_blocks), (ReplicaClass::Restarted, 0, 16));
     assert_eq!(state.synced, Seq(1));
     assert_eq!(state.digest, holds(bench.fence(1, 2)).digest);
-    // The old boot is not meant by a config that names it.
+    // A configuration that names the old incarnation does not include the new one.
     let mut members = bench.members(&[1, 2]);
     members[1].boot.0 -= 1;
     bench.active(&[2], 2, 2, members);
@@ -268,12 +268,12 @@ fn a_removed_replica_goes_only_at_its_version() {
     }
 }
 
-/// What a disk is to do.
+/// Returns the packet's disk operation.
 fn op(packet: &Packet) -> Option<&DiskOp> {
     if let Packet::Disk { task, .. } = packet { Some(&task.op) } else { None }
 }
 
-/// Every block of a replica.
+/// Matches a read of all blocks of a replica.
 fn is_reading(packet: &Packet) -> bool {
     matches!(op(packet), Some(DiskOp::Examine { .. }))
 }
@@ -295,7 +295,7 @@ fn a_fence_that_takes_long_is_not_begun_again_and_what_it_found_is_kept() {
         bench.deliver(begun);
         bench.run();
     }
-    // Nothing has to be read for the next answer.
+    // The next reply needs no further read.
     let state = holds(bench.fence(1, 2));
     assert_eq!((state.class, state.good_blocks, state.bad_blocks), (ReplicaClass::Restarted, 16, 0));
     assert_eq!(state.digest, holds(bench.fence(2, 2)).digest);

@@ -1,4 +1,4 @@
-//! What the primary of a copy believes of its source.
+//! Range copies: the primary's checks of the source's reply, and reads on behalf of a client.
 
 use bytes::Bytes;
 use dfs_proto::checksum::crc32c;

@@ -1,4 +1,4 @@
-//! Scrubs: everything is looked at in time, what is found is mended, and replicas that differ are told of.
+//! The scrub visits every replica in time, repairs corruption and reports diverged replicas.
 
 use dfs_proto::checksum::crc32c;
 use dfs_proto::chunk::Range;
@@ -23,7 +23,7 @@ fn hurry(bench: &mut Bench, server: u16) {
     assert_eq!(bench.replies[&call], Reply::Done);
 }
 
-/// Lets long times pass: a step an hour, with heartbeats.
+/// Advances time in steps of one hour, with heartbeats.
 fn hours(bench: &mut Bench, hours: u64) {
     for _ in 0..hours {
         bench.now = bench.now.plus_ms(HOUR_MS);
@@ -78,7 +78,7 @@ fn a_scrub_that_was_asked_for_ends_at_once_and_mends_data_table_and_header() {
         assert_eq!(parts[..2], [(BadPart::HeaderSlot, 0), (BadPart::TableSector, TABLE_AT)]);
         assert_eq!(parts[2..], blocks);
         bench.assert_equal(&[1, 2, 3]);
-        // Nothing is left: neither a second scrub nor the next process finds anything.
+        // Neither a second scrub nor the next process finds any corruption.
         hurry(&mut bench, server);
         bench.pass(20, &[1, 2, 3]);
         assert_eq!(bench.nodes[&num(server)].store.evidence().unwrap().len(), 4);
@@ -103,7 +103,7 @@ fn what_is_recovered_when_its_turn_comes_is_looked_at_afterwards() {
     bench.pass(1_000, &[1, 2]);
     let report = bench.nodes[&num(1)].core.scrub_report(bench.now);
     assert_eq!((report.rewritten, passes(&bench, 1)), (1, 1));
-    // One that goes on not serving holds no pass up for long.
+    // A replica that never resumes serving delays a pass only briefly.
     bench.fence(1, 3);
     hurry(&mut bench, 1);
     bench.pass(11_000, &[1, 2]);
@@ -157,7 +157,7 @@ fn a_replica_whose_file_is_gone_is_reported_as_lost() {
     assert!(bench.troubles.iter().any(|(from, report)| *from == num(2) && report.failed == [CHUNK]));
 }
 
-/// Changes one replica with a checksum that fits.
+/// Overwrites a block of one replica, with a matching checksum.
 fn lie(bench: &Bench, server: u16) {
     let bytes = vec![9; 4096];
     let range = Range { offset: 4096, len: 4096 };

@@ -1,4 +1,4 @@
-//! Syncs reach every disk, and an error of one is final.
+//! Syncs reach every member's disk, and a sync error is final.
 
 use std::collections::BTreeSet;
 

@@ -46,7 +46,7 @@ fn found(disk: u16, version: u32, config: u32) -> FoundReplica {
     }
 }
 
-/// The disks whose file of the chunk goes.
+/// Returns the disks on which the chunk's file is deleted.
 fn trashed(effects: &[Effect]) -> Vec<u16> {
     let disks = effects.iter().filter_map(|effect| match effect {
         Effect::Disk(DiskTask { disk, op: DiskOp::Trash { .. }, .. }) => Some(disk.0),
@@ -62,10 +62,10 @@ fn of_a_chunk_on_two_disks_the_newer_replica_counts() {
     for found in [[new.clone(), old.clone()], [old.clone(), new.clone()]] {
         let there = inventory(&found);
         assert_eq!((there.len(), there[0].version, there[0].disk), (1, ChunkVersion(2), DiskId(10)));
-        // The older one lacks what was synced since: it is no stand-in.
+        // The older replica lacks the writes synced since, so it is no substitute.
         let failed = found.clone().map(|one| FoundReplica { failed: one == new, ..one });
         assert_eq!(inventory(&failed), []);
-        // Both go in the end.
+        // A deletion removes both.
         let chunks = vec![DeleteChunk { chunk: CHUNK, up_to: None, tombstone: LogIndex(1), surplus: false }];
         let body = Delete { term: TERM, checkpoint: LogIndex(5), chunks };
         let mut effects = Vec::new();
@@ -74,7 +74,7 @@ fn of_a_chunk_on_two_disks_the_newer_replica_counts() {
     }
 }
 
-/// What the second disk is for: a server with two, and an old replica on the first.
+/// The server has two disks, and a stale replica on the first.
 #[test]
 fn an_old_replica_on_a_full_disk_is_made_anew_on_another() {
     let me = Member { server: num(1), boot: BOOT };
@@ -108,7 +108,7 @@ fn an_old_replica_on_a_full_disk_is_made_anew_on_another() {
             _ => None,
         })?;
         step(Input::Disk { token: begun.token, done: DiskDone::Done });
-        // The old file stays until the new one is a member's.
+        // The old file stays until the new replica is a member.
         let taken_in = ServerEvent::Active(active(2, 3, vec![me]));
         let body = Apply { term: TERM, events: vec![(1, taken_in)] };
         let effects = step(Input::Apply { call: CallToken(2), body });

@@ -1,4 +1,4 @@
-//! Writes: acknowledged only by all, done once, refused when stale.
+//! Writes are acknowledged only after all members have applied them, take effect once, and are refused when stale.
 
 use dfs_proto::chunk::Range;
 use dfs_proto::control::ServerEvent;
@@ -73,7 +73,7 @@ fn zeros_are_ordered_acknowledged_and_retried_like_bytes() {
     assert_eq!(bench.replies[&behind], written(3));
     bench.assert_equal(&[1, 2, 3]);
     assert_eq!(bench.read(2, bench.cap(1, 1), 0), Ok(0));
-    // Answered, not applied once more.
+    // A late retry is acknowledged without being applied again.
     let late = bench.punch(1, bench.cap(1, 1), 2, Range { offset: 0, len: 8192 });
     assert_eq!(bench.replies[&late], written(2));
     assert_eq!(bench.read(1, bench.cap(1, 1), 1), Ok(3));
@@ -148,7 +148,7 @@ fn stale_and_foreign_capabilities_are_refused() {
     refused(dfs_proto::chunk::Capability { rights: read_only, ..good }, Status::BadCapability);
     let at_secondary = bench.write(2, good, 2, BLOCK0, 2);
     assert_eq!(failed(&bench, at_secondary), Status::Redirect);
-    // What no master sealed is worth nothing.
+    // A capability without a valid MAC is refused.
     let forged = dfs_proto::chunk::SyncChunk { capability: good, since: good.version };
     let call = bench.ask(1, |call| Input::Sync { call, chunks: vec![forged] });
     assert_eq!(bench.replies[&call], Reply::Synced { results: vec![Status::BadCapability], digest: None });
@@ -245,7 +245,7 @@ fn a_capability_of_before_a_registration_makes_no_replica() {
     let call = bench.write_new(1, old, 1, BLOCK0, 1, members.clone());
     assert_eq!(failed(&bench, call), Status::BadCapability);
     let new = dfs_proto::chunk::Capability { expires: MasterMs(old.expires.0 + 1), ..old };
-    // The other one registered later still.
+    // The second server registers even later.
     bench.given_since = new.expires;
     bench.register(num(2));
     bench.beat(num(2));
@@ -311,7 +311,7 @@ fn a_silent_member_is_reported_and_the_write_held() {
     bench.assert_equal(&[1, 2, 3]);
 }
 
-/// Leaves a disk no room for another block.
+/// Leaves the servers' disks without space for another block.
 fn fill_up(bench: &Bench, servers: &[u16]) {
     servers.iter().for_each(|n| bench.nodes[&num(*n)].disk.set_capacity(0));
 }

@@ -10,23 +10,23 @@ use crate::core::work::jobs::JobId;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Timer {
-    /// Tell secondaries what is committed and no FORWARD carried.
+    /// Send secondaries the commit notices that no FORWARD has carried.
     Committed,
-    /// Send a write again to those who have not taken it.
+    /// Resend a write to the members that have not applied it.
     Resend { chunk: ChunkId, seq: Seq },
-    /// Send a sync again.
+    /// Resend a sync.
     SyncAgain { job: JobId },
-    /// A FENCE is answered with what is known.
+    /// Reply to a FENCE with the results so far.
     FenceOver { job: JobId },
-    /// Tell the master again what still stands.
+    /// Repeat a chunk's unresolved reports to the master.
     Remind { chunk: ChunkId },
-    /// Have the disks remember the high-water marks.
+    /// Persist the high-water mark.
     HighWater,
-    /// Give a disk the next step of its scrub.
+    /// Start the next step of a disk's scrub.
     Scrub { disk: DiskIx },
-    /// Have damaged blocks mended.
+    /// Repair a chunk's corrupt blocks.
     Mend { chunk: ChunkId },
-    /// Tell the master what is on disks that take no writes.
+    /// Report the replicas on read-only disks to the master.
     Stranded,
     /// Start the disk's next recheck.
     Recheck { disk: DiskIx },

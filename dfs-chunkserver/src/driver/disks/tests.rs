@@ -1,4 +1,4 @@
-//! The queue of a disk, and what is done where.
+//! Tests a disk's queue, its health checks, and the choice between inline and queued operations.
 
 use std::sync::mpsc::channel;
 
@@ -86,7 +86,7 @@ async fn a_disk_that_hangs_is_left_out_while_another_works_and_until_it_answers(
     hang(0);
     assert_eq!(failed(), [true, false]);
     assert_eq!(disk_report(&disks[0], 0).failed.as_deref(), Some("unresponsive for 10 s"));
-    // A server without a disk that takes writes is emptied, and its writers are told of an error.
+    // A server without a writable disk would be drained, and its writers would get errors.
     hang(1);
     assert_eq!(failed(), [false, false]);
     assert!(disk_report(&disks[1], 0).stalled);

@@ -19,7 +19,7 @@ use crate::store::{Expect, Header, Label, ReadMode, Store, StoreConfig, Write};
 
 const ROUNDS: u32 = 20_000;
 
-/// Of one round.
+/// Returns the CPU time of one round.
 fn each(mut round: impl FnMut()) -> Duration {
     let time = || {
         let time = clock_gettime(ClockId::ThreadCPUTime);
@@ -30,7 +30,7 @@ fn each(mut round: impl FnMut()) -> Duration {
         (0..ROUNDS).for_each(|_| round());
         time().saturating_sub(begin)
     };
-    // The best of a few: what else the machine does only ever adds.
+    // Take the best of five, because other load on the machine only adds time.
     (0..5).map(|_| once(&mut round)).min().unwrap_or_default() / ROUNDS
 }
 
@@ -49,7 +49,7 @@ fn store(dir: &tempfile::TempDir) -> Store<RealDisk> {
     store
 }
 
-/// The bar is a hundredth; what makes it many times as much is found at a twentieth.
+/// The target is 1 % of a read. The test allows 5 %, which still catches a severalfold regression.
 #[test]
 fn a_reply_that_says_how_busy_the_server_is_costs_a_small_read_nothing() {
     let dir = tempfile::tempdir().unwrap();

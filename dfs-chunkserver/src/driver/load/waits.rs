@@ -4,24 +4,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use dfs_proto::units::Micros;
 
-/// See the module.
+/// Accumulates the time during which at least `enough` requests wait.
 #[derive(Debug)]
 pub(crate) struct Waits {
     enough: usize,
-    /// Since when enough wait, or since that was last taken.
+    /// The start of the current wait, or the last `take` during it.
     since: Option<Micros>,
-    /// What was counted before that.
+    /// The time accumulated before `since`.
     us: u64,
 }
 
 impl Waits {
-    /// Counts the time in which at least `enough` wait.
+    /// Creates a counter of the time during which at least `enough` requests wait.
     #[must_use]
     pub(crate) fn of(enough: usize) -> Waits {
         Waits { enough, since: None, us: 0 }
     }
 
-    /// So many wait.
+    /// Sets the number of waiting requests.
     pub(crate) fn set(&mut self, waiting: usize, now: impl FnOnce() -> Micros) {
         match self.since {
             None if waiting >= self.enough => self.since = Some(now()),
@@ -33,7 +33,7 @@ impl Waits {
         }
     }
 
-    /// Microseconds since this was last asked.
+    /// Returns the microseconds counted since the previous call.
     #[must_use]
     pub(crate) fn take(&mut self, now: Micros) -> u64 {
         if let Some(since) = &mut self.since {

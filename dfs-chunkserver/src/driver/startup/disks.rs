@@ -22,31 +22,30 @@ use crate::config::Config;
 use crate::driver::saved_masters::{self, Saved};
 use crate::store::{Expect, Fleet, LABEL, Label, OpenError, Opened, Pace, Store, StoreConfig, load_all};
 
-/// A disk that the server goes on without, and why.
+/// An excluded disk, and the reason.
 type Missing = (PathBuf, StartError);
 
 /// A disk smaller than a few chunks would be full before it held any.
 pub(super) const DISK_MIN: u64 = 4 * CHUNK_SIZE_MAX as u64;
-/// What may lie on a disk that has no label yet.
+/// The entries that a disk without a label may contain.
 const NEW_DISK_HAS: [&str; 9] =
     [".lock", "lost+found", "chunks", "trash", "mhwm", "boot", "clean", "fence.log", "disk.json.tmp"];
-/// The longest step of looking through a disk: to sync what a killed process left, or to read the headers of one of its
-/// 256 directories, a million of them on a disk that seeks 300 times a second.
+/// The time limit for one step of opening a disk. A step syncs the data that a killed process left, or reads the
+/// headers in one of 256 directories: up to a million, on a disk that seeks 300 times a second.
 const STEP_LIMIT: Duration = Duration::from_secs(3600);
-/// A directory that is not ours may be where a disk is mounted in a moment: with `nofail` no service waits for that. Well
-/// below the time after which the master makes anew what a silent server has.
+/// How long to wait for an inaccessible directory, where a disk may be about to be mounted. With `nofail`, no service
+/// waits for the mount. It is well below the time after which the master re-replicates an unresponsive server's chunks.
 const MOUNTED_WITHIN_MS: u64 = 10_000;
 
-/// The disks whose directories can be used, and the others.
+/// The usable disks, and the excluded ones.
 pub(super) struct Disks<'a> {
     config: &'a Config,
     paths: Vec<PathBuf>,
     disks: Vec<RealDisk>,
-    /// Left out, with why.
     missing: Vec<Missing>,
 }
 
-/// Looks at all directories, before the master is asked: whoever named a wrong one is told at once.
+/// Checks and locks all directories before the master is contacted, so that a wrong path is reported at once.
 pub(super) async fn look_at_all<'a>(config: &'a Config, startup: &Startup) -> Result<Disks<'a>, StartError> {
     let began = clock::now();
     loop {
@@ -88,7 +87,7 @@ impl Disks<'_> {
         self.paths.iter().any(|path| path.join(LABEL).exists())
     }
 
-    /// Looks through all disks. Those without a label are empty.
+    /// Loads all disks. Those without a label must be empty.
     pub(super) fn load(
         &mut self,
         cluster: ClusterId,
@@ -104,7 +103,7 @@ impl Disks<'_> {
             self.leave_out(&self.paths[at].clone(), self.named(at, error))?;
         }
         if fleet.loaded.is_empty() && !self.missing.is_empty() {
-            // One of them may say that this is another server than the empty ones would make.
+            // A failed disk may hold this server's id, and labelling the empty ones would create a different server.
             return Err(self.why_none());
         }
         for at in &fleet.new {
@@ -113,7 +112,7 @@ impl Disks<'_> {
         Ok(fleet)
     }
 
-    /// Gives the empty disks labels of this server, and takes all into use.
+    /// Labels the empty disks for this server, and puts all disks into service.
     pub(super) fn take(
         mut self,
         fleet: Fleet<RealDisk>,
@@ -122,7 +121,7 @@ impl Disks<'_> {
     ) -> Result<(Vec<Taken>, Vec<Missing>), StartError> {
         let Fleet { mut loaded, new, .. } = fleet;
         let known = !loaded.is_empty();
-        // The same for all: it says how often the server was started, also while one of them is missing.
+        // All disks get the same start count, which includes starts during which one was missing.
         let starts = 1 + loaded.iter().map(|(_, store, _)| store.hb_ctr()).max().unwrap_or(0);
         for at in new {
             let label = Label { disk: DiskId(random()?), ..label };
@@ -160,10 +159,10 @@ impl Disks<'_> {
             .map_err(|error| self.named(at, error))
     }
 
-    /// Goes on without a disk.
+    /// Excludes a failed disk.
     ///
     /// # Errors
-    /// The one given, if it is none of the disk itself.
+    /// Returns `error` if it is not a disk failure.
     fn leave_out(&mut self, path: &Path, error: StartError) -> Result<(), StartError> {
         if !error.is_of_disk() {
             return Err(error);
@@ -173,7 +172,7 @@ impl Disks<'_> {
         Ok(())
     }
 
-    /// Why there is no disk to go on with.
+    /// Returns the error to report when no usable disk is left.
     fn why_none(&mut self) -> StartError {
         self.missing.swap_remove(0).1
     }
@@ -238,8 +237,8 @@ fn look_at(path: &Path) -> Result<RealDisk, StartError> {
     Ok(disk)
 }
 
-/// A new disk holds nothing of anyone's: what a filesystem makes itself, and what a first start that was cut
-/// short left, do not count.
+/// Checks that a new disk holds no foreign data. Ignores the filesystem's own entries, and those left by an interrupted
+/// first start.
 fn check_empty(path: &Path, disk: &RealDisk) -> Result<(), StartError> {
     let entries = disk.list("").map_err(|source| StartError::Unusable { path: path.to_owned(), source })?;
     match entries.into_iter().find(|entry| !NEW_DISK_HAS.contains(&entry.name.as_str())) {

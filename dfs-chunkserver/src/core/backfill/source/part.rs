@@ -47,7 +47,7 @@ impl Core {
         self.work.disk(disk, DiskWork::FillRead(id), op, out);
     }
 
-    /// The own disk has answered: with the table of a part, or the bytes of a piece.
+    /// Handles the local disk's result: the checksum table of a part, or the data of a piece.
     pub(crate) fn fill_read(&mut self, now: Micros, id: FillId, done: DiskDone, out: &mut Vec<Effect>) {
         let Some(part) = self.part_of(id) else { return };
         match (done, part.step()) {
@@ -73,7 +73,7 @@ impl Core {
         }
     }
 
-    /// Sends the learner what is there in `ranges`.
+    /// Sends the learner the primary's checksums of `ranges`.
     fn ask(
         &mut self,
         id: FillId,
@@ -89,7 +89,7 @@ impl Core {
         self.work.forward(fill.learner(), PeerWork::Fill(id), meta, Bytes::new(), out);
     }
 
-    /// The learner answered for a part, or did not.
+    /// Handles the learner's reply for a part, or its timeout.
     pub(super) fn part_answered(
         &mut self,
         now: Micros,
@@ -141,8 +141,8 @@ impl Core {
         }
     }
 
-    /// A piece was read here: what of it the learner lacks is sent. Where there are holes by now, it has made them with the
-    /// writes that made them here.
+    /// Sends the learner the blocks of a piece that it lacks. Blocks that have become holes need no message, because
+    /// the learner applied the same writes.
     fn send_piece(
         &mut self,
         now: Micros,
@@ -169,7 +169,8 @@ impl Core {
     fn piece_done(&mut self, now: Micros, id: FillId, at: u32, piece: Range, out: &mut Vec<Effect>) {
         let Some(part) = self.part_of(id) else { return };
         part.finish_piece(piece);
-        // Before others go on, so that a busy chunk's fill is not starved: its lock queues behind theirs.
+        // Resume the waiting requests first. The next piece queues behind them, so a busy chunk's backfill is not
+        // starved.
         self.advance(now, id.chunk, out);
         self.next_piece(now, id, at, out);
     }
