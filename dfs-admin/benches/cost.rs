@@ -1,4 +1,4 @@
-//! What it costs a request to be counted. Beside it, a look at the clock: what counting would cost if it took one.
+//! Measures the cost of counting a request, and for comparison that of reading the clock, which counting avoids.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! Decides what the sender of a request may read. Only a secure cluster restricts anything.
+//! Decides which routes the sender of a request may read. Only a secure cluster restricts anything.
 //!
 //! | Route | On loopback | Beyond loopback |
 //! |---|---|---|

@@ -1,4 +1,4 @@
-//! Where the admin port is: `--admin` and `--admin-port-file`, the same for each daemon.
+//! The options `--admin` and `--admin-port-file`, which all daemons share.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,10 +8,10 @@ use dfs_proto::conn::{Endpoint, port};
 
 use crate::serve::Bound;
 
-/// No port at all.
+/// The value that disables the port.
 const OFF: &str = "off";
 
-/// For the command line of a daemon, to be flattened into it.
+/// The arguments to flatten into a daemon's command line.
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default)]
 pub struct AdminArgs {
     /// Address of the admin port (/healthz, /readyz, /metrics), or `off`. In an open cluster it shows file and server
@@ -25,7 +25,7 @@ pub struct AdminArgs {
     pub admin_port_file: Option<PathBuf>,
 }
 
-/// Why there is no admin port.
+/// A failure to open the admin port.
 #[derive(Debug, thiserror::Error)]
 pub enum BadAdmin {
     #[error("--admin {0}: expected HOST[:PORT], such as localhost or 127.0.0.1:9401, or {OFF}")]
@@ -50,11 +50,11 @@ impl AdminArgs {
         self.admin.as_deref().map_or(Ok(()), |text| parse(text, 0).map(drop))
     }
 
-    /// Opens the port. Where nobody chose one, `default` is tried; if another process has that, the daemon goes on
-    /// without, and its log says so: what it serves matters more.
+    /// Opens the port. Without `--admin`, it tries `default`. If that address is taken, the daemon logs a warning and
+    /// runs without an admin port, because its main service matters more.
     ///
     /// # Errors
-    /// When what was asked for can't be had.
+    /// If an explicit address is malformed or cannot be bound.
     pub fn bind(&self, default: Option<SocketAddr>) -> Result<Option<Bound>, BadAdmin> {
         let Some(text) = self.admin.as_deref() else {
             let Some(addr) = default.map(Endpoint::from) else { return Ok(None) };

@@ -1,8 +1,8 @@
-//! A number that only grows.
+//! A monotonic counter.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counts, from any thread.
+/// A counter that any thread can increment.
 #[derive(Debug, Default)]
 pub struct Count(AtomicU64);
 

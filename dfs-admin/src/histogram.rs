@@ -1,43 +1,43 @@
-//! How long something takes, counted by powers of two.
+//! A latency histogram whose buckets are powers of two.
 //!
-//! Two atomic additions a measurement. A scrape reads the buckets one after the other while others count: its count is
-//! the sum of what it read, so that buckets and count always agree, and the sum may be some measurements ahead.
+//! A measurement costs two atomic additions. A scrape reads the buckets one by one while other threads record. Its
+//! count is the total of the buckets as read, so the two always agree, but the sum may be a few measurements ahead.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The first bucket ends at 16 us: less than a network takes.
+/// The first bucket ends at 16 µs, which is less than a network round trip.
 const FIRST_LOG: usize = 4;
-/// The last ends at 33.5 s: longer than any deadline of the protocol.
+/// The last bounded bucket ends at 33.5 s, which exceeds every deadline of the protocol.
 const LAST_LOG: usize = 25;
 const BOUNDS: usize = LAST_LOG - FIRST_LOG + 1;
 
-/// Times by bucket; the last bucket has no end.
+/// Latencies by bucket. The last bucket is unbounded.
 #[derive(Debug)]
 pub struct Histogram {
     buckets: [AtomicU64; BOUNDS + 1],
     sum_us: AtomicU64,
 }
 
-/// How many each bucket had at a moment.
+/// A snapshot of the bucket counts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Tally(Vec<u64>);
 
 impl Tally {
-    /// What came since `earlier`.
+    /// Returns the counts recorded since `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Tally) -> Tally {
         let before = earlier.0.iter().copied().chain(std::iter::repeat(0));
         Tally(self.0.iter().zip(before).map(|(now, before)| now.saturating_sub(before)).collect())
     }
 
-    /// Both together.
+    /// Returns the sum of both tallies.
     #[must_use]
     pub fn and(&self, other: &Tally) -> Tally {
         let theirs = other.0.iter().copied().chain(std::iter::repeat(0));
         Tally(self.0.iter().zip(theirs).map(|(ours, theirs)| ours + theirs).collect())
     }
 
-    /// Where the bucket ends that holds the percentile, in microseconds; 0 when nothing was counted.
+    /// Returns the upper bound of the bucket that holds the percentile, in microseconds, or 0 if the tally is empty.
     #[must_use]
     pub fn percentile_us(&self, percent: u64) -> u64 {
         let wanted = (self.0.iter().sum::<u64>() * percent).div_ceil(100);
@@ -50,10 +50,10 @@ impl Tally {
     }
 }
 
-/// A histogram as a scrape shows it.
+/// A histogram in the form that a scrape needs.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Shown {
-    /// Where each bucket ends, in seconds, and how many it has.
+    /// Each bucket's upper bound in seconds, and its count.
     pub(crate) buckets: Vec<(f64, u64)>,
     pub(crate) count: u64,
     pub(crate) sum_s: f64,
@@ -71,19 +71,19 @@ impl Histogram {
         Histogram { buckets: [const { AtomicU64::new(0) }; BOUNDS + 1], sum_us: AtomicU64::new(0) }
     }
 
-    /// Counts one that took so many microseconds.
+    /// Records a latency in microseconds.
     pub fn took_us(&self, us: u64) {
         self.buckets[bucket(us)].fetch_add(1, Ordering::Relaxed);
         self.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    /// How many each bucket has now.
+    /// Returns the current bucket counts.
     #[must_use]
     pub fn tally(&self) -> Tally {
         Tally(self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect())
     }
 
-    /// How many were counted.
+    /// Returns the number of measurements.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).sum()
@@ -97,13 +97,13 @@ impl Histogram {
     }
 }
 
-/// Microseconds as seconds; beyond 285 years the last digits are rounded.
+/// Converts microseconds to seconds. Beyond 285 years, the last digits are rounded.
 #[expect(clippy::cast_precision_loss, reason = "as the line above says")]
 fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }
 
-/// The bucket whose end is the first power of two that is not below.
+/// Returns the first bucket whose upper bound is at least `us`.
 fn bucket(us: u64) -> usize {
     let log = usize::try_from(u64::BITS - us.saturating_sub(1).leading_zeros()).unwrap_or(BOUNDS);
     log.saturating_sub(FIRST_LOG).min(BOUNDS)

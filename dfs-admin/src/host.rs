@@ -1,9 +1,9 @@
-//! Who may ask a port that only this machine reaches: not a page of the web whose name was made to lead here, in the
-//! browser of somebody on this machine. Such a request names that page's host.
+//! Protects a loopback port against DNS rebinding, in which a web page's host name is made to resolve to this machine
+//! in a local browser. Such a request names that page's host.
 
 use std::net::IpAddr;
 
-/// Whether a request that names `host` is meant for a port of the loopback interface.
+/// Returns whether a request that names `host` is meant for a loopback port.
 pub(crate) fn is_of_this_machine(host: &str) -> bool {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or(rest),

@@ -1,5 +1,4 @@
-//! Asking the daemon from the admin port's thread: the question runs on the daemon's own runtime, and is waited for
-//! with a bound.
+//! Calls into the daemon from the admin port's thread. Each call runs on the daemon's own runtime and has a timeout.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -8,12 +7,13 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-/// A daemon that takes longer hangs: its steps take microseconds, and what asks it gives up after as long.
+/// A daemon that takes longer counts as hung. Its steps take microseconds, and health probes time out after about as
+/// long.
 const LIMIT: Duration = Duration::from_secs(2);
-/// Questions under way. One that hangs holds its place, so that no more pile up in a daemon that hangs.
+/// The most calls in flight. A hung call keeps its permit, so calls cannot pile up in a hung daemon.
 const ASKED_MAX: usize = 16;
 
-/// The way into the daemon.
+/// A handle to the daemon's runtime.
 #[derive(Clone, Debug)]
 pub struct Inside {
     runtime: Handle,
@@ -21,16 +21,16 @@ pub struct Inside {
 }
 
 impl Inside {
-    /// Into the daemon that runs on `runtime`.
+    /// Creates a handle for the daemon that runs on `runtime`.
     #[must_use]
     pub fn new(runtime: Handle) -> Inside {
         Inside { runtime, places: Arc::new(Semaphore::new(ASKED_MAX)) }
     }
 
-    /// Has `question` answered by the daemon.
+    /// Runs `request` on the daemon's runtime.
     ///
     /// # Errors
-    /// When it is not in time, in words.
+    /// If it fails or times out. The error is a message for people.
     pub async fn ask<T: Send + 'static>(
         &self,
         question: impl Future<Output = Result<T, String>> + Send + 'static,
@@ -65,7 +65,7 @@ mod tests {
         let inside = Inside::new(daemon.handle().clone());
         let admin =
             tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-        // Nobody runs the daemon's runtime.
+        // No thread drives the daemon's runtime.
         let said = admin.block_on(inside.ask(async { Ok(1) })).unwrap_err();
         assert!(said.contains("hangs"), "{said}");
     }

@@ -38,18 +38,18 @@ pub use pem::certificate_pem;
 pub use serve::{Bound, secured};
 pub use ticket::{Claims, Purpose, TICKET_MAX};
 
-/// What a daemon answers, on its own runtime; an error is in words, for people.
+/// A daemon's reply, computed on its own runtime. An error is a message for people.
 pub type Answer<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
-/// A daemon, as its admin port sees it. The futures run on the daemon's own runtime: that they are answered at all is
-/// what `/healthz` asks.
+/// The interface of a daemon to its admin port. The futures run on the daemon's own runtime, so `/healthz` also tests
+/// that the runtime makes progress.
 pub trait Daemon: Send + Sync + 'static {
-    /// Whether its main loop goes on; why not.
+    /// Checks that the main loop runs. An error gives the reason.
     fn alive(&self) -> Answer<()>;
 
-    /// Whether it does its work; why not, and what to do.
+    /// Checks that the daemon can do its work. An error gives the reason and advice.
     fn ready(&self) -> Answer<()>;
 
-    /// Its figures at this moment.
+    /// Returns a snapshot of the daemon's metrics.
     fn figures(&self) -> Answer<Figures>;
 }

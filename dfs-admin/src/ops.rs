@@ -1,14 +1,14 @@
-//! How long the operations of the protocol take, each by itself.
+//! Measures the latency of each protocol operation.
 
 use dfs_proto::request::Op;
 
 use crate::count::Count;
 use crate::histogram::{Histogram, Tally};
 
-/// Operations' numbers are below this.
+/// The exclusive upper bound of operation codes.
 const CODES: usize = 256;
 
-/// A histogram for each operation, found by its number.
+/// A histogram and a failure count for each operation, indexed by its code.
 #[derive(Debug)]
 pub struct OpTimes {
     times: Box<[Histogram]>,
@@ -23,7 +23,7 @@ impl Default for OpTimes {
 }
 
 impl OpTimes {
-    /// Counts one that was answered after so many microseconds, with an error or without.
+    /// Records a completed operation with its latency in microseconds and its outcome.
     pub fn answered(&self, op: Op, us: u64, ok: bool) {
         let at = usize::from(op.code());
         if let Some(times) = self.times.get(at) {
@@ -34,13 +34,13 @@ impl OpTimes {
         }
     }
 
-    /// Of all operations together.
+    /// Returns the bucket counts of all operations together.
     #[must_use]
     pub fn tally(&self) -> Tally {
         self.times.iter().fold(Histogram::new().tally(), |all, times| all.and(&times.tally()))
     }
 
-    /// Those that were ever answered.
+    /// Returns each operation that has completed at least once, with its histogram and failure count.
     pub fn seen(&self) -> impl Iterator<Item = (Op, &Histogram, u64)> {
         let all = Op::ALL.iter().filter_map(|op| {
             let at = usize::from(op.code());
@@ -50,7 +50,7 @@ impl OpTimes {
     }
 }
 
-/// As labels name operations: `map_read`.
+/// Returns an operation's metric label, such as `map_read`.
 #[must_use]
 pub fn op_name(op: Op) -> String {
     let mut name = String::new();

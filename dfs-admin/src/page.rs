@@ -1,4 +1,4 @@
-//! A scrape in Prometheus' text format: families in the order in which the daemon names them.
+//! Encodes a scrape in Prometheus' text format. Families appear in the order in which the daemon writes them.
 
 use std::fmt;
 
@@ -10,30 +10,30 @@ use prometheus_client::registry::Registry;
 
 use crate::histogram::Histogram;
 
-/// What writes a daemon's figures, taken at one moment.
+/// A function that writes a snapshot of a daemon's metrics.
 pub type Figures = Box<dyn Fn(&mut Page<'_>) -> fmt::Result + Send + Sync>;
 
 /// A label and its value, which may be any text.
 type Label = (&'static str, String);
 
-/// Where figures are written. A name carries its unit, as in `dfs_master_log_sync_seconds`; counters get `_total`
-/// behind it. Whatever a family has no sample of, its name and help are there.
+/// The output of a scrape. A name includes its unit, as in `dfs_master_log_sync_seconds`, and counters get the suffix
+/// `_total`. A family without samples still shows its name and help.
 #[derive(Debug)]
 pub struct Page<'a>(DescriptorEncoder<'a>);
 
 impl Page<'_> {
-    /// One that goes up and down.
+    /// Writes a gauge.
     ///
     /// # Errors
-    /// When the text can't be written.
+    /// If the text cannot be written.
     pub fn gauge(&mut self, name: &str, help: &str, value: f64) -> fmt::Result {
         self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
     }
 
-    /// One for each set of labels.
+    /// Writes one gauge for each set of labels.
     ///
     /// # Errors
-    /// When the text can't be written.
+    /// If the text cannot be written.
     pub fn gauges(
         &mut self,
         name: &str,
@@ -47,19 +47,19 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// One that only grows.
+    /// Writes a counter.
     ///
     /// # Errors
-    /// When the text can't be written.
+    /// If the text cannot be written.
     pub fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
         let mut one = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
         one.encode_counter(&value, None::<&Exemplar<NoLabelSet, f64>>)
     }
 
-    /// One for each set of labels.
+    /// Writes one counter for each set of labels.
     ///
     /// # Errors
-    /// When the text can't be written.
+    /// If the text cannot be written.
     pub fn counters(
         &mut self,
         name: &str,
@@ -73,10 +73,10 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// How long something takes, for each set of labels.
+    /// Writes one latency histogram for each set of labels.
     ///
     /// # Errors
-    /// When the text can't be written.
+    /// If the text cannot be written.
     pub fn times<'h>(
         &mut self,
         name: &str,
@@ -93,7 +93,7 @@ impl Page<'_> {
     }
 }
 
-/// A number as Prometheus has it.
+/// Converts an integer to a sample value.
 #[must_use]
 #[expect(
     clippy::cast_precision_loss,
@@ -103,7 +103,7 @@ pub fn number(value: u64) -> f64 {
     value as f64
 }
 
-/// 1 when it is so.
+/// Converts a boolean to the sample value 1 or 0.
 #[must_use]
 pub fn state(is: bool) -> f64 {
     f64::from(u8::from(is))
@@ -123,7 +123,7 @@ impl Collector for Scrape {
     }
 }
 
-/// The text of a scrape.
+/// Returns the text of a scrape.
 pub(crate) fn text(figures: Figures) -> Result<String, fmt::Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape(figures)));

@@ -28,11 +28,12 @@ use crate::listen::{self, Bounded};
 use crate::stream::Connection;
 use crate::{Daemon, page};
 
-/// What a page from here may load: its own files, and nothing of anybody else.
+/// The content security policy: a page may load only its own files.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// A port that is open and not served yet: so a daemon learns before it does anything else that it can't have it.
+/// A port that is bound but not served yet. Binding first lets a daemon detect a taken port before it does any other
+/// work.
 #[derive(Debug)]
 pub struct Bound {
     listeners: Vec<TcpListener>,
@@ -44,7 +45,7 @@ pub struct Bound {
     public: Router,
 }
 
-/// What [`identify`] needs to know about a listener.
+/// The properties of a listener that [`identify`] needs.
 #[derive(Clone)]
 struct Entrance {
     keyring: Keyring,
@@ -131,14 +132,14 @@ impl Bound {
         Ok(())
     }
 
-    /// Where it is, with the port that the system chose for port 0.
+    /// Returns the bound address, with the port that the system chose for port 0.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 }
 
-/// Tells browsers what not to do with what `routes` answer.
+/// Adds the browser security headers to all responses of `routes`.
 pub fn secured(routes: Router) -> Router {
     routes.layer(middleware::map_response(|mut response: Response| async move {
         let headers = response.headers_mut();

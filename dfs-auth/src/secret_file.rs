@@ -1,6 +1,7 @@
 //! Small files that only their owner can read, replaced atomically.
 //!
-//! What root creates gets the owner of the enclosing directory, so that a service can use what root has set up for it.
+//! Files that root creates get the owner of the enclosing directory, so that a service can use the files that root has
+//! set up for it.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io::{self, Read, Write};

@@ -1,6 +1,6 @@
-//! What dfs's programs share with the machine that they run on, and nothing of the cluster: options from a file as
-//! from the command line ([`settings`]), the service manager ([`notify`], [`reload`]), log lines ([`logging`]), a
-//! shortage of memory ([`memory`]), the manual pages and completions that packages carry ([`pages`]).
+//! Host integration for dfs's programs, independent of the cluster: options from a file or the command line
+//! ([`settings`]), the service manager ([`notify`], [`reload`]), logging ([`logging`]), memory pressure ([`memory`]),
+//! and manual pages and completions for packages ([`pages`]).
 
 mod clock;
 pub mod descriptors;

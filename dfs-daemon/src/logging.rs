@@ -1,7 +1,8 @@
-//! Where log lines go, in which form, and which of them: the journal with its levels, where standard error leads there;
-//! plain standard error with a time; a file; syslog. What is logged can be changed while the process runs. A line is a
-//! sentence, then `key=value` of what it is about, and `request=` of the program's request that it was logged for.
-//! `RUST_LOG` overrides what is asked for here, always.
+//! Sets up the log's target, format and filter.
+//!
+//! The target is standard error, a file or syslog. Lines on standard error carry the journal's levels if it leads to
+//! the journal, and a timestamp otherwise. A line consists of a message, `key=value` fields, and `request=` with the ID
+//! of the application request that caused it. The filter can change at run time. `RUST_LOG` always overrides it.
 
 mod syslog;
 
@@ -28,18 +29,18 @@ const VARIABLE: &str = "RUST_LOG";
 /// Set by systemd to `DEVICE:INODE` of the stream that leads to the journal.
 const JOURNAL: &str = "JOURNAL_STREAM";
 
-/// Where lines go.
+/// The destination of log lines.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Target {
     /// Standard error, with the journal's levels if it leads there.
     Stderr,
     File(PathBuf),
-    /// For a process whose standard error leads nowhere; on systemd machines that is the journal, too. The name is
-    /// the program's.
+    /// Syslog under this program name, for a process without a usable standard error. With systemd, it leads to the
+    /// journal too.
     Syslog(&'static std::ffi::CStr),
 }
 
-/// Why nothing is logged.
+/// A failure to configure logging.
 #[derive(Debug, thiserror::Error)]
 pub enum LoggingError {
     #[error("{0}")]
@@ -54,10 +55,10 @@ static LOGGER: OnceLock<Switchable> = OnceLock::new();
 
 /// A logger whose filter can be replaced.
 struct Switchable {
-    /// Formats and writes; lets everything through.
+    /// Formats and writes every record, without filtering.
     inner: Logger,
     filter: RwLock<Filter>,
-    /// What `RUST_LOG` said when the process began.
+    /// The value of `RUST_LOG` at startup.
     fixed: Option<String>,
 }
 
@@ -79,10 +80,10 @@ impl Log for Switchable {
     }
 }
 
-/// Starts logging what `filter` says: a level, or several of `module=level`, separated by commas.
+/// Starts logging. `filter` is a level, or a comma-separated list of `module=level`.
 ///
 /// # Errors
-/// When the filter is none, the file cannot be opened, or logging was started before.
+/// If the filter is invalid, the file cannot be opened, or logging was already started.
 pub fn start(target: &Target, filter: &str) -> Result<(), LoggingError> {
     let fixed = std::env::var(VARIABLE).ok().filter(|text| !text.is_empty());
     let filter = parse(fixed.as_deref().unwrap_or(filter)).map_err(LoggingError::Filter)?;
@@ -97,10 +98,10 @@ pub fn start(target: &Target, filter: &str) -> Result<(), LoggingError> {
     Ok(())
 }
 
-/// From now on logs what `filter` says. Whether it does: `RUST_LOG` overrides.
+/// Replaces the filter. Returns whether it took effect, which it does not if `RUST_LOG` overrides it.
 ///
 /// # Errors
-/// When the filter is none; what was logged before still is.
+/// If the filter is invalid. The previous one then stays in effect.
 pub fn change(filter: &str) -> Result<bool, LoggingError> {
     let filter = parse(filter).map_err(LoggingError::Filter)?;
     let Some(logger) = LOGGER.get().filter(|logger| logger.fixed.is_none()) else { return Ok(false) };
@@ -109,7 +110,7 @@ pub fn change(filter: &str) -> Result<bool, LoggingError> {
     Ok(true)
 }
 
-/// For a parser of command lines: the same text, if it is a filter.
+/// Validates a filter for clap, and returns it unchanged.
 pub(crate) fn check(text: &str) -> Result<String, String> {
     parse(text).map(|_| text.to_owned())
 }
@@ -118,7 +119,7 @@ fn parse(text: &str) -> Result<Filter, String> {
     let said = |wrong: &dyn Display| {
         format!("invalid log filter {text:?} ({wrong}); use a level such as info, or info,dfs_client=debug")
     };
-    // The parser takes a lone word that is no level for the name of a module.
+    // The parser would treat a misspelt level as a module name.
     let lone = text.split([',', '/']).map(str::trim).find(|word| {
         !word.is_empty() && !word.contains(['=', ':', '_']) && word.parse::<LevelFilter>().is_err()
     });
@@ -154,13 +155,13 @@ fn inner(target: &Target) -> Result<Logger, LoggingError> {
     Ok(builder.build())
 }
 
-/// Standard error may have been led elsewhere since the manager set the variable.
+/// Returns whether standard error leads to the journal. It may have been redirected since systemd set the variable.
 fn leads_to_journal() -> bool {
     let Ok(stat) = rustix::fs::fstat(io::stderr().as_fd()) else { return false };
     std::env::var(JOURNAL).is_ok_and(|stream| stream == format!("{}:{}", stat.st_dev, stat.st_ino))
 }
 
-/// syslog(3)'s number of a level.
+/// Returns the syslog(3) severity of a level.
 fn severity(level: Level) -> u8 {
     match level {
         Level::Error => 3,
@@ -170,7 +171,7 @@ fn severity(level: Level) -> u8 {
     }
 }
 
-/// `<LEVEL>target: text key=value`: as the journal and [`syslog`] take it.
+/// Writes `<LEVEL>target: text key=value`, the format that the journal and [`syslog`] expect.
 fn with_level(out: &mut Formatter, record: &Record<'_>) -> io::Result<()> {
     let level = severity(record.level());
     write!(out, "<{level}>{}: {}", record.target(), record.args())?;
@@ -178,7 +179,7 @@ fn with_level(out: &mut Formatter, record: &Record<'_>) -> io::Result<()> {
     writeln!(out)
 }
 
-/// What follows the text.
+/// Writes the fields that follow the message.
 fn fields(out: &mut Formatter, source: &dyn Source) -> io::Result<()> {
     source.visit(&mut Fields(out)).map_err(io::Error::other)?;
     trace::current().map_or(Ok(()), |request| write!(out, " request={request}"))
@@ -189,7 +190,7 @@ struct Fields<'a>(&'a mut Formatter);
 impl<'kvs> VisitSource<'kvs> for Fields<'_> {
     fn visit_pair(&mut self, key: Key<'kvs>, value: Value<'kvs>) -> Result<(), kv::Error> {
         let value = value.to_string();
-        // So that what reads fields finds the next one.
+        // Quote any other value, so that a parser can find the next field.
         let is_word = !value.is_empty() && !value.contains([' ', '"', '=']) && printable(&value) == value;
         if is_word {
             write!(self.0, " {key}={value}")?

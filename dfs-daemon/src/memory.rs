@@ -1,13 +1,14 @@
-//! Memory, where a mount and a chunk server share a machine.
+//! Prevents a writeback deadlock when a client and a chunk server share a machine.
 //!
-//! When memory is short the kernel wants dirty pages of the mount written back, and waits for that in whoever asks for
-//! memory. Should it be the very process that the bytes have to go through, nothing would go on. A process that has said
-//! it takes part in writing back is not made to wait so.
+//! Under memory pressure, the kernel makes allocating processes wait until the mount's dirty pages are written back. If
+//! the writeback must pass through such a process, neither makes progress. A process that registers as an I/O flusher
+//! is exempt from this wait.
 
-/// Of `linux/prctl.h`, and one of the numbers that the libc crate has no name for.
+/// From `linux/prctl.h`. The libc crate does not define it.
 const PR_SET_IO_FLUSHER: libc::c_int = 57;
 
-/// Says so for this thread, and the threads and processes that it starts later; logs where it may not.
+/// Registers this thread, and the threads and processes that it starts later, as I/O flushers. A refusal is only
+/// logged.
 pub fn promise_io_flusher() {
     // SAFETY: the call takes plain numbers, and changes a flag of this thread.
     let done = unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) };

@@ -1,5 +1,5 @@
-//! What the service manager is told, by sd_notify(3): that the daemon serves, what it does in words, that a long start
-//! goes on, and that its main loop still turns. Where no manager listens, nothing is sent and no thread runs.
+//! Reports to the service manager through sd_notify(3): readiness, a status text, the progress of a long startup, and
+//! watchdog pings. Without a service manager, nothing is sent and no thread runs.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
@@ -12,33 +12,35 @@ use sd_notify::NotifyState;
 
 use crate::clock;
 
-/// How often a start that goes on says so.
+/// The interval at which a startup in progress extends its timeout.
 const EXTEND_EVERY: Duration = Duration::from_secs(5);
 
-/// What each of these asks for: three may be late or lost.
+/// The length of each extension. It tolerates three late or lost messages.
 const EXTEND_BY: Duration = Duration::from_secs(20);
 
-/// A step of a start that takes longer has hung, unless it is known to take long. The longest of the others is to read
-/// a whole snapshot of the master's once: 30 GB of names, on a disk that reads 100 MB/s.
+/// A startup step that takes longer counts as hung, unless it has its own limit. The longest ordinary step reads a
+/// master snapshot once: 30 GB of names, from a disk that reads 100 MB/s.
 const STEP_LIMIT: Duration = Duration::from_secs(300);
 
-/// Pings for each period in which the manager wants one.
+/// The number of pings per watchdog period.
 const PINGS: u32 = 3;
 
-/// Messages that wait while the manager reads none; more are dropped. Pings alone fill it in ten minutes.
+/// The most messages to queue while the manager does not read. Further ones are dropped. Pings alone fill the queue in
+/// ten minutes.
 const QUEUE: usize = 64;
 
-/// How long a daemon that ends waits for its last words to leave: they do at once, unless the manager does not read.
+/// The time that an exiting daemon waits for its last message to be sent. That is immediate unless the manager does not
+/// read.
 const LAST_WORDS_LIMIT: Duration = Duration::from_secs(1);
 
-/// What waits to be sent.
+/// A queued notification.
 struct Message {
     text: String,
-    /// Dropped when it has been.
+    /// Dropped once the message is sent.
     _sent: Sender<()>,
 }
 
-/// Sends from a thread of its own: a manager that does not read must not keep the daemon from its work.
+/// Sends from a dedicated thread, so that a manager that does not read cannot block the daemon.
 static SENDER: LazyLock<Option<SyncSender<Message>>> = LazyLock::new(|| {
     std::env::var_os("NOTIFY_SOCKET")?;
     let (queue, messages) = sync_channel::<Message>(QUEUE);
@@ -58,11 +60,11 @@ static SENDER: LazyLock<Option<SyncSender<Message>>> = LazyLock::new(|| {
     }
 });
 
-/// The answer is disconnected once the message has left, or never will.
+/// Queues a message. The returned channel disconnects once the message is sent or dropped.
 fn send(states: &[NotifyState<'_>]) -> Receiver<()> {
     let (sent, left) = channel();
     let Some(queue) = &*SENDER else { return left };
-    // A line each, whatever an error's words have in them.
+    // Each state must be one line, even if it contains a multi-line error.
     let lines: Vec<String> =
         states.iter().map(|state| printable(&state.to_string().replace('\n', "; ")).into_owned()).collect();
     if queue.try_send(Message { text: lines.join("\n"), _sent: sent }).is_err() {
@@ -71,17 +73,18 @@ fn send(states: &[NotifyState<'_>]) -> Receiver<()> {
     left
 }
 
-/// The daemon serves from now on.
+/// Reports that the daemon is ready to serve.
 pub fn ready(words: &str) {
     send(&[NotifyState::Ready, NotifyState::Status(words)]);
 }
 
-/// What the daemon does, for `systemctl status`.
+/// Sets the text that `systemctl status` shows.
 pub fn status(words: &str) {
     send(&[NotifyState::Status(words)]);
 }
 
-/// The daemon ends on purpose. Returns when that is said: the process may be gone before the sending thread's next turn.
+/// Reports a deliberate shutdown. Waits until that is sent, because the process may exit before the sending thread runs
+/// again.
 pub fn stopping() {
     let left = send(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
     if left.recv_timeout(LAST_WORDS_LIMIT) == Err(RecvTimeoutError::Timeout) {
@@ -89,7 +92,7 @@ pub fn stopping() {
     }
 }
 
-/// Options are read again, until the next [`reloaded`].
+/// Reports that the options are being reloaded, until the next [`reloaded`].
 pub(crate) fn reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => drop(send(&[NotifyState::Reloading, now])),
@@ -97,39 +100,41 @@ pub(crate) fn reloading() {
     }
 }
 
-/// They have been.
+/// Reports that the reload has finished.
 pub(crate) fn reloaded() {
     send(&[NotifyState::Ready]);
 }
 
-/// A start that may take longer than the manager waits: it is told to wait on, while steps follow one another. Ends
-/// when dropped.
+/// A startup that may exceed the manager's timeout. It extends the timeout while steps keep completing, until it is
+/// dropped.
 #[derive(Debug)]
 pub struct Startup {
     steps: Arc<Mutex<Steps>>,
     thread: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
-/// What the thread that tells the manager knows.
+/// The progress, shared with the thread that extends the timeout.
 #[derive(Debug)]
 struct Steps {
     words: String,
-    /// When the last one was made.
+    /// The time when the last step completed.
     last: Instant,
-    /// How long the one that is under way may take.
+    /// The time limit of the current step.
     limit: Duration,
 }
 
 impl Startup {
-    /// One of which nobody is told.
+    /// Returns a startup that reports nothing.
     #[must_use]
     pub fn silent() -> Startup {
         let steps = Steps { words: String::new(), last: clock::now(), limit: STEP_LIMIT };
         Startup { steps: Arc::new(Mutex::new(steps)), thread: None }
     }
 
+    /// Starts to report a startup with this status text.
+    ///
     /// # Errors
-    /// When no thread can be started.
+    /// If the thread cannot be started.
     pub fn begin(words: &str) -> io::Result<Startup> {
         if std::env::var_os("NOTIFY_SOCKET").is_none() {
             return Ok(Startup::silent());
@@ -142,19 +147,19 @@ impl Startup {
         Ok(Startup { steps, thread: Some((over, thread)) })
     }
 
-    /// One more step is done.
+    /// Records a completed step.
     pub fn step(&self) {
         if self.thread.is_some() {
             self.lock().last = clock::now();
         }
     }
 
-    /// One more step is done, and something else is begun.
+    /// Records a completed step, and begins a new stage with this status text.
     pub fn stage(&self, words: &str) {
         self.long_stage(words, STEP_LIMIT);
     }
 
-    /// The same, of which one step may take as long as `limit`.
+    /// Like [`Startup::stage`], but one step may take as long as `limit`.
     pub fn long_stage(&self, words: &str, limit: Duration) {
         if self.thread.is_none() {
             return;
@@ -168,7 +173,7 @@ impl Startup {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Steps> {
-        // Two plain values are whole whoever panicked.
+        // The plain values stay consistent even if a holder panicked.
         self.steps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -177,7 +182,7 @@ impl Drop for Startup {
     fn drop(&mut self) {
         if let Some((over, thread)) = self.thread.take() {
             drop(over);
-            // It has nothing to report, and a panic there was printed.
+            // The thread returns nothing, and any panic in it was already printed.
             let _ = thread.join();
         }
     }
@@ -199,12 +204,12 @@ fn tell(steps: &Mutex<Steps>, over: &Receiver<()>) {
     }
 }
 
-/// Microseconds to ask for, unless the last step was made too long ago.
+/// Returns the extension in microseconds, or `None` if the last step completed too long ago.
 fn extension(since_step: Duration, limit: Duration) -> Option<u32> {
     (since_step < limit).then(|| u32::try_from(EXTEND_BY.as_micros()).unwrap_or(u32::MAX))
 }
 
-/// Pings of the main loop, if the manager watches.
+/// Sends the main loop's watchdog pings, if the manager expects them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Watchdog {
     every: Option<Duration>,
@@ -212,13 +217,13 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// As the manager asked when it started this process.
+    /// Creates a watchdog with the period that the manager set for this process.
     #[must_use]
     pub fn of_manager() -> Watchdog {
         Watchdog { every: sd_notify::watchdog_enabled().map(|within| within / PINGS), last: None }
     }
 
-    /// Returns when a ping is due; never, when nobody watches.
+    /// Waits until a ping is due. Never returns if the watchdog is disabled.
     pub async fn due(&self) {
         match self.every {
             Some(every) => tokio::time::sleep(every).await,
@@ -226,7 +231,7 @@ impl Watchdog {
         }
     }
 
-    /// To be called from where a hang would show, as often as that comes by.
+    /// Sends a ping if one is due. Call it on every iteration of a loop whose hang must be detected.
     pub fn alive(&mut self) {
         let Some(every) = self.every else { return };
         let now = clock::now();

@@ -1,5 +1,5 @@
-//! Manual pages and completions of a program, out of its definition of its command line. Packages carry them; programs
-//! make them when they are asked to by a first argument that nobody types.
+//! Generates a program's manual pages and shell completions from its clap definition. Package builds request them with
+//! a hidden first argument.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -13,10 +13,10 @@ use clap_mangen::Man;
 /// `PROGRAM --generate-pages DIR`.
 const ARGUMENT: &str = "--generate-pages";
 
-/// Writes them for each of `commands` if that is what the program was started for, and how that went.
+/// Writes the pages and completions of all `commands` if the arguments request that. Returns whether they did.
 ///
 /// # Errors
-/// When a file cannot be written.
+/// If a file cannot be written.
 pub fn if_asked(commands: impl FnOnce() -> Vec<Command>) -> io::Result<bool> {
     let args: Vec<OsString> = std::env::args_os().collect();
     let [_, first, dir] = &args[..] else { return Ok(false) };
@@ -29,7 +29,7 @@ pub fn if_asked(commands: impl FnOnce() -> Vec<Command>) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Into `DIR/man`, `DIR/bash`, `DIR/zsh` and `DIR/fish`.
+/// Writes into `DIR/man`, `DIR/bash`, `DIR/zsh` and `DIR/fish`.
 fn generate(mut command: Command, dir: &Path) -> io::Result<()> {
     let name = command.get_name().to_owned();
     for (shell, kind) in [(Shell::Bash, "bash"), (Shell::Zsh, "zsh"), (Shell::Fish, "fish")] {
@@ -43,7 +43,7 @@ fn generate(mut command: Command, dir: &Path) -> io::Result<()> {
     page(&command, &name, &dir)
 }
 
-/// One page for the program and one for each subcommand, as `PROGRAM-SUBCOMMAND`.
+/// Writes one page for the program and one for each subcommand, named `PROGRAM-SUBCOMMAND`.
 fn page(command: &Command, name: &str, dir: &Path) -> io::Result<()> {
     let titled = command.clone().name(name.to_owned());
     let mut file = File::create(dir.join(format!("{name}.8")))?;

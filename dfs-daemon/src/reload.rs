@@ -1,5 +1,5 @@
-//! SIGHUP: options are read again from their file. What can change in a running process does, and the log says what
-//! needs a restart.
+//! Reloads the configuration file on SIGHUP. Options that can change at run time are applied, and the log names those
+//! that need a restart.
 
 use clap::Parser;
 use tokio::runtime::Handle;
@@ -8,11 +8,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::settings::{Change, Settings};
 use crate::{logging, notify};
 
-/// The option that changes at once.
+/// The only option that takes effect without a restart.
 const LOG_LEVEL: &str = "log-level";
 
-/// Answers SIGHUP, for as long as the process lives. Without a file there is nothing to read again, and the signal
-/// is only said to have come. Caught when this returns: until then it would end the process.
+/// Handles SIGHUP until the process exits. Without a configuration file, the signal is only logged. The handler is
+/// installed when this returns. Before that, the signal would end the process.
 pub fn on_hangup<T: Parser + Send + 'static>(
     runtime: &Handle,
     mut settings: Settings<T>,

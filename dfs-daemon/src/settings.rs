@@ -1,8 +1,8 @@
-//! A program's options, from its command line and from a TOML file.
+//! Reads a program's options from its command line and from a TOML file.
 //!
-//! The keys of the file are the long names of clap's options, taken from the program's own definition of its command
-//! line, so that the two cannot differ. What a file says becomes arguments in front of those that were typed, and
-//! clap checks both alike. The command line wins, then an environment variable, then the file.
+//! The file's keys are the long option names from the program's own clap definition, so the two cannot diverge. The
+//! file's entries become arguments in front of the typed ones, and clap validates both alike. The command line
+//! overrides the environment, which overrides the file.
 
 mod file;
 mod print;
@@ -22,7 +22,7 @@ pub use file::FileError;
 
 use file::Entry;
 
-/// To be flattened into the arguments of a program that can take its options from a file.
+/// The arguments to flatten into the command line of a program that accepts a configuration file.
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
 pub struct FileArgs {
     /// Read options from this TOML file, whose keys are the long option names. Flags override it; SIGHUP reloads it
@@ -36,10 +36,10 @@ pub struct FileArgs {
     pub log_level: String,
 }
 
-/// The options about options: a file has none of them.
+/// The options that a file cannot set.
 const ABOUT_OPTIONS: [&str; 4] = ["config", "print_config", "help", "version"];
 
-/// Why there are no options to run with.
+/// An invalid command line or file, or a request for help or the version.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
     /// Clap's own message, help and version included.
@@ -51,11 +51,11 @@ pub enum SettingsError {
     Value { path: PathBuf, key: String, wrong: String },
 }
 
-/// Of a command line or a file that is not understood.
+/// The exit code for an invalid command line or file.
 const USAGE: u8 = 2;
 
 impl SettingsError {
-    /// Says what is wrong, or what was asked for, and how the program ends then.
+    /// Prints the error and returns the exit code. For help or the version, prints that and exits.
     #[must_use]
     pub fn tell(&self, program: &str) -> ExitCode {
         match self {
@@ -70,7 +70,7 @@ impl SettingsError {
     }
 }
 
-/// Where a program's options came from, to read them again.
+/// The source of a program's options, for reloading them.
 #[derive(Debug)]
 pub struct Settings<T> {
     argv: Vec<OsString>,
@@ -80,16 +80,16 @@ pub struct Settings<T> {
     of: PhantomData<fn() -> T>,
 }
 
-/// Options, and where they came from.
+/// The parsed options and their source.
 #[derive(Debug)]
 pub struct Read<T> {
     pub args: T,
     pub settings: Settings<T>,
-    /// Of the options that hold, as TOML; for who asked to have it printed.
+    /// The effective options as TOML, if `--print-config` was given.
     pub printed: Option<String>,
 }
 
-/// An option that a file now sets otherwise than the process runs.
+/// An option whose value in the file now differs from the one in effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
     pub key: String,
@@ -98,17 +98,17 @@ pub struct Change {
 }
 
 impl<T: Parser> Settings<T> {
-    /// Reads a command line and the file that it names. `sub` is the subcommand that takes a file, if it is not the
-    /// program itself.
+    /// Reads a command line and the file that it names. `sub` is the subcommand that accepts a file, or `None` if the
+    /// program itself does.
     ///
     /// # Errors
-    /// What is wrong with either, in the words of one line; help and version are clap's.
+    /// If either is invalid, with a one-line message. Help and version are returned as clap's errors.
     pub fn read(argv: Vec<OsString>, sub: Option<&'static str>) -> Result<Read<T>, SettingsError> {
         let typed = relaxed(&T::command()).try_get_matches_from(&argv);
         let path = typed.as_ref().ok().and_then(|typed| chosen(typed, sub)).and_then(config_path);
         let Some(path) = path else { return take(argv.clone(), argv, sub, None) };
         let entries = file::read(&path, &target(&T::command(), sub))?;
-        // The typed ones parsed, else there would be no path.
+        // The typed arguments parsed, or there would be no path.
         let typed = typed?;
         let missing = |entry: &Entry| !chosen(&typed, sub).is_some_and(|typed| is_given(typed, &entry.id));
         let entries: Vec<Entry> = entries.into_iter().filter(missing).collect();
@@ -116,16 +116,16 @@ impl<T: Parser> Settings<T> {
         take(argv, full, sub, Some((path, entries)))
     }
 
-    /// The file that was read.
+    /// Returns the path of the file that was read.
     #[must_use]
     pub fn path(&self) -> Option<&Path> {
         self.path.as_deref()
     }
 
-    /// Reads the file again: the options as they would be now, and how they differ from those that are in effect.
+    /// Rereads the file. Returns the resulting options, and their differences from those in effect.
     ///
     /// # Errors
-    /// As [`Settings::read`]; what was in effect stays so.
+    /// As [`Settings::read`]. The options in effect stay unchanged.
     pub fn read_again(&self) -> Result<(T, Vec<Change>), SettingsError> {
         let again = Settings::<T>::read(self.argv.clone(), self.sub)?;
         let none = String::from("unset");
@@ -143,7 +143,7 @@ impl<T: Parser> Settings<T> {
         Ok((again.args, changes))
     }
 
-    /// The process now runs with this change.
+    /// Records that the process has applied this change.
     pub fn took(&mut self, change: &Change) {
         self.in_effect.insert(change.key.clone(), change.to.clone());
     }
@@ -171,7 +171,7 @@ fn take<T: Parser>(
     Ok(Read { args, settings: Settings { argv, sub, path, in_effect, of: PhantomData }, printed })
 }
 
-/// The matches of the subcommand, if it is the one that was typed.
+/// Returns the matches of the subcommand, if it is the one that was typed.
 fn chosen<'a>(matches: &'a ArgMatches, sub: Option<&str>) -> Option<&'a ArgMatches> {
     match (sub, matches.subcommand()) {
         (None, _) => Some(matches),
@@ -180,7 +180,7 @@ fn chosen<'a>(matches: &'a ArgMatches, sub: Option<&str>) -> Option<&'a ArgMatch
     }
 }
 
-/// The command whose options a file has.
+/// Returns the command whose options a file sets.
 fn target(command: &Command, sub: Option<&str>) -> Command {
     sub.and_then(|sub| command.find_subcommand(sub)).unwrap_or(command).clone()
 }
@@ -189,7 +189,7 @@ fn config_path(matches: &ArgMatches) -> Option<PathBuf> {
     matches.try_get_one::<PathBuf>("config").ok().flatten().cloned()
 }
 
-/// The same command line with nothing required: the file may have it.
+/// Returns the command with all arguments optional, because the file may supply them.
 fn relaxed(command: &Command) -> Command {
     let relaxed = command.clone().mut_args(|arg| arg.required(false));
     relaxed.mut_subcommands(|sub| sub.mut_args(|arg| arg.required(false)))
@@ -202,7 +202,8 @@ fn is_given(matches: &ArgMatches, id: &str) -> bool {
     }
 }
 
-/// Options go where the command's own begin, so that what follows them is still what it was.
+/// Adds the file's entries to the arguments. Options go before the command's own, so the typed arguments keep their
+/// meaning.
 fn with_entries(argv: &[OsString], sub: Option<&str>, entries: &[Entry]) -> Vec<OsString> {
     let named = sub.and_then(|sub| argv.iter().position(|arg| arg == sub)).unwrap_or(0);
     let (before, after) = argv.split_at((named + 1).min(argv.len()));
@@ -213,10 +214,10 @@ fn with_entries(argv: &[OsString], sub: Option<&str>, entries: &[Entry]) -> Vec<
     full
 }
 
-/// Says that a value that clap refused is the file's, if it is.
+/// Attributes a value that clap rejected to the file, if it came from there.
 fn attribute(wrong: clap::Error, from: Option<&(PathBuf, Vec<Entry>)>) -> SettingsError {
     let Some(ContextValue::String(named)) = wrong.get(ContextKind::InvalidArg) else { return wrong.into() };
-    // As `--lease-ms <LEASE_MS>`, or `<MNT>`.
+    // The name has the form `--lease-ms <LEASE_MS>` or `<MNT>`.
     let name = named.split_whitespace().next().unwrap_or_default();
     let Some((path, entries)) = from else { return wrong.into() };
     let Some(entry) = entries.iter().find(|entry| entry.shown == name) else { return wrong.into() };
@@ -227,12 +228,12 @@ fn attribute(wrong: clap::Error, from: Option<&(PathBuf, Vec<Entry>)>) -> Settin
     SettingsError::Value { path: path.clone(), key: entry.key.clone(), wrong: said.to_owned() }
 }
 
-/// The name of an option in a file.
+/// Returns an option's key in a file.
 fn key_of(arg: &clap::Arg) -> String {
     arg.get_long().map_or_else(|| arg.get_id().as_str().replace('_', "-"), str::to_owned)
 }
 
-/// The options that a file can have.
+/// Returns the options that a file can set.
 fn known(command: &Command) -> impl Iterator<Item = &clap::Arg> {
     command.get_arguments().filter(|arg| !ABOUT_OPTIONS.contains(&arg.get_id().as_str()))
 }

@@ -1,14 +1,13 @@
-//! The skin between the kernel and the library: each request of fuser's becomes a call of
-//! [`dfs_client::Client`], each outcome a reply. All of fuser's types stay in this module tree, since its next
-//! version renames half of them.
+//! Translates fuser's requests into calls of [`dfs_client::Client`], and their results into replies. All of fuser's
+//! types stay in this module tree, because its next version renames half of them.
 //!
-//! Two threads of fuser's read requests. What is at hand is answered right there; everything else becomes a
-//! task ([`tasks`]), so that no request waits behind another. Nothing is decided here about data,
-//! grants or retries; what is decided here is what the kernel may remember, and for how long.
+//! Two fuser threads read requests. They reply at once if the result is cached. Every other request becomes a task
+//! ([`tasks`]), so that no request waits behind another. The library makes all decisions about data, grants and
+//! retries. The adapter decides only which replies the kernel may cache, and for how long.
 //!
-//! Not served, so that the kernel falls back or refuses: poll, bmap, syncfs. fuser's default answers for these are
-//! ENOSYS, which the kernel remembers, asking once for each. Nor is readdir: the kernel asks for readdirplus alone
-//! ([`init`]).
+//! Poll, bmap and syncfs are not implemented, so the kernel falls back or refuses them. fuser replies ENOSYS by
+//! default, and the kernel then stops sending that request. Readdir is not implemented either, because the kernel sends
+//! only readdirplus ([`init`]).
 
 mod appends;
 mod atime;
@@ -71,7 +70,7 @@ use tasks::{Interrupts, Tasks, guarded};
 /// The generation of a new inode. Live inode numbers are never reused, so only [`Inodes::removed`] raises it.
 const GENERATION: Generation = Generation(0);
 
-/// What the requests work with. Shared by the threads and the tasks.
+/// The state that the reader threads and the tasks share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) client: Client<TcpNet>,
@@ -87,7 +86,7 @@ pub(crate) struct Shared {
     flags: FlagCache,
     max_background: u16,
     busy_poll: bool,
-    /// Programs' locks are the cluster's.
+    /// Applications' locks are cluster-wide.
     locks: bool,
     /// The kernel checks modes and ACLs.
     default_permissions: bool,
@@ -99,16 +98,16 @@ pub(crate) struct Shared {
     pub(crate) stats: Arc<Stats>,
 }
 
-/// A mounted file system that answers.
+/// The FUSE session of a mounted filesystem.
 #[derive(Debug)]
 pub(crate) struct Session {
     fuser: fuser::Session<Adapter>,
-    /// Beside fuser's.
+    /// A duplicate of fuser's descriptor.
     device: Device,
 }
 
 impl Shared {
-    /// `root`: the directory that is the root of the mount.
+    /// Creates the state for a mount of the directory `root`.
     pub(crate) fn new(
         client: Client<TcpNet>,
         recalls: &Recalls,
@@ -146,15 +145,15 @@ impl Shared {
 }
 
 impl Session {
-    /// Shakes hands with the kernel over the device of a fresh mount.
+    /// Performs the FUSE handshake on the device of a new mount.
     pub(crate) fn start(device: OwnedFd, shared: Arc<Shared>) -> io::Result<Session> {
         let clone_fd = init::can_clone(&device);
         let beside = Device::of(&device)?;
         let mut config = fuser::Config::default();
         config.n_threads = Some(init::THREADS);
         config.clone_fd = clone_fd;
-        // The kernel checks who may use the mount; fuser would check again, and wrongly refuse the close of a
-        // descriptor that a program of another user inherited.
+        // The kernel checks access to the mount. fuser would check again, and wrongly refuse the close of a descriptor
+        // that another user's process inherited.
         let acl = fuser::SessionACL::All;
         let poll = BusyPoll::where_possible().filter(|_| shared.busy_poll);
         let adapter = Adapter { shared, acls: false, poll, device: Device::of(&device)? };
@@ -162,29 +161,29 @@ impl Session {
         Ok(Session { fuser, device: beside })
     }
 
-    /// The way to the kernel's caches.
+    /// Returns a handle for invalidating the kernel's caches.
     pub(crate) fn kernel(&self, shared: &Shared) -> io::Result<recall::Kernel> {
         Ok(recall::Kernel { device: Device::of(&self.device)?, numbers: shared.numbers.clone() })
     }
 
-    /// Answers requests until the mount is gone.
+    /// Serves requests until the mount is gone.
     pub(crate) fn run(self) -> io::Result<()> {
         self.fuser.run()
     }
 }
 
-/// The receiver of fuser's calls.
+/// Implements fuser's `Filesystem` trait.
 #[derive(Debug)]
 pub(crate) struct Adapter {
     shared: Arc<Shared>,
-    /// The kernel obeys access control lists; to keep them without would pretend.
+    /// The kernel enforces ACLs. Otherwise they are refused, because storing them would only feign protection.
     acls: bool,
     poll: Option<BusyPoll>,
     device: Device,
 }
 
 impl Adapter {
-    /// Runs a request's handler, and may look for the next request.
+    /// Runs a request's handler, and then may busy-poll for the next request.
     fn guarded(&self, req: &Request, kind: Kind, on: INodeNo, handler: impl FnOnce()) {
         Interrupts::dispatching(req.request_id());
         let handler = || {
@@ -198,7 +197,7 @@ impl Adapter {
         self.shared.appends.advance_reader();
     }
 
-    /// Runs a handler, and counts how long its request took if it is answered when that returns.
+    /// Runs a handler, and records the request's latency if the handler has replied.
     fn counted(&self, kind: Kind, on: INodeNo, handler: impl FnOnce()) {
         let _at = self.shared.stats.begin(kind, self.inode(on));
         guarded(handler);
@@ -211,12 +210,12 @@ impl Adapter {
 }
 
 impl Shared {
-    /// Open files and directories.
+    /// Returns the numbers of open files and open directories.
     pub(crate) fn open_handles(&self) -> (usize, usize) {
         (self.files.len(), self.dirs.len())
     }
 
-    /// Attributes for a reply; notes that the kernel is told.
+    /// Converts attributes for a reply, with the kernel's inode number.
     fn shown(&self, attr: &Attr) -> fuser::FileAttr {
         attr::file_attr(attr, self.numbers.number(attr.ino))
     }
@@ -227,7 +226,7 @@ fn link_code(code: Errno) -> Errno {
     Errno::from_i32(link_errno(code.code()))
 }
 
-/// For a reply that carries no result.
+/// Returns a function that sends a reply without a payload.
 fn empty(reply: ReplyEmpty) -> impl FnOnce(Result<(), Errno>) + Send + 'static {
     move |result| match result {
         Ok(()) => reply.ok(),

@@ -1,4 +1,4 @@
-//! The mount's admin port, for whoever gives it one: is it alive, does its session live, and its figures.
+//! The client's optional admin port, which reports liveness, the state of the session, and metrics.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::adapter::Shared;
 
 struct Port(Arc<Shared>);
 
-/// Serves the port for as long as the process lives.
+/// Serves the port until the process exits.
 pub(crate) fn serve(
     port: Bound,
     runtime: Handle,
@@ -30,7 +30,7 @@ pub(crate) fn serve(
 
 impl Daemon for Port {
     fn alive(&self) -> Answer<()> {
-        // Who gets here has a thread of the runtime that all operations need.
+        // Reaching this point proves that the runtime, which all operations need, has a free thread.
         Box::pin(async { Ok(()) })
     }
 

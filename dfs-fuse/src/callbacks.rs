@@ -1,14 +1,17 @@
-//! Other mounts' changes of names and attributes, on their way into the kernel: what it was told of them has to go before
-//! their programs hear that they are done.
+//! Invalidates the kernel's cached names and attributes when other clients change them. The invalidation must finish
+//! before the change returns to its application.
 //!
-//! The kernel drops a name under its directory's lock, which an operation of this mount may hold that itself waits for
-//! another mount to do the same. So nothing waits for that lock for long: where the kernel can forget all names at once, without
-//! a lock (since Linux 6.16), it is made to. Older kernels are told names for a second only, and one whose directory is locked
-//! goes when it can (docs/reference/semantics.md). So are all while other file systems are mounted inside ours, which a kernel that
-//! forgets all names would unmount.
+//! The kernel invalidates a name under its directory's lock. An operation of this client may hold that lock while it
+//! waits for another client to invalidate in turn. To avoid a deadlock, no callback waits long for the lock:
+//! - Since Linux 6.16, the kernel can invalidate all names at once without a lock, and that is the fallback.
+//! - Older kernels cache names for only one second. A name in a locked directory is invalidated when the lock is
+//!   released (docs/reference/semantics.md).
+//! - The same applies to any kernel while other filesystems are mounted inside this one, because invalidating all names
+//!   would unmount them.
 //!
-//! Two threads of their own, since a call into the kernel may wait: for attributes while an inode is on its way out, which may
-//! take writes that this process serves; for names, see above.
+//! Two dedicated threads make the calls, because each can block in the kernel. An invalidation of attributes waits
+//! while its inode is being evicted, which may need writes that this process serves. An invalidation of a name waits
+//! for the lock.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
@@ -22,44 +25,45 @@ use tokio::time::Instant;
 
 use crate::inodes::Inodes;
 
-/// How long names are believed by a kernel that can't forget all at once.
+/// The TTL of names if the kernel cannot invalidate all of them at once.
 const OLD_KERNEL: Duration = Duration::from_secs(1);
-/// How long a directory's lock is waited for: longer than most operations hold it.
+/// The time to wait for a directory's lock. Most operations hold it for less.
 const LOCKED: Duration = Duration::from_millis(2);
-/// The same of a directory that was being listed so long ago at most. A listing holds the lock for longer, and waits for no other
-/// mount; and to forget all names would have its program ask for each one that it has just read.
+/// The time to wait for the lock of a directory that was being listed within this same period. A listing holds the lock
+/// longer, but waits for no other client. Invalidating all names would make its application look up each name that it
+/// has just read.
 const LISTED: Duration = Duration::from_millis(20);
-/// Between two looks at what is mounted inside.
+/// The interval between checks for submounts.
 const MOUNTS_PAUSE: Duration = Duration::from_secs(1);
-/// Between two looks whether the kernel has taken in what it was just told.
+/// The interval between checks whether the kernel has applied a recent reply.
 const TAKING_IN: Duration = Duration::from_micros(50);
-/// How often: 100 ms in all, after which the kernel has forgotten the inode and its word is on its way.
+/// The most checks, 100 ms in total. After that, the kernel must have evicted the inode, and its FORGET is in flight.
 const LOOKS: u32 = 2000;
 
 /// A name in a directory.
 type DirName = (Ino, Vec<u8>);
 
-/// What the kernel knows of an inode.
+/// The cached state of an inode to invalidate.
 #[derive(Clone, Copy, Debug)]
 enum Known {
     Attributes(Ino),
-    /// Its names, too.
+    /// The attributes and the cached listing.
     Directory(Ino),
 }
 
 /// The kernel's caches of names and attributes.
 pub(crate) trait KernelNames: Send + Sync + 'static {
-    /// Attributes are asked for again before they are used. False: the kernel does not know the inode.
+    /// Invalidates an inode's attributes. Returns false if the kernel does not have the inode.
     fn forget_attributes(&self, ino: Ino) -> io::Result<bool>;
-    /// The same, and the directory is read again. Waits for who is reading it out of the kernel's memory.
+    /// Also invalidates the directory's cached listing. Waits for readers of that cache.
     fn forget_directory(&self, dir: Ino) -> io::Result<bool>;
-    /// The name is looked up again. Waits for the directory's lock.
+    /// Invalidates one name. Waits for the directory's lock.
     fn forget_name(&self, dir: Ino, name: &[u8]) -> io::Result<()>;
-    /// All names are looked up again. Takes no lock; an error where the kernel does not know how.
+    /// Invalidates all names, without taking a lock. Fails if the kernel does not support this.
     fn forget_names(&self) -> io::Result<()>;
 }
 
-/// The way to the kernel.
+/// Submits invalidations to the two threads.
 #[derive(Clone, Debug)]
 pub(crate) struct Callbacks {
     attributes: mpsc::Sender<Job<Known>>,
@@ -77,7 +81,7 @@ pub(crate) struct Jobs {
     mounted: Arc<OnceLock<Mounted>>,
 }
 
-/// What is to be forgotten, and who waits for that.
+/// A batch of invalidations, and the channel that reports its completion.
 #[derive(Debug)]
 struct Job<T> {
     what: Vec<T>,
@@ -86,22 +90,22 @@ struct Job<T> {
 
 struct Mounted {
     kernel: Arc<dyn KernelNames>,
-    /// It knows how to forget all names.
+    /// The kernel can invalidate all names at once.
     is_new: bool,
-    /// Whether other file systems are mounted inside ours now.
+    /// Returns whether other filesystems are currently mounted inside this one.
     submounts: Box<dyn Fn() -> bool + Send + Sync>,
-    /// A leaf.
+    /// No other lock is taken under it.
     names: Mutex<Names>,
 }
 
-/// How long the kernel believes names.
+/// The state that determines the TTL of names.
 #[derive(Debug)]
 struct Names {
-    /// It could be made to forget all at the last look: so it is told them for as long as they are promised.
+    /// At the last check, all names could be invalidated at once. Names are then cached for their full lease.
     forgets_all: bool,
-    /// When the last of those that it was told so ends.
+    /// The time when the last name with a full lease expires.
     until: Instant,
-    /// Of which directory it asked for entries last, and when.
+    /// The directory that the kernel listed last, and when.
     listed: Option<(Ino, Instant)>,
 }
 
@@ -110,7 +114,7 @@ impl Mounted {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has all names looked up again. False where that can't be done, or would unmount something.
+    /// Invalidates all names. Returns false if the kernel cannot, or if that would unmount a submount.
     fn forget_names(&self) -> bool {
         self.may_forget_names() && self.kernel.forget_names().is_ok()
     }
@@ -128,7 +132,7 @@ impl std::fmt::Debug for Mounted {
     }
 }
 
-/// Both ends.
+/// Creates the sending and the receiving end.
 pub(crate) fn channel(inodes: &Arc<Inodes>) -> (Callbacks, Jobs) {
     let (attributes, attribute_jobs) = mpsc::channel();
     let (names, name_jobs) = mpsc::channel();
@@ -142,7 +146,7 @@ pub(crate) fn channel(inodes: &Arc<Inodes>) -> (Callbacks, Jobs) {
     (Callbacks { attributes, names, inodes: Arc::clone(inodes), mounted }, jobs)
 }
 
-/// Has a thread do it; resolves when it is done, or the thread is gone and with it the mount.
+/// Submits a job to a thread. Resolves when the job is done, or when the thread has ended with the mount.
 async fn ask<T>(thread: &mpsc::Sender<Job<T>>, what: Vec<T>) {
     let (done, waiter) = oneshot::channel();
     if thread.send(Job { what, done }).is_ok() {
@@ -151,7 +155,7 @@ async fn ask<T>(thread: &mpsc::Sender<Job<T>>, what: Vec<T>) {
 }
 
 impl Callbacks {
-    /// For how long the kernel may believe a name that is promised for `left`.
+    /// Returns how long the kernel may cache a name whose lease lasts for `left`.
     pub(crate) fn name_ttl(&self, left: Duration) -> Duration {
         let names = self.mounted.get().map(Mounted::names);
         let Some(mut names) = names.filter(|names| names.forgets_all) else { return left.min(OLD_KERNEL) };
@@ -159,28 +163,29 @@ impl Callbacks {
         left
     }
 
-    /// The kernel asks for entries of the directory, whose lock it holds until it has taken them in.
+    /// Records a readdir request. The kernel holds the directory's lock until it has applied the entries.
     pub(crate) fn lists(&self, dir: Ino) {
         if let Some(mounted) = self.mounted.get() {
             mounted.names().listed = Some((dir, Instant::now()));
         }
     }
 
-    /// It was closed. What holds its lock next may be a change that waits for another mount.
+    /// Records that the directory was closed. The next holder of its lock may be a change that waits for another
+    /// client.
     pub(crate) fn listing_ends(&self, dir: Ino) {
         if let Some(mounted) = self.mounted.get() {
             mounted.names().listed.take_if(|(listed, _)| *listed == dir);
         }
     }
 
-    /// Has the attributes asked for again. Waits for no page: requests may wait for this.
+    /// Invalidates an inode's attributes. This never waits for a page, so requests may await it.
     pub(crate) async fn attributes(&self, ino: Ino) {
         ask(&self.attributes, vec![Known::Attributes(ino)]).await;
     }
 
-    /// See [`dfs_client::Upcalls::changed`]; but for pages and sizes.
+    /// Implements [`dfs_client::Upcalls::changed`], except for pages and sizes.
     pub(crate) fn changed(&self, runtime: &Handle, changed: Changed, done: Ack) {
-        // Before there is a mount there is nothing to forget.
+        // Before the mount exists, there is nothing to invalidate.
         if self.mounted.get().is_none() {
             return done.ack();
         }
@@ -196,8 +201,8 @@ impl Callbacks {
                 this.drop_names(names).await;
             }
             if !dirs.is_empty() {
-                // Which names of a directory it knows is not known here. Last, since a name goes only once the kernel has taken in the
-                // listings of its directory that are under way.
+                // The kernel's cached names of a directory are not tracked. This step comes last, because invalidating
+                // a name waits until the kernel has applied the in-flight listings of its directory.
                 this.drop_all_names().await;
             }
             done.ack();
@@ -217,10 +222,10 @@ impl Callbacks {
         }
     }
 
-    /// Has names looked up again whose directories an operation has locked that is about to be answered.
+    /// Invalidates names without waiting, for an operation that holds their directories' locks until its reply.
     pub(crate) fn doubt(&self, names: Vec<DirName>) {
         if self.mounted.get().is_some_and(|mounted| !mounted.forget_names()) {
-            // An old kernel drops them a moment after. The thread is gone only with the mount.
+            // An old kernel invalidates them shortly after the reply. The thread ends only with the mount.
             drop(self.names.send(Job { what: names, done: oneshot::channel().0 }));
         }
     }
@@ -249,7 +254,8 @@ impl Callbacks {
 }
 
 impl Jobs {
-    /// Starts the threads. They end with the last [`Callbacks`]. `submounts` says whether other file systems are mounted inside.
+    /// Starts the threads, which end with the last [`Callbacks`]. `submounts` tells whether other filesystems are
+    /// mounted inside.
     pub(crate) fn serve(
         self,
         kernel: impl KernelNames,
@@ -262,12 +268,12 @@ impl Jobs {
         let is_new = kernel.forget_names().is_ok();
         let new = Mounted { kernel, is_new, submounts: Box::new(submounts), names: believed };
         new.may_forget_names();
-        // Set once, by the only one who serves.
+        // Only this function sets it, and it runs once.
         let _ = mounted.set(new);
         std::thread::Builder::new().name("attributes".into()).spawn(move || {
             for job in attributes {
                 job.what.iter().for_each(|known| forget(&*by_attributes, &inodes, *known));
-                // Nobody waits any more when the mount ends.
+                // The waiter may be gone when the mount ends.
                 let _ = job.done.send(());
             }
         })?;
@@ -288,7 +294,8 @@ impl Jobs {
                     complain(*dir, mounted.kernel.forget_name(*dir, name));
                 }
                 if job.done.send(()).is_err() {
-                    // All names were forgotten meanwhile, but a listing that held the lock may have brought them back.
+                    // The waiter timed out and invalidated all names, but a listing that held the lock may have cached
+                    // them again.
                     mounted.forget_names();
                 }
             }
@@ -297,7 +304,7 @@ impl Jobs {
     }
 }
 
-/// An answer that the kernel has not taken in yet would bring the inode back as it was.
+/// Invalidates an inode. Retries while the kernel has yet to apply a reply for it, which would restore the stale state.
 fn forget(kernel: &dyn KernelNames, inodes: &Inodes, known: Known) {
     for _ in 0..LOOKS {
         let (ino, forgot) = match known {
@@ -315,7 +322,7 @@ fn forget(kernel: &dyn KernelNames, inodes: &Inodes, known: Known) {
 fn complain(ino: Ino, result: io::Result<()>) {
     match result {
         Ok(()) => {}
-        // Between the end of the mount and the end of this thread.
+        // The mount has ended, but this thread has not yet.
         Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {}
         Err(error) => log::warn!(ino:%; "cannot invalidate the kernel's metadata cache: {error}"),
     }

@@ -1,14 +1,14 @@
-//! The only place of this crate that reads a clock.
+//! The only place in this crate that reads a clock.
 
 use std::time::{Instant, SystemTime};
 
-/// Now, on a clock that never goes back.
+/// Returns the monotonic time.
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// The time of day.
+/// Returns the wall time.
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn wall() -> SystemTime {
     SystemTime::now()

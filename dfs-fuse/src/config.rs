@@ -1,8 +1,8 @@
-//! From the command line to a validated [`Config`]: as `dfs-fuse --master HOST:PORT MNT`, or as the helper
-//! that mount(8) runs, `mount.dfs SPEC MNT -o OPTIONS`.
+//! Parses the command line into a validated [`Config`]. The program runs as `dfs-fuse --master HOST:PORT MNT`, or as
+//! mount(8)'s helper `mount.dfs SPEC MNT -o OPTIONS`.
 //!
-//! Everything a person can get wrong on the command line is refused here, before anything is done; what
-//! only the system can tell (is the mount point free, does the master answer) is not known here.
+//! All usage errors are rejected here, before any work is done. Conditions that depend on the system, such as a free
+//! mount point or a reachable master, are checked later.
 
 mod flags;
 mod mount_command;
@@ -24,12 +24,12 @@ pub(crate) use flags::{Atime, Flags};
 pub(crate) use options::{Options, OptionsError, Patience, Unknown, escape, split};
 pub(crate) use spec::{Spec, SpecError};
 
-/// The name under which mount(8) runs us for `mount -t dfs`.
+/// The name under which mount(8) runs this program for `mount -t dfs`.
 const HELPER_NAME: &str = "mount.dfs";
 /// The same for the type `fuse.dfs`, which the mount table shows.
 const FUSE_HELPER_NAME: &str = "mount.fuse.dfs";
 
-/// What to mount, where and how.
+/// The source, mount point and options of a mount.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Config {
     pub(crate) spec: Spec,
@@ -43,32 +43,32 @@ pub(crate) struct Config {
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) log_file: Option<PathBuf>,
     pub(crate) admin: AdminArgs,
-    /// What is logged.
+    /// The log filter.
     pub(crate) log_level: String,
-    /// A mount whose daemon is gone is replaced, not refused.
+    /// Replace a mount whose daemon is gone, instead of refusing it.
     pub(crate) replace_dead: bool,
-    /// The one that is replaced, if that is known.
+    /// The device of the mount to replace, if known.
     pub(crate) dead_device: Option<Device>,
-    /// Of a daemon that is known to have ended without closing it.
+    /// The session of a daemon that is known to have exited without closing it.
     pub(crate) dead_session: Option<u64>,
 }
 
-/// Where the options came from, to read them again.
+/// The source of the options, for reloading them.
 pub(crate) type Origin = Settings<DaemonArgs>;
 
-/// What the command line asks for.
+/// The action that the command line requests.
 #[derive(Debug)]
 pub(crate) enum Wish {
-    /// Without an origin where there is no file to read again.
+    /// The origin is `None` if there is no configuration file to reload.
     Mount(Box<Config>, Option<Origin>),
     Remount(Remount),
-    /// Print this, and end.
+    /// Print this text and exit.
     Print(String),
     /// mount(8) `-f`: everything but the mount itself.
     Nothing,
 }
 
-/// Why the command line cannot be served.
+/// An invalid command line.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConfigError {
     #[error(transparent)]
@@ -157,8 +157,7 @@ struct HelperArgs {
     namespace: Option<PathBuf>,
 }
 
-/// What the process was started for. Relative paths are taken from the current directory here, since a
-/// daemon leaves it.
+/// Parses the process's arguments. Relative paths are resolved here, because a daemon leaves its working directory.
 pub(crate) fn from_command_line(args: impl IntoIterator<Item = OsString>) -> Result<Wish, ConfigError> {
     let args: Vec<OsString> = args.into_iter().collect();
     if args.first().is_some_and(is_helper) { helper(args) } else { daemon(args) }
@@ -169,7 +168,7 @@ pub(crate) fn is_helper(program: impl AsRef<Path>) -> bool {
     [HELPER_NAME, FUSE_HELPER_NAME].iter().any(|name| program.as_ref().ends_with(name))
 }
 
-/// What is to be had on a command line, for manual pages and completions.
+/// Returns the command definitions, for manual pages and completions.
 pub(crate) fn commands() -> Vec<clap::Command> {
     vec![DaemonArgs::command(), HelperArgs::command()]
 }
@@ -226,7 +225,7 @@ fn helper(args: Vec<OsString>) -> Result<Wish, ConfigError> {
         return Ok(if args.fake { Wish::Nothing } else { Wish::Remount(remount) });
     }
     let spec = Spec::parse(&args.spec)?;
-    // Nobody else would restart it: systemd does not know the daemon of a mount unit.
+    // No other process would restart the client: systemd does not track the daemon of a mount unit.
     let supervised = std::iter::once(OsString::from("supervise")).chain(lists).collect::<Vec<_>>();
     let options = Options::parse(&supervised, &spec, unknown)?;
     let spec = narrowed(spec, &options)?;
@@ -251,7 +250,8 @@ fn helper(args: Vec<OsString>) -> Result<Wish, ConfigError> {
     Ok(Wish::Mount(config, None))
 }
 
-/// Mount tables show what fstab names, so that mount(8) finds its line again; the directory is only walked to.
+/// Applies the option `subdir`. The mount table still shows the source as in fstab, so that mount(8) can match its
+/// entry.
 fn narrowed(spec: Spec, options: &Options) -> Result<Spec, SpecError> {
     match &options.sub {
         Some(dir) => spec.within(dir),

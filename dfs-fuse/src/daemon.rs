@@ -1,8 +1,8 @@
-//! Becoming a daemon: the command returns only when the mount is live, with the daemon's own error as one
-//! line when it is not.
+//! Daemonizes the client. The command returns only when the mount is live, or else prints the daemon's error as one
+//! line.
 //!
-//! [`fork`] must come before the first thread. The child goes on as the daemon and reports once through a
-//! pipe; the parent does nothing but wait for that report.
+//! [`fork`] must precede the first thread. The child becomes the daemon and reports once through a pipe. The parent
+//! only waits for that report.
 
 use std::fmt;
 use std::fs::File;
@@ -16,42 +16,42 @@ use serde::{Deserialize, Serialize};
 use crate::config::Flags;
 use crate::mount::Device;
 
-/// What the child writes when the mount is live, before [`Mounted`]. No error text begins with it.
+/// The first byte of the report of a live mount, followed by [`Mounted`]. No error text begins with it.
 const LIVE: u8 = 0;
 
-/// What it writes instead when no mount was to be made: likewise.
+/// The report when there was nothing to mount. No error text begins with it either.
 const LEFT: u8 = 1;
 
-/// Longest report that is read: an error is one line.
+/// The longest report that is read. An error is one line.
 const REPORT_MAX: u64 = 4096;
 
 /// Which side of the fork this is.
 #[derive(Debug)]
 pub(crate) enum Side {
-    /// Who waits for the daemon: the command that was typed, or a supervisor.
+    /// The process that waits for the daemon: the user's command, or a supervisor.
     Parent(Child),
     /// The daemon.
     Child(Report),
 }
 
-/// A daemon that was begun, and has not reported.
+/// The parent's handle to a forked daemon.
 #[derive(Debug)]
 pub(crate) struct Child {
     pid: libc::pid_t,
     pipe: File,
 }
 
-/// What a daemon reported.
+/// A daemon's startup report.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
     Live(Mounted),
-    /// The dead mount that it was to replace is gone; who made that one makes the next.
+    /// The stale mount that the daemon was to replace is detached. The automounter creates the next one.
     LeftToAutomount,
-    /// In one line.
+    /// A one-line error message.
     Failed(String),
 }
 
-/// What a daemon has made. Who looked into the table of mounts instead would find what has become of it since.
+/// The mount as the daemon created it. The mount table would show its current state instead, which may differ.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Mounted {
     pub(crate) session: u64,
@@ -67,18 +67,18 @@ pub(crate) struct Mounted {
 pub(crate) enum Fate {
     Exit(i32),
     Signal(i32),
-    /// Nobody knows.
+    /// The exit status is unavailable.
     Unknown,
 }
 
-/// The daemon's one chance to say how it went. Dropped unused, it says that the daemon ended.
+/// The daemon's end of the pipe, for its single startup report. Dropping it unused reports that the daemon exited.
 #[derive(Debug)]
 pub(crate) struct Report {
-    /// `None` in the foreground, where nobody waits.
+    /// `None` in the foreground, where no parent waits.
     pipe: Option<File>,
 }
 
-/// Splits into one that waits, and the daemon.
+/// Forks into a waiting parent and the daemon.
 pub(crate) fn fork() -> io::Result<Side> {
     let (reader, writer) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
     // SAFETY: no thread was started yet, so the child inherits no lock that is held by another.
@@ -96,7 +96,7 @@ pub(crate) fn fork() -> io::Result<Side> {
 }
 
 impl Child {
-    /// Waits for the report, and makes it the command's own.
+    /// Waits for the report, and turns it into the command's message and exit code.
     pub(crate) fn pass_on(self) -> ExitCode {
         match self.outcome() {
             Outcome::Live(_) | Outcome::LeftToAutomount => ExitCode::SUCCESS,
@@ -107,7 +107,7 @@ impl Child {
     /// Waits for the report.
     pub(crate) fn outcome(&self) -> Outcome {
         let mut report = Vec::new();
-        // A read error leaves the report empty, which is answered below.
+        // A read error leaves the report empty, which is handled below.
         let _ = (&self.pipe).take(REPORT_MAX).read_to_end(&mut report);
         match report.split_first() {
             Some((&LIVE, mounted)) => serde_json::from_slice(mounted).map_or_else(
@@ -120,7 +120,7 @@ impl Child {
         }
     }
 
-    /// Waits for the end.
+    /// Waits for the daemon to exit.
     pub(crate) fn fate(&self) -> Fate {
         use rustix::process::{Pid, WaitOptions, waitpid};
         let wait = || waitpid(Pid::from_raw(self.pid), WaitOptions::empty());
@@ -146,12 +146,12 @@ impl fmt::Display for Fate {
 }
 
 impl Report {
-    /// For a process that stays in the foreground.
+    /// Returns the report of a process that stays in the foreground.
     pub(crate) fn to_nobody() -> Report {
         Report { pipe: None }
     }
 
-    /// The mount is live: lets go of the terminal, then of the waiting command. Until here the daemon is in
+    /// Detaches from the terminal, and then reports the live mount to the waiting command. Until then, the daemon is in
     /// the command's process group, so that Ctrl-C ends both.
     pub(crate) fn live(self, mounted: Mounted) -> io::Result<()> {
         let Some(mut pipe) = self.pipe else { return Ok(()) };
@@ -165,7 +165,7 @@ impl Report {
         pipe.write_all(&report)
     }
 
-    /// What a daemon of this process reported.
+    /// Forwards the report of this process's own child.
     pub(crate) fn pass_on(self, outcome: &Outcome) -> io::Result<()> {
         match outcome {
             Outcome::Live(mounted) => self.live(*mounted),
@@ -180,18 +180,18 @@ impl Report {
         }
     }
 
-    /// There was nothing to mount.
+    /// Reports that there was nothing to mount.
     pub(crate) fn left_to_automount(self) {
-        // If nobody listens any more, nobody waits either.
+        // A write error means that the parent no longer waits.
         if let Some(mut pipe) = self.pipe {
             drop(pipe.write_all(&[LEFT]));
         }
     }
 
-    /// It failed: `line` is what the command prints.
+    /// Reports a failure. The command prints `line`.
     pub(crate) fn failed(self, line: &str) {
         match self.pipe {
-            // If the command is gone, nobody is left to be told.
+            // A write error means that the command has exited.
             Some(mut pipe) => drop(pipe.write_all(line.as_bytes())),
             None => crate::print_error(&line),
         }

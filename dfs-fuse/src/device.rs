@@ -1,5 +1,6 @@
-//! The mount's device beside fuser: whether a request waits, and what this process tells the kernel unasked, a message each in
-//! the kernel's form (`linux/fuse.h`). fuser knows three of the four, and keeps to itself whether the kernel knew what it was told to forget.
+//! Direct access to the mount's FUSE device: polls for requests and sends notifications in the format of
+//! `linux/fuse.h`. fuser supports only three of the four notifications, and hides whether the kernel had the
+//! invalidated object.
 
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
@@ -13,10 +14,10 @@ const INVAL_ENTRY: i32 = 3;
 const STORE: i32 = 4;
 const INC_EPOCH: i32 = 8;
 
-/// Length of `struct fuse_out_header`: length, code, and the number of a request, which is 0 here.
+/// The length of `struct fuse_out_header`: length, code, and a request ID, which is 0 for notifications.
 const HEADER: usize = 16;
 
-/// The device of a mount, beside those who answer requests on it.
+/// A descriptor of the mount's device, separate from those of the reader threads.
 #[derive(Debug)]
 pub(crate) struct Device(File);
 
@@ -27,12 +28,12 @@ impl AsFd for Device {
 }
 
 impl Device {
-    /// Another descriptor of the same mount.
+    /// Duplicates a descriptor of the device.
     pub(crate) fn of(device: impl AsFd) -> io::Result<Device> {
         Ok(Device(File::from(device.as_fd().try_clone_to_owned()?)))
     }
 
-    /// Whether a read would return at once: with a request, or because the mount is gone.
+    /// Returns whether a read would return at once, either with a request or because the mount is gone.
     pub(crate) fn has_request(&self) -> bool {
         let mut device = [PollFd::new(&self.0, PollFlags::IN)];
         poll(&mut device, Some(&Timespec::default())) != Ok(0)
@@ -42,34 +43,36 @@ impl Device {
         let header = header(code, body.iter().map(|part| part.len()).sum());
         let parts: Vec<IoSlice<'_>> =
             std::iter::once(&header[..]).chain(body.iter().copied()).map(IoSlice::new).collect();
-        // The kernel takes a message in one piece or not at all.
+        // The kernel accepts a message entirely or not at all.
         (&self.0).write_vectored(&parts).map(drop)
     }
 
-    /// The attributes of an inode are asked for again. False: the kernel does not know it.
+    /// Invalidates an inode's attributes. Returns false if the kernel does not have the inode.
     pub(crate) fn forget_attributes(&self, number: u64) -> io::Result<bool> {
-        // An offset below 0 stands for no pages.
+        // A negative offset selects no pages.
         self.forget_inode(number, -1)
     }
 
-    /// And what is kept of its bytes, which of a directory is its listing. Waits for who is reading them.
+    /// Invalidates an inode's attributes and pages, which for a directory hold its listing. Waits for readers of the
+    /// pages.
     pub(crate) fn forget_pages(&self, number: u64) -> io::Result<bool> {
         self.forget_inode(number, 0)
     }
 
     fn forget_inode(&self, number: u64, offset: i64) -> io::Result<bool> {
-        // To the end.
+        // Length 0 extends to the end of the file.
         let len = 0_i64;
         let told =
             self.tell(INVAL_INODE, &[&number.to_ne_bytes(), &offset.to_ne_bytes(), &len.to_ne_bytes()]);
         known(told)
     }
 
-    /// The file is taken for at least so long, which is not 0. Waits for who has its last page.
+    /// Raises the kernel's cached file size to at least `size`, which must not be 0. Waits for any holder of the last
+    /// page.
     ///
-    /// No message says just that. A store makes the file reach to the end of its bytes, of which there has to be one; but a byte
-    /// would go over what a program may have put into that page. The kernel sets the size before it fetches the byte
-    /// (`fuse_notify_store`), so it is given one that can't be fetched. The test of that is in `tests/tests/clients/coherence.rs`.
+    /// No notification does only that. A store extends the file to the end of its data and needs at least one byte, but
+    /// that byte could overwrite an application's change to the page. The kernel sets the size before it copies the
+    /// byte (`fuse_notify_store`), so it is given an unreadable address. `tests/tests/clients/coherence.rs` tests this.
     pub(crate) fn raise_size(&self, number: u64, size: u64) -> io::Result<()> {
         let (offset, len, padding) = (size.saturating_sub(1), 1_u32, [0; 4]);
         let body = [&number.to_ne_bytes()[..], &offset.to_ne_bytes(), &len.to_ne_bytes(), &padding].concat();
@@ -88,7 +91,7 @@ impl Device {
         }
     }
 
-    /// A name is looked up again. Waits for its directory's lock.
+    /// Invalidates one name. Waits for its directory's lock.
     pub(crate) fn forget_name(&self, dir: u64, name: &[u8]) -> io::Result<()> {
         let len = u32::try_from(name.len()).unwrap_or(u32::MAX);
         let flags = 0_u32;
@@ -97,13 +100,13 @@ impl Device {
         known(told).map(drop)
     }
 
-    /// All names are looked up again. EINVAL from kernels before 6.16.
+    /// Invalidates all names. Kernels before 6.16 return EINVAL.
     pub(crate) fn forget_names(&self) -> io::Result<()> {
         self.tell(INC_EPOCH, &[])
     }
 }
 
-/// Of a message with so many bytes behind it.
+/// Returns the header of a notification with a body of this length.
 fn header(code: i32, body: usize) -> [u8; HEADER] {
     let mut header = [0; HEADER];
     header[..4].copy_from_slice(&u32::try_from(HEADER + body).unwrap_or(u32::MAX).to_ne_bytes());

@@ -1,9 +1,8 @@
-//! What the kernel knows of inodes: how often it looked each up, what it was last told of it, how many of
-//! its descriptors are open, which reads into its pages are under way, and which inodes were changed
-//! through this mount a moment ago.
+//! Tracks the kernel's view of each inode: its lookup count, the attributes last reported, its open descriptors, and
+//! the in-flight reads into its pages. Also tracks the inodes that this client changed recently.
 //!
-//! Nothing here is true of the file system; it only says what the kernel may believe. Every answer that
-//! carries attributes is noted here before it is sent, so that the kernel never knows more than this.
+//! This table describes the kernel's cache, not the state of the filesystem. Every reply with attributes is recorded
+//! here before it is sent, so the kernel never knows more than the table.
 
 mod lag;
 
@@ -23,13 +22,13 @@ use crate::clock;
 
 pub(crate) use lag::{Forced, Lag, Mark};
 
-/// The kernel may believe nothing for longer: a promise's life, and some.
+/// An upper bound on the time that the kernel caches attributes: a metadata lease plus a margin.
 const BELIEF_MAX: Duration = Duration::from_secs(60);
 
-/// How long it is remembered at least when an inode was changed here.
+/// The minimum time for which a change by this client is remembered.
 pub(crate) const CHANGE_MEMORY: Duration = Duration::from_secs(2);
 
-/// See the module. One lock, held for map operations only and never together with another.
+/// The inode table. Its one lock is held only for map operations, and never together with another.
 #[derive(Debug)]
 pub(crate) struct Inodes {
     state: Mutex<State>,
@@ -37,17 +36,17 @@ pub(crate) struct Inodes {
 
 #[derive(Debug)]
 struct State {
-    /// In boxes: a table that grows has room for three times its entries, and moves them all.
+    /// Boxed, because a growing table has capacity for three times its entries and moves them all.
     known: HashMap<Ino, Box<Known>, BuildHasherDefault<Neighbours>>,
-    /// Changed since `turned`.
+    /// Inodes changed since `rotated`.
     changed: HashMap<Ino, Change>,
-    /// Changed in the [`CHANGE_MEMORY`] before.
+    /// Inodes changed in the preceding [`CHANGE_RETENTION`].
     changed_before: HashMap<Ino, Change>,
     turned: Instant,
 }
 
-/// Puts each run of eight inode numbers side by side in a table, and scatters the runs. A listing goes through numbers that were given
-/// out one after the other, and would miss the processor's cache for each. No user chooses them.
+/// Keeps each run of eight inode numbers adjacent in the table, and scatters the runs. A listing visits consecutive
+/// numbers, and would otherwise miss the CPU cache for each. Users cannot choose the numbers, so the hash needs no key.
 #[derive(Default)]
 struct Neighbours(u64);
 
@@ -57,7 +56,7 @@ impl Hasher for Neighbours {
     }
 
     fn write_u64(&mut self, ino: u64) {
-        // The table takes the place from the lowest bits, and tells entries there apart by the highest seven.
+        // The table takes the bucket from the lowest bits, and distinguishes the entries there by the highest seven.
         let run = (ino >> 3).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32);
         self.0 = (run << 3) ^ (ino & 7) ^ (ino << 61);
     }
@@ -67,16 +66,16 @@ impl Hasher for Neighbours {
     }
 }
 
-/// The last change of an inode through this mount.
+/// The last change of an inode by this client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Change {
-    /// The cluster knew all of it then.
+    /// The cluster had the whole change at this time.
     Settled(Instant),
-    /// Bytes may have been on their way still, or the time of their writing.
+    /// The data or its mtime may still have been in flight.
     Unsettled,
 }
 
-/// Stands for a name in a directory.
+/// A hash of a directory and a name in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct NameHash(u32);
 
@@ -111,9 +110,9 @@ struct Known {
     lookups: u64,
     /// See [`Inodes::removed`].
     generation: u16,
-    /// The last that the kernel was told for it.
+    /// The name under which the inode was last reported to the kernel.
     name: NameHash,
-    /// It had several at some time.
+    /// The inode has had several links at some time.
     linked: bool,
     owner: Owner,
     /// Created with O_TMPFILE and not linked yet.
@@ -121,23 +120,23 @@ struct Known {
     /// The kinds of [`SharedWrite`] seen since the file was opened, as bits.
     shared_writes: u8,
     opens: u32,
-    /// Those of them that go through the kernel's pages.
+    /// The open descriptors that use the page cache.
     cached_opens: u32,
-    /// What, and when.
+    /// The attributes last reported to the kernel, and when.
     told: Option<(Told, Instant)>,
-    /// It was told different things a moment ago, and of answers that were under way together it keeps the one that
-    /// it took in first: which, is not known here.
+    /// Differing attributes were reported in quick succession. Of concurrent replies the kernel keeps the one that it
+    /// applies first, and this process cannot tell which that is.
     mixed: bool,
     lag: Lag,
-    /// All that it was told last of what programs can hold on to without the cluster's knowledge: directories, FIFOs, sockets
-    /// and devices.
+    /// The full attributes last reported, for inodes that applications can hold without the cluster's knowledge:
+    /// directories, FIFOs, sockets and devices.
     held: Option<Box<Attr>>,
-    /// Each read under way into the page cache holds a sender; made by the first one.
+    /// Each in-flight read into the page cache holds a sender. The first read creates the channel.
     reads: Option<(mpsc::Sender<Infallible>, mpsc::Receiver<Infallible>)>,
 }
 
-/// What makes attributes differ: every change of an inode moves its ctime, and the kernel caches pages by
-/// size and mtime.
+/// The fields that distinguish versions of the attributes. Every change of an inode updates its ctime, and the kernel
+/// validates its pages by size and mtime.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Told {
     size: u64,
@@ -165,24 +164,23 @@ impl From<&Attr> for Told {
     }
 }
 
-/// A read into the page cache is under way as long as this lives.
+/// Marks a read into the page cache as in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ReadToken(#[expect(dead_code, reason = "its end is what counts")] mpsc::Sender<Infallible>);
 
-/// Resolves once the reads that were under way are over.
+/// The reads that were in flight when [`Inodes::reads`] was called.
 #[derive(Debug)]
 pub(crate) struct ReadsOver(mpsc::Receiver<Infallible>);
 
 impl ReadsOver {
-    /// Waits.
+    /// Waits until all of them have finished.
     pub(crate) async fn wait(mut self) {
-        // Nothing can be sent; this is the end of the last sender.
+        // Nothing can be sent, so this returns when the last sender is dropped.
         let None = self.0.recv().await;
     }
 }
 
 impl Inodes {
-    /// Knows nothing.
     pub(crate) fn new() -> Inodes {
         let state = State {
             known: HashMap::default(),
@@ -216,8 +214,8 @@ impl Inodes {
         }
     }
 
-    /// A rename has moved the inode. False if that is not the one that the kernel has under the old name. Of a file
-    /// with several links only the last name is known here, so it is taken for the right one.
+    /// Records a rename. Returns false if the kernel has another inode under the old name. Only the last name of a file
+    /// with several links is recorded, so such a file is assumed to be the right one.
     pub(crate) fn moved(&self, ino: Ino, from: NameHash, to: NameHash) -> bool {
         self.lock()
             .known
@@ -225,12 +223,12 @@ impl Inodes {
             .is_some_and(|known| std::mem::replace(&mut known.name, to) == from || known.linked)
     }
 
-    /// The last name that the kernel was told for it.
+    /// Returns the name under which the inode was last reported to the kernel.
     pub(crate) fn name(&self, ino: Ino) -> Option<NameHash> {
         self.lock().known.get(&ino).map(|known| known.name)
     }
 
-    /// Whether the kernel may have it under another name.
+    /// Returns whether the kernel may have the inode under another name.
     pub(crate) fn has_other_name(&self, ino: Ino, name: NameHash) -> bool {
         self.lock().known.get(&ino).is_some_and(|known| known.lookups > 0 && known.name != name)
     }
@@ -275,15 +273,15 @@ impl Inodes {
         }
     }
 
-    /// Attributes are about to be answered.
+    /// Records attributes before they are sent in a reply.
     pub(crate) fn attributes(&self, attr: &Attr) {
-        // Not noted for the root, which is never looked up and never opened as a file.
+        // The root has no entry, because it is never looked up or opened as a file.
         if let Some(known) = self.lock().known.get_mut(&attr.ino) {
             known.tell(attr);
         }
     }
 
-    /// The kernel is about to be made to ask again, also for answers that it has not taken in yet.
+    /// Records that the kernel's attributes are about to be invalidated, including replies that it has not applied yet.
     pub(crate) fn forgets_attributes(&self, ino: Ino) {
         if let Some(known) = self.lock().known.get_mut(&ino) {
             (known.told, known.mixed) = (None, false);
@@ -291,12 +289,12 @@ impl Inodes {
         }
     }
 
-    /// Looks at how far the kernel is behind a file, or notes it; nothing of one that it does not know.
+    /// Reads or updates the file's [`Lag`]. Returns the default for an inode that the kernel does not know.
     pub(crate) fn lag<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut Lag) -> T) -> T {
         self.lock().known.get_mut(&ino).map(|known| with(&mut known.lag)).unwrap_or_default()
     }
 
-    /// Whether the kernel was told of the inode and has not given it back.
+    /// Returns whether the kernel holds a reference to the inode.
     pub(crate) fn is_known(&self, ino: Ino) -> bool {
         self.lock().known.get(&ino).is_some_and(|known| known.lookups > 0)
     }
@@ -306,7 +304,7 @@ impl Inodes {
         self.lock().known.get(&ino).is_some_and(|known| known.opens > 0)
     }
 
-    /// What the kernel may believe attributes of, but for the root.
+    /// Returns the inodes whose attributes the kernel may have cached, except the root.
     pub(crate) fn told_lately(&self) -> Vec<Ino> {
         let (state, now) = (self.lock(), clock::now());
         let lately = |known: &Known| {
@@ -315,7 +313,7 @@ impl Inodes {
         state.known.iter().filter(|(_, known)| lately(known)).map(|(ino, _)| *ino).collect()
     }
 
-    /// The kernel gives references back.
+    /// Releases kernel references (FUSE FORGET).
     pub(crate) fn forget(&self, ino: Ino, lookups: u64) {
         let mut state = self.lock();
         if let Some(known) = state.known.get_mut(&ino) {
@@ -324,7 +322,7 @@ impl Inodes {
         }
     }
 
-    /// A descriptor is about to be answered. `cached`: it goes through the kernel's pages.
+    /// Records an open before its reply is sent. `cached` is true if the descriptor uses the page cache.
     pub(crate) fn opened(&self, ino: Ino, cached: bool) {
         let mut state = self.lock();
         let known = state.known.entry(ino).or_default();
@@ -332,7 +330,7 @@ impl Inodes {
         known.cached_opens += u32::from(cached);
     }
 
-    /// The kernel released a descriptor.
+    /// Records that the kernel released a descriptor.
     pub(crate) fn released(&self, ino: Ino, cached: bool) {
         let mut state = self.lock();
         if let Some(known) = state.known.get_mut(&ino) {
@@ -342,19 +340,20 @@ impl Inodes {
                 known.shared_writes = 0;
             }
             if known.cached_opens == 0 {
-                // The kernel may keep the inode for days, and a channel takes more than all else of it.
+                // The kernel may keep the inode for days, and a channel takes more memory than the rest of the entry.
                 known.reads = known.reads.take().filter(|(sender, _)| sender.strong_count() > 1);
             }
             state.drop_if_unused(ino);
         }
     }
 
-    /// Whether somebody may use pages that the kernel has of it, through a descriptor or a mapping.
+    /// Returns whether a descriptor or a mapping may use the file's cached pages.
     pub(crate) fn has_pages(&self, ino: Ino) -> bool {
         self.lock().known.get(&ino).is_some_and(|known| known.cached_opens > 0)
     }
 
-    /// Whether the kernel believes what is so, if it believes anything. `None`: what is so is not known here.
+    /// Returns whether the kernel's cached attributes, if it has any, equal `fresh`. Pass `None` if the current
+    /// attributes are unknown.
     pub(crate) fn is_belief_right(&self, ino: Ino, fresh: Option<&Attr>) -> bool {
         let state = self.lock();
         let Some(known) = state.known.get(&ino) else { return true };
@@ -362,30 +361,30 @@ impl Inodes {
         !known.mixed && fresh.is_some_and(|attr| Told::from(attr) == told)
     }
 
-    /// What a program sees of an inode that it has open, or is in, after its last name is gone.
+    /// Returns the attributes of an inode that has lost its last name but is still open or a working directory.
     pub(crate) fn without_names(&self, ino: Ino) -> Option<ToldAttr> {
         let held = *self.lock().known.get(&ino)?.held.as_deref()?;
         Some(ToldAttr { attr: Attr { nlink: 0, ..held }, told: Promised::default() })
     }
 
-    /// An inode was changed through this mount, and the kernel is about to be told that it was done.
+    /// Records a change by this client, before its reply is sent.
     pub(crate) fn changed(&self, ino: Ino) {
         let mut state = self.lock();
         let unsettled = state.change_of(ino) == Some(Change::Unsettled);
         state.note(ino, if unsettled { Change::Unsettled } else { Change::Settled(clock::now()) });
     }
 
-    /// The cluster knows everything that was written to the inode through this mount.
+    /// Records that the cluster has all of this client's writes to the inode.
     pub(crate) fn settled(&self, ino: Ino) {
         self.lock().note(ino, Change::Settled(clock::now()));
     }
 
-    /// The cluster learns at some time from now on what was written.
+    /// Records that writes to the inode will be committed at an unknown later time.
     pub(crate) fn unsettled(&self, ino: Ino) {
         self.lock().note(ino, Change::Unsettled);
     }
 
-    /// [`Inodes::unsettled`], by a write up to `end`: the kernel by itself asks again for what one changes.
+    /// Records an uncommitted write up to `end`. The kernel itself invalidates the attributes that a write changes.
     pub(crate) fn written(&self, ino: Ino, end: u64) {
         let mut state = self.lock();
         state.note(ino, Change::Unsettled);
@@ -395,8 +394,9 @@ impl Inodes {
         }
     }
 
-    /// Whether attributes that came with a listing, asked for at `asked` and less than [`CHANGE_MEMORY`] ago, may be shown: not
-    /// when this mount has changed the inode meanwhile, or may hold bytes of it that nobody else has seen.
+    /// Returns whether attributes from a listing may be shown. The listing was requested at `requested`, less than
+    /// [`CHANGE_RETENTION`] ago. They may not if this client has changed the inode since, or may hold uncommitted data
+    /// for it.
     pub(crate) fn listing_holds(&self, ino: Ino, asked: Instant) -> bool {
         let mut state = self.lock();
         state.turn();
@@ -408,7 +408,7 @@ impl Inodes {
         known && state.known.get(&ino).is_none_or(|known| known.opens == 0)
     }
 
-    /// A read whose answer goes into the page cache begins.
+    /// Registers a read that fills the page cache.
     pub(crate) fn read_begins(&self, ino: Ino) -> ReadToken {
         let mut state = self.lock();
         let known = state.known.entry(ino).or_default();
@@ -416,10 +416,10 @@ impl Inodes {
         ReadToken(sender.clone())
     }
 
-    /// The reads begun so far; `None` when none can be under way.
+    /// Returns the reads started so far, or `None` if none is in flight.
     pub(crate) fn reads(&self, ino: Ino) -> Option<ReadsOver> {
         let (sender, receiver) = self.lock().known.get_mut(&ino)?.reads.take()?;
-        // Later reads take a token of a new channel, so that they can't keep the wait from ending.
+        // Later reads use a new channel, so they cannot prolong the wait.
         let others = sender.strong_count() > 1;
         drop(sender);
         others.then_some(ReadsOver(receiver))
@@ -442,12 +442,12 @@ impl State {
         self.changed.insert(ino, change);
     }
 
-    /// If it was a moment ago.
+    /// Returns the inode's last change, if it is recent.
     fn change_of(&self, ino: Ino) -> Option<Change> {
         self.changed.get(&ino).or_else(|| self.changed_before.get(&ino)).copied()
     }
 
-    /// Lets changes age. They are remembered for one to two times [`CHANGE_MEMORY`].
+    /// Expires old changes. Each is kept for one to two times [`CHANGE_RETENTION`].
     fn turn(&mut self) {
         let age = clock::now().duration_since(self.turned);
         if age < CHANGE_MEMORY {

@@ -1,9 +1,12 @@
-//! `dfs-fuse`: mounts a dfs file system and serves the mount.
+//! `dfs-fuse` mounts a dfs filesystem and serves the mount. All knowledge of the cluster is in `dfs-client`.
 //!
-//! Reading order: [`config`] (what is wanted), [`daemon`] (one process becomes two), [`supervise`] (a daemon that
-//! crashed has a successor), [`serve`] (the life of a mount), [`mount`] (the kernel's side), [`adapter`] (each
-//! request), [`inodes`], [`page_cache`], [`notify`], [`callbacks`] and [`device`] (what the kernel may remember), [`stats`] and
-//! [`admin`] (what others may know of it). All knowledge of the cluster is in `dfs-client`.
+//! Reading order:
+//! - [`config`] parses the command line.
+//! - [`daemon`] forks into the background, and [`supervise`] restarts a crashed daemon.
+//! - [`serve`] runs the life cycle of a mount, and [`mount`] creates it in the kernel.
+//! - [`adapter`] handles each request.
+//! - [`inodes`], [`page_cache`], [`notify`], [`callbacks`] and [`device`] keep the kernel's caches coherent.
+//! - [`stats`] and [`admin`] provide monitoring.
 
 mod adapter;
 mod admin;

@@ -1,9 +1,9 @@
-//! The mount itself: checking the mount point, asking the kernel for the mount, tuning it, taking it away.
+//! Checks the mount point, and creates, tunes and removes the mount.
 //!
-//! fuser can mount too. It is not asked to: it loses the subtype as root, lets a comma in the source name
-//! inject options, and at the end unmounts whatever is at the path, even when the mount went away
-//! before and something else came there. It is handed the opened `/dev/fuse` instead, and takes no part
-//! in unmounting. Nothing here touches a path inside the mount, which would wait for the daemon itself.
+//! fuser's own mount code is not used. It loses the subtype as root, and lets a comma in the source name inject
+//! options. At exit it also unmounts the path even if another mount has replaced this one. fuser gets the opened
+//! `/dev/fuse` instead, and takes no part in unmounting. This module never touches a path inside the mount, which would
+//! wait for the daemon itself.
 
 mod direct;
 mod helper;
@@ -29,12 +29,12 @@ use crate::config::{Flags, Options};
 /// The device that carries the requests.
 const FUSE_DEVICE: &str = "/dev/fuse";
 
-/// Read-ahead after mounting, in KiB: one request of the largest size, so that a sequential reader keeps
-/// asking in full requests, where the kernel's 128 KiB would cut every read of a chunk in eight. More
-/// makes page faults of mapped files read what nobody wants; the client reads ahead by itself.
+/// Read-ahead after mounting, in KiB. It equals the largest request, so a sequential reader sends full requests, which
+/// the kernel's default of 128 KiB would split in eight. A larger value makes page faults on mapped files read unneeded
+/// data, and the client does its own read-ahead.
 const READ_AHEAD_KIB: u32 = 1024;
 
-/// Why there is no mount. Each is one line that says what to do.
+/// A failure to mount. Each message is one line with advice.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MountError {
     #[error("{FUSE_DEVICE} is missing: load the kernel's FUSE module with 'modprobe fuse'")]
@@ -73,7 +73,7 @@ pub(crate) enum MountError {
     NoTable(io::Error),
 }
 
-/// Fails before any work is done when there is no FUSE here.
+/// Fails early if the machine has no FUSE device.
 pub(crate) fn check_device() -> Result<(), MountError> {
     if Path::new(FUSE_DEVICE).exists() { Ok(()) } else { Err(MountError::NoDevice) }
 }
@@ -95,7 +95,7 @@ pub(crate) fn enter_namespace(name: &Path) -> Result<(), MountError> {
 pub(crate) struct Mount {
     point: MountPoint,
     device: Device,
-    /// Whether fusermount3 made it, and so has to unmount it.
+    /// Whether fusermount3 created the mount, and must therefore unmount it.
     through_helper: bool,
     /// The kernel's flags before any remount.
     pub(crate) initial_flags: Option<Flags>,
@@ -104,14 +104,14 @@ pub(crate) struct Mount {
 /// How to unmount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Manner {
-    /// Fails while anybody uses it.
+    /// Fails while the mount is in use.
     Gentle,
-    /// Takes it out of the tree now; those who use it keep what they have open.
+    /// Detaches the mount at once. Processes keep their open files.
     Lazy,
 }
 
 impl Mount {
-    /// Mounts, and gives the device that the kernel's requests will come through. Nothing answers them yet.
+    /// Mounts, and returns the device that delivers the kernel's requests. No thread serves them yet.
     pub(crate) fn new(
         point: MountPoint,
         options: &Options,
@@ -129,22 +129,21 @@ impl Mount {
         Ok((Mount { point, device, through_helper, initial_flags }, fd))
     }
 
-    /// Where.
     pub(crate) fn path(&self) -> &Path {
         self.point.path()
     }
 
-    /// Its number.
+    /// Returns the mount's device number.
     pub(crate) fn device(&self) -> Device {
         self.device
     }
 
-    /// Begins to look at what is mounted inside.
+    /// Starts to watch for submounts.
     pub(crate) fn inside(&self) -> io::Result<Inside> {
         Inside::of(self.device)
     }
 
-    /// Sets the read-ahead, which only root may.
+    /// Sets the read-ahead, which needs root.
     pub(crate) fn tune(&self) {
         let path = format!("/sys/class/bdi/{}/read_ahead_kb", self.device);
         if let Err(error) = write_setting(Path::new(&path), &READ_AHEAD_KIB.to_string()) {
@@ -164,7 +163,7 @@ impl Mount {
         unmount(self.point.path(), manner)
     }
 
-    /// The device, if it still is what is seen at its place.
+    /// Returns whether this mount is still the visible one at its path.
     pub(crate) fn is_seen(&self) -> bool {
         Device::at(self.point.path()) == Some(self.device)
     }
@@ -174,8 +173,8 @@ impl Mount {
         self.is_seen() && point::dead_at(self.point.path()) == Some(self.device)
     }
 
-    /// Makes the kernel fail every request that is waiting and every later one: the last resort, after
-    /// which no thread, of a program or of this process, hangs in the mount.
+    /// Makes the kernel fail all pending and future requests. This is the last resort, after which no thread of an
+    /// application or of this process hangs in the mount.
     pub(crate) fn abort(&self) {
         let path = format!("/sys/fs/fuse/connections/{}/abort", self.device.connection());
         if let Err(error) = write_setting(Path::new(&path), "1") {
@@ -184,7 +183,7 @@ impl Mount {
     }
 }
 
-/// Takes the mount out of the tree that `point` has to be rid of, if there is one.
+/// Detaches the stale mount that `point` is to replace, if there is one.
 pub(crate) fn clear_dead(point: &MountPoint) -> Result<(), MountError> {
     let Some(device) = point.dead()? else { return Ok(()) };
     log::warn!(mount:% = point.path().display(); "detaching the stale mount");

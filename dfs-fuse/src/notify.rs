@@ -1,13 +1,15 @@
-//! Telling the kernel to forget: threads of its own, because the kernel answers such a call only when
-//! it holds no lock on what is to be forgotten.
+//! Invalidates the kernel's page cache from dedicated threads, because such a call blocks while the kernel holds a lock
+//! on the affected pages.
 //!
-//! The rules that keep this free of deadlock. Dropping pages waits for reads of those pages that are under way, and
-//! writes dirty mapped pages back; both are requests to this very process. So: nothing is held while the kernel is
-//! called, no request is answered by these threads, no request's answer waits for pages to be dropped but that of a
-//! write around them, of an open and of the question before a read, which themselves hold none, and before pages are dropped
-//! the reads begun earlier are awaited, by a task, so that one slow read does not hold up what concerns other inodes.
-//! What other mounts wait for is waited for only so long ([`crate::page_cache`]). Attributes, which other requests
-//! wait for too, are dropped by another thread ([`crate::callbacks`]).
+//! Dropping pages waits for in-flight reads of them, and writes back dirty mapped pages. Both are requests to this very
+//! process. These rules prevent a deadlock:
+//! - No lock is held during a call into the kernel.
+//! - These threads serve no requests.
+//! - Only three replies wait for pages to be dropped: those to a direct write, an open, and the getattr before a read.
+//!   None of these requests holds a page.
+//! - Before pages are dropped, a task waits for the earlier reads, so that one slow read does not delay other inodes.
+//! - Waits on behalf of other clients have a timeout ([`crate::page_cache`]).
+//! - Attributes, for which other requests wait too, are invalidated by another thread ([`crate::callbacks`]).
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
@@ -17,20 +19,19 @@ use dfs_proto::ids::Ino;
 
 /// The kernel's caches of this mount.
 pub(crate) trait KernelCache: Send + Sync + 'static {
-    /// Pages are read again, and attributes asked for. Waits for requests that are under way on them.
+    /// Invalidates the file's pages and attributes. Waits for in-flight requests on the pages.
     fn forget_pages(&self, ino: Ino) -> io::Result<()>;
-    /// The file is taken for at least so long. Waits for requests that are under way on its last page.
+    /// Raises the cached file size to at least `size`. Waits for in-flight requests on the last page.
     fn raise_size(&self, ino: Ino, size: u64) -> io::Result<()>;
 }
 
-/// So many files may have dirty mapped pages that wait for a server, before others wait with them.
+/// The number of files whose dirty mapped pages can wait for a server before other files are delayed too.
 const THREADS: usize = 4;
 
-/// The way to the notifying threads. When those are gone, there is no mount any more, and everything
-/// counts as forgotten.
+/// Submits jobs to the notification threads. If those have ended, the mount is gone and every job counts as done.
 #[derive(Clone, Debug)]
 pub(crate) struct Notify {
-    /// Not bounded by itself: there is one for each grant that is recalled, and each request that waits.
+    /// Unbounded, but there is only one job per recalled grant and per waiting request.
     jobs: mpsc::Sender<Job>,
 }
 
@@ -51,7 +52,8 @@ enum What {
     RaiseSize(u64),
 }
 
-/// Both ends. Jobs wait until they are served: there is no kernel to call before the mount is made.
+/// Creates the sending and the receiving end. Jobs queue up until [`Jobs::serve`], because the kernel cannot be called
+/// before the mount exists.
 pub(crate) fn channel() -> (Notify, Jobs) {
     let (jobs, receiver) = mpsc::channel();
     (Notify { jobs }, Jobs(receiver))
@@ -70,7 +72,7 @@ impl Notify {
 
     async fn ask(&self, ino: Ino, what: What) {
         let (done, told) = Ack::new();
-        // A job that cannot be sent is dropped, and its Ack says so.
+        // A job that cannot be sent is dropped, which resolves its Ack.
         drop(self.jobs.send(Job { ino, what, done }));
         let _ = told.await;
     }
@@ -104,7 +106,7 @@ fn next(jobs: &Mutex<mpsc::Receiver<Job>>) -> Option<Job> {
 fn complain(ino: Ino, result: io::Result<()>) {
     match result {
         Ok(()) => {}
-        // Between the end of the mount and the end of this thread.
+        // The mount has ended, but this thread has not yet.
         Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {}
         Err(error) => log::warn!(ino:%; "cannot invalidate the page cache: {error}"),
     }
@@ -114,7 +116,7 @@ fn complain(ino: Ino, result: io::Result<()>) {
 mod tests {
     use super::*;
 
-    /// Has no pages of a file but the first one that it is asked for, which it never lets go.
+    /// Blocks the invalidation of inode 7 until the sender is dropped, and fails every invalidation.
     struct Fake(Mutex<mpsc::Receiver<()>>);
 
     impl KernelCache for Fake {

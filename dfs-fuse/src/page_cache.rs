@@ -1,11 +1,12 @@
-//! The kernel's pages and sizes of files that other mounts write.
+//! Refreshes the kernel's cached pages and sizes of files that other clients write.
 //!
-//! Before a read(2) the kernel asks ([`crate::inodes::Lag`]). Before sendfile, splice, copy_file_range, a page fault and an
-//! asynchronous read it does not: for those it is refreshed at the open, and by a callback before each write of another
-//! mount returns.
+//! The kernel revalidates before a read(2) ([`crate::inodes::Lag`]), but not before sendfile, splice, copy_file_range,
+//! a page fault or an asynchronous read. For those, the cache is refreshed at open, and by a callback before each write
+//! of another client returns.
 //!
-//! The kernel drops no page that a request holds, which may wait for a dead server, or for the very mount that waits for us. So
-//! nobody waits for a refresh for long, and a file has one under way, which takes one thread.
+//! The kernel cannot drop a page that a request holds, and that request may wait for a dead server, or for the very
+//! client that waits for this one. Every wait for a refresh therefore has a timeout. Each file has at most one refresh
+//! in progress, which occupies one thread.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,15 +20,15 @@ use crate::inodes::{Forced, Inodes, Mark, SharedWrite};
 use crate::notify::Notify;
 use crate::procfs;
 
-/// How long a refresh is waited for: longer than a read takes whose server dies.
+/// The time to wait for a refresh. It exceeds the duration of a read whose server dies.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// And by a callback while mapped pages are written back, which mounts that map one file make each other do all the time:
-/// longer than most writes take.
+/// The time that a callback waits while mapped pages are written back, which clients that map the same file trigger in
+/// each other constantly. It exceeds the duration of most writes.
 const BESIDE_MAPPED: Duration = Duration::from_millis(10);
-/// A thread that has run for so long since it was woken has taken its answer in, which takes microseconds.
+/// A thread that has run this long since its wake-up has applied its reply, which takes microseconds.
 const TAKING_IN: Duration = Duration::from_millis(1);
 
-/// See the module.
+/// Coordinates the refreshes of one mount.
 #[derive(Clone, Debug)]
 pub(crate) struct PageCache(Arc<Shared>);
 
@@ -40,7 +41,7 @@ struct Shared {
     mapped: MappedWrite,
 }
 
-/// Each clone stands for a write of mapped pages that is under way.
+/// Each clone represents an in-flight write of mapped pages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MappedWrite(Arc<()>);
 
@@ -48,14 +49,14 @@ pub(crate) struct MappedWrite(Arc<()>);
 #[derive(Debug)]
 struct UnderWay {
     since: Instant,
-    /// One for all who have asked since.
+    /// One further refresh, which serves all requests made since.
     next: Option<Refresh>,
 }
 
 #[derive(Debug)]
 struct Refresh {
     size: u64,
-    /// Dropped when it is done.
+    /// Dropped when the refresh is done.
     waiters: watch::Sender<()>,
 }
 
@@ -69,7 +70,7 @@ impl PageCache {
         self.0.mapped.clone()
     }
 
-    /// Has pages and attributes dropped, after the reads that are under way.
+    /// Waits for in-flight reads, and then invalidates the file's pages and attributes.
     pub(crate) async fn forget(&self, ino: Ino) {
         if let Some(reads) = self.0.inodes.reads(ino) {
             reads.wait().await;
@@ -77,7 +78,7 @@ impl PageCache {
         self.0.notify.forget_pages(ino).await;
     }
 
-    /// The file reaches so far, as was found after `asked`.
+    /// Raises the kernel's file size, if necessary, to one that was fetched after `requested`.
     pub(crate) async fn raise_size(&self, ino: Ino, size: u64, asked: Mark, is_shared: bool) {
         let Shared { inodes, notify, .. } = &*self.0;
         if let Some(answer) = inodes.lag(ino, |lag| lag.will_raise(size, asked)) {
@@ -90,7 +91,8 @@ impl PageCache {
         }
     }
 
-    /// The kernel does not say when it has taken an answer in. Its thread does that first, and does not sleep before.
+    /// Waits until the kernel has applied the reply. The kernel does not report that, but the woken thread does it
+    /// first, without sleeping.
     async fn until_taken(&self, ino: Ino, answer: Forced) {
         let mut ran_before = None;
         while let Some(answer) = self.0.inodes.lag(ino, |lag| lag.untaken(answer)) {
@@ -104,8 +106,9 @@ impl PageCache {
         }
     }
 
-    /// Another mount has written the file, which is so long now; where that is shorter, the kernel finds out by its next read.
-    /// Goes to its end by itself. What is returned resolves then, or when the kernel has taken too long over this file.
+    /// Refreshes a file that another client has written and that now has this size. If the file has shrunk, the kernel
+    /// notices at its next read. The refresh completes in the background. The returned future resolves then, or when
+    /// the kernel has taken too long for this file.
     pub(crate) fn refresh(&self, ino: Ino, size: u64) -> impl Future<Output = ()> + Send + use<> {
         let mut all = self.under_way();
         let file = all.entry(ino).or_insert_with(|| {
@@ -118,7 +121,7 @@ impl PageCache {
         async move { drop(timeout_at(until, over.changed()).await) }
     }
 
-    /// [`PageCache::refresh`] of files whose writers wait for it.
+    /// Refreshes the files in a callback, whose writers wait for it.
     pub(crate) async fn called_back(&self, files: &[(Ino, u64)]) {
         for (ino, _) in files {
             self.0.inodes.note_shared_write(*ino, SharedWrite::Remote);
@@ -140,7 +143,7 @@ impl PageCache {
                 lag.drops_unasked();
                 lag.mark()
             });
-            // First: the last page has zeros where the file has grown.
+            // Drop the pages first, because the last one has zeros where the file has grown.
             self.forget(ino).await;
             self.0.inodes.lag(ino, |lag| lag.dropped_unasked(size));
             self.raise_size(ino, size, asked, true).await;
@@ -174,7 +177,7 @@ mod tests {
     const HELD: Ino = Ino(7);
     const FREE: Ino = Ino(8);
 
-    /// Keeps the pages of [`HELD`] until it is let go, and says which sizes it is told.
+    /// Blocks the invalidation of [`HELD`] until it is released, and reports each raised size.
     struct Fake(Mutex<mpsc::Receiver<()>>, UnboundedSender<(Ino, u64)>);
 
     impl KernelCache for Fake {

@@ -1,5 +1,5 @@
-//! Reads from `/proc` what FUSE does not report about a caller: groups, capabilities, pending signals, processor time
-//! and the current system call.
+//! Reads the facts about a caller that FUSE does not report from `/proc`: groups, capabilities, pending signals, CPU
+//! time and the current system call.
 
 mod capability;
 
@@ -28,7 +28,7 @@ fn read(pid: u32, file: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The supplementary groups of a thread; `None` when it is gone or not visible from here.
+/// Returns a thread's supplementary groups, or `None` if it has exited or is hidden.
 pub(crate) fn groups(pid: u32) -> Option<Vec<u32>> {
     parse_groups(&status(pid)?)
 }
@@ -53,11 +53,12 @@ pub(crate) fn process(pid: u32) -> Option<Process> {
     })
 }
 
-/// Whether the thread has been killed and only waits for our answer to die. One that is on its way out, and
-/// closes its files, has no signal pending any more.
+/// Returns whether the thread was killed and only waits for a reply before it dies. A thread that is exiting and
+/// closing its files no longer has a pending signal.
 ///
-/// `stat` waits for a lock that an exec holds while it closes files, thus while it waits for our answer to that; an exec still
-/// has its table of files, and `status` waits for nobody.
+/// Reading `stat` waits for a lock that an exec holds while it closes files, and thus while it waits for this process's
+/// reply. `stat` is therefore read only if `status`, which never blocks, shows no file table. An exec still has its
+/// table.
 pub(crate) fn killed(pid: u32) -> bool {
     let exiting = || stat(pid).is_some_and(|text| parse_exiting(&text));
     status(pid).is_some_and(|text| parse_killed(&text) || parse_gives_up_files(&text) && exiting())
@@ -97,14 +98,15 @@ fn has_state(status: &str, state: char) -> bool {
     field(status, "State:").is_some_and(|text| text.trim_start().starts_with(state))
 }
 
-/// The processor time that a thread has had, if it runs or waits for a processor. `None` also where that is not known.
+/// Returns the CPU time of a thread that is running or runnable. Returns `None` otherwise, or if that is unknown.
 pub(crate) fn time_if_running(pid: u32) -> Option<Duration> {
     status(pid).filter(|text| has_state(text, 'R'))?;
     let times = read(pid, "schedstat")?;
     times.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
 }
 
-/// Whether a thread waits in a rename; `None` while it runs. False where this process may not trace it.
+/// Returns whether a thread is blocked in a rename, or `None` while it runs. Returns false if this process may not
+/// trace it.
 ///
 /// Not for a thread that may be closing files, see [`killed`].
 pub(crate) fn renames(pid: u32) -> Option<bool> {
@@ -123,7 +125,7 @@ pub(crate) fn renames(pid: u32) -> Option<bool> {
     (number != "running").then(|| number.parse().is_ok_and(|number| RENAMES.contains(&number)))
 }
 
-/// The name of a thread's program; empty when it is gone.
+/// Returns the name of a thread's program, or an empty string if it has exited.
 pub(crate) fn name(pid: u32) -> String {
     let name = read(pid, "comm").unwrap_or_default();
     name.trim_end().to_owned()
@@ -133,14 +135,16 @@ fn stat(pid: u32) -> Option<String> {
     read(pid, "stat")
 }
 
-/// The kernel takes the table of files from a thread that ends before it closes what is in it.
+/// The kernel detaches the file table from an exiting thread before it closes the files.
 fn parse_gives_up_files(text: &str) -> bool {
     field(text, "FDSize:").is_some_and(|size| size.trim() == "0")
 }
 
-/// The kernel's flags of the thread are the ninth field, the status that it ends with the last one, whose low
-/// bits name a signal. One that ends by itself waits until its bytes are written. Names, in the second
-/// field, can hold blanks and brackets.
+/// Returns whether the thread is exiting because of a signal. A thread that exits normally waits until its data is
+/// written.
+///
+/// The ninth field holds the thread's flags. The last one holds its exit status, whose low bits name a signal. The name
+/// in the second field can contain spaces and parentheses.
 fn parse_exiting(text: &str) -> bool {
     const PF_EXITING: u64 = 0x4;
     const SIGNAL: u64 = 0x7f;
@@ -168,7 +172,7 @@ fn parse_deliverable(text: &str) -> u64 {
     pending(text) & !signals(text, "SigBlk:")
 }
 
-/// Signals that wait for the thread, or for any of its process.
+/// Returns the signals that are pending for the thread or its process.
 fn pending(text: &str) -> u64 {
     signals(text, "SigPnd:") | signals(text, "ShdPnd:")
 }
@@ -181,7 +185,7 @@ fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name))
 }
 
-/// How long the machine's processors have been idle since its start, all together, in hundredths of a second.
+/// Returns the total idle time of all CPUs since boot, with a resolution of 10 ms.
 pub(crate) fn idle_time() -> Option<Duration> {
     let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
     Duration::try_from_secs_f64(uptime.split_whitespace().nth(1)?.parse().ok()?).ok()

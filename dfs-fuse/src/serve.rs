@@ -1,8 +1,8 @@
-//! The life of a mount: connect, mount, answer, and leave nothing behind.
+//! Runs the life cycle of a mount: connect, mount, serve and clean up.
 //!
-//! Order matters. What can fail without the cluster is checked first, then the cluster is reached, and only
-//! then is the mount made, so that a program never sees a mount whose first request fails. Signals are
-//! caught before that, so that none can end the process between mount and unmount.
+//! The order matters. Local checks come first, then the connection to the cluster, and only then the mount, so that an
+//! application never sees a mount whose first request fails. Signal handlers are installed before mounting, so that no
+//! signal can end the process between mount and unmount.
 
 mod stop;
 mod watch;
@@ -36,41 +36,41 @@ use crate::page_cache::PageCache;
 use crate::{admin, callbacks, notify};
 use stop::{End, Signals};
 
-/// Most workers of the runtime. What they do is wait for the network and copy.
+/// The most runtime workers. They only wait for the network and copy data.
 const WORKERS_MAX: usize = 4;
 
-/// How long a master is looked for before the command says that none answers. A boot that is faster than
-/// the master's is what `nofail` and systemd's retries are for.
+/// The time to search for a master before the command fails. If this machine boots faster than the master's, `nofail`
+/// and systemd's retries cover the gap.
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 
-/// How long a mount that could not be made takes to end its session.
+/// The timeout for closing the session after a failed mount.
 const GOODBYE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Exit code of a daemon whose mount broke, and that took it out of the tree: whoever restarts it may mount again.
-/// `EX_TEMPFAIL` of sysexits.h.
+/// The exit code of a daemon that has detached its broken mount, so a restart may mount again. It is `EX_TEMPFAIL` from
+/// sysexits.h.
 pub(crate) const LOST: u8 = 75;
 
 /// Exit code by which a daemon tells its supervisor that it left a dead mount in the tree.
 pub(crate) const ABORTED: u8 = 76;
 
-/// fuser warns about every kind of request that it refuses in our place; it is meant to.
+/// Silences fuser's warnings about unimplemented requests, which it refuses by design.
 const QUIET: &str = "fuser=error";
 
-/// A mount that answers.
+/// A mount that is being served.
 struct Live {
     mount: Arc<Mount>,
     shared: Arc<Shared>,
-    /// How the threads that read requests ended.
+    /// The result of the reader threads.
     ended: oneshot::Receiver<io::Result<()>>,
     pid_file: Option<PathBuf>,
     /// A supervisor process waits for this one.
     supervised: bool,
 }
 
-/// What a start came to.
+/// The result of a successful start.
 enum Started {
     Live(Runtime, Signals, Live),
-    /// The dead mount is away, and the automount under it has another one made.
+    /// The stale mount is detached, and the automount under it will trigger a new one.
     LeftToAutomount,
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report) -> Ex
     manager::ready(&mounted);
     runtime.spawn(watch::keep(Arc::clone(&live.mount)));
     let end = runtime.block_on(stop::serve_until_over(live, &mut signals));
-    // Tasks may hang in a cluster that does not answer; nothing waits for them any more.
+    // Tasks may hang on an unresponsive cluster, and their results are no longer needed.
     runtime.shutdown_background();
     match end {
         End::Clean => ExitCode::SUCCESS,
@@ -112,8 +112,8 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report) -> Ex
     }
 }
 
-/// Half the cores: the rest is for the programs. On two cores a second worker costs more wake-ups than it shares work:
-/// a fifth of the files made and of the small reads, against an eighth more in one stream.
+/// Returns half the cores, which leaves the rest to applications. On two cores, a second worker costs more in wake-ups
+/// than it gains: it loses 20% in file creation and small reads, and gains 12% in a single stream.
 fn workers() -> usize {
     (std::thread::available_parallelism().map_or(2, NonZero::get) / 2).clamp(1, WORKERS_MAX)
 }
@@ -132,7 +132,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
         MountPoint::check(at, non_empty)?
     };
     start_logging(config)?;
-    // Before the first thread, which inherits it.
+    // This must precede the first thread, because threads inherit the flag.
     memory::promise_io_flusher();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers())
@@ -140,7 +140,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
-    // Where there is a file of options, a hangup means to read it again.
+    // With a configuration file, SIGHUP reloads it instead of ending the process.
     let ends_by_hangup = origin.is_none();
     let mut signals =
         runtime.block_on(async { Signals::new(ends_by_hangup) }).context("cannot install signal handlers")?;
@@ -161,13 +161,13 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     });
     let client = connected?;
     if let Some(session) = config.dead_session {
-        // What it held is free for this mount's programs, too.
+        // Closing the crashed client's session frees its grants and locks, also for this mount's applications.
         let ended = runtime.block_on(client.end_session_of_dead(SessionId(session)));
         if let Err(error) = ended {
             log::warn!("cannot close the crashed client's session: {error}; it will expire");
         }
     }
-    // A second one would cover what the automount makes for whoever goes in at that moment.
+    // A second mount would cover the one that the automounter creates for a concurrent access.
     if config.dead_device.is_some() && mount::is_automounted(point.path()) {
         say_goodbye(&runtime, &client);
         mount::clear_dead(&point)?;
@@ -189,7 +189,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     Ok(Started::Live(runtime, signals, live?))
 }
 
-/// A session that nobody ends is waited for by others for as long as its lease.
+/// Closes the session. Otherwise other clients would wait until its lease expires.
 fn say_goodbye(runtime: &Runtime, client: &Client<TcpNet>) {
     if let Err(error) = runtime.block_on(client.shutdown(GOODBYE_LIMIT)) {
         log::info!("cannot close the session: {error}");
@@ -208,12 +208,12 @@ fn start_logging(config: &Config) -> anyhow::Result<()> {
     };
     logging::start(&target, &filter(&config.log_level))?;
     dfs_daemon::descriptors::init();
-    // A daemon's standard error leads nowhere.
+    // A daemon's standard error is discarded.
     std::panic::set_hook(Box::new(|info| log::error!("{info}")));
     Ok(())
 }
 
-/// Makes the mount and answers on it.
+/// Creates the mount and starts to serve it.
 fn serve(
     config: &Config,
     point: MountPoint,
@@ -228,7 +228,7 @@ fn serve(
         shared.mount_flags.watch(&mount).context("cannot watch the mount table")?;
         let inside = mount.inside().context("cannot open the mount table")?;
         let always = config.options.submounts;
-        // In doubt there is something.
+        // If the check fails, assume that there is a submount.
         let submounts = move || always || inside.any().unwrap_or(true);
         name_jobs.serve(session.kernel(&shared)?, submounts).context("cannot start a thread")?;
         write_pid_file(config).context("cannot write the pid file")?;
@@ -238,7 +238,7 @@ fn serve(
     let ended = match session {
         Ok(ended) => ended,
         Err(error) => {
-            // A mount that nobody answers would be left behind.
+            // Do not leave an unserved mount behind.
             drop(mount.unmount(Manner::Lazy));
             return Err(error);
         }
@@ -248,7 +248,7 @@ fn serve(
     Ok(Live { mount: Arc::new(mount), shared, ended, pid_file: config.pid_file.clone(), supervised })
 }
 
-/// A session with the cluster.
+/// Opens a session with the cluster.
 async fn connect(
     config: &Config,
     point: &MountPoint,
@@ -316,11 +316,11 @@ fn write_pid_file(config: &Config) -> io::Result<()> {
     }
 }
 
-/// Starts the threads that answer.
+/// Starts the reader threads.
 fn answer(session: Session) -> io::Result<oneshot::Receiver<io::Result<()>>> {
     let (done, ended) = oneshot::channel();
     std::thread::Builder::new().name("fuser".into()).spawn(move || {
-        // Nobody listens any more when the process is about to end anyway.
+        // The receiver is gone only if the process is about to exit.
         let _ = done.send(session.run());
     })?;
     Ok(ended)

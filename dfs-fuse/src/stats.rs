@@ -1,8 +1,8 @@
-//! How long the kernel waits for each kind of request.
+//! Measures the latency of each kind of FUSE request.
 //!
-//! A request's time begins on the thread that read it. Most are answered before that thread returns; one that is not
-//! takes its beginning along ([`Waiting`]), and ends where it is answered. Two looks at the clock a request. What waits
-//! is in a table meanwhile, for `dfs ops`. Each has a number, under which it can be followed over the daemons.
+//! Timing starts on the thread that read the request, and most requests get their reply there. A deferred request
+//! carries its start time ([`RequestInfo`]) to the task that replies. Each request costs two clock reads. Deferred
+//! requests are listed in a table for `dfs ops`. Every request has an ID by which it can be traced across the daemons.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::{clock, procfs};
 
 macro_rules! kinds {
     ($($name:ident = $label:literal,)*) => {
-        /// What the kernel asks.
+        /// A kind of FUSE request.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub(crate) enum Kind {
             $($name,)*
@@ -27,7 +27,7 @@ macro_rules! kinds {
         impl Kind {
             pub(crate) const ALL: &'static [Kind] = &[$(Kind::$name),*];
 
-            /// As labels name it.
+            /// Returns the metric label.
             pub(crate) fn label(self) -> &'static str {
                 match self {
                     $(Kind::$name => $label,)*
@@ -75,41 +75,41 @@ kinds! {
     Access = "access",
 }
 
-/// All times, by kind.
+/// The latency histograms by kind, and the pending requests.
 #[derive(Debug)]
 pub(crate) struct Stats {
     times: Vec<Histogram>,
-    /// Held for one look at a map. No other lock is taken under it.
+    /// Held for one map operation. No other lock is taken under it.
     waits: Mutex<Waits>,
 }
 
-/// Requests that are not answered.
+/// The deferred requests that have no reply yet.
 #[derive(Debug, Default)]
 struct Waits {
     next: u64,
-    /// With the thread that waits.
+    /// Each request with the ID of its calling thread.
     table: BTreeMap<u64, (Waiting, u32)>,
 }
 
-/// A request's place among those that wait.
+/// A request's entry in the table of pending requests.
 #[derive(Debug)]
 pub(crate) struct Place {
     waiting: Waiting,
     number: u64,
 }
 
-/// A request that the thread which read it has not answered.
+/// A request that has no reply yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Waiting {
     pub(crate) kind: Kind,
-    /// The file, or the directory that a name is in.
+    /// The file, or the parent directory of a name.
     pub(crate) ino: Ino,
     began: Instant,
     trace: Trace,
 }
 
 thread_local! {
-    /// The request that this thread is at.
+    /// The request that this thread is handling.
     static AT: Cell<Option<Waiting>> = const { Cell::new(None) };
 }
 
@@ -120,19 +120,19 @@ impl Default for Stats {
 }
 
 impl Stats {
-    /// A request is taken up by this thread, which works for it until what is returned is dropped.
+    /// Starts timing a request on this thread. The request's trace stays active until the returned guard is dropped.
     pub(crate) fn begin(&self, kind: Kind, ino: Ino) -> Entered {
         let trace = Trace::new();
         AT.set(Some(Waiting { kind, ino, began: clock::now(), trace }));
         trace::enter(Some(trace))
     }
 
-    /// What this thread is at.
+    /// Returns the request that this thread is handling.
     pub(crate) fn at() -> Option<Waiting> {
         AT.get()
     }
 
-    /// The thread is done with it: it is answered, unless somebody took it along.
+    /// Ends this thread's request and records its latency, unless it was deferred.
     pub(crate) fn leave(&self) {
         if let Some(answered) = AT.take() {
             self.answered(answered);
@@ -143,7 +143,8 @@ impl Stats {
         self.waits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// It is not answered on this thread: whoever answers it, for the thread `pid`, says so.
+    /// Defers this thread's request, whose caller is the thread `pid`. [`Stats::finish_deferred`] must follow the
+    /// reply.
     pub(crate) fn take_along(&self, pid: u32) -> Option<Place> {
         let waiting = AT.take()?;
         let mut waits = self.waits();
@@ -153,13 +154,13 @@ impl Stats {
         Some(Place { waiting, number })
     }
 
-    /// What was taken along is answered.
+    /// Records the reply to a deferred request.
     pub(crate) fn late_answer(&self, place: Place) {
         self.waits().table.remove(&place.number);
         self.answered(place.waiting);
     }
 
-    /// What programs wait for: which call of which thread, and since how many microseconds.
+    /// Returns each pending request with its age in microseconds and its calling thread.
     pub(crate) fn waiting(&self) -> Vec<(Waiting, u64, u32)> {
         let now = clock::now();
         let age = |began| u64::try_from(now.saturating_duration_since(began).as_micros()).unwrap_or(u64::MAX);
@@ -167,7 +168,7 @@ impl Stats {
         waits.table.values().map(|(waiting, pid)| (*waiting, age(waiting.began), *pid)).collect()
     }
 
-    /// The same, as `dfs ops` shows it.
+    /// Returns the pending requests in the form that `dfs ops` shows.
     pub(crate) fn flights(&self) -> Vec<Flight> {
         let flight = |(Waiting { kind, ino, trace, .. }, age_us, pid): (Waiting, u64, u32)| Flight {
             side: Side::Program,
@@ -191,7 +192,7 @@ impl Stats {
         }
     }
 
-    /// Those kinds that were ever answered.
+    /// Returns the histograms of the kinds that have completed at least once.
     pub(crate) fn seen(&self) -> impl Iterator<Item = (Kind, &Histogram)> {
         Kind::ALL.iter().copied().zip(&self.times).filter(|(_, times)| times.count() > 0)
     }

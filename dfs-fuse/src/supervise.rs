@@ -1,15 +1,16 @@
-//! A daemon that crashed has a successor: this process stays, does nothing but wait for the daemon that it began, and
-//! begins another one when that did not end by itself.
+//! Restarts a crashed daemon. The supervisor process only waits for its daemon, and starts another one unless it exited
+//! deliberately.
 //!
-//! The kernel keeps the mount of a dead daemon, in which every call fails with ENOTCONN, and no daemon can take it over.
-//! The successor has a session with the cluster first; then it takes the dead mount out of the tree and mounts. So only
-//! between these two calls can a program find the empty directory underneath, however long the cluster is away.
+//! The kernel keeps the mount of a dead daemon. Every call in it fails with ENOTCONN, and no other daemon can take it
+//! over. The successor first opens a session with the cluster, and then detaches the stale mount and mounts.
+//! Applications can thus see the empty directory underneath only between these two calls, however long the cluster is
+//! offline.
 //!
-//! Over an automount the successor only takes the dead mount away. The next one is the automount's to make, for whoever
-//! goes in: two that mount at one place cover one another, and systemd then waits for ever at the machine's end.
+//! Over an automount, the successor only detaches the stale mount, and the next access makes the automounter mount
+//! again. Two mounts at one path would cover each other, and systemd would then hang at shutdown.
 //!
-//! The process has one thread, so that it can fork, and no handlers of signals: who ends it leaves a mount that works and
-//! has no successor.
+//! The supervisor has one thread, so that it can fork, and no signal handlers. Killing it leaves a working but
+//! unsupervised mount.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -27,32 +28,32 @@ use crate::serve::{self, ABORTED, LOST};
 
 const NAME: &std::ffi::CStr = c"dfs-fuse";
 
-/// Pauses before the next daemon: none at first, and the longest is short beside what a try takes while no master
-/// answers.
+/// The bounds of the backoff between restarts. The first restart is immediate. The maximum is short compared with an
+/// attempt while no master responds.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// The pause where an automount makes the next mount: systemd gives up one that mounts five times in ten seconds, and
-/// programs then write into the directory underneath.
+/// The pause if an automounter creates the next mount. systemd abandons an automount that triggers five times in ten
+/// seconds, and applications then write into the directory underneath.
 const PAUSE_AUTOMOUNT: Duration = Duration::from_millis(2500);
 
-/// A daemon that lived so long does not crash over and over.
+/// A daemon that ran this long is not in a crash loop.
 const LIVED_LONG: Duration = Duration::from_secs(10);
 
-/// Mounts, and mounts again whenever the daemon crashed, until the mount is taken away.
+/// Mounts, and mounts again after each crash of the daemon, until the mount is removed.
 pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) -> ExitCode {
-    // What cannot be found is the daemon's to report.
+    // The daemon reports a missing mount point.
     if let Ok(path) = config.mount_point.canonicalize() {
         config.mount_point = path;
     }
     let mut report = Some(report);
-    // What the last daemon that was live left at the mount point.
+    // The stale mount that the last live daemon left at the mount point.
     let mut left = None;
     let mut pause = Duration::ZERO;
     loop {
         let child = match daemon::fork() {
             Ok(Side::Child(own)) => {
-                // The command waits until nobody holds its pipe any more.
+                // The command waits until every writer has closed its pipe.
                 drop(report);
                 return serve::run(&config, origin, own);
             }
@@ -111,14 +112,15 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
     }
 }
 
-/// Whether nobody has unmounted or mounted at `path`. Another mount may have the dead one's number; but it answers.
+/// Returns whether `path` has seen no mount or unmount since the crash. A new mount may reuse the stale one's device
+/// number, but it responds.
 fn is_as_left(path: &Path, left: Option<Device>) -> bool {
     Device::at(path) == left && (left.is_none() || std::fs::read_dir(path).is_err())
 }
 
-/// How a daemon that had mounted came to its end.
+/// How a daemon exited after it had mounted.
 enum Ended {
-    /// It was asked to, or somebody unmounted.
+    /// It got a termination signal, or the filesystem was unmounted.
     ByItself(ExitCode),
     Crashed {
         left: Option<Device>,
@@ -131,7 +133,7 @@ fn wait(config: &Config, child: &Child, mounted: Mounted) -> Ended {
         Fate::Exit(code) if code == i32::from(LOST) && mounted.automounted => {
             return Ended::ByItself(ExitCode::SUCCESS);
         }
-        // It took the mount out of the tree itself.
+        // The daemon has detached the mount itself.
         Fate::Exit(code) if code == i32::from(LOST) => None,
         Fate::Exit(code) if code == i32::from(ABORTED) => Some(mounted.device),
         Fate::Exit(code) => {

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use libc::c_int;
 
-/// Each write is one record with a level in front: env_logger hands over whole ones.
+/// A writer to syslog. env_logger passes one complete record per write, prefixed with its level.
 #[derive(Debug)]
 pub(super) struct Syslog;
 
@@ -21,7 +21,7 @@ fn open(name: &'static CStr) {
     unsafe { libc::openlog(name.as_ptr(), libc::LOG_PID, libc::LOG_DAEMON) };
 }
 
-/// One line from a process that has no logger.
+/// Logs one line from a process that has no logger.
 pub fn say(name: &'static CStr, level: log::Level, text: &str) {
     open(name);
     send(c_int::from(super::severity(level)), dfs_proto::words::printable(text.trim_end()).as_bytes());

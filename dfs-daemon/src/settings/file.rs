@@ -1,4 +1,4 @@
-//! What a TOML file says, as arguments.
+//! Converts a TOML file to command-line arguments.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use super::{key_of, known};
 
-/// Why a file is of no use. Each says what to do.
+/// An unusable configuration file. Each message says how to fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     #[error("cannot read {}: {source}; check the --config path and its permissions", path.display())]
@@ -26,11 +26,11 @@ pub enum FileError {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Entry {
     pub(super) key: String,
-    /// Of clap's argument.
+    /// The ID of clap's argument.
     pub(super) id: String,
-    /// As clap names it in its errors.
+    /// The argument's name in clap's errors.
     pub(super) shown: String,
-    /// As typed options, or as what is typed without a name.
+    /// The value as named options or as positional arguments.
     pub(super) options: Vec<String>,
     pub(super) operands: Vec<String>,
 }
@@ -126,7 +126,7 @@ fn entry(path: &Path, command: &Command, key: &str, value: &Value) -> Result<Ent
     Ok(Entry { key: key.to_owned(), id: arg.get_id().as_str().to_owned(), shown, options, operands })
 }
 
-/// A scalar, or an array of them where an option may be given several times.
+/// Converts a scalar, or an array of scalars if the option is repeatable.
 fn texts(arg: &Arg, value: &Value) -> Result<Vec<String>, &'static str> {
     let several = matches!(arg.get_action(), ArgAction::Append);
     let wanted = if several { "a string, a number, or an array of them" } else { "a string or a number" };

@@ -1,4 +1,4 @@
-//! The options that hold, as a TOML file that would give them.
+//! Prints the effective options as a TOML configuration file.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
@@ -11,13 +11,13 @@ use toml::Value;
 use super::file::Entry;
 use super::{key_of, known};
 
-/// Each option that has a value, with that value.
+/// Returns the value of each option that has one.
 pub(super) fn in_effect(command: &Command, matches: &ArgMatches) -> BTreeMap<String, String> {
     let shown = known(command).filter_map(|arg| Some((key_of(arg), value(arg, matches)?.to_string())));
     shown.collect()
 }
 
-/// All options, each with what it is for and where its value came from. Those without a value are comments.
+/// Formats all options, each with its help and the source of its value. Unset options become comments.
 pub(super) fn toml(command: &Command, matches: &ArgMatches, from_file: Option<&[Entry]>) -> String {
     let mut out = String::new();
     for arg in known(command) {

@@ -1,4 +1,4 @@
-//! A file gives what the command line gives, and nothing else.
+//! Tests that a configuration file is equivalent to the command line.
 
 use std::io::Write;
 

@@ -12,15 +12,15 @@ use super::Shared;
 use crate::clock;
 use crate::config::Atime;
 
-/// An older time moves although nothing has changed, as on Linux's own filesystems.
+/// An atime of this age is updated even if the file is unchanged, as on local Linux filesystems.
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// How long a read waits for the master to move the time, which shows later then.
+/// How long a read waits for the master to update the atime. After a timeout, the update shows later.
 const WAIT: Duration = Duration::from_secs(1);
 
 fn is_due(attr: &Attr, now: SystemTime) -> bool {
     let atime = to_system_time(attr.atime);
-    // Every change moves ctime. An mtime that a program has set in the future would make each read a record.
+    // Every change updates ctime. Comparing with an mtime in the future would make each read write a log record.
     atime <= to_system_time(attr.ctime) || now.duration_since(atime).is_ok_and(|age| age >= DAY)
 }
 
@@ -39,12 +39,13 @@ impl Shared {
             && flags & libc::O_ACCMODE != libc::O_WRONLY
     }
 
-    /// Whether a read would move the time, for all that is known here.
+    /// Returns whether a read may update the atime, judging only by cached attributes.
     pub(super) fn atime_may_be_due(&self, ino: Ino) -> bool {
         self.is_strictatime() || self.client.try_getattr(ino).is_none_or(|attr| is_due(&attr, clock::wall()))
     }
 
-    /// Before a read is answered, after which the kernel asks for the time anew. No read fails for it.
+    /// Updates the atime if it is due, and never fails the read. Call it before the reply, after which the kernel
+    /// refetches the atime.
     pub(super) async fn access(self: &Arc<Self>, ino: Ino) {
         if self.notes_access(ino, libc::O_RDONLY) && self.atime_may_be_due(ino) {
             drop(tokio::time::timeout(WAIT, tokio::spawn(Arc::clone(self).move_atime(ino))).await);

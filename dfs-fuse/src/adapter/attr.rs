@@ -1,14 +1,14 @@
-//! Attributes, from the cluster's form to fuser's.
+//! Converts attributes between the cluster's and fuser's types.
 
 use dfs_client::fs::common::to_system_time;
 use dfs_proto::meta::{Attr, FileKind, NewMode};
 use fuser::{FileAttr, FileType, INodeNo};
 
-/// What stat(2) gives as the best size of an I/O: the page. More would make every stdio stream of every
-/// program buffer that much, and the kernel takes it for the unit of its own page cache.
+/// The preferred I/O size in stat(2): one page. A larger value would enlarge every stdio buffer of every application,
+/// and the kernel uses it as the unit of its page cache.
 const BLOCK_SIZE: u32 = 4096;
 
-/// For a reply. `number`: the inode number as the kernel knows it, see [`super::numbers`].
+/// Converts attributes for a reply. `number` is the kernel's inode number, see [`super::numbers`].
 pub(crate) fn file_attr(attr: &Attr, number: INodeNo) -> FileAttr {
     FileAttr {
         ino: number,
@@ -29,7 +29,6 @@ pub(crate) fn file_attr(attr: &Attr, number: INodeNo) -> FileAttr {
     }
 }
 
-/// The kind as fuser names it.
 pub(crate) fn file_type(kind: FileKind) -> FileType {
     match kind {
         FileKind::File => FileType::RegularFile,
@@ -42,7 +41,7 @@ pub(crate) fn file_type(kind: FileKind) -> FileType {
     }
 }
 
-/// The kind that the type bits of a mode ask mknod(2) for; `None` for those that it cannot make.
+/// Returns the file kind that a mknod(2) mode selects, or `None` for a kind that mknod cannot create.
 pub(crate) fn kind_to_make(mode: u32) -> Option<FileKind> {
     match mode & libc::S_IFMT {
         0 | libc::S_IFREG => Some(FileKind::File),
@@ -54,13 +53,13 @@ pub(crate) fn kind_to_make(mode: u32) -> Option<FileKind> {
     }
 }
 
-/// The permission bits of a mode, setuid, setgid and sticky among them.
+/// Returns the permission bits of a mode, including setuid, setgid and sticky.
 pub(crate) fn permissions(mode: u32) -> u16 {
     u16::try_from(mode & 0o7777).unwrap_or(0)
 }
 
-/// The mode of what is to be made. The kernel leaves it to us to apply the umask, see [`super::init`]; one that does not has
-/// applied it already.
+/// Returns the mode of a new inode. The kernel leaves the umask to the filesystem (see [`super::init`]). A kernel that
+/// cannot do so has applied it already.
 pub(crate) fn new_mode(mode: u32, umask: u32) -> NewMode {
     NewMode::new(permissions(mode), permissions(umask))
 }

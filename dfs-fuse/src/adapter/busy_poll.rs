@@ -1,14 +1,15 @@
-//! Busy polling: while requests follow each other closely and a processor is to spare, one thread looks for the next request
+//! Busy polling: while requests follow each other closely and a CPU is idle, one thread polls for the next request
 //! instead of sleeping.
 //!
-//! A program that makes small files waits for some ten requests a file, one after the other. To wake a thread on an idle
-//! processor costs more than most of them, above all in a virtual machine. The kernel wakes nobody only while nobody sleeps in
-//! the device: so the other thread stands by elsewhere, until requests pile up or the first polls no more.
+//! An application that creates small files waits for about ten sequential requests per file. Waking a thread on an idle
+//! CPU costs more than most of these requests, especially in a virtual machine. The kernel skips the wake-up only if no
+//! thread sleeps in the device. The other thread therefore stands by elsewhere, until requests pile up or the first one
+//! stops polling.
 //!
-//! To yield is not enough where processors are short: it gives way only within the daemon's own scheduling group, and a program
-//! that shares a processor with the polling thread takes half as long again. Hence [`Window`].
+//! Yielding is not enough when CPUs are scarce. It gives way only within the daemon's own scheduling group, and an
+//! application that shares a CPU with the polling thread takes 50% longer. [`Window`] therefore measures idle time.
 //!
-//! Invariant: a thread stands by for no longer than twice [`STAND_BY`] after the other has last begun to poll.
+//! Invariant: a thread stands by for at most twice [`STAND_BY`] after the other one last began to poll.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -21,29 +22,30 @@ const _: () = assert!(
     "one thread polls and one stands by: a third would sleep in the device"
 );
 
-/// Of one poll: longer than a small file's close takes.
+/// The longest poll. It exceeds the time to close a small file.
 const LIMIT: Duration = Duration::from_millis(1);
-/// Ten of the units in which the kernel tells idle time.
+/// Ten of the units in which the kernel reports idle time.
 const WINDOW: Duration = Duration::from_millis(100);
-/// Between requests, on average. A wake-up is some 20 µs: beyond this a processor would buy less than a twentieth.
+/// The longest average gap between requests. A wake-up takes about 20 µs, so beyond this a whole CPU would gain less
+/// than 5%.
 const GAP_MAX: Duration = Duration::from_micros(400);
-/// Of one processor.
+/// The idle time that polling requires, as a share of one CPU.
 const SPARE_PERCENT: u32 = 70;
-/// A look that takes longer was not all this thread's time.
+/// A check that takes longer was partly another thread's CPU time.
 const LOOK_MAX: Duration = Duration::from_micros(5);
-/// Between two looks of the thread that stands by.
+/// The interval between checks by the standby thread.
 const STAND_BY: Duration = Duration::from_millis(5);
-/// Requests in a row that were waiting already, for which the second thread is called. One program has up to three under way:
-/// the kernel does not wait for releases.
+/// The number of consecutive, already queued requests that wakes the standby thread. One application has up to three
+/// requests in flight, because the kernel does not wait for releases.
 const BACKLOG: u32 = 8;
 
-/// What is counted for a while, to decide about the next.
+/// The measurements of one period, which decide whether to poll in the next.
 #[derive(Debug)]
 struct Window {
     began: Instant,
-    /// Of all processors until then.
+    /// The total idle time of all CPUs at `began`.
     idle: Option<Duration>,
-    /// Processor time that went into polling.
+    /// CPU time spent polling.
     polled: Duration,
 }
 
@@ -52,11 +54,12 @@ impl Window {
         Window { began, idle, polled: Duration::ZERO }
     }
 
-    /// Whether to poll in the one that follows it, with so many requests in this.
+    /// Returns whether to poll in the next window, given the number of requests in this one.
     fn speaks_for_polling(&self, requests: u32, next: &Window) -> bool {
         let (Some(before), Some(after)) = (self.idle, next.idle) else { return false };
         let (length, idle) = (next.began - self.began, after.saturating_sub(before));
-        // What polling took may have been somebody's: then the next window, without it, shows what is to spare.
+        // Without any idle time, polling may have displaced other work. The next window, without polling, then shows
+        // the true spare time.
         let spare = if idle.is_zero() { idle } else { idle + self.polled };
         GAP_MAX * requests >= length && spare * 100 >= length * SPARE_PERCENT
     }
@@ -66,15 +69,15 @@ impl Window {
 #[derive(Debug)]
 pub(super) struct BusyPoll {
     began: Instant,
-    /// After `began`: it is known without the lock which request begins the next.
+    /// Relative to `began`. It lets a request detect the end of the window without the lock.
     window_began_ms: AtomicU64,
-    /// In this window.
+    /// The requests in this window.
     requests: AtomicU32,
-    /// By the window before.
+    /// Whether polling is worthwhile, as measured in the previous window.
     pays: AtomicBool,
-    /// Threads that are at a request.
+    /// The threads that are handling a request.
     serving: AtomicUsize,
-    /// A leaf.
+    /// No other lock is taken under it.
     state: Mutex<State>,
     called: Condvar,
 }
@@ -89,17 +92,18 @@ struct State {
 }
 
 impl State {
-    /// `polls`: as many as there were at the look before.
+    /// Returns whether the standby thread keeps waiting. `polls` is the count at its previous check.
     fn keeps_standing_by(&self, polls: u64) -> bool {
         self.polls != polls && self.in_a_row < BACKLOG
     }
 }
 
 impl BusyPoll {
-    /// None where there is one processor, or this process is kept from some or has a quota: what is idle may not be its to use.
+    /// Returns `None` on a single CPU, or under a CPU affinity mask or quota, where this process may be unable to use
+    /// the idle time.
     pub(super) fn where_possible() -> Option<BusyPoll> {
         let ours = std::thread::available_parallelism().ok()?.get();
-        // SAFETY: it takes and gives a number.
+        // SAFETY: the call takes and returns plain integers.
         let online = unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) };
         (ours > 1 && usize::try_from(online) == Ok(ours)).then(|| BusyPoll::new(clock::now()))
     }
@@ -117,7 +121,8 @@ impl BusyPoll {
         }
     }
 
-    /// Runs `handler`, and returns when this thread is to read the device again. `has_request`: whether that would return at once.
+    /// Runs `handler`, and returns when this thread should read the device again. `has_request` tells whether that read
+    /// would return at once.
     pub(super) fn serve(&self, handler: impl FnOnce(), has_request: impl Fn() -> bool) {
         self.serving.fetch_add(1, Ordering::Relaxed);
         handler();
@@ -142,7 +147,7 @@ impl BusyPoll {
         }
     }
 
-    /// Whether polling pays now.
+    /// Counts a request, and returns whether polling is worthwhile now.
     fn count_request(&self) -> bool {
         self.requests.fetch_add(1, Ordering::Relaxed);
         let now = clock::now();
@@ -172,7 +177,7 @@ impl BusyPoll {
     }
 }
 
-/// Until there is a request, or for [`LIMIT`]. The processor time that it took.
+/// Polls until a request arrives, for at most [`LIMIT`]. Returns the CPU time used.
 fn poll(has_request: impl Fn() -> bool) -> Duration {
     let began = clock::now();
     let (mut looked, mut took) = (began, Duration::ZERO);
@@ -208,14 +213,14 @@ mod tests {
         assert!(!pays(1000, None, 0));
     }
 
-    /// One whose last window spoke for it, and whose present one does not end.
+    /// Returns a poller that is enabled, and whose current window does not end.
     fn paying() -> BusyPoll {
         let poll = BusyPoll::new(clock::now() + Duration::from_secs(3600));
         poll.pays.store(true, Ordering::Relaxed);
         poll
     }
 
-    /// Whether a request that leaves the device empty has it looked at again and again.
+    /// Returns whether a request that leaves the device empty is followed by polling.
     fn polls(poll: &BusyPoll) -> bool {
         let looks = AtomicUsize::new(0);
         poll.serve(|| (), || looks.fetch_add(1, Ordering::Relaxed) > 0);

@@ -1,5 +1,5 @@
-//! copy_file_range(2): chunks that nobody writes come to be of both files, and other bytes go from file to file inside this
-//! process, which the kernel would otherwise take out and bring back.
+//! Serves copy_file_range(2). Idle chunks are cloned. Other data is copied inside this process, which saves a round
+//! trip through the kernel.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use super::Shared;
 use super::files::answer_write;
 use super::privileges::DataChange;
 
-/// Most bytes of one call: a program that gets a signal is not kept for longer than this takes, and copies the rest by calling again.
+/// The most bytes copied per call. It bounds the delay of a signal. The application copies the rest by calling again.
 const COPY_MAX: u64 = 64 << 20;
 
-/// A place in a file.
+/// A position in an open file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place {
     pub(crate) fh: FileHandle,
@@ -32,7 +32,7 @@ pub(crate) fn copy(
     let files = shared.files.get(from.fh.0).zip(shared.files.get(to.fh.0));
     let Some((source, target)) = files else { return reply.error(Errno::EBADF) };
     let then = Arc::clone(shared);
-    // Who is let go before the end may write there anew: nothing is copied over that.
+    // A caller that is released early may write to the range again, so the copy must stop and not overwrite that data.
     let (waits, mut let_go) = oneshot::channel::<Infallible>();
     let operation = async move {
         if source.is_access(then.is_strictatime()) {

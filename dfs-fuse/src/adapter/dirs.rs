@@ -1,5 +1,4 @@
-//! Open directories: opendir, readdir with attributes, fsyncdir. What is shown is decided in
-//! [`super::listing`].
+//! Serves opendir, readdirplus and fsyncdir. [`super::listing`] selects the entries and attributes to show.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -70,14 +69,14 @@ struct Filling<'a> {
     reply: &'a mut ReplyDirectoryPlus,
     dir: Ino,
     viewer: u32,
-    /// How long names may be believed that are shown with the attributes of their listing. Looked up once, for all are of one page: a
-    /// callback that comes while the reply is being filled has the kernel drop names that went in before it, and so those that go in
-    /// after it.
+    /// The TTL of names that are shown with the attributes from their listing. It is computed once, because they all
+    /// come from one page. A callback that arrives while the reply is being filled invalidates the names added before
+    /// it, and therefore also those added after it.
     name_ttl: Option<Duration>,
 }
 
 impl Filling<'_> {
-    /// `.` or `..`, of which the kernel takes the number and the kind only, and counts no reference.
+    /// Adds `.` or `..`. The kernel uses only their number and kind, and takes no reference.
     fn add_special(&mut self, ino: Ino, name: &str, next: u64) -> bool {
         let shown = self.shared.shown(&Attr::new(ino, FileKind::Dir));
         !self.reply.add(shown.ino, next, name, &Duration::ZERO, &shown, GENERATION)
@@ -89,19 +88,20 @@ impl Sink for Filling<'_> {
         let (entry, told, attr) = match line {
             Line::Entry { entry, told, attr } => (entry, told, attr),
             Line::This => return self.add_special(self.dir, ".", next),
-            // Above the root of the mount there is nothing to name: its `..` is itself.
+            // The root of the mount is its own parent.
             Line::Parent(ino) => {
                 let ino = if self.dir == self.shared.numbers.root { self.dir } else { ino };
                 return self.add_special(ino, "..", next);
             }
         };
         let Filling { shared, reply, dir, viewer, name_ttl } = self;
-        // Noting it may take its number from an inode of a deleted snapshot, which the kernel then has to learn.
+        // Recording the entry may take its number from an inode of a deleted snapshot, so the entry must then reach the
+        // kernel.
         if entry.ino.is_in_snapshot() && reply.remaining_capacity() < ENTRY_BYTES_MAX {
             return false;
         }
         shared.numbers.note_entry(*dir, &entry.name, entry.ino);
-        // Noted first, see [`Shared::attr_ttl`].
+        // Record the reference first, see [`Shared::attr_ttl`].
         let generation = shared.note_reference(attr, NameHash::of(*dir, &entry.name));
         let name_ttl = if entry.attr.is_some() && attr.told == told {
             *name_ttl.get_or_insert_with(|| shared.callbacks.name_ttl(shared.client.trust_listed(*dir, told)))
@@ -122,14 +122,14 @@ impl Sink for Filling<'_> {
         if let Some(listed) = &mut listed
             && clock::now().duration_since(asked) >= CHANGE_MEMORY
         {
-            // What was changed here meanwhile may be forgotten: they are shown, and not believed.
+            // The record of a local change may have expired, so the attributes are shown but not cached.
             listed.told = Told::default();
         }
         listed.or_else(|| self.shared.client.try_getattr(ino))
     }
 }
 
-/// A reply that is either filled by the operation or, when that is given up, answered with an error.
+/// A reply that the operation fills, or that gets an error if the operation is abandoned.
 type Slot = Arc<Mutex<Option<ReplyDirectoryPlus>>>;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -158,7 +158,7 @@ pub(crate) fn readdir(
     });
 }
 
-/// What the kernel asks for, and since when.
+/// The parameters and the arrival time of a readdir request.
 #[derive(Clone, Copy, Debug)]
 struct At {
     offset: u64,
@@ -172,9 +172,9 @@ fn fill(shared: &Shared, dir: &OpenDir, at: At, restart: bool, reply: &mut Reply
     lock(&dir.listing).fill(at.offset, restart, at.began, &mut filling)
 }
 
-/// Fills from what was fetched already; whether that was enough.
+/// Fills the reply from entries that are already fetched. Returns whether they sufficed.
 fn fill_at_once(shared: &Shared, dir: &OpenDir, at: At, reply: &mut ReplyDirectoryPlus) -> bool {
-    // From the start, as after rewinddir(3), what is there now is wanted.
+    // A read from the start, as after rewinddir(3), must show the current contents.
     if at.offset == 0 {
         return false;
     }
@@ -190,7 +190,7 @@ fn fill_at_once(shared: &Shared, dir: &OpenDir, at: At, reply: &mut ReplyDirecto
     }
 }
 
-/// Fetches what is lacking until the reply could be sent.
+/// Fetches missing entries and attributes until the reply can be sent.
 async fn list(shared: &Arc<Shared>, dir: &OpenDir, at: At, slot: &Slot) -> Result<(), Error> {
     let mut restart = at.offset == 0;
     if restart && dir.notes_access {

@@ -43,7 +43,7 @@ impl Filesystem for Adapter {
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
-        // One request may bring thousands.
+        // One request may carry thousands of forgets.
         self.counted(Kind::Forget, ino, || self.shared.drop_references(ino, nlookup));
     }
 
@@ -269,7 +269,7 @@ impl Filesystem for Adapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        // Bytes that the kernel writes back from mapped pages have their place, whatever the descriptor.
+        // Writeback of mapped pages goes to its offset, even through an O_APPEND descriptor.
         let mapped = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let append = flags.0 & libc::O_APPEND != 0 && !mapped;
         let drops_privileges = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);

@@ -1,4 +1,4 @@
-//! Names and attributes: lookup, getattr, setattr, and everything that makes, links, moves or removes a name.
+//! Serves names and attributes: lookup, getattr, setattr, and all requests that create, link, rename or remove a name.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -51,10 +51,11 @@ impl AttrReply {
 }
 
 impl Shared {
-    /// How long the kernel may believe attributes that were told. Nothing while the inode is open here without a
-    /// grant: then every stat, and every read of a page, asks again.
+    /// Returns how long the kernel may cache these attributes. The TTL is zero while the inode is open here without a
+    /// grant, so every stat and every page read then revalidates.
     ///
-    /// To be asked once the inode is noted: a callback that comes later waits until the kernel has taken the answer in.
+    /// Call it after the reply is recorded in the inode table: a later callback then waits until the kernel has applied
+    /// the reply.
     pub(super) fn attr_ttl(&self, ino: Ino, told: Told) -> Duration {
         if !self.default_permissions {
             // The owner depends on the caller; see `Shared::shown_to`.
@@ -67,12 +68,12 @@ impl Shared {
         }
     }
 
-    /// The same of the names in a directory.
+    /// Returns how long the kernel may cache the names in a directory.
     pub(super) fn name_ttl(&self, dir: Ino, told: Told) -> Duration {
         self.callbacks.name_ttl(self.client.trust(dir, told))
     }
 
-    /// The same of one name there that was found or made.
+    /// Returns how long the kernel may cache one name that was looked up or created.
     pub(super) fn entry_ttl(&self, dir: Ino, told: Told) -> Duration {
         self.callbacks.name_ttl(self.client.trust_name(dir, told))
     }
@@ -92,20 +93,20 @@ impl Shared {
         viewer: u32,
         reply: ReplyEntry,
     ) {
-        // Noted first: a forget can come as soon as the kernel has the answer.
+        // Record the reference first: a forget can arrive as soon as the kernel has the reply.
         let generation = self.note_reference(attr, name);
         let (attr_ttl, name_ttl) = (self.attr_ttl(attr.ino, attr.told), self.entry_ttl(parent, attr.told));
         reply.entry_with_ttls(&attr_ttl, &name_ttl, &self.shown_to(attr, viewer), generation);
     }
 
-    /// There is no such name.
+    /// Replies that the name does not exist.
     fn answer_nothing(&self, parent: Ino, told: Told, pid: u32, reply: ReplyEntry) {
         self.tasks.retries.end(pid, Cause::Moved);
         let ttl = self.name_ttl(parent, told);
         if ttl.is_zero() {
             return reply.error(Errno::ENOENT);
         }
-        // Inode 0 stands for none, which the kernel then remembers.
+        // Inode 0 makes the kernel cache a negative entry.
         let nothing = FileAttr { ino: INodeNo(0), ..self.shown(&Attr::new(Ino(0), FileKind::File)) };
         reply.entry_with_ttls(&Duration::ZERO, &ttl, &nothing, GENERATION);
     }
@@ -115,12 +116,13 @@ impl Shared {
         reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.shown_to(attr, viewer));
     }
 
-    /// Brings the kernel up to `attr` whether or not it takes the answer in, if other mounts may have changed the file.
+    /// Updates the kernel's pages and size to `attr` if other clients may have changed the file. This works even if the
+    /// kernel discards the reply.
     async fn catch_up(&self, attr: &Attr, asked: Mark, through_pages: bool) {
         let ino = attr.ino;
         let is_shared = self.client.cache_state(ino) == CacheState::Shared;
         let is_over = || self.inodes.lag(ino, |lag| lag.is_cut_since(asked));
-        // First: the last page has zeros where the file has grown.
+        // Drop the pages first, because the last one has zeros where the file has grown.
         if through_pages && !is_over() && self.inodes.lag(ino, |lag| lag.must_drop(attr, asked, is_shared)) {
             self.client.forget_pages(ino).await;
             self.inodes.lag(ino, |lag| lag.dropped(attr));
@@ -134,7 +136,7 @@ impl Shared {
         }
     }
 
-    /// Has `answer` sent, to a setattr or a link of the thread `pid`, with the size that the kernel is to take ([`Lag`]).
+    /// Calls `respond` with the size for the reply to a setattr or a link by the thread `pid` (see [`Lag`]).
     fn force(&self, attr: &Attr, truncates: bool, pid: u32, answer: impl FnOnce(u64)) {
         let forced = self.inodes.lag(attr.ino, |lag| Some(lag.force(attr.size, truncates, pid)));
         answer(forced.map_or(attr.size, |forced| forced.size));
@@ -143,23 +145,24 @@ impl Shared {
         }
     }
 
-    /// They were changed.
+    /// Replies to a successful setattr.
     fn answer_setattr(&self, mut attr: Attr, truncates: bool, caller: Caller, reply: ReplyAttr) {
         if self.client.cache_state(attr.ino) == CacheState::Shared {
-            // Of no other answer does the kernel take a new mtime in and keep its pages, which may be of before another mount's
-            // write. Told a wrong one, it drops them when it asks for the right one, which it does before it uses either.
+            // Only for this reply does the kernel accept a new mtime and keep its pages, which may predate another
+            // client's write. A wrong mtime makes it drop them when it fetches the right one, which it does before it
+            // uses the pages or the mtime.
             attr.mtime.nsec ^= 1;
         }
         self.force(&attr, truncates, caller.pid, |size| {
             let attr = Attr { size, ..attr };
             self.inodes.attributes_set(&attr);
-            // The kernel takes this answer in whatever it has learned since it asked: it may not believe it long.
+            // The kernel applies this reply even over newer attributes, so it must not cache it.
             reply.attr(&Duration::ZERO, &self.shown_to(&attr, caller.uid));
         });
     }
 }
 
-/// Runs an operation whose outcome is an entry of the directory.
+/// Runs an operation that returns a directory entry, and replies with it.
 fn entry(
     shared: &Arc<Shared>,
     caller: Caller,
@@ -175,7 +178,7 @@ fn entry(
     shared.tasks.run_or_undo(caller.pid, operation, answer, shared.late_entry(parent, name));
 }
 
-/// A name as it outlives the request.
+/// Copies a name so that it can outlive the request.
 fn owned(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
 }
@@ -204,7 +207,8 @@ pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
     });
 }
 
-/// `fh`: the kernel asks by itself, before it reads what it has of the file or seeks to its end.
+/// Serves getattr and statx. `fh` is set if the kernel revalidates on its own, before it reads cached pages or seeks to
+/// the end of the file.
 pub(crate) fn getattr(
     shared: &Arc<Shared>,
     caller: Caller,
@@ -226,13 +230,13 @@ pub(crate) fn getattr(
         .map(|file| (shared.inodes.lag(ino, |lag| lag.mark()), !file.direct));
     let (asker, then) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
-        // It is at hand where only the kernel is behind.
+        // The attributes are cached if only the kernel is stale.
         let found = match asker.client.try_getattr(ino) {
             Some(attr) => Ok(attr),
             None => asker.client.getattr(ino).await,
         };
         let attr = match found {
-            // A program has it open, or is in it.
+            // The inode was removed, but is still open or a working directory.
             Err(Error::Stale) => asker.inodes.without_names(ino).ok_or(Error::Stale),
             answer => answer,
         }?;
@@ -252,17 +256,18 @@ pub(crate) fn getattr(
     });
 }
 
-/// An mtime by which the kernel, which drops a file's pages when that has moved, finds out every change: a program of another
-/// mount may have written, and set the mtime back. No program sees it, as the kernel asks again for each.
+/// Returns an mtime that differs after every change, because the kernel drops a file's pages only if the mtime changes.
+/// Another client may have written the file and restored its mtime. Applications never see this value, because the
+/// kernel refetches the attributes for each of their calls.
 fn moved_by_any_change(attr: &Attr) -> Timespec {
     if attr.mtime == attr.ctime {
-        // The time of the last write, as which any later change shows.
+        // This is the time of the last write, and any later change gives another value.
         return attr.mtime;
     }
     Timespec { sec: attr.ctime.sec, nsec: (attr.ctime.nsec + attr.mtime.nsec) % 1_000_000_000 }
 }
 
-/// What a setattr asks for.
+/// Converts the arguments of a setattr request.
 pub(crate) fn wish(
     mode: Option<u32>,
     uid: Option<u32>,
@@ -399,7 +404,7 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(linked) => {
             then.force(&linked, false, caller.pid, |size| {
-                // A size that the master did not say is not promised.
+                // The lease does not cover a size that the master did not report.
                 let told = if size == linked.size { linked.told } else { Told::default() };
                 then.answer_entry(
                     parent,
@@ -468,8 +473,8 @@ pub(crate) fn rename(
             }
         }
         then.sync_entries(&[source, target]).await?;
-        // The kernel moves what it has found, which another mount may have replaced since. That one's callback waits for the
-        // rename's lock, and then comes for the old name.
+        // The kernel moves the inode that it looked up, which another client may have replaced since. The callback for
+        // that change waits for the rename's lock, and then invalidates only the old name.
         let (old, new) = (NameHash::of(from.0, &from.1), NameHash::of(to.0, &to.1));
         let other = renamed.replaced.filter(|_| mode == RenameMode::Exchange);
         let as_found = [

@@ -1,4 +1,4 @@
-//! Open files: open, create, read, write, flush, fsync, release.
+//! Serves open files: open, create, read, write, flush, fsync and release.
 
 use std::ffi::OsStr;
 use std::ops::Deref;
@@ -21,18 +21,18 @@ use super::tasks::code;
 use super::{GENERATION, Shared, empty};
 use crate::inodes::{NameHash, SharedWrite};
 
-/// The kernel's own mark of an open for execve(2), which it passes on.
+/// The kernel-internal flag of an open for execve(2), which FUSE passes on.
 const FMODE_EXEC: i32 = 0x20;
 
-/// An open file as the kernel has it.
+/// The state behind a kernel file handle.
 #[derive(Clone, Debug)]
 pub(crate) struct Opened {
     file: OpenFile,
-    /// Its reads and writes go around the kernel's pages.
+    /// Reads and writes bypass the page cache.
     pub(super) direct: bool,
     /// The file was append-only when it was opened. The kernel allows a writable mapping regardless.
     append_only: bool,
-    /// Nothing was read through it yet, where that moves the time of access.
+    /// True until the first read. `None` if reads do not update the atime.
     unread: Option<Arc<AtomicBool>>,
 }
 
@@ -88,10 +88,10 @@ impl Shared {
         checked.inspect_err(|_| self.client.release(file.clone()))
     }
 
-    /// Has the kernel drop attributes that are no longer so, before the program gets its descriptor.
+    /// Invalidates stale attributes and pages in the kernel before the application gets its descriptor.
     async fn correct_belief(&self, file: &OpenFile) {
         let ino = file.ino();
-        // Without a grant nothing can be compared: others write as we look.
+        // Without a grant no comparison is possible, because other clients may write at any time.
         let fresh = if file.cached() { self.client.try_getattr(ino) } else { None };
         let is_wrong = !self.inodes.is_belief_right(ino, fresh.as_deref());
         if is_wrong {
@@ -103,7 +103,7 @@ impl Shared {
         }
     }
 
-    /// The kernel is about to hear of the open.
+    /// Records an open before its reply is sent, and returns the handle and flags for the reply.
     fn note_open(&self, file: OpenFile, flags: i32, append_only: bool) -> (FileHandle, FopenFlags) {
         let unread = self.notes_access(file.ino(), flags).then(|| Arc::new(AtomicBool::new(true)));
         let mut flags = open_flags(&file, flags);
@@ -123,15 +123,15 @@ impl Shared {
     }
 }
 
-/// `flags`: of open(2).
+/// Returns the caching mode for an open with these flags of open(2).
 fn open_flags(file: &OpenFile, flags: i32) -> FopenFlags {
     let mut answer = FopenFlags::empty();
-    // Through its pages the kernel divides what is appended where a page ends, and another mount's would come between the
-    // two. And where O_DIRECT goes through the file's pages after all, a write that fails behind the end that the kernel
-    // knows has it cut the file there, with what other mounts have appended.
+    // With the page cache, the kernel splits an append at page boundaries, and another client's append could land
+    // between the parts. If O_DIRECT goes through the page cache after all, a write that fails beyond the kernel's
+    // cached size makes the kernel truncate the file there, which discards other clients' appends.
     let around_pages = flags & (libc::O_APPEND | libc::O_DIRECT) != 0;
-    // The pages of a file that is made only to be written would go with its next mtime, unread. They cost a copy, a request for
-    // each write that begins within one, and a question for the file's capabilities.
+    // The pages of a file that is created write-only would be dropped unread at its next mtime change. They cost a
+    // copy, a request for each write that starts inside a page, and a request for the file's capabilities.
     let is_filled = flags & libc::O_CREAT != 0 && !file.access().read;
     if around_pages || is_filled || !file.cached() {
         answer |= FopenFlags::FOPEN_DIRECT_IO;
@@ -141,7 +141,7 @@ fn open_flags(file: &OpenFile, flags: i32) -> FopenFlags {
     answer
 }
 
-/// What the flags of open(2) ask for.
+/// Returns the access mode in the flags of open(2).
 fn access(flags: i32) -> Access {
     match flags & libc::O_ACCMODE {
         libc::O_RDONLY => Access { read: true, write: false },
@@ -249,21 +249,21 @@ pub(crate) fn read(
             Ok(data) => reply.data(&data),
             Err(code) => reply.error(code),
         }
-        // The pages are the kernel's now; what invalidates them may come.
+        // The kernel now has the pages, so an invalidation may proceed.
         drop(token);
     };
     shared.tasks.run_read(pid, fills_pages, operation, answer);
 }
 
-/// Where and how bytes are to be written.
+/// The position and mode of a write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Write {
     pub(crate) offset: u64,
-    /// At the end of the file, wherever the kernel thinks that is.
+    /// Write at the end of the file, regardless of the kernel's offset.
     pub(crate) append: bool,
     /// The writer may not keep setuid and setgid bits.
     pub(crate) drops_privileges: bool,
-    /// From a mapped page: whoever wrote there needed no right, and takes none away.
+    /// Writeback of a mapped page. It needs no permission check and clears no privileges.
     pub(crate) mapped: bool,
     /// The flags of the descriptor, and of the call.
     pub(crate) flags: i32,
@@ -291,10 +291,10 @@ pub(crate) fn write(
     let in_order =
         !append || offset == file.known_size() && shared.client.cache_state(ino) != CacheState::Shared;
     let bare = mapped || shared.client.is_bare(ino);
-    // O_SYNC and O_DSYNC: the kernel asks for an fsync only after what went through the file's pages.
+    // For O_SYNC and O_DSYNC, the kernel sends an fsync only after writes through the page cache.
     let syncs = flags & libc::O_DSYNC != 0 && (file.direct || flags & libc::O_DIRECT != 0);
-    // Somebody may read the pages below while this is under way, or have them mapped. What comes from a page is in it, and
-    // the kernel would wait for this very write.
+    // Another descriptor or a mapping may use the cached pages that a direct write bypasses. Mapped writeback is
+    // exempt: its data is already in the page, and an invalidation would wait for this very write.
     let below_pages = !mapped && file.direct && shared.inodes.has_pages(ino);
     if bare
         && in_order
@@ -305,7 +305,7 @@ pub(crate) fn write(
         shared.inodes.written(ino, end);
         return answer_write(result.map_err(code), reply);
     }
-    // The thread's buffer is used again as soon as this returns.
+    // The reader thread reuses its buffer as soon as this function returns.
     let data = Bytes::copy_from_slice(data);
     let then = Arc::clone(shared);
     let holds_pages = mapped.then(|| shared.pages.mapped_write_begins());
@@ -322,7 +322,7 @@ pub(crate) fn write(
         drop((holds_pages, ticket));
         then.inodes.written(ino, end);
         if append && file.direct && file.known_size() > end {
-            // It went behind what another mount has appended, and the kernel takes it for where it sent it.
+            // The data landed after another client's append, but the kernel assumes that it is at the requested offset.
             Box::pin(then.pages.refresh(ino, file.known_size())).await;
         } else if below_pages {
             then.client.forget_pages(ino).await;
@@ -335,7 +335,7 @@ pub(crate) fn write(
                 then.note_sync(&file);
                 synced
             };
-            // What it has begun to send is sent, also when the program is let go.
+            // A separate task completes the sync even if the caller is released early.
             tokio::spawn(sync).await.map_err(|_| Error::Io)??;
         }
         Ok(written)
@@ -345,17 +345,17 @@ pub(crate) fn write(
 
 pub(super) fn answer_write(result: Result<usize, Errno>, reply: ReplyWrite) {
     match result {
-        // At most what the kernel sent, which its own 32 bits counted.
+        // The count is at most the request's length, which fits in 32 bits.
         Ok(written) => reply.written(u32::try_from(written).unwrap_or(u32::MAX)),
         Err(code) => reply.error(code),
     }
 }
 
 impl Shared {
-    /// It may have committed a size and a time, which a listing under way does not know then.
+    /// Records a flush or sync. It may have committed a size and an mtime that an in-flight listing lacks.
     pub(super) fn note_sync(&self, file: &OpenFile) {
         self.inodes.settled(file.ino());
-        // In this order: who writes meanwhile notes that after.
+        // Check after recording the commit: a concurrent writer then records its write last.
         if !file.is_settled() {
             self.inodes.unsettled(file.ino());
         }
@@ -405,7 +405,7 @@ pub(crate) fn fsync(shared: &Arc<Shared>, pid: u32, fh: FileHandle, datasync: bo
 
 pub(crate) fn release(shared: &Arc<Shared>, fh: FileHandle, reply: ReplyEmpty) {
     if let Some(Opened { file, direct, .. }) = shared.files.remove(fh.0) {
-        // What was written through a mapping is committed in the background.
+        // Writes through a mapping are committed in the background.
         if !file.is_settled() {
             shared.inodes.unsettled(file.ino());
         }

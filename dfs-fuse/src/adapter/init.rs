@@ -1,29 +1,30 @@
-//! The handshake: what is asked of the kernel, and how many threads read its requests.
+//! The FUSE handshake: the capabilities requested from the kernel, and the number of reader threads.
 
 use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use fuser::{InitFlags, KernelConfig};
 
-/// Threads that read requests. They only answer what is at hand and hand the rest on, so two keep up with
-/// the kernel; others measured more threads as a cost for a single reader.
+/// The number of threads that read requests. They reply only from caches and hand off the rest, so two keep up with the
+/// kernel. Other projects measured that more threads slow down a single reader.
 pub(crate) const THREADS: usize = 2;
 
-/// Largest write: what the kernel's page limit (256 pages) allows, and one I/O of the cluster's.
+/// The largest write: the kernel's limit of 256 pages, which is also one cluster I/O.
 const MAX_WRITE: u32 = dfs_proto::units::IO_MAX;
 
-/// What is asked for. The kernel may know less: each is asked for by itself.
+/// The capabilities to request. Each is requested separately, because the kernel may lack some.
 ///
-/// HANDLE_KILLPRIV_V2: without it the kernel asks for security.capability before every write and for the attributes
-/// before every change of owner. With it setuid and setgid bits are ours to clear, see [`super::privileges`].
+/// Without HANDLE_KILLPRIV_V2, the kernel fetches security.capability before every write and the attributes before
+/// every change of owner. With it, the client must clear the setuid and setgid bits, see [`super::privileges`].
 ///
-/// Left out on purpose:
-/// - ATOMIC_O_TRUNC: with it an open that the kernel refuses afterwards, as of a running program (ETXTBSY), has cut
-///   the file already. Without it the kernel asks for the truncation once it has let the open pass;
-/// - READDIRPLUS_AUTO: only a listing's first entries would bring their attributes, and grep, cp, rm and their like look up all
-///   others one by one, each a way to the master. `ls -U` of a large directory takes twice as long for it, once;
-/// - WRITEBACK_CACHE: the kernel would ignore our sizes and times, and with them every other mount;
-/// - HANDLE_KILLPRIV, which V2 replaces: it does not say who writes;
+/// Omitted on purpose:
+/// - ATOMIC_O_TRUNC: an open that the kernel refuses afterwards, such as that of a running executable (ETXTBSY), would
+///   already have truncated the file. Without it, the kernel requests the truncation after it has allowed the open.
+/// - READDIRPLUS_AUTO: only a listing's first entries would carry attributes, and tools such as grep, cp and rm would
+///   look up the others one by one, each with a round trip to the master. The price is that the first `ls -U` of a
+///   large directory takes twice as long.
+/// - WRITEBACK_CACHE: the kernel would ignore the reported sizes and times, and thus all other clients' changes.
+/// - HANDLE_KILLPRIV, which V2 replaces: it does not report the writer's privileges.
 /// - SETXATTR_EXT: fuser does not pass its flag on.
 const WANTED: &[InitFlags] = &[
     InitFlags::FUSE_PARALLEL_DIROPS,
@@ -36,12 +37,13 @@ const WANTED: &[InitFlags] = &[
     InitFlags::FUSE_EXPORT_SUPPORT,
 ];
 
-/// Locks of the whole cluster; without, the kernel's own hold within this mount.
+/// Enables cluster-wide locks. Without these flags, the kernel's own locks apply within this mount.
 const LOCKS: &[InitFlags] = &[InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS];
 
-/// With POSIX_ACL the kernel checks access control lists as it does modes, and asks for those of each inode that it checks
-/// for somebody else than its owner: [`super::xattrs`] answers at once for the many that have none. What a new file inherits
-/// is the cluster's to find, and its umask counts only where it inherits nothing: so DONT_MASK has the kernel send both.
+/// With POSIX_ACL the kernel checks ACLs as well as modes, and fetches the ACL of each inode that it checks for a user
+/// other than the owner. [`super::xattrs`] replies at once for the many inodes that have none. The cluster computes the
+/// ACL that a new file inherits, and the umask applies only if there is none. DONT_MASK therefore makes the kernel send
+/// the mode and the umask separately.
 const ACLS: InitFlags = InitFlags::FUSE_POSIX_ACL.union(InitFlags::FUSE_DONT_MASK);
 
 /// Requests the capabilities, and returns whether the kernel enforces ACLs. ACLs would imply `default_permissions`.
@@ -65,8 +67,8 @@ pub(crate) fn negotiate(
     default_permissions && config.add_capabilities(ACLS).is_ok()
 }
 
-/// Whether this process may open the device once more, so that each thread can have a queue of its own.
-/// An ordinary user often may not, and fuser would find out only after the mount is made, and end it.
+/// Returns whether this process can clone the device, which gives each thread its own queue. An unprivileged user often
+/// cannot. fuser would detect that only after mounting, and would end the mount.
 pub(crate) fn can_clone(device: &OwnedFd) -> bool {
     /// FUSE_DEV_IOC_CLONE: `_IOR(229, 0, u32)`.
     const CLONE: libc::Ioctl = 0x8004_e500;

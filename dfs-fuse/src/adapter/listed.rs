@@ -1,12 +1,13 @@
-//! Directories that the kernel may list again by itself. It keeps what it read of an open directory; here is known whether that
-//! is still so: while the directory is promised, and nobody has changed it.
+//! Decides whether the kernel may list a directory again from its readdir cache. A cached listing is valid while the
+//! directory's metadata lease lasts and the directory is unchanged.
 //!
-//! And only while the kernel has the attributes that came along as well: it would ask for them one by one, while a listing
-//! brings them all. They end with the promise, and when a file is read or copied, which moves its time of access for all that the
-//! kernel knows.
+//! The kernel must also still have the attributes that came with the listing. Otherwise it would fetch them one by one,
+//! whereas a new listing brings them all. They expire with the lease. A file's attributes also expire when it is read
+//! or copied, because the kernel assumes that its atime has changed.
 //!
-//! What it keeps of a directory is one list, to which every descriptor adds that reads on where the list ends: one that began before a
-//! change would put entries of before into a list that another began after it. So one descriptor at a time has that list.
+//! The kernel caches one listing per directory, and every descriptor that reads at its end extends it. A descriptor
+//! that started before a change could thus add stale entries to a listing that another one started after it. Only one
+//! descriptor at a time may therefore use the cache.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,31 +17,32 @@ use std::time::Duration;
 use dfs_client::{LISTING_LEFT as LEFT, Told};
 use dfs_proto::ids::Ino;
 
-/// Directories remembered, some 4 MiB; beyond, those that have ended are forgotten, and if that is too few, all.
+/// The most directories to track, about 4 MiB. At the limit, expired entries are evicted. If those are too few, all
+/// are.
 const DIRS_MAX: usize = 1 << 16;
-/// Files opened, anywhere, that a listing outlives: as many may have to be asked for.
+/// The number of file opens, anywhere in the mount, that a cached listing survives. Each may cost one getattr.
 const OPENS_MAX: u64 = 32;
 
-/// How the kernel's list of a directory was begun.
+/// The state at the time when the kernel began to cache a listing.
 #[derive(Clone, Copy, Debug)]
 struct Last {
     told: Told,
-    /// How many files had been opened.
+    /// The count of file opens at that time.
     opens: u64,
 }
 
-/// What a new descriptor does with the list that the kernel keeps.
+/// How a new descriptor uses the kernel's readdir cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cache {
-    /// Reads from it.
+    /// Reads from the cache.
     Kept,
-    /// Begins it anew.
+    /// Discards the cache and fills it again.
     Fresh,
-    /// Leaves it to another.
+    /// Leaves the cache untouched.
     Passed,
 }
 
-/// See the module.
+/// The state of the kernel's readdir cache for all directories.
 #[derive(Debug, Default)]
 pub(crate) struct Listed {
     state: Mutex<State>,
@@ -50,7 +52,7 @@ pub(crate) struct Listed {
 #[derive(Debug, Default)]
 struct State {
     last: HashMap<Ino, Last>,
-    /// Directories whose list a descriptor has, and whether that is still empty.
+    /// Directories whose cache a descriptor has claimed, and whether that cache is still empty.
     taken: HashMap<Ino, bool>,
 }
 
@@ -59,8 +61,8 @@ impl Listed {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The directory is being opened. `left`: how long one may still be believed. Unless the list is passed, [`Listed::give_back`]
-    /// is to follow.
+    /// Claims the cache for a new descriptor. `left` returns the remaining lease of a listing. Unless the result is
+    /// `Bypass`, [`ReaddirCache::release`] must follow.
     pub(super) fn take(&self, dir: Ino, left: impl Fn(Ino, Told) -> Duration) -> Cache {
         let State { last, taken } = &mut *self.lock();
         if taken.contains_key(&dir) {
@@ -77,15 +79,15 @@ impl Listed {
         Cache::Fresh
     }
 
-    /// The descriptor that had the list was released.
+    /// Ends the claim of a descriptor that was released.
     pub(super) fn give_back(&self, dir: Ino) {
         self.lock().taken.remove(&dir);
     }
 
-    /// The descriptor that has the list reads from the start.
+    /// Records that the claiming descriptor reads from the start.
     pub(super) fn begins(&self, dir: Ino, told: Told, left: impl Fn(Ino, Told) -> Duration) {
         let State { last, taken } = &mut *self.lock();
-        // The kernel keeps the beginning of a list that is not whole, also at a rewind: that gets no younger.
+        // The kernel keeps the start of an incomplete listing across a rewind, so a rewind must not renew the stamp.
         if !taken.get_mut(&dir).is_some_and(std::mem::take) {
             return;
         }
@@ -98,7 +100,7 @@ impl Listed {
         last.insert(dir, Last { told, opens: self.opens.load(Ordering::Relaxed) });
     }
 
-    /// A file is opened.
+    /// Counts a file open.
     pub(super) fn opened(&self) {
         self.opens.fetch_add(1, Ordering::Relaxed);
     }

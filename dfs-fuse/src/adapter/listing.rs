@@ -1,10 +1,11 @@
-//! A directory being listed: what was fetched, where the reader is, and which of the attributes fetched
-//! along may still be shown.
+//! The state of a directory listing: the fetched page, the reader's position, and the validity of the fetched
+//! attributes.
 //!
-//! Attributes in a listing are as dangerous as they are cheap: the kernel takes them for the inode's newest,
-//! size included. So they are shown only while they are young, and never for an inode that this mount has open or has changed
-//! since they were asked for; those are asked for one by one.
-//! No I/O here: [`Listing::fill`] says what it lacks.
+//! Attributes in a listing are cheap but dangerous, because the kernel treats them as the inode's newest, including the
+//! size. They are therefore shown only while fresh, and never for an inode that this client has open or has changed
+//! since the request. The attributes of such inodes are fetched individually.
+//!
+//! This module does no I/O: [`Listing::fill`] reports the data that it lacks.
 
 use std::sync::Mutex;
 use std::time::Instant;
@@ -19,28 +20,28 @@ pub(crate) struct OpenDir {
     pub(crate) dir: DirHandle,
     /// Held while a reply is filled.
     pub(crate) listing: Mutex<Listing>,
-    /// To list it moves its time of access.
+    /// Listing the directory updates its atime.
     pub(crate) notes_access: bool,
-    /// It has the list that the kernel keeps ([`super::listed`]).
+    /// This descriptor has claimed the kernel's readdir cache ([`super::listed`]).
     pub(crate) caches: bool,
 }
 
-/// See the module.
+/// The listing state of one descriptor.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     page: Option<Page>,
-    /// Asked for by itself, for the next entry only.
+    /// Attributes that were fetched individually. They apply to the next entry only.
     verified: Option<ToldAttr>,
 }
 
 #[derive(Debug)]
 struct Page {
-    /// The cookie that it was fetched from behind.
+    /// The cookie after which the page starts.
     from: u64,
     content: DirPage,
-    /// When the master was asked for it, or before.
+    /// The time of the request to the master, or an earlier time.
     asked: Instant,
-    /// Where the reader went on last.
+    /// The index of the reader's next entry.
     next: usize,
 }
 
@@ -51,32 +52,32 @@ pub(crate) enum Line<'a> {
     This,
     /// `..`
     Parent(Ino),
-    /// `told` is what was promised of the name. What was promised with the attributes may be older than the directory's last
-    /// change.
+    /// `stamp` is the lease stamp of the name. The stamp in `attr` may predate the directory's last change.
     Entry { entry: &'a DirEntry, told: Told, attr: &'a ToldAttr },
 }
 
 /// A reply being filled.
 pub(crate) trait Sink {
-    /// Adds a line, from behind which the listing goes on at `next`; false when there is no room for it.
+    /// Adds a line, after which the listing continues at offset `next`. Returns false if the reply is full.
     fn add(&mut self, line: Line<'_>, next: u64) -> bool;
-    /// Attributes that were at hand all the time; `listed`, which were asked for at `asked`, if those may be shown.
+    /// Returns an inode's attributes without I/O: `listed`, which were requested at `requested`, if they may be shown,
+    /// or else cached ones.
     fn attr(&self, ino: Ino, listed: Option<ToldAttr>, asked: Instant) -> Option<ToldAttr>;
 }
 
-/// What came of filling.
+/// The result of [`Listing::fill`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fill {
     /// Send the reply; if nothing was added, the directory ends here.
     Done,
-    /// Nothing was added: fetch a page from behind this cookie.
+    /// Nothing was added: fetch the page after this cookie.
     Fetch { cookie: u64 },
-    /// Nothing was added: ask for this inode's attributes.
+    /// Nothing was added: fetch this inode's attributes.
     Verify { ino: Ino },
 }
 
-/// Where the kernel's offset stands: 0 is the start, 1 behind `.`, 2 behind `..`, and then two more than the
-/// last entry's cookie.
+/// Converts a kernel offset to a cookie. Offset 0 is the start, 1 follows `.`, 2 follows `..`, and each later offset is
+/// the previous entry's cookie plus 2.
 fn cookie_at(offset: u64) -> u64 {
     offset.saturating_sub(OFFSET_OF_COOKIE_0)
 }
@@ -84,13 +85,13 @@ fn cookie_at(offset: u64) -> u64 {
 const OFFSET_OF_COOKIE_0: u64 = 2;
 
 impl Listing {
-    /// A page arrived; the library was called for it at `called`.
+    /// Stores a page that was requested from the library at `called`.
     pub(crate) fn fetched(&mut self, from: u64, content: DirPage, called: Instant) {
         let asked = called - content.age;
         self.page = Some(Page { from, content, asked, next: 0 });
     }
 
-    /// Attributes arrived; `None`: the inode is gone, and its entry with it.
+    /// Stores individually fetched attributes. `None` means that the inode is gone, and removes its entry.
     pub(crate) fn verified(&mut self, ino: Ino, attr: Option<ToldAttr>) {
         self.verified = attr;
         if attr.is_none()
@@ -100,14 +101,15 @@ impl Listing {
         }
     }
 
-    /// Adds lines from `offset` on. `restart`: the reader is at the start and wants what is there now. `began`: when the kernel
-    /// asked for them. What was asked for since then is shown however long it took.
+    /// Adds lines from `offset` on. `restart` means that the reader is at the start and needs the current contents.
+    /// `began` is the time of the kernel's request. A page that was requested since then is shown however long it took
+    /// to arrive.
     pub(crate) fn fill(&mut self, offset: u64, restart: bool, began: Instant, sink: &mut impl Sink) -> Fill {
         let cookie = cookie_at(offset);
         let verified = self.verified.take();
         let Some(page) = self.page.as_mut().filter(|_| !restart) else { return Fill::Fetch { cookie } };
         let Some(start) = page.index_after(cookie) else { return Fill::Fetch { cookie } };
-        // That nothing follows needs no attributes.
+        // Reporting the end of the directory needs no fresh attributes.
         let holds = if start == page.content.entries.len() {
             page.content.end
         } else {
@@ -143,7 +145,8 @@ impl Listing {
 }
 
 impl Page {
-    /// Which entry follows the cookie; the length when it is the last one's. Moves the reader there.
+    /// Moves the reader to the entry after the cookie, and returns its index. That is the page's length after the last
+    /// entry.
     fn index_after(&mut self, cookie: u64) -> Option<usize> {
         let entries = &self.content.entries;
         let is_before = |at: usize| match at.checked_sub(1) {
@@ -153,7 +156,7 @@ impl Page {
         let found = if is_before(self.next) {
             Some(self.next)
         } else {
-            // Someone sought back.
+            // The reader has moved with a seek.
             (0..=entries.len()).find(|at| is_before(*at))
         };
         self.next = found?;
@@ -172,7 +175,7 @@ mod tests {
         Attr { mode: 0o644, ..Attr::new(ino, FileKind::File) }
     }
 
-    /// Entries named by their cookies, with inodes 100 above.
+    /// Returns a page whose entries are named by their cookies. Each inode number is the cookie plus 100.
     fn page(cookies: std::ops::Range<u64>, end: bool) -> DirPage {
         let entry = |cookie: u64| DirEntry {
             name: Name::from(cookie.to_string()),

@@ -11,14 +11,14 @@ use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLock};
 
 use super::{Shared, empty};
 
-/// What the kernel says of a lock: `typ` as fcntl(2) numbers it.
+/// A lock as the kernel describes it. `typ` is the lock type of fcntl(2).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lock {
     pub(crate) owner: u64,
     pub(crate) start: u64,
     pub(crate) end: u64,
     pub(crate) typ: i32,
-    /// Of the process that asks.
+    /// The ID of the requesting process.
     pub(crate) process: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Calls that require ownership of an inode, made by a caller who has a capability instead.
+//! Handles calls that require ownership of an inode when the caller has a capability instead.
 //!
 //! The master accepts the kernel's permission check except for ownership, because the kernel compares the caller with
 //! a cached owner that another client may have changed. After EPERM, the mount repeats the call as root if the

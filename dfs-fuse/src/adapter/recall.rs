@@ -1,4 +1,4 @@
-//! From a recalled grant to the kernel's caches: what the library calls, and what the notifying thread calls.
+//! Connects the library's recalls and callbacks to the invalidation of the kernel's caches.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::notify::KernelCache;
 use crate::page_cache::PageCache;
 use crate::procfs;
 
-/// What the library asks of the mount. Exists before the mount does.
+/// Receives the library's upcalls. It is created before the mount.
 #[derive(Clone, Debug)]
 pub(crate) struct Recalls {
     pub(crate) inodes: Arc<Inodes>,

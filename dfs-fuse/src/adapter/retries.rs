@@ -1,12 +1,14 @@
-//! Calls that the kernel repeats.
+//! Handles system calls that the kernel retries after ESTALE.
 //!
-//! A call by path is a lookup and then a request for the inode. Between the two another mount can rename a new file over that
-//! one, which is then gone: ESTALE. The kernel tries once more and hands a second ESTALE to the program, which on a local disk
-//! would have found either file. So the file that the second lookup finds is held open for a moment, and outlives its name.
+//! A call by path is a lookup followed by a request for the inode. Between the two, another client can rename a new
+//! file over the name, and the request fails with ESTALE. The kernel retries once and returns a second ESTALE to the
+//! application, which on a local disk would have found one of the files. The file that the second lookup finds is
+//! therefore held open briefly, so that it outlives its name.
 //!
-//! A rename is two lookups and then a request. Between the lookups another mount can make the same rename: the kernel finds one
-//! inode under both names, for which POSIX has a rename do nothing, and tells its program that it succeeded. Two workers would
-//! have taken one job. So a rename that finds an inode which the kernel has under another name is made to begin anew.
+//! A rename is two lookups followed by a request. Between the lookups, another client can make the same rename. The
+//! kernel then finds one inode under both names, which POSIX defines as a no-op, and reports success. Two workers could
+//! thus claim the same job. A rename is therefore restarted if it finds an inode that the kernel has under another
+//! name.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,24 +21,25 @@ use super::Shared;
 use crate::inodes::{Inodes, NameHash};
 use crate::{clock, procfs};
 
-/// How long a thread may take from one request of a call to the next.
+/// The longest time between two requests of one system call.
 const NEXT_REQUEST: Duration = Duration::from_secs(2);
-/// Of what another mount or the scheduler can spoil; then the kernel is left to its luck.
+/// The most attempts at a step that another client or the scheduler can disrupt. After that, the call proceeds
+/// unprotected.
 const TRIES: usize = 100;
-/// Between two looks at a thread that has made its request and is not asleep yet.
+/// The interval between checks of a thread that has sent its request but is not asleep yet.
 const FALLING_ASLEEP: Duration = Duration::from_millis(1);
 
-/// Why a thread was answered ESTALE.
+/// The reason why a thread got ESTALE.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cause {
-    /// The inode that had this name was gone.
+    /// The inode with this name no longer existed.
     Gone(NameHash),
-    /// Its rename found an inode that has moved. Until the kernel sends that rename, or a name is not there; so it lingers where
-    /// the kernel ends the call by itself.
+    /// The thread's rename found an inode that has moved. The entry ends when the kernel sends that rename or a lookup
+    /// finds no name, so it lingers if the kernel completes the call by itself.
     Moved,
 }
 
-/// Calls that are being repeated.
+/// The system calls that are being retried.
 #[derive(Debug)]
 pub(crate) struct Retries {
     inodes: Arc<Inodes>,
@@ -49,7 +52,7 @@ struct Retry {
     pid: u32,
     cause: Cause,
     since: Instant,
-    /// By its last lookup.
+    /// The result of the call's last lookup.
     found: Option<Entry>,
 }
 
@@ -71,7 +74,8 @@ impl Retries {
         Arc::new(Retries { inodes, all: Mutex::default() })
     }
 
-    /// The thread is about to hear that the inode is gone. Whether it has just heard so of what had that name.
+    /// Records that the thread is about to get ESTALE for the inode. Returns whether it recently got ESTALE for the
+    /// same name.
     pub(super) fn gone(&self, pid: u32, ino: Ino) -> bool {
         let Some(cause) = self.inodes.name(ino).map(Cause::Gone) else { return false };
         let again = self.has(pid, cause);
@@ -92,7 +96,7 @@ impl Retries {
         self.young().retain(|retry| !retry.is(pid, cause));
     }
 
-    /// A rename that is being repeated has found this. What it found before.
+    /// Records a lookup result of a retried rename, and returns the previous one.
     fn found(&self, pid: u32, entry: Entry) -> Option<Entry> {
         self.young().iter_mut().find(|retry| retry.is(pid, Cause::Moved))?.found.replace(entry)
     }
@@ -115,7 +119,7 @@ async fn renames(pid: u32) -> bool {
 }
 
 impl Shared {
-    /// What the kernel is to find under a name. `None`: it is to repeat the call.
+    /// Looks up a name for the kernel. `None` means that the kernel must retry the call.
     pub(super) async fn look_up(
         &self,
         parent: Ino,
@@ -132,7 +136,8 @@ impl Shared {
         let Found::Inode(attr) = &found else { return Ok(Some(found)) };
         let mut suspect = self.inodes.has_other_name(attr.ino, hash);
         if retries.has(pid, Cause::Moved) {
-            // This time both lookups come here. The program would hear of a refusal: better that than a false success.
+            // On the retry, both lookups arrive here. Another ESTALE would reach the application, which is better than
+            // a false success.
             let before = retries.found(pid, Entry { parent, name: name.to_vec(), ino: attr.ino });
             let source = before.filter(|before| suspect && before.ino == attr.ino);
             suspect = match source {
@@ -151,7 +156,7 @@ impl Shared {
         self.client.lookup(entry.parent, &entry.name, caller).await.is_ok_and(|attr| attr.ino == entry.ino)
     }
 
-    /// A lookup for a call whose inode was gone.
+    /// Looks up a name for a call that is retried after ESTALE, and holds the file open briefly.
     async fn find_and_hold(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Found, Error> {
         for _ in 0..TRIES {
             let found = self.client.find(parent, name, caller).await?;
@@ -159,11 +164,11 @@ impl Shared {
                 Found::Inode(attr) if attr.kind == FileKind::File => attr,
                 Found::Inode(_) | Found::Nothing(_) => return Ok(found),
             };
-            // No program gets this handle, and its call may be one that takes no right to read.
+            // No application gets this handle, and the retried call may not need read permission.
             let holder = self.client.privileged_caller(attr);
             match self.client.open(attr.ino, Access { read: true, write: false }, false, holder).await {
                 Err(Error::Stale) => continue,
-                // The call meets it, if it matters to it.
+                // If the error affects the call, the call will encounter it too.
                 Err(_) => {}
                 Ok(file) => {
                     let client = self.client.clone();

@@ -1,4 +1,4 @@
-//! fallocate(2): which of its modes are served, and by what; lseek(2) to data and holes.
+//! Serves fallocate(2), and lseek(2) with SEEK_DATA and SEEK_HOLE.
 
 use std::sync::Arc;
 
@@ -8,18 +8,18 @@ use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLseek};
 use super::privileges::DataChange;
 use super::{Shared, empty};
 
-/// What a mode asks for.
+/// The effects of a fallocate mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Wish {
     /// The range reads as zeros afterwards.
     zeros: bool,
-    /// The file reaches to the range's end afterwards.
+    /// The file extends at least to the end of the range afterwards.
     grows: bool,
-    /// It is to be known now if there is no room.
+    /// The call fails now if free space is insufficient.
     room: bool,
 }
 
-/// `None`: what moves bytes within the file, or takes them from other files that share them, is not there.
+/// Returns `None` for unsupported modes, such as those that shift data within the file or unshare it.
 fn wish(mode: i32) -> Option<Wish> {
     const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     const ZERO: i32 = libc::FALLOC_FL_ZERO_RANGE;
@@ -75,7 +75,7 @@ pub(crate) fn seek(
     let what = match whence {
         libc::SEEK_DATA => Seek::Data,
         libc::SEEK_HOLE => Seek::Hole,
-        // The kernel knows the others.
+        // The kernel handles the other modes itself.
         _ => return reply.error(Errno::EINVAL),
     };
     let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };

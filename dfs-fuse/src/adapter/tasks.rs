@@ -1,18 +1,17 @@
-//! Running what can't be answered at once, so that every request is answered exactly once and in time.
+//! Runs operations that cannot complete at once, so that every request gets exactly one reply, in time.
 //!
 //! The kernel keeps a caller waiting until it has a reply, even after SIGKILL. The caller is released here when it was
 //! killed, when a signal ends its call ([`interrupts`]), or when a `soft` mount times out. The operation still runs to
 //! completion, so its effect is unknown to the caller, as on NFS. A write is cancelled instead, because it could
 //! overwrite a later write.
 //!
-//! An operation begins on the thread that read it: most send a request to a server at their first step, and a
-//! hand-over to another thread before that costs as much as the request's own way there. What then waits is
-//! kept in [`parked`] and goes on on the runtime.
+//! An operation starts on the thread that read its request. Most operations begin by sending an RPC, and a handoff to
+//! another thread before that would cost as much as the RPC's trip to the server. An operation that must wait is kept
+//! in [`parked`] and resumes on the runtime.
 //!
-//! A panic in an operation or a handler is answered with EIO (fuser does so for an answer that is dropped)
-//! and the mount goes on: ending the process would take the buffered bytes of every other program with
-//! it. Operations share only maps, whose locks are held for map operations alone, so that a panic
-//! elsewhere leaves none of them half changed.
+//! A panic in an operation or a handler causes EIO, which fuser sends for a dropped reply. The mount keeps running,
+//! because exiting would lose the buffered writes of all other applications. Operations share only maps whose locks are
+//! held just for map operations, so a panic elsewhere leaves none of them half updated.
 
 mod interrupts;
 mod parked;
@@ -41,11 +40,11 @@ use told::Call;
 /// The interval at which a waiting caller is checked for signals. Shorter calls are never interrupted.
 const CHECK: Duration = Duration::from_secs(1);
 
-/// How much longer than the library's own limit a `soft` mount waits: the library's answer says more, and
-/// this is for what it fails to bound.
+/// How much longer than the library's timeout a `soft` mount waits. The library's error is more specific, so this
+/// timeout is only a backstop for waits that the library fails to bound.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Where operations run.
+/// Runs the operations of one mount.
 #[derive(Clone, Debug)]
 pub(crate) struct Tasks {
     runtime: Handle,
@@ -71,7 +70,7 @@ impl From<u32> for Waiter {
     }
 }
 
-/// Why an operation has no result yet.
+/// The reason for releasing a caller before its operation has finished.
 #[derive(Clone, Copy, Debug)]
 enum GaveUp {
     Interrupted,
@@ -79,7 +78,7 @@ enum GaveUp {
 }
 
 impl Tasks {
-    /// Runs on `runtime`.
+    /// Creates a runner whose tasks run on `runtime`.
     pub(crate) fn new(runtime: Handle, patience: Patience, stats: Arc<Stats>, inodes: Arc<Inodes>) -> Tasks {
         let parked = Arc::new(Parked::default());
         // Only a task checks for signals, so parked operations become tasks well before the first check is due.
@@ -87,7 +86,7 @@ impl Tasks {
         Tasks { runtime, patience, parked, stats, retries: Retries::new(inodes), interrupts: Arc::default() }
     }
 
-    /// Runs `operation` for the thread `pid` and hands its outcome to `answer`.
+    /// Runs `operation` for the thread `pid` and passes its result to `respond`.
     pub(crate) fn run<T: Send + 'static>(
         &self,
         pid: u32,
@@ -97,7 +96,7 @@ impl Tasks {
         self.run_or_undo(pid, operation, answer, drop);
     }
 
-    /// [`Tasks::run`]; `undo` gets the result that came when the program had been let go already.
+    /// Like [`Tasks::run`], but passes the result to `undo` if it arrives after the caller was released.
     pub(crate) fn run_or_undo<T: Send + 'static>(
         &self,
         pid: u32,
@@ -108,7 +107,7 @@ impl Tasks {
         self.run_for(self.patience, pid.into(), operation, answer, Some(undo));
     }
 
-    /// [`Tasks::run`], and nothing of the operation happens after its program was let go.
+    /// Like [`Tasks::run`], but cancels the operation before the caller is released.
     pub(crate) fn run_or_stop<T: Send + 'static>(
         &self,
         pid: u32,
@@ -139,7 +138,7 @@ impl Tasks {
         self.run_for(self.patience, Waiter { pid, fills_pages }, operation, answer, Some(drop));
     }
 
-    /// Runs what goes on after a request was answered, beginning here as an operation does.
+    /// Runs work that continues after the reply was sent. Like an operation, it starts on this thread.
     pub(crate) fn run_on(&self, rest: impl Future<Output = ()> + Send + 'static) {
         self.stats.leave();
         let _entered = self.runtime.enter();
@@ -170,7 +169,7 @@ impl Tasks {
         let rest = async move {
             let mut operation = operation;
             let waited = tokio::select! {
-                // The result first: it is what most were woken for, and then no timer is made.
+                // Poll the result first: it causes most wake-ups, and then no timer is created.
                 biased;
                 result = &mut operation => Ok(result),
                 reason = let_go(waiter, call.what.map(|what| what.kind), &registration, patience) => Err(reason),
@@ -250,14 +249,14 @@ impl GaveUp {
     }
 }
 
-/// The errno of a failed operation.
+/// Returns the errno of a failed operation.
 pub(crate) fn code(error: Error) -> Errno {
     Errno::from_i32(errno(error.status()))
 }
 
-/// Runs a handler on fuser's own thread, which a panic would end.
+/// Runs a handler on a fuser thread, and catches a panic so that the thread survives.
 pub(crate) fn guarded(handler: impl FnOnce()) {
-    // The panic hook has logged it; the handler's reply was dropped, which answered EIO.
+    // The panic hook has logged the panic. Dropping the handler's reply has sent EIO.
     drop(catch_unwind(AssertUnwindSafe(handler)));
 }
 

@@ -1,4 +1,4 @@
-//! Extended attributes. A size of 0 asks how large the answer would be.
+//! Serves extended attributes. A request with size 0 queries the size of the value.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -15,7 +15,7 @@ use fuser::{Errno, ReplyEmpty, ReplyXattr};
 use super::{Shared, empty};
 use crate::procfs::{self, Capability};
 
-/// What the mount's own watch asks for. Of this namespace the kernel asks nothing else first.
+/// The attribute that the mount's health check reads. For this namespace, the kernel sends no other request first.
 pub(crate) const PROBE: &str = "security.dfs-alive";
 
 /// The option list of this client, on the root of the mount. See [`crate::remount`].
@@ -37,7 +37,7 @@ const INODE: &[u8] = b"system.dfs.inode";
 /// and unlisted so that copies omit it.
 const BIRTH: &[u8] = b"dfs.btime";
 
-/// Whether the attribute is one of the two that say who may use a file.
+/// Returns whether the name is that of the access ACL or the default ACL.
 pub(crate) fn is_acl(name: &OsStr) -> bool {
     matches!(name.as_bytes(), acl::ACCESS | acl::DEFAULT)
 }
@@ -83,8 +83,8 @@ pub(crate) fn get(
         };
         return shared.tasks.run(pid, operation, move |result| answer(result, size, reply));
     }
-    // The kernel asks for security.capability before a first write, and for the ACL of whatever somebody else than its owner
-    // uses; almost no file has any attribute.
+    // The kernel reads security.capability before a first write, and the ACL of every inode that a non-owner uses.
+    // Almost no file has any attribute.
     if name != USAGE_XATTR && shared.client.is_bare(ino) {
         return reply.error(Errno::ENODATA);
     }
@@ -94,7 +94,8 @@ pub(crate) fn get(
             Box::pin(asker.check_mapped(caller, ino, READ)).await?;
         }
         match asker.client.getxattr(ino, &name).await {
-            // Programs may still be in it, and the kernel asks for its ACL before all that they do there.
+            // A removed directory may still be a working directory, and the kernel reads its ACL before every operation
+            // in it.
             Err(Error::Stale)
                 if asker.inodes.without_names(ino).is_some_and(|attr| attr.kind == FileKind::Dir) =>
             {
@@ -107,7 +108,7 @@ pub(crate) fn get(
 }
 
 pub(crate) fn list(shared: &Arc<Shared>, caller: Caller, ino: Ino, size: u32, reply: ReplyXattr) {
-    // Programs that copy files ask this of each, twice.
+    // Tools that copy files send this request twice for each file.
     if let Some(names) = shared.client.try_listxattr(ino) {
         return answer(Ok(joined(&names)), size, reply);
     }
@@ -125,7 +126,7 @@ pub(crate) fn list(shared: &Arc<Shared>, caller: Caller, ino: Ino, size: u32, re
         .run(caller.pid, operation, move |result| answer(result.map(|names| joined(&names)), size, reply));
 }
 
-/// Each name with a NUL behind it.
+/// Joins the names, each terminated by a NUL.
 fn joined(names: &[Vec<u8>]) -> Vec<u8> {
     names.iter().flat_map(|name| name.iter().copied().chain([0])).collect()
 }

@@ -14,12 +14,12 @@ use super::{Flags, Spec};
 /// The reference in `--help` and the manual pages.
 pub(super) const HELP: &str = include_str!("options.txt");
 
-/// How long a call may wait for a cluster that does not answer.
+/// How long a call may wait for an unresponsive cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Patience {
-    /// For ever; a killed program is let go.
+    /// Wait indefinitely. A killed caller is still released.
     Hard,
-    /// Then the call fails with ETIMEDOUT, or EIO for bytes that were buffered.
+    /// After `timeo`, the call fails with ETIMEDOUT, or with EIO for buffered writes.
     Soft { timeo: Duration },
 }
 
@@ -31,25 +31,25 @@ pub(crate) struct Options {
     pub(crate) remount: bool,
     /// SELinux labels by option name, without quotes.
     pub(crate) contexts: BTreeMap<&'static str, String>,
-    /// Read on hold, too.
+    /// Allow reads while the master is on hold.
     pub(crate) recover: bool,
-    /// `None`: when root mounts.
+    /// `None` allows other users only if root mounts.
     pub(crate) allow_other: Option<bool>,
     pub(crate) patience: Patience,
-    /// `timeo` was given to a mount that is not `soft`: it says nothing there, unlike with NFS.
+    /// `timeo` was given without `soft`. Unlike on NFS, it then has no effect.
     pub(crate) timeo_in_vain: bool,
     /// Bytes that the client may buffer and cache; `None` leaves it to the client.
     pub(crate) cache_bytes: Option<u64>,
     pub(crate) max_background: u16,
-    /// A processor that is to spare may be used to look for the next request.
+    /// Use an idle CPU to poll for the next request.
     pub(crate) busy_poll: bool,
-    /// Locks hold against programs of all mounts, and not of this one alone.
+    /// Locks apply across all clients, not only within this mount.
     pub(crate) locks: bool,
-    /// Other file systems may be mounted inside this one, where this process does not see them.
+    /// Other filesystems may be mounted inside this one, in namespaces that this process cannot see.
     pub(crate) submounts: bool,
     /// Never use the Unix socket of a master or a chunk server, even on this machine.
     pub(crate) tcp_only: bool,
-    /// Mount only this directory of what is named.
+    /// Mount only this subdirectory of the source.
     pub(crate) sub: Option<Vec<u8>>,
     /// The credential file, or `none`.
     pub(crate) credential: Option<PathBuf>,
@@ -57,13 +57,13 @@ pub(crate) struct Options {
     pub(crate) default_permissions: bool,
     /// Mount over a directory that has entries.
     pub(crate) non_empty: bool,
-    /// Mount again when the daemon crashed.
+    /// Mount again if the daemon crashes.
     pub(crate) supervise: bool,
     pub(crate) fs_name: OsString,
     pub(crate) subtype: String,
 }
 
-/// What to do with an option that is not known.
+/// The handling of unknown options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Unknown {
     Refuse,
@@ -71,7 +71,7 @@ pub(crate) enum Unknown {
     Ignore,
 }
 
-/// Why a list of options cannot be served.
+/// An invalid option list.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum OptionsError {
     #[error("unknown mount option {0:?}; 'dfs-fuse --help' lists the options")]
@@ -92,18 +92,17 @@ pub(crate) enum OptionsError {
     NotText(String),
 }
 
-/// Requests that the kernel may hold in the background (read-ahead, mostly). Others found a streaming
-/// reader half as fast again at 64 as at fuser's 16, and nothing beyond.
+/// The most background requests in the kernel, mainly read-ahead. Other projects measured a streaming reader as 50%
+/// faster at 64 than at fuser's default of 16, with no gain beyond that.
 const MAX_BACKGROUND: u16 = 64;
 
-/// What NFS users know as the default of a soft mount over TCP: 60 s.
+/// 60 s, the default of a soft NFS mount over TCP.
 const TIMEO_DECISECONDS: u64 = 600;
 
-/// On hold nothing comes back by itself.
+/// Shorter, because missing data does not come back by itself while the master is on hold.
 const RECOVER_DECISECONDS: u64 = 100;
 
-/// Below this a streaming writer could not keep even one request of 1 MiB in flight per replica and one
-/// being filled.
+/// Below this, a streaming writer could not keep one 1 MiB request in flight per replica while it fills another.
 const CACHE_MIN: u64 = 8 << 20;
 
 const CREDENTIAL_EXAMPLE: &str = "/var/lib/dfs/projects.credential";
@@ -111,7 +110,8 @@ const CREDENTIAL_EXAMPLE: &str = "/var/lib/dfs/projects.credential";
 /// SELinux options, which the kernel interprets.
 const CONTEXTS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
 
-/// Accepted without effect: they speak to mount(8), systemd or fstab's readers, or say what is so anyway.
+/// Accepted without effect. These options address mount(8), systemd or other readers of fstab, or they restate fixed
+/// behaviour.
 const WITHOUT_EFFECT: &[&str] = &[
     "_netdev",
     "nofail",
@@ -134,7 +134,7 @@ const WITHOUT_EFFECT: &[&str] = &[
 ];
 
 impl Options {
-    /// Reads any number of `-o` arguments; the last word wins.
+    /// Parses any number of `-o` arguments. A later option overrides an earlier one.
     pub(crate) fn parse(lists: &[OsString], spec: &Spec, unknown: Unknown) -> Result<Options, OptionsError> {
         let mut options = Options::defaults(spec);
         let mut timeo = None;
@@ -163,7 +163,8 @@ impl Options {
         if options.recover && !options.flags.read_only {
             return Err(OptionsError::RecoverWrites);
         }
-        // Servers that know more than the master are not served, so what only they have is waited for in vain.
+        // The master refuses servers with newer state than its own, so a wait for data that only they have would never
+        // end.
         let soft = soft.unwrap_or(options.recover);
         options.timeo_in_vain = timeo.is_some() && !soft;
         let usual = if options.recover { RECOVER_DECISECONDS } else { TIMEO_DECISECONDS };
@@ -368,8 +369,8 @@ fn cache_size(value: &str) -> Result<u64, OptionsError> {
     })
 }
 
-/// A name for mount tables: a comma would be read as another option by fusermount3, and white space or a
-/// backslash comes out of /proc/mounts as an escape that scripts stumble over.
+/// Validates a name for the mount table. fusermount3 would read a comma as the start of another option. Whitespace and
+/// backslashes appear in /proc/mounts as escapes that break scripts.
 fn plain(name: &'static str, value: &str) -> Result<String, OptionsError> {
     let bad = |char: char| char.is_control() || char.is_whitespace() || char == ',' || char == '\\';
     if value.is_empty() || value.contains(bad) {

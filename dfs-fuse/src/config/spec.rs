@@ -5,16 +5,16 @@ use std::os::unix::ffi::OsStrExt;
 
 use dfs_proto::conn::{Endpoint, port};
 
-/// The masters to ask, and the directory that becomes the mount's root.
+/// The master addresses, and the directory that becomes the mount's root.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Spec {
     /// As given, `HOST[:PORT]` each; never empty once parsed. Names are resolved later, on each attempt to connect.
     pub(crate) masters: Vec<String>,
-    /// Absolute path within the file system; empty or `/` for all of it.
+    /// An absolute path within the filesystem. Empty or `/` selects the root.
     pub(crate) sub: Vec<u8>,
 }
 
-/// Why a text is no [`Spec`].
+/// An invalid mount source.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum SpecError {
     #[error("{0:?} is not a valid master address; use HOST[:PORT], such as master1 or master1:9400")]
@@ -51,12 +51,12 @@ impl Spec {
         Ok(self)
     }
 
-    /// The names from the root to the directory to mount.
+    /// Returns the path components of the directory to mount.
     pub(crate) fn sub_names(&self) -> impl Iterator<Item = &[u8]> {
         self.sub.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".")
     }
 
-    /// As mount tables show it: the same as in fstab, so that mount(8) finds its entry again.
+    /// Returns the source for the mount table. It equals the one in fstab, so that mount(8) can match its entry.
     pub(crate) fn source(&self) -> OsString {
         let mut source = OsString::from(self.masters.join(","));
         if !self.sub.is_empty() {

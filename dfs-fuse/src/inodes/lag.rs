@@ -1,62 +1,65 @@
-//! How far the kernel may be behind a file that other mounts change.
+//! Tracks how stale the kernel's pages and size may be for a file that other clients change.
 //!
-//! A descriptor that was opened before the file was shared goes on reading through the kernel's pages. Before each read the
-//! kernel asks for the attributes, to take the size and to drop its pages if the mtime has moved. But it throws the answer away
-//! if anything else touched the inode while it waited (`fuse_change_attributes`: another answer, a write, a notification), and
-//! then reads by what it had. So the answer is not relied on: before it, pages are dropped and the size is raised by notifications,
-//! which the kernel always obeys.
+//! A descriptor that was opened before the file became shared keeps reading through the page cache. Before each read
+//! the kernel requests the attributes, to update the size and to drop its pages if the mtime has changed. But it
+//! discards the reply if anything else touched the inode while it waited (`fuse_change_attributes`: another reply, a
+//! write, a notification), and then reads from its stale cache. The client therefore does not rely on the reply. It
+//! first drops the pages and raises the size with notifications, which the kernel always obeys.
 //!
-//! No notification lowers the size, and each makes the kernel throw the answer away. Of a file that became shorter the answer
-//! is therefore left to do all, unless it is lost anyway. Once the pages were dropped for the callback of a truncation, all answers are
-//! left alone until the file changes again: the kernel takes one of them ([`Cut`]; docs/reference/semantics.md has what remains).
+//! No notification can lower the size, and each one makes the kernel discard the pending reply. If the file has shrunk,
+//! the client therefore sends only the reply, unless the kernel will discard it anyway. Once the callback of a
+//! truncation has dropped the pages, no notification precedes a reply until the file changes again, so the kernel
+//! applies one of the replies ([`RemoteTruncation`]). docs/reference/semantics.md describes the remaining gap.
 //!
-//! The answer to a setattr or a link is the opposite: the kernel takes its size whatever it has learned since it asked, when the
-//! program's thread runs next. So that answer gets the size that was raised meanwhile, and what is raised after it waits for that
-//! thread ([`Forced`]). They come one at a time, under the kernel's lock of the inode.
+//! The reply to a setattr or a link is the opposite case. The kernel applies its size when the calling thread next
+//! runs, regardless of anything that it has learned since the request. That reply therefore carries any size that was
+//! raised in the meantime, and a later raise waits for that thread ([`ForcedReply`]). The kernel's inode lock
+//! serializes these requests.
 
 use dfs_proto::meta::Attr;
 use dfs_proto::units::Timespec;
 
-/// See the module. Of one inode.
+/// The possible staleness of one inode in the kernel.
 #[derive(Debug, Default)]
 pub(crate) struct Lag {
     pages: Pages,
-    /// The size that the kernel has lies within these.
+    /// The bounds of the size that the kernel has cached.
     size_min: u64,
     size_max: u64,
-    /// The most that it was told since the last refresh. Unlike `size_max` it does not count on an answer to be taken.
+    /// The largest size reported since the last refresh. Unlike `size_max`, it does not assume that a reply is applied.
     longest: u64,
-    /// An open found the kernel with attributes that are no longer so.
+    /// An open found stale attributes in the kernel.
     is_corrected: bool,
     mark: Mark,
-    /// The most that the size was to be raised to since the last setattr or link was asked for.
+    /// The largest size that was to be raised since the last setattr or link request.
     reaches: u64,
-    /// The answer to that, until the kernel is known to have taken it.
+    /// The reply to that request, until the kernel is known to have applied it.
     forced: Option<Forced>,
     cut: Option<Cut>,
 }
 
-/// Another mount has made the file shorter than the kernel may take it for, and its pages were dropped since.
+/// Another client has truncated the file below the size that the kernel may have, and the pages have been dropped
+/// since.
 #[derive(Clone, Copy, Debug)]
 struct Cut {
     size: u64,
-    /// Of the first answer since.
+    /// The ctime in the first reply after the truncation.
     ctime: Option<Timespec>,
 }
 
-/// An answer whose size the kernel takes in any case.
+/// A reply whose size the kernel applies unconditionally.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Forced {
-    /// Tells it from the inode's others.
+    /// Distinguishes the reply from others for the same inode.
     number: u32,
     pub(crate) size: u64,
-    /// Which takes it in.
+    /// The thread that applies the reply.
     pub(crate) thread: u32,
-    /// That thread was woken for it.
+    /// The reply was sent, which woke that thread.
     pub(crate) is_sent: bool,
 }
 
-/// What is known of the kernel's pages.
+/// The freshness of the kernel's cached pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Pages {
     /// They were read under a grant, whose recall drops them.
@@ -67,36 +70,36 @@ enum Pages {
     Unknown,
 }
 
-/// What had happened to an inode when the kernel asked about it. The counts wrap.
+/// An inode's event counters at the time of a kernel request. They wrap around.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Mark {
-    /// What makes the kernel throw away answers that it waits for.
+    /// Events that make the kernel discard pending replies.
     touches: u32,
-    /// By this mount.
+    /// Truncations by this client.
     truncations: u32,
-    /// By others.
+    /// Truncations by other clients.
     cuts: u32,
 }
 
 impl Lag {
-    /// To be taken when the kernel asks, before the answer is looked for.
+    /// Returns the current counters. Call it when the request arrives, before fetching the attributes.
     pub(crate) fn mark(&self) -> Mark {
         self.mark
     }
 
-    /// Whether it may be behind although the file is not shared now.
+    /// Returns whether the kernel's cache may be stale even if the file is not shared now.
     pub(crate) fn may_be_behind(&self) -> bool {
         self.pages != Pages::Granted || self.is_corrected
     }
 
-    /// The kernel hears of the inode, and may take the file to reach so far.
+    /// Records an event after which the kernel may assume that the file extends to `end`.
     pub(super) fn touch(&mut self, end: u64) {
         self.size_max = self.size_max.max(end);
         self.longest = self.longest.max(end);
         self.mark.touches = self.mark.touches.wrapping_add(1);
     }
 
-    /// An answer has this size, which the kernel may take or not.
+    /// Records a reply with this size, which the kernel may apply or discard.
     pub(super) fn told(&mut self, size: u64) {
         self.size_min = self.size_min.min(size);
         self.touch(size);
@@ -107,26 +110,26 @@ impl Lag {
         self.touch(0);
     }
 
-    /// The kernel is about to hear that this mount has set the size.
+    /// Records that this client has set the size, before the reply is sent.
     pub(crate) fn truncated(&mut self) {
         self.mark.truncations = self.mark.truncations.wrapping_add(1);
         (self.cut, self.longest) = (None, 0);
     }
 
-    /// Whether what was found after `asked` may be of before another mount's truncation. The kernel has thrown the answer away then,
-    /// and is to be told nothing for it.
+    /// Returns whether attributes fetched after `requested` may predate another client's truncation. If so, the kernel
+    /// discards the reply, and no notification must be sent for it.
     pub(crate) fn is_cut_since(&self, asked: Mark) -> bool {
         self.mark.cuts != asked.cuts
     }
 
-    /// The kernel asks for a setattr or a link; so it has taken the answer to the last one.
+    /// Records a setattr or link request, which proves that the kernel has applied the reply to the previous one.
     pub(crate) fn change_asked(&mut self) {
         (self.reaches, self.forced) = (0, None);
     }
 
-    /// That is about to be answered, and has found or made the file so long.
+    /// Records the reply to a setattr or link that found or set this size, before it is sent.
     pub(crate) fn force(&mut self, size: u64, truncates: bool, thread: u32) -> Forced {
-        // Whether another mount's write came before a truncation or after is not known here.
+        // The order of another client's write and this truncation is unknown here.
         let size = if truncates { size } else { size.max(self.reaches) };
         self.told(size);
         *self.forced.insert(Forced { number: self.mark.touches, size, thread, is_sent: false })
@@ -138,7 +141,7 @@ impl Lag {
         }
     }
 
-    /// What has become of it, unless the kernel has taken it.
+    /// Returns the reply's current state, or `None` if the kernel has applied it.
     pub(crate) fn untaken(&self, answer: Forced) -> Option<Forced> {
         self.forced.filter(|forced| forced.number == answer.number)
     }
@@ -147,7 +150,8 @@ impl Lag {
         self.forced.take_if(|forced| forced.number == answer.number);
     }
 
-    /// The size is going to be raised to one that was found after `asked`. The answer that could lower it again.
+    /// Announces a raise to a size that was fetched after `requested`. Returns the pending reply that could lower it
+    /// again.
     pub(crate) fn will_raise(&mut self, size: u64, asked: Mark) -> Option<Forced> {
         if self.mark.truncations != asked.truncations {
             return None;
@@ -156,7 +160,7 @@ impl Lag {
         self.forced.filter(|forced| forced.size < size)
     }
 
-    /// Whether pages have to be dropped before `attr` is answered.
+    /// Returns whether pages must be dropped before replying with `attr`.
     pub(crate) fn must_drop(&mut self, attr: &Attr, asked: Mark, is_shared: bool) -> bool {
         if self.pages == Pages::Granted && !is_shared {
             return false;
@@ -165,7 +169,8 @@ impl Lag {
         if self.cut.is_none() && self.pages != Pages::Since(attr.ctime) {
             self.pages = Pages::Unknown;
             if attr.size >= self.size_max || self.mark != asked {
-                // The answer is spoiled, and a short read or a late answer to a setattr may have lowered the size unseen.
+                // The kernel will discard the reply, and a short read or a late setattr reply may have lowered the size
+                // unnoticed.
                 self.told(0);
                 return true;
             }
@@ -174,18 +179,18 @@ impl Lag {
         false
     }
 
-    /// They were, after `attr` was found.
+    /// Records that the pages were dropped after `attr` was fetched.
     pub(crate) fn dropped(&mut self, attr: &Attr) {
         self.pages = Pages::Since(attr.ctime);
     }
 
-    /// Pages are about to be dropped although the kernel has not asked.
+    /// Records that pages are about to be dropped without a request from the kernel.
     pub(crate) fn drops_unasked(&mut self) {
         self.cut = None;
         self.told(0);
     }
 
-    /// They were, for a file that is so long now.
+    /// Records that a refresh has dropped the pages of a file that now has this size.
     pub(crate) fn dropped_unasked(&mut self, size: u64) {
         if size < std::mem::replace(&mut self.longest, size).max(self.size_max) {
             self.mark.cuts = self.mark.cuts.wrapping_add(1);
@@ -193,7 +198,8 @@ impl Lag {
         }
     }
 
-    /// Whether the size has to be raised to one that was found after `asked`. Not over a truncation that may have come after.
+    /// Returns whether the size must be raised to one that was fetched after `requested`. It is never raised over a
+    /// truncation that may be newer.
     pub(crate) fn must_raise(&mut self, size: u64, asked: Mark, is_shared: bool) -> bool {
         let may_be_short = size > self.size_min && (is_shared || self.may_be_behind());
         let raises = may_be_short && self.mark.truncations == asked.truncations;
@@ -203,17 +209,17 @@ impl Lag {
         raises
     }
 
-    /// It was.
+    /// Records that the size was raised.
     pub(crate) fn raised(&mut self, size: u64, asked: Mark) {
         if self.mark.truncations == asked.truncations {
             self.size_min = self.size_min.max(size);
         }
     }
 
-    /// The kernel was brought up to `attr`, which was found under a grant.
+    /// Records that the kernel has caught up with `attr`, which was fetched under a grant.
     pub(crate) fn granted(&mut self, attr: &Attr) {
         self.is_corrected = false;
-        // With it goes what kept pages from being dropped once more.
+        // This also lifts the truncation's ban on dropping the pages again.
         self.cut = None;
         if self.pages == Pages::Since(attr.ctime) {
             self.pages = Pages::Granted;

@@ -1,4 +1,4 @@
-//! mount(2), for who may.
+//! Mounts with mount(2), if the process has the privilege.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use super::{FUSE_DEVICE, MountError, MountPoint};
 use crate::config::Options;
 
-/// Mounts with the rights of this process; `None` when they do not suffice.
+/// Mounts with this process's privileges. Returns `None` if they do not suffice.
 pub(crate) fn mount(
     point: &MountPoint,
     options: &Options,
@@ -16,7 +16,7 @@ pub(crate) fn mount(
 ) -> Result<Option<OwnedFd>, MountError> {
     let device = match File::options().read(true).write(true).open(FUSE_DEVICE) {
         Ok(device) => device,
-        // The device may be root's alone; fusermount3 opens it with its own rights.
+        // The device may be restricted to root. fusermount3 opens it with its own privileges.
         Err(error) if error.raw_os_error() == Some(libc::EACCES) => return Ok(None),
         Err(error) => return Err(MountError::Device(error)),
     };
@@ -50,7 +50,7 @@ pub(crate) fn mount(
     }
 }
 
-/// The kernel takes what follows the dot as the subtype.
+/// Returns the filesystem type. The kernel takes the part after the dot as the subtype.
 fn fs_type(options: &Options) -> String {
     format!("fuse.{}", options.subtype)
 }

@@ -17,11 +17,11 @@ const PROGRAM: &str = "fusermount3";
 /// Tells fusermount3 which inherited socket to send the opened device through.
 const SOCKET_VARIABLE: &str = "_FUSE_COMMFD";
 
-/// Has fusermount3 mount, and takes the opened device from it.
+/// Mounts through fusermount3, and receives the opened device from it.
 pub(crate) fn mount(point: &MountPoint, options: &Options, allow_other: bool) -> Result<OwnedFd, MountError> {
     let failed = |error: io::Error| MountError::Helper(error.to_string());
     let (ours, theirs) = UnixStream::pair().map_err(failed)?;
-    // The program inherits this socket alone; nothing else is started meanwhile that could inherit it too.
+    // Only this socket is inheritable, and no other process is started meanwhile that could inherit it too.
     rustix::io::fcntl_setfd(&theirs, rustix::io::FdFlags::empty()).map_err(|error| failed(error.into()))?;
     let child = Command::new(PROGRAM)
         .arg("-o")
@@ -49,7 +49,7 @@ pub(crate) fn mount(point: &MountPoint, options: &Options, allow_other: bool) ->
     }
 }
 
-/// Has fusermount3 unmount.
+/// Unmounts through fusermount3.
 pub(crate) fn unmount(path: &Path, manner: Manner) -> io::Result<()> {
     let flags = match manner {
         Manner::Gentle => "-u",
@@ -67,7 +67,7 @@ fn missing(error: io::Error) -> MountError {
     }
 }
 
-/// What the program said, as one line without its own name.
+/// Returns the error output of fusermount3 as one line, without the program's name.
 fn complaint(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let line = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
@@ -100,7 +100,7 @@ fn option_list(options: &Options, allow_other: bool) -> OsString {
     list
 }
 
-/// The device, if the program sends one before it closes its end.
+/// Receives the device, unless fusermount3 closes its end first.
 fn receive(socket: &UnixStream) -> Option<OwnedFd> {
     let mut byte = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

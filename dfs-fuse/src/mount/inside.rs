@@ -1,6 +1,7 @@
-//! Whether other file systems are mounted inside ours: the kernel unmounts what is mounted on a name that it forgets, or below.
+//! Detects filesystems that are mounted inside this one. The kernel unmounts any mount at or below a name that it
+//! invalidates.
 //!
-//! Only this process's mount namespace is seen.
+//! Only this process's mount namespace is visible.
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
@@ -10,19 +11,19 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::table::{self, Device};
 
-/// See the module.
+/// Watches the mount table for submounts.
 #[derive(Debug)]
 pub(crate) struct Inside {
     ours: Device,
-    /// Held while the table is read, which touches no file system.
+    /// Held while the table is read, which touches no filesystem.
     seen: Mutex<Seen>,
 }
 
 #[derive(Debug)]
 struct Seen {
-    /// The table, which tells once that it has changed.
+    /// The mount table. A poll reports each change once.
     table: File,
-    /// `None`: it has to be read.
+    /// The cached result, or `None` if the table must be read.
     any: Option<bool>,
 }
 
@@ -31,7 +32,7 @@ impl Inside {
         Ok(Inside { ours, seen: Mutex::new(Seen { table: File::open(table::PATH)?, any: None }) })
     }
 
-    /// Whether something is mounted inside now. One system call, unless mounts have come or gone.
+    /// Returns whether there is a submount now. This takes one system call, unless the mount table has changed.
     pub(crate) fn any(&self) -> io::Result<bool> {
         let Seen { table, any } = &mut *self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let mut changes = [PollFd::new(table, PollFlags::PRI)];

@@ -1,4 +1,4 @@
-//! Whether a directory can be mounted on.
+//! Checks whether a directory can be a mount point.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -6,19 +6,19 @@ use std::path::{Path, PathBuf};
 
 use super::{Device, MountError, table};
 
-/// A directory that was found fit to be mounted on; absolute, without symlinks.
+/// A validated mount point. Its path is absolute and has no symlinks.
 #[derive(Debug)]
 pub(crate) struct MountPoint {
     path: PathBuf,
     mode: u32,
-    /// A mount whose daemon is gone, to be taken away first.
+    /// A stale mount whose daemon is gone, to be detached first.
     dead: Option<Device>,
 }
 
 impl MountPoint {
-    /// Checks `path`. What is mounted between this and the mount is not seen; it is then covered.
+    /// Checks `path`. A mount that appears between this check and the mount call goes unnoticed, and is covered.
     pub(crate) fn check(path: &Path, non_empty_allowed: bool) -> Result<MountPoint, MountError> {
-        // canonicalize walks into the directory: of a dead mount it answers ENOTCONN.
+        // canonicalize enters the directory, and fails with ENOTCONN on a stale mount.
         let path = path.canonicalize().map_err(|error| refusal(path, error))?;
         let meta = std::fs::metadata(&path).map_err(|error| refusal(&path, error))?;
         if !meta.is_dir() {
@@ -35,8 +35,8 @@ impl MountPoint {
         Ok(MountPoint { path, mode: meta.mode(), dead: None })
     }
 
-    /// The same; but a mount whose daemon is gone may be there, and is replaced. With `left` it has to be that one: who
-    /// unmounted it meanwhile wants none here.
+    /// Like [`MountPoint::check`], but accepts a stale mount, which will be replaced. If `left` is set, that very mount
+    /// must still be there: a user that has unmounted it wants no new one.
     pub(crate) fn check_or_replace(
         path: &Path,
         non_empty_allowed: bool,
@@ -50,10 +50,10 @@ impl MountPoint {
         }
     }
 
-    /// The mount to take away before another is made here.
+    /// Returns the stale mount to detach before mounting.
     ///
     /// # Errors
-    /// When it is not there any more: who unmounted it wants none here.
+    /// If it is no longer there, because a user that has unmounted it wants no new one.
     pub(crate) fn dead(&self) -> Result<Option<Device>, MountError> {
         match self.dead {
             Some(device) if dead_at(&self.path) != Some(device) => {
@@ -63,18 +63,17 @@ impl MountPoint {
         }
     }
 
-    /// Where.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The mode bits of the directory, which the kernel wants as the first guess at the root's.
+    /// Returns the directory's mode, which the kernel needs as the initial mode of the root.
     pub(crate) fn mode(&self) -> u32 {
         self.mode
     }
 }
 
-/// The path without symlinks, and without a look at what it names.
+/// Resolves the symlinks in a path without accessing the directory that it names.
 fn beside(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     match (path.parent(), path.file_name()) {
@@ -83,13 +82,13 @@ fn beside(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// The mount at `place`, if its daemon is gone.
+/// Returns the mount at `target` if its daemon is gone.
 pub(super) fn dead_at(place: &Path) -> Option<Device> {
-    // What the kernel remembers of a dead mount's root it still tells; only what needs the daemon shows it.
+    // The kernel still serves the cached attributes of a stale mount's root. Only a call that needs the daemon fails.
     Device::at(place).filter(|_| std::fs::read_dir(place).is_err_and(|error| is_dead(&error)))
 }
 
-/// In-flight calls of a daemon's end, and all later ones.
+/// Returns whether the error means that the daemon is gone, during the call or before it.
 fn is_dead(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED))
 }

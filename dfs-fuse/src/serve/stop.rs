@@ -1,8 +1,8 @@
-//! The end of a mount: by a signal, by somebody's unmount, or because the device failed.
+//! Ends a mount after a signal, an external unmount or a device failure.
 //!
-//! A signal ends the process within 10 s, whatever the cluster does: 3 s to unmount as umount(8) would, 1 s
-//! to take a busy mount out of the tree instead, 4 s to write back, and an abort of the connection in the
-//! kernel, which lets go every program and thread that still hangs in the mount.
+//! A signal ends the process within 10 s, regardless of the cluster's state. A normal unmount gets 3 s, a lazy unmount
+//! of a busy mount 1 s, and writeback 4 s. Finally, an abort of the FUSE connection releases every application and
+//! thread that still hangs in the mount.
 
 use std::io;
 use std::sync::Arc;
@@ -21,28 +21,28 @@ const LAZY_LIMIT: Duration = Duration::from_secs(1);
 const DETACH_WAIT: Duration = Duration::from_millis(200);
 const WRITE_BACK_LIMIT: Duration = Duration::from_secs(4);
 
-/// The signals that ask for the end.
+/// The termination signals.
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
-    /// `None` where it means something else.
+    /// `None` if SIGHUP reloads the configuration instead.
     hangup: Option<Signal>,
 }
 
-/// How it came to an end.
+/// How the mount ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum End {
     Clean,
-    /// What programs wrote may not have reached the cluster.
+    /// Buffered writes may not have reached the cluster.
     BytesLost,
-    /// The mount broke, and was taken out of the tree.
+    /// The mount broke and was detached.
     MountLost,
     /// The connection was aborted. The dead mount stays for the supervisor to replace.
     Aborted,
 }
 
 impl Signals {
-    /// From now on they no longer end the process by themselves.
+    /// Installs the handlers. From then on, these signals no longer kill the process.
     pub(crate) fn new(ends_by_hangup: bool) -> io::Result<Signals> {
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
@@ -51,7 +51,7 @@ impl Signals {
         })
     }
 
-    /// Waits for one.
+    /// Waits for any of the signals.
     pub(crate) async fn any(&mut self) {
         let hung_up = async {
             match &mut self.hangup {
@@ -74,7 +74,7 @@ pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> E
             () = signals.any() => {
                 log::info!("received a termination signal; unmounting");
                 manager::stopping();
-                // A second signal does not wait for the polite part.
+                // A second signal skips the orderly unmount.
                 tokio::select! {
                     () = unmount(&live.mount, &mut live.ended) => {}
                     () = signals.any() => live.mount.abort(),
@@ -84,14 +84,14 @@ pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> E
     if let Err(error) = &written {
         log::error!("final flush failed: {error}; buffered writes may be lost");
     }
-    // One that was only taken out of the tree ends here for those who still use it, and for threads of this
-    // process that wait in the kernel. Never when the threads ended: the mount is gone then, and its number
-    // in the kernel may be another's.
+    // A mount that was only detached must be aborted for its remaining users, and for this process's threads that wait
+    // in the kernel. Never abort after the reader threads have ended: the mount is gone then, and another one may have
+    // its connection number.
     if !live.ended.is_terminated() && live.ended.is_empty() {
         live.mount.abort();
     }
     if let Some(path) = &live.pid_file {
-        // Whoever removed it first had the right to.
+        // Another process may have removed the file already.
         let _ = std::fs::remove_file(path);
     }
     match (served, written) {
@@ -140,7 +140,7 @@ async fn was_aborted(mount: &Arc<Mount>) -> bool {
 
 async fn unmount(mount: &Arc<Mount>, ended: &mut oneshot::Receiver<io::Result<()>>) {
     if let_go(mount, Manner::Gentle, GENTLE_LIMIT).await {
-        // What the kernel still sends at an unmount is answered before the session with the cluster ends.
+        // Serve the kernel's last requests of the unmount before the cluster session closes.
         let _ = tokio::time::timeout(LAZY_LIMIT, ended).await;
         return;
     }
@@ -148,7 +148,7 @@ async fn unmount(mount: &Arc<Mount>, ended: &mut oneshot::Receiver<io::Result<()
     let_go(mount, Manner::Lazy, LAZY_LIMIT).await;
 }
 
-/// Unmounts on a thread of its own: the kernel may want bytes written back first, by this very process.
+/// Unmounts on a separate thread, because the kernel may first need this very process to write back data.
 async fn let_go(mount: &Arc<Mount>, manner: Manner, limit: Duration) -> bool {
     let mount = Arc::clone(mount);
     let unmounting = tokio::task::spawn_blocking(move || mount.unmount(manner));

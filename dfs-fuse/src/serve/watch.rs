@@ -1,8 +1,8 @@
-//! Tells the service manager that the mount answers, for as long as it does.
+//! Pings the service manager's watchdog while the mount responds.
 //!
-//! Each time the kernel is asked for an attribute of the mount's root that this process answers without the cluster: the
-//! question comes back through `/dev/fuse`, so that a hang of the threads that read requests shows, and one of the
-//! runtime, which waits for the answer. A cluster that is away does not: programs wait for it as on any hard mount.
+//! Each check reads an attribute of the mount's root that this process serves without the cluster. The request passes
+//! through `/dev/fuse`, so the check detects hung reader threads. It also detects a hung runtime, which awaits the
+//! result. An offline cluster does not fail the check: applications wait for it, as on any hard mount.
 
 use std::sync::Arc;
 
@@ -11,13 +11,13 @@ use dfs_daemon::notify::Watchdog;
 use crate::adapter::PROBE;
 use crate::mount::Mount;
 
-/// Pings for as long as the mount answers; ends with the runtime.
+/// Pings while the mount responds, until the runtime shuts down.
 pub(super) async fn keep(mount: Arc<Mount>) {
     let mut watchdog = Watchdog::of_manager();
     loop {
         watchdog.due().await;
         let on = Arc::clone(&mount);
-        // On a thread of its own, which may wait in the kernel.
+        // The probe may block in the kernel, so it needs its own thread.
         if tokio::task::spawn_blocking(move || answers(&on)).await.is_ok_and(|answered| answered) {
             watchdog.alive();
         }
@@ -25,7 +25,7 @@ pub(super) async fn keep(mount: Arc<Mount>) {
 }
 
 fn answers(mount: &Mount) -> bool {
-    // Under another mount nobody can ask; the end of this one is seen by those who wait for it.
+    // A covered mount cannot be probed. The end of this mount is detected elsewhere.
     if !mount.is_seen() {
         return true;
     }

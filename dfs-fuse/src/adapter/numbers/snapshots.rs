@@ -89,7 +89,7 @@ struct Node {
     earlier_lookups: u64,
 }
 
-/// What an entry reply tells the kernel.
+/// The number and generation for an entry reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Binding {
     pub(super) number: u64,

@@ -1,8 +1,8 @@
-//! Operations that took their first step on the thread that read the request and now wait: kept without a
-//! task until they are woken, which most are by the answer that they wait for, on the runtime's own thread.
+//! Parks operations that were first polled on the reader thread and now wait. They have no task until they are woken,
+//! usually by the awaited reply on a runtime thread.
 //!
-//! Invariant: whatever is parked goes on as a task of the runtime when its waker is woken, and at the latest
-//! when it has waited for the time that [`Parked::resume_old`] is given.
+//! Invariant: a parked operation resumes as a task when its waker is woken, or at the latest when
+//! [`Parked::resume_old`] finds it older than the given age.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -13,16 +13,16 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-/// What is left to do.
+/// The remainder of an operation.
 type Rest = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// How the first step ended.
+/// The result of the first poll.
 pub(super) enum Started<F: Future> {
     Done(F::Output),
     Waits(Pin<Box<F>>, Arc<Parking>),
 }
 
-/// One operation's place.
+/// The slot and waker of one operation.
 #[derive(Debug, Default)]
 pub(super) struct Parking {
     place: Mutex<Place>,
@@ -30,24 +30,24 @@ pub(super) struct Parking {
 
 #[derive(Default)]
 enum Place {
-    /// The first step is not over yet.
+    /// The first poll has not finished.
     #[default]
     Empty,
     /// Woken before there was anything to resume.
     Woken,
     Waits(Rest, Handle),
-    /// A task has it.
+    /// The operation has resumed as a task.
     Gone,
 }
 
-/// All that wait.
+/// All parked operations.
 #[derive(Debug, Default)]
 pub(super) struct Parked {
-    /// In order of their beginning; those that went on meanwhile are dead references.
+    /// Oldest first. Operations that have resumed leave dead references.
     queue: Mutex<VecDeque<(Instant, Weak<Parking>)>>,
 }
 
-/// Takes the operation's first step here and now. Must be called within the runtime's context.
+/// Polls the operation once on this thread. Must be called within the runtime's context.
 pub(super) fn begin<F: Future>(mut operation: Pin<Box<F>>) -> Started<F> {
     let parking = Arc::new(Parking::default());
     let waker = Waker::from(Arc::clone(&parking));
@@ -91,7 +91,7 @@ impl Wake for Parking {
 }
 
 impl Parked {
-    /// Keeps what is left of an operation until it is woken.
+    /// Parks the remainder of an operation until it is woken.
     pub(super) fn park(&self, parking: Arc<Parking>, rest: Rest, runtime: &Handle) {
         let woken = {
             let mut place = lock(&parking.place);
@@ -106,7 +106,8 @@ impl Parked {
         }
     }
 
-    /// Makes tasks of those that have waited for `age`, for ever: a task can look at more than its waker.
+    /// Resumes operations that have waited for `age`, in an endless loop. Only a task can also check for signals and
+    /// timeouts.
     pub(super) async fn resume_old(self: Arc<Self>, age: Duration) {
         loop {
             tokio::time::sleep(age).await;

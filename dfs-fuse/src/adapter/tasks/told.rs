@@ -1,4 +1,4 @@
-//! What a program is told of a failure, and one log line where that is the cluster's fault, and not its own.
+//! Maps a failure to the application's errno, and logs it if the cluster is at fault rather than the application.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,11 +11,11 @@ use crate::clock;
 use crate::procfs;
 use crate::stats::{Kind, Waiting};
 
-/// Most lines in a while: a program may try a thousand times a second.
+/// The most log lines per period. An application may retry a thousand times a second.
 const LINES: u32 = 10;
 const WHILE: Duration = Duration::from_secs(10);
 
-/// Taken alone.
+/// Never held together with another lock.
 static PACE: Mutex<Option<Pace>> = Mutex::new(None);
 
 #[derive(Clone, Copy, Debug)]
@@ -24,16 +24,16 @@ struct Pace {
     lines: u32,
 }
 
-/// A program's call.
+/// An application's system call.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
-    /// Nothing in tests.
+    /// `None` in tests.
     pub(super) what: Option<Waiting>,
     pub(super) pid: u32,
 }
 
 impl Call {
-    /// The errno for the program.
+    /// Returns the errno for the application, and logs a fault of the cluster.
     pub(super) fn told(self, error: Error, retries: &Retries) -> Errno {
         let error = match self.what {
             Some(what) if error == Error::Stale => self.gone(what, retries),
@@ -52,23 +52,24 @@ impl Call {
         code
     }
 
-    /// The error for a request whose inode is gone. Notes the call where the kernel will repeat it.
+    /// Returns the error for a request whose inode is gone, and records the call if the kernel will retry it.
     ///
-    /// The master forgets a removed directory, also while programs are in it. On a local disk they find nothing there.
+    /// The master drops a removed directory even while it is a working directory. On a local disk, lookups in it find
+    /// nothing.
     fn gone(self, what: Waiting, retries: &Retries) -> Error {
         match what.kind {
             Kind::Lookup | Kind::Readdir | Kind::Mknod | Kind::Mkdir | Kind::Symlink => Error::NotFound,
             Kind::Link | Kind::Unlink | Kind::Rmdir | Kind::Rename => Error::NotFound,
             kind => {
                 let again = retries.gone(self.pid, what.ino);
-                // At first it may be the file of that name that went, and then the next try makes one.
+                // The first time, the missing inode may be the file of that name, and then the retry creates a new one.
                 if again && kind == Kind::Create { Error::NotFound } else { Error::Stale }
             }
         }
     }
 }
 
-/// Whether one more may be logged, and what it has to say about those that come next.
+/// Returns the suffix for the next log line, or `None` if the line must be suppressed.
 fn may_log(now: Instant) -> Option<&'static str> {
     let mut pace = PACE.lock().unwrap_or_else(PoisonError::into_inner);
     let old = pace.filter(|pace| now.saturating_duration_since(pace.since) < WHILE);
