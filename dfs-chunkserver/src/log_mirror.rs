@@ -29,17 +29,17 @@ pub(crate) use mirror_set::{MirrorSet, files, is_file, name, survey};
 pub(crate) use source::Sources;
 pub(crate) use task::keep;
 
-/// What the task that keeps the copy needs of the server around it. Disks are numbered as in the [`MirrorSet`].
+/// The mirroring task's interface to its server. Disks are numbered as in the [`MirrorSet`].
 pub(crate) trait Around: Send + Sync + 'static {
-    /// The scrub's.
+    /// Returns the scrub period.
     fn scrub_period_ms(&self) -> u64;
 
-    /// Whether the disk has nothing else to do.
+    /// Returns whether the disk is idle.
     fn is_idle(&self, on: usize) -> bool;
 
-    /// The copy on this disk has all of a log that is durable up to `index`: a master that comes back with less has lost
-    /// records. No record has a term above `term`, which is 0 for a single master. Called on a thread that may wait for the
-    /// disk.
+    /// Records that the mirror on this disk holds the log up to the durable `index`. A master that returns with less
+    /// has lost records. No record has a term above `term`, which is 0 for a single master. Called on a thread that may
+    /// block on the disk.
     fn heard(&self, on: usize, generation: Generation, term: Term, index: LogIndex);
 }
 
@@ -54,7 +54,7 @@ fn source_of(listing: &LogListing) -> NodeId {
     listing.source.map_or(FIRST_MASTER, |source| source.id)
 }
 
-/// What heartbeats say of the copy.
+/// The mirror's status, which heartbeats report.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Said(Arc<Mutex<Known>>);
 
@@ -77,12 +77,12 @@ impl Said {
         work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// All that the master had is here.
+    /// Records that the mirror has caught up with the master.
     fn whole(&self, generation: Generation, index: LogIndex, now: Micros) {
         self.with(|known| *known = Known { generation, index, whole: Some(now), trouble: None });
     }
 
-    /// Says once what stands in the way, and again when it is something else.
+    /// Records why the mirror cannot be updated. Logs the reason only when it changes.
     fn trouble(&self, why: &str) {
         let news = self.with(|known| known.trouble.replace(why.to_owned()).as_deref() != Some(why));
         if news {

@@ -1,16 +1,15 @@
-//! The chunk store: one disk's replicas. It owns every byte under the disk's root, verifies whatever
-//! enters or leaves, and knows what of it is durable. It does not know who may read or write, orders
-//! nothing between servers, and deletes nothing on its own.
+//! The chunk store: the replicas on one disk. It owns all files under the disk's root, verifies all data that enters or
+//! leaves, and tracks which data is durable. It checks no permissions, orders nothing between servers, and deletes no
+//! replica on its own.
 //!
-//! All calls are synchronous and may be made from any number of threads; calls on different chunks run
-//! in parallel, reads of one chunk too. Calls may wait for the disk, but for a read with
-//! [`ReadMode::CachedOnly`].
+//! All calls are synchronous and may be made from any number of threads. Calls on different chunks run in parallel, and
+//! so do reads of one chunk. Any call may block on the disk, except a read with [`ReadMode::CachedOnly`].
 //!
-//! Lock order: a chunk's `syncing`, the fence log, a chunk's `state`, the evidence, the index, the packs, then any of the
-//! small ones (a shard of the replica table, the list of open files, the pool), which are held for a moment and under
-//! which nothing is locked. `maintaining` comes before all of them.
+//! Lock order: `maintaining`, a chunk's `syncing`, the fence log, a chunk's `state`, the evidence log, the index, the
+//! packs, then the leaf locks (a shard of the replica table, the list of open files, the buffer pool). A leaf lock is
+//! held briefly, and no other lock is taken under it.
 //!
-//! Invariants kept here: I2 (versions), I12 and I13 (checksums), I22 (failed syncs).
+//! Invariants enforced here: I2 (versions), I12 and I13 (checksums), I22 (failed syncs).
 
 mod zero;
 mod block_ops;
@@ -98,12 +97,12 @@ use self::space::Room;
 use self::syncfs::WholeSync;
 use self::trash::Trash;
 
-/// What an operator can choose about a store.
+/// The settings of a store.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreConfig {
     pub chunk_size: ChunkSize,
-    /// Chunk files kept open. For a moment there may be twice as many: leave room under the limit of
-    /// descriptors.
+    /// The most chunk files to keep open. The count can briefly reach twice this, so the descriptor limit needs that
+    /// much headroom.
     pub open_files: usize,
     /// A replica whose bytes end within this limit is stored in a pack. At most 64 KiB; 0 creates no packed replicas.
     pub pack_limit: u32,
@@ -113,8 +112,8 @@ pub struct StoreConfig {
 
 impl Default for StoreConfig {
     fn default() -> StoreConfig {
-        // A table of a small chunk is 512 bytes and of a full one 64 KiB: between 4 and 512 MiB. Fewer would
-        // have the disk synced more often than the kernel would by itself, while many small files are made.
+        // A checksum table takes 512 bytes for a small chunk and 64 KiB for a full one, so 8,192 open files take 4 to
+        // 512 MiB. With fewer, creating many small files would sync the disk more often than the kernel does.
         StoreConfig {
             chunk_size: ChunkSize::DEFAULT,
             open_files: 8192,
@@ -124,7 +123,7 @@ impl Default for StoreConfig {
     }
 }
 
-/// One disk's replicas.
+/// The replicas on one disk.
 pub struct Store<D: Disk> {
     disk: D,
     label: Label,
@@ -146,9 +145,10 @@ pub struct Store<D: Disk> {
     counters: Counters,
     trash: Trash,
     evidence: Mutex<Ring<D::File>>,
-    /// A sync failed: what this disk says is durable may not be.
+    /// A sync has failed, so data that the disk reports as durable may not be.
     suspect: AtomicBool,
-    /// One failed before this process began. The kernel tells nobody twice: no sync can be believed any more.
+    /// A sync failed before this process started. The kernel reports an error only once, so no later sync can be
+    /// trusted.
     cache_alone: bool,
     os_boot: OsBootId,
     whole_sync: WholeSync,
@@ -164,27 +164,28 @@ impl<D: Disk> std::fmt::Debug for Store<D> {
 }
 
 impl<D: Disk> Store<D> {
-    /// Makes an empty disk: label, directories, counters. [`Store::open`] follows.
+    /// Initializes an empty disk with its label, directories and counters. Call [`Store::open`] next.
     ///
     /// # Errors
-    /// When the directory is a dfs disk already, or was one.
+    /// If the directory is or was a dfs disk.
     pub fn init(disk: &D, label: &Label) -> Result<(), OpenError> {
         recover::init(disk, label)
     }
 
-    /// Takes the disk into use: [`Store::load`] and [`Store::begin`] in one.
+    /// Opens the disk for use: [`Store::load`], then [`Store::begin`].
     ///
     /// # Errors
-    /// Every one refuses the disk; none has changed a chunk.
+    /// After any error the disk is not in use, and no chunk has changed.
     pub fn open(disk: D, expect: Expect, config: StoreConfig) -> Result<(Store<D>, Opened), OpenError> {
         let (store, opened) = Store::load(disk, expect, config, Pace::ALONE)?;
         store.begin(0)?;
         Ok((store, opened))
     }
 
-    /// Takes the disk's lock, checks whose it is, and lists its replicas. Without an index that can take long, and
-    /// whoever is killed meanwhile leaves the disk as clean as it was: it may be read, and not written before
+    /// Locks the disk, checks its identity and lists its replicas. The store may be read, but not written until
     /// [`Store::begin`].
+    ///
+    /// Without an index this can take long. If the process is killed meanwhile, the clean-shutdown marker stays valid.
     ///
     /// # Errors
     /// As [`Store::open`].
@@ -197,11 +198,11 @@ impl<D: Disk> Store<D> {
         recover::load(disk, expect, config, pace)
     }
 
-    /// Raises the boot counter, to `at_least` if that is more: an end without [`Store::mark_clean_shutdown`] is an unclean
-    /// one from here on.
+    /// Increments the start counter, or raises it to `at_least` if that is higher. From now on, an exit without
+    /// [`Store::mark_clean_shutdown`] counts as unclean.
     ///
     /// # Errors
-    /// When it could not be written.
+    /// If the counter cannot be written.
     pub fn begin(&self, at_least: u64) -> Result<(), OpenError> {
         let mut hb_ctr = locked(&self.hb_ctr);
         let next = at_least.max(*hb_ctr + 1);
@@ -217,10 +218,10 @@ impl<D: Disk> Store<D> {
         &self.label
     }
 
-    /// Makes a replica known. Its file comes with the first write, or not at all.
+    /// Registers a replica in memory. Its file is created by the first write.
     ///
     /// # Errors
-    /// `Exists` when there is one.
+    /// `Exists` if the replica is already here.
     pub fn create(&self, header: Header) -> Result<(), StoreError> {
         let id = header.chunk;
         let mut entries = self.replicas.shard(id).write();
@@ -231,16 +232,16 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Whether the replica is known here, with or without a file.
+    /// Returns whether the replica is registered, with or without a file.
     #[must_use]
     pub fn contains(&self, id: ChunkId) -> bool {
         self.replicas.shard(id).read().contains(id)
     }
 
-    /// Whether the replica has a file: something was written to it.
+    /// Returns whether the replica has a file, which it gets with its first write.
     ///
     /// # Errors
-    /// When the chunk is not here, or failed.
+    /// If the replica is missing or has failed.
     pub fn has_file(&self, id: ChunkId) -> Result<bool, StoreError> {
         let chunk = self.find(id)?;
         let state = chunk.read();
@@ -248,8 +249,8 @@ impl<D: Disk> Store<D> {
         Ok(state.place == Place::Here)
     }
 
-    /// Whether the replica's file is where it has to be, asked of the filesystem: an open descriptor of a file
-    /// that somebody removed does not count. One that only zeros were written to needs none.
+    /// Checks with the filesystem that the replica's file exists. An open descriptor of an unlinked file does not
+    /// count. A replica whose file was never created, because it holds only zeros, passes.
     #[must_use]
     pub fn is_on_disk(&self, id: ChunkId) -> bool {
         let is_there = |path: &str| self.disk.exists(path).unwrap_or(false);
@@ -271,7 +272,7 @@ impl<D: Disk> Store<D> {
         packs_exist || (self.location_of(id) != Some(location) && self.is_on_disk(id))
     }
 
-    /// How many replicas there are.
+    /// Returns the number of replicas.
     #[must_use]
     pub fn count(&self) -> u64 {
         let (active, resting) = self.replicas.counts();
@@ -284,22 +285,22 @@ impl<D: Disk> Store<D> {
         self.replicas.counts().1
     }
 
-    /// The ids of all replicas, in order.
+    /// Returns the ids of all replicas, sorted.
     #[must_use]
     pub fn ids(&self) -> Vec<ChunkId> {
         self.replicas.ids(ChunkId(0), usize::MAX)
     }
 
-    /// Highest term and index heard of.
+    /// Returns the metadata high-water mark: the highest term and log index that a leader has reported.
     #[must_use]
     pub fn mhwm(&self) -> Mhwm {
         *locked(&self.mhwm)
     }
 
-    /// Raises the marks, durably; within a generation none ever goes down.
+    /// Raises the high-water mark durably. Within a generation, neither the term nor the index decreases.
     ///
     /// # Errors
-    /// When they could not be written: the old ones are still there.
+    /// If the mark cannot be written. The old one stays in effect.
     pub fn set_mhwm(&self, to: Mhwm) -> Result<(), StoreError> {
         let mut mhwm = locked(&self.mhwm);
         let new = mhwm.raised_to(to);
@@ -311,17 +312,17 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// The boot counter: raised by [`Store::begin`] and by [`Store::next_hb_ctr`], never lower than before
-    /// unless the disk was restored from an old image.
+    /// Returns the start counter, which [`Store::begin`] and [`Store::next_hb_ctr`] raise. It decreases only if the
+    /// disk is restored from an old image.
     #[must_use]
     pub fn hb_ctr(&self) -> u64 {
         *locked(&self.hb_ctr)
     }
 
-    /// Raises the boot counter, durably, for another registration of the same process.
+    /// Increments the start counter durably, for another registration of the same process.
     ///
     /// # Errors
-    /// When it could not be written.
+    /// If the counter cannot be written.
     pub fn next_hb_ctr(&self) -> Result<u64, StoreError> {
         let mut hb_ctr = locked(&self.hb_ctr);
         record::write_hb_ctr(&self.disk, *hb_ctr + 1)
@@ -330,10 +331,10 @@ impl<D: Disk> Store<D> {
         Ok(*hb_ctr)
     }
 
-    /// Syncs everything and says so on the disk. Nothing may be written afterwards.
+    /// Syncs everything and writes the clean-shutdown marker. Nothing may be written afterwards.
     ///
     /// # Errors
-    /// When something could not be synced, or a sync failed before: the end is then not a clean one.
+    /// If a sync fails now or has failed before. The shutdown is then unclean.
     pub fn mark_clean_shutdown(&self) -> Result<(), StoreError> {
         if self.suspect() {
             let source = std::io::ErrorKind::ReadOnlyFilesystem.into();
@@ -346,13 +347,14 @@ impl<D: Disk> Store<D> {
             .map_err(StoreError::io("cannot update the clean-shutdown marker"))
     }
 
-    /// Whether a sync has failed on this disk: nothing more is to be written to it.
+    /// Returns whether the disk is suspect, as after a failed sync. Callers must stop writing to it.
     #[must_use]
     pub fn suspect(&self) -> bool {
         self.suspect.load(Ordering::Relaxed)
     }
 
-    /// A sync failed, or too much else: nothing more is written. The next process under this kernel must know as well.
+    /// Marks the disk as suspect, after a failed sync or too many other errors. A marker file passes this on to later
+    /// processes under the same kernel.
     pub fn distrust(&self) {
         if self.suspect.swap(true, Ordering::Relaxed) {
             return;
@@ -362,7 +364,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// The counters since the disk was opened.
+    /// Returns the counters, which start at zero when the disk is opened.
     #[must_use]
     pub fn metrics(&self) -> Metrics {
         self.counters.snapshot()

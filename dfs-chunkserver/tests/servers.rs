@@ -1,5 +1,5 @@
-//! Whole servers over real sockets and disks, with a master that says yes: what the bench of the core can't
-//! show, that frames, threads and files fit together.
+//! Runs complete servers on real sockets and disks, against a stub master. Checks that frames, threads and files work
+//! together, which the core's test bench cannot show.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -38,7 +38,7 @@ fn key() -> IssuedKey {
     IssuedKey::derive(&[3; 16], ServerNum(1), KeyId(1))
 }
 
-/// A master that takes everyone and grants every lease.
+/// A master that accepts every server and grants every lease.
 #[derive(Default)]
 struct YesMaster {
     known: Mutex<BTreeMap<ServerId, (ServerNum, Register)>>,
@@ -166,7 +166,7 @@ impl Cluster {
         cap.sealed(key().seal(&cap))
     }
 
-    /// Whole blocks.
+    /// Writes whole blocks.
     async fn write(&self, op: u64, offset: u32, data: Bytes, create: bool) -> Result<u64, CallError> {
         self.write_as(1, op, offset, data, create).await
     }
@@ -230,7 +230,7 @@ async fn three_servers_write_sync_and_read() {
     let Synced { results } = cluster.conns[0].call(&sync, LIMIT).await.unwrap().body;
     assert_eq!(results, [Status::Ok]);
     for at in 0..3 {
-        // What a secondary has not heard to be everywhere it sends to the primary.
+        // A secondary redirects a read to the primary until it learns that all members have the data.
         let data = loop {
             match cluster.read(at, 0, 64 << 10).await {
                 Err(CallError::Status(Status::Redirect, _)) => {
@@ -248,7 +248,7 @@ async fn three_servers_write_sync_and_read() {
     assert_eq!(results, [Status::Redirect], "syncs are the primary's");
 }
 
-/// Not a test of anything: `cargo test --release -p dfs-chunkserver --test servers -- --ignored --nocapture`.
+/// A benchmark, not a test: `cargo test --release -p dfs-chunkserver --test servers -- --ignored --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures"]
 async fn speed() {

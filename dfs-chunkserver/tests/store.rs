@@ -1,5 +1,5 @@
-//! The chunk store against a model, against power cuts at every operation, against every fault of the
-//! simulated disk, and under threads on a real one.
+//! Tests the chunk store against a model, with power cuts at every operation, with every fault of the simulated disk,
+//! and with concurrent threads on a real disk.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 

@@ -1,9 +1,8 @@
-//! The filesystem calls that durability rests on, as a contract with two implementations: [`real`], on
-//! Linux, and [`sim`], which forgets what was not synced, tears writes and fails on demand. [`read_only`] lays over
-//! one of them and changes nothing.
+//! The filesystem calls that durability depends on, as a contract with two implementations. [`real`] runs on Linux.
+//! [`sim`] loses unsynced data, tears writes and fails on demand. [`read_only`] wraps either and changes nothing.
 //!
-//! The master's log and the chunk store are written against [`Disk`] only, so the code that a simulated
-//! power cut exercises is the code that runs in production. Nothing here knows chunks or logs.
+//! The master's log and the chunk store use only [`Disk`], so simulated power cuts exercise the code that runs in
+//! production. This crate knows nothing about chunks or logs.
 //!
 //! Paths are relative to the disk's root, use `/`, and never contain `..`.
 
@@ -17,7 +16,7 @@ use std::io::{self, IoSlice};
 /// The file whose flock is the tree's exclusive lock. [`Disk::sync_all`] also writes its probe there.
 pub const LOCK_FILE: &str = ".lock";
 
-/// How [`Disk::open`] opens.
+/// The mode of [`Disk::open`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Open {
     /// An existing file, for reading and writing.
@@ -33,35 +32,35 @@ pub enum Open {
 pub struct Entry {
     pub name: String,
     pub is_dir: bool,
-    /// Length in bytes of a file; 0 for a directory, and where the filesystem can't say. Whoever rests on it asks
-    /// the open file.
+    /// A file's length in bytes. 0 for a directory, or if the filesystem cannot report it. Use [`DiskFile::len`] where
+    /// the length must be reliable.
     pub len: u64,
 }
 
-/// Bytes of a disk, total and free to us. Where inodes run out first, `free` is their share.
+/// A disk's total and available bytes. If inodes run out first, `free` is limited to the fraction of free inodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Space {
     pub total: u64,
     pub free: u64,
 }
 
-/// A directory tree on one device. Cheap to clone; clones name the same tree.
+/// A directory tree on one device. Cloning is cheap, and clones refer to the same tree.
 ///
-/// Durability contract, the same for both implementations: bytes written are durable once
-/// [`DiskFile::sync_data`] on any handle of the file returned Ok; a file's existence under its name is
-/// durable once [`Disk::sync_dir`] of its directory returned Ok after the create, rename or remove. A
-/// rename replaces its target atomically.
+/// Both implementations have the same durability contract:
+/// - Written bytes are durable once [`DiskFile::sync_data`] has succeeded on any handle of the file.
+/// - A create, rename or remove is durable once a later [`Disk::sync_dir`] of its directory has succeeded.
+/// - A rename replaces its target atomically.
 pub trait Disk: Clone + Send + Sync + 'static {
     type File: DiskFile;
 
     fn open(&self, path: &str, how: Open) -> io::Result<Self::File>;
-    /// An existing file, for reading what lies on the device and not what the page cache has of it, where the
-    /// filesystem can; nothing is written through it.
+    /// Opens an existing file for reads that bypass the page cache, if the filesystem allows it. The handle must not be
+    /// used for writing.
     fn open_past_cache(&self, path: &str) -> io::Result<Self::File> {
         self.open(path, Open::Existing)
     }
     fn create_dir_all(&self, path: &str) -> io::Result<()>;
-    /// What is in a directory. One entry that the filesystem can't look at does not hide the others.
+    /// Lists a directory. An entry whose inode is unreadable does not hide the others.
     fn list(&self, dir: &str) -> io::Result<Vec<Entry>>;
     /// Like [`Disk::list`], but may leave the lengths 0, so that it need not read an inode for each entry.
     fn names(&self, dir: &str) -> io::Result<Vec<Entry>> {
@@ -90,8 +89,8 @@ pub trait Disk: Clone + Send + Sync + 'static {
         }
     }
     fn space(&self) -> io::Result<Space>;
-    /// Takes the tree's exclusive lock for this process, held until the disk's last clone is dropped.
-    /// `WouldBlock` when another process has it.
+    /// Takes the tree's exclusive lock for this process, until the disk's last clone is dropped. Returns `WouldBlock`
+    /// if another process holds it.
     fn lock(&self) -> io::Result<()>;
 }
 
@@ -103,25 +102,25 @@ pub trait Disk: Clone + Send + Sync + 'static {
 pub trait DiskFile: Send + Sync + 'static {
     /// Reads up to `buf.len()` bytes at `offset`; fewer only at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// The same if it needs no disk (RWF_NOWAIT); `None` when it would wait or the kernel can't tell.
+    /// Like [`DiskFile::read_at`], but only from the page cache (RWF_NOWAIT). Returns `None` if the read would block,
+    /// or if the kernel cannot tell.
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<Option<usize>>;
-    /// Writes all of `bufs`, one behind the other, at `offset`, growing the file as needed.
+    /// Writes all of `bufs` consecutively at `offset`, and extends the file as needed.
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()>;
-    /// fdatasync: every byte written through any handle, and the length, are durable on Ok. After an
-    /// error the file's unsynced bytes are lost for good: never call again and believe an Ok.
+    /// Calls fdatasync. On success, the length and every byte written through any handle are durable. After an error
+    /// the file's unsynced bytes are permanently lost, and the success of a later call must not be trusted.
     fn sync_data(&self) -> io::Result<()>;
     fn len(&self) -> io::Result<u64>;
-    /// Cuts the file, or grows it by zeros. What was allocated behind the new end is given back, also where the
-    /// length is the one that it had.
+    /// Truncates the file, or extends it with zeros. Releases space allocated beyond the new end, even if the length is
+    /// unchanged.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Reserves space for the range without changing the length (FALLOC_FL_KEEP_SIZE).
     fn allocate(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Gives the range back; it reads as zeros. Behind the end of the file nothing need happen.
+    /// Deallocates the range, which then reads as zeros. May have no effect beyond the end of the file.
     fn punch(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Asks the kernel to begin writing the range back, without waiting (sync_file_range). A hint.
+    /// Starts writeback of the range without waiting for it (sync_file_range). This is only a hint.
     fn start_writeback(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Writes what this file has of the range to the same place of another file of the disk. Behind the end there is nothing to
-    /// write.
+    /// Copies a range to the same offset in another file of the disk. Stops at the end of this file.
     fn copy_to(&self, to: &Self, offset: u64, len: u64) -> io::Result<()>
     where
         Self: Sized,
@@ -130,7 +129,7 @@ pub trait DiskFile: Send + Sync + 'static {
     }
 }
 
-/// [`DiskFile::copy_to`] through memory.
+/// Implements [`DiskFile::copy_to`] with a buffer in memory.
 fn copy_bytes<F: DiskFile>(from: &F, to: &F, offset: u64, len: u64) -> io::Result<()> {
     const STEP: usize = 1 << 20;
     let end = offset.saturating_add(len);
@@ -148,11 +147,11 @@ fn copy_bytes<F: DiskFile>(from: &F, to: &F, offset: u64, len: u64) -> io::Resul
     Ok(())
 }
 
-/// Replaces the small file `path` with `bytes` so that after a crash it is whole, old or new:
-/// temporary file, sync, rename, directory sync. The one place where this is done.
+/// Replaces the small file `path` atomically, so that a crash leaves either the old or the new contents. Writes and
+/// syncs a temporary file, renames it, and syncs the directory. This is the only implementation of that sequence.
 ///
 /// # Errors
-/// The first failing call's; the old file is then still there.
+/// The error of the first failed call. The old file is still in place, unless only the directory sync failed.
 pub fn replace_file<D: Disk>(disk: &D, path: &str, bytes: &[u8]) -> io::Result<()> {
     let temp = format!("{path}.tmp");
     if disk.exists(&temp)? {
@@ -168,7 +167,7 @@ pub fn replace_file<D: Disk>(disk: &D, path: &str, bytes: &[u8]) -> io::Result<(
 /// Reads a whole small file.
 ///
 /// # Errors
-/// The failing call's; `InvalidData` when it is longer than `limit` bytes.
+/// The error of the failed call, or `InvalidData` if the file is longer than `limit` bytes.
 pub fn read_file<D: Disk>(disk: &D, path: &str, limit: usize) -> io::Result<Vec<u8>> {
     let file = disk.open(path, Open::Existing)?;
     let len = usize::try_from(file.len()?).unwrap_or(usize::MAX);

@@ -1,17 +1,17 @@
-//! A disk that is only looked at. Whatever would change it is answered as done, and not done: for tools that run
-//! a daemon's own recovery over a directory that must stay as it is.
+//! A read-only view of a disk, for tools that run a daemon's recovery code on a directory that must not change. Changes
+//! report success but have no effect, except that creating a file fails.
 //!
-//! It does not remember what it was told to change, so it is for code that does not read back what it wrote.
+//! The view does not remember the ignored changes, so it suits only code that does not read back its own writes.
 
 use std::io::{self, IoSlice};
 
 use crate::{Disk, DiskFile, Entry, Open, Space};
 
-/// See the module.
+/// Wraps a disk and ignores all changes to it.
 #[derive(Clone, Debug)]
 pub struct ReadOnly<D>(pub D);
 
-/// A file of it.
+/// An open file of a [`ReadOnly`] disk.
 #[derive(Debug)]
 pub struct ReadOnlyFile<F>(F);
 
@@ -65,7 +65,7 @@ impl<D: Disk> Disk for ReadOnly<D> {
         self.0.space()
     }
 
-    /// The lock is taken: who else changes the directory would make what is read worth nothing.
+    /// Takes the real lock, because concurrent changes to the directory would invalidate the reads.
     fn lock(&self) -> io::Result<()> {
         self.0.lock()
     }

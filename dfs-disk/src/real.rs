@@ -1,8 +1,8 @@
 //! The real disk: a directory on a Linux filesystem, through system calls only.
 //!
-//! It owns descriptors and the exclusive lock, and nothing else: no cache, no retry of a failed sync.
-//! Every path is opened relative to the root's own descriptor, so a root that is renamed or mounted over
-//! while we run can't send writes to another filesystem.
+//! It holds only descriptors and the exclusive lock. It has no cache, and never retries a failed sync. Every path is
+//! opened relative to the root's descriptor, so renaming the root or mounting over it cannot redirect writes to another
+//! filesystem.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -17,9 +17,9 @@ use rustix::io::{Errno, ReadWriteFlags};
 use crate::descriptors::retry;
 use crate::{Disk, DiskFile, Entry, LOCK_FILE, Open, Space};
 
-/// Most buffers that one pwritev takes (Linux's UIO_MAXIOV).
+/// The most buffers that one pwritev accepts (Linux's UIO_MAXIOV).
 const IOV_MAX: usize = 1024;
-/// What O_DIRECT wants offsets, lengths and memory aligned to: the largest logical block of a drive.
+/// The alignment of offsets, lengths and memory for O_DIRECT: the largest logical block size of a drive.
 const PAGE: usize = 4096;
 
 /// A directory tree on a mounted filesystem.
@@ -30,9 +30,9 @@ pub struct RealDisk(Arc<Root>);
 struct Root {
     dir: OwnedFd,
     path: PathBuf,
-    /// The locked file while we hold the lock. Taken alone, never with another lock.
+    /// The lock file, while this process holds the lock. No other mutex is held with this one.
     lock: Mutex<Option<File>>,
-    /// Cleared for good when the filesystem says that it can't do RWF_NOWAIT.
+    /// Cleared permanently once the filesystem reports that it does not support RWF_NOWAIT.
     nowait: AtomicBool,
 }
 
@@ -46,10 +46,10 @@ pub struct RealFile {
 }
 
 impl RealDisk {
-    /// The tree under the existing directory `root`.
+    /// Opens the tree under the existing directory `root`.
     ///
     /// # Errors
-    /// When it can't be opened as a directory.
+    /// If `root` cannot be opened as a directory.
     pub fn new(root: &Path) -> io::Result<RealDisk> {
         let dir = retry(|| {
             rustix::fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
@@ -62,7 +62,7 @@ impl RealDisk {
         })))
     }
 
-    /// The root as it was given to [`RealDisk::new`], for messages.
+    /// Returns the root as given to [`RealDisk::new`], for messages.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.0.path
@@ -106,7 +106,7 @@ impl RealDisk {
     }
 }
 
-/// The path as the kernel takes it; an absolute one or one with `..` would leave the tree.
+/// Converts a path for the `*at` calls. Rejects absolute paths and `..`, which would leave the tree.
 fn relative(path: &str) -> io::Result<&str> {
     if path.starts_with('/') || path.split('/').any(|part| part == "..") {
         return Err(io::Error::new(
@@ -117,8 +117,8 @@ fn relative(path: &str) -> io::Result<&str> {
     Ok(if path.is_empty() { "." } else { path })
 }
 
-/// No more is free than the share of free inodes: without one there is no new file, however many blocks are left. A
-/// filesystem that makes them as it goes has 0 of them and no limit.
+/// Limits the free space to the fraction of free inodes, because free blocks are of no use to a new file without an
+/// inode. A filesystem that allocates inodes dynamically reports 0 of them, and has no such limit.
 fn with_inodes(space: Space, inodes: u64, free: u64) -> Space {
     if inodes == 0 {
         return space;
@@ -144,10 +144,10 @@ fn to_off(value: u64) -> io::Result<i64> {
     i64::try_from(value).map_err(|_| Errno::FBIG.into())
 }
 
-/// [`crate::replace_file`] by a path that need not be of any disk.
+/// Runs [`crate::replace_file`] on a path that need not belong to a disk.
 ///
 /// # Errors
-/// The first failing call's; `InvalidInput` for a path without a file name.
+/// The error of the first failed call, or `InvalidInput` for a path without a file name.
 pub fn replace_file_at(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let name = path
@@ -166,9 +166,10 @@ impl Disk for RealDisk {
             Open::OrNew => OFlags::CREATE,
         };
         let flags = OFlags::RDWR | OFlags::CLOEXEC | create;
-        // Chunks hold users' bytes: nobody but the server's own account may look.
+        // Chunks hold user data, so only the server's account may read them.
         let fd = self.open_at(relative(path)?, flags, Mode::RUSR | Mode::WUSR)?;
-        // A read is not to cost the disk a write. Refused to others than the owner; open(2) would make the file and then refuse.
+        // Keeps reads from causing writes. Only the file's owner may set O_NOATIME. As a flag of open(2), it could fail
+        // the call after the file was created.
         let _ = rustix::fs::fcntl_setfl(&fd, OFlags::NOATIME);
         Ok(RealFile { file: File::from(fd), root: self.0.clone(), direct: false })
     }
@@ -177,7 +178,7 @@ impl Disk for RealDisk {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::DIRECT;
         match self.open_at(relative(path)?, flags, Mode::empty()) {
             Ok(fd) => Ok(RealFile { file: File::from(fd), root: self.0.clone(), direct: true }),
-            // A filesystem without it.
+            // The filesystem does not support O_DIRECT.
             Err(Errno::INVAL | Errno::OPNOTSUPP) => self.open(path, Open::Existing),
             Err(errno) => Err(errno.into()),
         }
@@ -231,7 +232,7 @@ impl Disk for RealDisk {
 
     fn space(&self) -> io::Result<Space> {
         let stat = rustix::fs::fstatvfs(&self.0.dir)?;
-        // f_bavail leaves out what is kept for root, which is not ours to fill even when we run as root.
+        // f_bavail excludes the blocks reserved for root, which the server must not fill even if it runs as root.
         let space = Space { total: stat.f_blocks * stat.f_frsize, free: stat.f_bavail * stat.f_frsize };
         Ok(with_inodes(space, stat.f_files, stat.f_favail))
     }
@@ -249,8 +250,7 @@ impl Disk for RealDisk {
 }
 
 impl RealFile {
-    /// A read with O_DIRECT, of whole pages into aligned memory. Dirty pages are written back before it, by the
-    /// kernel.
+    /// Reads whole pages into aligned memory, as O_DIRECT requires. The kernel writes dirty pages back first.
     fn read_direct(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let skip = usize::try_from(offset % PAGE as u64).unwrap_or(0);
         let len = (skip + buf.len()).next_multiple_of(PAGE);
@@ -265,7 +265,7 @@ impl RealFile {
                 Err(Errno::INTR) => {}
                 Err(errno) => return Err(errno.into()),
             }
-            // The end of the file; what follows a part of a page can't be asked for.
+            // A partial page is the end of the file, and a read at the unaligned offset after it would fail.
             if done % PAGE != 0 {
                 break;
             }
@@ -301,8 +301,7 @@ impl DiskFile for RealFile {
             }
             let mut rest = [IoSliceMut::new(&mut buf[done..])];
             match rustix::io::preadv2(&self.file, &mut rest, offset + done as u64, ReadWriteFlags::NOWAIT) {
-                // A short answer is the end of the file only if the next one is empty: it may also stop
-                // at the first page that is not in memory.
+                // A short read may have stopped at the first uncached page. Only an empty read is the end of the file.
                 Ok(0) => break,
                 Ok(n) => done += n,
                 Err(Errno::INTR) => {}
@@ -369,12 +368,13 @@ impl DiskFile for RealFile {
     fn start_writeback(&self, offset: u64, len: u64) -> io::Result<()> {
         let (offset, len) = (to_off(offset)?, to_off(len)?);
         let fd = self.file.as_fd().as_raw_fd();
-        // SAFETY: takes a descriptor that `self.file` keeps open and two numbers; touches no memory.
+        // SAFETY: the call takes only integers and accesses no memory, and `self.file` keeps the descriptor open.
         let rc = unsafe { libc::sync_file_range(fd, offset, len, libc::SYNC_FILE_RANGE_WRITE) };
         if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
-    /// Inside the kernel; a filesystem that can (XFS, btrfs) lets the two share the range until one is written.
+    /// Copies inside the kernel. On filesystems with reflinks (XFS, btrfs), the files share the range until one is
+    /// written.
     fn copy_to(&self, to: &RealFile, offset: u64, len: u64) -> io::Result<()> {
         let end = offset.saturating_add(len);
         let (mut from_at, mut to_at) = (offset, offset);
@@ -384,7 +384,7 @@ impl DiskFile for RealFile {
             match rustix::fs::copy_file_range(&self.file, from_at_ref, &to.file, to_at_ref, left) {
                 Ok(0) => break,
                 Ok(_) | Err(Errno::INTR) => {}
-                // A filesystem without it.
+                // The filesystem does not support copy_file_range.
                 Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::XDEV) => {
                     return crate::copy_bytes(self, to, from_at, end - from_at);
                 }
@@ -395,7 +395,7 @@ impl DiskFile for RealFile {
     }
 }
 
-/// `bufs` without their first `done` bytes.
+/// Returns `bufs` without their first `done` bytes.
 fn remaining<'a>(bufs: &[IoSlice<'a>], mut done: usize) -> Vec<IoSlice<'a>> {
     let mut rest = Vec::with_capacity(bufs.len());
     for buf in bufs {
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_more_buffers_than_one_call_takes() {
+    fn write_with_more_than_iov_max_buffers_is_complete() {
         let (_dir, disk) = disk();
         let file = disk.open("f", Open::New).unwrap();
         let bytes: Vec<u8> = (0..5000u32).map(|i| i.to_le_bytes()[0]).collect();
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_past_the_cache_sees_what_was_written() {
+    fn direct_read_sees_buffered_writes() {
         let (_dir, disk) = disk();
         let file = disk.open("f", Open::New).unwrap();
         let bytes: Vec<u8> = (0..20_000u32).map(|i| i.to_le_bytes()[0]).collect();
@@ -456,14 +456,14 @@ mod tests {
     }
 
     #[test]
-    fn remaining_cuts_inside_a_buffer() {
+    fn remaining_splits_inside_a_buffer() {
         let bufs = [IoSlice::new(b"abc"), IoSlice::new(b"de"), IoSlice::new(b"f")];
         let rest: Vec<u8> = remaining(&bufs, 4).iter().flat_map(|buf| buf.to_vec()).collect();
         assert_eq!(rest, b"ef");
     }
 
     #[test]
-    fn names_spaces_and_locks() {
+    fn directory_operations_space_and_locking_work() {
         let (dir, disk) = disk();
         disk.create_dir_all("a/b").unwrap();
         disk.create_dir_all("a/b").unwrap();
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn allocation_keeps_the_length_and_a_punched_range_reads_as_zeros() {
+    fn allocate_keeps_the_length_and_punched_range_reads_as_zeros() {
         let (_dir, disk) = disk();
         let file = disk.open("f", Open::New).unwrap();
         file.write_at(&[IoSlice::new(&[7; 8192])], 0).unwrap();
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn cutting_a_file_to_the_length_that_it_has_gives_back_what_lies_behind() {
+    fn truncating_to_the_current_length_releases_preallocated_space() {
         use std::os::unix::fs::MetadataExt;
         let (_dir, disk) = disk();
         let file = disk.open("f", Open::New).unwrap();
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn files_can_run_out_before_bytes() {
+    fn free_space_is_limited_by_free_inodes() {
         let space = Space { total: 1000, free: 800 };
         assert_eq!(with_inodes(space, 0, 0), space, "made as it goes");
         assert_eq!(with_inodes(space, 50, 45), space);
@@ -531,14 +531,14 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_copied_to_its_place_in_another_file() {
+    fn range_is_copied_to_the_same_offset_of_another_file() {
         let (_dir, disk) = disk();
         let (from, to) = (disk.open("f", Open::New).unwrap(), disk.open("g", Open::New).unwrap());
         from.write_at(&[IoSlice::new(&[7; 20_000])], 0).unwrap();
         for copy in [<RealFile as DiskFile>::copy_to, crate::copy_bytes] {
             to.set_len(0).unwrap();
             copy(&from, &to, 4096, 8192).unwrap();
-            // More than there is.
+            // The range extends beyond the end of the source.
             copy(&from, &to, 16_384, 1 << 20).unwrap();
             let mut back = vec![9; 30_000];
             assert_eq!(to.read_at(&mut back, 0).unwrap(), 20_000);

@@ -1,14 +1,14 @@
-//! The simulated disk: in memory, deterministic for a seed, and as forgetful as the contract of
-//! [`Disk`] allows.
+//! The simulated disk. It is held in memory, is deterministic for a given seed, and loses as much data as the contract
+//! of [`Disk`] allows.
 //!
-//! - [`SimDisk::power_cut`]: of a file's unsynced bytes nothing is left, or some pages, or some sectors of them, the
-//!   others are found as they were; each directory keeps a prefix of its unsynced changes, lengths likewise. Open
-//!   handles die.
-//! - [`SimDisk::crash_process`]: kill -9; everything written stays, handles and the lock go.
-//! - Faults: calls that fail by kind, path and range, the nth operation, a full disk, rotten bits, and
-//!   [`SimDisk::stop_after`], by which a test ends the world at each operation in turn.
+//! - [`SimDisk::power_cut`] keeps none, some pages or some sectors of a file's unsynced data, and the rest reverts. An
+//!   unsynced length is the old one, the new one or one in between. Each directory keeps a prefix of its unsynced
+//!   changes. Open handles become invalid.
+//! - [`SimDisk::crash_process`] is kill -9. All written data stays, and handles and the lock are lost.
+//! - Faults: calls that fail by kind, path and range, failure of the nth operation, a full disk, and flipped bits. With
+//!   [`SimDisk::stop_after`], a test can stop the disk at each operation in turn.
 //!
-//! It is strictly weaker than ext4 or xfs, never stronger: what survives here survives there.
+//! Its guarantees are strictly weaker than those of ext4 or XFS, so data that survives here also survives there.
 
 mod faults;
 mod image;
@@ -27,7 +27,7 @@ use self::image::Image;
 use self::names::{Names, Node, Path, Target};
 use crate::{Disk, DiskFile, Entry, Open, Space};
 
-/// A disk in memory. Clones are the same disk as the same process sees it.
+/// A disk in memory. Clones refer to the same disk and belong to the same simulated process.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     machine: Arc<Machine>,
@@ -40,7 +40,7 @@ struct Machine {
     state: Mutex<State>,
 }
 
-/// Who holds locks: dropped with the last clone of a disk, as descriptors are with a process.
+/// The owner of the lock. It is dropped with the last clone of a disk, as descriptors are closed when a process exits.
 #[derive(Debug)]
 struct Process {
     machine: Arc<Machine>,
@@ -54,7 +54,7 @@ struct State {
     rng: Rng,
     capacity: u64,
     used: u64,
-    /// Raised when all processes die: older handles answer nothing.
+    /// Incremented when all processes die. Calls on older handles fail.
     life: u64,
     processes: u64,
     lock: Option<u64>,
@@ -65,7 +65,7 @@ struct State {
 pub struct SimFile {
     machine: Arc<Machine>,
     node: Node,
-    /// As it was when opened; faults go by it.
+    /// The path at the time of opening, against which faults are matched.
     path: String,
     life: u64,
 }
@@ -79,7 +79,7 @@ fn errno(code: i32) -> io::Error {
 }
 
 impl SimDisk {
-    /// An empty disk of `capacity` bytes. Equal seeds and equal calls give equal outcomes.
+    /// Creates an empty disk of `capacity` bytes. The same seed and calls give the same results.
     #[must_use]
     pub fn new(seed: u64, capacity: u64) -> SimDisk {
         SimDisk::with_state(State {
@@ -103,7 +103,7 @@ impl SimDisk {
         locked(&self.machine.state)
     }
 
-    /// The same disk as another process of the machine opens it: with a lock identity of its own.
+    /// Returns the same disk as opened by another process, which competes for the lock.
     #[must_use]
     pub fn reopen(&self) -> SimDisk {
         let mut state = self.state();
@@ -112,7 +112,7 @@ impl SimDisk {
         SimDisk { machine: self.machine.clone(), process }
     }
 
-    /// A copy of the disk as it is now, unsynced bytes included, that goes its own way under `seed`.
+    /// Returns an independent copy of the disk, including its unsynced data, that continues with `seed`.
     #[must_use]
     pub fn fork(&self, seed: u64) -> SimDisk {
         let state = self.state();
@@ -125,7 +125,7 @@ impl SimDisk {
         })
     }
 
-    /// The power fails and comes back: see the module's text. Ends [`SimDisk::stop_after`].
+    /// Simulates a power cut and a reboot, as the module's documentation describes. Cancels [`SimDisk::stop_after`].
     pub fn power_cut(&self) {
         let mut state = self.state();
         let state = &mut *state;
@@ -142,7 +142,7 @@ impl SimDisk {
         state.lock = None;
     }
 
-    /// kill -9 of every process on the disk: all bytes stay as they are, unsynced ones unsynced.
+    /// Simulates kill -9 of every process on the disk. All data stays, and unsynced data stays unsynced.
     pub fn crash_process(&self) {
         let mut state = self.state();
         state.faults.power_on();
@@ -150,19 +150,19 @@ impl SimDisk {
         state.lock = None;
     }
 
-    /// Mutating operations so far: creates, writes, syncs, renames, removes and the like.
+    /// Returns the number of mutating operations so far: creates, writes, syncs, renames, removes and the like.
     #[must_use]
     pub fn ops(&self) -> u64 {
         self.state().faults.ops
     }
 
-    /// Lets `n` more mutating operations through; then everything fails as if the power had gone, until
+    /// Allows `n` more mutating operations. After that, calls fail as if the power were off, until
     /// [`SimDisk::power_cut`] or [`SimDisk::crash_process`].
     pub fn stop_after(&self, n: u64) {
         self.state().faults.stop_after(n);
     }
 
-    /// Whether [`SimDisk::stop_after`] has struck.
+    /// Returns whether the limit of [`SimDisk::stop_after`] has been reached.
     #[must_use]
     pub fn stopped(&self) -> bool {
         self.state().faults.stopped()
@@ -173,13 +173,13 @@ impl SimDisk {
         self.state().faults.fail_nth(n);
     }
 
-    /// Fails every `call` on paths that begin with `prefix` with EIO until [`SimDisk::heal`]. A failed
-    /// sync loses what it should have written.
+    /// Fails every `call` on paths that begin with `prefix` with EIO, until [`SimDisk::heal`]. A failed sync loses the
+    /// data that it should have written.
     pub fn fail(&self, call: Call, prefix: &str) {
         self.state().faults.fail(call, prefix, EVERYTHING);
     }
 
-    /// The same for calls that touch bytes of `range`: a bad sector.
+    /// Like [`SimDisk::fail`], but only for calls that touch `range`. Simulates a bad sector.
     pub fn fail_range(&self, call: Call, prefix: &str, range: Range<u64>) {
         self.state().faults.fail(call, prefix, range);
     }
@@ -189,28 +189,28 @@ impl SimDisk {
         self.state().faults.failed = Some(how);
     }
 
-    /// Takes all asked-for failures back, but not their consequences.
+    /// Removes all injected faults, but does not undo their effects.
     pub fn heal(&self) {
         self.state().faults.heal();
     }
 
-    /// Whether [`DiskFile::read_cached_at`] finds nothing in memory.
+    /// Sets whether [`DiskFile::read_cached_at`] always misses the cache.
     pub fn set_cold(&self, cold: bool) {
         self.state().faults.cold = cold;
     }
 
-    /// Changes the capacity to what is used and so many bytes more.
+    /// Sets the capacity so that exactly `bytes` are free.
     pub fn leave_free(&self, bytes: u64) {
         let mut state = self.state();
         state.capacity = state.used + bytes;
     }
 
-    /// Changes the capacity; below what is used, nothing can be added.
+    /// Sets the capacity. If it is below the used space, no new space can be allocated.
     pub fn set_capacity(&self, capacity: u64) {
         self.state().capacity = capacity;
     }
 
-    /// Rots one bit of the file. False when there is no byte.
+    /// Flips one bit of the file. Returns false if the file has no data at `offset`.
     pub fn flip_bit(&self, path: &str, offset: u64, bit: u32) -> bool {
         match self.state().names.get(&Path::new(path)) {
             Some(Target::File(node)) => locked(node).flip_bit(offset, bit),
@@ -409,7 +409,8 @@ impl Disk for SimDisk {
 }
 
 impl SimFile {
-    /// The machine's and the file's state for one call, if the process that opened it still lives.
+    /// Runs one call on the machine's and the file's state. Fails if the process that opened the file has died, or if a
+    /// fault matches.
     fn enter<R>(
         &self,
         call: Call,
@@ -433,7 +434,7 @@ impl SimFile {
         act(&mut state, &mut image)
     }
 
-    /// A call that may free space.
+    /// Runs a call that may free space.
     fn shrink(&self, act: impl FnOnce(&mut Image, &mut Rng)) -> io::Result<()> {
         self.enter(Call::Change, 0..0, |state, image| {
             let before = image.space();

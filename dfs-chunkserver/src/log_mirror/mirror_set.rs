@@ -21,14 +21,14 @@ use super::slot::{Slot, SlotError, clear, read_about};
 use super::{DIR, source_of};
 use crate::store::reserve_of;
 
-/// The places on a disk.
+/// The names of the two slots on a disk.
 const PLACES: [&str; 2] = ["a", "b"];
-/// Its directories that a master reads.
+/// The subdirectories of a mirror that a master reads.
 const READ_BY_MASTERS: [&str; 2] = ["log", "snapshot"];
-/// Copies kept: the one that follows the master, and one set aside.
+/// The most mirrors kept: the current one, and one that was set aside.
 const COPIES_MAX: usize = 2;
 
-/// Why the copying does not go on.
+/// Why mirroring cannot continue.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CopyError {
     #[error("no disk has {0} bytes free for the mirror")]
@@ -43,22 +43,22 @@ pub(crate) enum CopyError {
     Transit,
 }
 
-/// What to do next.
+/// The next action of the mirroring task.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Next {
     Read(ReadLog),
-    /// The copy has all that is listed.
+    /// The mirror has all listed files.
     Whole,
 }
 
-/// See the module.
+/// The mirrors on all of a server's disks.
 pub(crate) struct MirrorSet<D: Disk> {
     disks: Vec<D>,
     /// Disks that failed since the server started.
     failed: Vec<bool>,
     cluster: ClusterId,
     slots: Vec<Slot<D>>,
-    /// Which of them follows the master; `None` before the first listing.
+    /// The index of the current mirror. `None` before the first listing.
     current: Option<usize>,
     fetch: Option<Fetch>,
 }
@@ -67,10 +67,10 @@ fn dir_of(place: &str) -> String {
     format!("{DIR}/{place}")
 }
 
-/// What the copies on a disk say of themselves, each with its directory.
+/// Returns the directory and the description of each mirror on a disk.
 ///
 /// # Errors
-/// The first failing read's; damage of a copy's `copy.json` is one.
+/// The first failed read. A corrupt `copy.json` counts as one.
 pub(crate) fn survey<D: Disk>(disk: &D) -> io::Result<Vec<(String, CopyAbout)>> {
     let mut found = Vec::new();
     for dir in PLACES.map(dir_of) {
@@ -81,15 +81,15 @@ pub(crate) fn survey<D: Disk>(disk: &D) -> io::Result<Vec<(String, CopyAbout)>> 
     Ok(found)
 }
 
-/// What a master reads of the copy in `dir`.
+/// Lists the files that a master reads from the mirror in `dir`.
 ///
 /// # Errors
-/// The failing call's.
+/// If a directory cannot be listed, or a name is invalid.
 pub(crate) fn files<D: Disk>(disk: &D, dir: &str) -> io::Result<Vec<CopyFile>> {
     let mut files = Vec::new();
     for sub in READ_BY_MASTERS {
         let dir = format!("{dir}/{sub}");
-        // A checkpoint that was arriving when the master went has another name.
+        // A partly fetched checkpoint has a temporary name, and is left out.
         let entries = disk.list(&dir)?;
         for entry in entries.into_iter().filter(|entry| !entry.is_dir && !entry.name.ends_with(".tmp")) {
             files.push(CopyFile { name: name(format!("{dir}/{}", entry.name))?, len: entry.len });
@@ -98,7 +98,7 @@ pub(crate) fn files<D: Disk>(disk: &D, dir: &str) -> io::Result<Vec<CopyFile>> {
     Ok(files)
 }
 
-/// Whether a master reads it, of whichever copy.
+/// Returns whether `name` is a file that a master reads, in either slot.
 pub(crate) fn is_file(name: &CopyName) -> bool {
     let is_in = |dir: &str| {
         let below = name.as_str().strip_prefix(dir).and_then(|rest| rest.strip_prefix('/'));
@@ -108,16 +108,16 @@ pub(crate) fn is_file(name: &CopyName) -> bool {
     PLACES.iter().any(|place| is_in(&dir_of(place)))
 }
 
-/// As the wire has it.
+/// Converts a path to its wire form.
 ///
 /// # Errors
-/// `InvalidData` for one that nothing of a copy has.
+/// `InvalidData` for a path that no file of a mirror can have.
 pub(crate) fn name(path: String) -> io::Result<CopyName> {
     CopyName::try_from(path).map_err(|bad| io::Error::new(io::ErrorKind::InvalidData, bad))
 }
 
 impl<D: Disk> MirrorSet<D> {
-    /// The copies that are on these disks.
+    /// Opens the mirrors on these disks.
     pub(crate) fn open(disks: Vec<D>, cluster: ClusterId) -> MirrorSet<D> {
         let failed = vec![false; disks.len()];
         let mut mirrors = MirrorSet { disks, failed, cluster, slots: Vec::new(), current: None, fetch: None };
@@ -125,21 +125,21 @@ impl<D: Disk> MirrorSet<D> {
         mirrors
     }
 
-    /// Looks at the disks anew, after an error.
+    /// Reloads the mirrors from the disks, after an error.
     pub(crate) fn reopen(&mut self) {
         (self.slots, self.current, self.fetch) = (Vec::new(), None, None);
         for (on, disk) in self.disks.iter().enumerate().filter(|(on, _)| !self.failed[*on]) {
             for dir in PLACES.map(dir_of) {
                 match Slot::open(disk, on, &dir) {
                     Ok(slot) => self.slots.extend(slot.filter(|slot| slot.about.cluster == self.cluster)),
-                    // It is begun in when a place is needed.
+                    // Its slot is reused when a new mirror needs one.
                     Err(error) => log::warn!(dir; "ignoring an unusable metadata log mirror: {error}"),
                 }
             }
         }
     }
 
-    /// What to ask the master for next; whether all of the log that is listed is here comes first.
+    /// Returns whether the mirror has the whole listed log, and the next request to the master.
     pub(crate) fn next(&mut self, listing: &LogListing) -> Result<(bool, Next), CopyError> {
         let at = match self.following(listing) {
             Some(at) => at,
@@ -182,12 +182,12 @@ impl<D: Disk> MirrorSet<D> {
                 Ok((log_is_here, Next::Read(read)))
             }
             Step::Whole => self.whole(at, listing).map(|()| (log_is_here, Next::Whole)),
-            // A copy that was just begun has nothing that could differ.
+            // Unreachable in practice: a new mirror has no data that could differ.
             Step::Differs(_) => Err(CopyError::NoDisk),
         }
     }
 
-    /// Takes the answer to what [`MirrorSet::next`] asked for.
+    /// Stores the reply to the request from [`MirrorSet::next`].
     pub(crate) fn take(
         &mut self,
         listing: &LogListing,
@@ -215,7 +215,7 @@ impl<D: Disk> MirrorSet<D> {
         }
     }
 
-    /// A disk failed: it is not used again before the server starts anew.
+    /// Stops using a failed disk until the server restarts.
     pub(crate) fn give_up_disk(&mut self, on: usize) {
         self.failed[on] = true;
         self.reopen();
@@ -232,13 +232,13 @@ impl<D: Disk> MirrorSet<D> {
         self.slots[self.newest(listing)?].source
     }
 
-    /// The newest copy, if it is of the log that is listed.
+    /// Makes the newest mirror the current one if it mirrors the listed log, and returns its index.
     fn following(&mut self, listing: &LogListing) -> Option<usize> {
         self.current = self.newest(listing).filter(|at| self.slots[*at].source == Some(source_of(listing)));
         self.current
     }
 
-    /// Which disk the copy that follows the master is on.
+    /// Returns the disk of the current mirror.
     pub(super) fn current_disk(&self) -> Option<usize> {
         self.current_slot().map(|slot| slot.on)
     }
@@ -247,7 +247,7 @@ impl<D: Disk> MirrorSet<D> {
         self.current.and_then(|at| self.slots.get(at))
     }
 
-    /// Begins another copy, because this one is no longer what was copied.
+    /// Marks the current mirror as corrupt and starts a new one.
     pub(super) fn replace_damaged(&mut self, why: &str, listing: &LogListing) -> Result<(), CopyError> {
         let Some(at) = self.current else { return Ok(()) };
         self.slots[at].damaged = true;
@@ -261,7 +261,7 @@ impl<D: Disk> MirrorSet<D> {
         self.begin(listing, None)
     }
 
-    /// Begins a copy where most room is, but on disk `not`, and makes it the one that follows.
+    /// Starts a new current mirror on the disk with the most free space, other than disk `not`.
     fn begin(&mut self, listing: &LogListing, not: Option<usize>) -> Result<usize, CopyError> {
         let lens = listing.snapshots.iter().map(|s| s.len).chain(listing.segments.iter().map(|s| s.len));
         let need = lens.sum();
@@ -290,9 +290,12 @@ impl<D: Disk> MirrorSet<D> {
         Ok(self.slots.len() - 1)
     }
 
-    /// Leaves one copy at most, the best: one that is not damaged, a whole one, and of such the last that has the
-    /// checkpoints of its own time for which others go. Where none has them it is the first: those after it had not
-    /// taken its place yet. A mirror that another member's has superseded is never the best.
+    /// Removes all mirrors but the best. In order of priority, the best is:
+    /// 1. not corrupt;
+    /// 2. complete;
+    /// 3. not superseded by another member's mirror;
+    /// 4. the newest one that has its own checkpoints. If none has them it is the oldest, which the later ones have not
+    /// yet displaced.
     fn make_place(&mut self) -> Result<(), CopyError> {
         let superseded =
             self.slots.iter().filter(|slot| self.slots.iter().any(|other| slot.is_superseded_by(other)));
@@ -314,7 +317,7 @@ impl<D: Disk> MirrorSet<D> {
         clear(&self.disks[slot.on], &slot.dir).map_err(|source| io_error(slot, source))
     }
 
-    /// A copy that can take `fetch`: the one at `at`, or a new one on a disk with more room.
+    /// Returns a mirror with space for `fetch`: the one at `at`, or a new one on another disk.
     fn with_room(&mut self, at: usize, fetch: &Fetch, listing: &LogListing) -> Result<usize, CopyError> {
         let slot = &self.slots[at];
         let need = fetch.whole.saturating_sub(fetch.offset);
@@ -329,7 +332,7 @@ impl<D: Disk> MirrorSet<D> {
         }
     }
 
-    /// Notes that the copy can stand for the master's directory, and removes what that has no more.
+    /// Marks the mirror as able to replace the master's directory, and removes the files that the master no longer has.
     fn prune(&mut self, at: usize, listing: &LogListing) -> Result<(), CopyError> {
         let slot = &mut self.slots[at];
         let done = slot.mark_whole().and_then(|()| slot.prune(listing));
@@ -353,7 +356,7 @@ fn io_error<D: Disk>(slot: &Slot<D>, source: io::Error) -> CopyError {
     CopyError::Io { on: slot.on, dir: slot.dir.clone(), source }
 }
 
-/// Bytes that a disk takes before it is down to what is kept for repair.
+/// Returns the bytes that a disk has free above the store's reserve.
 fn room<D: Disk>(disk: &D) -> Option<u64> {
     let space: Space = disk.space().ok()?;
     Some(space.free.saturating_sub(reserve_of(space)))

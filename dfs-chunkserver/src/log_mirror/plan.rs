@@ -15,29 +15,29 @@ use std::collections::BTreeMap;
 use dfs_proto::control::{LOG_READ_MAX, LogFile, LogListing};
 use dfs_proto::ids::LogIndex;
 
-/// The master's checkpoints that a copy has when it is whole: all that the master keeps.
+/// The number of checkpoints in a complete mirror, which is the number that the master keeps.
 pub(super) const CHECKPOINTS: usize = 2;
 
-/// What a copy holds.
+/// The contents of a mirror.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Held {
-    /// Bytes of each segment, by its first record.
+    /// The length of each segment, by its first record.
     pub(super) segments: BTreeMap<u64, u64>,
-    /// Bytes of each whole checkpoint.
+    /// The length of each complete checkpoint.
     pub(super) checkpoints: BTreeMap<LogIndex, u64>,
-    /// A checkpoint that is being fetched, and how much of it is here.
+    /// The checkpoint being fetched, and the bytes received so far.
     pub(super) arriving: Option<(LogIndex, u64)>,
-    /// The end of the log here was compared with the master's since the files were opened. Before, a power cut may have
-    /// left zeros there.
+    /// The tail of the mirrored log has been compared with the master's since the files were opened. Until then, it may
+    /// contain zeros from a power cut.
     pub(super) compared: bool,
     /// The mirror is known to have the state up to this record.
     pub(super) covered: LogIndex,
 }
 
-/// The next thing to do.
+/// The next step for a mirror.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Plan {
-    /// All of the log is here.
+    /// The mirror has the whole listed log.
     pub(super) log_is_here: bool,
     pub(super) step: Step,
 }
@@ -45,9 +45,9 @@ pub(super) struct Plan {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Step {
     Fetch(Fetch),
-    /// All of it is here.
+    /// The mirror has all listed files.
     Whole,
-    /// The copy is of another log.
+    /// The mirror belongs to a different log.
     Differs(String),
 }
 
@@ -77,7 +77,7 @@ impl Held {
         Plan { log_is_here: true, step }
     }
 
-    /// Something here that the master's log cannot have lost.
+    /// Returns why the master's log has diverged: the mirror has data that the master cannot have dropped.
     fn differs(&self, listing: &LogListing) -> Option<String> {
         let oldest = listing.segments.first().map_or(0, |segment| segment.first);
         for (first, len) in self.segments.range(oldest..) {
@@ -115,14 +115,14 @@ impl Held {
             && self.checkpoints.last_key_value().is_none_or(|(index, _)| *index <= self.covered)
     }
 
-    /// More checkpoints are here than a master keeps, and one that it still has is among them: with the log they do
-    /// without what is older, although another checkpoint is missing.
+    /// Returns whether the mirror has more checkpoints than a master keeps, including one that the master still has.
+    /// With the log, that one makes older files unnecessary, even while another checkpoint is missing.
     pub(super) fn has_more_than_needed(&self, listing: &LogListing) -> bool {
         self.checkpoints.len() > CHECKPOINTS
             && listing.snapshots.iter().any(|checkpoint| self.checkpoints.contains_key(&checkpoint.index))
     }
 
-    /// The checkpoint that is arriving, else the newest that is not here.
+    /// Returns the next piece of the checkpoint being fetched, or else of the newest missing one.
     fn checkpoint(&self, listing: &LogListing) -> Option<Fetch> {
         let listed = |index| listing.snapshots.iter().find(|checkpoint| checkpoint.index == index);
         if let Some((index, at)) = self.arriving
@@ -134,7 +134,7 @@ impl Held {
         Some(fetch(LogFile::Snapshot(missing.index), 0, missing.len))
     }
 
-    /// The first piece of the log that is not here, or the end of what is here, to be compared.
+    /// Returns the first missing piece of the log, or the mirror's tail if that has not been compared yet.
     fn segment(&self, listing: &LogListing) -> Option<Fetch> {
         if !self.compared
             && let Some((first, here)) = self.segments.last_key_value()

@@ -20,11 +20,11 @@ use super::plan::{CHECKPOINTS, Fetch, Held};
 
 const ABOUT: &str = "copy.json";
 const SOURCE: &str = "source.json";
-/// A whole one takes 400 bytes.
+/// A valid file takes about 400 bytes.
 const ABOUT_MAX: usize = 4096;
 const FORMAT: u32 = 1;
 const ARRIVING: &str = "snapshot/arriving.tmp";
-/// One read when a checkpoint is read back.
+/// The size of each read when a checkpoint is read back.
 const READ_AT_ONCE: usize = 1 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -32,7 +32,7 @@ const READ_AT_ONCE: usize = 1 << 20;
 struct AboutFile {
     format: u32,
     copy: CopyAbout,
-    /// Of the file as it is with a checksum of 0.
+    /// The checksum of the file as rendered with this field set to 0.
     crc: Crc,
 }
 
@@ -45,7 +45,7 @@ fn render(about: &CopyAbout) -> io::Result<Vec<u8>> {
     text(crc32c(&text(Crc::default())?))
 }
 
-/// What the copy in `dir` says of itself; `None` when there is none.
+/// Reads the description of the mirror in `dir`. Returns `None` if there is no mirror.
 pub(super) fn read_about<D: Disk>(disk: &D, dir: &str) -> io::Result<Option<CopyAbout>> {
     let path = format!("{dir}/{ABOUT}");
     if !disk.exists(&path)? {
@@ -55,7 +55,7 @@ pub(super) fn read_about<D: Disk>(disk: &D, dir: &str) -> io::Result<Option<Copy
     let damaged =
         || io::Error::new(io::ErrorKind::InvalidData, format!("{path} is corrupt or has a newer format"));
     let file: AboutFile = serde_json::from_slice(&bytes).map_err(|_| damaged())?;
-    // Byte for byte what we would write.
+    // The file must equal a fresh rendering byte for byte.
     if file.format != FORMAT || render(&file.copy)? != bytes {
         return Err(damaged());
     }
@@ -79,12 +79,12 @@ fn read_source<D: Disk>(disk: &D, dir: &str) -> Option<NodeId> {
     }
 }
 
-/// Why a file of a copy does not come to be.
+/// Why a fetched piece could not be stored.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SlotError {
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// What is here is of another log.
+    /// The mirror belongs to a different log.
     #[error("{0}")]
     Differs(String),
     #[error("checkpoint {0} failed verification after it was written")]
@@ -96,23 +96,23 @@ struct Arriving<F> {
     crc: Crc,
 }
 
-/// One copy.
+/// One mirror.
 pub(super) struct Slot<D: Disk> {
     disk: D,
-    /// Which of the server's disks that is.
+    /// The index of `disk` among the server's disks.
     pub(super) on: usize,
     pub(super) dir: String,
     pub(super) about: CopyAbout,
     /// The master whose files these are, if that is known.
     pub(super) source: Option<NodeId>,
-    /// It was found to be other than what was copied.
+    /// Verification found that it no longer matches the master's files.
     pub(super) damaged: bool,
     held: Held,
     arriving: Option<Arriving<D::File>>,
 }
 
 impl<D: Disk> Slot<D> {
-    /// The copy that is in `dir`.
+    /// Opens the mirror in `dir`, if there is one.
     pub(super) fn open(disk: &D, on: usize, dir: &str) -> io::Result<Option<Slot<D>>> {
         let Some(about) = read_about(disk, dir)? else { return Ok(None) };
         let mut held = Held::default();
@@ -141,7 +141,7 @@ impl<D: Disk> Slot<D> {
         Ok(Some(slot))
     }
 
-    /// Begins a copy in `dir`, of which nothing is kept.
+    /// Starts a new mirror in `dir`, and deletes any previous one there.
     pub(super) fn begin(
         disk: &D,
         on: usize,
@@ -162,7 +162,7 @@ impl<D: Disk> Slot<D> {
             replace_file(disk, &format!("{dir}/{SOURCE}"), &text)?;
         }
         replace_file(disk, &format!("{dir}/{ABOUT}"), &render(&about)?)?;
-        // Nothing is here that a power cut could have touched.
+        // An empty mirror has no tail that a power cut could have damaged.
         let held = Held { compared: true, ..Held::default() };
         let source = Some(master);
         Ok(Slot {
@@ -181,7 +181,7 @@ impl<D: Disk> Slot<D> {
         &self.held
     }
 
-    /// Whether it has as many checkpoints as a master keeps that were made after it began.
+    /// Returns whether the mirror has a full set of checkpoints that were written since it began.
     pub(super) fn has_own_checkpoints(&self) -> bool {
         self.held.checkpoints.range(self.about.began..).count() >= CHECKPOINTS
     }
@@ -202,7 +202,7 @@ impl<D: Disk> Slot<D> {
             && !other.damaged
     }
 
-    /// Notes, once, that all that the master had was here.
+    /// Records durably, the first time only, that the mirror has been complete.
     pub(super) fn mark_whole(&mut self) -> io::Result<()> {
         if !self.about.whole {
             let about = CopyAbout { whole: true, ..self.about };
@@ -216,7 +216,8 @@ impl<D: Disk> Slot<D> {
         format!("{}/{name}", self.dir)
     }
 
-    /// The checksum by which the master knows the file again at `fetch`'s offset.
+    /// Returns the checksum of the bytes just before `fetch`'s offset, by which the master checks that it has the same
+    /// segment.
     pub(super) fn before(&self, fetch: &Fetch) -> io::Result<Option<Crc>> {
         let LogFile::Segment(first) = fetch.file else { return Ok(None) };
         let tail = fetch.offset.min(LOG_TAIL);
@@ -227,7 +228,7 @@ impl<D: Disk> Slot<D> {
         Ok(Some(crc32c(&read(&file, fetch.offset - tail, tail)?)))
     }
 
-    /// Bytes as they are on the device, where the filesystem can tell.
+    /// Reads from the device, bypassing the page cache if the filesystem allows it.
     pub(super) fn read_past_cache(&self, file: LogFile, offset: u64, len: u64) -> io::Result<Vec<u8>> {
         let name = match file {
             LogFile::Segment(first) => segment(first),
@@ -236,7 +237,8 @@ impl<D: Disk> Slot<D> {
         read(&self.disk.open_past_cache(&self.path(&name))?, offset, len)
     }
 
-    /// Takes what came for `fetch`. What it returns Ok for is on the disk.
+    /// Stores the bytes received for `fetch`. A piece of a segment is durable on success, and a checkpoint after its
+    /// last piece.
     pub(super) fn take(&mut self, fetch: &Fetch, bytes: &[u8]) -> Result<(), SlotError> {
         match fetch.file {
             LogFile::Segment(first) => self.take_segment(first, fetch.offset, bytes),
@@ -257,7 +259,7 @@ impl<D: Disk> Slot<D> {
         if ours == known {
             file.write_at(&[IoSlice::new(new)], offset + overlap)?;
         } else if ours.iter().zip(known).all(|(ours, theirs)| ours == theirs || *ours == 0) {
-            // A power cut took pages of it: its length was on the disk already.
+            // A power cut lost some pages after the file's length had reached the disk.
             file.write_at(&[IoSlice::new(bytes)], offset)?;
         } else {
             return Err(SlotError::Differs(format!("the end of {path} differs from the master's file")));
@@ -302,7 +304,8 @@ impl<D: Disk> Slot<D> {
         Ok(())
     }
 
-    /// Removes what the master has no more. Only for a copy that has the log of `listing` and one of its checkpoints.
+    /// Removes the files that the master no longer has. The mirror must have the log of `listing` and one of its
+    /// checkpoints.
     pub(super) fn prune(&mut self, listing: &LogListing) -> io::Result<()> {
         let oldest = listing.segments.first().map_or(0, |segment| segment.first);
         let segments: Vec<u64> = self.held.segments.range(..oldest).map(|(first, _)| *first).collect();
@@ -321,7 +324,7 @@ impl<D: Disk> Slot<D> {
     }
 }
 
-/// Empties a copy's directory. A crash within leaves one that nobody takes for a copy.
+/// Empties a mirror's directory. After a crash in the middle, the remains are not taken for a mirror.
 pub(super) fn clear<D: Disk>(disk: &D, dir: &str) -> io::Result<()> {
     for name in [ABOUT, SOURCE] {
         let path = format!("{dir}/{name}");
@@ -361,7 +364,7 @@ fn read<F: DiskFile>(file: &F, offset: u64, len: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Of the file as it is on the device, where the filesystem can tell.
+/// Returns the checksum of a file, bypassing the page cache if the filesystem allows it.
 fn checksum_of<D: Disk>(disk: &D, path: &str, len: u64) -> io::Result<Crc> {
     let file = disk.open_past_cache(path)?;
     let (mut at, mut crc) = (0, Crc::default());

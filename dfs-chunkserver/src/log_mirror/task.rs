@@ -20,12 +20,12 @@ use super::verify::Pass;
 use super::{Around, Said};
 use crate::clock;
 
-/// Between two listings while nothing is missing: what the copy lags when all is well.
+/// The pause between two listings while nothing is missing. This is the lag of a healthy mirror.
 const EVERY: Duration = Duration::from_secs(1);
-/// After an error: disks seldom get better in a second.
+/// The pause after a mirror error. It is longer, because disks seldom recover within a second.
 const AGAIN: Duration = Duration::from_secs(10);
 const CALL_LIMIT: Duration = Duration::from_secs(10);
-/// Pieces fetched for one listing: the log has gone on meanwhile, and comes before checkpoints.
+/// The most pieces fetched for one listing. The log grows meanwhile, and takes priority over checkpoints.
 const PIECES: usize = 16;
 
 type Shared<D> = Arc<Mutex<MirrorSet<D>>>;
@@ -39,7 +39,7 @@ enum Stopped {
     Copy(#[from] CopyError),
 }
 
-/// Keeps the copy, over every connection to the master that registered.
+/// Keeps the mirror up to date, using each registered connection to the master in turn.
 pub(crate) async fn keep<D: Disk, A: Around>(
     mirrors: MirrorSet<D>,
     mut master: watch::Receiver<Option<Conn>>,
@@ -53,7 +53,7 @@ pub(crate) async fn keep<D: Disk, A: Around>(
         if master.borrow().is_none() {
             sources.leader_lost();
         }
-        // Ends together with the server.
+        // The task ends when the server shuts down.
         let Ok(conn) = master.wait_for(Option::is_some).await.map(|conn| conn.clone()) else { return };
         let Some(conn) = conn else { continue };
         let done = match conn.call(&ListLog {}, CALL_LIMIT).await {
@@ -134,7 +134,7 @@ async fn round<D: Disk, A: Around>(
     Ok(Round::MoreToCome)
 }
 
-/// Looks at a piece of the copy, if one is due and the disk has the time.
+/// Verifies one piece of the mirror, if one is due and the disk is idle.
 async fn verify<D: Disk, A: Around>(
     mirrors: &Shared<D>,
     conn: &Conn,
@@ -185,7 +185,7 @@ async fn on_disk<D: Disk, T: Send + 'static>(
     done.await.unwrap_or(Err(CopyError::NoDisk))
 }
 
-/// How long to wait, and what is said of it.
+/// Handles the error that ended a round. Returns the pause before the next round.
 async fn after<D: Disk>(mirrors: &Shared<D>, said: &Said, stopped: &Stopped) -> Duration {
     match stopped {
         Stopped::Call(CallError::Status(Status::Hold, why)) => {
@@ -231,7 +231,7 @@ fn is_routine(error: &CallError) -> bool {
     matches!(error, CallError::Status(Status::NotFound | Status::Overloaded | Status::Invalid, _))
 }
 
-/// A full disk, or a file that was taken away, is no disk that fails.
+/// Returns whether the error is a full disk or a missing file, neither of which means that the disk is failing.
 fn is_of_the_moment(error: &std::io::Error) -> bool {
     matches!(
         error.kind(),

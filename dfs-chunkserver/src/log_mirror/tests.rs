@@ -25,7 +25,7 @@ struct Master {
     checkpoints: BTreeMap<u64, Vec<u8>>,
     segments: BTreeMap<u64, Vec<u8>>,
     durable: u64,
-    /// Tells one master's bytes from another's.
+    /// Makes the bytes of different masters differ.
     salt: u8,
     /// Its id, if it belongs to a group.
     member: Option<u64>,
@@ -46,7 +46,7 @@ impl Master {
         master
     }
 
-    /// Records of so many bytes at the end of the log.
+    /// Appends a record of `len` bytes to the log.
     fn append(&mut self, len: usize) {
         self.durable += 1;
         let seed = self.durable * 31 + u64::from(self.salt) * 7;
@@ -59,7 +59,7 @@ impl Master {
         self.append(64);
     }
 
-    /// A checkpoint; the last two stay, and what the log needs from the older on.
+    /// Writes a checkpoint. Keeps the last two, and the log from the older one on.
     fn checkpoint(&mut self, len: usize) {
         self.checkpoints.insert(self.durable, vec![self.salt; len]);
         while self.checkpoints.len() > 2 {
@@ -113,7 +113,7 @@ fn mirrors(disks: &[&SimDisk]) -> MirrorSet<SimDisk> {
     MirrorSet::open(disks.iter().map(|disk| (*disk).clone()).collect(), CLUSTER)
 }
 
-/// Fetches until the copy is whole, or `steps` are done.
+/// Fetches until the mirror is up to date, for at most `steps` steps.
 fn follow(mirrors: &mut MirrorSet<SimDisk>, master: &Master, steps: usize) -> Result<usize, CopyError> {
     let listing = master.listing();
     for step in 0..steps {
@@ -128,7 +128,7 @@ fn file(disk: &SimDisk, path: &str) -> Vec<u8> {
     read_file(disk, path, 64 << 20).unwrap()
 }
 
-/// The copy in a directory is the master's, file by file.
+/// Asserts that the mirror in `dir` has exactly the master's files.
 fn assert_is(disk: &SimDisk, dir: &str, master: &Master) {
     let names = |sub: &str| -> Vec<String> {
         disk.list(&format!("{dir}/{sub}")).unwrap().into_iter().map(|entry| entry.name).collect()
@@ -154,7 +154,7 @@ const A: &str = "master-copy/a";
 const B: &str = "master-copy/b";
 
 #[test]
-fn two_snapshots_and_the_log_since_the_older_are_kept() {
+fn mirror_keeps_two_checkpoints_and_the_log_since_the_older() {
     let disk = SimDisk::new(1, 64 << 20);
     let mut master = Master::new(1);
     let mut mirrors = mirrors(&[&disk]);
@@ -171,9 +171,10 @@ fn two_snapshots_and_the_log_since_the_older_are_kept() {
         assert_is(&disk, A, &master);
     }
     assert_eq!(master.checkpoints.len(), 2);
-    // Nothing is asked for twice.
+    // Nothing is fetched twice.
     assert_eq!(follow(&mut mirrors, &master, 9).unwrap(), 0);
-    // Left behind until nothing of it is at the master any more: the newest checkpoint comes before the log.
+    // The mirror falls behind until the master has none of its files. It then fetches the newest checkpoint before the
+    // log.
     master.roll();
     master.checkpoint(100);
     master.roll();
@@ -187,7 +188,7 @@ fn two_snapshots_and_the_log_since_the_older_are_kept() {
 }
 
 #[test]
-fn after_a_power_cut_at_any_operation_the_copy_goes_on_and_nothing_told_is_lost() {
+fn mirror_resumes_after_any_power_cut_and_keeps_reported_progress() {
     let mut master = Master::new(1);
     master.append(3000);
     let before = SimDisk::new(3, 64 << 20);
@@ -209,7 +210,7 @@ fn after_a_power_cut_at_any_operation_the_copy_goes_on_and_nothing_told_is_lost(
         assert!(follow(&mut mirrors(&[&disk]), &master, 99).is_err(), "stop {stop}");
         disk.power_cut();
         let disk = disk.reopen();
-        // What was whole once is all there.
+        // The log of the earlier complete mirror is intact.
         let kept = file(&disk, &format!("{A}/log/{:016x}.seg", 1));
         assert!(kept.starts_with(&older.segments[&1]), "stop {stop}");
         follow(&mut mirrors(&[&disk]), &master, 99).unwrap();
@@ -219,7 +220,7 @@ fn after_a_power_cut_at_any_operation_the_copy_goes_on_and_nothing_told_is_lost(
 }
 
 #[test]
-fn zeros_of_a_power_cut_are_filled_and_other_bytes_are_another_log() {
+fn zeroed_tail_is_repaired_but_a_different_tail_starts_a_new_mirror() {
     for torn in [true, false] {
         let disk = SimDisk::new(1, 64 << 20);
         let mut master = Master::new(1);
@@ -245,14 +246,14 @@ fn zeros_of_a_power_cut_are_filled_and_other_bytes_are_another_log() {
 }
 
 #[test]
-fn a_new_generation_gets_a_copy_of_its_own_and_the_old_goes_when_that_has_two_snapshots() {
+fn old_generation_is_kept_until_the_new_mirror_has_two_checkpoints() {
     let disk = SimDisk::new(1, 64 << 20);
     let mut old = Master::new(1);
     old.append(6000);
     old.checkpoint(500);
     let mut on = mirrors(&[&disk]);
     follow(&mut on, &old, 99).unwrap();
-    // Rolled back, and accepted.
+    // The master's log is rolled back, and the rollback is accepted.
     let mut new = Master { generation: 2, ..Master::new(1) };
     new.checkpoint(300);
     new.append(100);
@@ -261,7 +262,7 @@ fn a_new_generation_gets_a_copy_of_its_own_and_the_old_goes_when_that_has_two_sn
     follow(&mut on, &new, 99).unwrap();
     assert_is(&disk, A, &old);
     assert_is(&disk, B, &new);
-    // One made since is not two.
+    // One new checkpoint is not enough to remove the old mirror.
     new.append(1);
     new.checkpoint(300);
     follow(&mut on, &new, 99).unwrap();
@@ -277,13 +278,13 @@ fn a_new_generation_gets_a_copy_of_its_own_and_the_old_goes_when_that_has_two_sn
 }
 
 #[test]
-fn a_master_that_lost_records_or_has_others_gets_a_new_copy_and_spoils_none() {
+fn shorter_or_diverged_log_gets_a_new_mirror_and_leaves_the_old_intact() {
     let mut good = Master::new(1);
     good.append(6000);
     good.append(6000);
     let mut shorter = Master::new(1);
     shorter.append(6000);
-    // As long, and another one.
+    // A different log that is no shorter.
     let mut other = Master::new(2);
     other.append(6000);
     other.append(6000);
@@ -300,7 +301,7 @@ fn a_master_that_lost_records_or_has_others_gets_a_new_copy_and_spoils_none() {
         follow(&mut on, &wrong, 99).unwrap();
         assert_is(&disk, A, &good);
         assert_is(&disk, B, &wrong);
-        // The right one is back: its copy begins anew, in place of the wrong one's, and there are two at most.
+        // The right log returns. Its new mirror replaces that of the wrong log, so there are still two.
         follow(&mut on, &good, 99).unwrap();
         assert_is(&disk, A, &good);
         assert_eq!(dirs(&disk).len(), 2);
@@ -308,7 +309,7 @@ fn a_master_that_lost_records_or_has_others_gets_a_new_copy_and_spoils_none() {
 }
 
 #[test]
-fn wrong_logs_that_are_accepted_one_after_the_other_leave_the_right_one() {
+fn successive_wrong_logs_do_not_displace_the_right_mirror() {
     for checkpoints in [0, 2] {
         let disk = SimDisk::new(1, 64 << 20);
         let mut right = Master::new(1);
@@ -331,7 +332,7 @@ fn wrong_logs_that_are_accepted_one_after_the_other_leave_the_right_one() {
 }
 
 #[test]
-fn a_snapshot_is_fetched_to_its_end_although_the_master_makes_the_next() {
+fn checkpoint_fetch_completes_while_the_master_writes_newer_ones() {
     let disk = SimDisk::new(1, 1 << 30);
     let mut master = Master::new(1);
     let mut on = mirrors(&[&disk]);
@@ -339,7 +340,7 @@ fn a_snapshot_is_fetched_to_its_end_although_the_master_makes_the_next() {
     for round in 0..20 {
         master.append(500);
         master.roll();
-        // Six pieces, and the log comes first: no round has the time for a whole one.
+        // The checkpoint has six pieces and the log comes first, so no round can fetch all of it.
         master.checkpoint((5 << 20) + 1 + round);
         assert_eq!(follow(&mut on, &master, 6).unwrap(), 6);
         let here = |sub: &str, ends: &str| {
@@ -356,7 +357,7 @@ fn a_snapshot_is_fetched_to_its_end_although_the_master_makes_the_next() {
 }
 
 #[test]
-fn a_full_disk_ends_the_copying_with_room_to_spare_and_it_goes_on_later() {
+fn mirroring_stops_at_the_reserve_and_resumes_with_free_space() {
     let disk = SimDisk::new(1, 20 << 20);
     let mut master = Master::new(1);
     let mut on = mirrors(&[&disk]);
@@ -372,7 +373,7 @@ fn a_full_disk_ends_the_copying_with_room_to_spare_and_it_goes_on_later() {
     on.reopen();
     follow(&mut on, &master, 99).unwrap();
     assert_is(&disk, A, &master);
-    // Another disk has room: the copy moves there, and the old one stays until then.
+    // Another disk has space. The mirror moves there, and the old one is kept for now.
     disk.set_capacity(24 << 20);
     master.append(3 << 20);
     let roomy = SimDisk::new(2, 64 << 20);
@@ -383,7 +384,7 @@ fn a_full_disk_ends_the_copying_with_room_to_spare_and_it_goes_on_later() {
 }
 
 #[test]
-fn a_disk_that_fails_is_left_for_another() {
+fn mirror_moves_off_a_failed_disk() {
     let (bad, good) = (SimDisk::new(1, 64 << 20), SimDisk::new(2, 32 << 20));
     let mut master = Master::new(1);
     let mut on = mirrors(&[&bad, &good]);
@@ -400,7 +401,7 @@ fn a_disk_that_fails_is_left_for_another() {
 }
 
 #[test]
-fn bytes_that_come_or_are_written_damaged_are_not_kept() {
+fn data_corrupted_in_transit_or_on_disk_is_rejected() {
     let disk = SimDisk::new(1, 64 << 20);
     let mut master = Master::new(1);
     let mut on = mirrors(&[&disk]);
@@ -412,7 +413,7 @@ fn bytes_that_come_or_are_written_damaged_are_not_kept() {
     bytes[3] ^= 1;
     assert!(matches!(on.take(&listing, answer, &bytes), Err(CopyError::Transit)));
     follow(&mut on, &master, 99).unwrap();
-    // A checkpoint that rots between its writing and its end.
+    // A checkpoint is corrupted on disk while it is being fetched.
     master.checkpoint(3 << 20);
     follow(&mut on, &master, 2).unwrap();
     assert!(disk.flip_bit(&format!("{A}/snapshot/arriving.tmp"), 12_345, 3));
@@ -424,7 +425,7 @@ fn bytes_that_come_or_are_written_damaged_are_not_kept() {
 }
 
 #[test]
-fn what_a_copy_says_of_itself_is_fixed_and_its_damage_is_seen() {
+fn copy_json_has_a_stable_format_and_its_corruption_is_detected() {
     let disk = SimDisk::new(1, 64 << 20);
     follow(&mut mirrors(&[&disk]), &Master::new(1), 99).unwrap();
     let path = format!("{A}/copy.json");
@@ -438,7 +439,7 @@ fn what_a_copy_says_of_itself_is_fixed_and_its_damage_is_seen() {
     survey(&disk).unwrap();
 }
 
-/// Looks at everything; how many pieces that were, and whether another copy was begun.
+/// Verifies all pieces. Returns their number, and whether the mirror was replaced.
 fn look_at_all(mirrors: &mut MirrorSet<SimDisk>, master: &Master) -> (u64, bool) {
     let listing = master.listing();
     let mut pass = Pass::new(1_000, Micros(0));
@@ -457,7 +458,7 @@ fn look_at_all(mirrors: &mut MirrorSet<SimDisk>, master: &Master) -> (u64, bool)
 }
 
 #[test]
-fn a_bit_that_flips_in_any_file_of_it_has_it_copied_anew() {
+fn flipped_bit_in_any_file_rebuilds_the_mirror() {
     for which in 0..4 {
         let disk = SimDisk::new(3, 1 << 30);
         let mut master = Master::new(1);
@@ -469,7 +470,7 @@ fn a_bit_that_flips_in_any_file_of_it_has_it_copied_anew() {
         let mut mirrors = mirrors(&[&disk]);
         follow(&mut mirrors, &master, 1000).unwrap();
         assert_eq!(look_at_all(&mut mirrors, &master), (4 + 1 + 1 + 2, false));
-        // What has come since the listing that is looked at does not matter.
+        // The oldest and the newest segment and checkpoint.
         let files = [
             format!("log/{:016x}.seg", master.segments.first_key_value().unwrap().0),
             format!("log/{:016x}.seg", master.segments.last_key_value().unwrap().0),
@@ -490,7 +491,7 @@ fn a_bit_that_flips_in_any_file_of_it_has_it_copied_anew() {
             follow(&mut mirrors, &master, 1000).unwrap();
         }
         assert_eq!(dirs(&disk), [("master-copy/b".to_owned(), 1, true)]);
-        // Of two that were set aside the damaged one goes first.
+        // The replacement is verified too.
         let last = format!("master-copy/b/log/{:016x}.seg", master.segments.keys().last().unwrap());
         assert!(disk.flip_bit(&last, 1, 1));
         assert!(look_at_all(&mut mirrors, &master).1);
@@ -498,7 +499,7 @@ fn a_bit_that_flips_in_any_file_of_it_has_it_copied_anew() {
 }
 
 #[test]
-fn a_look_takes_as_long_as_it_may() {
+fn verification_is_spread_over_the_scrub_period_up_to_a_day() {
     let now = Micros(7_000_000);
     let mut pass = Pass::new(1_000_000, now);
     let piece =
@@ -512,7 +513,7 @@ fn a_look_takes_as_long_as_it_may() {
 }
 
 #[test]
-fn only_what_masters_read_is_given_to_a_tool() {
+fn only_log_and_checkpoint_files_are_served_to_tools() {
     let is = |path: &str| is_file(&name(path.to_owned()).unwrap());
     assert!(is("master-copy/a/log/00.seg") && is("master-copy/b/snapshot/00.snap"));
     for other in [

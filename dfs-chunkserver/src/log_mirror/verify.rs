@@ -16,18 +16,19 @@ use super::mirror_set::{CopyError, MirrorSet};
 use super::plan::Held;
 use super::slot::Slot;
 
-/// The longest that a look at everything takes.
+/// The longest duration of a verification pass.
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// As the scrub of the chunks: the rest is for waiting until the disk is idle.
+/// The fraction of the period over which a pass is spread, as in the chunk scrub. The rest allows for waiting until the
+/// disk is idle.
 const PART: (u64, u64) = (9, 10);
-/// Between two pieces, at least: the master gives its log to all servers.
+/// The shortest pause between two pieces, because the master serves its log to all servers.
 const PAUSE_MIN_MS: u64 = 100;
 
-/// A look at all pieces, again and again.
+/// The position and schedule of the recurring verification pass.
 #[derive(Debug)]
 pub(super) struct Pass {
     period_ms: u64,
-    /// The last piece that was looked at.
+    /// The last verified piece.
     after: Option<(LogFile, u64)>,
     due: Micros,
 }
@@ -43,13 +44,13 @@ impl Pass {
         now >= self.due
     }
 
-    /// The piece was looked at, one of so many.
+    /// Records that `piece`, one of `pieces` in total, was verified.
     pub(super) fn looked_at(&mut self, piece: &ReadLog, pieces: u64, now: Micros) {
         self.after = Some((piece.file, piece.offset));
         self.wait(now, pieces);
     }
 
-    /// Another look begins: all pieces were looked at, or the copy is another.
+    /// Starts a new pass, after the previous one ended or the mirror was replaced.
     pub(super) fn begin_anew(&mut self, now: Micros) {
         self.after = None;
         self.wait(now, 1);
@@ -60,7 +61,7 @@ impl Pass {
         self.due = now.plus_ms(pause_ms.max(PAUSE_MIN_MS));
     }
 
-    /// The next piece of what is here and at the master, and how many there are.
+    /// Returns the next piece that both the mirror and the master have, and the number of such pieces.
     pub(super) fn next(&self, held: &Held, listing: &LogListing) -> (Option<ReadLog>, u64) {
         let checkpoints = held.checkpoints.iter().map(|(index, len)| (LogFile::Snapshot(*index), *len));
         let segments = held.segments.iter().map(|(first, len)| (LogFile::Segment(*first), *len));
@@ -85,15 +86,15 @@ impl Pass {
 }
 
 impl<D: Disk> MirrorSet<D> {
-    /// The next piece to be looked at of the copy that follows the master, and of how many.
+    /// Returns the next piece of the current mirror to verify, and the number of pieces.
     pub(super) fn next_to_verify(&self, pass: &Pass, listing: &LogListing) -> (Option<ReadLog>, u64) {
         self.current_slot().map_or((None, 0), |slot| pass.next(slot.held(), listing))
     }
 
-    /// Holds a piece of the copy against the master's. True when another copy had to be begun.
+    /// Compares a piece of the mirror with the master's. Returns true if the mirror had to be replaced.
     ///
     /// # Errors
-    /// When the disk fails, or another copy can't be begun.
+    /// If the disk fails, or a new mirror cannot be started.
     pub(super) fn verify(
         &mut self,
         piece: &ReadLog,
@@ -106,7 +107,7 @@ impl<D: Disk> MirrorSet<D> {
             Ok(_) => {
                 format!("{:?} is corrupt in the {} bytes at offset {}", piece.file, piece.len, piece.offset)
             }
-            // What can't be read is as good as gone, and a disk that fails says so to who writes to it.
+            // Unreadable data counts as lost. If the whole disk is failing, the next write reports that.
             Err(error) => format!("{:?} at {}: {error}", piece.file, piece.offset),
         };
         self.replace_damaged(&why, listing)?;

@@ -18,10 +18,10 @@ use super::read::{ReadMode, fill, matches};
 use super::table::{HOLE, entry_of, sector_of};
 use super::write::write_sectors;
 
-/// Whether a change is on disk when the call returns.
+/// Whether a change is durable when the call returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
-    /// With the chunk's next sync.
+    /// Durable with the chunk's next sync.
     Later,
     Synced,
 }
@@ -39,10 +39,10 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Makes a block a hole that other members have as one, whatever its own checksum says.
+    /// Turns a block into a hole, regardless of its local checksum, because other members have a hole there.
     ///
     /// # Errors
-    /// `Io`: failed for good.
+    /// `Io` if the replica has failed permanently.
     pub fn repair_hole(&self, id: ChunkId, block: u32) -> Result<(), StoreError> {
         let chunk = self.find(id)?;
         let mut state = chunk.write();
@@ -56,12 +56,16 @@ impl<D: Disk> Store<D> {
         self.set_entry(&mut state, block, HOLE)
     }
 
-    /// Rule B3: takes a block's bytes as they are and computes their checksum, because no member has a
-    /// copy that matches. The caller must know that the process crashed or restarted. False when the block
-    /// matches already, or when no write can have torn it: it then stays corrupt.
+    /// Accepts a torn block's current bytes and recomputes its checksum, because no member has a matching copy (rule
+    /// B3). The caller must know that the process crashed or restarted.
+    ///
+    /// Returns false if the block already matches, or if no write can have torn it. In the second case it stays
+    /// corrupt.
     ///
     /// # Errors
-    /// `Corrupt` when the bytes can't be read (rule B4). `NoSpace`: nothing changed. `Io`: failed for good.
+    /// - `Corrupt` if the block is unreadable (rule B4).
+    /// - `NoSpace` if the disk is full. Nothing has changed.
+    /// - `Io` if the replica has failed permanently.
     pub fn resolve_torn(&self, id: ChunkId, block: u32) -> Result<bool, StoreError> {
         let chunk = self.find(id)?;
         let mut state = chunk.write();
@@ -91,7 +95,7 @@ impl<D: Disk> Store<D> {
         state.writes += 1;
         state.blocks = state.blocks.max(block + 1);
         match write_sectors(&*body.file, id, &body.table, &changed) {
-            // The sector went with a power cut, and so did its space.
+            // A power cut lost this table sector together with its allocation.
             Err(err) if err.kind() == std::io::ErrorKind::StorageFull && sector < had => {
                 body.table.set(block, before);
                 Err(StoreError::NoSpace)
@@ -101,19 +105,21 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// What the replica's header says now.
+    /// Returns the replica's current header.
     ///
     /// # Errors
-    /// When the chunk is not here. A failed replica's header can be read.
+    /// If the replica is missing. The header of a failed replica can still be read.
     pub fn header(&self, id: ChunkId) -> Result<Header, StoreError> {
         Ok(self.find(id)?.read().header.clone())
     }
 
-    /// Changes the header, and the file's if there is one. What may be written later is not written to a disk that
-    /// is suspect: the sync to come would take the replica out.
+    /// Changes the header in memory, and in the file if there is one.
+    ///
+    /// On a suspect disk, a change with [`Durability::Later`] stays in memory: writing it would require a sync, which
+    /// would fail the replica.
     ///
     /// # Errors
-    /// `Older`, and nothing changed, when version or configuration would go backwards (I2).
+    /// `Older` if the version or the configuration would decrease (I2). Nothing has changed.
     pub fn set_header(
         &self,
         id: ChunkId,

@@ -1,5 +1,5 @@
-//! One replica in memory: its header, whether its file is open, what of it is not yet synced. The file
-//! operations on it that several others share are here; writing, reading and syncing have their own files.
+//! A replica's state in memory: its header, its open file and its unsynced changes. Also holds the file operations that
+//! the write, read and sync paths share.
 
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,17 +20,17 @@ use super::pack::Location;
 use super::repair::evidence_of;
 use super::table::Table;
 
-/// Where a replica stands.
+/// The stage of a replica's life on this disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Place {
-    /// Known, but its file comes with the first write.
+    /// Registered. The first write creates its file.
     Unborn,
     Here,
-    /// A write or sync of it failed. For good.
+    /// A write or sync has failed. This is permanent.
     Failed,
-    /// Its file has no header that can be read: nothing is known of it. Failed as well, while this process lives.
+    /// Its file has no readable header, so its state is unknown. It counts as failed until this process exits.
     Unread,
-    /// Moved away: to the trash or to quarantine. Only those who held the chunk before see this.
+    /// Moved to the trash or to quarantine. Only threads that already held a reference see this.
     Gone,
 }
 
@@ -38,22 +38,22 @@ pub(super) enum Place {
 #[derive(Debug)]
 pub(super) struct Chunk<F> {
     pub(super) id: ChunkId,
-    /// Touched since the list of open files last looked.
+    /// Accessed since the last eviction sweep over the open files.
     pub(super) used: AtomicBool,
-    /// One sync at a time: of two on one descriptor the kernel tells only one of an error.
+    /// Serializes syncs: of two concurrent syncs on one descriptor, the kernel reports an error to only one.
     pub(super) syncing: Mutex<()>,
-    /// Shared for reads, exclusive for writes: a block is never seen between its bytes and its checksum.
+    /// Shared for reads and exclusive for writes, so a reader never sees new data with an old checksum.
     pub(super) state: RwLock<State<F>>,
 }
 
-/// What the file has where the table has holes.
+/// The contents of the file at the blocks that the table marks as holes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Holes {
-    /// Zeros, durably.
+    /// Durable zeros.
     Clean,
-    /// Zeros, durable once a sync covers this many changes.
+    /// Zeros that are durable once a sync covers this many changes.
     Punched { writes: u64 },
-    /// Anything: a crash or a full disk may have left bytes there.
+    /// Unknown: a crash or a full disk may have left data there.
     Dirty,
 }
 
@@ -73,32 +73,32 @@ pub(super) struct State<F> {
     pub(super) header: Header,
     pub(super) place: Place,
     pub(super) slots: Slots,
-    /// Blocks of data that the file's length covers.
+    /// The number of data blocks that the file's length covers.
     pub(super) blocks: u32,
     pub(super) holes: Holes,
-    /// Space may be allocated behind the end of the file.
+    /// Space may be preallocated beyond the end of the file.
     pub(super) ahead: bool,
-    /// Changes to the file so far, and how many of them a sync has covered.
+    /// The number of changes to the file, and how many of them a sync has covered.
     pub(super) writes: u64,
     pub(super) synced: u64,
-    /// The file's name is durable.
+    /// The file's directory entry is durable.
     pub(super) named: bool,
-    /// The version in the newest header written; a fence may be ahead of it.
+    /// The version in the newest header written. A fence may be ahead of it.
     pub(super) slot_version: ChunkVersion,
     /// The version in the newest header that a sync covered.
     pub(super) durable_version: ChunkVersion,
-    /// Damaged sectors of its table were kept as evidence.
+    /// The corrupt sectors of its table have been saved as evidence.
     pub(super) sectors_kept: bool,
     /// `None` if it has its own file, or no bytes yet.
     pub(super) packed: Option<Packed>,
     /// The index has the summary of its own file.
     pub(super) indexed: bool,
-    /// The header changed in memory only, because the disk is suspect or has no room for a record.
+    /// The header has changed in memory only, because the disk is suspect or has no space for a record.
     pub(super) unwritten: Option<Box<Header>>,
     pub(super) body: Option<Body<F>>,
 }
 
-/// What is kept of an open file.
+/// The state of an open file.
 #[derive(Debug)]
 pub(super) struct Body<F> {
     pub(super) file: Arc<ChunkFile<F>>,
@@ -106,17 +106,17 @@ pub(super) struct Body<F> {
     pub(super) stream: Stream,
 }
 
-/// How far a sequential writer has come, in bytes of the chunk.
+/// The progress of a sequential writer, as byte offsets in the chunk.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stream {
-    /// Where the next write continues the stream.
+    /// The offset at which the next write continues the stream.
     pub(super) next: u32,
-    /// From there up to here the disk has set space aside.
+    /// Space is preallocated from `next` up to here.
     pub(super) allocated: u32,
-    /// Up to here it was asked to, whatever it said: not for each write again.
+    /// Preallocation was attempted up to here. A failed attempt is not repeated for every write.
     pub(super) tried: u32,
     pub(super) step: u32,
-    /// Up to here the kernel was asked to write back.
+    /// Writeback was started up to here.
     pub(super) started: u32,
 }
 
@@ -133,7 +133,7 @@ impl<F> Chunk<F> {
             slots,
             blocks,
             holes: Holes::Clean,
-            // A close has given it back.
+            // Finalization releases preallocated space.
             ahead: place == Place::Here && header.open,
             writes: 0,
             synced: 0,
@@ -183,7 +183,7 @@ impl<F> Chunk<F> {
 }
 
 impl<F> State<F> {
-    /// Refuses replicas that failed or went away.
+    /// Returns an error if the replica has failed or was removed.
     pub(super) fn usable(&self) -> Result<(), StoreError> {
         match self.place {
             Place::Unborn | Place::Here => Ok(()),
@@ -202,10 +202,11 @@ impl<F> State<F> {
 }
 
 impl<F: DiskFile> State<F> {
-    /// Writes the header as it is now into the slot whose turn it is.
+    /// Writes the current header to the next slot.
     fn put_header(&mut self, file: &ChunkFile<F>, cluster: ClusterId) -> io::Result<()> {
         match self.put_slot(file, cluster, self.slots.next()) {
-            // A power cut left a hole there, and the disk has no block for it. The other is a sector, and is not torn.
+            // A power cut left a hole at that slot, and the disk has no block to fill it. Overwriting the other slot is
+            // safe, because a single sector is never torn.
             Err(err) if err.kind() == io::ErrorKind::StorageFull => {
                 self.put_slot(file, cluster, self.slots.again())
             }
@@ -239,7 +240,7 @@ impl<D: Disk> Store<D> {
         state.put_header(file, self.label.cluster)
     }
 
-    /// Opens the chunk's file and reads its table, unless that is done or there is no file yet.
+    /// Opens the chunk's file and reads its table. Does nothing if it is already open or has no file yet.
     pub(super) fn open_body(
         &self,
         chunk: &Shared<D::File>,
@@ -278,8 +279,11 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Keeps damaged sectors of a table before the next write to one of their blocks makes all others' entries
-    /// "lost". Once in a process: a file that is opened often tells nothing new. One of zeros was never written.
+    /// Saves corrupt table sectors as evidence, before a write to one of their blocks rewrites the sector with all
+    /// other entries marked as lost.
+    ///
+    /// Runs once per replica and process, since reopening the file finds nothing new. An all-zero sector was never
+    /// written and is skipped.
     fn keep_sectors(&self, state: &mut State<D::File>, bytes: &[u8]) {
         if std::mem::replace(&mut state.sectors_kept, true) {
             return;
@@ -292,15 +296,17 @@ impl<D: Disk> Store<D> {
                 evidence.push(evidence_of(state, BadPart::TableSector, at, 0, sector.to_vec()));
             }
         }
-        // Reading goes on without: what is lost of the sector is known to be lost.
+        // Reads can continue without the evidence: the sector's entries are already marked as lost.
         if let Err(err) = self.keep_evidence(&mut evidence) {
             log::error!(chunk:% = state.header.chunk; "{err}");
         }
     }
 
-    /// Latches a replica as failed and says why. What the failed operation reached is not known, so
-    /// nothing of the replica is believed from here on, after a restart either if the disk still takes
-    /// a header. Another kernel reads what is there: to it this was a crash.
+    /// Marks a replica as permanently failed and logs the cause.
+    ///
+    /// The effect of the failed operation is unknown, so none of the replica's data is trusted from now on. If the disk
+    /// still accepts a header, this also holds after a process restart. After a reboot the kernel reads the device
+    /// itself, so the failure is then treated as a crash.
     pub(super) fn fail(
         &self,
         state: &mut State<D::File>,
@@ -317,7 +323,7 @@ impl<D: Disk> Store<D> {
             if state.packed.is_some() {
                 self.record_failure(state);
             } else if let Some(body) = body {
-                // The best that can be done for a disk that fails: neither outcome changes what is said.
+                // Best effort on a failing disk. The returned error is the same either way.
                 let _ = self.write_slot(state, &body.file);
                 let _ = body.file.sync_data();
             }
@@ -326,14 +332,14 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// How far the bytes reach: as the header says, or to the end of the table's last block when blocks were written after
-/// the header and a crash came before the next.
+/// Returns the end of the replica's data. This is the header's extent, or the end of the table's last block if blocks
+/// were written after the header and a crash prevented the next header.
 pub(super) fn extent_of(header: &Header, table: &Table) -> u32 {
     let ahead = table.extent() > header.extent.div_ceil(BLOCK_SIZE);
     if header.open && ahead { table.extent().saturating_mul(BLOCK_SIZE) } else { header.extent }
 }
 
-/// The table's bytes; a sector that can't be read, or lies beyond the end, stays zeros.
+/// Reads the table's bytes. A sector that is unreadable or beyond the end of the file reads as zeros.
 pub(super) fn read_table<F: DiskFile>(file: &F, blocks: u32) -> Result<Vec<u8>, StoreError> {
     let mut bytes = vec![0; Table::bytes_for(blocks)];
     if file.read_at(&mut bytes, TABLE_AT).is_ok() {
@@ -350,7 +356,7 @@ pub(super) fn read_table<F: DiskFile>(file: &F, blocks: u32) -> Result<Vec<u8>, 
         }
     }
     match last {
-        // Not one sector: more likely the device than the platter.
+        // If every sector fails, the device is more likely at fault than the medium.
         Some(source) if failed == sectors => {
             Err(StoreError::Io { what: "cannot read a checksum table", source })
         }
@@ -358,7 +364,7 @@ pub(super) fn read_table<F: DiskFile>(file: &F, blocks: u32) -> Result<Vec<u8>, 
     }
 }
 
-/// How many blocks of data a chunk file of `len` bytes covers.
+/// Returns the number of data blocks that a chunk file of `len` bytes covers.
 pub(super) fn blocks_of_len(len: u64) -> u32 {
     let blocks = len.saturating_sub(DATA_AT).div_ceil(BLOCK as u64);
     u32::try_from(blocks)

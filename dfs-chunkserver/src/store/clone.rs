@@ -1,5 +1,5 @@
-//! A replica made out of another chunk's on the same disk. Its bytes are not looked at: they come with the checksums that they
-//! have to match, here as there. Where the filesystem can, the two share their blocks until one is written.
+//! Clones a replica on the same disk. The data is not verified here: its checksums are copied with it, so corruption
+//! remains detectable. If the filesystem supports reflinks, the two replicas share their blocks until one is written.
 
 use std::io;
 
@@ -16,17 +16,19 @@ use super::read::ReadMode;
 use super::table::{HOLE, Table};
 
 impl<D: Disk> Store<D> {
-    /// Makes the replica that `header` names, with the bytes of `from`, which nobody may write meanwhile. Durable with its
-    /// next sync.
+    /// Creates the replica that `header` names, with the data of `from`. The caller must keep writers away from `from`
+    /// meanwhile. The clone is durable with its next sync.
     ///
     /// # Errors
-    /// `Exists` when it is there. `NoSpace`, and its file is gone again. `Io`: it has failed for good.
+    /// - `Exists` if the replica is already here.
+    /// - `NoSpace` if the disk is full. The new file is removed.
+    /// - `Io` if the new replica has failed permanently.
     pub fn clone_chunk(&self, from: ChunkId, header: Header) -> Result<(), StoreError> {
         let source = self.find(from)?;
         // A packed replica's view follows its compaction.
         let (file, table, extent) = {
             let state = self.with_body(&source, ReadMode::MayBlock)?;
-            // One that only zeros were ever written to has no file.
+            // A source without a file holds only zeros.
             let Some(body) = &state.body else { return self.create(header) };
             (body.file.clone(), body.table.clone(), state.header.extent)
         };
@@ -61,7 +63,7 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// Copies what is no hole, neighbours in one call.
+/// Copies all blocks that are not holes, with one call for each run of adjacent blocks.
 fn copy_data<F: DiskFile>(from: &F, to: &F, table: &Table) -> io::Result<()> {
     let mut block = 0;
     for run in table.used().chunk_by(|left, right| (*left == HOLE) == (*right == HOLE)) {

@@ -1,5 +1,6 @@
-//! Clean close: first the bytes are made durable, then a header that says so with the table's digest. A header that
-//! says "closed" is believed after a power cut, so it must never be on the disk before what it speaks of.
+//! Finalization: syncs the data, then writes and syncs a header with the finalized state and the table's digest.
+//!
+//! A finalized header is trusted after a power cut, so it must never reach the disk before the data.
 
 use dfs_disk::Disk;
 use dfs_proto::checksum::{Digest, digest_of};
@@ -9,28 +10,28 @@ use dfs_proto::note::FileNote;
 use super::Store;
 use super::error::StoreError;
 
-/// One chunk of [`Store::close_many`].
+/// One chunk for [`Store::close_many`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ToClose {
     pub chunk: ChunkId,
     pub open_num: OpenNum,
-    /// The last write that is in it.
+    /// The last write that the chunk contains.
     pub seq: Seq,
-    /// What its header says of the file from now on; `None` leaves what it says.
+    /// The new back-reference for its header. `None` keeps the current one.
     pub note: Option<FileNote>,
 }
 
-/// What a closed chunk holds.
+/// The contents of a finalized chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Contents {
     pub digest: Digest,
-    /// Those that are no holes.
+    /// The number of blocks that are not holes.
     pub blocks: u32,
 }
 
 impl<D: Disk> Store<D> {
-    /// Closes chunks, each under the opening given and with the last write in it; many at the price of two syncs of
-    /// the disk. None for a chunk that was written again, or opened anew, meanwhile.
+    /// Finalizes chunks, each in the given write epoch and with the given last write. A large batch costs two syncs of
+    /// the disk. Returns `None` for a chunk that was written or reopened meanwhile.
     pub fn close_many(&self, chunks: &[ToClose]) -> Vec<Result<Option<Contents>, StoreError>> {
         let named: Vec<(ChunkId, Option<Seq>)> = chunks.iter().map(|close| (close.chunk, None)).collect();
         let synced = self.sync_each(&named);
@@ -56,7 +57,7 @@ impl<D: Disk> Store<D> {
         results
     }
 
-    /// Writes the header of a chunk all of whose bytes are on the disk.
+    /// Writes the finalized header of a chunk whose data has been synced.
     fn close_header(&self, close: &ToClose) -> Result<Option<Contents>, StoreError> {
         let (id, open_num) = (close.chunk, close.open_num);
         if let Err(error) = self.trim(id) {
@@ -69,14 +70,14 @@ impl<D: Disk> Store<D> {
         if state.dirty() || state.header.open_num > open_num {
             return Ok(None);
         }
-        // One that only zeros were ever written to has no file; it is what a hole is.
+        // A replica without a file holds only zeros, and has the digest of an empty table.
         let digest = state.body.as_ref().map_or_else(|| digest_of(&[]), |body| body.table.digest());
         let header = &mut state.header;
         (header.open_num, header.open, header.digest) = (open_num, false, digest);
         header.seq_synced = close.seq;
         if let Some(note) = &close.note {
             let old = header.note.replace(note.clone());
-            // A file that lost its name keeps the last one, for whoever rescues it.
+            // An unlinked file keeps its last path, which helps a rescue.
             if let (true, Some(new), Some(old)) = (note.path.is_empty(), &mut header.note, old) {
                 new.path = old.path;
             }

@@ -168,7 +168,7 @@ impl<D: Disk> Store<D> {
         let Some(old) = state.location().filter(|old| old.is_in(victim) && state.usable().is_ok()) else {
             return Ok(None);
         };
-        // Opened outside the list of open files: a compaction must not evict what clients use.
+        // Opened outside the list of open files: a compaction must not evict files that clients use.
         let closed = state.body.is_none();
         if closed {
             state.body =

@@ -1,4 +1,4 @@
-//! Comparing a part of a replica with another's table of checksums, for a fill that starts from an old replica.
+//! Compares part of a replica with another replica's checksum table, for a backfill that starts from a stale replica.
 
 use dfs_disk::Disk;
 use dfs_proto::ids::ChunkId;
@@ -12,13 +12,16 @@ use super::read::{ReadMode, fill, matches};
 use super::table::HOLE;
 
 impl<D: Disk> Store<D> {
-    /// Which blocks from `offset` are not what `entries`, of another replica's table, say. The bytes are read:
-    /// a table that they do not match proves nothing. Where the other has a hole, one is made here. The other has a
-    /// file, so there is one here too afterwards, if nothing but holes: members are asked for it.
+    /// Returns, for each block from `offset` on, whether it differs from `entries`, which come from another replica's
+    /// table.
+    ///
+    /// The data is read, because an equal table entry proves nothing if the data does not match it. Holes of the other
+    /// replica become holes here. The other replica has a file, so one is created here even if it holds only holes:
+    /// members are checked for their files.
     ///
     /// # Errors
-    /// When the chunk is not here, its table can't be read, or a hole can't be made. A block that can't be
-    /// read differs.
+    /// If the replica is missing, its table is unreadable, or a hole cannot be made. An unreadable block is not an
+    /// error: it counts as different.
     pub fn compare(&self, id: ChunkId, offset: u32, entries: &[u32]) -> Result<Vec<bool>, StoreError> {
         let first = offset / BLOCK_SIZE;
         let blocks = first..first.saturating_add(small(entries.len()));

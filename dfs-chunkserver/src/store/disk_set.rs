@@ -10,21 +10,22 @@ use super::layout::{CHUNKS, PACKS};
 use super::record::read_label;
 use super::{Expect, OpenError, Opened, Pace, Store, StoreConfig};
 
-/// What came of the disks, each by its place in the list.
+/// The outcome for each disk, identified by its position in the list.
 #[derive(Debug)]
 pub struct Fleet<D: Disk> {
-    /// At least one, unless all disks are new. [`Store::begin`] follows.
+    /// Not empty, unless all disks are new. Call [`Store::begin`] on each.
     pub loaded: Vec<(usize, Store<D>, Opened)>,
-    /// They have no label.
+    /// Disks without a label.
     pub new: Vec<usize>,
     pub failed: Vec<(usize, OpenError)>,
 }
 
-/// Does [`Store::load`] for each disk, on threads of their own. The first label that can be read says whose they all are.
+/// Runs [`Store::load`] for each disk on its own thread. The first readable label determines the server that all disks
+/// must belong to.
 ///
 /// # Errors
-/// The first disk of somebody else's, or in use; and the first failed one when none is left that says which server this
-/// is.
+/// - The first disk that is foreign or in use.
+/// - The first failed disk, if no disk loaded, because the server's identity is then unknown.
 pub fn load_all<D: Disk>(
     disks: &[D],
     (cluster, os_boot): (ClusterId, OsBootId),

@@ -1,17 +1,17 @@
-//! What the chunk store can answer besides success. Which status goes on the wire, and whom the master
-//! is told about, is decided by the callers.
+//! The errors of the chunk store. Callers decide which status goes on the wire, and which failures are reported to the
+//! master.
 
 use std::io;
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, ConfigNum, ServerId};
 use dfs_proto::status::Status;
 
-/// What is wrong with a stored block.
+/// The kind of damage to a stored block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Damage {
-    /// Bytes and stored checksum disagree, or the checksum itself was lost.
+    /// The data does not match its stored checksum, or the checksum is lost.
     Checksum,
-    /// The device can't read the sector.
+    /// The device cannot read the sector.
     Unreadable,
 }
 
@@ -25,39 +25,39 @@ pub enum StoreError {
     /// The caller's bytes do not match the caller's checksum.
     #[error("bytes at {offset} of chunk {chunk} do not match their checksum")]
     BadChecksum { chunk: ChunkId, offset: u32 },
-    /// To be repaired from another member; see the design's rules B2 to B4.
+    /// The block must be repaired from another member. See rules B2 to B4.
     #[error("block {block} of chunk {chunk} is corrupt: {damage:?}")]
     Corrupt { chunk: ChunkId, block: u32, damage: Damage },
-    /// Only with [`super::ReadMode::CachedOnly`]: ask again on a thread that may wait.
+    /// Only with [`super::ReadMode::CachedOnly`]: retry on a thread that may block.
     #[error("the operation would block on disk I/O")]
     WouldBlock,
-    /// The disk is down to the space kept for repair and headers.
+    /// Free space is down to the reserve for repairs and headers.
     #[error("disk is full")]
     NoSpace,
-    /// Ranges, data and checksums do not fit each other or the chunk size.
+    /// The ranges, data and checksums are inconsistent, or exceed the chunk size.
     #[error("ranges, data and checksums are inconsistent")]
     Invalid,
-    /// Version or configuration would go backwards (I2).
+    /// The version or the configuration would decrease (I2).
     #[error("chunk {chunk} is at {version} {config}, which is newer than requested")]
     Older { chunk: ChunkId, version: ChunkVersion, config: ConfigNum },
-    /// The replica failed for good: a write or a sync of it did.
+    /// The replica has failed permanently, after a failed write or sync.
     #[error("replica of chunk {0} has failed")]
     Failed(ChunkId),
-    /// Damaged bytes could not be kept as evidence. They are as they were, and so is the rest of the replica.
+    /// Corrupt bytes could not be saved as evidence. They are unchanged, as is the rest of the replica.
     #[error("block repair postponed: cannot save the corrupt data as evidence: {0}")]
     NotKept(io::Error),
-    /// The disk failed the operation; a replica that it changed is failed with it.
+    /// An I/O error. If the operation changed a replica, that replica has failed.
     #[error("{what}: {source}")]
     Io { what: &'static str, source: io::Error },
 }
 
 impl StoreError {
-    /// For `map_err`.
+    /// Returns a converter for `map_err`.
     pub(super) fn io(what: &'static str) -> impl FnOnce(io::Error) -> StoreError {
         move |source| StoreError::Io { what, source }
     }
 
-    /// For `map_err` of what changes nothing when the disk is full.
+    /// Returns a converter for `map_err`, for operations that change nothing on a full disk.
     pub(super) fn full_or_io(what: &'static str) -> impl Fn(io::Error) -> StoreError {
         move |source| match source.kind() {
             io::ErrorKind::StorageFull => StoreError::NoSpace,
@@ -65,7 +65,7 @@ impl StoreError {
         }
     }
 
-    /// How the error is told to a peer.
+    /// Returns the status that reports this error to a peer.
     #[must_use]
     pub fn status(&self) -> Status {
         match self {
@@ -82,13 +82,13 @@ impl StoreError {
     }
 }
 
-/// Whether an error is this process's or its machine's, and says nothing of the disk: taken for the disk's, it would cost all
-/// replicas there.
+/// Returns whether the process or the machine has run out of descriptors or memory. Treating that as a disk failure
+/// would cost all replicas on the disk.
 pub(crate) fn is_ours(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
-/// Why a disk was not opened, or not made.
+/// Why a disk could not be opened or initialized.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("another process uses this disk")]
@@ -105,7 +105,7 @@ pub enum OpenError {
     ForeignServer { found: ServerId, expected: ServerId },
     #[error("unsupported disk format {found}; this version supports formats up to {known}")]
     Format { found: u32, known: u32 },
-    /// A bit rotted or someone edited it. Never guessed around.
+    /// The file is corrupt or was edited. Its contents are never guessed.
     #[error("{file} is corrupt")]
     Damaged { file: &'static str },
     #[error("{what}: {source}")]
@@ -117,7 +117,7 @@ impl OpenError {
         move |source| OpenError::Io { what, source }
     }
 
-    /// Whether the disk itself is at fault, and not whoever said that it is one of this server's.
+    /// Returns whether the disk itself is at fault, as opposed to the configuration or the process.
     #[must_use]
     pub fn is_of_disk(&self) -> bool {
         match self {

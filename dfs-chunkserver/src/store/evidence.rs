@@ -1,9 +1,9 @@
-//! What damaged bytes looked like before they were replaced: a ring of records in one file of the disk, written
-//! and synced before a repair writes anything. So a repair that was wrong can be undone by hand, and a disk
-//! that rots can be judged.
+//! The evidence log: a ring of records in one file, which saves corrupt bytes before they are replaced. A record is
+//! synced before the repair writes anything. An operator can therefore undo a wrong repair by hand, and assess a disk
+//! that corrupts data.
 //!
-//! Nothing is decided by it, and nothing but a person reads it. It keeps the last [`RECORDS`] records. A place of the ring
-//! that can't be read is skipped, and one that can't be written passed over: it rots as all else does.
+//! The server bases no decision on the log. It keeps the last [`RECORDS`] records. The file can suffer corruption too,
+//! so unreadable and unwritable slots of the ring are skipped.
 
 use std::io::{self, IoSlice};
 
@@ -17,28 +17,29 @@ use super::error::StoreError;
 use super::layout::{BLOCK, EVIDENCE, SECTOR};
 
 const MAGIC: [u8; 8] = *b"DFSEVID1";
-/// Bytes of a record: a sector that says what it is, and room for the bytes, a block at most.
+/// The length of a record: a header sector, and space for up to one block of data.
 const RECORD: usize = SECTOR + BLOCK;
-/// Records kept, 4.5 MiB: two of the largest repairs of one message, or a thousand single blocks.
+/// The number of records kept (4.5 MiB): two of the largest repairs that fit one message, or a thousand single blocks.
 const RECORDS: u64 = 1024;
-/// How many places in a row are passed over. A page that can't be read can't be written in part either, and lies in two.
+/// The most consecutive slots that a write skips. An unreadable page also rejects partial writes, and can span two
+/// slots.
 const PASSED_OVER: u64 = 4;
-/// Where the record's own checksum lies.
+/// The offset of the record's own checksum.
 const CRC_AT: usize = 508;
 
-/// What the damaged bytes were meant to be.
+/// The part of a chunk file that was corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BadPart {
     Block,
-    /// Of the table of checksums.
+    /// A sector of the checksum table.
     TableSector,
     HeaderSlot,
 }
 
-/// Damaged bytes, and where they lay.
+/// Corrupt bytes and their location.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Evidence {
-    /// From 1.
+    /// Counts from 1.
     pub number: u64,
     pub chunk: ChunkId,
     pub version: ChunkVersion,
@@ -46,9 +47,9 @@ pub struct Evidence {
     pub part: BadPart,
     /// Offset in the chunk's file.
     pub at: u64,
-    /// The entry of the table that a block did not match; of the others, nothing.
+    /// For a block, the table entry that it did not match. Unused for other parts.
     pub stored: u32,
-    /// Empty when they could not be read.
+    /// Empty if the bytes were unreadable.
     pub bytes: Vec<u8>,
 }
 
@@ -82,11 +83,11 @@ impl BadPart {
 }
 
 impl<D: Disk> Store<D> {
-    /// Writes records, durably; their numbers are given here. Called with a chunk's state locked, so that what is
-    /// written is what will be replaced.
+    /// Numbers the records and writes them durably. The caller holds the chunk's state lock, so the saved bytes are the
+    /// ones that it replaces.
     ///
     /// # Errors
-    /// When they are not durable: nothing may be replaced then.
+    /// If the records are not durable. The caller must then replace nothing.
     pub(super) fn keep_evidence(&self, records: &mut [Evidence]) -> Result<(), StoreError> {
         if records.is_empty() {
             return Ok(());
@@ -115,10 +116,10 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// What is kept, the oldest first.
+    /// Returns the saved records, oldest first.
     ///
     /// # Errors
-    /// When the file can't be read.
+    /// If the file cannot be read.
     pub fn evidence(&self) -> Result<Vec<Evidence>, StoreError> {
         let _ring = locked(&self.evidence);
         match self.disk.open(EVIDENCE, Open::Existing) {
@@ -137,7 +138,7 @@ fn not_kept(source: io::Error) -> StoreError {
     }
 }
 
-/// Writes a record at the first place from `number` on that takes it, and says where the next one begins.
+/// Writes a record to the first writable slot from `number` on. Returns the number of the next record.
 fn put<F: DiskFile>(file: &F, number: u64, record: &mut Evidence) -> io::Result<u64> {
     record.number = number;
     loop {
@@ -159,7 +160,7 @@ fn read_ring<F: DiskFile>(file: &F) -> io::Result<Vec<Evidence>> {
     let mut records = Vec::new();
     let mut bytes = vec![0; RECORD];
     for at in 0..file.len()?.div_ceil(RECORD as u64).min(RECORDS) {
-        // One that a crash cut short, or that rotted itself, tells nothing.
+        // Skips records that are torn or corrupt.
         if file.read_at(&mut bytes, at * RECORD as u64).is_ok_and(|n| n == RECORD)
             && let Some(record) = decode(&bytes)
         {
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_a_record_is_noticed() {
+    fn every_flipped_bit_of_a_record_is_detected() {
         let bytes = encode(&sample());
         for bit in (0..RECORD * 8).step_by(7) {
             let mut flipped = bytes.clone();
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_begins_anew_when_it_is_full() {
+    fn full_ring_wraps_around() {
         assert_eq!((place_of(1), place_of(2), place_of(RECORDS + 1)), (0, RECORD as u64, 0));
     }
 }

@@ -1,9 +1,9 @@
-//! The fence log: versions below which chunks are refused, for many chunks at the price of one sync. The
-//! headers follow with each chunk's next sync, or when the log is made short again.
+//! The fence log: raises the minimum versions of many chunks with one sync. Each header catches up with its chunk's
+//! next sync, and compaction of the log then drops the entry.
 //!
-//! A record begins at a multiple of 512 bytes and is numbered; it is written only after the one before it
-//! was synced. So a bad record with a good one behind it is damage, and a bad last one is a torn tail that
-//! nobody was told of.
+//! Records are numbered and start at multiples of 512 bytes. Each is written only after the previous one was synced. A
+//! bad record followed by a valid one is therefore corruption, and a bad last record is a torn tail that was never
+//! acknowledged.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -19,15 +19,14 @@ use super::header::{Header, HeaderChange};
 use super::layout::{FENCES, SECTOR};
 
 const MAGIC: [u8; 8] = *b"DFSFENCE";
-/// Magic, number, count, checksum.
+/// The length of a record's head: magic, number, count and checksum.
 const HEAD: usize = 24;
 const ENTRY: usize = 12;
-/// Most chunks of one record: it stays under 50 KiB.
+/// The most chunks in one record, which keeps it under 50 KiB.
 const RECORD_MAX: usize = 4096;
-/// The log is made short again above this: some 80,000 fences in batches.
+/// The log is compacted above this length, which holds about 80,000 batched fences.
 const LIMIT: u64 = 1 << 20;
-/// A log longer than this was not written by us: the limit, doubled by entries that must be kept, and
-/// much to spare.
+/// No server writes a longer log. This covers the limit, its doubling for entries that must be kept, and a wide margin.
 const READ_MAX: usize = 256 << 20;
 
 const WRITE: &str = "cannot write the fence log";
@@ -38,10 +37,10 @@ pub(super) struct Fences<F> {
     file: F,
     len: u64,
     number: u64,
-    /// What the log says and headers on disk may not say yet.
+    /// The logged fences that headers on disk may not have yet.
     kept: BTreeMap<ChunkId, ChunkVersion>,
     limit: u64,
-    /// A write or sync of the log failed: a later Ok would prove nothing (I22).
+    /// A write or sync of the log failed, so a later success would prove nothing (I22).
     failed: bool,
 }
 
@@ -73,11 +72,11 @@ fn long(bytes: &[u8], at: usize) -> u64 {
 struct Record {
     number: u64,
     entries: Vec<(ChunkId, ChunkVersion)>,
-    /// In the log, padding included.
+    /// The length in the log, including padding.
     len: usize,
 }
 
-/// The record at the front of `bytes`.
+/// Decodes the record at the start of `bytes`.
 fn decode(bytes: &[u8]) -> Option<Record> {
     if bytes.len() < SECTOR || bytes[..8] != MAGIC {
         return None;
@@ -93,7 +92,7 @@ fn decode(bytes: &[u8]) -> Option<Record> {
     (encode(number, &entries) == record).then_some(Record { number, entries, len })
 }
 
-/// All entries of a log. The error is damage.
+/// Returns the highest version of each chunk in a log. Fails if the log is corrupt.
 fn replay(bytes: &[u8]) -> Result<BTreeMap<ChunkId, ChunkVersion>, OpenError> {
     let mut kept = BTreeMap::new();
     let (mut at, mut number) = (0, 1);
@@ -115,7 +114,7 @@ fn replay(bytes: &[u8]) -> Result<BTreeMap<ChunkId, ChunkVersion>, OpenError> {
 }
 
 impl<F: DiskFile> Fences<F> {
-    /// What the disk's log says.
+    /// Reads the fences in the disk's log.
     pub(super) fn read<D: Disk<File = F>>(disk: &D) -> Result<BTreeMap<ChunkId, ChunkVersion>, OpenError> {
         if !disk.exists(FENCES).map_err(OpenError::io("cannot stat the fence log"))? {
             return Err(OpenError::Damaged { file: FENCES });
@@ -123,8 +122,8 @@ impl<F: DiskFile> Fences<F> {
         replay(&read_file(disk, FENCES, READ_MAX).map_err(OpenError::io("cannot read the fence log"))?)
     }
 
-    /// Gives back the space that is kept for fences, for the small files that a start replaces: a full disk has no
-    /// other.
+    /// Releases the space preallocated for fences. On a full disk, a start has no other space for the small files that
+    /// it replaces.
     pub(super) fn lend_room<D: Disk<File = F>>(disk: &D) {
         let lent = disk.open(FENCES, Open::Existing).and_then(|file| file.set_len(file.len()?));
         if let Err(error) = lent {
@@ -132,7 +131,7 @@ impl<F: DiskFile> Fences<F> {
         }
     }
 
-    /// Replaces the log by one that says `kept`. [`Fences::keep_room`] follows.
+    /// Replaces the log with one that holds `kept`. Call [`Fences::keep_room`] next.
     pub(super) fn start<D: Disk<File = F>>(
         disk: &D,
         kept: BTreeMap<ChunkId, ChunkVersion>,
@@ -150,16 +149,15 @@ impl<F: DiskFile> Fences<F> {
         Ok(Fences { file, len, number, kept, limit, failed: false })
     }
 
-    /// Has the disk set space aside: chunks must be fenced on a full one, too. Where there is none to give, fences are
-    /// refused.
+    /// Preallocates space, because chunks must be fenced on a full disk too. If this fails, a full disk refuses fences.
     pub(super) fn keep_room(&self) {
         if let Err(error) = self.file.allocate(self.len, self.limit.saturating_sub(self.len)) {
             log::debug!("cannot reserve space for the fence log: {error}");
         }
     }
 
-    /// `NoSpace` leaves the log as it was: what a part of the record left behind its end is written over by the
-    /// next one, or is a torn tail.
+    /// Appends and syncs records. After `NoSpace` the log is still valid: the next record overwrites the partial one,
+    /// or a start drops it as a torn tail.
     fn append(&mut self, entries: &[(ChunkId, ChunkVersion)]) -> Result<(), StoreError> {
         for part in entries.chunks(RECORD_MAX) {
             let bytes = encode(self.number + 1, part);
@@ -175,13 +173,14 @@ impl<F: DiskFile> Fences<F> {
 }
 
 impl<D: Disk> Store<D> {
-    /// Raises the versions of many chunks, durably on return. A chunk that is at the version already is
-    /// fenced again without harm. On a disk that is suspect, or turns so now, they are raised in memory alone: a
-    /// new boot serves nothing until it is confirmed, so nothing is undone by it, and what is there can be read on.
+    /// Raises the versions of many chunks durably. Fencing a chunk at its current version is harmless.
+    ///
+    /// If the disk is or becomes suspect, the versions are raised in memory only, which keeps its data readable. This
+    /// is safe because a restarted server serves no replica until it is confirmed.
     ///
     /// # Errors
-    /// For each chunk by itself: `NoChunk`, `Failed`, `Older` when its version is above the one given. For all,
-    /// when there is no room for it in the log; fences hold for this process all the same.
+    /// - For one chunk: `NoChunk`, `Failed`, or `Older` if its version is above the given one.
+    /// - For the whole call: `NoSpace` if the log cannot grow. The fences still hold for this process.
     pub fn fence(
         &self,
         fences: &[(ChunkId, ChunkVersion)],
@@ -223,7 +222,7 @@ impl<D: Disk> Store<D> {
         Err(StoreError::Older { chunk: id, version, config })
     }
 
-    /// Drops what headers on disk say by now, once the log is long.
+    /// Compacts the log if it exceeds its limit, by dropping fences that durable headers already have.
     fn shorten(&self, log: &mut Fences<D::File>) -> Result<(), StoreError> {
         if log.len <= log.limit {
             return Ok(());
@@ -237,7 +236,7 @@ impl<D: Disk> Store<D> {
                 short.keep_room();
                 *log = short;
             }
-            // It stays long until there is room for another.
+            // The log stays long until there is space for a new one.
             Err(StoreError::NoSpace) => log.limit += LIMIT,
             Err(error) => return Err(error),
         }
@@ -260,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_reads_back() {
+    fn fence_log_round_trips() {
         let kept = replay(&log()).unwrap();
         assert_eq!(
             (kept.len(), kept[&ChunkId(5)], kept[&ChunkId(4)]),
@@ -270,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_tail_is_dropped_and_damage_before_it_refused() {
+    fn torn_tail_is_dropped_and_earlier_corruption_is_refused() {
         let log = log();
         let tail = log.len() - SECTOR;
         for bit in (0..SECTOR * 8).step_by(37) {

@@ -1,8 +1,8 @@
-//! A chunk's header: what is known of a replica besides its bytes, and how it lies in its slot.
+//! A replica's header: its metadata, and the encoding in a header slot.
 //!
-//! A slot is one 512-byte sector, so a drive writes it whole or not at all; there are two, and the one
-//! that the last sync covered is never the one written next. It carries enough (inode, index, path) to
-//! rebuild a namespace from the servers alone. It decides nothing.
+//! A slot is one 512-byte sector, so a drive writes it atomically. A file has two slots, and the next write avoids the
+//! one that the last sync covered. The header carries enough (inode, index, path) to rebuild a namespace from the chunk
+//! servers alone. This module makes no policy decisions.
 
 use std::mem::offset_of;
 use std::ops::Range;
@@ -20,17 +20,17 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::layout::SECTOR;
 
 const MAGIC: [u8; 8] = *b"DFSCHUNK";
-/// Raised when a build writes what an older one would misread.
+/// Incremented when a release writes headers that an older one would misread.
 const FORMAT: u32 = 1;
 
 const FLAG_OPEN: u32 = 1;
 const FLAG_LEARNER: u32 = 1 << 1;
 const FLAG_FAILED: u32 = 1 << 2;
 const FLAG_NOTE: u32 = 1 << 3;
-/// The note's goals lie above the flags.
+/// The back-reference's goals are stored in the bits above the flags.
 const GOALS_SHIFT: u32 = 8;
 
-/// What a replica's header says.
+/// A replica's metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Header {
     pub chunk: ChunkId,
@@ -38,33 +38,32 @@ pub struct Header {
     pub config: ConfigNum,
     pub open_num: OpenNum,
     pub size_epoch: SizeEpoch,
-    /// May hold bytes that other members lack, or lack some.
+    /// Not finalized: its data may differ from that of other members.
     pub open: bool,
-    /// Still being filled: not to be trusted.
+    /// Still being backfilled, so its data must not be trusted.
     pub learner: bool,
-    /// A write or sync of it failed: not to be trusted.
+    /// A write or sync has failed, so its data must not be trusted.
     pub failed: bool,
-    /// Every write up to here was durable when this was written, or was becoming so in the same sync.
+    /// Every write up to this one was durable when the header was written, or is covered by the same sync.
     pub seq_synced: Seq,
-    /// The kernel under which the replica joined its config or took the first write of this opening.
+    /// The kernel boot under which the replica joined its configuration or took the first write of this write epoch.
     pub os_boot: OsBootId,
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// The table's digest at the last clean close; means nothing while `open`.
+    /// The table's digest at the last finalization. It is erased before the data changes: see [`super::finalized`].
     pub digest: Digest,
-    /// One above the last byte that was written, as of this header. Rounded up to a block where blocks came from
-    /// another replica.
+    /// The end of the written bytes, as of this header. Rounded up to a block if the blocks came from another replica.
     pub extent: u32,
-    /// Members of the configuration; 0 when that is not known.
+    /// The number of members in the configuration, or 0 if unknown.
     pub members: u8,
-    /// The file as the master last told of it, for people and rescue.
+    /// The back-reference to the file, as the master last reported it. Used by operators and for rescue.
     pub note: Option<FileNote>,
     /// Wall-clock seconds of a packed replica's last change. 0 for an own file, which has its mtime.
     pub written_s: u32,
 }
 
 impl Header {
-    /// The header of a new replica.
+    /// Returns the header of a new replica.
     #[must_use]
     pub fn new(chunk: ChunkId, version: ChunkVersion, config: ConfigNum, open_num: OpenNum) -> Header {
         Header {
@@ -88,7 +87,7 @@ impl Header {
         }
     }
 
-    /// What the master is told of the replica.
+    /// Returns the description of the replica for the master.
     #[must_use]
     pub fn info(&self, disk: DiskId) -> ReplicaInfo {
         ReplicaInfo {
@@ -106,7 +105,7 @@ impl Header {
     }
 }
 
-/// Changes to a header; `None` leaves a field as it is. Version and configuration can only grow (I2).
+/// Changes to a header. `None` leaves a field unchanged. The version and the configuration never decrease (I2).
 #[derive(Clone, Debug, Default)]
 pub struct HeaderChange {
     pub version: Option<ChunkVersion>,
@@ -122,13 +121,14 @@ pub struct HeaderChange {
 }
 
 impl HeaderChange {
-    /// Applies it. False, and nothing changed, when version or configuration would go backwards.
+    /// Applies the change. Returns false and changes nothing if the version or the configuration would decrease.
     pub(super) fn apply(&self, header: &mut Header) -> bool {
         if self.version.is_some_and(|v| v < header.version) || self.config.is_some_and(|c| c < header.config)
         {
             return false;
         }
-        // A change that a slow disk overtook: an opening does not come back, and one that was closed is not open again.
+        // A slow disk can apply changes out of order. An earlier write epoch must not return, and a finalized one must
+        // not reopen.
         let overtaken = |opening| opening < header.open_num || (opening == header.open_num && !header.open);
         let same_version = self.version.is_none_or(|version| version == header.version);
         if !(same_version && self.open_num.is_some_and(overtaken)) {
@@ -177,12 +177,13 @@ struct RawHeader {
 
 const _: () = assert!(size_of::<RawHeader>() == SECTOR);
 
-/// What a slot holds.
+/// The contents of a slot.
 #[derive(Debug)]
 pub(super) enum SlotContent {
-    /// Only zeros: never written.
+    /// All zeros: the slot was never written.
     Empty,
-    /// Not a header of this cluster and chunk. A sector is never torn, so this is rot or a stray write.
+    /// Not a valid header for this cluster and chunk. A sector is never torn, so the cause is corruption or a
+    /// misdirected write.
     Damaged,
     Valid {
         header: Header,
@@ -190,12 +191,12 @@ pub(super) enum SlotContent {
     },
 }
 
-/// A chunk size is a power of two.
+/// Returns the base-2 logarithm of a chunk size, which is a power of two.
 fn shift_of(size: ChunkSize) -> u8 {
     u8::try_from(size.bytes().trailing_zeros()).unwrap_or(0)
 }
 
-/// The slot's bytes.
+/// Encodes a header as a slot.
 pub(super) fn encode(header: &Header, cluster: ClusterId, slot_gen: u64) -> [u8; SECTOR] {
     let flag = |set: bool, flag: u32| if set { flag } else { 0 };
     let flags = flag(header.open, FLAG_OPEN)
@@ -236,7 +237,7 @@ pub(super) fn encode(header: &Header, cluster: ClusterId, slot_gen: u64) -> [u8;
     zerocopy::transmute!(raw)
 }
 
-/// The one validator of a slot's bytes.
+/// Decodes a slot. This is the only place that validates headers.
 pub(super) fn decode(bytes: &[u8; SECTOR], cluster: ClusterId, chunk: ChunkId) -> SlotContent {
     if bytes.iter().all(|&b| b == 0) {
         return SlotContent::Empty;
@@ -262,7 +263,8 @@ pub(super) fn decode(bytes: &[u8; SECTOR], cluster: ClusterId, chunk: ChunkId) -
             chunk_size,
             goals: NotedGoals::from_bits(flags >> GOALS_SHIFT),
         }),
-        // The checksum matches, so a build wrote it that knows no such note.
+        // The checksum matches, so a back-reference without a valid chunk size comes from a release that does not know
+        // this format.
         (true, None) | (false, _) => None,
     };
     let header = Header {
@@ -333,10 +335,10 @@ fn is_newer(slot_gen: u64, other: u64) -> bool {
     slot_gen.wrapping_sub(other).cast_signed() > 0
 }
 
-/// The two slots of a file that is being written, and which of them may be.
+/// Tracks the two slots of a file, and which of them may be written next.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slots {
-    /// The generation in the newest slot; 0 before the first.
+    /// The generation in the newest slot, or 0 before the first write.
     pub(super) slot_gen: u64,
     current: usize,
     /// The newest slot was written after the last sync.
@@ -346,10 +348,10 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// A file without a header.
+    /// The state of a file without a header.
     pub(super) const NONE: Slots = Slots { slot_gen: 0, current: 1, unsynced: false, fresh: true };
 
-    /// What the two slots of a file say: the newest header, and how many are damaged.
+    /// Returns the newest header in the two slots of a file, and the number of corrupt slots.
     pub(super) fn choose(slots: [SlotContent; 2]) -> (Option<(Header, Slots)>, u32) {
         let mut best: Option<(Header, Slots)> = None;
         let mut damaged = 0;
@@ -367,24 +369,24 @@ impl Slots {
         (best, damaged)
     }
 
-    /// Which slot the next header goes to. One that no sync has covered is written again rather than the
-    /// other, once a sync has covered that: it is all that a power cut is sure to leave.
+    /// Chooses the slot for the next header. If the newest slot is unsynced and a sync has covered the other, the
+    /// newest is overwritten: only the synced slot is sure to survive a power cut.
     pub(super) fn next(self) -> (usize, Slots) {
         let current = if self.unsynced && !self.fresh { self.current } else { 1 - self.current };
         Slots { current, ..self }.again()
     }
 
-    /// The next header goes where the newest is.
+    /// Chooses the newest slot again for the next header.
     pub(super) fn again(self) -> (usize, Slots) {
         (self.current, Slots { slot_gen: self.slot_gen.wrapping_add(1), unsynced: true, ..self })
     }
 
-    /// Whether what a slot of the file has can't be what was written to it last.
+    /// Returns whether finding `slot_gen` in this slot shows that the last write to it was lost.
     pub(super) fn is_lost(self, slot: usize, slot_gen: u64) -> bool {
         if slot == self.current { slot_gen != self.slot_gen } else { !is_newer(self.slot_gen, slot_gen) }
     }
 
-    /// A sync covered everything up to `slot_gen`.
+    /// Records that a sync covered all headers up to `slot_gen`.
     pub(super) fn synced(&mut self, slot_gen: u64) {
         self.fresh = false;
         if self.slot_gen == slot_gen {
@@ -431,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn goals_of_the_file_lie_above_the_flags() {
+    fn goals_are_encoded_above_the_flags() {
         let goal = |goal, max| dfs_proto::admin::Goal { goal: Some(goal), max: Some(max) };
         let goals = NotedGoals { file: goal(2, 3), dir: goal(15, 16) };
         let note = sample().note.map(|note| FileNote { goals, ..note });
@@ -445,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn every_flipped_bit_of_a_slot_is_detected() {
         let bytes = encode(&sample(), CLUSTER, 3);
         for bit in 0..SECTOR * 8 {
             let mut flipped = bytes;
@@ -458,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_path_keeps_its_end() {
+    fn long_path_keeps_its_suffix() {
         let path: Vec<u8> = (0..=255).chain(0..=255).collect();
         let note =
             FileNote { path: path.clone().into(), ..FileNote::new(b"", 0, SizeEpoch(0), ChunkSize::DEFAULT) };
@@ -472,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn the_synced_slot_is_never_overwritten() {
+    fn synced_slot_is_never_overwritten() {
         let (first, mut slots) = Slots::NONE.next();
         assert_eq!(first, 0);
         slots.synced(1);
@@ -486,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slot_generation_wraps_around() {
+    fn slot_generation_wraps_around() {
         let valid = |slot_gen| SlotContent::Valid { header: sample(), slot_gen };
         let newest = |slots| Slots::choose(slots).0.unwrap().1;
         let (slot, next) = newest([valid(u64::MAX), valid(u64::MAX - 1)]).next();
@@ -496,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_never_go_back() {
+    fn change_to_an_older_config_is_refused() {
         let mut header = sample();
         let older = HeaderChange { config: Some(ConfigNum(4)), open: Some(false), ..HeaderChange::default() };
         assert!(!older.apply(&mut header));

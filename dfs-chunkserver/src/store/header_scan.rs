@@ -22,31 +22,31 @@ use super::recover::take_lock;
 use super::scan::{Found, Pace, Scan, Unfit};
 use super::table::Table;
 
-/// Whose a disk is, and what its server was told.
+/// A disk's identity, with the high-water mark and start counter of its server.
 #[derive(Clone, Copy, Debug)]
 pub struct Whose {
     pub label: Label,
     pub mhwm: Mhwm,
-    /// The boot counter.
+    /// The start counter.
     pub starts: u64,
 }
 
-/// What a disk holds.
+/// The contents of a disk.
 #[derive(Clone, Debug)]
 pub struct Survey {
     pub whose: Whose,
-    /// Every replica's header, in the order of their ids, with the version that the fence log has for it.
+    /// The headers of all replicas in id order, with the versions of the fence log applied.
     pub replicas: Vec<Header>,
-    /// Files among the chunks that are no replicas, with why.
+    /// Files in the chunk directories that are not replicas, each with the reason.
     pub unfit: Vec<(String, Unfit)>,
-    /// Header slots found damaged; the chunk's other slot served.
+    /// The number of corrupt header slots found.
     pub damaged_slots: u32,
 }
 
-/// Looks at a disk.
+/// Reads the identity and all replica headers of a disk.
 ///
 /// # Errors
-/// As [`super::Store::open`]: what a server would not start with is not guessed around here either.
+/// As [`super::Store::open`]: a disk that a server would refuse is refused here too.
 pub fn survey<D: Disk>(disk: D) -> Result<Survey, OpenError> {
     let disk = ReadOnly(disk);
     let whose = survey_label(&disk)?;
@@ -87,7 +87,7 @@ pub fn survey<D: Disk>(disk: D) -> Result<Survey, OpenError> {
     Ok(Survey { whose, replicas, unfit, damaged_slots })
 }
 
-/// Looks whose a disk is, and keeps its server from it while the disk's last clone is there.
+/// Reads a disk's identity. Also locks the disk, which keeps its server out until the last clone of `disk` is dropped.
 ///
 /// # Errors
 /// As [`survey`].
@@ -99,7 +99,7 @@ pub fn survey_label<D: Disk>(disk: &D) -> Result<Whose, OpenError> {
 }
 
 impl<D: Disk> Store<D> {
-    /// Whose the disk is, as [`survey_label`] of a stopped server's.
+    /// Returns the disk's identity, as [`survey_label`] does for a stopped server.
     #[must_use]
     pub fn whose(&self) -> Whose {
         let label = *self.label();
@@ -107,10 +107,10 @@ impl<D: Disk> Store<D> {
         Whose { label, mhwm, starts: self.hb_ctr() }
     }
 
-    /// The headers of up to `most` replicas with files, in the order of their ids, and where the next ones begin.
+    /// Returns the headers of up to `most` replicas that have files, in id order, and the id at which to continue.
     ///
     /// # Errors
-    /// When a file can't be opened.
+    /// If a file cannot be opened.
     pub fn headers_from(
         &self,
         from: ChunkId,
@@ -125,7 +125,7 @@ impl<D: Disk> Store<D> {
                 Err(StoreError::Io { what, source }) if is_ours(&source) => {
                     return Err(OpenError::Io { what, source });
                 }
-                // It went meanwhile, or has no valid header.
+                // It was removed meanwhile, or has no valid header.
                 Err(_) => continue,
             };
             let state = chunk.read();
@@ -142,7 +142,7 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// How far the replica's bytes reach.
+/// Returns the end of the replica's data.
 fn extent_on<D: Disk>(disk: &D, state: &State<D::File>) -> Result<u32, OpenError> {
     let header = &state.header;
     let said = header.extent.div_ceil(super::layout::small(BLOCK));
@@ -151,7 +151,7 @@ fn extent_on<D: Disk>(disk: &D, state: &State<D::File>) -> Result<u32, OpenError
     }
     let file =
         disk.open(&chunk_path(header.chunk), Open::Existing).map_err(OpenError::io("cannot open a chunk"))?;
-    // Damaged sectors count as written: rather too many zeros at a file's end than too few bytes.
+    // Corrupt sectors count as written: extra zeros at the end of a file are better than missing bytes.
     let Ok(bytes) = read_table(&file, state.blocks) else { return Ok(header.extent) };
     let (table, _) = Table::load(&bytes, header.chunk, state.blocks);
     Ok(extent_of(header, &table))

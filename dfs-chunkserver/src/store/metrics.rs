@@ -1,4 +1,4 @@
-//! Counters of one disk since it was opened. Cheap enough to count always; they decide nothing.
+//! The counters of one disk since it was opened. They are cheap enough to be always on, and affect no behaviour.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,7 +10,7 @@ macro_rules! counters {
             $(pub(super) $name: Counter,)*
         }
 
-        /// The counters at one moment.
+        /// A snapshot of the counters.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
         pub struct Metrics {
             $($(#[$doc])* pub $name: u64,)*
@@ -27,13 +27,13 @@ macro_rules! counters {
 counters! {
     reads,
     read_bytes,
-    /// Reads that had to be handed to a thread that may wait.
+    /// Reads that had to be handed to a thread that may block.
     would_block,
     writes,
     written_bytes,
     /// Writes of zeros.
     punches,
-    /// Blocks of which a write brought a part only.
+    /// Partially written blocks, which were merged with their old contents.
     merges,
     chunks_created,
     /// Packed replicas that moved to their own file.
@@ -43,21 +43,21 @@ counters! {
     syncs,
     /// Syncs of the whole disk for a batch.
     batch_syncs,
-    /// Blocks found not to match their stored checksum, or unreadable.
+    /// Blocks that did not match their stored checksum or were unreadable.
     corrupt_blocks,
-    /// Table sectors found damaged when a chunk was opened.
+    /// Corrupt table sectors, found when a chunk was opened or scrubbed.
     damaged_sectors,
-    /// Blocks whose checksum was computed again from their bytes (rule B3).
+    /// Torn blocks whose checksum was recomputed from their data (rule B3).
     torn_resolved,
     repaired_blocks,
-    /// Slots, sectors and blocks that were right in memory and written anew.
+    /// Slots, sectors and blocks that were rewritten from an intact copy in memory.
     rewritten,
-    /// Damaged bytes kept before they were replaced.
+    /// Records of corrupt bytes that were saved as evidence.
     evidence,
     no_space,
-    /// Replicas that failed for good.
+    /// Replicas that failed permanently.
     failed,
-    /// Chunk files opened, and closed again to make room for others.
+    /// Chunk files opened, and chunk files evicted.
     opened,
     closed,
 }

@@ -1,6 +1,7 @@
-//! Which chunk files are open. Bounded: the least recently touched synced file is closed first. A file
-//! with unsynced writes keeps its descriptor, because only that one is sure to be told of an error; when
-//! all open files are of that kind, one sync of the whole disk makes them closable.
+//! Limits the number of open chunk files. The least recently used synced file is closed first.
+//!
+//! A file with unsynced writes keeps its descriptor, because only that descriptor is sure to receive a writeback error.
+//! If all open files have unsynced writes, one sync of the whole disk allows them to be closed.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,14 +14,14 @@ use super::chunk::{Shared, locked};
 
 #[derive(Debug)]
 pub(super) struct OpenFiles<F> {
-    /// In the order of their opening, or of their last pardon. Taken after a chunk's state by `add`; so
-    /// `close_some` only tries the state's lock.
+    /// Ordered by the time of opening or of the last second chance. `add` takes this lock after a chunk's state, so
+    /// `close_some` must only try the state's lock.
     ring: Mutex<VecDeque<Shared<F>>>,
     count: AtomicUsize,
     limit: usize,
-    /// One thread closes at a time.
+    /// Allows one thread at a time to evict files.
     closing: Mutex<()>,
-    /// Nothing more can be closed before it is synced.
+    /// No more files can be closed without a sync.
     must_sync: AtomicBool,
 }
 
@@ -35,7 +36,7 @@ impl<F> OpenFiles<F> {
         }
     }
 
-    /// Puts a chunk whose file was just opened on the list.
+    /// Adds a chunk whose file was just opened.
     pub(super) fn add(&self, chunk: &Shared<F>) {
         let mut ring = locked(&self.ring);
         ring.push_back(chunk.clone());
@@ -65,8 +66,8 @@ impl<F> OpenFiles<F> {
         closed
     }
 
-    /// Goes round until the number is within the limit, twice at most: the first round pardons the
-    /// recently used. Says how many were closed.
+    /// Closes files until at most `limit` are open, in at most two sweeps. The first gives recently used files a second
+    /// chance. Returns the number closed.
     fn close_some(&self, limit: usize) -> u64 {
         let mut closed = 0;
         let mut left = 2 * self.count.load(Ordering::Relaxed);
@@ -100,12 +101,12 @@ impl<F> OpenFiles<F> {
 }
 
 impl<D: Disk> Store<D> {
-    /// Closes files while too many are open. Called with no lock held. What fails here concerns other
-    /// chunks than the caller's; they say so when they are asked for next.
+    /// Closes files while too many are open. The caller holds no lock. A failure here concerns other chunks, which
+    /// report it at their next use.
     ///
-    /// Up to twice the limit only what is synced is closed, and [`Store::tidy`] is left to sync the rest in the
-    /// background: a sync of the whole disk can take seconds, and the caller serves a connection. Above that
-    /// the caller waits for it.
+    /// Up to twice the limit, only synced files are closed, and [`Store::tidy`] syncs the rest in the background: a
+    /// sync of the whole disk can take seconds, and the caller is serving a connection. Above that, the caller waits
+    /// for the sync.
     pub(super) fn limit_open_files(&self) {
         if !self.open.over(1) {
             return;
@@ -126,14 +127,14 @@ impl<D: Disk> Store<D> {
         self.counters.closed.add(self.open.close_some(0));
     }
 
-    /// Whether [`Store::tidy`] is due.
+    /// Returns whether [`Store::tidy`] is due.
     #[must_use]
     pub fn wants_tidying(&self) -> bool {
         self.open.must_sync.load(Ordering::Relaxed)
     }
 
-    /// Syncs what is open and closes as much as the limit asks for. May take as long as the disk needs for
-    /// everything that it has not written yet.
+    /// Syncs the open files and closes enough of them to meet the limit. May block until the disk has written all its
+    /// dirty data.
     pub fn tidy(&self) {
         let _closing = locked(&self.open.closing);
         if self.open.over(1) {

@@ -39,7 +39,7 @@ pub struct Stored {
 /// Why a record is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cause {
-    /// A client's write, which must leave the reserve alone.
+    /// A client's write, which must not use the reserve.
     Write,
     /// A header change or a truncation.
     Update,

@@ -1,5 +1,4 @@
-//! A write taken apart along block borders, and its bytes checked against the checksums that came with
-//! them. Pure: it knows no file.
+//! Splits a write at block boundaries and verifies its data against the checksums that came with it. Does no I/O.
 
 use dfs_proto::checksum::crc32c;
 use dfs_proto::chunk::Range;
@@ -9,8 +8,8 @@ use dfs_proto::units::BLOCK_SIZE;
 use super::error::StoreError;
 use super::layout::{BLOCK, index};
 
-/// A write: the ranges' bytes one behind the other, and a checksum for each part of a block that a range
-/// covers, in order.
+/// A write: the concatenated data of its ranges, and one checksum for each part of a block that a range covers, in
+/// order.
 #[derive(Clone, Copy, Debug)]
 pub struct Write<'a> {
     /// Not empty; ascending and disjoint.
@@ -19,7 +18,7 @@ pub struct Write<'a> {
     pub crcs: &'a [u32],
 }
 
-/// Bytes that lie next to each other in the chunk and are handled alike.
+/// Contiguous bytes of a write that are handled in the same way.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Piece<'a> {
     /// One or more whole blocks.
@@ -35,7 +34,7 @@ impl Piece<'_> {
         }
     }
 
-    /// How many blocks it touches.
+    /// Returns the number of blocks that the piece touches.
     pub(super) fn blocks(&self) -> u32 {
         match self {
             Piece::Whole { bytes, .. } => super::layout::small(bytes.len() / BLOCK),
@@ -45,7 +44,7 @@ impl Piece<'_> {
 }
 
 impl<'a> Write<'a> {
-    /// The pieces, in order, once everything fits and every checksum matches.
+    /// Validates the write, verifies every checksum, and returns the pieces in order.
     pub(super) fn pieces(&self, chunk: ChunkId, chunk_size: u32) -> Result<Vec<Piece<'a>>, StoreError> {
         if !self.fits(chunk_size) {
             return Err(StoreError::Invalid);
@@ -62,7 +61,7 @@ impl<'a> Write<'a> {
         Ok(pieces)
     }
 
-    /// Whether ranges, data and checksums fit each other and the chunk.
+    /// Returns whether the ranges, data and checksums are consistent and within the chunk.
     fn fits(&self, chunk_size: u32) -> bool {
         let (mut from, mut bytes, mut blocks) = (0, 0, 0);
         for range in self.ranges {
@@ -78,7 +77,7 @@ impl<'a> Write<'a> {
     }
 }
 
-/// Splits one range; the error is the offset of the first part that does not match.
+/// Splits one range. The error is the offset of the first part that does not match its checksum.
 fn split<'a>(
     offset: u32,
     mut bytes: &'a [u8],
@@ -138,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_split_at_block_borders() {
+    fn ranges_split_at_block_boundaries() {
         assert_eq!(shape(&[(0, 4096)]), [(0, 1)]);
         assert_eq!(shape(&[(8192, 12288)]), [(2, 3)]);
         assert_eq!(shape(&[(100, 10_000)]), [(0, 1), (1, 1), (2, 1)]);
@@ -147,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn inconsistent_or_corrupt_write_is_refused() {
         let (ranges, data, crcs) = parts(&[(0, 5000), (6000, 10)]);
         let try_it = |ranges: &[Range], data: &[u8], crcs: &[u32], size| {
             Write { ranges, data, crcs }.pieces(ChunkId(1), size).map(|_| ())

@@ -1,6 +1,5 @@
-//! Buffers for reads that are used again: a fresh megabyte costs the kernel 256 page faults, and clearing
-//! it costs as much as filling it. What a buffer held before is never seen: a reader gets only the part
-//! that was filled.
+//! A pool of read buffers. A fresh megabyte costs the kernel 256 page faults, and zeroing it costs as much as filling
+//! it. A buffer's previous contents are never exposed: a reader gets only the part that was filled.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,17 +8,17 @@ use bytes::Bytes;
 
 use super::layout::BLOCK;
 
-/// Sizes and how many of each are kept. 8 KiB holds a 4 KiB read that straddles two blocks; 1 MiB and a
-/// block hold the largest request that does. All kept buffers together are at most 37 MiB a disk.
+/// The buffer sizes, and how many of each are pooled. 8 KiB holds a 4 KiB read that straddles two blocks. 1 MiB plus a
+/// block holds the largest unaligned request. The pool holds at most 37 MiB per disk.
 const CLASSES: [(usize, usize); 3] = [(2 * BLOCK, 512), (64 << 10, 64), ((1 << 20) + BLOCK, 28)];
 
 #[derive(Debug, Default)]
 pub(super) struct Pool {
-    /// Taken alone, for a push or a pop.
+    /// Leaf locks, held only for a push or a pop.
     free: [Mutex<Vec<Box<[u8]>>>; CLASSES.len()],
 }
 
-/// A buffer on loan; goes back when dropped.
+/// A buffer that returns to its pool when dropped.
 #[derive(Debug)]
 pub(super) struct Buffer {
     bytes: Box<[u8]>,
@@ -29,7 +28,7 @@ pub(super) struct Buffer {
 }
 
 impl Pool {
-    /// A buffer of exactly `len` bytes of anything.
+    /// Returns a buffer of exactly `len` bytes with arbitrary contents.
     pub(super) fn take(self: &Arc<Pool>, len: usize) -> Buffer {
         let class = CLASSES.iter().position(|(size, _)| len <= *size);
         let kept =
@@ -45,7 +44,7 @@ impl Buffer {
         &mut self.bytes[self.used.clone()]
     }
 
-    /// The buffer as shared bytes; it goes back when the last of them is dropped.
+    /// Converts the buffer to shared bytes. It returns to the pool when the last reference is dropped.
     pub(super) fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
@@ -72,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_comes_back_with_its_own_length() {
+    fn buffer_returns_to_the_pool_and_is_reused_at_the_requested_length() {
         let pool = Arc::new(Pool::default());
         let mut buffer = pool.take(5000);
         buffer.as_mut().fill(7);

@@ -1,5 +1,5 @@
-//! How far a disk's scrub is, for the next process: one small file, replaced whole. It decides nothing but where a
-//! scrub goes on; one that is lost or damaged means that it begins anew.
+//! Saves a disk's scrub progress for the next process, in one small file that is replaced atomically. It only
+//! determines where the scrub resumes. If the file is lost or corrupt, the scrub restarts.
 
 use dfs_disk::{Disk, read_file, replace_file};
 use dfs_proto::checksum::crc32c;
@@ -10,38 +10,38 @@ use super::error::StoreError;
 use super::layout::SCRUB;
 
 const MAGIC: [u8; 8] = *b"DFSSCRUB";
-/// Damaged blocks that are remembered; what the file has no room for, the next scrub finds.
+/// The most corrupt blocks in the file. The next scrub finds the others again.
 const DAMAGED_MAX: usize = 256;
 const WORDS: usize = 6;
 const LEN_MAX: usize = 8 + WORDS * 8 + 4 + DAMAGED_MAX * 12 + 4;
 
-/// What is kept.
+/// The saved state of a scrub.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
-    /// Passes that ended.
+    /// The number of completed passes.
     pub passes: u64,
-    /// How long this pass has taken, and how long the one before took; 0 when there was none.
+    /// The duration of this pass so far, and that of the previous pass (0 if there was none).
     pub elapsed_ms: u64,
     pub last_ms: u64,
-    /// The last replica that this pass looked at; 0 when it has looked at none.
+    /// The last replica that this pass has scrubbed, or 0 if none.
     pub cursor: ChunkId,
-    /// How many it looked at.
+    /// The number of replicas that this pass has scrubbed.
     pub done: u64,
-    /// Blocks that are damaged.
+    /// Known corrupt blocks.
     pub damaged: Vec<(ChunkId, u32)>,
 }
 
 impl<D: Disk> Store<D> {
-    /// Keeps the progress, durably. `now_s`, a wall-clock time, tells the next process how long it was away.
+    /// Saves the progress durably. `now_s` is the wall-clock time, from which the next process computes the downtime.
     ///
     /// # Errors
-    /// When it could not be written: the old one is still there.
+    /// If the file cannot be written. The previous progress remains.
     pub fn keep_progress(&self, progress: &Progress, now_s: u64) -> Result<(), StoreError> {
         replace_file(&self.disk, SCRUB, &encode(progress, now_s))
             .map_err(StoreError::full_or_io("cannot save the scrub progress"))
     }
 
-    /// What the last process kept, the time since then added.
+    /// Returns the saved progress, with the time since it was saved added to the elapsed time.
     #[must_use]
     pub fn progress(&self, now_s: u64) -> Progress {
         let Ok(bytes) = read_file(&self.disk, SCRUB, LEN_MAX) else { return Progress::default() };
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_flipped_bit_and_truncation_is_detected() {
         let bytes = encode(&sample(), 1);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();

@@ -1,10 +1,13 @@
-//! A write of zeros: what becomes a hole gives its space back, and the parts of blocks at its ends are zeros.
+//! Writes of zeros. Whole blocks become holes and release their space. Partial blocks at the ends are zero-filled.
 //!
-//! Nothing is synced here, as with any write. The table says "hole" before the bytes go, so a process that ends in
-//! between leaves zeros. A power cut may keep one without the other: bytes under a hole are not read, and a checksum
-//! whose bytes are gone makes the block a torn one, whose sectors are old or zeros (rule B3). That is why
-//! [`Holes`](super::chunk::Holes) stays as it is: a torn write that fills such a hole shows what a write that was never
-//! synced may show. A truncation's zeros are durable, so its holes are another matter, see [`super::zero`].
+//! As with any write, nothing is synced here. The table marks a hole before its data is punched, so a process crash in
+//! between leaves zeros. A power cut may keep either change without the other:
+//! - Data under a hole is never read.
+//! - A checksum whose data is gone makes a torn block, in which each sector is old or zeros (rule B3).
+//!
+//! [`Holes`](super::chunk::Holes) therefore stays unchanged. A torn write into such a hole may expose the old data,
+//! which is allowed because the zeros were never synced. A truncation's zeros are durable, so its holes need more care:
+//! see [`super::zero`].
 
 use std::io;
 
@@ -21,10 +24,10 @@ use super::table::HOLE;
 use super::zero::{holes_within, punch, ragged_ends, write_zeros};
 
 impl<D: Disk> Store<D> {
-    /// Makes ascending, disjoint ranges zeros. Durable only after [`Store::sync`].
+    /// Zeroes ascending, disjoint ranges. Durable only after [`Store::sync`].
     ///
     /// # Errors
-    /// `Invalid`, `Corrupt` and `NoSpace` leave everything as it was. `Io` means that the replica has failed.
+    /// `Invalid`, `Corrupt` and `NoSpace` change nothing. `Io` means that the replica has failed.
     pub fn punch(&self, id: ChunkId, ranges: &[Range]) -> Result<(), StoreError> {
         if ranges.last().is_none_or(|range| range.end() > self.config.chunk_size.bytes()) {
             return Err(StoreError::Invalid);
@@ -35,7 +38,7 @@ impl<D: Disk> Store<D> {
             state.usable()?;
             self.open_body(&chunk, &mut state)?;
             if state.place == Place::Unborn {
-                // Members of a chunk are asked for its file from its first write on.
+                // From a chunk's first write on, its members are checked for their files.
                 self.bear_empty(&chunk, &mut state)?;
             } else {
                 self.punch_ranges(&chunk, &mut state, ranges)?;
@@ -80,7 +83,7 @@ impl<D: Disk> Store<D> {
         self.commit(state, Cause::Update)
     }
 
-    /// Makes the file of a chunk that has nothing but holes.
+    /// Creates the file of a chunk that has only holes.
     pub(super) fn bear_empty(
         &self,
         chunk: &Shared<D::File>,

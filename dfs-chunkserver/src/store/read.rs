@@ -1,4 +1,4 @@
-//! Reading: every block that leaves here matched its stored checksum (I12), or is a hole.
+//! The read path. Every returned block has matched its stored checksum (I12), or is a hole.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
@@ -21,7 +21,7 @@ use super::table::{HOLE, Table, entry_of};
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadMode {
-    /// Answers `WouldBlock` rather than wait, for a disk or for a writer: for threads that must not.
+    /// Returns `WouldBlock` instead of waiting for the disk or for a writer. For threads that must not block.
     CachedOnly,
     MayBlock,
 }
@@ -29,44 +29,45 @@ pub enum ReadMode {
 /// Whole blocks of a chunk.
 #[derive(Clone, Debug)]
 pub struct ReadBlocks {
-    /// Where in the chunk `data` begins: a multiple of the block size.
+    /// The offset of `data` in the chunk, a multiple of the block size.
     pub offset: u32,
-    /// Shorter than asked for where the chunk's written extent ends; the rest reads as zeros.
+    /// Shorter than requested if the chunk's written extent ends first. The rest reads as zeros.
     pub data: Bytes,
-    /// One a block of `data`, as stored; `None` for a hole, whose bytes are zeros.
+    /// The checksum of each block of `data`. `None` for a hole, which reads as zeros.
     pub crcs: Vec<Option<Crc>>,
 }
 
-/// A table of checksums as members compare it.
+/// A checksum table in the form that members compare.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableCopy {
-    /// One a block up to the written extent: 0 a hole, 1 a lost checksum, else the checksum, at least 2.
+    /// One entry per block up to the written extent: 0 for a hole, 1 for a lost checksum, otherwise the checksum, which
+    /// is at least 2.
     pub entries: Vec<u32>,
     pub digest: Digest,
 }
 
-/// What a comparison of all bytes with their checksums found.
+/// The result of verifying all blocks against their checksums.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verified {
-    /// Blocks that match, holes included.
+    /// The number of matching blocks, including holes.
     pub good: u32,
-    /// Blocks that do not, or can't be read.
+    /// The blocks that mismatch or are unreadable.
     pub bad: Vec<u32>,
-    /// Of the stored table, which is that of the data when `bad` is empty.
+    /// The digest of the stored table. It describes the data if `bad` is empty.
     pub digest: Digest,
 }
 
-/// Most blocks that [`Store::verify`] reads while it keeps writers out: 1 MiB.
+/// The most blocks (1 MiB) that [`Store::verify`] reads while it blocks writers.
 const VERIFY_STEP: u32 = 256;
 const CACHE_LINE: usize = 64;
 /// Reads that fit the pool's largest buffers with [`CACHE_LINE`] bytes of padding, and no smaller ones without it.
 const ALIGNED_LENS: RangeInclusive<usize> = (64 << 10) + BLOCK..=1 << 20;
 
 impl<D: Disk> Store<D> {
-    /// The blocks that cover `len` bytes from `offset`, up to the written extent.
+    /// Reads the blocks that cover `len` bytes from `offset`, up to the written extent.
     ///
     /// # Errors
-    /// `Corrupt` names the first block that does not match; nothing of a damaged range is returned.
+    /// `Corrupt` names the first bad block. No part of a range with a bad block is returned.
     pub fn read(&self, id: ChunkId, offset: u32, len: u32, mode: ReadMode) -> Result<ReadBlocks, StoreError> {
         let chunk = match (mode, self.replicas.active(id)) {
             (_, Some(chunk)) => Ok(chunk),
@@ -130,10 +131,10 @@ impl<D: Disk> Store<D> {
         (buffer, start..start + len)
     }
 
-    /// One bit for each block up to the last that was written, the lowest first: whether it is no hole.
+    /// Returns a bitmap of the blocks that hold data, lowest bit first, up to the last such block.
     ///
     /// # Errors
-    /// When the chunk is not here, or its table can't be read.
+    /// If the replica is missing or its table is unreadable.
     pub fn data_map(&self, id: ChunkId) -> Result<Vec<u8>, StoreError> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
@@ -147,7 +148,7 @@ impl<D: Disk> Store<D> {
         Ok(bits)
     }
 
-    /// The chunk's state with its file open; without one only if the chunk has none yet.
+    /// Returns the chunk's state with its file open, unless the chunk has no file yet.
     pub(super) fn with_body<'a>(
         &self,
         chunk: &'a Shared<D::File>,
@@ -187,7 +188,7 @@ impl<D: Disk> Store<D> {
         StoreError::Corrupt { chunk, block, damage: Damage::Checksum }
     }
 
-    /// Reads one by one the blocks that could not be read together: the answer has to name the one.
+    /// Rereads the blocks of a failed read one by one, because the error must name the unreadable block.
     fn find_unreadable<R>(
         &self,
         chunk: &Shared<D::File>,
@@ -207,20 +208,20 @@ impl<D: Disk> Store<D> {
         Err(StoreError::Corrupt { chunk: chunk.id, block, damage: Damage::Unreadable })
     }
 
-    /// Bytes from the chunk's start to the end of its last block that is not a hole.
+    /// Returns the offset at which the last block with data ends.
     ///
     /// # Errors
-    /// When the chunk is not here or its table can't be read.
+    /// If the replica is missing or its table is unreadable.
     pub fn extent(&self, id: ChunkId) -> Result<u32, StoreError> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
         Ok(state.body.as_ref().map_or(0, |body| body.table.extent() * BLOCK_SIZE))
     }
 
-    /// What the stored table says of the blocks of a range.
+    /// Returns the table entries of the blocks in a range.
     ///
     /// # Errors
-    /// When the chunk is not here or its table can't be read.
+    /// If the replica is missing or its table is unreadable.
     pub fn entries(&self, id: ChunkId, range: Range) -> Result<Vec<u32>, StoreError> {
         let blocks = range.offset / BLOCK_SIZE..range.end() / BLOCK_SIZE;
         if blocks.end > self.config.chunk_size.blocks() {
@@ -232,10 +233,10 @@ impl<D: Disk> Store<D> {
         Ok(blocks.map(entry).collect())
     }
 
-    /// The stored table and its digest.
+    /// Returns the stored table and its digest.
     ///
     /// # Errors
-    /// When the chunk is not here or its table can't be read.
+    /// If the replica is missing or its table is unreadable.
     pub fn table(&self, id: ChunkId) -> Result<TableCopy, StoreError> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
@@ -244,10 +245,10 @@ impl<D: Disk> Store<D> {
         Ok(TableCopy { entries: table.used().to_vec(), digest: table.digest() })
     }
 
-    /// Compares every block with its checksum. Writers get their turn in between.
+    /// Verifies every block against its checksum. Writers can run between the steps.
     ///
     /// # Errors
-    /// When the chunk is not here or its table can't be read; damaged blocks are no error.
+    /// If the replica is missing or its table is unreadable. Corrupt blocks are not an error.
     pub fn verify(&self, id: ChunkId) -> Result<Verified, StoreError> {
         let chunk = self.find(id)?;
         let mut bad = Vec::new();
@@ -275,8 +276,10 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// Fills `buf` with the blocks from `first`; holes become zeros whatever the file holds there. False when
-/// the device failed. What the file lacks becomes zeros, which no checksum of data that was there matches.
+/// Fills `buf` with the blocks from `first` on, unverified. Returns false if the device failed.
+///
+/// Holes read as zeros, regardless of the file's contents. Bytes beyond the end of the file also read as zeros, so lost
+/// data fails its checksum.
 pub(super) fn fill<F: DiskFile>(
     body: &Body<F>,
     first: u32,
@@ -304,7 +307,7 @@ pub(super) fn fill<F: DiskFile>(
     Ok(true)
 }
 
-/// The checksums of blocks that all match; else the first that does not.
+/// Verifies blocks and returns their checksums. The error is the first block that does not match.
 fn check<F>(body: &Body<F>, first: u32, bytes: &[u8]) -> Result<Vec<Option<Crc>>, u32> {
     let mut crcs = Vec::with_capacity(bytes.len() / BLOCK);
     for (block, bytes) in (first..).zip(bytes.chunks_exact(BLOCK)) {
@@ -313,11 +316,11 @@ fn check<F>(body: &Body<F>, first: u32, bytes: &[u8]) -> Result<Vec<Option<Crc>>
     Ok(crcs)
 }
 
-/// The bytes of a block are not those that its entry stands for.
+/// A block's data does not match its table entry.
 #[derive(Debug)]
 pub(super) struct Mismatch;
 
-/// A block's checksum, computed from its bytes, if its entry agrees; `None` for a hole.
+/// Verifies a block against its entry. Returns the checksum computed from the data, or `None` for a hole.
 pub(super) fn matches(entry: u32, bytes: &[u8]) -> Result<Option<Crc>, Mismatch> {
     if entry == HOLE {
         return Ok(None);

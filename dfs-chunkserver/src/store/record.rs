@@ -1,5 +1,5 @@
-//! The small files of a disk: the label, the counters that must survive, the marker of a clean end. Each
-//! is replaced whole through [`dfs_disk::replace_file`] and verified whole when read.
+//! The small files of a disk: the label, the durable counters and the clean-shutdown marker. Each is replaced
+//! atomically with [`dfs_disk::replace_file`], and verified in full when read.
 
 use dfs_disk::{Disk, Open, read_file, replace_file};
 use dfs_proto::checksum::crc32c;
@@ -9,16 +9,16 @@ use serde::{Deserialize, Serialize};
 use super::error::OpenError;
 use super::layout::{BOOT, CLEAN, LABEL, MHWM, SUSPECT};
 
-/// The label's format: raised when a build lays a disk out in a way that an older one would misread.
+/// The disk's format, incremented when a release uses a layout that an older one would misread.
 const FORMAT: u32 = 2;
 /// A disk keeps this format until it gets its first pack or index.
 const FORMAT_FILES_ONLY: u32 = 1;
-/// A label is under 300 bytes; a longer file is not one.
+/// A label is under 300 bytes, so a longer file is invalid.
 const LABEL_MAX: usize = 4096;
-/// Bytes of a record: 8 of magic, three words, 4 of checksum.
+/// The length of a record: 8 bytes of magic, three 8-byte words and a 4-byte checksum.
 const RECORD: usize = 36;
 
-/// What a disk is and whose.
+/// Identifies a disk, and the cluster and server that own it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Label {
     pub cluster: ClusterId,
@@ -27,8 +27,8 @@ pub struct Label {
     pub server: ServerId,
 }
 
-/// Highest term, and highest log index declared durable, that any leader of the newest generation told this
-/// disk's server. A leader with less is refused (I20).
+/// The metadata high-water mark: the highest term and the highest durable log index that any leader of the newest
+/// generation has reported to this disk's server. A leader below the mark is refused (I20).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Mhwm {
     pub generation: Generation,
@@ -37,7 +37,7 @@ pub struct Mhwm {
 }
 
 impl Mhwm {
-    /// The higher marks. A newer generation's count from where it began, whatever was seen before.
+    /// Returns the higher mark. A newer generation's mark replaces the old one, even if its term or index is lower.
     #[must_use]
     pub fn raised_to(self, to: Mhwm) -> Mhwm {
         match self.generation.cmp(&to.generation) {
@@ -60,7 +60,7 @@ struct LabelFile {
     generation: u16,
     disk: String,
     server: String,
-    /// Over the four ids and the format, little-endian, in the order above.
+    /// Covers the format and the four ids, little-endian, in the order above.
     crc: String,
 }
 
@@ -115,7 +115,7 @@ fn read_label_and_format<D: Disk>(disk: &D) -> Result<(Label, u32), OpenError> {
         disk: DiskId(id(&file.disk)?),
         server: ServerId(id(&file.server)?),
     };
-    // Byte for byte what we would write: a flipped bit anywhere shows, in the words as in the spaces.
+    // Comparing with a fresh rendering detects a flipped bit anywhere, even in a key or in whitespace.
     if render(&label, file.format) != bytes {
         return Err(damaged());
     }
@@ -174,8 +174,10 @@ pub(super) fn write_hb_ctr<D: Disk>(disk: &D, hb_ctr: u64) -> std::io::Result<()
     replace_file(disk, BOOT, &encode(BOOT_MAGIC, [hb_ctr, 0, 0]))
 }
 
-/// Whether the server that last used the disk, under `hb_ctr`, ended with everything synced. The marker
-/// names the counter, so raising the counter voids it without another write. A damaged one is none.
+/// Returns whether the process with start counter `hb_ctr` shut down with everything synced.
+///
+/// The marker contains the counter, so raising the counter invalidates it without another write. A corrupt marker
+/// counts as absent.
 pub(super) fn was_clean<D: Disk>(disk: &D, hb_ctr: u64) -> bool {
     read(disk, CLEAN, CLEAN_MAGIC).is_ok_and(|[marked, ..]| marked == hb_ctr)
 }
@@ -184,13 +186,15 @@ pub(super) fn mark_clean<D: Disk>(disk: &D, hb_ctr: u64) -> std::io::Result<()> 
     replace_file(disk, CLEAN, &encode(CLEAN_MAGIC, [hb_ctr, 0, 0]))
 }
 
-/// Leaves a note that a sync failed: a name, which no lost page can take along. Not synced, for it need not outlive the
-/// kernel: the cache that must not be believed holds it too.
+/// Records a failed sync as an empty marker file, which has no page that could be lost.
+///
+/// The marker is not synced, because it need not outlive the kernel: it lasts as long as the untrustworthy page cache.
 pub(super) fn mark_suspect<D: Disk>(disk: &D, os_boot: OsBootId) -> std::io::Result<()> {
     disk.open(&suspect_name(os_boot), Open::OrNew).map(drop)
 }
 
-/// Whether there is such a note of this kernel. Another one has read the disk itself: older notes go.
+/// Returns whether the running kernel has such a marker. Removes the markers of earlier kernels, because a reboot
+/// discards their page cache.
 pub(super) fn is_suspect<D: Disk>(disk: &D, os_boot: OsBootId) -> std::io::Result<bool> {
     let mut found = false;
     for entry in disk.list("")? {
@@ -229,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_every_small_file_is_noticed() {
+    fn every_flipped_bit_of_every_small_file_is_detected() {
         let disk = disk();
         assert_eq!(read_label(&disk).unwrap().generation, Generation(3));
         assert_eq!(read_mhwm(&disk).unwrap().max_meta_index, LogIndex(5));

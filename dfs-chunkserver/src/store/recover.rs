@@ -1,5 +1,7 @@
-//! Making a disk, and taking one into use. A file that is no chunk of ours is moved to `strays`, never deleted, never
-//! served; what can't be moved, or can't be read, stays where it is. Neither ends a start.
+//! Initializes and opens a disk.
+//!
+//! A file that is not a valid replica is moved to `strays`, and is never deleted or served. A file that cannot be moved
+//! or read stays in place. Neither case aborts a start.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,38 +29,37 @@ use super::summary::Summary;
 use super::trash::trashed_bytes;
 use super::{Store, StoreConfig};
 
-/// What a disk must be to be opened.
+/// The identity that a disk must have to be opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expect {
     pub cluster: ClusterId,
     /// `None` when this process learns its identity from its first disk.
     pub server: Option<ServerId>,
-    /// The kernel that runs.
+    /// The boot id of the running kernel.
     pub os_boot: OsBootId,
 }
 
-/// What opening a disk found.
+/// The findings of opening a disk.
 #[derive(Clone, Debug)]
 pub struct Opened {
-    /// Every replica's header, in the order of their ids. Failed ones are marked so. Those of idle replicas may lack
-    /// the note, the extent and the member count; [`Store::header`] has them.
+    /// The headers of all replicas in id order, with failed ones marked. Those of idle replicas may lack the
+    /// back-reference, the extent and the member count; [`Store::header`] has them.
     pub replicas: Vec<Header>,
-    /// Everything written before was synced: the last server said so when it ended.
+    /// The previous process synced everything and wrote the clean-shutdown marker.
     pub clean: bool,
-    /// A sync failed under this kernel: what is read may be in its cache alone.
+    /// A sync failed under this kernel, so data that reads back may exist only in the page cache.
     pub suspect: bool,
-    /// Files moved to `strays` just now, with why.
+    /// The files that this start moved to `strays`, each with the reason.
     pub quarantined: Vec<(String, Unfit)>,
-    /// Files that are no replicas either, or can't be read, and stay where they are. Those that are named as chunks are
-    /// failed replicas.
+    /// Invalid or unreadable files that stay in place. Those with a chunk's name count as failed replicas.
     pub left: Vec<(String, Unfit)>,
-    /// A directory can't be listed, or a pack can't be read: there may be replicas that are not named here.
+    /// A directory or a pack is unreadable, so there may be replicas that are not listed here.
     pub unlisted: bool,
-    /// Header slots found damaged; the chunk's other slot served.
+    /// The number of corrupt header slots found.
     pub damaged_slots: u32,
 }
 
-/// Makes an empty disk of the directory. The label is written last: without it there is no dfs disk.
+/// Initializes the directory as an empty disk. The label is written last, because it makes the directory a dfs disk.
 pub(super) fn init<D: Disk>(disk: &D, label: &Label) -> Result<(), OpenError> {
     take_lock(disk)?;
     match record::read_label(disk) {
@@ -93,7 +94,7 @@ pub(super) fn take_lock<D: Disk>(disk: &D) -> Result<(), OpenError> {
     })
 }
 
-/// Whose the disk is, and how its server's last process left it.
+/// The disk's label, and the state in which the previous process left it.
 struct Left {
     label: Label,
     mhwm: Mhwm,
@@ -118,8 +119,8 @@ fn look_whose<D: Disk>(disk: &D, expect: Expect) -> Result<Left, OpenError> {
     Ok(Left { label, mhwm, hb_ctr, clean, suspect: noted && !planted!(SuspectForgotten) })
 }
 
-/// Everything but the start counter: until that is raised, the marker of a clean end holds, and nothing may be written to
-/// a replica.
+/// Opens the disk without raising the start counter. Until that is raised, the clean-shutdown marker stays valid, so no
+/// replica may be written.
 pub(super) fn load<D: Disk>(
     disk: D,
     expect: Expect,
@@ -129,7 +130,7 @@ pub(super) fn load<D: Disk>(
     take_lock(&disk)?;
     let Left { label, mhwm, hb_ctr, clean, mut suspect } = look_whose(&disk, expect)?;
     if !clean {
-        // What a killed process left in the page cache must not be taken for synced by this one.
+        // A killed process may have left dirty pages, which this process would otherwise take for synced.
         if let Err(error) = disk.sync_all() {
             log::error!(
                 "cannot sync the disk: {error}; some unsynced writes of the previous process are lost"
@@ -150,13 +151,14 @@ pub(super) fn load<D: Disk>(
     let Apart { quarantined, left, failed, ill } = set_apart(&disk, strays);
     chunks.extend(failed);
     if !clean {
-        // A write that was cut short may have left bytes where the tables have holes.
+        // An interrupted write may have left data where a table has holes.
         chunks.iter().for_each(|chunk| chunk.write().holes = Holes::Dirty);
     }
     let (packs, packed) = Packs::load(&disk, label, config.pack_size, suspect, pace.step)?;
     let (table, mut replicas) = gather(chunks, &idle, &packs, &packed, expect.os_boot)?;
     let has_lost_packs = !packs.lost().is_empty();
-    // Headers written since may say as much: those fences have served. Not of replicas that can't be looked at now.
+    // Drops the fences that headers have caught up with. Keeps those of replicas that may exist but cannot be listed
+    // now.
     let lags = |id: &ChunkId, version: &ChunkVersion| {
         let found = replicas.binary_search_by_key(id, |header| header.chunk);
         found.map_or(ill || has_lost_packs, |at| replicas[at].version < *version)
@@ -191,7 +193,7 @@ pub(super) fn load<D: Disk>(
     store.trash.bytes.store(trash_bytes(&store.disk), Ordering::Relaxed);
     store.apply_fences(&fences, &mut replicas);
     if ill {
-        // What is there is read, and nothing new comes to it.
+        // The disk still serves reads, but takes no new data.
         store.distrust();
     }
     let unlisted = ill || has_lost_packs;
@@ -255,7 +257,8 @@ fn gather<D: Disk>(
     Ok((table, headers))
 }
 
-/// What the trash would give back. It is only a figure: a trash that can't be listed is none.
+/// Returns the bytes that emptying the trash would free. The value is only informational, so an unreadable trash counts
+/// as empty.
 fn trash_bytes<D: Disk>(disk: &D) -> u64 {
     let entries = disk.list(TRASH).unwrap_or_else(|error| {
         log::error!("cannot list the trash, so it will not be emptied: {error}");
@@ -265,17 +268,17 @@ fn trash_bytes<D: Disk>(disk: &D) -> u64 {
     ours.map(trashed_bytes).sum()
 }
 
-/// What became of files that are no replicas.
+/// The outcome for the files that are not replicas.
 struct Apart<F> {
     quarantined: Vec<(String, Unfit)>,
     left: Vec<(String, Unfit)>,
-    /// Those that stay under a chunk's name: no other file can take it.
+    /// Files that stay under a chunk's name, which a new replica therefore cannot use.
     failed: Vec<Shared<F>>,
-    /// The disk can't list a directory, or sync one.
+    /// A directory could not be listed or synced.
     ill: bool,
 }
 
-/// Moves strays out of the way. What the device can't read may be read one day, under the name that it has.
+/// Moves stray files to `strays`. An unreadable file keeps its name, because it may become readable again.
 fn set_apart<D: Disk>(disk: &D, strays: Vec<Stray>) -> Apart<D::File> {
     let mut apart = Apart { quarantined: Vec::new(), left: Vec::new(), failed: Vec::new(), ill: false };
     let goes = |stray: &Stray| !stray.is_dir && stray.unfit != Unfit::Unreadable;
@@ -303,7 +306,7 @@ fn set_apart<D: Disk>(disk: &D, strays: Vec<Stray>) -> Apart<D::File> {
     apart
 }
 
-/// Moves a file to `strays`, under a name that none has there. Whether it could.
+/// Moves a file to `strays` under an unused name. Returns whether it succeeded.
 fn quarantine<D: Disk>(disk: &D, path: &str) -> bool {
     let name = path.rsplit_once('/').map_or(path, |(_, name)| name);
     let rename = || -> io::Result<()> {
@@ -319,15 +322,15 @@ fn quarantine<D: Disk>(disk: &D, path: &str) -> bool {
         .is_ok()
 }
 
-/// Makes the directory for strays, if it is not there. Its name is durable before anything is moved there: what lies in a
-/// directory that a power cut takes away is gone with it.
+/// Creates the `strays` directory if necessary, and makes it durable. If a power cut lost the directory, the files
+/// moved into it would be lost too.
 pub(super) fn make_strays<D: Disk>(disk: &D) -> io::Result<()> {
     disk.create_dir_all(STRAYS)?;
     disk.sync_dir("")
 }
 
 impl<D: Disk> Store<D> {
-    /// Brings the headers in memory up to what the fence log says. Their slots follow with the next sync.
+    /// Applies the fence log to the headers in memory. Each header slot catches up with its chunk's next sync.
     fn apply_fences(&self, fences: &BTreeMap<ChunkId, ChunkVersion>, replicas: &mut [Header]) {
         for header in replicas {
             let Some(version) = fences.get(&header.chunk) else { continue };

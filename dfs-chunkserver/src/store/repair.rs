@@ -24,22 +24,22 @@ use super::write::write_sectors;
 
 const _: () = assert!(LOST == UNKNOWN);
 
-/// What a replica has in a range of blocks.
+/// A replica's checksums and data for a range of blocks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stock {
-    /// One a block, as the table holds them; 1 for a block that is damaged.
+    /// The table entry of each block, or 1 for a corrupt block.
     pub entries: Vec<u32>,
-    /// Of the blocks that are neither damaged nor holes, in order.
+    /// The data of the blocks that are neither corrupt nor holes, in order.
     pub data: Bytes,
 }
 
-/// What a mending came to.
+/// The result of a block repair.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Mended {
     pub mended: u32,
-    /// Blocks that are damaged and for which none were given.
+    /// Corrupt blocks for which the other member supplied no intact copy.
     pub bad: Vec<u32>,
-    /// Blocks that are damaged and for which others were given than the own checksum stands for.
+    /// Corrupt blocks for which the other member's checksum differs from the local one.
     pub differ: Vec<u32>,
 }
 
@@ -47,15 +47,15 @@ pub struct Mended {
 struct Patch<'a> {
     block: u32,
     entry: u32,
-    /// `None` for a hole, and where the own bytes are right and only their checksum was lost.
+    /// `None` for a hole, or if the local data is intact and only its checksum needs replacing.
     bytes: Option<&'a [u8]>,
 }
 
 impl<D: Disk> Store<D> {
-    /// What is here in `blocks` blocks from `first`, each checked.
+    /// Reads and verifies `blocks` blocks from `first` on, for another member's repair.
     ///
     /// # Errors
-    /// When the chunk is not here or its table can't be read; damaged blocks are no error.
+    /// If the replica is missing or its table is unreadable. Corrupt blocks are not an error.
     pub fn stock(&self, id: ChunkId, first: u32, blocks: u32) -> Result<Stock, StoreError> {
         let end = first.checked_add(blocks).filter(|end| *end <= self.config.chunk_size.blocks());
         let end = end.ok_or(StoreError::Invalid)?;
@@ -82,12 +82,13 @@ impl<D: Disk> Store<D> {
         Ok(Stock { entries, data: data.into() })
     }
 
-    /// Replaces the damaged blocks among those from `first` by what another member has, and syncs. A block whose
-    /// checksum here is known and not the other's is left, unless `insist`.
+    /// Replaces the corrupt blocks from `first` on with another member's, and syncs. A block whose local checksum is
+    /// known and differs from the other member's is replaced only if `insist` is set.
     ///
     /// # Errors
-    /// `BadChecksum` when the bytes given do not match; `NoSpace` or `NotKept` when the evidence could not be kept:
-    /// nothing was changed. `Io`: failed for good.
+    /// - `BadChecksum` if the supplied data does not match its checksums. Nothing has changed.
+    /// - `NoSpace` or `NotKept` if the evidence cannot be saved. Nothing has changed.
+    /// - `Io` if the replica has failed permanently.
     pub fn mend(&self, id: ChunkId, first: u32, given: &Stock, insist: bool) -> Result<Mended, StoreError> {
         let blocks = small(given.entries.len());
         if first.checked_add(blocks).is_none_or(|end| end > self.config.chunk_size.blocks()) {
@@ -175,7 +176,7 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// A block's bytes if they do not match their checksum; empty ones if they can't be read.
+/// Returns a block's bytes if they do not match their checksum, or an empty vector if they are unreadable.
 fn damaged<F: DiskFile>(body: &Body<F>, block: u32) -> Option<Vec<u8>> {
     let entry = body.table.get(block);
     if entry == HOLE {
@@ -200,7 +201,8 @@ pub(super) fn evidence_of<F>(
     Evidence { number: 0, chunk, version, config, part, at, stored, bytes }
 }
 
-/// The bytes of each block given, all of which match; `None` for holes and for blocks damaged there too.
+/// Verifies the supplied data and returns the bytes of each block. `None` stands for a hole, or for a block that is
+/// corrupt on the other member too.
 fn good_blocks(id: ChunkId, first: u32, given: &Stock) -> Result<Vec<Option<&[u8]>>, StoreError> {
     let mut data = given.data.chunks_exact(BLOCK);
     let mut good = Vec::with_capacity(given.entries.len());

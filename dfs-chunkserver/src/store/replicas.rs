@@ -17,7 +17,7 @@ use super::resting::{Home, Resting};
 use super::scan::Scan;
 use super::summary::{self, Summary};
 
-/// Parts of the table with a lock each, so that threads seldom meet at one.
+/// The number of separately locked shards, which keeps contention low.
 const SHARDS: usize = 64;
 /// The most headers that one call of [`Store::sync_idle`] writes, and the most replicas in each of its syncs.
 const FENCED_MAX: usize = 4096;

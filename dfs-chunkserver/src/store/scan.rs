@@ -1,7 +1,6 @@
-//! The pass over all chunk files of a disk: what is there is learned from names, the index and headers. Nothing is changed
-//! here.
+//! Scans all chunk files of a disk, using their names, the index and their headers. Changes nothing.
 //!
-//! An error of one file is that file's, and one of a directory is that directory's: the others are found all the same.
+//! An error on one file or directory does not prevent the others from being found.
 
 use std::io;
 use std::sync::Arc;
@@ -20,31 +19,31 @@ use super::summary::Summary;
 /// Why a file under `chunks/` is not a replica of this server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unfit {
-    /// Not named as a chunk, or in the wrong directory.
+    /// The name is not a chunk's, or the file is in the wrong directory.
     #[error("invalid chunk file name for this directory")]
     Name,
-    /// No header was ever written: its creation was cut short.
+    /// Its creation was interrupted before a header was written.
     #[error("no header was ever written")]
     NoHeader,
     /// No slot has a header of this chunk and cluster.
     #[error("no valid header for this chunk and cluster")]
     Header,
-    /// The device can't read it.
+    /// The device cannot read it.
     #[error("the file is unreadable")]
     Unreadable,
 }
 
-/// How fast a disk is looked through, and who hears of it.
+/// The parallelism and the progress callback of a scan.
 #[derive(Clone, Copy)]
 pub struct Pace<'a> {
-    /// Directories that are looked through at a time: a disk that seeks finds a better way among several.
+    /// The number of directories scanned concurrently. A rotating disk can reorder concurrent requests to seek less.
     pub threads: usize,
     /// Called after each of the 256 directories, on any thread.
     pub step: &'a (dyn Fn() + Sync),
 }
 
 impl Pace<'_> {
-    /// One directory after the other, in their order.
+    /// Scans the directories in order on one thread.
     pub(super) const ALONE: Pace<'static> = Pace { threads: 1, step: &|| {} };
 }
 
@@ -54,24 +53,24 @@ impl std::fmt::Debug for Pace<'_> {
     }
 }
 
-/// A file that is no replica, or can't be told to be one; or a directory that can't be listed.
+/// A file that is not a replica or cannot be identified as one, or a directory that cannot be listed.
 #[derive(Debug)]
 pub(super) struct Stray {
     pub(super) path: String,
     pub(super) is_dir: bool,
-    /// The chunk that it is named for.
+    /// The chunk that its name refers to.
     pub(super) chunk: Option<ChunkId>,
     pub(super) unfit: Unfit,
 }
 
-/// What a pass found, directory by directory.
+/// The findings of a scan, accumulated over the directories.
 #[derive(Debug)]
 pub(super) struct Found<F> {
     pub(super) replicas: Vec<Shared<F>>,
     /// Files that the index describes. They were not opened.
     pub(super) idle: Vec<Summary>,
     pub(super) strays: Vec<Stray>,
-    /// Header slots found damaged; the chunk's other slot served.
+    /// The number of corrupt header slots found.
     pub(super) damaged_slots: u32,
 }
 
@@ -93,13 +92,16 @@ impl<F> Found<F> {
 pub(super) struct Scan<'a, D: Disk> {
     pub(super) disk: &'a D,
     pub(super) cluster: ClusterId,
-    /// Replicas that failed under another kernel are as a crash left them.
+    /// The running kernel's boot id. A failure recorded under another kernel is treated as a crash.
     pub(super) os_boot: Option<OsBootId>,
 }
 
 impl<D: Disk> Scan<'_, D> {
+    /// Scans all 256 chunk directories.
+    ///
     /// # Errors
-    /// What is no single file's: there are no chunks at all, this process may open no more files, or has no memory.
+    /// Only for failures that concern no single file: `chunks/` cannot be listed, or the process is out of descriptors
+    /// or memory.
     pub(super) fn run(&self, index: &Summaries, pace: Pace<'_>) -> Result<Found<D::File>, OpenError> {
         self.disk.list(CHUNKS).map_err(OpenError::io("cannot list the chunks"))?;
         let next = AtomicU16::new(0);
@@ -112,7 +114,7 @@ impl<D: Disk> Scan<'_, D> {
             Ok(found)
         };
         std::thread::scope(|scope| {
-            // Without as many threads it takes longer.
+            // A thread that cannot be spawned only makes the scan slower.
             let spawn =
                 |_| std::thread::Builder::new().name("scan".to_owned()).spawn_scoped(scope, work).ok();
             let others: Vec<_> = (1..pace.threads).filter_map(spawn).collect();

@@ -1,9 +1,11 @@
-//! Looking at a replica as it lies on the disk, past the page cache: its header slots and its table against what
-//! is known of them, its blocks against their checksums. What is right in memory and wrong on the disk is written
-//! anew, the bad bytes kept first; blocks that are wrong in both are named, for another member to mend.
+//! Scrubs a replica as it is on the device, bypassing the page cache. The header slots and the table are compared with
+//! their copies in memory, and the blocks with their checksums.
 //!
-//! Keeps I13: what is written anew was verified the moment before, or is the table and header that were verified
-//! when they were read and kept since.
+//! A part that is corrupt on disk but intact in memory is saved as evidence and then rewritten. Blocks that are corrupt
+//! in both are reported, for repair from another member.
+//!
+//! Upholds I13: a rewritten block was verified immediately before. The table and the header were verified when they
+//! were read, and have been in memory since.
 
 use std::io;
 use std::sync::Arc;
@@ -25,23 +27,23 @@ use super::repair::evidence_of;
 use super::table::{HOLE, UNKNOWN};
 use super::write::write_sectors;
 
-/// Blocks that are looked at while writers of the chunk wait: 1 MiB.
+/// The number of blocks (1 MiB) that one step verifies while it blocks the chunk's writers.
 const STEP: u32 = 256;
 
-/// What one step of a scrub found.
+/// The result of one scrub step.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Scrubbed {
-    /// Read from the disk.
+    /// Bytes read from the disk.
     pub bytes: u64,
-    /// Slots, sectors and blocks written anew from memory.
+    /// Slots, sectors and blocks rewritten from memory.
     pub rewritten: u32,
-    /// Blocks that do not match, or can't be read.
+    /// The blocks that mismatch or are unreadable.
     pub bad: Vec<u32>,
-    /// Where the next step begins; `None` behind the last block.
+    /// The first block of the next step, or `None` after the last block.
     pub next: Option<u32>,
 }
 
-/// What is wrong with a file's head.
+/// The corrupt header slots and table sectors of a file.
 #[derive(Default)]
 struct BadHead {
     slots: Vec<(usize, Vec<u8>)>,
@@ -55,10 +57,10 @@ impl BadHead {
 }
 
 impl<D: Disk> Store<D> {
-    /// Compares header slots and table on the disk with what is known of them, and writes anew what differs.
+    /// Compares the header slots and the table on disk with their copies in memory, and rewrites those that differ.
     ///
     /// # Errors
-    /// `NoChunk` when the file is gone. `Io` when it can't be read at all, or failed for good.
+    /// `NoChunk` if the file is gone. `Io` if it is entirely unreadable, or the replica has failed permanently.
     pub fn scrub_head(&self, id: ChunkId) -> Result<Scrubbed, StoreError> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
@@ -102,13 +104,13 @@ impl<D: Disk> Store<D> {
         for number in 0..body.table.sectors() {
             let entries = number * SECTOR_ENTRIES..(number + 1) * SECTOR_ENTRIES;
             let lost = entries.clone().any(|block| body.table.get(super::layout::small(block)) == UNKNOWN);
-            // What is lost of it is mended block by block.
+            // Block repair restores the lost entries one by one.
             if lost {
                 continue;
             }
             let mut expected = Vec::with_capacity(SECTOR);
             body.table.encode_sector(number, id, &mut expected);
-            // One by one where not all could be read together.
+            // If the table could not be read as a whole, its sectors are read separately.
             let found = table.get(number * SECTOR..(number + 1) * SECTOR).map(<[u8]>::to_vec);
             let found = found.or_else(|| read_or_none(&file, TABLE_AT + (number * SECTOR) as u64, SECTOR));
             if found.as_deref() != Some(&expected) {
@@ -118,7 +120,7 @@ impl<D: Disk> Store<D> {
         Ok(bad)
     }
 
-    /// Looks again with writers kept out, and writes anew what is wrong.
+    /// Repeats the comparison with writers locked out, and rewrites the corrupt parts.
     fn rewrite_head(&self, chunk: &Shared<D::File>) -> Result<u32, StoreError> {
         let mut state = chunk.write();
         state.usable()?;
@@ -147,7 +149,7 @@ impl<D: Disk> Store<D> {
         );
         let slots = if state.packed.is_some() { 1 } else { SLOTS.len() };
         drop(state);
-        // One slot after the other, each with its sync: until the first is durable the other may be all there is.
+        // Each slot gets its own sync: until the first is durable, the other may be the only valid header.
         for _ in &SLOTS[..if bad.slots.is_empty() { 0 } else { slots }] {
             self.header_to_file(&mut chunk.write())?;
             self.sync(chunk.id, seq)?;
@@ -157,10 +159,10 @@ impl<D: Disk> Store<D> {
         Ok(super::layout::small(bad.count()))
     }
 
-    /// Compares the next blocks from `first` with their checksums.
+    /// Verifies the next blocks from `first` on against their checksums.
     ///
     /// # Errors
-    /// `NoChunk` when the file is gone. `Io` when its table can't be read, or failed for good.
+    /// `NoChunk` if the file is gone. `Io` if its table is unreadable, or the replica has failed permanently.
     pub fn scrub_blocks(&self, id: ChunkId, first: u32) -> Result<Scrubbed, StoreError> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
@@ -202,7 +204,7 @@ impl<D: Disk> Store<D> {
         Ok(scrubbed)
     }
 
-    /// Writes blocks anew that are right in the page cache, which would forget them one day.
+    /// Rewrites blocks that are corrupt on disk from the page cache, before it evicts their intact copies.
     fn rewrite_blocks(
         &self,
         chunk: &Shared<D::File>,
@@ -214,7 +216,7 @@ impl<D: Disk> Store<D> {
             let mut state = chunk.write();
             state.usable()?;
             let Some(body) = state.body.as_ref().filter(|_| state.place == Place::Here) else { break };
-            // A write since then has done it.
+            // Skips the block if its cached copy is no longer intact.
             let Some(good) = is_good(body, block) else { continue };
             let entry = body.table.get(block);
             let kept = evidence_of(&state, BadPart::Block, data_at(block), entry, on_disk);
@@ -247,14 +249,14 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// A block's bytes as the page cache has them, if they match.
+/// Reads a block through the page cache, and returns it if it matches its checksum.
 fn is_good<F: DiskFile>(body: &Body<F>, block: u32) -> Option<Vec<u8>> {
     let mut bytes = vec![0; BLOCK];
     let read = fill(body, block, &mut bytes, ReadMode::MayBlock).unwrap_or(false);
     (read && matches(body.table.get(block), &bytes).is_ok()).then_some(bytes)
 }
 
-/// Fills `buf`; what the file lacks becomes zeros. False when the device failed.
+/// Fills `buf`, with zeros beyond the end of the file. Returns false if the device failed.
 fn read_full<F: DiskFile>(file: &F, at: u64, buf: &mut [u8]) -> bool {
     let Ok(n) = file.read_at(buf, at) else { return false };
     buf[n..].fill(0);

@@ -6,13 +6,13 @@ use dfs_disk::{Disk, Space};
 
 use super::error::StoreError;
 
-/// The reserve is this part of the disk: 5 %, the design's refusal at 95 %.
+/// The reserve is 5 % of the disk, so writes are refused at 95 %.
 const RESERVE_DIVISOR: u64 = 20;
-/// How much may be written before the filesystem is asked again. A disk that others fill meanwhile is
-/// noticed this late; 256 MiB is 0.1 % of a small disk's reserve of 5 %.
+/// The most bytes written between two queries of the free space. This bounds how late the store notices that another
+/// process has filled the disk.
 const UNASKED_MAX: u64 = 256 << 20;
 
-/// How much may be written before the filesystem has to be asked again.
+/// The bytes that may be written before the free space must be queried again.
 #[derive(Debug, Default)]
 pub(super) struct Room(AtomicU64);
 
@@ -21,7 +21,7 @@ pub(crate) fn reserve_of(space: Space) -> u64 {
 }
 
 impl Room {
-    /// Counts `bytes` as about to be written, or refuses.
+    /// Accounts for `bytes` that are about to be written, or returns `NoSpace`.
     pub(super) fn take<D: Disk>(&self, disk: &D, bytes: u64) -> Result<(), StoreError> {
         if bytes == 0 {
             return Ok(());
@@ -35,7 +35,7 @@ impl Room {
         if above < bytes {
             return Err(StoreError::NoSpace);
         }
-        // An eighth, so that a disk that gets full is asked ever more often.
+        // Grants only an eighth, so that queries become more frequent as the disk fills.
         self.0.store((above / 8).min(UNASKED_MAX).saturating_sub(bytes), Ordering::Relaxed);
         Ok(())
     }

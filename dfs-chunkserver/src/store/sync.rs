@@ -1,5 +1,7 @@
-//! Making things durable. An error here is final: the kernel has dropped the bytes and takes their pages
-//! for clean, so a second sync would lie. The replica is failed, and the disk is marked as suspect (I22).
+//! Makes writes durable.
+//!
+//! A sync error is final: the kernel has dropped the data and marked its pages clean, so a second sync would falsely
+//! succeed. The replica fails, and the disk is marked as suspect (I22).
 
 use std::io;
 use std::sync::Arc;
@@ -14,11 +16,11 @@ use super::error::StoreError;
 use super::file::ChunkFile;
 use super::layout::chunk_dir;
 
-/// From so many chunks on, one sync of the whole disk is cheaper than one for each: a small chunk's
-/// fdatasync costs a journal commit, and a commit holds dozens.
+/// From this many chunks on, one sync of the whole disk is cheaper than one per chunk. A small chunk's fdatasync costs
+/// a journal commit, and one commit can hold dozens of chunks.
 const BATCH_MIN: usize = 16;
 
-/// How far a chunk had come when a sync of it began.
+/// A chunk's progress at the start of a sync.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     writes: u64,
@@ -30,7 +32,7 @@ fn mark<F>(state: &State<F>) -> Mark {
     Mark { writes: state.writes, slot_gen: state.slots.slot_gen, version: state.slot_version }
 }
 
-/// A sync that was begun: its header is written, the rest waits for the disk.
+/// A sync in progress: its header is written, but the file is not yet synced.
 struct Begun<F> {
     file: Arc<ChunkFile<F>>,
     named: bool,
@@ -38,8 +40,8 @@ struct Begun<F> {
 }
 
 impl<D: Disk> Store<D> {
-    /// Makes everything written to the chunk so far durable, and remembers in its header that this goes
-    /// up to `seq`. The first sync of a new file covers its name.
+    /// Makes all writes to the chunk durable, and records `seq` as the last of them in the header. The first sync of a
+    /// new file also makes its directory entry durable.
     ///
     /// # Errors
     /// `Io` the first time a sync fails, `Failed` ever after. `NoSpace` if a packed replica's header does not fit; the
@@ -48,7 +50,8 @@ impl<D: Disk> Store<D> {
         self.sync_one(id, Some(seq))
     }
 
-    /// Without a number the header stays as it is: another will be written, once the bytes are durable.
+    /// Syncs one chunk. Without `seq` the header is left unchanged, for a caller that writes one after the data is
+    /// durable.
     fn sync_one(&self, id: ChunkId, seq: Option<Seq>) -> Result<(), StoreError> {
         let chunk = self.find(id)?;
         let _one = locked(&chunk.syncing);
@@ -59,7 +62,7 @@ impl<D: Disk> Store<D> {
         let mut state = chunk.write();
         match result {
             Ok(()) => {
-                // Another call on the same descriptor may have been told of the error instead.
+                // The kernel may have reported an error to another call on the same descriptor instead.
                 state.usable()?;
                 self.finish_sync(&mut state, mark);
                 Ok(())
@@ -82,7 +85,7 @@ impl<D: Disk> Store<D> {
         if named || planted!(SkipDirSync) { Ok(()) } else { self.disk.sync_dir(&chunk_dir(id)) }
     }
 
-    /// Writes the header that goes with the sync. `None` when there is nothing to sync.
+    /// Writes the header that belongs to the sync. Returns `None` if there is nothing to sync.
     fn begin_sync(
         &self,
         chunk: &Shared<D::File>,
@@ -94,7 +97,7 @@ impl<D: Disk> Store<D> {
             return Ok(None);
         }
         let clean = !state.dirty() && state.named;
-        // All that a closed one holds was durable before its header said "closed".
+        // A finalized replica's data was durable before its finalized header was written.
         if clean && !state.header.open {
             return Ok(None);
         }
@@ -115,7 +118,8 @@ impl<D: Disk> Store<D> {
         {
             state.header.seq_synced = seq;
             match self.header_to_file(&mut state) {
-                // A full disk has no room for a packed replica's header. The old one only understates what is durable.
+                // A full disk has no space for a packed replica's header. The old header only understates the durable
+                // writes.
                 Ok(()) | Err(StoreError::NoSpace) => {}
                 Err(error) => return Err(error),
             }
@@ -135,13 +139,14 @@ impl<D: Disk> Store<D> {
         self.covered(state, mark.writes, mark.slot_gen);
     }
 
-    /// A sync of the file covered everything up to `writes` and the header `slot_gen`.
+    /// Records that a sync of the file covered all changes up to `writes` and all headers up to `slot_gen`.
     pub(super) fn covered(&self, state: &mut State<D::File>, writes: u64, slot_gen: u64) {
         state.synced = state.synced.max(writes);
         state.slots.synced(slot_gen);
     }
 
-    /// [`Store::sync`] for many chunks, in the order asked; from a certain number on at the price of one.
+    /// Runs [`Store::sync`] for many chunks, and returns the results in the same order. A large batch costs one sync of
+    /// the disk.
     pub fn sync_many(&self, chunks: &[(ChunkId, Seq)]) -> Vec<Result<(), StoreError>> {
         self.sync_each(&chunks.iter().map(|&(id, seq)| (id, Some(seq))).collect::<Vec<_>>())
     }
@@ -171,7 +176,7 @@ impl<D: Disk> Store<D> {
         begun.into_iter().zip(chunks).map(end).collect()
     }
 
-    /// Syncs one chunk's file. Whoever it fails for, the disk is trusted no more.
+    /// Syncs one chunk's file. Any failure marks the disk as suspect.
     pub(super) fn sync_file(&self, file: &ChunkFile<D::File>) -> io::Result<()> {
         file.sync_data().inspect_err(|_| self.distrust())
     }
@@ -192,7 +197,7 @@ impl<D: Disk> Store<D> {
         mark: Mark,
         synced: &io::Result<()>,
     ) -> Result<(), StoreError> {
-        // A sync of this one file that runs beside may be the one that is told of an error: let it end.
+        // Waits for a concurrent sync of this file, because the kernel may report the error to that one.
         let _one = locked(&chunk.syncing);
         let mut state = chunk.write();
         state.usable()?;
@@ -218,7 +223,7 @@ impl<D: Disk> Store<D> {
         }
         let synced = self.sync_disk();
         for (chunk, mark) in dirty {
-            // One that failed says so to whoever asks for it next.
+            // A replica that fails here reports that at its next use.
             let _ = self.end_batch(&chunk, mark, &synced);
         }
         synced.map_err(StoreError::io("cannot sync the disk"))

@@ -10,7 +10,7 @@ use super::sync::copy;
 
 #[derive(Debug, Default)]
 pub(super) struct WholeSync {
-    /// Held for a moment, and not while the disk syncs.
+    /// Held briefly, and never during a sync.
     turns: Mutex<Turns>,
     over: Condvar,
 }
@@ -19,19 +19,19 @@ pub(super) struct WholeSync {
 struct Turns {
     begun: u64,
     ended: u64,
-    /// The first that failed. The kernel tells one call of an error and not the next, nor whose bytes are lost: none
-    /// after it is believed.
+    /// The first failed sync. The kernel reports an error only once and does not say which data was lost, so no later
+    /// sync is trusted.
     failed: Option<(u64, io::Error)>,
 }
 
 impl WholeSync {
-    /// Returns when a sync is over that began after the call, be it this caller's or another's.
+    /// Waits for the end of a sync that began after this call, run by this caller or by another.
     ///
     /// # Errors
-    /// Its error, or that of any before it.
+    /// The error of that sync, or of any earlier one.
     pub(super) fn after_now(&self, sync: impl Fn() -> io::Result<()>) -> io::Result<()> {
         let mut turns = locked(&self.turns);
-        // The one that runs may have gone past what the caller wrote.
+        // A sync that is already running may have missed the caller's writes.
         let mine = turns.begun + 1;
         while turns.ended < mine {
             if turns.begun > turns.ended {
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn callers_that_wait_share_a_sync_that_began_after_their_writes() {
+    fn waiting_callers_share_a_sync_that_began_after_their_writes() {
         let whole = WholeSync::default();
         let [written, durable, syncs] = [const { AtomicU64::new(0) }; 3];
         let sync = || {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_that_of_all_who_come_later() {
+    fn sync_error_is_returned_to_all_later_callers() {
         let whole = WholeSync::default();
         whole.after_now(|| Ok(())).unwrap();
         let eio = || io::Error::from_raw_os_error(libc::EIO);

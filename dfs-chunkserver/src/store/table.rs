@@ -1,13 +1,11 @@
-//! A chunk's table of checksums, in memory and in its sectors. It computes no checksum of data.
+//! A chunk's checksum table, in memory and as sectors on disk. This module computes no checksum of data.
 //!
-//! An entry is 32 bits: [`HOLE`], [`UNKNOWN`], or a CRC32C. The two low values are taken, so a checksum
-//! of 0, 1 or 2 is stored as 2: one value stands for three, which weakens the check of such a block from
-//! 32 bits to 30.4 and costs no space.
+//! An entry has 32 bits: [`HOLE`], [`UNKNOWN`] or a CRC32C. The two lowest values are reserved, so a checksum of 0, 1
+//! or 2 is stored as 2. This costs no space, and weakens the check of such a block from 32 bits to 30.4.
 //!
-//! Invariant, on which "no checksum" never reads as "skip the check" rests: before the file's length
-//! reaches into the blocks of a table sector, nothing of it counts; from then on the sector has been
-//! written. So a sector of zeros below the length is damage, and all its entries become [`UNKNOWN`],
-//! which no bytes match.
+//! Invariant: a table sector is ignored until the file's length reaches its blocks, and from then on it has been
+//! written. An all-zero sector within the length is therefore corrupt. Its entries become [`UNKNOWN`], which no data
+//! matches. This ensures that a missing checksum never disables verification.
 
 use dfs_proto::checksum::{Digest, crc32c, digest_of};
 pub(super) use dfs_proto::checksum::{HOLE, entry_of};
@@ -16,30 +14,30 @@ use zerocopy::IntoBytes;
 
 use super::layout::{SECTOR, SECTOR_ENTRIES, SECTORS_MAX, index, small};
 
-/// The block's checksum was lost. Nothing matches it.
+/// The block's checksum was lost. No data matches this entry.
 pub(super) const UNKNOWN: u32 = 1;
 
-/// Which sector holds a block's entry.
+/// Returns the sector that holds a block's entry.
 pub(super) fn sector_of(block: u32) -> usize {
     index(block) / SECTOR_ENTRIES
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Table {
-    /// Whole sectors' worth.
+    /// The length is a whole number of sectors.
     entries: Vec<u32>,
-    /// One above the last block that is not a hole.
+    /// One past the last block that is not a hole.
     extent: u32,
 }
 
 impl Table {
-    /// How many bytes of table a file with `blocks` blocks of data (by its length) has.
+    /// Returns the length of the table of a file whose length covers `blocks` data blocks.
     pub(super) fn bytes_for(blocks: u32) -> usize {
         index(blocks).div_ceil(SECTOR_ENTRIES) * SECTOR
     }
 
-    /// Reads the sectors of a file whose length covers `blocks` blocks; what `bytes` lacks counts as
-    /// zeros. Also says how many sectors are damaged.
+    /// Decodes the table of a file whose length covers `blocks` blocks. Sectors that `bytes` lacks count as zeros. Also
+    /// returns the number of corrupt sectors.
     pub(super) fn load(bytes: &[u8], chunk: ChunkId, blocks: u32) -> (Table, u32) {
         let sectors = index(blocks).div_ceil(SECTOR_ENTRIES).min(SECTORS_MAX);
         let mut entries = Vec::with_capacity(sectors * SECTOR_ENTRIES);
@@ -50,7 +48,7 @@ impl Table {
                 Some(values) => entries.extend(values),
                 None => {
                     damaged += 1;
-                    // Beyond the length there is no data to be unsure of.
+                    // Blocks beyond the file's length have no data, so they are holes.
                     let first = number * SECTOR_ENTRIES;
                     let below = (index(blocks) - first).min(SECTOR_ENTRIES);
                     entries.resize(first + below, UNKNOWN);
@@ -63,7 +61,7 @@ impl Table {
         (table, damaged)
     }
 
-    /// Which sectors of [`Table::load`]'s bytes are damaged.
+    /// Returns the numbers of the corrupt sectors in the input of [`Table::load`].
     pub(super) fn damaged_sectors(bytes: &[u8], chunk: ChunkId) -> Vec<usize> {
         let (sectors, _) = bytes.as_chunks::<SECTOR>();
         let damaged = |(number, sector): &(usize, &[u8; SECTOR])| decode(*sector, chunk, *number).is_none();
@@ -74,22 +72,22 @@ impl Table {
         self.entries.get(index(block)).copied().unwrap_or(HOLE)
     }
 
-    /// One above the last block that is not a hole.
+    /// Returns one past the last block that is not a hole.
     pub(super) fn extent(&self) -> u32 {
         self.extent
     }
 
-    /// How many blocks are no holes.
+    /// Returns the number of blocks that are not holes.
     pub(super) fn filled(&self) -> u32 {
         small(self.entries.iter().filter(|entry| **entry != HOLE).count())
     }
 
-    /// How many sectors a file with this table has written.
+    /// Returns the number of sectors that the table has in its file.
     pub(super) fn sectors(&self) -> usize {
         self.entries.len() / SECTOR_ENTRIES
     }
 
-    /// Sets an entry. The sectors that come into being on the way must be written with it.
+    /// Sets an entry. If that adds sectors to the table, the caller must write all of them.
     pub(super) fn set(&mut self, block: u32, entry: u32) {
         let at = index(block);
         if at >= self.entries.len() {
@@ -118,18 +116,18 @@ impl Table {
         out.extend_from_slice(&crc.0.to_le_bytes());
     }
 
-    /// The entries up to the extent.
+    /// Returns the entries up to the extent.
     pub(super) fn used(&self) -> &[u32] {
         &self.entries[..index(self.extent)]
     }
 
-    /// Equal for members with equal bytes: trailing holes do not count.
+    /// Returns a digest that is equal on members with equal data. Trailing holes do not affect it.
     pub(super) fn digest(&self) -> Digest {
         digest_of(self.used())
     }
 }
 
-/// Binds a sector to its place, so that one written elsewhere by mistake is not believed there.
+/// Binds a sector to its chunk and position, so that a misdirected write is detected.
 fn binding(chunk: ChunkId, number: usize) -> u32 {
     let words = [chunk.0.to_le(), u64::from(small(number)).to_le()];
     crc32c(words.as_bytes()).0
@@ -177,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_makes_its_sector_unknown_and_no_other() {
+    fn flipped_bit_invalidates_only_its_sector() {
         let (table, bytes) = sample();
         for bit in 0..SECTOR * 8 {
             let mut flipped = bytes.clone();
@@ -190,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sector_of_zeros_is_damage_below_the_length_and_holes_above() {
+    fn zeroed_sector_is_corrupt_only_within_the_file_length() {
         let (_, mut bytes) = sample();
         bytes[SECTOR..].fill(0);
         let (table, damaged) = Table::load(&bytes, CHUNK, 130);
@@ -202,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sector_in_the_wrong_place_is_not_believed() {
+    fn misplaced_sector_is_rejected() {
         let (_, bytes) = sample();
         assert_eq!(Table::load(&bytes, ChunkId(1), 127).1, 2);
         let swapped = [&bytes[SECTOR..], &bytes[..SECTOR]].concat();
@@ -210,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_extent_follows_the_last_block() {
+    fn extent_tracks_the_last_data_block() {
         let (mut table, _) = sample();
         assert_eq!((table.extent(), table.sectors()), (127, 2));
         table.set(126, HOLE);

@@ -1,5 +1,5 @@
-//! Taking replicas away: into the trash, from which they are unlinked later, or into quarantine, from
-//! which only a person takes them. That they may go is the caller's knowledge (I17); nothing here infers.
+//! Removes replicas: to the trash, which is emptied later, or to quarantine, which only an operator empties. The caller
+//! decides that a replica may be removed (I17); this module never infers it.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,22 +15,22 @@ use super::layout::{STRAYS, TRASH, chunk_dir, chunk_path, trash_name, trash_numb
 use super::recover::make_strays;
 use super::space::reserve_of;
 
-/// Bytes of a disk as its owner sees them.
+/// The space of a disk, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StoreSpace {
     pub total: u64,
-    /// Free now, the reserve included.
+    /// Includes the reserve.
     pub free: u64,
-    /// What the trash would give back.
+    /// The space that emptying the trash would free.
     pub trash: u64,
-    /// Kept for headers and repair: writes stop when `free` is down to this.
+    /// Reserved for headers and repairs. Writes stop when `free` falls to this.
     pub reserve: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Trash {
     pub(super) bytes: AtomicU64,
-    /// Files put there by this process: keeps its names apart, and the disk's boot counter keeps processes apart.
+    /// Numbers the files that this process removes. Combined with the start counter, this makes their names unique.
     next: AtomicU64,
     /// Held while the trash is emptied, so that this occupies only one disk thread.
     emptying: Mutex<()>,
@@ -43,12 +43,13 @@ pub(super) fn trashed_bytes(entry: &Entry) -> u64 {
 }
 
 impl<D: Disk> Store<D> {
-    /// Moves the replica into the trash. `now_s`, a wall-clock time, tells people when that was.
-    /// A packed replica gets there with its pack, when that is compacted.
-    /// After a power cut it may be back: the deletion is then ordered again.
+    /// Moves the replica to the trash. `now_s` is the wall-clock time, recorded in the name for operators.
+    ///
+    /// A packed replica reaches the trash with its pack, when that is compacted. A power cut may bring the replica
+    /// back, and the deletion is then ordered again.
     ///
     /// # Errors
-    /// When it is not here, or could not be moved: it then stays.
+    /// If the replica is missing or cannot be moved. In the second case it stays.
     pub fn trash(&self, id: ChunkId, now_s: u64) -> Result<(), StoreError> {
         let blocks = self.take_away(id, &format!("{TRASH}/{}", self.new_name(now_s, id)), true)?.unwrap_or(0);
         self.trash
@@ -57,24 +58,25 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Unlinks the replica: others are as good, and enough.
+    /// Unlinks the replica at once. For use when enough equally good replicas exist elsewhere.
     ///
     /// # Errors
-    /// When it is not here, or could not be moved: it then stays. One that could be moved goes with the trash.
+    /// If the replica is missing or cannot be moved. In the second case it stays. A file that was moved but not
+    /// unlinked is removed with the trash.
     pub fn discard(&self, id: ChunkId) -> Result<(), StoreError> {
         let name = format!("{TRASH}/{}", self.new_name(0, id));
         if self.take_away(id, &name, false)?.is_none() {
             return Ok(());
         }
-        // As in `empty_trash`.
+        // The move must be durable before the unlink, as in `empty_trash`.
         self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
         self.disk.remove(&name).map_err(StoreError::io("cannot unlink a chunk"))
     }
 
-    /// Moves the replica into `strays`, durably.
+    /// Moves the replica to `strays`, durably.
     ///
     /// # Errors
-    /// When it is not here, or could not be moved: it then stays.
+    /// If the replica is missing or cannot be moved. In the second case it stays.
     pub fn quarantine(&self, id: ChunkId) -> Result<(), StoreError> {
         let name = format!("{STRAYS}/{}", self.new_name(0, id));
         make_strays(&self.disk).map_err(StoreError::io("cannot create a directory"))?;
@@ -92,7 +94,7 @@ impl<D: Disk> Store<D> {
         self.disk.sync_dir(STRAYS).map_err(StoreError::io("cannot sync a directory"))
     }
 
-    /// A name that no file that was taken away has.
+    /// Returns a unique name for a removed file.
     fn new_name(&self, at_s: u64, id: ChunkId) -> String {
         trash_name(at_s, id, self.next_trash_number())
     }
@@ -101,13 +103,15 @@ impl<D: Disk> Store<D> {
         self.hb_ctr() << 32 | self.trash.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// What is put into the trash from now on has this number or a higher one; all that is there has a lower one.
+    /// Returns a mark that is above the numbers of all files now in the trash. Files trashed later get this number or a
+    /// higher one.
     #[must_use]
     pub fn trash_mark(&self) -> u64 {
         self.hb_ctr() << 32 | self.trash.next.load(Ordering::Relaxed)
     }
 
-    /// Its blocks, if it had its own file: a copy that was broken off may have brought nothing.
+    /// Removes a replica, and moves its own file to `to`. Returns the file's block count, or `None` if it had no own
+    /// file, as after an aborted backfill that wrote nothing.
     fn take_away(&self, id: ChunkId, to: &str, keep: bool) -> Result<Option<u32>, StoreError> {
         let chunk = self.find_to_remove(id)?;
         let _one = locked(&chunk.syncing);
@@ -144,18 +148,19 @@ impl<D: Disk> Store<D> {
         Ok(moved.then_some(state.blocks))
     }
 
-    /// Unlinks what was put into the trash before [`Store::trash_mark`] said `mark`. No clock says how old that is: one
-    /// that is set ahead would empty the trash at once. Names that are not ours are left alone. Says how many files
-    /// went. Does nothing while another thread empties the trash.
+    /// Unlinks the files that were trashed before [`Store::trash_mark`] returned `mark`, and returns their number.
+    /// Leaves foreign files alone. Does nothing while another thread empties the trash.
+    ///
+    /// Age is not taken from the wall clock, because a clock that is set forward would empty the trash at once.
     ///
     /// # Errors
-    /// The first failure; the rest is left for the next time.
+    /// The first failure. The remaining files are left for the next call.
     pub fn empty_trash(&self, mark: u64) -> Result<u64, StoreError> {
         let emptying = self.trash.emptying.try_lock();
         if matches!(emptying, Err(TryLockError::WouldBlock)) {
             return Ok(0);
         }
-        // The moves first: a name unlinked here must not come back elsewhere after a power cut.
+        // The moves must be durable first, or a power cut could bring an unlinked file back under its old name.
         self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
         let mut gone = 0;
         for entry in self.disk.list(TRASH).map_err(StoreError::io("cannot list the trash"))? {
@@ -172,10 +177,10 @@ impl<D: Disk> Store<D> {
         Ok(gone)
     }
 
-    /// The disk's space.
+    /// Returns the disk's space.
     ///
     /// # Errors
-    /// When the filesystem can't say.
+    /// If the filesystem cannot report it.
     pub fn space(&self) -> Result<StoreSpace, StoreError> {
         let space = self.disk.space().map_err(StoreError::io("cannot query free space"))?;
         let Space { total, free } = space;
@@ -187,10 +192,10 @@ impl<D: Disk> Store<D> {
         })
     }
 
-    /// Syncs the directory of a chunk that was moved away, for a caller that wants the move durable.
+    /// Makes the removal of a replica durable.
     ///
     /// # Errors
-    /// When the sync fails.
+    /// If a sync fails.
     pub fn sync_removal(&self, id: ChunkId) -> Result<(), StoreError> {
         self.sync_moves(id).map_err(StoreError::io("cannot sync a chunk directory"))?;
         let deferred = self.packs.sync_deferred();

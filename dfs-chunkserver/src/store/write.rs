@@ -1,8 +1,8 @@
-//! Writing: bytes first, then their checksums, both in the page cache when a write returns.
+//! The write path. Data is written before its checksums, and both are in the page cache when a write returns.
 //!
-//! A stored checksum is the client's own, or computed from bytes that were verified the moment before:
-//! the client's against its checksum, the old ones of a merged block against theirs (I13, rule B2). A
-//! block is always written whole, so that a torn write leaves every sector old or new (rule B1).
+//! A stored checksum is either the client's, or is computed from data that was verified immediately before: the
+//! client's data against the client's checksum, and the old data of a merged block against the stored one (I13, rule
+//! B2). A block is always written whole, so a torn write leaves each sector old or new (rule B1).
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -26,19 +26,19 @@ use super::pieces::{Piece, Write};
 use super::read::{ReadMode, fill, matches};
 use super::table::{HOLE, Table, entry_of, sector_of};
 
-/// Largest step by which a sequential chunk is allocated ahead: the design's, an eighth of a chunk.
+/// The largest preallocation step for a sequential writer: an eighth of a 64 MiB chunk.
 const STEP_MAX: u32 = 8 << 20;
-/// How much of a stream is gathered before the kernel is asked to write it back: enough for one long
-/// extent, little enough that a later sync finds most of the chunk on disk.
+/// Writeback of a stream starts after this many bytes. That is enough for one long extent, and small enough that a
+/// later sync finds most of the chunk on disk.
 const WRITEBACK: u32 = 8 << 20;
 /// Shorter writes belong to a stream only if they arrive in order.
 const REORDERED_LEN_MIN: u32 = 512 << 10;
 /// Twice the data that a client has in flight for one file.
 const REORDERED_DISTANCE_MAX: u32 = 16 << 20;
-/// Most buffers handed to one call; [`dfs_disk`] takes more, but a write seldom has them.
+/// The buffers of one vectored write.
 type Bufs<'a> = Vec<IoSlice<'a>>;
 
-/// A block of which a write brings parts: the old bytes with the new ones over them.
+/// A partially written block: its old data with the new data applied.
 struct Merged {
     block: u32,
     bytes: Box<[u8; BLOCK]>,
@@ -48,8 +48,7 @@ impl<D: Disk> Store<D> {
     /// Applies a write. Durable only after [`Store::sync`].
     ///
     /// # Errors
-    /// `BadChecksum`, `Invalid`, `Corrupt` and `NoSpace` leave everything as it was. `Io` means that the
-    /// replica has failed.
+    /// `BadChecksum`, `Invalid`, `Corrupt` and `NoSpace` change nothing. `Io` means that the replica has failed.
     pub fn write(&self, id: ChunkId, write: &Write<'_>) -> Result<(), StoreError> {
         let pieces = write.pieces(id, self.config.chunk_size.bytes())?;
         let chunk = self.find(id)?;
@@ -59,7 +58,7 @@ impl<D: Disk> Store<D> {
             self.open_body(&chunk, &mut state)?;
             let end = write.ranges.iter().map(|range| range.end()).max().unwrap_or(0);
             self.unpack_for(&mut state, end)?;
-            // Before, because the header of a new file is written with its first bytes.
+            // Updated first, because a new file's header is written together with its first data.
             let extent = state.header.extent;
             state.header.extent = extent.max(end);
             if let Err(error) = self.apply(&chunk, &mut state, &pieces) {
@@ -102,7 +101,7 @@ impl<D: Disk> Store<D> {
         let Some(body) = &mut state.body else { return Err(StoreError::NoChunk(chunk.id)) };
         state.writes += 1;
         if let Err(err) = write_data(&*body.file, pieces, &merged) {
-            // Holes are never read from the file, so bytes that reached only holes are as if unwritten.
+            // Holes are never read from the file, so data that reached only holes is invisible.
             if err.kind() == io::ErrorKind::StorageFull && overwritten == 0 {
                 return Err(self.no_space(chunk, state, born));
             }
@@ -126,7 +125,7 @@ impl<D: Disk> Store<D> {
         self.commit(state, Cause::Write)
     }
 
-    /// The blocks of which `pieces` bring parts, old bytes verified before new ones go over them.
+    /// Builds the partially written blocks. Each block's old data is verified before the new data is applied.
     fn merge(
         &self,
         chunk: ChunkId,
@@ -147,7 +146,7 @@ impl<D: Disk> Store<D> {
         Ok(merged)
     }
 
-    /// A block's bytes, verified; zeros for a hole.
+    /// Reads and verifies a block. A hole reads as zeros.
     pub(super) fn old_block(
         &self,
         chunk: ChunkId,
@@ -171,7 +170,8 @@ impl<D: Disk> Store<D> {
         Err(StoreError::Corrupt { chunk, block, damage })
     }
 
-    /// Makes the chunk's file, or the view of a packed one. Its header and table follow in one write, after the data.
+    /// Creates the chunk's file, or the view of a packed replica. The header and the table follow in one write, after
+    /// the data.
     pub(super) fn create_file(
         &self,
         chunk: &Shared<D::File>,
@@ -196,7 +196,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// The disk was fuller than it said. A file made for this write is taken back.
+    /// Cleans up after a write that found the disk fuller than reported. Removes the file if this write created it.
     pub(super) fn no_space(
         &self,
         chunk: &Shared<D::File>,
@@ -208,7 +208,7 @@ impl<D: Disk> Store<D> {
             self.uncreate(chunk, state);
         } else {
             state.holes = Holes::Dirty;
-            // What was set aside for the write may lie behind the end.
+            // Space preallocated for the write may extend beyond the end of the file.
             state.ahead = true;
             cut_back(state);
         }
@@ -227,7 +227,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Header, twice, and table of a new file, in one call: a small file costs three.
+    /// Writes both header slots and the table of a new file in one call, so that a small file costs three calls in all.
     pub(super) fn write_birth(
         &self,
         state: &mut State<D::File>,
@@ -237,7 +237,7 @@ impl<D: Disk> Store<D> {
         let head = index_of(TABLE_AT);
         let mut bytes = Vec::with_capacity(head + body.table.sectors() * SECTOR);
         bytes.resize(head, 0);
-        // Not the replica's own: after a sync in a pack, they would name the same slot twice.
+        // Does not use `state.slots`: after a sync in a pack, it would choose the same slot twice.
         let mut slots = Slots::NONE;
         for _ in SLOTS {
             let (slot, next) = slots.next();
@@ -255,17 +255,17 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Allocates ahead of a sequential writer and starts write-back behind it. All of it is help that
-    /// may fail without harm.
+    /// Preallocates space ahead of a sequential writer and starts writeback behind it. Both are optimizations, and may
+    /// fail without harm.
     fn follow_stream(&self, state: &mut State<D::File>, ranges: &[Range]) {
         let (Some(body), [range], None) = (&mut state.body, ranges, state.packed) else { return };
         let stream = &mut body.stream;
         if let Some((offset, len)) = write_behind(stream, *range, self.config.chunk_size.bytes()) {
-            // A hint; what goes wrong in write-back shows at the sync.
+            // Only a hint. Writeback errors are reported by the next sync.
             let _ = body.file.start_writeback(DATA_AT + u64::from(offset), u64::from(len));
         }
         if range.offset != stream.next || stream.next == 0 {
-            // Perhaps the first of a stream. A file that fits one write is left alone.
+            // This may start a stream. A file that takes only one write gets no preallocation.
             let end = range.end();
             *stream = Stream { next: end, allocated: end, tried: end, step: range.len, ..*stream };
             return;
@@ -301,15 +301,16 @@ fn write_behind(stream: &mut Stream, range: Range, chunk_bytes: u32) -> Option<(
     is_due.then_some((start, len))
 }
 
-/// Takes a part of a write's data back that made the file longer: up to there the next process would look for checksums.
+/// Truncates the file after a partial write extended it. The next process would otherwise expect checksums up to the
+/// new length.
 fn cut_back<F: DiskFile>(state: &mut State<F>) {
     let Some(body) = &mut state.body else { return };
     let end = data_at(state.blocks.max(body.table.extent()));
     if body.file.len().is_ok_and(|len| len > end) {
-        // If it can't be done, blocks that nobody wrote are taken for damaged.
+        // If this fails, blocks that were never written later count as corrupt.
         let _ = body.file.set_len(end);
     }
-    // What was allocated ahead goes with it, or when the holes are made clean.
+    // Preallocated space is released by the truncation, or when the holes are cleaned.
     body.stream = Stream::default();
 }
 
@@ -317,7 +318,7 @@ fn index_of(offset: u64) -> usize {
     usize::try_from(offset).expect("within a chunk file's head")
 }
 
-/// How many blocks of `pieces` were holes, and how many were not.
+/// Returns how many blocks of `pieces` are holes, and how many are not.
 fn count(table: Option<&Table>, pieces: &[Piece<'_>]) -> (u32, u32) {
     let (mut new, mut old) = (0, 0);
     let mut last = None;
@@ -335,8 +336,9 @@ fn count(table: Option<&Table>, pieces: &[Piece<'_>]) -> (u32, u32) {
     (new, old)
 }
 
-/// Has the disk set aside what the write needs where a lack found halfway could not be taken back: sectors for the
-/// checksums of data that is on the disk by then, and new blocks, if old ones are overwritten with them.
+/// Preallocates the space whose lack could not be rolled back in the middle of a write:
+/// - new table sectors, which are written after the data;
+/// - new blocks, if the write also overwrites existing ones.
 fn hold_space<F: DiskFile>(body: &Body<F>, pieces: &[Piece<'_>], overwrites: bool) -> Result<(), StoreError> {
     let page = u64::from(BLOCK_SIZE);
     let end = pieces.iter().map(|piece| piece.block() + piece.blocks()).max().unwrap_or(0);
@@ -361,7 +363,7 @@ fn hold_space<F: DiskFile>(body: &Body<F>, pieces: &[Piece<'_>], overwrites: boo
     Ok(())
 }
 
-/// What else goes wrong than that the disk is full, the write itself will meet.
+/// Preallocates a range. Reports only a full disk: the write itself meets any other error.
 fn set_aside<F: DiskFile>(file: &F, offset: u64, len: u64) -> Result<(), StoreError> {
     match file.allocate(offset, len) {
         Err(err) if err.kind() == io::ErrorKind::StorageFull => Err(StoreError::NoSpace),
@@ -369,14 +371,14 @@ fn set_aside<F: DiskFile>(file: &F, offset: u64, len: u64) -> Result<(), StoreEr
     }
 }
 
-/// Whether a piece goes to a hole that the file covers.
+/// Returns whether a piece writes to a hole within the file's length.
 fn fills_hole<F>(state: &State<F>, pieces: &[Piece<'_>]) -> bool {
     let Some(body) = &state.body else { return false };
     let mut blocks = pieces.iter().flat_map(|piece| piece.block()..piece.block() + piece.blocks());
     blocks.any(|block| block < state.blocks && body.table.get(block) == HOLE)
 }
 
-/// Writes all blocks, neighbours in one call.
+/// Writes all blocks, with one call for each run of adjacent blocks.
 fn write_data<F: DiskFile>(file: &F, pieces: &[Piece<'_>], merged: &[Merged]) -> io::Result<()> {
     let mut merged = merged.iter().peekable();
     let mut run: Bufs<'_> = Vec::with_capacity(pieces.len());
@@ -386,7 +388,7 @@ fn write_data<F: DiskFile>(file: &F, pieces: &[Piece<'_>], merged: &[Merged]) ->
             Piece::Whole { block, bytes, .. } => (block, bytes),
             Piece::Part { block, .. } => match merged.next_if(|merged| merged.block == block) {
                 Some(merged) => (block, &merged.bytes[..]),
-                // An earlier part brought the whole merged block.
+                // An earlier piece has already supplied the whole merged block.
                 None => continue,
             },
         };
@@ -403,8 +405,7 @@ fn write_data<F: DiskFile>(file: &F, pieces: &[Piece<'_>], merged: &[Merged]) ->
     file.write_at(&run, data_at(start))
 }
 
-/// Puts the checksums of what was written into the table. Returns the sectors that changed, in order,
-/// those included that the file now has and had not.
+/// Stores the checksums of the written blocks in the table. Returns the changed and the newly added sectors, in order.
 fn set_entries(table: &mut Table, pieces: &[Piece<'_>], merged: &[Merged]) -> Vec<usize> {
     let had = table.sectors();
     let mut changed = Vec::new();
@@ -432,7 +433,7 @@ fn set_entries(table: &mut Table, pieces: &[Piece<'_>], merged: &[Merged]) -> Ve
     changed
 }
 
-/// Writes the table's sectors named in `changed`, neighbours in one call.
+/// Writes the table sectors in `changed`, with one call for each run of adjacent sectors.
 pub(super) fn write_sectors<F: DiskFile>(
     file: &F,
     chunk: ChunkId,
@@ -451,10 +452,10 @@ pub(super) fn write_sectors<F: DiskFile>(
 }
 
 impl<D: Disk> Store<D> {
-    /// Whether a write to `ranges` needs no room: every block of them has bytes.
+    /// Checks that a write to `ranges` needs no new space, because all its blocks already hold data.
     ///
     /// # Errors
-    /// `NoSpace` when it does.
+    /// `NoSpace` if it needs space.
     pub fn overwrites(&self, id: ChunkId, ranges: &[Range]) -> Result<(), StoreError> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
@@ -467,22 +468,22 @@ impl<D: Disk> Store<D> {
         if adds { Err(StoreError::NoSpace) } else { Ok(()) }
     }
 
-    /// Gives back what was allocated ahead and not written, for a chunk that is being closed; by this process or one
-    /// before. Nothing is asked of the disk for a chunk that never had any.
+    /// Releases unused preallocated space of a chunk that is being finalized, even if an earlier process allocated it.
+    /// Does no I/O for a chunk that cannot have any.
     ///
     /// # Errors
-    /// When the chunk is not here, or the disk could not: it may be tried again.
+    /// If the replica is missing, or the truncation fails. The call may be repeated.
     pub fn trim(&self, id: ChunkId) -> Result<(), StoreError> {
         let chunk = self.find(id)?;
         let mut state = chunk.write();
-        // Behind a full chunk there is nothing.
+        // A full chunk has no preallocation beyond its end.
         if !state.ahead || state.blocks >= self.config.chunk_size.blocks() {
             return Ok(());
         }
         state.usable()?;
         self.open_body(&chunk, &mut state)?;
         let Some(body) = &mut state.body else { return Ok(()) };
-        // What lies behind the end of a file is not punched: only cutting it there gives it back.
+        // Punching has no effect beyond the end of a file. Only truncation releases that space.
         let cut = body.file.len().and_then(|len| body.file.set_len(len));
         body.stream = Stream::default();
         cut.map_err(StoreError::io("cannot truncate a chunk"))?;

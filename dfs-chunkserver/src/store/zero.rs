@@ -1,9 +1,9 @@
-//! Zeroing behind a truncation, and what a hole's bytes in the file may be.
+//! Zeroes a truncated range, and manages the file's contents under holes.
 //!
-//! A hole is never read from the file, so what lies there matters only once: when a write fills the hole
-//! and a power cut tears that write, the sectors that did not make it show what lay there before. So
-//! before a hole is filled, the file is known to have zeros there, durably. Only what a crash, a full disk
-//! or a truncation left behind makes that cost anything; a file that only grows never pays.
+//! A hole is never read from the file, so the bytes under it matter in only one case. If a write fills the hole and a
+//! power cut tears that write, the unwritten sectors expose those bytes. The file must therefore have durable zeros
+//! there before a hole is filled. This costs I/O only after a crash, a full disk or a truncation, and never for a file
+//! that only grows.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -22,14 +22,15 @@ use super::table::{HOLE, entry_of, sector_of};
 use super::write::write_sectors;
 
 impl<D: Disk> Store<D> {
-    /// Makes the bytes `from..to` zeros under `epoch`; blocks wholly inside become holes and give their
-    /// space back. False, and nothing done, when the chunk has seen `epoch` or a later one.
+    /// Zeroes the bytes `from..to` in size epoch `epoch`. Blocks entirely inside the range become holes and release
+    /// their space. Returns false and does nothing if the chunk is already at `epoch` or a later one.
     ///
-    /// On return the zeros are durable: the epoch in the header, which makes a repetition a no-op, must
-    /// never be found on disk without them.
+    /// The zeros are durable on return. The epoch in the header makes a retry a no-op, so it must never reach the disk
+    /// without them.
     ///
     /// # Errors
-    /// `Corrupt` when a block at the ends is damaged: it has to be repaired first. `Io`: failed for good.
+    /// `Corrupt` if a partial block at either end is corrupt and must be repaired first. `Io` if the replica has failed
+    /// permanently.
     pub fn zero(&self, id: ChunkId, from: u32, to: u32, epoch: SizeEpoch) -> Result<bool, StoreError> {
         let to = to.min(self.config.chunk_size.bytes());
         let chunk = self.find(id)?;
@@ -83,10 +84,10 @@ impl<D: Disk> Store<D> {
                 written.and_then(|()| if holes.is_empty() { Ok(()) } else { punch(&*body.file, holes) });
             return staged.map_err(|err| self.fail(state, "cannot zero a truncated range", err));
         }
-        // If a power cut takes the file's name, the packed replica that it came from must not return.
+        // If a power cut loses the file's directory entry, the packed replica that it came from must not return.
         let mut moved = if state.named { Ok(()) } else { self.packs.sync_deferred() };
         if is_full(&moved) {
-            // Without room for the deletion record, the name is made durable instead.
+            // Without space for the deletion record, the directory entry is made durable instead.
             let named = self.sync_file(&body.file).and_then(|()| self.disk.sync_dir(&chunk_dir(chunk.id)));
             moved = named.inspect_err(|_| self.distrust());
         }
@@ -97,13 +98,13 @@ impl<D: Disk> Store<D> {
         let (writes, slot_gen) = (state.writes, state.slots.slot_gen);
         self.covered(state, writes, slot_gen);
         if !holes.is_empty() {
-            // Not before the table is durable: a power cut must not leave checksums without their bytes.
+            // The table must be durable first, so that a power cut cannot leave checksums without their data.
             self.punch_holes(state, holes)?;
         }
         Ok(())
     }
 
-    /// Takes the bytes of new holes out of the file. Durable with the next sync.
+    /// Punches the new holes in the file. Durable with the next sync.
     fn punch_holes(&self, state: &mut State<D::File>, holes: Range<u32>) -> Result<(), StoreError> {
         let Some(body) = &state.body else { return Ok(()) };
         if let Err(err) = punch(&*body.file, holes) {
@@ -117,7 +118,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Sees to it that the file has zeros, durably, wherever the table has holes.
+    /// Ensures that the file has durable zeros wherever the table has holes.
     pub(super) fn clean_holes(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
         // A record is never partly written.
         let (Some(body), None) = (&state.body, state.packed) else { return Ok(()) };
@@ -144,7 +145,7 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// Writes merged blocks, and then the table with the holes in it.
+/// Writes the merged blocks, then the table with the new holes.
 pub(super) fn write_zeros<F: DiskFile>(
     chunk: ChunkId,
     body: &mut Body<F>,
@@ -168,7 +169,7 @@ pub(super) fn write_zeros<F: DiskFile>(
     write_sectors(&*body.file, chunk, &body.table, &changed)
 }
 
-/// Makes blocks of the file zeros; by writing them where the filesystem can't punch.
+/// Zeroes blocks of the file. Writes zeros if the filesystem cannot punch holes.
 pub(super) fn punch<F: DiskFile>(file: &F, blocks: Range<u32>) -> io::Result<()> {
     match file.punch(data_at(blocks.start), data_at(blocks.end) - data_at(blocks.start)) {
         Err(err) if err.kind() == io::ErrorKind::Unsupported => {
@@ -179,17 +180,17 @@ pub(super) fn punch<F: DiskFile>(file: &F, blocks: Range<u32>) -> io::Result<()>
     }
 }
 
-/// The blocks wholly inside `from..to` that may be none yet.
+/// Returns the blocks entirely inside `from..to` and below the table's extent. Later blocks are holes already.
 pub(super) fn holes_within<F>(body: &Body<F>, from: u32, to: u32) -> Range<u32> {
     whole_blocks(from, to.min(body.table.extent().saturating_mul(BLOCK_SIZE)))
 }
 
-/// Blocks as a range of indices; for callers that speak of bytes.
+/// Returns the blocks entirely inside the byte range `from..to`.
 fn whole_blocks(from: u32, to: u32) -> Range<u32> {
     from.div_ceil(BLOCK_SIZE)..(to / BLOCK_SIZE).max(from.div_ceil(BLOCK_SIZE))
 }
 
-/// The parts of blocks at the ends of `from..to`: block, start and end within it.
+/// Returns the partial blocks at the ends of `from..to`, each as its number and the start and end within it.
 pub(super) fn ragged_ends(from: u32, to: u32) -> Vec<(u32, usize, usize)> {
     let whole = whole_blocks(from, to);
     let mut ends = Vec::with_capacity(2);
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_its_ends_and_its_whole_blocks() {
+    fn range_splits_into_whole_blocks_and_partial_ends() {
         assert_eq!((whole_blocks(0, 8192), ragged_ends(0, 8192)), (0..2, vec![]));
         assert_eq!((whole_blocks(1, 8193), ragged_ends(1, 8193)), (1..2, vec![(0, 1, 4096), (2, 0, 1)]));
         assert_eq!((whole_blocks(5, 10), ragged_ends(5, 10)), (1..1, vec![(0, 5, 10)]));

@@ -1,7 +1,9 @@
-//! The power fails, or the process is killed, at every single operation of a workload. Afterwards:
-//! everything synced is intact and readable, no chunk that was synced is gone, every sector of unsynced
-//! data is one that was written, nothing that was not written since its sync is called corrupt, and
-//! counters and fences are where their acknowledgement said, and a header says "closed" only of what is there.
+//! Cuts the power or kills the process at every operation of a workload. Afterwards:
+//! - all synced data is intact and readable, and no synced chunk is missing;
+//! - every sector of unsynced data has contents that were written to it;
+//! - no block is reported as corrupt unless it was written since its last sync;
+//! - counters and fences have at least their acknowledged values;
+//! - a finalized header matches the chunk's contents.
 
 use std::collections::BTreeMap;
 
@@ -17,25 +19,26 @@ use super::support::*;
 const SIZE: u32 = 64 << 10;
 const SECTOR: usize = 512;
 
-/// What a chunk may look like after a crash.
+/// The states that a chunk may be in after a crash.
 #[derive(Clone)]
 struct Oracle {
-    /// Its bytes after every change, the first being what the last sync made durable.
+    /// Its contents after each change. The first entry is the state at the last sync.
     snaps: Vec<Vec<u8>>,
-    /// Blocks that some change since then touched.
+    /// The blocks that changed since the last sync.
     touched: Vec<bool>,
-    /// The table's one sector is on disk; before, no block's checksum need be, a hole's neither.
+    /// The table's only sector is durable. Until then, any block's entry may be lost, even a hole's.
     table: bool,
-    /// A sync has ended well, so the chunk must be there.
+    /// A sync has succeeded, so the chunk must exist.
     durable: bool,
-    /// The newest change is acknowledged; what it touched else may be half done.
+    /// The newest change was acknowledged. Otherwise the blocks that it touched may be partly written.
     acked: bool,
     last_touched: Vec<bool>,
     version: u32,
     durable_version: u32,
     epoch: u32,
     open_num: u32,
-    /// Closed under `open_num` since the last change, and whether that was acknowledged.
+    /// Set if the chunk was finalized in `open_num` since the last change. The value says whether that was
+    /// acknowledged.
     closed: Option<bool>,
 }
 
@@ -89,7 +92,7 @@ struct World {
     chunks: BTreeMap<ChunkId, Oracle>,
     mhwm: Mhwm,
     hb_ctr: u64,
-    /// Below which no replica is made: fences outlive what they fenced.
+    /// The lowest version for a new replica of each chunk, because fences outlive their replicas.
     floor: BTreeMap<ChunkId, u32>,
 }
 
@@ -121,7 +124,7 @@ impl World {
             EXPECT,
             StoreConfig { pack_limit: self.pack_limit, ..config(SIZE, 2) },
         );
-        // Refused only because the power is gone.
+        // Opening fails only because the disk has stopped.
         let (store, _) = opened.map_err(|_| StoreError::WouldBlock)?;
         self.hb_ctr = store.hb_ctr();
         self.store = Some(store);
@@ -165,7 +168,7 @@ impl World {
         Ok(())
     }
 
-    /// What was closed is written again.
+    /// Reopens a finalized chunk for writing.
     fn reopen(&mut self, chunk: ChunkId) -> Outcome {
         let oracle = self.chunks.get_mut(&chunk).unwrap();
         if oracle.closed.take().is_none() {
@@ -185,15 +188,15 @@ impl World {
         oracle.epoch += 1;
         self.store.as_ref().unwrap().zero(chunk, from, SIZE, SizeEpoch(oracle.epoch))?;
         oracle.acked = true;
-        // Zeros are durable on return, and with them all other bytes of the file. Its name and header
-        // need not be.
+        // The zeros are durable on return, and so is all other data in the file. Its directory entry and header need
+        // not be.
         let durable = oracle.durable;
         oracle.synced(0);
         oracle.durable = durable;
         Ok(())
     }
 
-    /// A write of zeros, no more durable than another.
+    /// Writes zeros, which like any write are not durable until a sync.
     fn punch(&mut self, chunk: ChunkId) -> Outcome {
         self.reopen(chunk)?;
         let blocks = u64::from(SIZE) / 4096;
@@ -210,7 +213,7 @@ impl World {
         Ok(())
     }
 
-    /// Some forty operations on three chunks.
+    /// Runs about forty operations on three chunks.
     fn run(&mut self) -> Outcome {
         self.open()?;
         for round in 0..14 {
@@ -230,7 +233,7 @@ impl World {
                     let fence = [(chunk, ChunkVersion(oracle.version))];
                     let store = self.store.as_ref().unwrap();
                     store.fence(&fence)?.pop().unwrap()?;
-                    // On a disk that is suspect it holds for this life alone.
+                    // On a suspect disk, the fence holds only for this process.
                     if !store.suspect() {
                         oracle.durable_version = oracle.version;
                     }
@@ -267,7 +270,7 @@ impl World {
         Ok(())
     }
 
-    /// Opens what the crash left and holds it against the oracle.
+    /// Opens the disk after a crash and checks it against the oracle.
     fn judge(&self, disk: &SimDisk, power: bool, what: &str) {
         let (store, opened) = open(disk, config(SIZE, 100));
         assert_eq!(opened.damaged_slots, 0, "{what}");
@@ -298,7 +301,7 @@ impl World {
                 Some(_) => {
                     assert_eq!(store.table(*chunk).unwrap().digest, header.digest, "{what}: {chunk}");
                 }
-                // Whatever the header says, the master knows that it was opened again.
+                // The master knows that the chunk is open, so the header may say either.
                 None => {}
             }
         }
@@ -337,7 +340,7 @@ impl World {
     }
 }
 
-/// The world after a crash: what was found is settled and synced, and is what the next crash must leave.
+/// Builds the world after a crash. The recovered state is synced, so it must survive the next crash.
 fn next_life(world: &World, disk: SimDisk, seed: u64) -> World {
     let mut next = World {
         rng: Rng::new(seed),
@@ -359,7 +362,7 @@ fn next_life(world: &World, disk: SimDisk, seed: u64) -> World {
         let open_num =
             if closed.is_some() { header.open_num.0 } else { oracle.open_num.max(header.open_num.0) };
         if closed.is_none() {
-            // As a recovery leaves it.
+            // Leaves the chunk open, as a recovery does.
             let open_num = Some(OpenNum(open_num));
             let change = HeaderChange { open: Some(true), open_num, ..HeaderChange::default() };
             store.set_header(*chunk, &change, Durability::Later).unwrap();
@@ -375,7 +378,7 @@ fn next_life(world: &World, disk: SimDisk, seed: u64) -> World {
     next
 }
 
-/// Stops a run after `stop` operations and looks at what is left after a kill and after power cuts.
+/// Stops a run after `stop` operations, and checks the disk after a kill and after power cuts.
 fn stop_at(seed: u64, stop: u64, cuts: u64) -> bool {
     let mut world = World::new(seed);
     world.disk.stop_after(stop);
@@ -388,7 +391,7 @@ fn stop_at(seed: u64, stop: u64, cuts: u64) -> bool {
         let disk = world.disk.fork(seed ^ cut << 32 ^ stop);
         disk.power_cut();
         world.judge(&disk, true, &format!("seed {seed}, power cut {cut} after {stop}"));
-        // What was found once must be found again: recovery itself may be cut short.
+        // The state must survive a second power cut, because recovery itself can be interrupted.
         disk.power_cut();
         world.judge(&disk, true, &format!("seed {seed}, power cut {cut} after {stop}, and again"));
         let seed = seed ^ cut << 40 ^ stop << 8;
@@ -403,7 +406,7 @@ fn stop_at(seed: u64, stop: u64, cuts: u64) -> bool {
 }
 
 #[test]
-fn a_crash_at_every_operation() {
+fn synced_state_survives_a_crash_at_every_operation() {
     for seed in 0..6 {
         let mut stop = 0;
         while !stop_at(seed, stop, 3) {
@@ -413,9 +416,9 @@ fn a_crash_at_every_operation() {
     }
 }
 
-/// Whole blocks have no bytes to be torn between: the table has them as holes before their bytes go.
+/// A kill cannot tear whole blocks, because the table marks them as holes before their data is punched.
 #[test]
-fn zeros_cut_short_by_a_kill_leave_old_bytes_or_zeros() {
+fn punch_interrupted_by_a_kill_leaves_old_data_or_zeros() {
     for stop in 0.. {
         let disk = sim(stop);
         let (store, _) = open(&disk, config(SIZE, 100));

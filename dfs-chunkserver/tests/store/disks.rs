@@ -1,4 +1,4 @@
-//! Which disks are taken into use, and what is found on them.
+//! Which disks a server accepts, and the files that it finds on them.
 
 use std::io::IoSlice;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,7 +17,7 @@ fn refused(disk: &SimDisk, expect: Expect) -> OpenError {
 }
 
 #[test]
-fn a_disk_of_others_is_refused() {
+fn foreign_or_locked_disk_is_refused() {
     let disk = sim(1);
     assert!(matches!(
         refused(&disk, Expect { cluster: ClusterId(9), ..EXPECT }),
@@ -34,7 +34,7 @@ fn a_disk_of_others_is_refused() {
 }
 
 #[test]
-fn a_disk_without_a_label_is_no_disk_and_with_chunks_not_an_empty_one() {
+fn unlabelled_disk_is_refused_and_not_initialized_if_it_has_chunks() {
     let disk = SimDisk::new(1, 1 << 30);
     assert!(matches!(refused(&disk, EXPECT), OpenError::NoLabel));
     let disk = sim(1);
@@ -47,7 +47,7 @@ fn a_disk_without_a_label_is_no_disk_and_with_chunks_not_an_empty_one() {
 }
 
 #[test]
-fn damaged_small_files_refuse_the_disk() {
+fn disk_with_a_corrupt_label_or_counter_is_refused() {
     for file in ["disk.json", "mhwm", "boot"] {
         let disk = sim(1);
         disk.flip_bit(file, 15, 0);
@@ -61,7 +61,7 @@ fn damaged_small_files_refuse_the_disk() {
 }
 
 #[test]
-fn initialising_can_be_cut_short_anywhere_and_done_again() {
+fn interrupted_init_can_be_repeated() {
     for stop in (0..20).chain(250..300) {
         let disk = SimDisk::new(stop, 1 << 30);
         disk.stop_after(stop);
@@ -81,7 +81,7 @@ fn initialising_can_be_cut_short_anywhere_and_done_again() {
 }
 
 #[test]
-fn counters_grow_and_survive() {
+fn counters_only_increase_and_survive_a_power_cut() {
     let disk = sim(1);
     let (store, _) = open(&disk, small());
     let (first, mark) = (
@@ -115,7 +115,7 @@ fn counters_grow_and_survive() {
 }
 
 #[test]
-fn a_full_disk_is_taken_into_use_and_takes_fences() {
+fn full_disk_opens_and_accepts_fences() {
     let disk = sim(1);
     let (store, _) = open(&disk, small());
     store.create(header(id(1))).unwrap();
@@ -135,7 +135,7 @@ fn a_full_disk_is_taken_into_use_and_takes_fences() {
 }
 
 #[test]
-fn strange_files_are_set_apart_and_never_deleted() {
+fn stray_files_are_quarantined_and_never_deleted() {
     let disk = sim(1);
     let (store, _) = open(&disk, small());
     for n in [1, 2, 0x101] {
@@ -161,7 +161,7 @@ fn strange_files_are_set_apart_and_never_deleted() {
     store.create(header(id(7))).unwrap();
     write(&store, id(7), 0, &[1; 10]).unwrap();
     drop(store);
-    // Another one of the same name finds the place taken.
+    // A second file with the same name must not overwrite the first.
     put("chunks/08/notes.txt", b"hello again");
     disk.crash_process();
     assert_eq!(open(&disk, small()).1.quarantined.len(), 1);
@@ -170,15 +170,15 @@ fn strange_files_are_set_apart_and_never_deleted() {
 }
 
 #[test]
-fn what_can_not_be_moved_away_stays_and_ends_no_start() {
-    // The directory can't be made, and a single file can't be moved.
+fn immovable_stray_file_stays_and_does_not_abort_the_start() {
+    // Either the directory cannot be created, or one file cannot be moved.
     for (broken, stay) in [("strays", 2), ("chunks/07/0", 1)] {
         let disk = sim(1);
         let (store, _) = open(&disk, small());
         store.create(header(id(1))).unwrap();
         write(&store, id(1), 0, &[1; 10]).unwrap();
         drop(store);
-        // Both are what a power cut leaves.
+        // A power cut can leave such empty files.
         disk.open(&path(id(7)), Open::New).unwrap();
         disk.open(&path(id(8)), Open::New).unwrap();
         disk.fail(Call::Change, broken);
@@ -186,7 +186,7 @@ fn what_can_not_be_moved_away_stays_and_ends_no_start() {
         assert_eq!((opened.left.len(), opened.quarantined.len()), (stay, 2 - stay), "{broken}");
         assert_eq!(opened.left[0], (path(id(7)), Unfit::NoHeader));
         assert!(read(&store, id(1), 0, 10).is_ok());
-        // Its name is taken: no replica can be made there before the file is gone.
+        // The file occupies the name, so no replica can be created until it is gone.
         assert!(matches!(store.create(header(id(7))), Err(StoreError::Exists(_))));
         assert!(matches!(write(&store, id(7), 0, &[1]), Err(StoreError::Failed(_))));
         drop(store);
@@ -200,8 +200,8 @@ fn what_can_not_be_moved_away_stays_and_ends_no_start() {
 }
 
 #[test]
-fn what_can_not_be_read_is_its_own_trouble_and_stays() {
-    // Both header slots; the file altogether.
+fn unreadable_file_stays_and_fails_only_its_replica() {
+    // Either both header slots or the whole file are unreadable.
     for slots in [true, false] {
         let disk = sim(1);
         let (store, _) = open(&disk, small());
@@ -234,7 +234,7 @@ fn what_can_not_be_read_is_its_own_trouble_and_stays() {
 }
 
 #[test]
-fn a_directory_that_can_not_be_listed_hides_no_other_and_its_disk_takes_nothing_new() {
+fn unlistable_directory_hides_no_other_and_makes_the_disk_suspect() {
     let disk = sim(1);
     let (store, _) = open(&disk, small());
     for n in [1, 2] {
@@ -256,7 +256,7 @@ fn a_directory_that_can_not_be_listed_hides_no_other_and_its_disk_takes_nothing_
 }
 
 #[test]
-fn a_start_that_is_killed_while_it_looks_leaves_a_clean_disk_clean() {
+fn kill_during_the_startup_scan_leaves_a_clean_disk_clean() {
     let disk = sim(1);
     let (store, _) = open(&disk, small());
     for n in 0..300 {
@@ -281,7 +281,7 @@ fn a_start_that_is_killed_while_it_looks_leaves_a_clean_disk_clean() {
 }
 
 #[test]
-fn a_server_goes_on_without_a_disk_that_fails_and_with_none_of_others() {
+fn load_all_skips_failed_disks_and_refuses_foreign_ones() {
     let pace = Pace { threads: 1, step: &|| {} };
     let load = |disks: &[&SimDisk]| -> Result<Fleet<SimDisk>, (usize, OpenError)> {
         let disks: Vec<SimDisk> = disks.iter().map(|disk| disk.reopen()).collect();
@@ -292,14 +292,14 @@ fn a_server_goes_on_without_a_disk_that_fails_and_with_none_of_others() {
     rotten.flip_bit("boot", 15, 0);
     dead.fail(Call::Read, "");
     nameless.flip_bit("disk.json", 15, 0);
-    // Whoever made them is gone.
+    // Releases the locks that initialization took.
     [&good, &rotten, &dead, &nameless].into_iter().for_each(SimDisk::crash_process);
     let fleet = load(&[&rotten, &new, &dead, &good, &nameless]).unwrap();
     assert_eq!(fleet.loaded.iter().map(|(at, ..)| *at).collect::<Vec<_>>(), [3]);
     assert_eq!(fleet.new, [1]);
     assert_eq!(fleet.failed.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [0, 2, 4]);
     drop(fleet);
-    // Without a good one nobody knows which server this is: an empty disk would make another one of it.
+    // Without a good disk the server's identity is unknown, and using the empty disk would give it a new one.
     assert!(matches!(load(&[&new, &rotten]), Err((1, OpenError::Damaged { file: "boot" }))));
     let other = SimDisk::new(6, CAPACITY);
     Store::init(&other, &Label { server: ServerId(9), ..LABEL }).unwrap();
@@ -323,7 +323,7 @@ fn opening_reads_no_data_and_no_table() {
 }
 
 #[test]
-fn a_replica_can_leave_and_come_back() {
+fn trashed_replica_can_be_created_again() {
     let disk = sim(1);
     let (store, _) = open(&disk, small());
     for round in 0..3u8 {
@@ -346,14 +346,14 @@ fn a_replica_can_leave_and_come_back() {
 }
 
 #[test]
-fn a_look_at_a_disk_finds_headers_fences_and_ends_and_changes_nothing() {
+fn survey_reports_headers_fences_and_extents_and_changes_nothing() {
     let disk = sim(1);
     let (store, _) = open(&disk, small());
     for (n, len) in [(1, 10), (2, 5000), (3, 4096)] {
         store.create(header(id(n))).unwrap();
         write(&store, id(n), 0, &vec![7; len]).unwrap();
     }
-    // An end within a block that a sync told, one that a truncation made, and one that came after the last header.
+    // Three kinds of extent: recorded by a sync within a block, set by a truncation, and written after the last header.
     store.sync(id(1), Seq(1)).unwrap();
     store.zero(id(2), 4100, 64 << 10, SizeEpoch(1)).unwrap();
     write(&store, id(3), 4096, &[7; 100]).unwrap();
@@ -374,7 +374,7 @@ fn a_look_at_a_disk_finds_headers_fences_and_ends_and_changes_nothing() {
     assert_eq!(disk.list("chunks/01").unwrap(), before);
     let (store, _) = open(&disk, small());
     assert_eq!(store.hb_ctr(), 2, "a look is no start");
-    // What is known of the end after a crash is what the next header says.
+    // The next header keeps the extent that was recovered after the crash.
     write(&store, id(3), 0, &[8; 10]).unwrap();
     assert_eq!(store.header(id(3)).unwrap().extent, 8192);
 }

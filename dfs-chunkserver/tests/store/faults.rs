@@ -1,4 +1,4 @@
-//! Each fault of the model by itself: failed syncs and writes, rotten bits, bad sectors, a full disk.
+//! Tests each fault of the model separately: failed syncs and writes, flipped bits, bad sectors and a full disk.
 
 use dfs_chunkserver::store::{
     Damage, Durability, Expect, HeaderChange, ReadMode, Stock, Store, StoreConfig, StoreError, ToClose, Unfit,
@@ -33,7 +33,7 @@ fn reopen_with(disk: &SimDisk, store: Store<SimDisk>, config: StoreConfig) -> St
 }
 
 #[test]
-fn a_failed_sync_is_final() {
+fn failed_sync_fails_the_replica_permanently() {
     for many in [false, true] {
         let (disk, store) = with_chunk(1);
         write(&store, id(1), 0, &[8; 100]).unwrap();
@@ -61,14 +61,14 @@ fn a_failed_sync_is_final() {
     }
 }
 
-/// What the kernel forgot with the error is in its cache, and a sync of another process is told nothing.
+/// Data that a failed sync lost stays in the page cache, and a sync by another process reports no error.
 #[test]
-fn a_failed_sync_is_known_until_the_kernel_is_gone() {
+fn failed_sync_is_remembered_until_a_reboot() {
     let notes = |disk: &SimDisk| {
         let names = disk.list("").unwrap().into_iter().map(|entry| entry.name);
         names.filter(|name| name.starts_with("suspect-")).count()
     };
-    // Told to a process that ended then, or to nobody before the next one syncs what it finds.
+    // The error goes either to the process that then exits, or to the sync at the next start.
     for told in [true, false] {
         let (disk, store) = with_chunk(1);
         write(&store, id(1), 0, &[8; 100]).unwrap();
@@ -93,7 +93,7 @@ fn a_failed_sync_is_known_until_the_kernel_is_gone() {
         let (store, opened) = Store::open(disk.clone(), other, small()).unwrap();
         assert!(!opened.suspect && !store.suspect());
         assert_eq!(notes(&disk), 0);
-        // What was synced before is there, and of the rest what a crash leaves.
+        // Synced data is intact. Unsynced data is as after a crash.
         assert_eq!(&read(&store, id(1), 5000, 4000).unwrap().data[..4000], [7; 4000]);
         match read(&store, id(1), 0, 100) {
             Ok(blocks) => assert!(matches!(blocks.data[..100].first(), Some(7 | 8))),
@@ -104,9 +104,9 @@ fn a_failed_sync_is_known_until_the_kernel_is_gone() {
     }
 }
 
-/// The kernel tells one call of an error, and the next one that all is well.
+/// The kernel reports an error to one call, and success to the next.
 #[test]
-fn a_sync_of_many_after_one_that_failed_says_nothing_is_durable() {
+fn batch_sync_fails_after_an_earlier_one_failed() {
     let disk = sim(1);
     let (store, _) = open(&disk, small());
     for n in 0..40 {
@@ -114,7 +114,7 @@ fn a_sync_of_many_after_one_that_failed_says_nothing_is_durable() {
         write(&store, id(n), 0, &[7; 10]).unwrap();
     }
     let sync = |from: u64| store.sync_many(&(from..from + 20).map(|n| (id(n), Seq(1))).collect::<Vec<_>>());
-    // Of the second batch, and the first one is told.
+    // The file belongs to the second batch, but the first batch receives the error.
     disk.fail(Call::Sync, &path(id(30)));
     assert!(sync(0).iter().all(Result::is_err));
     disk.heal();
@@ -122,7 +122,7 @@ fn a_sync_of_many_after_one_that_failed_says_nothing_is_durable() {
 }
 
 #[test]
-fn a_closed_chunk_needs_no_sync_of_a_disk_that_failed_one() {
+fn sync_of_a_finalized_chunk_succeeds_on_a_suspect_disk() {
     let (disk, store) = with_chunk(1);
     store.create(header(id(2))).unwrap();
     write(&store, id(2), 0, &[7; 10]).unwrap();
@@ -141,7 +141,7 @@ fn a_closed_chunk_needs_no_sync_of_a_disk_that_failed_one() {
 }
 
 #[test]
-fn a_failed_sync_of_the_directory_is_one_of_the_chunk() {
+fn failed_directory_sync_fails_the_replica() {
     let disk = sim(1);
     let (store, _) = open(&disk, small());
     store.create(header(id(1))).unwrap();
@@ -152,7 +152,7 @@ fn a_failed_sync_of_the_directory_is_one_of_the_chunk() {
 }
 
 #[test]
-fn a_failed_write_fails_the_replica() {
+fn failed_write_fails_the_replica() {
     for nth in 1..=2 {
         let (disk, store) = with_chunk(1);
         disk.fail_nth(nth);
@@ -162,7 +162,7 @@ fn a_failed_write_fails_the_replica() {
 }
 
 #[test]
-fn every_rotten_bit_of_data_is_noticed_before_a_byte_leaves_or_is_merged() {
+fn flipped_data_bit_is_detected_before_a_read_or_merge() {
     let (disk, store) = with_chunk(1);
     for at in (0..12_288).step_by(5) {
         let bit = u32::try_from(at % 8).unwrap();
@@ -188,7 +188,7 @@ fn every_rotten_bit_of_data_is_noticed_before_a_byte_leaves_or_is_merged() {
 }
 
 #[test]
-fn every_rotten_bit_of_the_table_is_noticed() {
+fn corruption_in_any_byte_of_a_table_sector_is_detected() {
     let (disk, mut store) = with_chunk(1);
     for at in 0..512 {
         assert!(disk.flip_bit(&path(id(1)), TABLE_AT + at, 1));
@@ -202,7 +202,7 @@ fn every_rotten_bit_of_the_table_is_noticed() {
 }
 
 #[test]
-fn a_rotten_header_slot_costs_nothing_but_a_line_in_the_log_and_two_the_chunk_its_place() {
+fn one_corrupt_header_slot_is_tolerated_and_two_quarantine_the_replica() {
     let (disk, store) = with_chunk(1);
     let change = HeaderChange { config: Some(ConfigNum(2)), ..HeaderChange::default() };
     store.set_header(id(1), &change, Durability::Synced).unwrap();
@@ -214,7 +214,7 @@ fn a_rotten_header_slot_costs_nothing_but_a_line_in_the_log_and_two_the_chunk_it
             let (store, opened) = open(&disk, small());
             assert_eq!((opened.damaged_slots, opened.quarantined.len()), (1, 0), "byte {at} of slot {slot}");
             assert!(read(&store, id(1), 0, 100).is_ok());
-            // The next header mends it.
+            // A header can still be written and read back.
             let change = HeaderChange { config: Some(ConfigNum(3)), ..HeaderChange::default() };
             store.set_header(id(1), &change, Durability::Synced).unwrap();
             let store = reopen(&disk, store);
@@ -230,7 +230,7 @@ fn a_rotten_header_slot_costs_nothing_but_a_line_in_the_log_and_two_the_chunk_it
 }
 
 #[test]
-fn a_damaged_block_is_repaired_from_another_members_bytes() {
+fn corrupt_block_is_repaired_from_another_member() {
     let (disk, store) = with_chunk(1);
     disk.flip_bit(&path(id(1)), DATA_AT + 5000, 0);
     let good = [7; BLOCK];
@@ -241,7 +241,7 @@ fn a_damaged_block_is_repaired_from_another_members_bytes() {
     let store = reopen(&disk, store);
     assert_eq!(read(&store, id(1), 4096, 4096).unwrap().data[904..914], [9; 10]);
 
-    // Of a damaged table sector too, one block after the other.
+    // The blocks of a corrupt table sector are repaired too, one by one.
     disk.flip_bit(&path(id(1)), TABLE_AT, 0);
     let store = reopen(&disk, store);
     store.mend(id(1), 0, &given(&good), true).unwrap();
@@ -255,7 +255,7 @@ fn a_damaged_block_is_repaired_from_another_members_bytes() {
 }
 
 #[test]
-fn a_bad_sector_is_named_and_neither_guessed_nor_settled() {
+fn unreadable_sector_is_reported_and_never_resolved_as_torn() {
     let (disk, store) = with_chunk(1);
     disk.fail_range(Call::Read, &path(id(1)), DATA_AT + 4096 + 512..DATA_AT + 4096 + 1024);
     let unreadable = |result: Result<_, StoreError>| match result {
@@ -275,7 +275,7 @@ fn a_bad_sector_is_named_and_neither_guessed_nor_settled() {
 }
 
 #[test]
-fn bytes_that_do_not_match_their_checksum_are_not_written() {
+fn write_with_a_bad_checksum_is_refused() {
     let (_disk, store) = with_chunk(1);
     let ranges = [dfs_proto::chunk::Range { offset: 0, len: 4096 }];
     let write = dfs_chunkserver::store::Write { ranges: &ranges, data: &[9; 4096], crcs: &[1] };
@@ -284,7 +284,7 @@ fn bytes_that_do_not_match_their_checksum_are_not_written() {
 }
 
 #[test]
-fn a_full_disk_refuses_growth_and_nothing_else() {
+fn full_disk_refuses_only_writes_that_need_space() {
     let disk = SimDisk::new(1, 2 << 20);
     Store::init(&disk, &LABEL).unwrap();
     let (store, _) = open(&disk, small());
@@ -318,7 +318,7 @@ fn a_full_disk_refuses_growth_and_nothing_else() {
     assert!(read_whole(&store, id(2), 65_536).is_ok());
 
     let before = store.trash_mark();
-    // By a clock that is years behind.
+    // The timestamp comes from a clock that is years behind.
     store.trash(id(3), 0).unwrap();
     assert!(store.space().unwrap().trash >= 65_536);
     assert_eq!(store.empty_trash(before).unwrap(), 0, "not before its time");
@@ -328,7 +328,7 @@ fn a_full_disk_refuses_growth_and_nothing_else() {
 }
 
 #[test]
-fn a_disk_fuller_than_it_said_leaves_the_chunk_as_it_was() {
+fn unexpected_enospc_leaves_the_chunk_unchanged() {
     for free in 0..6 {
         let disk = SimDisk::new(1, 1 << 30);
         Store::init(&disk, &LABEL).unwrap();
@@ -355,7 +355,7 @@ fn a_disk_fuller_than_it_said_leaves_the_chunk_as_it_was() {
 }
 
 #[test]
-fn a_close_gives_back_what_was_allocated_ahead_whoever_did_it() {
+fn finalization_releases_preallocated_space_even_after_a_restart() {
     for killed in [false, true] {
         let disk = sim(1);
         let (mut store, _) = open(&disk, config(1 << 20, 100));
@@ -371,14 +371,14 @@ fn a_close_gives_back_what_was_allocated_ahead_whoever_did_it() {
         assert!(matches!(store.close_many(std::slice::from_ref(&close))[..], [Ok(Some(_))]));
         assert_eq!(store.space().unwrap().free, before + 65_536, "killed: {killed}");
         assert_eq!(read(&store, id(1), 131_072, 65_536).unwrap().data[..], [7; 65_536]);
-        // Nothing is asked of the disk where there is nothing to give back.
+        // With no space to release, a trim does no I/O.
         let ops = disk.ops();
         store.trim(id(1)).unwrap();
         assert_eq!(disk.ops(), ops);
     }
 }
 
-/// A full disk, and a chunk's file without a page: as a power cut leaves one that was never synced.
+/// Returns a full disk with a chunk file that lacks a page, as a power cut can leave an unsynced file.
 fn full_without_page(at: u64) -> (SimDisk, Store<SimDisk>) {
     let (disk, store) = with_chunk(1);
     disk.open(&path(id(1)), Open::Existing).unwrap().punch(at, 4096).unwrap();
@@ -388,7 +388,7 @@ fn full_without_page(at: u64) -> (SimDisk, Store<SimDisk>) {
 }
 
 #[test]
-fn a_full_disk_takes_headers_of_a_file_that_lost_a_slot() {
+fn full_disk_accepts_headers_for_a_file_that_lost_a_slot() {
     for slot in [0, 4096] {
         let (disk, store) = full_without_page(slot);
         for version in [5, 6] {
@@ -402,7 +402,7 @@ fn a_full_disk_takes_headers_of_a_file_that_lost_a_slot() {
 }
 
 #[test]
-fn a_lost_table_is_made_anew_when_a_full_disk_has_room() {
+fn lost_table_is_rebuilt_once_a_full_disk_has_space() {
     let (disk, store) = full_without_page(TABLE_AT);
     assert!(matches!(store.resolve_torn(id(1), 0), Err(StoreError::NoSpace)));
     disk.leave_free(4096);
@@ -411,8 +411,8 @@ fn a_lost_table_is_made_anew_when_a_full_disk_has_room() {
 }
 
 #[test]
-fn a_full_disk_tears_no_write() {
-    // Old blocks and new ones in one write; one whose checksums need room too.
+fn full_disk_never_tears_a_write() {
+    // One write covers both existing and new blocks. The other needs space for its checksums too.
     for (offset, len) in [(4096, 16_384), (5 << 20, 4096)] {
         let mut refused = 0;
         for free in 0..8 {
@@ -441,8 +441,8 @@ fn a_full_disk_tears_no_write() {
 }
 
 #[test]
-fn space_that_could_not_be_allocated_ahead_is_not_counted_on() {
-    // A stream that ends within blocks; and a write far behind the holes that the last one fills.
+fn failed_preallocation_is_not_relied_on() {
+    // A stream whose writes end within blocks, and a write far beyond the holes that the last write fills.
     let stream = [(0, 10_000), (10_000, 10_000)];
     let sparse = [(0, 4096), (40_960, 4096)];
     for (before, last) in [(stream, (20_000, 10_000)), (sparse, (100, 8000))] {
@@ -462,7 +462,7 @@ fn space_that_could_not_be_allocated_ahead_is_not_counted_on() {
 }
 
 #[test]
-fn what_a_full_disk_took_of_a_refused_write_is_not_taken_for_damage_later() {
+fn partial_write_refused_by_a_full_disk_is_not_corruption_after_a_restart() {
     let disk = SimDisk::new(1, 1 << 30);
     Store::init(&disk, &LABEL).unwrap();
     let (store, _) = open(&disk, config(8 << 20, 100));
@@ -470,7 +470,7 @@ fn what_a_full_disk_took_of_a_refused_write_is_not_taken_for_damage_later() {
     write(&store, id(1), 0, &[1; 4096]).unwrap();
     let used = (1u64 << 30) - store.space().unwrap().free;
     disk.set_capacity(used + 4096);
-    // The first part has room, and makes the file longer than its table.
+    // The first part fits, and extends the file beyond the blocks that its table covers.
     let parts: [(u32, &[u8]); 2] = [(200 * 4096, &[2; 4096]), (500 * 4096, &[2; 4096])];
     assert!(matches!(write_all(&store, id(1), &parts), Err(StoreError::NoSpace)));
     disk.set_capacity(1 << 30);
@@ -482,7 +482,7 @@ fn what_a_full_disk_took_of_a_refused_write_is_not_taken_for_damage_later() {
 }
 
 #[test]
-fn nothing_cached_means_asking_again_elsewhere() {
+fn cached_only_read_returns_would_block_on_a_cache_miss() {
     let (disk, store) = with_chunk(1);
     disk.set_cold(true);
     assert!(matches!(store.read(id(1), 0, 10, ReadMode::CachedOnly), Err(StoreError::WouldBlock)));
@@ -497,7 +497,7 @@ fn nothing_cached_means_asking_again_elsewhere() {
 }
 
 #[test]
-fn a_header_that_was_overtaken_does_not_open_a_closed_chunk() {
+fn stale_header_change_does_not_reopen_a_finalized_chunk() {
     let (_, store) = with_chunk(1);
     let set = |open_num, open| {
         let change =
@@ -514,7 +514,7 @@ fn a_header_that_was_overtaken_does_not_open_a_closed_chunk() {
 }
 
 #[test]
-fn versions_never_go_back_and_fences_hold() {
+fn versions_never_decrease_and_fences_are_durable() {
     let (disk, store) = with_chunk(1);
     assert!(store.fence(&[(id(1), ChunkVersion(5)), (id(9), ChunkVersion(5))]).unwrap()[1].is_err());
     let older = HeaderChange { version: Some(ChunkVersion(4)), ..HeaderChange::default() };
@@ -529,7 +529,7 @@ fn versions_never_go_back_and_fences_hold() {
     let store = reopen(&disk, store);
     assert_eq!(store.header(id(1)).unwrap().version, ChunkVersion(5));
 
-    // On a disk that lost its good name they hold for this process, which is what they are for.
+    // On a suspect disk, fences still hold for this process, which is sufficient.
     disk.fail(Call::Sync, "fence.log");
     assert!(store.fence(&[(id(1), ChunkVersion(6))]).unwrap()[0].is_ok());
     assert!(store.suspect());
@@ -541,12 +541,12 @@ fn versions_never_go_back_and_fences_hold() {
 }
 
 #[test]
-fn a_full_disk_takes_fences_as_long_as_room_is_kept_and_then_later() {
+fn full_disk_accepts_fences_until_the_preallocation_is_used_up() {
     let (disk, store) = with_chunk(1);
     let fence =
         |version| store.fence(&[(id(1), ChunkVersion(version))]).map(|results| assert!(results[0].is_ok()));
     disk.set_capacity(0);
-    // Neither its own room nor a shorter log can be had when what was kept is used up.
+    // Once the preallocated space is used up, the log can neither grow nor be compacted.
     let last = (2..10_000).find(|version| fence(*version).is_err()).unwrap();
     assert!(last > 2000, "{last}");
     assert!(matches!(fence(last), Err(StoreError::NoSpace)));
@@ -560,7 +560,7 @@ fn a_full_disk_takes_fences_as_long_as_room_is_kept_and_then_later() {
 }
 
 #[test]
-fn a_long_fence_log_is_made_short() {
+fn long_fence_log_is_compacted() {
     let (disk, store) = with_chunk(1);
     let many: Vec<_> = (2..200).map(id).collect();
     for chunk in &many {
@@ -580,7 +580,7 @@ fn a_long_fence_log_is_made_short() {
 }
 
 #[test]
-fn few_files_stay_open_and_unsynced_ones_cost_one_sync_together() {
+fn open_files_are_limited_and_unsynced_ones_are_synced_in_batches() {
     let disk = sim(1);
     let (store, _) = open(&disk, config(64 << 10, 10));
     for n in 0..200 {

@@ -39,7 +39,7 @@ fn configure(store: &Store<SimDisk>, n: u64, config: u32, durability: Durability
 }
 
 #[test]
-fn a_start_after_a_power_cut_reads_only_what_changed() {
+fn start_after_a_power_cut_reads_only_changed_replicas() {
     let disk = sim(1);
     let store = idle(&disk);
     configure(&store, 1, 5, Durability::Synced);
@@ -60,7 +60,7 @@ fn a_start_after_a_power_cut_reads_only_what_changed() {
 }
 
 #[test]
-fn a_damaged_or_missing_index_costs_only_a_scan() {
+fn corrupt_or_missing_index_costs_only_a_scan() {
     let disk = sim(1);
     let store = idle(&disk);
     configure(&store, 1, 5, Durability::Synced);
@@ -81,7 +81,7 @@ fn a_damaged_or_missing_index_costs_only_a_scan() {
 }
 
 #[test]
-fn an_index_that_cannot_be_written_is_deleted_before_a_header_changes() {
+fn unwritable_index_is_deleted_before_a_header_changes() {
     let disk = sim(1);
     let store = idle(&disk);
     disk.fail(Call::Write, "index");
@@ -92,7 +92,7 @@ fn an_index_that_cannot_be_written_is_deleted_before_a_header_changes() {
 }
 
 #[test]
-fn a_file_that_differs_from_the_index_is_not_served() {
+fn file_that_differs_from_the_index_is_not_served() {
     let disk = sim(1);
     let store = idle(&disk);
     let old = read_file(&disk, &path(id(1)), 1 << 20).unwrap();
@@ -108,7 +108,7 @@ fn a_file_that_differs_from_the_index_is_not_served() {
 }
 
 #[test]
-fn a_new_file_is_not_taken_for_a_deleted_one_of_the_same_chunk() {
+fn new_file_is_not_mistaken_for_a_deleted_one_of_the_same_chunk() {
     let disk = sim(1);
     let store = idle(&disk);
     store.discard(id(1)).unwrap();
@@ -133,7 +133,7 @@ fn fenced_and_reconfigured_replicas_rest_again() {
 }
 
 #[test]
-fn the_index_is_rewritten_when_most_entries_are_obsolete() {
+fn index_is_rewritten_when_most_entries_are_obsolete() {
     let disk = sim(1);
     let store = idle(&disk);
     for config in 2..130 {
@@ -148,7 +148,7 @@ fn the_index_is_rewritten_when_most_entries_are_obsolete() {
 }
 
 #[test]
-fn a_disk_keeps_format_1_until_its_first_pack_or_index() {
+fn disk_keeps_format_1_until_its_first_pack_or_index() {
     for n in 0..2 {
         let disk = sim(1);
         let format = || {

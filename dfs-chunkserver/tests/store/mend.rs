@@ -1,5 +1,5 @@
-//! Mending and scrubbing on a disk that can stop anywhere: nothing is replaced before the bad bytes are kept, and
-//! nothing that is not bad.
+//! Tests block repair and scrubbing on a disk that can stop at any operation. Only corrupt bytes are replaced, and only
+//! after they are saved as evidence.
 
 use bytes::Bytes;
 use dfs_chunkserver::store::{BadPart, Evidence, Mended, Stock, Store, StoreError};
@@ -14,7 +14,7 @@ const TABLE_AT: u64 = 8192;
 /// Block 2 is a hole.
 const BLOCKS: u32 = 4;
 
-/// A synced chunk, and the same on another disk.
+/// Returns a disk and its store with one synced chunk, and a second store with the same chunk.
 fn two() -> (SimDisk, Store<SimDisk>, Store<SimDisk>) {
     let make = |seed| {
         let disk = sim(seed);
@@ -43,7 +43,7 @@ fn places(kept: &[Evidence]) -> Vec<(u64, BadPart, u64)> {
 }
 
 #[test]
-fn only_what_is_damaged_is_replaced() {
+fn repair_replaces_only_corrupt_blocks() {
     let (disk, store, other) = two();
     let good = other.stock(id(1), 0, BLOCKS).unwrap();
     assert_eq!((good.entries[2], good.data.len()), (0, 3 * BLOCK));
@@ -64,7 +64,7 @@ fn only_what_is_damaged_is_replaced() {
 }
 
 #[test]
-fn a_block_that_another_has_otherwise_is_taken_only_if_there_is_no_other() {
+fn block_with_a_different_checksum_is_accepted_only_on_insist() {
     let (disk, store, other) = two();
     flip(&disk, DATA_AT + 10);
     write(&other, id(1), 0, &[9; 4096]).unwrap();
@@ -79,7 +79,7 @@ fn a_block_that_another_has_otherwise_is_taken_only_if_there_is_no_other() {
 }
 
 #[test]
-fn what_does_not_match_or_fit_is_not_taken() {
+fn corrupt_or_malformed_repair_data_is_refused() {
     let (disk, store, other) = two();
     flip(&disk, DATA_AT + 10);
     let good = other.stock(id(1), 0, 1).unwrap();
@@ -92,13 +92,13 @@ fn what_does_not_match_or_fit_is_not_taken() {
 }
 
 #[test]
-fn nothing_is_replaced_while_the_evidence_can_not_be_kept() {
+fn repair_changes_nothing_until_the_evidence_is_saved() {
     for call in [Call::Write, Call::Sync] {
         let (disk, store, other) = two();
         flip(&disk, DATA_AT + 10);
         disk.fail(call, "evidence.log");
         let given = other.stock(id(1), 0, 1).unwrap();
-        // Which fails no replica.
+        // The error does not fail the replica.
         assert!(matches!(store.mend(id(1), 0, &given, true), Err(StoreError::NotKept(_))));
         assert_eq!(store.verify(id(1)).unwrap().bad, [0]);
         disk.heal();
@@ -108,7 +108,7 @@ fn nothing_is_replaced_while_the_evidence_can_not_be_kept() {
 }
 
 #[test]
-fn evidence_that_rots_keeps_no_block_from_being_mended() {
+fn bad_sectors_in_the_evidence_log_do_not_prevent_repair() {
     const RECORD: u64 = 4608;
     let (disk, store, other) = two();
     let given = other.stock(id(1), 0, 1).unwrap();
@@ -118,7 +118,7 @@ fn evidence_that_rots_keeps_no_block_from_being_mended() {
     };
     mend(&store);
     mend(&store);
-    // The first record can't be read any more, and what was to be the third can't be written.
+    // The first record becomes unreadable, and the slot of the third becomes unwritable.
     disk.fail_range(Call::Read, "evidence.log", 512..1024);
     disk.fail_range(Call::Write, "evidence.log", 2 * RECORD + 512..2 * RECORD + 1024);
     let store = reopen(&disk, store);
@@ -128,7 +128,7 @@ fn evidence_that_rots_keeps_no_block_from_being_mended() {
     assert!(store.verify(id(1)).unwrap().bad.is_empty());
 }
 
-/// Stops the disk after each operation of `work`, and looks at it before and after a power cut.
+/// Stops the disk after each operation of `work` in turn, and checks it after a power cut.
 fn stopped_anywhere(flips: &[u64], work: impl Fn(&Store<SimDisk>)) {
     for after in 0.. {
         let (disk, store, _) = two();
@@ -149,7 +149,7 @@ fn stopped_anywhere(flips: &[u64], work: impl Fn(&Store<SimDisk>)) {
                 |evidence: &Evidence| (evidence.at..evidence.at + evidence.bytes.len() as u64).contains(&at);
             assert!(kept.iter().any(holds), "byte {at} was replaced and not kept, after {after} operations");
         }
-        // Whatever is left is still refused.
+        // Any remaining corruption still fails the read.
         let bytes = read(&store, id(1), 0, 8192);
         assert!(bytes.is_err() || bytes.unwrap().data.iter().all(|byte| *byte == 7));
         if ended {
@@ -167,7 +167,7 @@ fn byte_of(disk: &SimDisk, at: u64) -> u8 {
 }
 
 #[test]
-fn a_mending_can_be_cut_short_anywhere() {
+fn block_repair_survives_a_power_cut_at_every_operation() {
     let given = two().2.stock(id(1), 0, BLOCKS).unwrap();
     stopped_anywhere(&[DATA_AT + 10, DATA_AT + 4096 + 700], |store| {
         let _cut = store.mend(id(1), 0, &given, true);
@@ -175,7 +175,7 @@ fn a_mending_can_be_cut_short_anywhere() {
 }
 
 #[test]
-fn a_scrub_of_a_head_can_be_cut_short_anywhere() {
+fn head_scrub_survives_a_power_cut_at_every_operation() {
     for slot in [0, 4096] {
         stopped_anywhere(&[slot + 50, TABLE_AT + 9], |store| {
             let _cut = store.scrub_head(id(1));
@@ -184,7 +184,7 @@ fn a_scrub_of_a_head_can_be_cut_short_anywhere() {
 }
 
 #[test]
-fn a_scrub_names_bad_blocks_and_writes_the_head_anew() {
+fn scrub_reports_bad_blocks_and_rewrites_the_head() {
     let (disk, store, _) = two();
     assert_eq!(store.scrub_head(id(1)).unwrap().rewritten, 0);
     let clean = store.scrub_blocks(id(1), 0).unwrap();
@@ -204,7 +204,7 @@ fn a_scrub_names_bad_blocks_and_writes_the_head_anew() {
 }
 
 #[test]
-fn a_slot_that_went_back_in_time_is_written_anew() {
+fn scrub_rewrites_a_slot_whose_last_write_was_lost() {
     use dfs_disk::{DiskFile, Open};
     let (disk, store, _) = two();
     let file = disk.open(&path(id(1)), Open::Existing).unwrap();
@@ -216,7 +216,7 @@ fn a_slot_that_went_back_in_time_is_written_anew() {
     };
     store.set_header(id(1), &change, dfs_chunkserver::store::Durability::Synced).unwrap();
     assert_eq!(store.scrub_head(id(1)).unwrap().rewritten, 0);
-    // Both slots as they were, each with a good checksum: the write was lost.
+    // Simulates a lost write: both slots have their old contents, with valid checksums.
     file.write_at(&[std::io::IoSlice::new(&slots)], 0).unwrap();
     assert_eq!(store.scrub_head(id(1)).unwrap().rewritten, 1);
     let store = reopen(&disk, store);
@@ -224,7 +224,7 @@ fn a_slot_that_went_back_in_time_is_written_anew() {
 }
 
 #[test]
-fn a_file_that_is_gone_is_noticed_though_it_is_open() {
+fn scrub_detects_an_unlinked_file_that_is_still_open() {
     let (disk, store, _) = two();
     disk.remove(&path(id(1))).unwrap();
     assert!(read(&store, id(1), 0, 10).is_ok(), "its descriptor still works");

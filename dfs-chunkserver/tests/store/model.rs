@@ -1,5 +1,5 @@
-//! The store against an array of bytes: whatever is written, zeroed, synced, closed, killed and opened
-//! again in between, a read gives what the array has, with checksums that fit.
+//! Tests the store against a byte array. After any sequence of writes, zeroing, syncs, finalizations, kills and
+//! restarts, a read returns the array's contents with matching checksums.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +53,7 @@ impl Model {
     }
 }
 
-/// Offsets cluster at block and sector borders and near the start, where most of the cases are.
+/// Generates offsets that cluster at block and sector boundaries and near the start, where most edge cases are.
 fn offset() -> impl Strategy<Value = u32> {
     prop_oneof![
         6 => 0..9000u32,
@@ -68,7 +68,7 @@ fn len() -> impl Strategy<Value = u32> {
     prop_oneof![3 => 1..100u32, 2 => Just(4096), 2 => 1..20_000u32, 1 => Just(65_536)]
 }
 
-/// Stretches in order, without common bytes.
+/// Generates ascending, disjoint ranges.
 fn parts() -> impl Strategy<Value = Vec<(u32, u32)>> {
     prop::collection::vec((offset(), len()), 1..4).prop_map(|mut parts| {
         parts.sort_unstable();
@@ -111,7 +111,7 @@ struct World {
     config: StoreConfig,
     store: Option<Store<SimDisk>>,
     models: BTreeMap<ChunkId, Model>,
-    /// Versions of replicas that went: one that comes back is not older, for fences may outlive it.
+    /// The versions of removed replicas. A re-created replica is never older, because fences may outlive a replica.
     gone: BTreeMap<ChunkId, u32>,
 }
 
@@ -139,7 +139,7 @@ impl World {
         let (store, opened) = open(&self.disk, self.config);
         assert_eq!(opened.clean, clean);
         assert!(opened.quarantined.is_empty() && opened.damaged_slots == 0);
-        // What never got a byte was known to the last process only.
+        // A replica that was never written existed only in the previous process.
         for (id, model) in &self.models {
             self.gone.insert(*id, model.version);
         }
@@ -292,7 +292,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_store_is_an_array_of_bytes(steps in prop::collection::vec(step(), 1..60), seed: u64, pack_limit in prop_oneof![Just(0), Just(8192), Just(65_536), Just(65_536)]) {
+    fn store_behaves_like_a_byte_array(steps in prop::collection::vec(step(), 1..60), seed: u64, pack_limit in prop_oneof![Just(0), Just(8192), Just(65_536), Just(65_536)]) {
         let config = StoreConfig { pack_limit, ..config(SIZE, 2) };
         let disk = sim(seed);
         let (store, opened) = open(&disk, config);
@@ -307,7 +307,7 @@ proptest! {
     }
 }
 
-/// A block whose CRC32C is `target`: the last four bytes are solved for, the checksum being affine in them.
+/// Returns a block whose CRC32C is `target`. The checksum is affine in the last four bytes, so they can be solved for.
 fn block_with_crc(target: u32) -> Vec<u8> {
     let mut block: Vec<u8> = (0..BLOCK).map(|i| (i % 253).to_le_bytes()[0]).collect();
     block[BLOCK - 4..].fill(0);
@@ -340,7 +340,7 @@ fn block_with_crc(target: u32) -> Vec<u8> {
 }
 
 #[test]
-fn checksums_that_look_like_marks_are_checked_like_others() {
+fn checksums_equal_to_reserved_entries_are_still_verified() {
     let disk = sim(1);
     let (store, _) = open(&disk, small());
     store.create(header(id(1))).unwrap();

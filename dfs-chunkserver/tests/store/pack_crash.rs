@@ -82,7 +82,7 @@ fn run(disk: &SimDisk, seed: u64, histories: &mut Histories) -> Option<(u64, u64
     Some((store.metrics().compactions, store.metrics().unpacked)).filter(|_| !disk.stopped())
 }
 
-/// Returns what is on the disk, as the histories of the next process.
+/// Checks the disk, and returns its state as the histories for the next process.
 fn judge(disk: &SimDisk, histories: &Histories, power: bool, what: &str) -> Histories {
     let (store, _) = open(disk, packing());
     let padded = |bytes: &Vec<u8>| {
@@ -103,7 +103,7 @@ fn judge(disk: &SimDisk, histories: &Histories, power: bool, what: &str) -> Hist
 }
 
 #[test]
-fn a_crash_at_every_operation_of_packs_and_compaction() {
+fn packs_and_compaction_survive_a_crash_at_every_operation() {
     let (mut compactions, mut moves) = (0, 0);
     for seed in 0..2 {
         let empty = sim(seed);
@@ -121,7 +121,7 @@ fn a_crash_at_every_operation_of_packs_and_compaction() {
                     after.power_cut()
                 }
                 let mut next = judge(&after, &histories, cut > 0, &what);
-                // What one start found is durable, and the next process builds on it.
+                // The state that a start found is durable, and the next process builds on it.
                 after.stop_after(Rng::new(stop ^ cut).below(60));
                 run(&after, stop, &mut next);
                 after.power_cut();

@@ -1,4 +1,4 @@
-//! Packs on a full disk: the reserve, and what still works once it is used up.
+//! Packs on a full disk: the reserve, and the operations that still work once it is used up.
 
 use dfs_chunkserver::store::{Durability, HeaderChange, Store, StoreConfig, StoreError};
 use dfs_disk::Disk;
@@ -25,7 +25,7 @@ fn exhaust(disk: &SimDisk, store: &Store<SimDisk>, n: u64) -> u32 {
 }
 
 #[test]
-fn a_full_disk_refuses_writes_but_deletes_and_compacts() {
+fn full_disk_refuses_writes_but_deletes_and_compacts() {
     let disk = sim(1);
     let store = filled(&disk, 400);
     maintain(&store, 1);
@@ -60,7 +60,7 @@ fn neither_another_program_nor_a_client_can_take_the_reserve() {
 }
 
 #[test]
-fn a_header_without_room_is_kept_until_a_sync_can_write_it() {
+fn header_refused_by_a_full_disk_is_written_by_a_later_sync() {
     let disk = sim(1);
     let store = filled(&disk, 1);
     let config = exhaust(&disk, &store, 0);
@@ -92,7 +92,7 @@ fn deletions_free_space_after_the_reserve_is_used_up() {
 }
 
 #[test]
-fn a_full_disk_truncates_a_new_chunk_file_while_deletion_records_wait() {
+fn full_disk_truncates_a_new_chunk_file_while_deletion_records_wait() {
     let disk = sim(1);
     let store = filled(&disk, 200);
     put(&store, 999, 20_000);
@@ -122,7 +122,7 @@ fn deleting_a_tenth_of_the_replicas_frees_space_only_on_a_full_disk() {
 }
 
 #[test]
-fn a_power_cut_at_every_operation_in_the_reserve_keeps_synced_headers() {
+fn power_cut_at_every_operation_in_the_reserve_keeps_synced_headers() {
     let base = sim(1);
     filled(&base, 3).mark_clean_shutdown().unwrap();
     for stop in 0.. {

@@ -39,7 +39,7 @@ pub(crate) fn restart(disk: &SimDisk, store: Store<SimDisk>) -> Store<SimDisk> {
 }
 
 #[test]
-fn a_replica_is_packed_up_to_the_limit_and_moves_out_above_it() {
+fn replica_is_packed_up_to_the_limit_and_moves_out_above_it() {
     for config in [packing(), StoreConfig::default()] {
         let (disk, limit) = (sim(1), config.pack_limit as usize);
         let (store, _) = open(&disk, config);
@@ -57,7 +57,7 @@ fn a_replica_is_packed_up_to_the_limit_and_moves_out_above_it() {
 }
 
 #[test]
-fn a_replica_that_is_appended_to_often_moves_to_its_own_file() {
+fn frequently_appended_replica_moves_to_its_own_file() {
     let disk = sim(1);
     let (store, _) = open(&disk, packing());
     store.create(header(id(1))).unwrap();
@@ -71,7 +71,7 @@ fn a_replica_that_is_appended_to_often_moves_to_its_own_file() {
 }
 
 #[test]
-fn a_learner_that_is_filled_in_many_pieces_stays_packed() {
+fn learner_backfilled_in_many_pieces_stays_packed() {
     let (store, _) = open(&sim(1), packing());
     store.create(Header { learner: true, ..header(id(1)) }).unwrap();
     (0..16).for_each(|n| write(&store, id(1), n * 1024, &[7; 1024]).unwrap());
@@ -113,7 +113,7 @@ fn trashed_replicas_reach_the_trash_with_their_pack_and_leave_no_records() {
 }
 
 #[test]
-fn a_deletion_record_is_kept_while_an_older_pack_has_the_chunk() {
+fn deletion_record_is_kept_while_an_older_pack_has_the_chunk() {
     let disk = sim(1);
     let store = filled(&disk, 100);
     // Too little to have the old pack compacted, while the deletion's own pack is, repeatedly.
@@ -165,7 +165,7 @@ fn no_flipped_bit_hides_a_replica_or_revives_an_old_one() {
 }
 
 #[test]
-fn a_replica_with_both_heads_corrupt_fails_and_can_be_deleted() {
+fn replica_with_both_heads_corrupt_fails_and_can_be_deleted() {
     let disk = sim(1);
     let store = filled(&disk, 3);
     let stored = store.stored(id(1)).unwrap();
@@ -214,7 +214,7 @@ fn compaction_keeps_a_pack_whose_data_is_unreadable() {
 }
 
 #[test]
-fn a_failed_sync_fails_every_unsynced_replica_and_no_synced_one() {
+fn failed_sync_fails_every_unsynced_replica_and_no_synced_one() {
     let disk = sim(1);
     let store = filled(&disk, 1);
     (1..3).for_each(|n| put(&store, n, 1024));
@@ -232,7 +232,7 @@ fn a_failed_sync_fails_every_unsynced_replica_and_no_synced_one() {
 }
 
 #[test]
-fn a_removed_chunk_file_does_not_hide_the_packed_replica_that_followed_it() {
+fn removed_chunk_file_does_not_hide_a_later_packed_replica() {
     for seed in 0..20 {
         let disk = sim(seed);
         let (store, _) = open(&disk, packing());

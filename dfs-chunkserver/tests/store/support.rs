@@ -1,4 +1,4 @@
-//! What every test of the store needs: a disk, a store on it, a write with its checksums.
+//! Helpers for the store's tests: disks, stores, and writes with their checksums.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -31,7 +31,7 @@ pub(crate) fn config(chunk_size: u32, open_files: usize) -> StoreConfig {
     }
 }
 
-/// Enough for 64 KiB chunks.
+/// Returns a configuration for 64 KiB chunks.
 pub(crate) fn small() -> StoreConfig {
     config(64 << 10, 100)
 }
@@ -48,7 +48,7 @@ pub(crate) fn open<D: Disk>(disk: &D, config: StoreConfig) -> (Store<D>, Opened)
     Store::open(disk.clone(), EXPECT, config).unwrap()
 }
 
-/// Makes the disk so small that it has just this much left.
+/// Sets the disk's capacity so that exactly `bytes` are free.
 pub(crate) fn leave_free(disk: &SimDisk, bytes: u64) {
     let space = disk.space().unwrap();
     disk.set_capacity(space.total - space.free + bytes);
@@ -66,7 +66,7 @@ pub(crate) fn header(id: ChunkId) -> Header {
     Header::new(id, ChunkVersion(1), ConfigNum(1), OpenNum(1))
 }
 
-/// Writes several stretches at once, each with the checksums of its parts.
+/// Writes several ranges in one call, with their checksums.
 pub(crate) fn write_all<D: Disk>(
     store: &Store<D>,
     id: ChunkId,
@@ -101,7 +101,7 @@ pub(crate) fn read<D: Disk>(
     store.read(id, offset, len, ReadMode::MayBlock)
 }
 
-/// The whole chunk, what lies beyond its extent as zeros.
+/// Reads the whole chunk, with zeros beyond its extent.
 pub(crate) fn read_whole<D: Disk>(store: &Store<D>, id: ChunkId, size: u32) -> Result<Vec<u8>, StoreError> {
     let mut bytes = read(store, id, 0, size)?.data.to_vec();
     bytes.resize(size as usize, 0);

@@ -1,5 +1,5 @@
-//! Several threads at one store on a real filesystem: a reader never sees half a write, and is never told
-//! that a block being written is corrupt.
+//! Runs several threads against one store on a real filesystem. A reader never sees half a write, and never gets a
+//! corruption error for a block that is being written.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -72,7 +72,7 @@ fn readers_see_whole_writes() {
 }
 
 #[test]
-fn a_real_disk_keeps_what_a_process_leaves() {
+fn real_disk_keeps_data_across_a_clean_restart() {
     let (dir, store) = real(100);
     for n in 0..20 {
         store.create(header(id(n))).unwrap();

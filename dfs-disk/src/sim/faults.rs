@@ -1,9 +1,9 @@
-//! What a test asked to go wrong. Decides; the disk acts.
+//! The faults that a test has injected. This module decides which calls fail, and the disk applies the effects.
 
 use std::io;
 use std::ops::Range;
 
-/// The kinds of call that a fault can strike.
+/// The kinds of call that a fault can match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Call {
     Read,
@@ -23,7 +23,7 @@ pub enum FsFailure {
     ReadOnly,
 }
 
-/// The range of a fault that strikes calls without a range too.
+/// The range of a fault that matches all calls, including those without a range.
 pub(super) const EVERYTHING: Range<u64> = 0..u64::MAX;
 
 #[derive(Clone, Debug)]
@@ -48,13 +48,13 @@ pub(super) fn eio() -> io::Error {
     io::Error::from_raw_os_error(libc::EIO)
 }
 
-/// What every call answers when the power is gone, or was since the handle was opened.
+/// Returns the error for a call while the power is off, or on a handle from before a crash.
 pub(super) fn gone() -> io::Error {
     io::Error::from_raw_os_error(libc::ENODEV)
 }
 
 impl Faults {
-    /// Counts the call and says whether it may go on. `range` is empty for calls without one.
+    /// Counts the call, and returns an error if it must fail. `range` is empty for calls without one.
     pub(super) fn check(&mut self, call: Call, path: &str, range: Range<u64>) -> io::Result<()> {
         if self.stop_at.is_some_and(|stop| self.ops >= stop) {
             return Err(gone());
@@ -76,7 +76,7 @@ impl Faults {
         if self.hits(call, path, &range) { Err(eio()) } else { Ok(()) }
     }
 
-    /// Whether a lasting fault strikes such a call.
+    /// Returns whether a persistent fault matches the call.
     pub(super) fn hits(&self, call: Call, path: &str, range: &Range<u64>) -> bool {
         self.bad.iter().any(|bad| {
             bad.call == call

@@ -1,9 +1,8 @@
-//! The bytes of one simulated file: what a process reads now, and what the platter holds.
+//! The contents of one simulated file, in the page cache and on the device.
 //!
-//! For each page written since the last sync the older, durable page is set aside. A power cut then
-//! decides sector by sector which of the two is found. That a dirty page may have been written back
-//! between two writes is decided when it is overwritten, so any version since the sync can be the one
-//! that survives. Names, space limits and faults are not known here.
+//! For each page written since the last sync, the older, durable page is saved. A power cut chooses between the two for
+//! each sector. Whether a dirty page was written back between two writes is decided when it is overwritten, so any
+//! version since the sync can survive. Names, space limits and faults are handled elsewhere.
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -14,7 +13,7 @@ use super::rng::Rng;
 /// The unit of the page cache.
 const PAGE: usize = 4096;
 const PAGE_U64: u64 = 4096;
-/// What a drive writes whole or not at all.
+/// The unit that a drive writes atomically.
 const SECTOR: usize = 512;
 const SECTOR_U64: u64 = 512;
 
@@ -23,7 +22,7 @@ type Page = Box<[u8; PAGE]>;
 #[derive(Clone, Debug)]
 enum Slot {
     Hole,
-    /// Space held by an allocation, not written: reads as zeros.
+    /// Allocated but not written. Reads as zeros.
     Reserved,
     Data(Page),
 }
@@ -33,14 +32,13 @@ pub(super) struct Image {
     slots: Vec<Slot>,
     len: u64,
     durable_len: u64,
-    /// What the platter holds of each page that memory holds newer; `None` is zeros.
+    /// The durable contents of each dirty page. `None` stands for zeros.
     undo: BTreeMap<usize, Option<Page>>,
-    /// The same for pages whose write-back failed: the kernel takes them for clean, and no later sync
-    /// writes them.
+    /// The same for pages whose writeback failed. The kernel treats them as clean, so no later sync writes them.
     lost: BTreeMap<usize, Option<Page>>,
-    /// Pages that take space.
+    /// The number of allocated pages.
     pages: u64,
-    /// The name is gone: space is no longer counted.
+    /// The file was unlinked, so its space no longer counts.
     pub(super) unlinked: bool,
 }
 
@@ -56,7 +54,7 @@ fn within(offset: u64) -> usize {
     usize::try_from(offset % PAGE_U64).expect("below the page size")
 }
 
-/// Copies each of the eight sectors whose coin says so.
+/// Copies each sector that overlaps `which` and whose bit is set in `coins`.
 fn copy_some_sectors(from: &[u8; PAGE], to: &mut [u8; PAGE], which: Range<usize>, coins: u64) {
     for sector in which.start / SECTOR..which.end.div_ceil(SECTOR) {
         if coins >> sector & 1 == 1 {
@@ -71,17 +69,17 @@ impl Image {
         self.len
     }
 
-    /// Whether a sync would have anything to do.
+    /// Returns whether the file has unsynced changes.
     pub(super) fn is_dirty(&self) -> bool {
         !self.undo.is_empty() || self.len != self.durable_len
     }
 
-    /// Bytes of space taken.
+    /// Returns the allocated bytes.
     pub(super) fn space(&self) -> u64 {
         if self.unlinked { 0 } else { self.pages * PAGE_U64 }
     }
 
-    /// Bytes of new space that a write or allocation of the range would take.
+    /// Returns the bytes that a write or allocation of the range would newly allocate.
     pub(super) fn space_for(&self, offset: u64, len: u64) -> u64 {
         if len == 0 || self.unlinked {
             return 0;
@@ -133,7 +131,7 @@ impl Image {
         }
     }
 
-    /// Keeps what the platter holds of `page` before `which` of it changes in memory.
+    /// Saves the durable contents of `page` before its bytes in `which` change in memory.
     fn set_aside(&mut self, page: usize, which: Range<usize>, rng: &mut Rng) {
         if self.slots.len() <= page {
             self.slots.resize(page + 1, Slot::Hole);
@@ -143,7 +141,7 @@ impl Image {
             Slot::Hole | Slot::Reserved => None,
         };
         if let Some(durable) = self.undo.get_mut(&page) {
-            // Dirty already: any sector of it may have reached the platter meanwhile.
+            // The page is already dirty, so any of its sectors may have been written back meanwhile.
             let coins = rng.bits();
             match live {
                 Some(live) => copy_some_sectors(live, durable.get_or_insert_with(zeros), which, coins),
@@ -181,7 +179,7 @@ impl Image {
         }
     }
 
-    /// Behind the end of the file nothing happens, as on ext4.
+    /// Punches a hole. As on ext4, this has no effect beyond the end of the file.
     pub(super) fn punch(&mut self, offset: u64, len: u64, rng: &mut Rng) {
         self.clear(offset, (offset + len).min(self.len.next_multiple_of(PAGE_U64)), rng);
     }
@@ -216,8 +214,8 @@ impl Image {
         self.durable_len = self.len;
     }
 
-    /// What a failed fdatasync leaves: some sectors were written, the rest never will be, and each page
-    /// either still shows its new bytes until it is evicted, or shows the old ones at once.
+    /// Simulates a failed fdatasync. Some sectors are written, and the rest never will be. Each page either shows its
+    /// new bytes until it is evicted, or reverts at once.
     pub(super) fn fail_sync(&mut self, rng: &mut Rng) {
         for (page, mut durable) in std::mem::take(&mut self.undo) {
             self.write_back_some(page, &mut durable, rng.bits());
@@ -232,12 +230,12 @@ impl Image {
         }
     }
 
-    /// Replaces what a process saw by what the platter holds.
+    /// Replaces the cached contents with the contents of the device.
     pub(super) fn power_cut(&mut self, rng: &mut Rng) {
         let survive = rng.below(3);
         for (page, mut durable) in std::mem::take(&mut self.undo) {
             match survive {
-                // Nothing was written back yet: what is lost whole leaves no torn block to be found by.
+                // Nothing was written back. Such a loss leaves no torn block by which it could be detected.
                 0 => {}
                 1 if rng.coin() => self.write_back_some(page, &mut durable, u64::MAX),
                 1 => {}
@@ -248,8 +246,8 @@ impl Image {
         for (page, durable) in std::mem::take(&mut self.lost) {
             self.revert(page, durable);
         }
-        // The length is metadata of its own: the old one, the new one, or where write-back had got to,
-        // which is no place inside a sector.
+        // The length is separate metadata. It becomes the old one, the new one, or a sector boundary that writeback had
+        // reached.
         let (low, high) = (self.len.min(self.durable_len), self.len.max(self.durable_len));
         let len = match rng.below(3) {
             0 => self.durable_len,
@@ -261,7 +259,7 @@ impl Image {
         self.sync();
     }
 
-    /// The sectors of which `coins` has the bit.
+    /// Writes back the sectors whose bit is set in `coins`.
     fn write_back_some(&self, page: usize, durable: &mut Option<Page>, coins: u64) {
         match &self.slots[page] {
             Slot::Data(live) => copy_some_sectors(live, durable.get_or_insert_with(zeros), 0..PAGE, coins),
@@ -280,7 +278,7 @@ impl Image {
         }
     }
 
-    /// Rots one bit, in memory and on the platter. False when there is no data at `offset`.
+    /// Flips one bit, both in memory and on the device. Returns false if there is no data at `offset`.
     pub(super) fn flip_bit(&mut self, offset: u64, bit: u32) -> bool {
         let (page, at) = (index(offset), within(offset));
         for kept in [self.undo.get_mut(&page), self.lost.get_mut(&page)].into_iter().flatten().flatten() {
@@ -307,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn every_version_since_the_sync_can_survive_and_no_other() {
+    fn each_sector_survives_as_some_version_since_the_sync() {
         let mut seen = [0u32; 4];
         for seed in 0..200 {
             let mut rng = Rng::new(seed);
@@ -328,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_loses_bytes_that_a_later_sync_does_not_bring_back() {
+    fn later_sync_does_not_recover_data_lost_by_a_failed_sync() {
         let mut lost = 0;
         for seed in 0..50 {
             let mut rng = Rng::new(seed);

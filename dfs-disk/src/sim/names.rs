@@ -1,6 +1,6 @@
-//! The simulated directory tree: names as processes see them, names as the platter has them, and the
-//! changes in between. A power cut keeps a prefix of each directory's changes, never a later one
-//! without an earlier one, and a rename between two directories whole or not at all.
+//! The simulated directory tree: the names that processes see, the durable names, and the pending changes between them.
+//!
+//! A power cut keeps a prefix of each directory's changes. A rename between two directories is kept or lost atomically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,7 @@ pub(super) enum Target {
     Dir,
 }
 
-/// Directory path to entries. The root is the empty path.
+/// Maps each directory's path to its entries. The root is the empty path.
 pub(super) type Tree = BTreeMap<String, BTreeMap<String, Target>>;
 
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ enum Change {
     Rename { from: Path, to: Path },
 }
 
-/// Where a name is: its directory and itself.
+/// A path, split into its directory and its last component.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Path {
     pub(super) dir: String,
@@ -111,8 +111,8 @@ impl Names {
         self.pending.push(change);
     }
 
-    /// Makes the directory's changes durable, and those of others that they rest on: a rename into it
-    /// takes along everything earlier of the directory that it came from.
+    /// Makes the directory's changes durable, together with those that they depend on. A rename between two directories
+    /// includes all earlier changes of the other directory.
     pub(super) fn sync_dir(&mut self, dir: &str) {
         let mut dirs = BTreeSet::from([dir.to_owned()]);
         let mut chosen = vec![false; self.pending.len()];
@@ -132,7 +132,7 @@ impl Names {
         }
     }
 
-    /// Leaves the names that the platter has.
+    /// Keeps a random prefix of each directory's pending changes, and drops the rest.
     pub(super) fn power_cut(&mut self, rng: &mut Rng) {
         let mut cut = BTreeSet::new();
         for change in std::mem::take(&mut self.pending) {
@@ -143,7 +143,7 @@ impl Names {
                 change.apply(&mut self.durable);
             }
         }
-        // What hangs below a directory that was itself lost can't be reached any more.
+        // Entries below a lost directory become unreachable.
         let mut reachable = Tree::new();
         let mut next = vec![String::new()];
         while let Some(dir) = next.pop() {
@@ -166,7 +166,7 @@ impl Names {
         }
     }
 
-    /// The files that processes can name, in the order of their paths.
+    /// Returns all files that have a name, ordered by directory and name.
     pub(super) fn files(&self) -> impl Iterator<Item = (String, &Node)> {
         self.live.iter().flat_map(|(dir, entries)| {
             entries.iter().filter_map(|(name, target)| match target {
@@ -176,7 +176,7 @@ impl Names {
         })
     }
 
-    /// A copy that shares no file with this one.
+    /// Returns a copy that shares no file with the original.
     pub(super) fn deep_copy(&self) -> Names {
         let mut copies: BTreeMap<*const Mutex<Image>, Node> = BTreeMap::new();
         let mut copy = |target: &Target| match target {

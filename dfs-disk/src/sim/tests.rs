@@ -1,4 +1,4 @@
-//! What the simulated disk promises to the tests that rest on it.
+//! Checks the guarantees of the simulated disk that other tests depend on.
 
 use std::io::{ErrorKind, IoSlice};
 
@@ -12,7 +12,7 @@ fn write(disk: &SimDisk, path: &str, bytes: &[u8]) {
 }
 
 #[test]
-fn synced_bytes_under_a_synced_name_survive_and_others_may_not() {
+fn only_synced_data_and_names_are_sure_to_survive_a_power_cut() {
     let (mut kept, mut nameless) = (0, 0);
     for seed in 0..100 {
         let disk = SimDisk::new(seed, CAPACITY);
@@ -35,7 +35,7 @@ fn synced_bytes_under_a_synced_name_survive_and_others_may_not() {
 }
 
 #[test]
-fn a_replaced_file_is_old_or_new_at_every_stop() {
+fn replace_file_is_atomic_at_every_power_cut() {
     for stop in 0..8 {
         for seed in 0..20 {
             let disk = SimDisk::new(seed, CAPACITY);
@@ -67,7 +67,7 @@ fn unsynced_renames_survive_in_order() {
 }
 
 #[test]
-fn a_crashed_process_loses_handles_and_lock_but_no_byte() {
+fn process_crash_loses_handles_and_lock_but_no_data() {
     let disk = SimDisk::new(1, CAPACITY);
     let (first, second) = (disk.reopen(), disk.reopen());
     first.lock().unwrap();
@@ -84,7 +84,7 @@ fn a_crashed_process_loses_handles_and_lock_but_no_byte() {
 }
 
 #[test]
-fn faults_strike_where_asked() {
+fn injected_faults_fail_only_matching_calls() {
     let disk = SimDisk::new(1, CAPACITY);
     write(&disk, "d", &[1; 8192]);
     let file = disk.open("d", Open::Existing).unwrap();
@@ -108,7 +108,7 @@ fn faults_strike_where_asked() {
 }
 
 #[test]
-fn a_full_disk_takes_overwrites_but_nothing_new() {
+fn full_disk_accepts_overwrites_but_no_allocation() {
     let disk = SimDisk::new(1, 8192);
     let file = disk.open("f", Open::New).unwrap();
     file.allocate(0, 8192).unwrap();
@@ -125,7 +125,7 @@ fn a_full_disk_takes_overwrites_but_nothing_new() {
 }
 
 #[test]
-fn a_fork_shares_nothing_and_equal_seeds_agree() {
+fn forks_are_independent_and_deterministic() {
     let disk = SimDisk::new(5, CAPACITY);
     write(&disk, "f", &[1; 4096]);
     let (left, right) = (disk.fork(9), disk.fork(9));
@@ -136,7 +136,7 @@ fn a_fork_shares_nothing_and_equal_seeds_agree() {
 }
 
 #[test]
-fn a_sync_of_everything_covers_bytes_and_names_and_tells_of_one_loss() {
+fn sync_all_covers_data_and_names_and_reports_a_failure_once() {
     for seed in 0..20 {
         let disk = SimDisk::new(seed, CAPACITY);
         disk.create_dir_all("x").unwrap();

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_is_valid_only_intact_and_in_its_place() {
+    fn corrupt_or_misplaced_head_is_rejected() {
         for record in samples() {
             let head = record.encode(SALT, 64);
             for position in [64, 64 + record.head_len()] {
