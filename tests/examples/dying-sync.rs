@@ -1,5 +1,5 @@
-//! Why power cuts do not count a sync that returns while a filesystem is being shut down: nothing of dfs runs here, four
-//! threads write and fdatasync, and after a mount some of what was acknowledged is not there.
+//! Shows why the power cut tests ignore a sync that returns while its filesystem is being shut down. No dfs code runs
+//! here: four threads write and fdatasync, and some acknowledged data is missing after the next mount.
 //!
 //! `cargo run --release -p dfs-tests --example dying-sync -- ext4 25`, as root.
 
@@ -18,7 +18,7 @@ const THREADS: u64 = 4;
 const BLOCK: u64 = 8192;
 const BLOCKS: u64 = 4096;
 
-/// Where the write of that number goes: each to a place that was never written.
+/// Returns the offset of a write. Each write goes to a block that was never written.
 const fn place(number: u64) -> u64 {
     number * 1531 % BLOCKS * BLOCK
 }
@@ -27,7 +27,8 @@ fn bytes(number: u64) -> Vec<u8> {
     (0..BLOCK / 8).flat_map(|_| (number + 1).to_le_bytes()).collect()
 }
 
-/// Writes and syncs until that fails: how many syncs were acknowledged before the end began, and how many in all.
+/// Writes and syncs until a call fails. Returns the number of syncs acknowledged before the shutdown began, and in
+/// total.
 fn work(path: &Path, dying: &AtomicBool) -> (u64, u64) {
     let made = File::options().write(true).create_new(true).open(path);
     let Ok(file) = made.and_then(|file| file.sync_all().map(|()| file)) else { return (0, 0) };

@@ -1,12 +1,12 @@
-//! Crash images: what a power cut may leave on a device that keeps writes in a cache of its own.
+//! Crash images: the states that a power cut may leave on a device with a volatile write cache.
 //!
-//! The chunk store and the master's log work on a real ext4, on a loop device, on a file that a FUSE server of this
-//! process presents and whose every write and flush it records. From the record come images: all that was written
-//! before a flush, and of what came after it any part, in any order, torn between sectors. Each is mounted, which
-//! replays the journal; the store and the log are opened; all that was synced before the cut must be there.
+//! The chunk store and the master's log run on a real ext4 on a loop device. A FUSE server in this process serves the
+//! backing file, and records every write and flush. An image contains all writes before a flush, and any subset of the
+//! later writes, which may be torn at sector boundaries. Each image is mounted, which replays the journal. The store
+//! and the log must then open, and hold all data that was synced before the power cut.
 //!
-//! Reading order: [`device`] (the recording), [`image`] (what a cut may leave), [`store`] and [`log`] (work on
-//! each, and what must hold), [`run()`].
+//! Reading order: [`device`] (the recording), [`image`] (image generation), [`store`] and [`log`] (workloads and
+//! oracles), [`run()`].
 
 pub mod device;
 pub mod image;
@@ -16,8 +16,8 @@ mod run;
 
 pub use run::{Options, Report, run};
 
-/// A piece of work, and where on the record of the device it began and ended: what began after a cut did not
-/// happen, and what ended before it was acknowledged.
+/// A workload step, with its start and end as positions in the device's recording. A step that began after a power cut
+/// did not happen. One that ended before it was acknowledged.
 #[derive(Clone, Debug)]
 pub struct Step<T> {
     pub begin: usize,

@@ -1,12 +1,13 @@
-//! A program on a busy machine: the kernel has the answer to its request some milliseconds before the program's thread takes it
-//! in, or makes the next request of its call. What other mounts do in between is otherwise met once in thousands of calls.
+//! Imitates an application on a busy machine. Its thread runs some milliseconds after the kernel has the reply to its
+//! request, and only then uses the reply or sends the syscall's next request. Without this delay, another client's
+//! change falls into that window only once in thousands of calls.
 
 use std::thread;
 
-/// Does `work` on a thread that has to wait for the processor each time that it is woken.
+/// Runs `work` on a thread that must wait for the processor after every wakeup.
 ///
 /// # Panics
-/// When `work` does, or threads may not choose their processor.
+/// When `work` panics, or the thread cannot set its processor affinity.
 pub fn late<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let in_turns = || {
         take_turns();
@@ -22,9 +23,10 @@ pub fn late<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// This thread, and those that it starts, share one processor, and one that is woken waits until the other's turn is over.
+/// Pins this thread and its children to one processor. A woken thread then waits until the running thread's time slice
+/// ends.
 fn take_turns() {
-    // SAFETY: both structures are plain numbers, of which the calls read as much as there is.
+    // SAFETY: both structures hold only integers, and the calls read no more than their size.
     unsafe {
         let mut cpus: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(usize::try_from(libc::sched_getcpu()).expect("a processor"), &mut cpus);

@@ -1,4 +1,4 @@
-//! Tests of the whole: a reference model, a whole-cluster simulator, and clusters of real processes.
+//! The harness for system tests: reference models, a whole-cluster simulator, and clusters of real processes.
 
 pub mod cluster;
 pub mod admin;

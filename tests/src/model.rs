@@ -1,12 +1,12 @@
-//! Reference models: what a program may see of files and names, whatever happens to the cluster.
+//! Reference models of the file contents and names that applications may observe under any fault.
 //!
-//! The models know nothing of chunks, replicas or messages. They are told what programs asked and were
-//! answered, in one total order of [`Tick`]s, and which losses the fault model allows. They judge at the
-//! end, because some outcomes are only known later: a buffered write counts once a flush succeeded.
+//! The models know nothing of chunks, replicas or messages. Their input is the applications' calls and results, in one
+//! total order of [`Tick`]s, and the losses that the fault model allows. They are checked at the end, because some
+//! outcomes are known only later: a buffered write counts once a flush has succeeded.
 //!
-//! Reading order: [`stamp`] (what is written), [`history`] (what is recorded), [`register`] (what a read
-//! may return), [`size`] (where a file may end), [`names`] (what a directory may hold), [`shared`] (one that many change),
-//! [`cut`] (what a snapshot may show), [`sample`] (files with known contents).
+//! Reading order: [`stamp`] (test data), [`history`] (the recorded calls), [`register`] (valid reads), [`size`] (valid
+//! file sizes), [`names`] (a directory with one writer), [`shared`] (a directory with many writers), [`cut`] (valid
+//! snapshots), [`sample`] (files with known contents).
 
 pub mod stamp;
 pub mod history;
@@ -21,10 +21,10 @@ pub mod sample;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Hash)]
 pub struct Tick(pub u64);
 
-/// Who asks, one operation after the other: a program that has each file open once at most.
+/// An application that makes one call at a time, and has at most one descriptor for each file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct Actor {
-    /// The mount that it uses; what one mount buffers, only its own programs see.
+    /// The client that it uses. Buffered writes are visible only to applications on the same client.
     pub client: u16,
     pub stream: u8,
 }
@@ -33,13 +33,13 @@ pub struct Actor {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct FileNum(pub u32);
 
-/// A broken promise.
+/// A broken guarantee.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// Which oracle found it: `linear`, `durable`, `equal`, `whole`, `alive`, `names`, `panic`.
+    /// The oracle that found it, such as `linear`, `durable`, `equal`, `whole`, `alive`, `names` or `panic`.
     pub oracle: &'static str,
     pub what: String,
-    /// When, if it has a moment.
+    /// The time of the violation, if it has one.
     pub at: Option<Tick>,
 }
 

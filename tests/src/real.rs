@@ -1,13 +1,13 @@
-//! Clusters of real processes whose parts can be broken as the fault model says: daemons that are killed,
-//! paused and placed in hosts of their own, filesystems whose power is cut.
+//! Clusters of real processes, with the faults of the fault model. Daemons run on separate simulated hosts and can be
+//! killed or paused, and filesystems can lose power.
 //!
-//! What a test found wrong is an error value, not a panic: a runner of hundreds of faults says which one it was,
-//! and takes everything down again.
+//! A violation is an error value instead of a panic, so that a run of hundreds of faults can name the one that failed
+//! and clean up.
 //!
-//! Reading order: [`clock`], [`threads`] and [`held`] (who opens files on a mount), [`daemon`] (one process),
-//! [`volume`] (a filesystem in a file), [`net`] (a network of hosts), [`faulty`] (a directory that fails), [`nodes`]
-//! (a cluster of daemons), [`work`] (programs on its mounts), [`look`] (what they left), [`power`] (the cuts),
-//! [`matrix`] (everything else that breaks), [`differential`] (mounts against a local directory).
+//! Reading order: [`clock`], [`threads`] and [`held`] (threads that open files on a mount), [`daemon`] (one process),
+//! [`volume`] (a filesystem in a file), [`net`] (a network of hosts), [`faulty`] (a directory that fails), [`nodes`] (a
+//! cluster of daemons), [`work`] (the workload), [`look`] (verification of its data), [`power`] (power cuts),
+//! [`matrix`] (all other faults), [`differential`] (comparison with a local directory).
 
 pub mod clock;
 pub mod threads;

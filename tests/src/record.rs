@@ -1,5 +1,5 @@
-//! One line of JSON for each run of a tool: when, of which commit, by which command, what was done and found. The tables of
-//! docs/evidence/reliability.md are made of such lines (`scripts/reliability.sh`).
+//! Appends one JSON line for each run of a tool, with its date, commit, command and results. `scripts/reliability.sh`
+//! builds the tables of docs/evidence/reliability.md from these lines.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 
 use crate::real::clock;
 
-/// The option that names the file, which says nothing of the run.
+/// The option that names the report file. It is omitted from the recorded command.
 const OPTION: &str = "--report";
 
-/// Adds a run to the file, if there is one.
+/// Appends a run to `file`, if one is given.
 ///
 /// # Errors
-/// When it can't be written.
+/// When the file cannot be written.
 pub fn add(file: Option<&Path>, tool: &str, figures: &Value) -> anyhow::Result<()> {
     let Some(path) = file else { return Ok(()) };
     let record = json!({
@@ -28,7 +28,7 @@ pub fn add(file: Option<&Path>, tool: &str, figures: &Value) -> anyhow::Result<(
         "figures": figures,
     });
     let file = OpenOptions::new().create(true).append(true).open(path);
-    // In one write, so that tools can add side by side.
+    // A single write lets several tools append concurrently.
     file.and_then(|mut file| file.write_all(format!("{record}\n").as_bytes()))
         .with_context(|| format!("cannot add to {}", path.display()))
 }
@@ -46,7 +46,7 @@ fn command(tool: &str, args: impl Iterator<Item = String>) -> String {
     words.join(" ")
 }
 
-/// What the tree is, with a plus if it was changed since.
+/// Returns the commit of the source tree, with a plus sign if the tree has uncommitted changes.
 fn commit() -> String {
     let git = |args: &[&str]| {
         let output =
@@ -54,7 +54,7 @@ fn commit() -> String {
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let Some(commit) = git(&["rev-parse", "--short=8", "HEAD"]) else { return "unknown".to_owned() };
-    // Documents are none of the program's business.
+    // Changes to documents do not affect the program.
     let changed = git(&["status", "--porcelain", "--", "*.rs", "*.toml", "Cargo.lock"]);
     if changed.is_some_and(|changed| changed.is_empty()) { commit } else { format!("{commit}+") }
 }

@@ -1,5 +1,5 @@
-//! Bits that rot on the disks of running servers: where a chunk's bytes lie in its file, how to flip one, and what `dfs
-//! scrub` says of it. [`flips`] does it by the thousand, `tests/scrub.rs` in the ways that need a look of their own.
+//! Helpers that corrupt the disks of running servers: the layout of a chunk file, bit flips, and the results of `dfs
+//! scrub`. [`flips`] flips thousands of bits, and `tests/faults/scrub.rs` covers the special cases.
 
 pub mod flips;
 pub mod packs;
@@ -15,18 +15,18 @@ use crate::cluster::Cluster;
 pub const CHUNK: u64 = 1 << 20;
 pub const BLOCK: u64 = 4096;
 pub const BLOCK_LEN: usize = 4096;
-/// In a chunk's file: two slots of headers, the table of checksums, data.
+/// The offsets in a chunk file of the two header slots, the checksum table and the data.
 pub const SLOTS_AT: [u64; 2] = [0, 4096];
 pub const TABLE_AT: u64 = 8192;
 pub const DATA_AT: u64 = 128 << 10;
 
-/// A block's bytes: they tell its place.
+/// Returns the test data of a block, which identifies its index.
 #[must_use]
 pub fn block(place: u64) -> Vec<u8> {
     (0..BLOCK / 8).flat_map(|word| (place.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word).to_le_bytes()).collect()
 }
 
-/// Makes and syncs a file of so many chunks.
+/// Creates and syncs a file of `chunks` chunks.
 ///
 /// # Panics
 /// When that fails.
@@ -45,10 +45,10 @@ pub struct Held {
     pub holders: Vec<String>,
 }
 
-/// The chunks of a file.
+/// Returns the chunks of a file.
 ///
 /// # Panics
-/// When the master does not say them.
+/// When `dfs file info` fails.
 #[must_use]
 pub fn chunks_of(cluster: &Cluster, path: &Path) -> Vec<Held> {
     let info = cluster.json(&["file", "info", &path.display().to_string()]);
@@ -77,10 +77,10 @@ pub fn chunk_file_on(disk: &Path, chunk: u64) -> PathBuf {
     disk.join(format!("chunks/{:02x}/{chunk:016x}.chunk", chunk & 0xff))
 }
 
-/// Flips a bit of a file under a running server.
+/// Flips a bit in a file of a running server.
 ///
 /// # Errors
-/// When the file is not there, or ends before.
+/// When the file is missing or too short.
 pub fn flip(path: &Path, at: u64, bit: u8) -> std::io::Result<()> {
     let file = fs::OpenOptions::new().read(true).write(true).open(path)?;
     let mut byte = [0];
@@ -88,13 +88,13 @@ pub fn flip(path: &Path, at: u64, bit: u8) -> std::io::Result<()> {
     file.write_all_at(&[byte[0] ^ 1 << (bit % 8)], at)
 }
 
-/// One number of every server's report, added up.
+/// Sums the scrub counter `of` over all servers.
 #[must_use]
 pub fn sum(status: &Value, of: &str) -> u64 {
     list(&status["servers"]).map(|server| server["scrub"][of].as_u64().unwrap_or(0)).sum()
 }
 
-/// Has every disk scrubbed, and waits until that is done; what was found then.
+/// Scrubs every disk, waits for the end, and returns the scrub status.
 ///
 /// # Panics
 /// When it takes over a minute.
@@ -108,7 +108,7 @@ pub fn scrub(cluster: &Cluster) -> Value {
     cluster.json(&["scrub", "status"])
 }
 
-/// Scrubs that ended on all disks of each server.
+/// Returns, for each server, the number of scrub passes that all of its disks have completed.
 #[must_use]
 pub fn passes(status: &Value) -> Vec<u64> {
     let of_disks =
@@ -116,10 +116,10 @@ pub fn passes(status: &Value) -> Vec<u64> {
     list(&status["servers"]).map(|server| of_disks(server).unwrap_or(0)).collect()
 }
 
-/// What members hold of a chunk from its table on: checksums and data.
+/// Returns each member's checksum table and data of a chunk.
 ///
 /// # Panics
-/// When one has no file of it.
+/// When a member has no file for the chunk.
 #[must_use]
 pub fn bodies(cluster: &Cluster, held: &Held) -> Vec<Vec<u8>> {
     let body = |server: &String| {
@@ -132,7 +132,7 @@ pub fn bodies(cluster: &Cluster, held: &Held) -> Vec<Vec<u8>> {
     held.holders.iter().map(body).collect()
 }
 
-/// Records in a disk's evidence log.
+/// Returns the number of records in a disk's evidence log.
 #[must_use]
 pub fn evidence(cluster: &Cluster, server: &str) -> usize {
     let path = cluster.local("cluster").join(server).join("disk/evidence.log");

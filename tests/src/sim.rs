@@ -1,16 +1,17 @@
-//! Whole clusters in one thread from one seed: the cores, stores, logs and the client library that run in
-//! production, over a network, disks and clocks that the seed controls.
+//! Simulates a whole cluster in one thread from one seed. The production cores, stores, logs and client library run on
+//! a network, disks and clocks that the seed controls.
 //!
-//! A run has two phases: chaos, in which programs work while faults strike, and healing, after which the
-//! cluster must converge within a bound and have kept every promise. Nothing here decides what a promise
-//! is: that is [`crate::model`]'s. A quarter of the runs add a third phase, [`protection::degraded`].
+//! A run has two phases. During chaos, programs work while faults are injected. After healing, the cluster must
+//! converge within a bound, and must have kept every guarantee that [`crate::model`] defines. A quarter of the runs add
+//! a third phase, [`protection::degraded`].
 //!
-//! Invariant: a run is a function of its seed and options. Nothing reads a clock, a thread's chance or a
-//! hash map's order.
+//! Invariant: a run is a function of its seed and options. Nothing depends on a real clock, thread-local randomness or
+//! the order of a hash map.
 //!
-//! Reading order: [`fabric`] (events, time, network), [`master`], [`masters`], [`server`], [`client`] (the nodes), `kernel`,
-//! [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`work`] (the programs), [`watch`] (at every moment),
-//! [`verify`] (after healing), [`trace`], [`geometry`] (sizes and timeouts).
+//! Reading order: [`fabric`] (events, time, network), [`master`], [`masters`], [`server`], [`client`] (the nodes),
+//! `kernel`, [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`work`] (the programs),
+//! [`watch`] (checks after every event), [`verify`] (checks after healing), [`trace`], [`geometry`] (sizes and
+//! timeouts).
 
 pub mod trace;
 pub mod copies;
@@ -52,25 +53,25 @@ pub use world::World;
 use crate::model::{Violation, register};
 use fabric::Node;
 
-/// Later than any run ends.
+/// A time after the end of any run.
 const FOREVER_US: u64 = 1 << 50;
 
-/// What one run came to.
+/// The results of one run.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
     pub seed: u64,
     pub violations: Vec<Violation>,
-    /// Equal for equal runs.
+    /// The hash of the trace. Identical runs have the same hash.
     pub hash: u64,
     pub events: u64,
-    /// Of each class.
+    /// The number of faults in each class.
     pub faults: BTreeMap<&'static str, u64>,
     pub operations: u64,
     pub power_cuts: u64,
-    /// Copies that were begun for a chunk's load, and reads that met one.
+    /// Load-driven backfills that began, and reads that overlapped one.
     pub copies: u64,
     pub copies_met: u64,
-    /// Copies that ran in a pipeline with others.
+    /// Backfills that ran in a pipeline with others.
     pub parallel_copies: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
@@ -84,16 +85,16 @@ pub struct Outcome {
     pub revoked_calls: u64,
     pub judged: protection::Judged,
     pub simulated_us: u64,
-    /// The last events, if text was asked for.
+    /// The last events, if the options enabled text.
     pub tail: Vec<String>,
 }
 
-/// The world, and the means to say that something was added to it.
+/// The world, and the signal that wakes the event pump when a task changes it.
 #[derive(Debug)]
 pub struct Shared {
     world: Mutex<World>,
     wake: Notify,
-    /// When the pump looks next, unless it is woken.
+    /// The time at which the pump runs next, unless it is woken.
     alarm_us: AtomicU64,
     start: Instant,
 }
@@ -107,7 +108,7 @@ impl Shared {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Acts on the world at the present time.
+    /// Runs `act` on the world at the current simulated time.
     pub fn act<R>(&self, act: impl FnOnce(&mut World) -> R) -> R {
         let mut world = self.lock();
         world.fabric.advance(self.elapsed_us());
@@ -119,7 +120,7 @@ impl Shared {
         result
     }
 
-    /// Lets simulated time pass.
+    /// Sleeps in simulated time.
     pub async fn sleep_us(&self, us: u64) {
         tokio::time::sleep(Duration::from_micros(us)).await;
     }
@@ -148,7 +149,7 @@ impl Shared {
     }
 }
 
-/// The address that a node is known by.
+/// Returns a node's address.
 #[must_use]
 pub fn address_of(node: Node) -> String {
     match node {
@@ -173,7 +174,7 @@ thread_local! {
 }
 static HOOK: Once = Once::new();
 
-/// A panic anywhere in a run is a violation, also one in a task that nobody waits for.
+/// Collects panics. Any panic in a run is a violation, even in a task that is never awaited.
 fn note_panics() {
     HOOK.call_once(|| {
         std::panic::set_hook(Box::new(|info| {
@@ -187,7 +188,7 @@ fn note_panics() {
 /// Runs one seed.
 ///
 /// # Panics
-/// When no runtime can be made.
+/// When the runtime cannot be created.
 #[must_use]
 pub fn run(seed: u64, options: &Options) -> Outcome {
     note_panics();
@@ -195,7 +196,7 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
     let runtime = runtime.expect("a runtime can be made");
     let world = World::new(seed, options);
     let ended = std::panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(run_world(world))));
-    // What the clients' tasks still hold must go before the outcome is read.
+    // The clients' tasks must be dropped before the panics are collected.
     drop(runtime);
     let mut outcome = ended.unwrap_or_default();
     outcome.seed = seed;

@@ -1,5 +1,5 @@
-//! `crashimages`: what a power cut may leave on a device that reorders and tears what was not flushed, image after
-//! image, mounted and judged. The last line sums up; exit code 1 when something synced is gone, or does not open.
+//! `crashimages` mounts and checks the images that a power cut may leave on a device that reorders and tears unflushed
+//! writes. The last line is a summary. The exit code is 1 if synced data is lost, or the store or log does not open.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,23 +9,23 @@ use dfs_tests::crash::{Options, run};
 use dfs_tests::record;
 use serde_json::json;
 
-/// Build images that a power cut may leave of the chunk store and the master's log, and check each
+/// Build images of the chunk store and the master's log after a power cut, and check each
 #[derive(Debug, Parser)]
 #[command(name = "crashimages", max_term_width = 100)]
 struct Cli {
-    /// How many images
+    /// Number of images
     #[arg(long, default_value_t = 200)]
     images: usize,
-    /// Chooses the work and the images; which of two threads comes first is not its to choose
+    /// Seed of the workload and the images; it does not control thread scheduling
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Records of their own, each with its share of the images
+    /// Number of recordings, among which the images are divided
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     runs: u64,
-    /// Where images go, 64 MiB each, one at a time
+    /// Directory for the images, 64 MiB each, one at a time
     #[arg(long, default_value = "/dev/shm")]
     dir: PathBuf,
-    /// Add a line with what was done and found to this file
+    /// Append a line with the results to this file
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
 }

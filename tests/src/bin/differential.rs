@@ -1,5 +1,5 @@
-//! `differential`: random steps on several mounts of a cluster, compared with a local directory. The last line sums up; exit code 1
-//! when anything differed.
+//! `differential` runs random operations on several mounts of a cluster, and compares the results with a local
+//! directory. The last line is a summary. The exit code is 1 if any result differed.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -8,7 +8,7 @@ use clap::Parser;
 use dfs_tests::cluster::binaries;
 use dfs_tests::real::differential::{Options, Workload, run};
 
-/// Do random things on several mounts of one cluster and the same in a local directory, and compare
+/// Run random operations on several mounts of one cluster and in a local directory, and compare the results
 #[derive(Debug, Parser)]
 #[command(name = "differential", max_term_width = 100)]
 struct Cli {
@@ -18,7 +18,7 @@ struct Cli {
     mounts: u16,
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Mostly reads and writes of files, hardly changes of names
+    /// Mostly file reads and writes, with few namespace changes
     #[arg(long)]
     files: bool,
     /// Calls from 1 byte to 32 MiB through descriptors that stay open, compared with a new ext4
@@ -30,7 +30,7 @@ struct Cli {
     /// Kill and pause daemons meanwhile
     #[arg(long)]
     faults: bool,
-    /// Where state goes, on a disk
+    /// Directory for the cluster's state, on a disk
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
 }

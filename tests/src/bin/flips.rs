@@ -1,5 +1,5 @@
-//! `flips`: flips bits in data, checksum tables and headers under running servers, and checks that each is found and mended,
-//! or refused. The last line sums up; exit code 1 when one was not.
+//! `flips` flips bits in the data, checksum tables and headers of running servers. Each flip must be detected, and
+//! either repaired or reported as a read error. The last line is a summary. The exit code is 1 on a violation.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,17 +9,17 @@ use dfs_tests::record;
 use dfs_tests::rot::flips;
 use serde_json::json;
 
-/// Flip bits on the disks of running servers; each has to be found, and mended or refused
+/// Flip bits on the disks of running servers; each must be detected, and repaired or reported as a read error
 #[derive(Debug, Parser)]
 #[command(name = "flips", max_term_width = 100)]
 struct Cli {
-    /// At least so many
+    /// Minimum number of flips
     #[arg(long, default_value_t = 400)]
     flips: u64,
-    /// Chooses the bits
+    /// Seed that selects the bits
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Add a line with what was done and found to this file
+    /// Append a line with the results to this file
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
 }

@@ -1,5 +1,5 @@
-//! `matrix`: the faults of real processes in network namespaces, a row each, judged against its bounds. The last line
-//! sums up; exit code 1 when a row is not green.
+//! `matrix` injects faults into real processes in network namespaces. Each row is one fault with its latency bounds.
+//! The last line is a summary. The exit code is 1 if a row fails.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -10,20 +10,20 @@ use dfs_tests::cluster::binaries;
 use dfs_tests::real::matrix::{self, Options, Row, run};
 use dfs_tests::record;
 
-/// Break a cluster of real processes in network namespaces, in one way after the other
+/// Inject faults into a cluster of real processes in network namespaces, one fault at a time
 #[derive(Debug, Parser)]
 #[command(name = "matrix", max_term_width = 100)]
 struct Cli {
     /// Rows to run, in this order; all if none is given
     #[arg(long = "row", value_name = "NAME")]
     rows: Vec<String>,
-    /// Print what there is
+    /// List the rows
     #[arg(long)]
     list: bool,
-    /// Run them so often
+    /// Number of times to run the rows
     #[arg(long, default_value_t = 1)]
     times: u64,
-    /// Chooses what programs do; the machine's timing is not its to choose
+    /// Seed of the workload; it does not control the machine's timing
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Milliseconds that a busy machine may add to every bound
@@ -32,15 +32,15 @@ struct Cli {
     /// Multiply the workload's pauses between calls, so that several rows can share a machine
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pace: u32,
-    /// Where state goes
+    /// Directory for the cluster's state
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
-    /// Add a line for each row, with what was done and found, to this file
+    /// Append a line with each row's results to this file
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
 }
 
-/// Rows of the table that can't be run by processes.
+/// The rows that cannot run with real processes, each with the reason.
 const NOT_RUN: &[(&str, &str)] =
     &[("clock-jump", "Linux has no namespace for the time of day; the simulator's clocks cover it")];
 

@@ -1,5 +1,5 @@
-//! `powercut`: cuts the power of a cluster under load, again and again, and checks that what was synced is there.
-//! The last line sums up; exit code 1 when something was lost, or did not come back in time.
+//! `powercut` repeatedly cuts the power of a cluster under load, and checks that synced data survives. The last line is
+//! a summary. The exit code is 1 if data was lost or the cluster did not recover in time.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -16,7 +16,7 @@ use serde_json::json;
 #[derive(Debug, Parser)]
 #[command(name = "powercut", max_term_width = 100)]
 struct Cli {
-    /// How many cuts
+    /// Number of power cuts
     #[arg(long, default_value_t = 10)]
     cuts: u64,
     /// ext4 or xfs
@@ -28,16 +28,16 @@ struct Cli {
     /// Number of masters: 1, 3 or 5. With `--spread each`, a group's leader, all hosts and any host are cut in turn
     #[arg(long, default_value_t = 3, value_parser = master_count)]
     masters: u16,
-    /// Chooses what is done and cut; the machine's timing is not its to choose
+    /// Seed of the workload and the cuts; it does not control the machine's timing
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Where the images go, sparse files of 8 GiB each
+    /// Directory for the images, sparse files of 8 GiB each
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
-    /// Say nothing of single cuts
+    /// Do not print a line for each cut
     #[arg(long)]
     quiet: bool,
-    /// Add a line with what was done and found to this file
+    /// Append a line with the results to this file
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
 }

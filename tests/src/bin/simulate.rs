@@ -1,5 +1,5 @@
-//! `simulate`: runs seeds of the whole-cluster simulation. A violation prints the line that repeats it, what
-//! was violated, and the last events; the last line sums up.
+//! `simulate` runs seeds of the whole-cluster simulation. For a violation, it prints the command that reproduces it, a
+//! description and the last events. The last line is a summary.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,16 +18,16 @@ struct Cli {
     /// The first seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How many seeds, one after the other
+    /// Number of consecutive seeds
     #[arg(long, default_value_t = 1)]
     seeds: u64,
     /// Print every event as it happens
     #[arg(long)]
     verbose: bool,
-    /// Go on after a violation
+    /// Continue after a violation
     #[arg(long)]
     keep_going: bool,
-    /// Strike with no faults
+    /// Inject no faults
     #[arg(long)]
     calm: bool,
     /// Simulated milliseconds of chaos; the seed chooses when it is not given
@@ -51,7 +51,7 @@ struct Cli {
     /// Events to print for a violation
     #[arg(long, default_value_t = 40)]
     last: usize,
-    /// Add a line with what was done and found to this file
+    /// Append a line with the results to this file
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
 }
@@ -184,7 +184,7 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Says what was violated, and runs the seed again to tell how it came about.
+/// Prints the violations, and reruns the seed to show the events that led to them.
 fn explain(cli: &Cli, options: &Options, outcome: &Outcome) {
     println!("seed {}: {} violations", outcome.seed, outcome.violations.len());
     println!("  cargo run --release -p dfs-tests --bin simulate -- --seed {}{}", outcome.seed, flags(cli));
@@ -203,7 +203,7 @@ fn explain(cli: &Cli, options: &Options, outcome: &Outcome) {
     }
 }
 
-/// Says where two runs of a seed part.
+/// Reruns a seed, and prints where two runs diverge if they do.
 fn compare(options: &Options, outcome: &Outcome) {
     if sim::run(outcome.seed, options).hash == outcome.hash {
         return;

@@ -1,8 +1,8 @@
-//! A disk in memory, as the one file of a FUSE mount, under a loop device. While it records, every write and every
-//! flush goes to a record in the order in which they came.
+//! An in-memory disk, served as the only file of a FUSE mount to back a loop device. It can record every write and
+//! flush in order of arrival.
 //!
-//! The kernel writes through to us, and sends an fsync for each flush of the loop device, so the record's order is
-//! the device's: what was answered before a flush was asked for lies before it.
+//! The kernel writes through to this server, and sends an fsync for each flush of the loop device. The recorded order
+//! is therefore the device's: a write that completed before a flush was issued precedes that flush.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -20,22 +20,22 @@ use tempfile::TempDir;
 /// The file's name on the mount.
 const NAME: &str = "image";
 const FILE: INodeNo = INodeNo(2);
-/// Nothing about the file ever changes but its bytes, which go through us.
+/// Only the file's contents change, and those changes go through this server.
 const TTL: Duration = Duration::from_secs(3600);
 const SECTOR: u32 = 512;
 
-/// What was asked of the device.
+/// A request to the device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     Write {
         offset: usize,
         data: Vec<u8>,
     },
-    /// All that lies before it is durable.
+    /// Makes all earlier writes durable.
     Flush,
 }
 
-/// The device's bytes, and what was done to them.
+/// The device's contents and recorded events.
 #[derive(Debug, Default)]
 struct Tape {
     bytes: Vec<u8>,
@@ -43,11 +43,11 @@ struct Tape {
     events: Vec<Event>,
 }
 
-/// The device, mounted.
+/// A mounted recording device.
 #[derive(Debug)]
 pub struct Device {
     tape: Arc<Mutex<Tape>>,
-    // Before the directory that it is mounted on.
+    // Must be dropped before its mount point.
     session: Option<BackgroundSession>,
     dir: TempDir,
 }
@@ -57,10 +57,10 @@ fn locked(tape: &Mutex<Tape>) -> MutexGuard<'_, Tape> {
 }
 
 impl Device {
-    /// A device of zeros.
+    /// Creates a device filled with zeros.
     ///
     /// # Errors
-    /// When there is no FUSE to mount.
+    /// When the FUSE mount fails.
     pub fn new(bytes: usize) -> anyhow::Result<Device> {
         let dir = TempDir::with_prefix("dfs-device.")?;
         let tape = Arc::new(Mutex::new(Tape { bytes: vec![0; bytes], ..Tape::default() }));
@@ -71,13 +71,13 @@ impl Device {
         Ok(Device { tape, session, dir })
     }
 
-    /// The file to put under a loop device.
+    /// Returns the backing file for a loop device.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.dir.path().join(NAME)
     }
 
-    /// Begins to record; the bytes as they are now.
+    /// Starts recording, and returns the current contents.
     #[must_use]
     pub fn record(&self) -> Vec<u8> {
         let mut tape = locked(&self.tape);
@@ -85,13 +85,13 @@ impl Device {
         tape.bytes.clone()
     }
 
-    /// How much was recorded.
+    /// Returns the number of recorded events.
     #[must_use]
     pub fn position(&self) -> usize {
         locked(&self.tape).events.len()
     }
 
-    /// Everything recorded; recording ends.
+    /// Stops recording, and returns the events.
     #[must_use]
     pub fn take(&self) -> Vec<Event> {
         let mut tape = locked(&self.tape);
@@ -136,7 +136,7 @@ impl Server {
     }
 }
 
-/// The range of a request within the device.
+/// Clamps a request's range to the device. Returns `None` if it starts beyond the end.
 fn range(offset: u64, len: usize, size: usize) -> Option<std::ops::Range<usize>> {
     let first = usize::try_from(offset).ok().filter(|first| *first <= size)?;
     Some(first..first.checked_add(len)?.min(size))

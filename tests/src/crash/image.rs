@@ -1,23 +1,22 @@
-//! From a record to what a power cut may leave of it.
+//! Generates the images that a power cut may leave, from a recording.
 //!
-//! What lies before the last flush that was asked for before the cut is there. Of the writes after it, each may be
-//! there or not, whatever came behind it, and each may be torn at any sector. Two things that filesystems rest on
-//! are left to them: a sector is written whole or not at all, and so is the superblock's block, which they write in
-//! place.
+//! An image has all writes that precede the last flush issued before the power cut. Each later write may be present or
+//! absent, independently of the others, and may be torn at any sector. Two guarantees that filesystems rely on remain:
+//! writes of a sector are atomic, and so are writes of the superblock's block, which is updated in place.
 
 use dfs_disk::sim::Rng;
 
 use super::device::Event;
 
 const SECTOR: usize = 512;
-/// Not torn: the block of the superblock.
+/// The size of the superblock's block, which is never torn.
 const SUPERBLOCK: usize = 4096;
 
-/// A cut to look at: after so many events.
+/// A power cut after this many events.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CutAt(pub usize);
 
-/// Cuts behind every flush of the record, `count` in all, or as many as there are flushes if that is more; in order.
+/// Returns `count` power cuts in order, or more if needed to have one after every flush.
 #[must_use]
 pub fn cuts(events: &[Event], count: usize, rng: &mut Rng) -> Vec<CutAt> {
     let mut starts = vec![0];
@@ -29,7 +28,7 @@ pub fn cuts(events: &[Event], count: usize, rng: &mut Rng) -> Vec<CutAt> {
     for number in 0..count.max(windows.len()) {
         let (start, end) = windows[number % windows.len()];
         let span = u64::try_from(end - start).unwrap_or(0);
-        // The whole window first, then any part of it.
+        // Cover each whole window first, then random prefixes.
         let behind = if number < windows.len() { span } else { rng.below(span + 1) };
         cuts.push(CutAt(start + usize::try_from(behind).unwrap_or(0)));
     }
@@ -37,23 +36,23 @@ pub fn cuts(events: &[Event], count: usize, rng: &mut Rng) -> Vec<CutAt> {
     cuts
 }
 
-/// Makes images of a record, for cuts in their order.
+/// Builds the images of a recording, for power cuts in ascending order.
 #[derive(Debug)]
 pub struct Maker<'a> {
     events: &'a [Event],
-    /// What every image of the cuts still to come has, and how many events that takes in.
+    /// The contents that all later images share, after the first `upto` events.
     durable: Vec<u8>,
     upto: usize,
 }
 
 impl<'a> Maker<'a> {
-    /// `base` are the device's bytes before the first event.
+    /// Starts from `base`, the device's contents before the first event.
     #[must_use]
     pub fn new(base: Vec<u8>, events: &'a [Event]) -> Maker<'a> {
         Maker { events, durable: base, upto: 0 }
     }
 
-    /// One of the images that a cut there may leave.
+    /// Draws one of the images that this power cut may leave.
     ///
     /// # Panics
     /// When an earlier call was for a later cut.
@@ -78,10 +77,10 @@ impl<'a> Maker<'a> {
     }
 }
 
-/// What becomes of the writes behind the flush.
+/// Selects the unflushed writes that survive.
 #[derive(Clone, Copy, Debug)]
 enum How {
-    /// Each is kept with so many chances in 8, and torn with one in 8.
+    /// Each survives with this chance in 8. Unless that is 0 or 8, each is torn with a chance of 1 in 8.
     Each(u64),
     /// All but one.
     Without(usize),
@@ -146,7 +145,7 @@ mod tests {
                 _ => drop(seen.insert((cut.0, found))),
             }
         }
-        // The second without the first, a torn one, all and none.
+        // The second write without the first, a torn write, both, and neither.
         for found in [(1, 1, 3, 3), (2, 1, 3, 3), (2, 2, 3, 3), (1, 1, 0, 0)] {
             assert!(seen.contains(&(4, found)), "{found:?} of {seen:?}");
         }

@@ -1,5 +1,7 @@
-//! Work on the master's log, and what must hold of it after a cut: what a sync covered is there, whole and in
-//! order; what follows may be there or not, but never in part; the log can be opened and goes on.
+//! The workload and oracle for the master's log. After a power cut:
+//! - synced entries are intact and in order;
+//! - later entries may be missing, but are never partial;
+//! - the log opens and accepts appends.
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
@@ -20,14 +22,14 @@ const CONFIG: LogConfig = LogConfig { segment_bytes: 16384 };
 const SECTION: Section = Section { id: 3, version: 1 };
 const TERM: Term = Term(1);
 
-/// What was asked of the log.
+/// An operation on the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogStep {
-    /// Entries up to here were written.
+    /// Entries up to this index were written.
     Append(u64),
-    /// Entries up to here were synced.
+    /// Entries up to this index were synced.
     Sync(u64),
-    /// A checkpoint up to here, and older ones and segments removed.
+    /// A checkpoint was written at this index, and older checkpoints and segments were removed.
     Checkpoint(u64),
 }
 
@@ -41,7 +43,7 @@ fn identity() -> Identity {
     }
 }
 
-/// A payload that its index determines.
+/// Returns a payload that depends only on its index.
 fn payload(index: u64) -> Bytes {
     let len = usize::try_from(index * 37 % 190).unwrap_or(0);
     let byte = |at: usize| u8::try_from((at as u64 * 7 + index * 13) % 251).unwrap_or(0);
@@ -52,20 +54,20 @@ fn entry(index: u64) -> LogEntry {
     LogEntry { index: LogIndex(index), term: TERM, kind: EntryKind::Command, data: payload(index) }
 }
 
-/// The hard state of the only term.
+/// Returns the hard state of the only term.
 fn voted() -> HardState {
     HardState { term: TERM, vote: Some(NodeId(1)), commit: LogIndex(0) }
 }
 
-/// An empty log.
+/// Creates an empty log.
 ///
 /// # Errors
-/// The failing call's.
+/// When the log cannot be created.
 pub fn prepare(disk: &RealDisk) -> anyhow::Result<()> {
     Ok(init(disk, &identity(), CONFIG)?)
 }
 
-/// The work under way.
+/// The state of the running workload.
 struct Work<'a> {
     device: &'a Device,
     writer: LogWriter<RealDisk>,
@@ -115,10 +117,10 @@ impl Work<'_> {
     }
 }
 
-/// `rounds` of appends, syncs, new segments and checkpoints.
+/// Runs `rounds` of appends, syncs, segment allocations and checkpoints.
 ///
 /// # Errors
-/// The failing call's.
+/// When a log operation fails.
 pub fn work(
     disk: &RealDisk,
     device: &Device,
@@ -152,10 +154,10 @@ pub fn work(
     Ok(work.steps)
 }
 
-/// Opens what a cut after `at` events left, and holds it against the work.
+/// Opens the log that a power cut after `at` events left, and checks it against `steps`.
 ///
 /// # Errors
-/// What does not hold.
+/// Describes the violation.
 pub fn judge(disk: &RealDisk, steps: &[Step<LogStep>], at: usize) -> anyhow::Result<()> {
     let (mut synced, mut checkpoint, mut written) = (0, 0, 0);
     for step in steps {
@@ -167,7 +169,7 @@ pub fn judge(disk: &RealDisk, steps: &[Step<LogStep>], at: usize) -> anyhow::Res
         }
     }
     let last = look(disk, synced, checkpoint, written)?;
-    // It goes on, and what was found is found again.
+    // The log must accept an append, and a second recovery must find the same entries.
     let recovered = recover(disk, Options::default()).context("the log does not open again")?;
     let mut writer = recovered.into_writer(CONFIG).context("the log does not go on")?;
     let batch = [Record::HardState(voted()), Record::Entry(entry(last + 1))];
@@ -178,7 +180,7 @@ pub fn judge(disk: &RealDisk, steps: &[Step<LogStep>], at: usize) -> anyhow::Res
     Ok(())
 }
 
-/// The last entry.
+/// Recovers and checks the log. Returns its last index.
 fn look(disk: &RealDisk, synced: u64, checkpoint: u64, written: u64) -> anyhow::Result<u64> {
     let recovered = recover(disk, Options::default()).context("the log does not open")?;
     let (base, last) = (recovered.base().index.0, recovered.last().entry.index.0);

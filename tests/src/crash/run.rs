@@ -1,4 +1,4 @@
-//! A run: work on a recorded device, then images of it, each mounted and judged.
+//! Runs the workloads on a recording device, then mounts and checks images of it.
 
 use std::fs::File;
 use std::io::Write;
@@ -18,25 +18,25 @@ use super::{Step, log, store};
 use crate::real::clock;
 use crate::real::volume::{SharedDir, run as tool, unmount};
 
-/// Bytes of the device: a small ext4 with its journal.
+/// The size of the device, enough for a small ext4 and its journal.
 const DEVICE_BYTES: usize = 64 << 20;
-/// Pieces of work on the store; the log gets more, they are quicker.
+/// Rounds of the store's workload. The log gets more, because its rounds are faster.
 const ROUNDS: u64 = 250;
 const LOG_ROUNDS: u64 = 400;
 
 /// How long a loop device may outlive its mount.
 const LOOP_GONE: Duration = Duration::from_secs(10);
 
-/// What is to be done.
+/// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub images: usize,
     pub seed: u64,
-    /// Where images go, one at a time.
+    /// The directory that holds one image at a time.
     pub dir: PathBuf,
 }
 
-/// What was done and found.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub images: usize,
@@ -44,7 +44,7 @@ pub struct Report {
     pub flushes: usize,
     /// Steps of the store and of the log.
     pub steps: usize,
-    /// Images that the filesystem itself refused to mount: nothing can be said of them.
+    /// Images that the filesystem itself refused to mount. They cannot be checked.
     pub unmountable: usize,
     pub violations: Vec<String>,
 }
@@ -64,7 +64,7 @@ impl std::fmt::Display for Report {
     }
 }
 
-/// What was recorded.
+/// The device's initial contents and events, and the workloads' steps.
 struct Recording {
     base: Vec<u8>,
     events: Vec<Event>,
@@ -72,7 +72,7 @@ struct Recording {
     log: Vec<Step<LogStep>>,
 }
 
-/// Something mounted through a loop device that goes with it.
+/// A mounted image. Dropping it releases the mount and its loop device.
 struct Mounted {
     image: PathBuf,
     at: PathBuf,
@@ -95,7 +95,7 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // The loop device goes a moment after the mount; until then it has the image open.
+        // The loop device is released shortly after the unmount, and keeps the image open until then.
         let free = |image: &Path| {
             Ok(tool("losetup", &["-j", &image.display().to_string()])?.is_empty().then_some(()))
         };
@@ -108,7 +108,7 @@ impl Drop for Mounted {
     }
 }
 
-/// Records the work.
+/// Runs the workloads and records their I/O.
 fn record(seed: u64, dir: &Path) -> anyhow::Result<Recording> {
     let device = Device::new(DEVICE_BYTES)?;
     let image = device.path();
@@ -120,7 +120,7 @@ fn record(seed: u64, dir: &Path) -> anyhow::Result<Recording> {
     tool("sync", &["-f", &mounted.at.display().to_string()])?;
     let base = device.record();
     let (store, log) = std::thread::scope(|scope| {
-        // Side by side, so that the journal's commits of one carry the other's names.
+        // Concurrently, so that one workload's journal commits also persist the other's directory entries.
         let other = scope.spawn(|| log::work(&master, &device, LOG_ROUNDS, &mut Rng::new(seed ^ 1)));
         let store = store::work(&chunks, &device, ROUNDS, &mut Rng::new(seed));
         (store, other.join().map_err(|_| anyhow!("the work on the log panicked")))
@@ -132,14 +132,14 @@ fn record(seed: u64, dir: &Path) -> anyhow::Result<Recording> {
     Ok(Recording { base, events, store, log })
 }
 
-/// Records work, makes images and judges each.
+/// Records the workloads, then builds and checks the images.
 ///
 /// # Errors
-/// When the machine can't do it. What the store or the log does wrong is in the report.
+/// When the test setup fails. Violations by the store or the log go into the report.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let dir = TempDir::with_prefix_in("dfs-crash.", &options.dir).context("no directory for the images")?;
     let under = dir.path().join("mounts");
-    // Goes before the directory, and after what is mounted in it.
+    // Dropped after the mounts inside it, and before the directory.
     let _shared = SharedDir::new(&under)?;
     let Recording { base, events, store, log } = record(options.seed, &under)?;
     let flushes = events.iter().filter(|event| **event == Event::Flush).count();
@@ -152,7 +152,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let mut rng = Rng::new(options.seed ^ 0xc4a5);
     let mut maker = Maker::new(base, &events);
     let every = cuts(&events, options.images, &mut rng);
-    // Fewer images than flushes: spread over all of them.
+    // With fewer images than flushes, spread them over the whole recording.
     let picked = (0..options.images).map(|at| every[at * every.len() / options.images]);
     for (number, cut) in picked.enumerate() {
         let image = maker.image(cut, &mut rng);
@@ -176,7 +176,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 
 enum Verdict {
     Holds,
-    /// The filesystem can't be mounted; what the kernel said.
+    /// The image cannot be mounted. Holds the error message.
     NoFilesystem(String),
 }
 
@@ -191,7 +191,7 @@ fn judge(
     File::create_new(&file)?.write_all(image)?;
     let mounted = match Mounted::new(&file, &dir.join("look")) {
         Ok(mounted) => mounted,
-        // The image is left, for fsck.
+        // Keep the image for fsck.
         Err(error) => return Ok(Verdict::NoFilesystem(format!("{error:#}"))),
     };
     let judged = store::judge(&mounted.disk("disk")?, store, cut.0)

@@ -1,6 +1,7 @@
-//! Work on a chunk store, and what must hold of it after a cut: what was synced is there, byte for byte, and is
-//! never called corrupt; each sector of what was not synced is one that was written there since, or the one before;
-//! fences, versions and marks are where their acknowledgement said.
+//! The workload and oracle for a chunk store. After a power cut:
+//! - synced data is intact, and is never reported as corrupt;
+//! - each unsynced sector holds its last synced contents, or a later write;
+//! - acknowledged fences, versions and high-water marks are in effect.
 
 mod oracle;
 
@@ -24,23 +25,23 @@ use super::device::Device;
 
 pub use self::oracle::judge;
 
-/// Bytes of a chunk: the smallest size, so that a block is hit more than once.
+/// The smallest chunk size, so that blocks are overwritten.
 const SIZE: u32 = 64 << 10;
 const BLOCK: usize = 4096;
 const SECTOR: usize = 512;
-/// Chunks that are written; a sync of all takes the way of a whole disk's.
+/// The number of chunks. It is large enough that syncing all of them syncs the whole filesystem.
 const CHUNKS: u64 = 20;
-/// Most of the work is on so many of them.
+/// The number of chunks that get most of the operations.
 const BUSY: u64 = 4;
 
 const LABEL: Label =
     Label { cluster: ClusterId(0xc1), generation: Generation(1), disk: DiskId(0xd1), server: ServerId(0x51) };
 const EXPECT: Expect = Expect { cluster: LABEL.cluster, server: Some(LABEL.server), os_boot: OsBootId(1) };
 
-/// What was asked of the store.
+/// An operation on the store.
 #[derive(Clone, Debug)]
 pub enum StoreStep {
-    /// The first write makes the chunk.
+    /// The first write creates the chunk.
     Write {
         chunk: ChunkId,
         offset: u32,
@@ -66,14 +67,14 @@ pub enum StoreStep {
         version: ChunkVersion,
     },
     Marks(Mhwm),
-    /// A clean end, and a start; with the boot counter of the start.
+    /// A clean shutdown and a start, with the new boot counter.
     Restart {
         hb_ctr: u64,
     },
 }
 
 fn config() -> anyhow::Result<StoreConfig> {
-    // Fewer than the chunks: files are closed and opened again.
+    // Fewer open files than chunks, so that files are closed and reopened.
     Ok(StoreConfig {
         chunk_size: ChunkSize::try_from(SIZE)?,
         open_files: 3,
@@ -82,20 +83,20 @@ fn config() -> anyhow::Result<StoreConfig> {
     })
 }
 
-/// An empty disk.
+/// Initializes an empty disk.
 ///
 /// # Errors
-/// The failing call's.
+/// When the store cannot be created.
 pub fn prepare(disk: &RealDisk) -> anyhow::Result<()> {
     Ok(Store::init(disk, &LABEL)?)
 }
 
-/// The work under way.
+/// The state of the running workload.
 struct Work<'a> {
     disk: RealDisk,
     device: &'a Device,
     store: Option<Store<RealDisk>>,
-    /// Version and size epoch of each chunk that was made.
+    /// The version and size epoch of each created chunk.
     chunks: BTreeMap<ChunkId, (u32, u32)>,
     steps: Vec<Step<StoreStep>>,
     rng: Rng,
@@ -206,7 +207,7 @@ impl Work<'_> {
     }
 }
 
-/// A write with the checksums of its parts.
+/// Writes `bytes`, with a checksum for each part that lies in one block.
 fn write(store: &Store<RealDisk>, chunk: ChunkId, offset: u32, bytes: &[u8]) -> Result<(), StoreError> {
     let len = u32::try_from(bytes.len()).map_err(|_| StoreError::Invalid)?;
     let first = (BLOCK - usize::try_from(offset).map_err(|_| StoreError::Invalid)? % BLOCK).min(bytes.len());
@@ -215,10 +216,10 @@ fn write(store: &Store<RealDisk>, chunk: ChunkId, offset: u32, bytes: &[u8]) -> 
     store.write(chunk, &Write { ranges: &[Range { offset, len }], data: bytes, crcs: &crcs })
 }
 
-/// `rounds` of writes, syncs, truncations, fences, compactions and restarts.
+/// Runs `rounds` of writes, syncs, truncations, fences, compactions and restarts.
 ///
 /// # Errors
-/// The failing call's.
+/// When a store operation fails.
 pub fn work(
     disk: &RealDisk,
     device: &Device,

@@ -73,8 +73,8 @@ impl Track {
     }
 }
 
-/// Checks a snapshot that was requested and acknowledged at the ends of `during`. `found` has each directory's name, its
-/// history and its files in the snapshot. Returns what is wrong.
+/// Checks a snapshot that was requested and acknowledged at the ends of `during`. `found` has each directory's name,
+/// its history and its files in the snapshot. Describes the violation, if any.
 #[must_use]
 pub fn check(during: &Range<Tick>, found: &[(&str, &Track, Files)]) -> Option<String> {
     let mut all = Vec::new();

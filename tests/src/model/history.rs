@@ -1,4 +1,4 @@
-//! What programs asked of files and were answered, in order. It records and judges nothing.
+//! The ordered history of file operations and their results. It only records; other modules check it.
 
 use std::collections::BTreeSet;
 
@@ -9,55 +9,55 @@ use super::{Actor, FileNum, Tick};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
     Done,
-    /// It was reported as failed; a write may have taken effect all the same, now or later.
+    /// It returned an error. A write may still take effect, now or later.
     Failed,
 }
 
-/// A return, with when.
+/// The time and outcome of a return.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Returned {
     pub at: Tick,
     pub outcome: Outcome,
 }
 
-/// What an operation does to its sectors.
+/// The effect of an operation on its sectors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Bytes,
-    /// A truncation cuts them off.
+    /// A truncation discards them.
     Cut,
-    /// They become zeros where they are, in the order of writes; `grows`: the file reaches to their end afterwards.
+    /// They are zeroed in place, ordered like a write. With `grows`, the file is extended to their end.
     Hole {
         grows: bool,
     },
 }
 
-/// Bytes that one operation sets, in sectors: a write, or what a truncation cuts off.
+/// The sectors that one write, truncation or hole punch changes.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub kind: Kind,
     pub actor: Actor,
     pub file: FileNum,
-    /// [`Stamp::ZERO`] but for bytes.
+    /// [`Stamp::ZERO`] unless the kind is [`Kind::Bytes`].
     pub stamp: Stamp,
     pub first: u64,
-    /// First sector behind.
+    /// The exclusive end of the sector range.
     pub end: u64,
     pub invoke: Tick,
-    /// `None` while it is under way, and for ever if its actor died.
+    /// `None` while it is in flight, and forever if its actor died.
     pub returned: Option<Returned>,
-    /// It was on the servers when it returned, so its actor's death does not touch it.
+    /// It was on the servers when it returned, so it survives its actor's death.
     pub through: bool,
     /// Its client's session ended during the call, so it may have been applied once in each session.
     pub spans_sessions: bool,
 }
 
-/// What a flush promises.
+/// The guarantee of a flush.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FlushKind {
-    /// On all replicas.
+    /// The data is on all replicas.
     Close,
-    /// On the disks of all replicas.
+    /// The data is on the disks of all replicas.
     Fsync,
 }
 
@@ -70,7 +70,7 @@ pub struct Flush {
     pub returned: Option<Returned>,
 }
 
-/// A descriptor that a program got. It has one at a time.
+/// A successful open. An actor has one descriptor at a time.
 #[derive(Clone, Copy, Debug)]
 pub struct Opened {
     pub actor: Actor,
@@ -84,20 +84,20 @@ pub struct Read {
     pub actor: Actor,
     pub file: FileNum,
     pub first: u64,
-    /// One a sector; what the file did not reach to counts as zeros.
+    /// One entry per sector. Sectors beyond the end of the file count as zeros.
     pub found: Vec<Found>,
     pub invoke: Tick,
     pub at: Tick,
-    /// It may have come out of its mount's cache.
+    /// It may have been served from the client's cache.
     pub cached: bool,
 }
 
-/// An event after which what was not synced may be gone.
+/// An event that may lose unsynced data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Loss {
-    /// The power of a chunk server failed, or its disk did and took what was not synced.
+    /// A chunk server lost its unsynced data in a power cut or a disk failure.
     Server { server: u16, at: Tick },
-    /// The process of a chunk server ended, and with it what it knew of writes that were done.
+    /// A chunk server's process ended, which loses its record of completed writes.
     Process { server: u16, at: Tick },
     /// The master lost the records that it wrote after `since`.
     Tail { since: Tick, at: Tick },
@@ -112,13 +112,13 @@ impl Loss {
     }
 }
 
-/// A number by which a recorder finds its entry again.
+/// Identifies a recorded write, so that its return can be recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteRef(usize);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FlushRef(usize);
 
-/// Everything of one run.
+/// The history of one run.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     tick: u64,
@@ -128,36 +128,36 @@ pub struct History {
     pub opens: Vec<Opened>,
     pub reads: Vec<Read>,
     pub losses: Vec<Loss>,
-    /// When a chunk server was the only member of a config.
+    /// The times at which a chunk server was the only member of a config.
     pub alone: Vec<(u16, Tick)>,
 }
 
 impl History {
-    /// The next point in the order.
+    /// Advances to the next tick and returns it.
     pub fn tick(&mut self) -> Tick {
         self.tick += 1;
         Tick(self.tick)
     }
 
-    /// The last point given out.
+    /// Returns the latest tick.
     #[must_use]
     pub fn now(&self) -> Tick {
         Tick(self.tick)
     }
 
-    /// A stamp that no write has.
+    /// Allocates a new stamp.
     pub fn stamp(&mut self) -> Stamp {
         self.stamps += 1;
         Stamp(self.stamps)
     }
 
-    /// A write or truncation begins.
+    /// Records the start of a write, or of a truncation if `stamp` is [`Stamp::ZERO`].
     pub fn write(&mut self, actor: Actor, file: FileNum, stamp: Stamp, first: u64, end: u64) -> WriteRef {
         let kind = if stamp == Stamp::ZERO { Kind::Cut } else { Kind::Bytes };
         self.begin(kind, actor, file, stamp, (first, end))
     }
 
-    /// A write of zeros begins.
+    /// Records the start of a hole punch.
     pub fn hole(&mut self, actor: Actor, file: FileNum, first: u64, end: u64, grows: bool) -> WriteRef {
         self.begin(Kind::Hole { grows }, actor, file, Stamp::ZERO, (first, end))
     }
@@ -227,16 +227,16 @@ impl History {
         self.reads.push(Read { actor, file, first, found, invoke, at, cached });
     }
 
-    /// Since when the bytes of a read were on the servers for certain: a cache may have had them from the mount's
-    /// first open on.
+    /// Returns the earliest time at which a read may have fetched its data from the servers. Cached data can be as old
+    /// as the client's first open.
     #[must_use]
     pub fn fetched_since(&self, read: &Read) -> Tick {
         let opens = self.opens.iter().filter(|open| read.cached && open.actor.client == read.actor.client);
         opens.map(|open| open.at).min().unwrap_or(read.invoke)
     }
 
-    /// The history from here on, when all that `files` hold was just read and is durable: `actor` synced it. No
-    /// stamp is given out twice, and no loss counts that came before.
+    /// Starts a new history in which the contents of `files` are durable, as if `actor` had written and synced them.
+    /// Stamps are not reused, and earlier losses no longer count.
     #[must_use]
     pub fn continued(&self, actor: Actor, files: &[(FileNum, Vec<Found>)]) -> History {
         let mut next = History { tick: self.tick, stamps: self.stamps, ..History::default() };
@@ -258,7 +258,7 @@ impl History {
         next
     }
 
-    /// Everything in order, a line each: for whoever has to find out what went wrong.
+    /// Formats all events in order, one per line, for debugging.
     #[must_use]
     pub fn story(&self) -> String {
         let end = |returned: Option<Returned>| match returned {

@@ -1,8 +1,8 @@
-//! What a directory that one actor changes may hold: the set of all states that fit every answer so far.
+//! The oracle for a directory that one actor changes. It tracks all states that are consistent with the results so far.
 //!
-//! An operation with an answer keeps the states in which that answer is right; one without (a timeout, a
-//! lost client) may or may not have happened, now or at any later time, so each state stays both as it was
-//! and as it would be. No state left is a violation.
+//! An operation with a result keeps only the states that explain that result. An operation in doubt (after a timeout or
+//! a lost client) may take effect now, later or never, so each state is kept both with and without its effect. If no
+//! state is left, that is a violation.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,41 +11,41 @@ use super::{Tick, Violation};
 /// A name in the model.
 pub type Name = u8;
 
-/// What an operation does.
+/// An operation on the directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NameOp {
-    /// Makes a file; fails when the name is taken.
+    /// Creates a file, and fails if the name exists.
     Create(Name),
     Unlink(Name),
-    /// Replaces what is there.
+    /// Replaces an existing target.
     Rename(Name, Name),
     Lookup(Name),
 }
 
-/// What a program was answered.
+/// The result of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// With the inode that the name stands for (or stood for), if the answer says it.
+    /// Success, with the inode that the name refers or referred to, if the result includes it.
     Done(Option<u64>),
     NotFound,
     Exists,
 }
 
-/// The inode of each name; 0 while it is not known.
+/// The inode of each name; 0 while it is unknown.
 type Names = BTreeMap<Name, u64>;
 
-/// One way that things may stand.
+/// One possible state of the directory.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 struct State {
     names: Names,
-    /// The operations without an answer that happened in this one, a bit each: none happens twice.
+    /// One bit for each operation in doubt that has taken effect in this state, so that none does so twice.
     happened: u64,
 }
 
-/// Most states kept, and most operations without an answer: beyond either nothing is judged.
+/// The limits on states and on operations in doubt. Beyond either, checking stops.
 const STATES_MAX: usize = 1 << 12;
 const OPEN_MAX: usize = 64;
-/// So much of what led to a violation is told with it.
+/// The number of recent events that a violation reports.
 const DIARY: usize = 40;
 
 /// One directory.
@@ -54,15 +54,15 @@ pub struct Directory {
     states: BTreeSet<State>,
     /// The states before each operation, for a lost tail of the log.
     before: Vec<(Tick, BTreeSet<State>)>,
-    /// Operations without an answer: each may still happen, once, in the states in which it did not.
+    /// Operations in doubt. Each may still take effect once, in the states in which it has not yet.
     open: Vec<NameOp>,
-    /// The operation under way: if its actor dies, it has no answer for ever.
+    /// The operation in flight. If its actor dies, it stays in doubt forever.
     pending: Option<NameOp>,
-    /// The master lost its last records while that was under way: its answer may have been on its way already,
-    /// and rest on one of them.
+    /// The master lost its log tail while the pending operation was in flight. The reply may already have been sent,
+    /// and may depend on a lost record.
     overtaken: bool,
     too_many: bool,
-    /// What happened last, for whoever has to explain a violation.
+    /// The most recent events, which explain a violation.
     diary: VecDeque<String>,
 }
 
@@ -99,7 +99,7 @@ fn apply(names: &Names, op: NameOp, ino: Option<u64>) -> (Names, Answer) {
             None => Answer::NotFound,
         },
         NameOp::Lookup(name) => match next.get_mut(&name) {
-            // Found for the first time after a create whose answer was lost.
+            // The first lookup after a create whose reply was lost reveals the inode.
             Some(known) => {
                 if *known == 0 {
                     *known = ino.unwrap_or(0);
@@ -123,7 +123,7 @@ fn fits(op: NameOp, got: Answer, expected: Answer) -> bool {
 }
 
 impl Directory {
-    /// A directory of which every name is known, durable, and changed by nothing that is under way.
+    /// Creates a directory whose names are all known and durable, with no operation in flight.
     #[must_use]
     pub fn holding(names: BTreeMap<Name, u64>) -> Directory {
         Directory { states: BTreeSet::from([State { names, happened: 0 }]), ..Directory::default() }
@@ -136,13 +136,13 @@ impl Directory {
         self.diary.push_back(what);
     }
 
-    /// An operation begins.
+    /// Records the start of an operation.
     pub fn begin(&mut self, op: NameOp) {
         self.pending = Some(op);
         self.overtaken = false;
     }
 
-    /// An operation was answered.
+    /// Records and checks the result of an operation.
     pub fn answered(&mut self, at: Tick, op: NameOp, got: Answer) -> Option<Violation> {
         match self.pending.take() {
             Some(pending) if pending != op => self.unknown(pending),
@@ -178,8 +178,8 @@ impl Directory {
         None
     }
 
-    /// [`Directory::answered`] by a kernel that still believes names of before a loss, so that it may have answered
-    /// on its own, and wrongly.
+    /// Like [`Directory::answered`], for a kernel that may still cache names from before a loss, and so may have
+    /// returned a stale result without asking the master.
     pub fn answered_by_belief(&mut self, at: Tick, op: NameOp, got: Answer) -> Option<Violation> {
         match (op, got) {
             (NameOp::Lookup(_), Answer::Done(_)) | (NameOp::Create(_), Answer::Exists) => {
@@ -187,7 +187,7 @@ impl Directory {
                 self.write_down(format!("{at:?} {op:?} answered {got:?}, as it may be believed"));
                 None
             }
-            // Nothing is done when both names are believed to be of one file.
+            // The kernel does nothing if its cache maps both names to one file.
             (NameOp::Rename(..), Answer::Done(_)) => {
                 self.unknown(op);
                 None
@@ -196,7 +196,7 @@ impl Directory {
         }
     }
 
-    /// An operation ended without an answer.
+    /// Records that an operation ended with an unknown result.
     pub fn unknown(&mut self, op: NameOp) {
         self.pending = None;
         self.write_down(format!("{op:?} without an answer"));
@@ -209,13 +209,13 @@ impl Directory {
         }
     }
 
-    /// Everything answered before `began` is durable: an fsync of the directory that began then succeeded.
+    /// Records that an fsync of the directory succeeded, so all results from before its start at `began` are durable.
     pub fn synced(&mut self, began: Tick) {
         self.write_down(format!("all of before {began:?} synced"));
         self.before.retain(|(at, _)| *at > began);
     }
 
-    /// The master lost what it logged after `since`: any state from there on may be the one that is left.
+    /// Records that the master lost its records after `since`. Any state since then may be the surviving one.
     pub fn tail_lost(&mut self, since: Tick) {
         let states = self.before.iter().filter(|(at, _)| *at > since).flat_map(|(_, states)| states.clone());
         let states: Vec<State> = states.collect();
@@ -224,7 +224,7 @@ impl Directory {
         self.overtaken = self.pending.is_some();
     }
 
-    /// Adds what each state becomes when operations without an answer happen now, in any order.
+    /// Adds the states that result if operations in doubt take effect now, in any order.
     fn open_may_happen(&mut self) {
         let mut fresh: Vec<State> = self.states.iter().cloned().collect();
         while let Some(state) = fresh.pop() {
@@ -266,7 +266,7 @@ mod tests {
         assert!(ask(&mut dir, NameOp::Lookup(1), Answer::NotFound));
         assert!(ask(&mut dir, NameOp::Lookup(2), Answer::Done(Some(5))));
         assert!(!ask(&mut dir, NameOp::Lookup(2), Answer::Done(Some(6))));
-        // It may still come later, but what it cannot explain is wrong.
+        // The rename may still take effect, but a result that it cannot explain is a violation.
         assert!(ask(&mut not_yet, NameOp::Lookup(1), Answer::Done(Some(5))));
         assert!(!ask(&mut not_yet.clone(), NameOp::Unlink(1), Answer::Exists));
         assert!(!ask(&mut not_yet.clone(), NameOp::Lookup(3), Answer::Done(Some(5))));
@@ -306,7 +306,7 @@ mod tests {
         assert!(dir.answered(Tick(1), NameOp::Create(1), Answer::Done(Some(5))).is_none());
         assert!(dir.answered(Tick(2), NameOp::Rename(1, 2), Answer::Done(None)).is_none());
         dir.tail_lost(Tick(1));
-        // The master's answer: the rename is lost.
+        // This result comes from the master: the rename is lost.
         assert!(dir.answered(Tick(5), NameOp::Create(1), Answer::Exists).is_none());
         assert!(dir.clone().answered(Tick(6), NameOp::Lookup(2), Answer::Done(Some(5))).is_some());
         assert!(dir.answered_by_belief(Tick(6), NameOp::Lookup(2), Answer::Done(Some(5))).is_none());

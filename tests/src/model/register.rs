@@ -1,18 +1,20 @@
-//! The oracles Linear and Durable: every sector is a register, and a read must return a write that was not
-//! overwritten, by one that had taken effect, before the read began.
+//! The Linear and Durable oracles. Every sector is a register. A read must not return a write that another write had
+//! certainly overwritten before the read began.
 //!
-//! When a write has certainly taken effect: from its return, if it was through or a later flush succeeded;
-//! from the end of another mount's read that saw it. A loss that the fault model allows takes that
-//! certainty back for what was not synced, until it is seen again. What failed or never returned may take
-//! effect at any time, or never.
+//! A write has certainly taken effect:
+//! - from its return, if it was written through or a later flush succeeded;
+//! - from the end of another client's read that saw it.
 //!
-//! A read counts for nothing if its mount had written behind that place and then lost that: the file was as long
-//! as that for this mount alone, and what lay there is beyond the end again.
+//! A loss that the fault model allows revokes that certainty for an unsynced write, until a read sees it again. A write
+//! that failed or never returned may take effect at any time, or never.
 //!
-//! One thing is let pass: a write under way while its bytes are cut off by a truncation may be seen, be gone,
-//! and be seen again before it returns, because the writer can't tell on which side of the cut it was. The same of
-//! one that began when its mount had not heard of another's truncation yet: it goes to the old bytes first. A write of
-//! zeros is ordered like any write, and nothing of this holds for it.
+//! A read proves nothing if its client had written at a higher offset and then lost that write. The file had that size
+//! only on this client, and the sector is beyond the end of the file again.
+//!
+//! One anomaly is allowed. A write that races with a truncation of its range may be visible, vanish, and reappear
+//! before it returns, because the writer cannot tell which of the two came first. The same holds for a write that began
+//! before its client learned of another client's truncation: it first goes to the old data. A hole punch is ordered
+//! like any write, and gets no such exception.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,20 +22,20 @@ use super::history::{Flush, FlushKind, History, Kind, Loss, Outcome, Read, Retur
 use super::stamp::{Found, Stamp};
 use super::{FileNum, Tick, Violation};
 
-/// A write with what the whole history says of it.
+/// A write, with the facts that the whole history establishes about it.
 #[derive(Debug)]
 struct Judged<'a> {
     write: &'a Write,
-    /// From when it certainly stands, if nothing is lost.
+    /// The time from which it is certainly in effect, unless it is lost.
     settled: Option<Tick>,
-    /// What made it so returned here: a tail lost behind it takes it back.
+    /// The return of the call that confirmed it. A lost log tail that starts before this time may undo it.
     settled_by: Tick,
-    /// From here on no loss touches it.
+    /// The time from which it is durable.
     synced: Option<Tick>,
-    /// Losses that may have taken it, in order.
+    /// The losses that may have undone it, in order.
     losses: Vec<Tick>,
-    /// When it may have taken effect once more: up to its return, if all members of a config may have
-    /// forgotten meanwhile that it was done (the documented limit of I23).
+    /// The latest time at which it may have been applied a second time. That is its return, if all members of a config
+    /// may have lost their record of it meanwhile (the documented limit of I23).
     again: Option<Tick>,
 }
 
@@ -52,8 +54,8 @@ pub fn check(history: &History, min_write: usize) -> Vec<Violation> {
     found
 }
 
-/// The sectors that differ from the one before in what was written there, or in what any read found: the others share its
-/// history, and its verdict.
+/// Returns the sectors that differ from their predecessor in any write or read. Every other sector has its
+/// predecessor's history, and so its verdict.
 fn edges(writes: &[Judged<'_>], reads: &[&Read]) -> BTreeSet<u64> {
     let mut edges: BTreeSet<u64> =
         writes.iter().flat_map(|judged| [judged.write.first, judged.write.end]).collect();
@@ -84,7 +86,7 @@ fn judge<'a>(history: &'a History, file: FileNum, min_write: usize) -> Vec<Judge
     judged.collect()
 }
 
-/// When a write returned for good, and what made it so.
+/// Returns the time at which a confirmed write returned, and the return of the call that confirmed it.
 fn settled(history: &History, write: &Write) -> (Option<Tick>, Tick) {
     let never = (None, Tick(u64::MAX));
     let Some(returned) = write.returned else { return never };
@@ -108,7 +110,8 @@ fn same(actor: super::Actor, file: FileNum, write: &Write) -> bool {
     actor == write.actor && file == write.file
 }
 
-/// A failed write, truncation or flush reports that what was buffered before it may be gone.
+/// Returns the first failed write, truncation or flush after `after`. It reports that earlier buffered data may be
+/// lost.
 fn first_failure_after(history: &History, write: &Write, after: Tick) -> Option<Tick> {
     let flushes = history.flushes.iter().filter(|flush| same(flush.actor, flush.file, write));
     let writes = history.writes.iter().filter(|other| same(other.actor, other.file, write));
@@ -117,8 +120,8 @@ fn first_failure_after(history: &History, write: &Write, after: Tick) -> Option<
     failed.map(|end| end.at).min()
 }
 
-/// The end of the first successful fsync that began after the write returned, if nothing was reported in
-/// between that may be its loss.
+/// Returns the end of the first successful fsync that began after the write returned, unless an error in between may
+/// have reported the write's loss.
 fn synced(history: &History, write: &Write) -> Option<Tick> {
     let returned = write.returned.filter(|end| end.outcome == Outcome::Done)?;
     let done = |flush: &&Flush| flush.returned.is_some_and(|end| end.outcome == Outcome::Done);
@@ -126,7 +129,7 @@ fn synced(history: &History, write: &Write) -> Option<Tick> {
     let syncs = syncs.filter(|flush| same(flush.actor, flush.file, write) && flush.invoke > returned.at);
     let first = syncs.filter(done).min_by_key(|flush| flush.returned.map(|end| end.at))?;
     let at = first.returned?.at;
-    // What was through is not buffered: only an fsync can find that it is lost.
+    // Data that was written through is not buffered, so only an fsync can report its loss.
     let failed = if write.through {
         first_failed_fsync_after(history, write, returned.at)
     } else {
@@ -137,14 +140,14 @@ fn synced(history: &History, write: &Write) -> Option<Tick> {
     (!reported).then_some(at)
 }
 
-/// The end of another mount's first successful fsync that began when the write stood on all members, if nothing can
-/// have taken it from them before that end (F3).
+/// Returns the end of another client's first successful fsync that began when all members had the write, unless a loss
+/// before that end may have undone it (F3).
 fn synced_by_others(history: &History, write: &Write, settled_by: Tick, losses: &[Tick]) -> Option<Tick> {
     let syncs = history.flushes.iter().filter(|flush| flush.kind == FlushKind::Fsync);
     let others = syncs.filter(|flush| flush.file == write.file && flush.actor.client != write.actor.client);
     let done = others.filter(|flush| flush.invoke > settled_by).filter_map(|flush| flush.returned);
     let at = done.filter(|end| end.outcome == Outcome::Done).map(|end| end.at).min()?;
-    // Also one under the write: its answer may have been on its way.
+    // A loss during the write counts too, because the acknowledgement may already have been sent.
     losses.iter().all(|loss| *loss > at).then_some(at)
 }
 
@@ -154,8 +157,8 @@ fn first_failed_fsync_after(history: &History, write: &Write, after: Tick) -> Op
     ends.filter(|end| end.outcome == Outcome::Failed && end.at > after).map(|end| end.at).min()
 }
 
-/// Whether the descriptor that was synced at `sync` was opened only after the mount had reported a failure
-/// on another one. Every descriptor that is open reports a loss once; one opened later need not (F4).
+/// Returns whether the descriptor that was synced at `sync` was opened only after the client had reported a failure on
+/// another one. Every open descriptor reports a loss once; one that is opened later need not (F4).
 fn reported_elsewhere(history: &History, write: &Write, after: Tick, sync: Tick) -> bool {
     let opens = history.opens.iter().filter(|open| same(open.actor, open.file, write) && open.at < sync);
     let Some(opened) = opens.map(|open| open.at).max() else { return false };
@@ -184,8 +187,8 @@ fn losses(losses: &[Loss], write: &Write, settled_by: Tick, min_write: usize) ->
     ticks
 }
 
-/// The end of a write under which so many servers' processes ended that nobody may know that it was done. A recovery can leave
-/// fewer members than a write needs: then one is enough.
+/// Returns the end of a write that may have been applied twice: it spans sessions, or every server that had recorded it
+/// may have restarted meanwhile. A recovery can leave a single member, and then one restart is enough.
 fn again(history: &History, write: &Write, min_write: usize) -> Option<Tick> {
     let end = write.returned.map_or(Tick(u64::MAX), |end| end.at);
     let under = |at: &Tick| write.invoke < *at && *at < end;
@@ -198,14 +201,16 @@ fn again(history: &History, write: &Write, min_write: usize) -> Option<Tick> {
     (write.spans_sessions || ended.len() >= min_write || ended.iter().any(was_alone)).then_some(end)
 }
 
-/// Whether `cut` truncated while `write` was under way, and `at` is before that had returned.
+/// Returns whether `cut` is a truncation that overlapped `write`, and `at` is before the write's return.
 fn cut_meanwhile(write: &Write, cut: &Write, at: Tick) -> bool {
     let end = |write: &Write| write.returned.map_or(Tick(u64::MAX), |end| end.at);
     cut.kind == Kind::Cut && at < end(write) && cut.invoke < end(write) && end(cut) > write.invoke
 }
 
-/// Whether another mount has truncated before `write` began, `at` is before the write's return, and its own mount had
-/// no answer about the file in between.
+/// Returns whether all of these hold:
+/// - another client truncated the file before `write` began;
+/// - the writer's client got no reply about the file in between;
+/// - `at` is before the write's return.
 fn cut_unheard(history: &History, write: &Write, cut: &Write, at: Tick) -> bool {
     let end = |returned: Option<Returned>| returned.map_or(Tick(u64::MAX), |end| end.at);
     let since = end(cut.returned);
@@ -225,12 +230,12 @@ fn cut_unheard(history: &History, write: &Write, cut: &Write, at: Tick) -> bool 
         && !writes.filter(|w| w.through).any(|w| hears(w.actor.client, w.file, w.invoke, end(w.returned)))
 }
 
-/// One sector with everything that touched it.
+/// One sector, with all writes and reads that cover it.
 struct Register<'a> {
     sector: u64,
     writes: Vec<&'a Judged<'a>>,
     reads: Vec<(&'a Read, Found)>,
-    /// Other mounts' reads that saw a write: since when they may have had the bytes, and their end.
+    /// For each write, the reads of other clients that saw it: their earliest fetch time and their end.
     seen: BTreeMap<Stamp, Vec<(Tick, Tick)>>,
 }
 
@@ -276,7 +281,7 @@ impl<'a> Register<'a> {
         }
     }
 
-    /// What is wrong with what the read found.
+    /// Describes why the read must not have returned `found`, if that is so.
     fn judge(&self, read: &Read, found: Found) -> Option<String> {
         let stamp = match found {
             Found::Garbage => return Some("bytes that were never written".to_owned()),
@@ -312,15 +317,15 @@ impl<'a> Register<'a> {
         ))
     }
 
-    /// What is wrong with a read of `w`, if an earlier read that began when `w` stood had found something else: then
-    /// that came after `w`, though the two were under way together, and `w` can't come back.
+    /// Describes a violation if `w` reappears: an earlier read that began when `w` was in effect found another value.
+    /// That value is ordered after `w`, even if the two writes were concurrent.
     fn buried(&self, w: &Judged<'_>, read: &Read) -> Option<String> {
         if w.write.stamp == Stamp::ZERO || w.again.is_some() {
             return None;
         }
         let from = self.stands_from(w, read);
         let lost = |other: &Judged<'_>| other.losses.iter().any(|loss| *loss < read.at);
-        // What a mount buffers is shown to itself before it takes effect, and may be lost with it.
+        // A client sees its own buffered writes before they take effect, and they may be lost with it.
         let effective = |by: &Read, found: Found| match found {
             Found::Garbage => false,
             Found::Stamp(stamp) => {
@@ -344,13 +349,13 @@ impl<'a> Register<'a> {
         ))
     }
 
-    /// A write that began after `at` and certainly stood before the read began.
+    /// Returns a write that began after `at` and was certainly in effect before the read began.
     fn over(&self, read: &Read, at: Tick) -> Option<&Judged<'a>> {
         let over = |w: &&&Judged<'_>| w.write.invoke > at && self.stands_from(w, read) < read.invoke;
         self.writes.iter().find(over).copied()
     }
 
-    /// From when the write certainly stands, as seen by `read`; the last tick if that is not certain.
+    /// Returns the time from which the write is certainly in effect for `read`, or the maximum tick if there is none.
     fn stands_from(&self, judged: &Judged<'_>, read: &Read) -> Tick {
         if let (Some(synced), Some(settled)) = (judged.synced, judged.settled)
             && synced < read.invoke
@@ -358,13 +363,12 @@ impl<'a> Register<'a> {
             return settled;
         }
         let lost = judged.losses.iter().rev().find(|loss| **loss < read.at).copied();
-        // A read that was under way at the loss, or out of a cache, may have had its bytes from before: it shows
-        // nothing of what is left.
+        // A read that was in flight during the loss, or was cached, may have fetched its data earlier. It does not
+        // prove that the write survived.
         let after = |(since, _): &&(Tick, Tick)| lost.is_none_or(|lost| *since > lost);
         let seen =
             self.seen.get(&judged.write.stamp).into_iter().flatten().filter(after).map(|(_, end)| *end);
-        // A loss while it was under way may have come after the servers' acknowledgement and before the call's
-        // return: an answer on its way knows nothing of a power cut behind it.
+        // A loss during the write counts too: it may fall between the servers' acknowledgement and the call's return.
         let settled = judged.settled.filter(|_| lost.is_none());
         settled.into_iter().chain(seen).min().unwrap_or(Tick(u64::MAX))
     }

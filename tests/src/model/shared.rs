@@ -1,27 +1,27 @@
-//! What programs of several mounts may see of one directory that all of them change: a look that begins when a change has
-//! returned sees it, whatever its mount had seen before.
+//! The oracle for a directory that several clients change. A lookup that begins after a change has returned must see
+//! that change, whatever its client had cached.
 //!
-//! Inode numbers are never used again, so a name that stands for one tells which change it comes from. Changes without an
-//! answer may happen at any time from their beginning on, or never.
+//! Inode numbers are never reused, so a name's inode identifies the change that it comes from. A change without a
+//! result may take effect at any time after its start, or never.
 
 use std::collections::VecDeque;
 
 use super::names::Name;
 use super::{Tick, Violation};
 
-/// What a program does.
+/// A change of the directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// Makes a file; fails when the name is taken.
+    /// Creates a file, and fails if the name exists.
     Make(Name),
     Remove(Name),
-    /// Replaces what is there.
+    /// Replaces an existing target.
     Rename(Name, Name),
-    /// Sets the directory's time of change to a number that no other change has.
+    /// Sets a timestamp of the directory to a unique number.
     Stamp(u64),
 }
 
-/// What came of it.
+/// The result of a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     /// It was refused.
@@ -33,7 +33,7 @@ pub enum Effect {
         replaced: Option<u64>,
     },
     Stamped,
-    /// No answer, or an error that says nothing.
+    /// There was no reply, or an error that leaves the outcome unknown.
     Unknown,
 }
 
@@ -45,7 +45,7 @@ struct Entry {
     effect: Effect,
 }
 
-/// A change under way.
+/// Identifies a change in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChangeRef(Tick);
 
@@ -53,15 +53,15 @@ pub struct ChangeRef(Tick);
 #[derive(Clone, Debug, Default)]
 pub struct SharedDirectory {
     changes: VecDeque<Entry>,
-    /// The master has lost records since then: what was so before may be so again.
+    /// The time at which the master last lost records. Earlier states may have returned then.
     since: Tick,
 }
 
-/// For whoever has ended.
+/// The end time of a change that is in flight or in doubt.
 const NEVER: Tick = Tick(u64::MAX);
 
 impl Entry {
-    /// The inode that the name stands for by this; `Err` when it may be any.
+    /// Returns the inode that this change binds the name to; `Err` if it may be any.
     fn brings(&self, name: Name) -> Option<Result<u64, ()>> {
         match (self.change, self.effect) {
             (Change::Make(made), Effect::Made(ino)) => (made == name).then_some(Ok(ino)),
@@ -71,7 +71,7 @@ impl Entry {
         }
     }
 
-    /// The inode that the name does not stand for any more.
+    /// Returns the inode that this change unbinds the name from; `Err` if it may be any.
     fn takes(&self, name: Name) -> Option<Result<u64, ()>> {
         match (self.change, self.effect) {
             (Change::Remove(gone), Effect::Removed(ino)) => (gone == name).then_some(Ok(ino)),
@@ -92,14 +92,14 @@ impl SharedDirectory {
 
     pub fn end(&mut self, at: Tick, change: ChangeRef, effect: Effect) {
         if let Some(entry) = self.changes.iter_mut().find(|entry| entry.begun == change.0) {
-            // An answer that was on its way when the master lost its last records may rest on one of them.
+            // A reply that was in flight when the master lost its log tail may depend on a lost record.
             let certain = effect == Effect::None || change.0 >= self.since;
             entry.effect = if certain { effect } else { Effect::Unknown };
             entry.ended = if entry.effect == Effect::Unknown { NEVER } else { at };
         }
     }
 
-    /// The master lost its last records: nothing that was answered until now is certain.
+    /// Records that the master lost its log tail, which puts all changes so far in doubt.
     pub fn tail_lost(&mut self, at: Tick) {
         self.since = at;
         for entry in &mut self.changes {
@@ -110,7 +110,7 @@ impl SharedDirectory {
         }
     }
 
-    /// A look at the name, from `begun` to `ended`, found this inode, or none.
+    /// Checks a lookup that lasted from `begun` to `ended` and returned `found`.
     #[must_use]
     pub fn looked(&self, name: Name, found: Option<u64>, begun: Tick, ended: Tick) -> Option<Violation> {
         if begun < self.since {
@@ -122,7 +122,7 @@ impl SharedDirectory {
             None => false,
         };
         let wrong = match found {
-            // What certainly came before, and nothing can have taken since.
+            // Search for an inode that was certainly bound before, and that no change can have unbound since.
             None => self.changes.iter().find_map(|came| {
                 let Some(Ok(ino)) = came.brings(name) else { return None };
                 let taken = |gone: &Entry| {
@@ -131,7 +131,7 @@ impl SharedDirectory {
                 (came.ended < begun && !self.changes.iter().any(taken))
                     .then(|| format!("{name} is not there, and inode {ino} was, by {came:?}"))
             }),
-            // What was certainly taken before, and nothing can have brought back.
+            // Search for a change that certainly unbound the inode before, and that no change can have reverted.
             Some(ino) => self.changes.iter().find_map(|gone| {
                 let back = |came: &Entry| {
                     same(came.brings(name), ino) && came.begun < ended && came.ended > gone.begun
@@ -145,7 +145,7 @@ impl SharedDirectory {
             .map(|what| Violation::new("shared", Some(ended), format!("from {begun:?} to {ended:?}: {what}")))
     }
 
-    /// A look at the directory's time of change found this stamp.
+    /// Checks a read of the directory's timestamp that returned the stamp `found`.
     #[must_use]
     pub fn stamped(&self, found: u64, begun: Tick, ended: Tick) -> Option<Violation> {
         let stamps = || self.changes.iter().filter(|entry| matches!(entry.change, Change::Stamp(_)));
@@ -181,7 +181,7 @@ mod tests {
         assert!(look(&dir, 2, Some(7), 40) && !look(&dir, 1, Some(7), 40) && look(&dir, 1, None, 40));
         done(&mut dir, 50, Change::Rename(2, 1), Effect::Renamed { ino: 7, replaced: None });
         assert!(look(&dir, 1, Some(7), 60) && !look(&dir, 1, None, 60));
-        // One without an answer may take it at any time.
+        // A removal without a result may take effect at any time.
         dir.begin(Tick(70), Change::Remove(1));
         assert!(look(&dir, 1, None, 80) && look(&dir, 1, Some(7), 90));
         dir.tail_lost(Tick(100));

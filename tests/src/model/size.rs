@@ -1,15 +1,15 @@
-//! The oracle of sizes: where a file may end once every program has, in sectors.
+//! The size oracle: the valid sizes of a file, in sectors, after all applications have ended.
 //!
-//! The size is the end of some write, or what some truncation set, that no truncation to less came after for certain.
-//! What lies below it is [`super::register`]'s; one thing only the size tells: a file that ends in zeros was made that
-//! long by a truncation, had zeros written there, or lost what a write had put there (I21).
+//! The size must be the end of a write or the size that a truncation set, unless a truncation to a smaller size
+//! certainly came later. [`super::register`] checks the contents. One check needs the size: a file may end in zeros
+//! only if a truncation extended it, a hole was punched there, or a write there was lost (I21).
 
 use super::FileNum;
 use super::Tick;
 use super::history::{History, Kind, Loss, Outcome, Write};
 use super::stamp::{Found, Stamp};
 
-/// What is wrong with a file that ends at `size` with a sector that holds `last`.
+/// Describes the violation, if any, of a file of `size` sectors whose last sector holds `last`.
 #[must_use]
 pub fn check(history: &History, file: FileNum, size: u64, last: Option<Found>) -> Option<String> {
     let changes: Vec<&Write> = history.writes.iter().filter(|write| write.file == file).collect();
@@ -19,7 +19,7 @@ pub fn check(history: &History, file: FileNum, size: u64, last: Option<Found>) -
         (Kind::Cut, _) => write.first == size,
         (Kind::Hole { grows }, _) => grows && write.end == size,
         (Kind::Bytes, Some(_)) if write.through => write.end == size,
-        // What was buffered leaves in parts, and some of them may be lost.
+        // Buffered data is sent in parts, and some parts may be lost.
         (Kind::Bytes, _) => write.first < size && size <= write.end,
     };
     let stands = |write: &&&Write| {
@@ -39,7 +39,7 @@ pub fn check(history: &History, file: FileNum, size: u64, last: Option<Found>) -
     None
 }
 
-/// Whether a truncation surely took effect, and no lost tail of the log took it back.
+/// Returns whether a truncation succeeded, and no lost log tail can have undone it.
 fn is_certain(history: &History, cut: &Write) -> bool {
     let Some(end) = cut.returned.filter(|end| end.outcome == Outcome::Done) else { return false };
     history.losses.iter().all(|loss| match loss {

@@ -1,15 +1,14 @@
-//! What is written: every sector of 512 bytes names its write, its file and its place, and fills the rest
-//! with a pattern of them, so that a byte in the wrong place or of two writes is seen.
+//! Test data. Each sector of 512 bytes holds its write's stamp, its file and its position, followed by a pattern
+//! derived from them. This exposes misplaced bytes, and sectors that mix two writes.
 
 use super::FileNum;
 
-/// Bytes of a sector: what a drive writes whole or not at all, so that a torn block is a mix of sectors,
-/// each of which is some write's.
+/// The size of a sector, which a drive writes atomically. Each sector of a torn block therefore belongs to one write.
 pub const SECTOR: usize = 512;
 const WORDS: usize = SECTOR / 8;
 const MAGIC: u64 = u64::from_le_bytes(*b"DFSSTAMP");
 
-/// A write's unique number; 0 stands for bytes never written, or cut off by a truncation.
+/// A write's unique number. 0 marks sectors that were never written, or were truncated.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default)]
 pub struct Stamp(pub u64);
 
@@ -17,11 +16,11 @@ impl Stamp {
     pub const ZERO: Stamp = Stamp(0);
 }
 
-/// What a sector was found to hold.
+/// The parsed contents of a sector.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Found {
     Stamp(Stamp),
-    /// Bytes that no write put there.
+    /// Bytes that no write stored at this position.
     Garbage,
 }
 
@@ -31,7 +30,7 @@ fn pattern(stamp: Stamp, file: FileNum, sector: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The bytes of `count` sectors from `first` on.
+/// Returns the data of `count` sectors, starting at `first`.
 #[must_use]
 pub fn fill(stamp: Stamp, file: FileNum, first: u64, count: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(usize::try_from(count).unwrap_or(0) * SECTOR);
@@ -47,7 +46,7 @@ pub fn fill(stamp: Stamp, file: FileNum, first: u64, count: u64) -> Vec<u8> {
     bytes
 }
 
-/// What one sector holds.
+/// Parses one sector.
 #[must_use]
 pub fn look(bytes: &[u8], file: FileNum, sector: u64) -> Found {
     if [0; SECTOR].starts_with(bytes) {

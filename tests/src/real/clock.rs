@@ -1,13 +1,13 @@
-//! The one place of this crate that reads a clock: tests measure, and give up after a bound.
+//! The only module of this crate that reads a clock. Tests use it for measurements and timeouts.
 
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// How often a condition is looked at again. Processes take a hundred times as long to change.
+/// The polling interval. Processes take about a hundred times as long to change state.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// Time since some start.
+/// Returns the monotonic time.
 #[must_use]
 pub fn now() -> Duration {
     let time = clock_gettime(ClockId::Monotonic);
@@ -15,19 +15,19 @@ pub fn now() -> Duration {
     Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-/// In seconds, to a hundredth: for people.
+/// Converts to seconds, rounded to two decimals for display.
 #[must_use]
 pub fn seconds(time: Duration) -> f64 {
     (time.as_secs_f64() * 100.0).round() / 100.0
 }
 
-/// The day, as 2026-12-31, in UTC.
+/// Returns the UTC date, formatted like 2026-12-31.
 #[must_use]
 pub fn today() -> String {
     date_of(clock_gettime(ClockId::Realtime).tv_sec.div_euclid(86_400))
 }
 
-/// The date so many days after the first of 1970. Years begin in March here, so that a leap day is the last of its year.
+/// Formats the date `days` after 1970-01-01. The calculation starts years in March, so that a leap day comes last.
 fn date_of(days: i64) -> String {
     let days = days + 719_468;
     let (era, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
@@ -38,10 +38,10 @@ fn date_of(days: i64) -> String {
     format!("{:04}-{month:02}-{day:02}", year + era * 400 + i64::from(month <= 2))
 }
 
-/// Looks until `ready` gives something; `None` when it did not within `limit`.
+/// Polls until `ready` returns a value. Returns `None` after `limit`.
 ///
 /// # Errors
-/// The first one of `ready`.
+/// Returns the first error of `ready`.
 pub fn poll<T>(
     limit: Duration,
     ready: impl FnMut() -> anyhow::Result<Option<T>>,
@@ -52,7 +52,7 @@ pub fn poll<T>(
 /// Like [`poll`], for a condition that is expensive because it starts a process.
 ///
 /// # Errors
-/// The first one of `ready`.
+/// Returns the first error of `ready`.
 pub fn poll_slowly<T>(
     limit: Duration,
     ready: impl FnMut() -> anyhow::Result<Option<T>>,

@@ -1,9 +1,8 @@
-//! One daemon: a child process with its output in a log file, in a host of its own if asked. Only children of
-//! this process are ever signalled, so no process of somebody else can be meant.
+//! A daemon: a child process that logs to a file, optionally on a simulated host. Only children of this process are
+//! signalled, so a signal cannot reach an unrelated process.
 //!
-//! A host is what the daemons tell hosts apart by: a network namespace, and a kernel's boot id. The boot id is a
-//! file mounted over `/proc/sys/kernel/random/boot_id` for that process alone, so that a power cut in a test is a
-//! reboot to the daemon, as it would be.
+//! Daemons tell hosts apart by network namespace and kernel boot ID. The boot ID is a file that is mounted over
+//! `/proc/sys/kernel/random/boot_id` for that process alone, so a daemon sees a test's power cut as a reboot.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -15,19 +14,19 @@ use rustix::process::{Pid, Signal};
 
 use super::clock;
 
-/// How long a process may take until it serves, and to die when it is killed.
+/// The time limit for a process to become ready, or to exit after it is killed.
 const READY: Duration = Duration::from_secs(60);
 
-/// Where a daemon runs.
+/// The host on which a daemon runs.
 #[derive(Clone, Debug, Default)]
 pub struct Host {
-    /// Name of a network namespace that `ip netns` made; ours when `None`.
+    /// The name of a network namespace created by `ip netns`; `None` keeps the test's.
     pub netns: Option<String>,
-    /// File that holds its kernel's boot id; ours when `None`.
+    /// The file that holds the kernel's boot ID; `None` keeps the real one.
     pub boot_id: Option<PathBuf>,
 }
 
-/// A process that was started here, or is to be.
+/// A child process, which may or may not be running.
 #[derive(Debug)]
 pub struct Daemon {
     name: String,
@@ -36,16 +35,16 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// One that is not running yet.
+    /// Creates a daemon without starting it.
     #[must_use]
     pub fn new(name: &str, log: PathBuf) -> Daemon {
         Daemon { name: name.to_owned(), log, child: None }
     }
 
-    /// Starts it. It dies with the thread that started it.
+    /// Starts the process. It is killed when the calling thread exits.
     ///
     /// # Errors
-    /// When it runs, or can't be started.
+    /// When it is already running, or cannot be started.
     pub fn spawn(&mut self, host: &Host, binary: &Path, args: &[String]) -> anyhow::Result<()> {
         if self.is_running() {
             bail!("{} runs already", self.name);
@@ -64,7 +63,7 @@ impl Daemon {
             words.push(file.display().to_string());
         }
         words.push(binary.display().to_string());
-        // Each of the words' programs replaces itself by the next, so the child is the daemon in the end.
+        // Each wrapper execs the next program, so the child becomes the daemon itself.
         let child = Command::new(&words[0])
             .args(&words[1..])
             .args(args)
@@ -77,10 +76,10 @@ impl Daemon {
         Ok(())
     }
 
-    /// Waits until `ready` gives something.
+    /// Waits until `ready` returns a value.
     ///
     /// # Errors
-    /// When the process ends before, or it takes more than a minute; with the log's last lines.
+    /// When the process exits first, or after a minute. The error includes the last lines of the log.
     pub fn wait_ready<T>(&mut self, mut ready: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
         let found = clock::poll(READY, || match ready() {
             Some(found) => Ok(Some(found)),
@@ -90,7 +89,7 @@ impl Daemon {
         found.ok_or_else(|| anyhow!("{} is not ready after {READY:?}:\n{}", self.name, self.log_tail(8)))
     }
 
-    /// Whether it was started and has not ended.
+    /// Returns whether the process was started and has not exited.
     pub fn is_running(&mut self) -> bool {
         match self.child.as_mut().map(Child::try_wait) {
             Some(Ok(None)) => true,
@@ -101,10 +100,10 @@ impl Daemon {
         }
     }
 
-    /// Sends a signal, if it runs.
+    /// Sends a signal if the process is running.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When kill(2) fails.
     pub fn signal(&mut self, signal: Signal) -> anyhow::Result<()> {
         if !self.is_running() {
             return Ok(());
@@ -114,25 +113,25 @@ impl Daemon {
         rustix::process::kill_process(pid, signal).with_context(|| format!("cannot signal {}", self.name))
     }
 
-    /// SIGKILL, and waits for the end.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Errors
-    /// When it does not die: it hangs in the kernel.
+    /// When it does not exit, because it hangs in the kernel.
     pub fn kill(&mut self) -> anyhow::Result<()> {
         self.signal(Signal::KILL)?;
         self.wait_gone()
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     ///
     /// # Errors
-    /// When it goes on for a minute.
+    /// When that takes over a minute.
     pub fn wait_gone(&mut self) -> anyhow::Result<()> {
         let gone = clock::poll(READY, || Ok((!self.is_running()).then_some(())))?;
         gone.ok_or_else(|| anyhow!("{} does not end:\n{}", self.name, self.log_tail(8)))
     }
 
-    /// The last lines of its log.
+    /// Returns the last `count` lines of the log.
     #[must_use]
     pub fn log_tail(&self, count: usize) -> String {
         let text = std::fs::read(&self.log).unwrap_or_default();
@@ -145,7 +144,7 @@ impl Daemon {
 impl Drop for Daemon {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            // It may have ended by itself.
+            // It may have exited already.
             drop(child.kill());
             drop(child.wait());
         }

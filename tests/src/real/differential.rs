@@ -1,6 +1,6 @@
-//! Differential runs: random steps, each on one of several mounts of a cluster and the same in a local directory. Both have to
-//! answer alike, whichever mount changed what before; and all mounts have to agree on every attribute, times among them.
-//! With faults, daemons are killed and paused between steps, mounts too.
+//! Differential runs: each random step runs on one of a cluster's mounts and in a local directory. The results must be
+//! equal, whichever client made the earlier changes. All mounts must also agree on every attribute, including times.
+//! With faults, daemons and clients are killed and paused between steps.
 //! The seed chooses the settings and the call sizes (`geometry`). The `data` workload runs against a new ext4.
 
 mod bytes;
@@ -31,14 +31,14 @@ use super::{clock, threads};
 const SERVERS: u16 = 3;
 /// The size of the sparse ext4 image.
 const REFERENCE_BYTES: u64 = 4 << 30;
-/// Files that are open at a time, each on the mount that opened it.
+/// The limit of open files. Each stays on the mount that opened it.
 const OPEN: usize = 8;
-/// Steps from one fault to the next, and until what was struck is back.
+/// The steps between two faults, and the steps until a fault is healed.
 const CALM: u64 = 400;
 const STRUCK: u64 = 40;
-/// A step takes longer only if it hangs: a lease, a change of members, and a busy machine.
+/// A step that takes longer hangs. The limit covers a lease, a reconfiguration and a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
-/// What led to a difference.
+/// The number of recent steps that are reported with a difference.
 const STORY: usize = 40;
 
 /// The mix of operations.
@@ -52,7 +52,7 @@ pub enum Workload {
     Data,
 }
 
-/// What is to be done.
+/// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub seed: u64,
@@ -62,13 +62,13 @@ pub struct Options {
     /// Use the default settings instead of drawing them from the seed.
     pub defaults: bool,
     pub faults: bool,
-    /// Where state goes, on a disk; removed unless there was a difference.
+    /// The directory for the cluster's state, on a disk. The state is kept only if there was a difference.
     pub dir: PathBuf,
-    /// The daemons' binaries.
+    /// The directory of the daemons' binaries.
     pub bin: PathBuf,
 }
 
-/// What came of it.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub steps: u64,
@@ -79,7 +79,7 @@ pub struct Report {
     /// Bytes that it wrote while several clients had the file open.
     pub shared_bytes: u64,
     pub took: Duration,
-    /// The first one, with the steps before.
+    /// The first difference, with the steps that led to it.
     pub difference: Option<String>,
 }
 
@@ -100,7 +100,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// What programs ask of whoever has the daemons. Answered when it is done.
+/// A command from the workload to the thread that owns the daemons. It is acknowledged on completion.
 #[derive(Clone, Copy, Debug)]
 enum Hand {
     Start(Who),
@@ -174,7 +174,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Until the programs have ended.
+/// Executes the workload's commands until it ends. Fails if a step hangs.
 fn serve(
     nodes: &mut Nodes,
     asked: &Receiver<Hand>,
@@ -210,19 +210,19 @@ fn serve(
     }
 }
 
-/// A file that is open, here and there.
+/// A file that is open both on a mount and in the local directory.
 #[derive(Debug)]
 struct Open {
     mount: usize,
     file: File,
     local: File,
-    /// This open made it.
+    /// This open created the file.
     made: bool,
 }
 
 struct Programs {
     mounts: Vec<PathBuf>,
-    /// A mount that was struck: nothing is done on it.
+    /// A mount with a fault, which the steps avoid.
     away: Option<usize>,
     local: PathBuf,
     open: Vec<Open>,
@@ -274,14 +274,14 @@ impl Programs {
         self.story.push_back(what);
     }
 
-    /// Breaks something. What makes it whole again.
+    /// Injects a fault, and returns the commands that heal it.
     fn strike(&mut self) -> anyhow::Result<Vec<Hand>> {
         self.report(|report| report.faults += 1);
         let server = Who::Server(u16::try_from(self.rng.below(u64::from(SERVERS)))?);
         let mount = self.mount();
         let whose = Who::Mount(u16::try_from(mount)?);
         match self.rng.below(5) {
-            // While there is no master nothing goes on.
+            // No step can complete without a master, so it restarts at once.
             0 => self
                 .ask(Hand::Kill(Who::Master))
                 .and_then(|()| self.ask(Hand::Start(Who::Master)))
@@ -290,7 +290,7 @@ impl Programs {
             2 => self
                 .ask(Hand::Signal(server, Signal::STOP))
                 .map(|()| vec![Hand::Signal(server, Signal::CONT)]),
-            // Its programs have closed what they had open; what it has not told yet is lost with it otherwise.
+            // Close the client's files first, because it would lose their buffered changes.
             kind => {
                 self.open.retain(|open| open.mount != mount);
                 self.away = Some(mount);
@@ -304,7 +304,7 @@ impl Programs {
         }
     }
 
-    /// One that is there.
+    /// Draws a mount that has no fault.
     fn mount(&mut self) -> usize {
         loop {
             let mount = usize::try_from(self.rng.below(self.mounts.len() as u64)).unwrap_or(0);
@@ -324,7 +324,7 @@ impl Programs {
             && self.open.len() < OPEN
             && self.rng.below(4) == 0
         {
-            // It stays open.
+            // Keep the file open.
             let made = self.local.join(path).symlink_metadata().is_err();
             let here = open(&self.mounts[mount].join(path), *how);
             let there = open(&self.local.join(path), *how);
@@ -347,8 +347,8 @@ impl Programs {
         self.agree()
     }
 
-    /// A kernel that has a file open in a directory which another mount moved can't follow that within a rename: docs/reference/semantics.md.
-    /// Such a rename is done again after a look at the directory.
+    /// Runs a step on a mount. A rename fails with ESTALE if the kernel has a file open in a directory that another
+    /// client moved (docs/reference/semantics.md). Such a rename is retried after a stat of both paths.
     fn perform_on(&self, mount: usize, step: &Step) -> Answer {
         let root = &self.mounts[mount];
         let answer = perform(root, step);
@@ -391,13 +391,13 @@ impl Programs {
         )
     }
 
-    /// Mounts say the same of a name, to the nanosecond.
+    /// Checks that all mounts report the same attributes for a random path, to the nanosecond.
     fn agree(&mut self) -> anyhow::Result<()> {
         let path = steps::path(&mut self.rng);
         self.agree_on(&path)
     }
 
-    /// The mount that made the file and has not closed it.
+    /// Returns the mount that created the file, if it has not closed it yet.
     fn maker(&self, path: &Path) -> Option<usize> {
         let ino = self.local.join(path).symlink_metadata().ok()?.ino();
         let is_it = |open: &&Open| open.made && open.local.metadata().is_ok_and(|meta| meta.ino() == ino);
@@ -407,7 +407,8 @@ impl Programs {
     fn agree_on(&mut self, path: &Path) -> anyhow::Result<()> {
         let mut there: Vec<usize> = (0..self.mounts.len()).collect();
         there.retain(|mount| self.away != Some(*mount));
-        // Last: another's look has it commit what it set, which moves the ctime: docs/reference/semantics.md.
+        // The creator goes last: another client's stat makes it commit its deferred setattr, which changes the ctime
+        // (docs/reference/semantics.md).
         let maker = self.maker(path);
         there.sort_by_key(|mount| Some(*mount) == maker);
         let said: Vec<Answer> = there.iter().map(|mount| whole(&self.mounts[*mount], path)).collect();
@@ -418,7 +419,7 @@ impl Programs {
         bail!("{}: mounts {there:?} say {said:#?}; what was done:\n{}", path.display(), story.join("\n"))
     }
 
-    /// Everything below a directory, on all mounts.
+    /// Compares the tree below `dir` on all mounts.
     fn compare_all(&mut self, dir: &Path) -> anyhow::Result<()> {
         for entry in fs::read_dir(self.local.join(dir))? {
             let entry = entry?;

@@ -1,8 +1,7 @@
-//! A directory that fails on demand: a FUSE server of this process shows a directory of a real filesystem, and
-//! answers reads, writes or syncs with EIO, says that the disk is full, or hangs, when told to. A daemon that keeps
-//! its state in it takes it for a disk that goes bad.
+//! A directory that fails on demand. A FUSE server in this process passes calls through to a real directory. It can
+//! fail reads, writes or syncs with EIO, report a full disk, or hang. To a daemon, it behaves like a failing disk.
 //!
-//! It serves what `dfs-disk` asks of a filesystem and nothing else: files and directories, no links.
+//! It supports only the calls that `dfs-disk` makes: files and directories, but no links.
 
 mod tree;
 
@@ -25,12 +24,12 @@ use rustix::fs::FallocateFlags;
 
 use self::tree::Tree;
 
-/// Names change behind nobody's back, but faults come and go.
+/// Disables caching. Names change only through this mount, but faults come and go.
 const TTL: Duration = Duration::ZERO;
 /// How often a blocked sync checks whether the fault has ended.
 const HANG_POLL: Duration = Duration::from_millis(10);
 
-/// What goes wrong.
+/// The injected fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
     None = 0,
@@ -40,23 +39,23 @@ pub enum Fault {
     Write = 2,
     /// fsync and fdatasync fail with EIO.
     Sync = 3,
-    /// Everything that takes space fails with ENOSPC, and no space is free. Overwriting goes on, and filling
-    /// what was allocated, as on a filesystem that writes blocks in place.
+    /// No space is free, and every call that needs space fails with ENOSPC. Overwrites and writes to preallocated space
+    /// still succeed, as on a filesystem that updates blocks in place.
     Full = 4,
     /// The next sync blocks until the fault ends, and all later calls wait behind it.
     Hang = 5,
 }
 
-/// What the server and those who break it share.
+/// The state that the FUSE server shares with the test.
 #[derive(Debug)]
 struct Shown {
     tree: Tree,
     fault: AtomicU8,
-    /// Calls that failed by it.
+    /// The number of calls that a fault has affected.
     failed: AtomicU64,
 }
 
-/// A directory that can be broken, mounted.
+/// A mounted directory with fault injection.
 #[derive(Debug)]
 pub struct Faulty {
     shown: Arc<Shown>,
@@ -65,10 +64,10 @@ pub struct Faulty {
 }
 
 impl Faulty {
-    /// Shows `under` at `at`; both are directories.
+    /// Mounts a passthrough of the directory `under` on the directory `at`.
     ///
     /// # Errors
-    /// When there is no FUSE to mount.
+    /// When the FUSE mount fails.
     pub fn new(under: &Path, at: &Path) -> anyhow::Result<Faulty> {
         let fault = AtomicU8::new(Fault::None as u8);
         let shown = Arc::new(Shown { tree: Tree::new(under), fault, failed: AtomicU64::new(0) });
@@ -79,21 +78,21 @@ impl Faulty {
         Ok(Faulty { shown, session, at: at.to_owned() })
     }
 
-    /// How many calls it has made fail or hang.
+    /// Returns the number of calls that a fault has failed or blocked.
     #[must_use]
     pub fn failed(&self) -> u64 {
         self.shown.failed.load(Ordering::Relaxed)
     }
 
-    /// Breaks it, or mends it.
+    /// Sets the fault. [`Fault::None`] heals the directory.
     pub fn set(&self, fault: Fault) {
         self.shown.fault.store(fault as u8, Ordering::Relaxed);
     }
 }
 
 impl Faulty {
-    /// Has the kernel end the connection, which otherwise lives as long as any mount namespace has the mount: one that was
-    /// copied meanwhile, by somebody else's test, may.
+    /// Aborts the FUSE connection. It would otherwise live as long as any mount namespace has the mount, and another
+    /// test may have copied this namespace.
     fn abort(&self) -> io::Result<()> {
         let connection = libc::minor(std::fs::metadata(&self.at)?.dev());
         File::options()
@@ -106,7 +105,7 @@ impl Faulty {
 impl Drop for Faulty {
     fn drop(&mut self) {
         self.set(Fault::None);
-        // Where the kernel's list of connections is not mounted, it ends with the last mount.
+        // If the FUSE control filesystem is not mounted, the connection ends with the last mount.
         drop(self.abort());
         if let Some(Err(error)) = self.session.take().map(BackgroundSession::umount_and_join) {
             eprintln!("left behind: {}: {error}", self.at.display());
@@ -126,7 +125,7 @@ impl Shown {
         }
     }
 
-    /// Fails if that is the fault.
+    /// Fails if `fault` is active.
     fn pass(&self, fault: Fault) -> io::Result<()> {
         if !self.has(fault) {
             return Ok(());
@@ -239,7 +238,7 @@ impl Filesystem for Server {
 
     fn open(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         match self.0.tree.file(ino) {
-            // Every read comes to us, so that it can fail.
+            // Direct I/O sends every read to this server, so that it can fail.
             Ok(_) => reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO),
             Err(error) => reply.error(errno(&error)),
         }
@@ -381,7 +380,7 @@ impl Filesystem for Server {
     }
 }
 
-/// Fewer bytes only at the end of the file.
+/// Reads `size` bytes, or fewer at the end of the file.
 fn read_up_to(file: &File, offset: u64, size: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; size];
     let mut done = 0;

@@ -1,4 +1,4 @@
-//! Files kept open on mounts, so that what is shared stays shared, by a thread of their own.
+//! Keeps files open on several mounts from a separate thread, so that they stay shared.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -9,7 +9,8 @@ use anyhow::{Context, anyhow};
 
 use super::threads;
 
-/// Open files. Dropping it lets go of them without waiting: closing asks the cluster, or ends with the mounts.
+/// Open files. Dropping this closes them without waiting, because a close can block until the cluster replies or the
+/// mount ends.
 #[derive(Debug)]
 pub struct Held {
     thread: JoinHandle<()>,
@@ -17,10 +18,10 @@ pub struct Held {
 }
 
 impl Held {
-    /// Opens all of them for both.
+    /// Opens all files for reading and writing.
     ///
     /// # Errors
-    /// When one does not open.
+    /// When a file cannot be opened.
     pub fn open(paths: Vec<PathBuf>) -> anyhow::Result<Held> {
         let (opened, result) = channel();
         let (release, released) = channel::<()>();
@@ -34,7 +35,7 @@ impl Held {
                 Ok(files) => (files, Ok(())),
                 Err(error) => (Vec::new(), Err(error)),
             };
-            // Both ends at once when nobody is there any more.
+            // If the owner is gone, the send or the receive fails at once.
             if opened.send(told).is_ok() {
                 released.recv().ok();
             }
@@ -44,7 +45,7 @@ impl Held {
         Ok(Held { thread, release })
     }
 
-    /// Closes them, and waits for it.
+    /// Closes the files and waits for the thread.
     ///
     /// # Errors
     /// When the thread panicked.

@@ -1,5 +1,5 @@
-//! A look at everything that programs wrote, through a mount that knows nothing from before: it is made durable,
-//! read, judged by the models, and what was found is where the next record begins.
+//! Verifies the workload's data through a new client with an empty cache. The data is read, made durable and checked
+//! against the models. It then becomes the initial state of the next history.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,37 +17,37 @@ use crate::model::register;
 use crate::model::stamp::SECTOR;
 use crate::model::{Actor, FileNum};
 
-/// Who looks. No program has this number.
+/// The verifying actor. No workload uses its client number.
 const EYES: Actor = Actor { client: u16::MAX, stream: 0 };
 
-/// What is to be looked at, and by which rules.
+/// The files to verify, and the parameters of the check.
 #[derive(Clone, Debug)]
 pub struct Look {
     pub files: Vec<FileNum>,
-    /// How many servers have every acknowledged write.
+    /// The number of servers that have every acknowledged write.
     pub min_write: usize,
-    /// Reading everything takes at most this.
+    /// The time limit for reading everything.
     pub limit: Duration,
 }
 
-/// What there was.
+/// The results of a verification.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// What the programs saw and what was found now against the models.
+    /// Violations in the workload's results, and in the data that was just read.
     pub violations: Vec<String>,
     pub operations: u64,
-    /// fsyncs that were acknowledged.
+    /// The number of acknowledged fsyncs.
     pub synced: u64,
-    /// Bytes that were read just now.
+    /// The bytes that the verification read.
     pub bytes: u64,
-    /// All that happened, if something is wrong with it.
+    /// The whole history, if there is a violation.
     pub story: Option<String>,
 }
 
-/// What a call of the cluster's gives, if that is in time. Else its thread is left: it ends when the mounts go.
+/// Runs `call` on a new thread with a time limit. After a timeout the thread is abandoned, and ends with the mounts.
 ///
 /// # Errors
-/// The call's, or that it took too long.
+/// When the call fails or times out.
 pub fn in_time<T: Send + 'static>(
     what: &str,
     limit: Duration,
@@ -62,10 +62,10 @@ pub fn in_time<T: Send + 'static>(
 }
 
 impl Seen {
-    /// Leaves the story beside what else is kept of a run that failed.
+    /// Saves the history among the files that a failed run leaves in `dir`.
     ///
     /// # Errors
-    /// When it can't be written.
+    /// When the file cannot be written.
     pub fn leave_story(&self, dir: &Path) -> anyhow::Result<()> {
         if let Some(story) = &self.story {
             File::create(dir.join("story"))?.write_all(story.as_bytes())?;
@@ -74,10 +74,10 @@ impl Seen {
     }
 }
 
-/// Looks. No program may be running.
+/// Verifies the files and directories. The workload must have ended.
 ///
 /// # Errors
-/// When something can't be synced or read in time.
+/// When a sync or a read fails or times out.
 pub fn look(shared: &Arc<Shared>, mount: &Path, look: &Look) -> anyhow::Result<Seen> {
     let files = look.files.clone();
     let owners: Vec<Actor> = shared.record().directories.keys().copied().collect();

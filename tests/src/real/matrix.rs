@@ -1,6 +1,6 @@
-//! The matrix: one fault at a time on a cluster of hosts with networks of their own, under programs that write,
-//! read, sync, truncate, make, rename and remove on two mounts. Each row says what may stall and for how long; the
-//! models judge what was read, and at the end every chunk has its replicas, and they are equal.
+//! The fault matrix. Each row injects one fault into a cluster of hosts with separate network namespaces. Meanwhile a
+//! workload on two mounts writes, reads, syncs, truncates, creates, renames and unlinks. The row bounds the latency of
+//! calls, and the models check the reads. At the end, every chunk must have its goal of identical replicas.
 //!
 //! The cluster has the production configuration: three masters, TLS, the trash, default chunks and a network with delay.
 
@@ -23,16 +23,16 @@ pub fn rows() -> impl Iterator<Item = &'static Row> {
     rows::ROWS.iter().chain(groups::ROWS).chain(protected::ROWS)
 }
 
-/// How long calls may take while the fault is there and after it.
+/// The latency bounds of calls during and after the fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bounds {
-    /// Reads of what nobody writes.
+    /// For reads of idle files.
     pub still: Duration,
-    /// Everything else.
+    /// For all other calls.
     pub others: Duration,
 }
 
-/// What a cluster needs besides its hosts.
+/// The special setup that a row needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Needs {
     Nothing,
@@ -40,13 +40,13 @@ pub enum Needs {
     SingleMaster,
     /// A disk that fails on demand under the first server.
     FaultyDisk,
-    /// One under every server.
+    /// A disk that fails on demand under every server.
     FaultyDisks,
-    /// Mounts that come and go: what they share is not always open on all of them.
+    /// The fault is a client's, so shared files are not held open on all mounts.
     Mounts,
-    /// The fault is a master's. No call of a program may fail.
+    /// The fault is a master's. No call of the workload may fail.
     Group,
-    /// The same with a disk that fails on demand under the first master.
+    /// Like `Group`, with a disk that fails on demand under the first master.
     GroupWithFaultyDisk,
 }
 
@@ -56,50 +56,50 @@ impl Needs {
     }
 }
 
-/// A fault of the table.
+/// One fault of the matrix.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     pub name: &'static str,
-    /// What is done.
+    /// A description of the fault.
     pub fault: &'static str,
     pub needs: Needs,
-    /// Strikes, waits as long as the fault lasts, and heals. What may stall, and how long.
+    /// Injects the fault, waits for its duration and heals it. Returns the latency bounds.
     strike: fn(&mut rig::Rig) -> anyhow::Result<Bounds>,
 }
 
-/// What is to be done.
+/// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub seed: u64,
-    /// Where state goes; removed unless something was violated.
+    /// The directory for the cluster's state, which is kept only after a violation.
     pub dir: PathBuf,
-    /// The daemons' binaries.
+    /// The directory of the daemons' binaries.
     pub bin: PathBuf,
-    /// What a machine that is busy with other things may add to every bound.
+    /// The time that a busy machine may add to every bound.
     pub slack: Duration,
     /// Multiplies the workload's pauses between calls, which saves processor time.
     pub pace: u32,
 }
 
-/// What a row did.
+/// The results of a row.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub operations: u64,
     pub synced: u64,
-    /// Longest call of each kind from the strike on.
+    /// The longest call of each kind since the fault began.
     pub longest: BTreeMap<Kind, Duration>,
     pub bounds: Option<Bounds>,
-    /// What a call was allowed beyond its bound.
+    /// The time that a call was allowed beyond its bound.
     pub slack: Duration,
-    /// From the end of the work until all chunks had their replicas.
+    /// The time from the end of the workload until all chunks reached their goal.
     pub rest: Duration,
-    /// Chunks whose replicas were compared.
+    /// The number of chunks whose replicas were compared.
     pub chunks: usize,
     pub violations: Vec<String>,
 }
 
 impl Report {
-    /// For a record of the run.
+    /// Returns the results as JSON, for the report file.
     #[must_use]
     pub fn figures(&self, row: &Row) -> serde_json::Value {
         let took = |kind: Kind| clock::seconds(self.longest.get(&kind).copied().unwrap_or_default());
@@ -147,14 +147,14 @@ impl std::fmt::Display for Report {
     }
 }
 
-/// How long the work goes on before the fault and after it.
+/// How long the workload runs before and after the fault.
 const BEFORE: Duration = Duration::from_secs(2);
 const AFTER: Duration = Duration::from_secs(2);
 
-/// Runs a row on a cluster of its own.
+/// Runs a row on a new cluster.
 ///
 /// # Errors
-/// When the machine can't do it. What the cluster does wrong is in the report.
+/// When the test setup fails. Violations by the cluster go into the report.
 pub fn run(row: &Row, options: &Options) -> anyhow::Result<Report> {
     let mut rig = rig::Rig::new(options, row.needs)?;
     if let Err(error) = rig.run(row) {

@@ -1,6 +1,6 @@
-//! Hosts with a network of their own: a namespace each, joined by a bridge that lies in one more namespace. Links
-//! have a delay, are cut one way or both, and made slow. Nothing of it shows in the machine's own network, and all
-//! of it goes with the namespaces.
+//! A private network of hosts. Each host is a namespace, and a bridge in one more namespace connects them. Links have a
+//! delay, and can be cut in one or both directions or rate-limited. The machine's own network is unaffected, and
+//! deleting the namespaces removes everything.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,9 +10,9 @@ use anyhow::Context;
 use super::daemon::{Daemon, Host};
 use super::volume::run;
 
-/// Tells the networks of one process apart.
+/// Numbers the networks of one process.
 static NETWORKS: AtomicU32 = AtomicU32::new(0);
-/// Bytes that a slow link sends at once, and how long it lets packets wait: ordinary values of tbf.
+/// The burst size and queue latency of a slow link. Both are typical values for tbf.
 const BURST: &str = "16kb";
 const QUEUE_LATENCY: &str = "400ms";
 /// The round-trip time between two hosts.
@@ -23,10 +23,10 @@ const DELAY_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/dela
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Port(pub u8);
 
-/// Hosts that reach each other. Dropping it takes all of it away.
+/// Connected hosts. Dropping the network deletes their namespaces.
 #[derive(Debug)]
 pub struct Network {
-    /// Begins the name of each namespace.
+    /// The prefix of each namespace's name.
     prefix: String,
     made: Vec<String>,
     /// One process per host, which delays its incoming packets.
@@ -37,7 +37,7 @@ impl Network {
     /// Creates `hosts` hosts. The processes that delay their packets log to `dir`.
     ///
     /// # Errors
-    /// When we are not root, or a tool is missing.
+    /// Without root, or when a tool is missing.
     pub fn new(hosts: u8, dir: &Path) -> anyhow::Result<Network> {
         // It may install packages, which the hosts' namespaces cannot reach.
         run(DELAY_SCRIPT, &["--prepare"])?;
@@ -90,13 +90,13 @@ impl Network {
         Ok(())
     }
 
-    /// The name of a host's namespace.
+    /// Returns the name of a host's namespace.
     #[must_use]
     pub fn namespace(&self, host: Port) -> String {
         format!("{}-{}", self.prefix, host.0)
     }
 
-    /// A host's address.
+    /// Returns a host's IP address.
     #[must_use]
     pub fn address(&self, host: Port) -> String {
         format!("10.77.0.{}", host.0 + 1)
@@ -108,34 +108,34 @@ impl Network {
         ip(&words.into_iter().chain(command.split(' ')).collect::<Vec<_>>())
     }
 
-    /// What `from` sends does not reach `to` any more; the other way stays.
+    /// Drops all packets from `from` to `to`. The other direction is unaffected.
     ///
     /// # Errors
-    /// When the filter can't be set.
+    /// When the filter cannot be set.
     pub fn cut(&self, from: Port, to: Port) -> anyhow::Result<()> {
         self.filter(to, &format!("add element inet dfs cut {{ {} }}", self.address(from)))
     }
 
-    /// Neither reaches the other.
+    /// Drops the packets between two hosts in both directions.
     ///
     /// # Errors
-    /// When the filter can't be set.
+    /// When the filter cannot be set.
     pub fn cut_both(&self, a: Port, b: Port) -> anyhow::Result<()> {
         self.cut(a, b).and_then(|()| self.cut(b, a))
     }
 
-    /// A host hears everybody again.
+    /// Lets a host receive from all hosts again.
     ///
     /// # Errors
-    /// When the filter can't be set.
+    /// When the filter cannot be set.
     pub fn heal(&self, host: Port) -> anyhow::Result<()> {
         self.filter(host, "flush set inet dfs cut")
     }
 
-    /// What a host sends goes at `rate`, as tc(8) writes it, or as fast as it can.
+    /// Limits a host's outgoing traffic to `rate`, in the syntax of tc(8). `None` removes the limit.
     ///
     /// # Errors
-    /// When the link can't be set.
+    /// When `tc` fails.
     pub fn limit(&self, host: Port, rate: Option<&str>) -> anyhow::Result<()> {
         let name = self.namespace(host);
         let tbf = ["tbf", "rate", rate.unwrap_or(""), "burst", BURST, "latency", QUEUE_LATENCY];

@@ -1,5 +1,5 @@
-//! A cluster: masters, chunk servers and mounts, each a [`Daemon`] on its [`Host`], started in any order and as
-//! often as faults want it. Each listens where it did at first, so that the others find it again.
+//! A cluster of masters, chunk servers and clients, each a [`Daemon`] on its [`Host`]. They can start in any order and
+//! restart any number of times. Each keeps its first address, so that the others find it again.
 
 mod group;
 mod secure;
@@ -14,14 +14,14 @@ use rustix::process::Signal;
 use super::daemon::{Daemon, Host};
 use super::volume::run;
 
-/// One of the processes.
+/// Identifies a process of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub enum Who {
     /// The master that created the cluster.
     Master,
-    /// A master that joined it, from 0.
+    /// A master that joined it, numbered from 0.
     Joined(u16),
-    /// From 0.
+    /// A chunk server, numbered from 0.
     Server(u16),
     Mount(u16),
 }
@@ -44,30 +44,30 @@ impl fmt::Display for Who {
     }
 }
 
-/// What the cluster is made of.
+/// The size and settings of a cluster.
 #[derive(Clone, Debug)]
 pub struct Shape {
     pub servers: u16,
     pub mounts: u16,
     pub replicas: u8,
     pub chunk_size: u32,
-    /// Whether chunk servers give each other and mounts a Unix socket: they are on one host.
+    /// Whether the daemons also listen on Unix sockets, for peers and clients on the same host.
     pub unix: bool,
     pub master_options: Vec<String>,
     pub server_options: Vec<String>,
 }
 
-/// Where a process is.
+/// The host, address and directory of a process.
 #[derive(Clone, Debug)]
 pub struct Place {
     pub host: Host,
-    /// Where it listens, IP:PORT; port 0 becomes the one that it got when it is first started.
+    /// Its address as IP:PORT. Port 0 is replaced with the port that it gets at its first start.
     pub listen: String,
     /// The directory of its state, or the mount point.
     pub at: PathBuf,
 }
 
-/// A process with what it is started with.
+/// A process and its startup parameters.
 #[derive(Debug)]
 struct Node {
     who: Who,
@@ -88,18 +88,18 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Nothing is started yet. Logs and what processes tell each other go to `dir`, which is theirs alone.
+    /// Creates a cluster without starting it. Logs and port files go to `dir`, which the cluster needs for itself.
     ///
     /// # Errors
-    /// When the directories can't be made.
+    /// When the directories cannot be created.
     pub fn new(dir: &Path, bin: &Path, shape: Shape, place: impl Fn(Who) -> Place) -> anyhow::Result<Nodes> {
         Nodes::with_masters(1, dir, bin, shape, place)
     }
 
-    /// The same with a group of `masters`.
+    /// Like [`Nodes::new`], with a group of `masters`.
     ///
     /// # Errors
-    /// When the directories can't be made.
+    /// When the directories cannot be created.
     pub fn with_masters(
         masters: u16,
         dir: &Path,
@@ -139,7 +139,7 @@ impl Nodes {
         &self.shape
     }
 
-    /// All of them, in the order of starting.
+    /// Returns all processes in start order.
     #[must_use]
     pub fn all(&self) -> Vec<Who> {
         self.nodes.iter().map(|node| node.who).collect()
@@ -150,24 +150,24 @@ impl Nodes {
         node.ok_or_else(|| anyhow!("no {who} in this cluster"))
     }
 
-    /// Where a process keeps its state, or is mounted.
+    /// Returns a process's state directory or mount point.
     #[must_use]
     pub fn at(&self, who: Who) -> PathBuf {
         let node = self.nodes.iter().find(|node| node.who == who);
         node.map(|node| node.place.at.clone()).unwrap_or_default()
     }
 
-    /// The masters' addresses, separated by commas.
+    /// Returns the masters' addresses, separated by commas.
     #[must_use]
     pub fn master_addr(&self) -> String {
         let masters = self.nodes.iter().filter(|node| node.who.is_master());
         masters.map(|node| node.place.listen.as_str()).collect::<Vec<_>>().join(",")
     }
 
-    /// Starts one, and waits until it serves.
+    /// Starts a process and waits until it is ready.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// When it fails to start.
     pub fn start(&mut self, who: Who) -> anyhow::Result<()> {
         match who {
             Who::Master | Who::Joined(_) => self.start_master(who),
@@ -176,10 +176,10 @@ impl Nodes {
         }
     }
 
-    /// SIGKILL; what a dead mount leaves is taken away.
+    /// Kills a process with SIGKILL. For a client, also removes its stale mount.
     ///
     /// # Errors
-    /// When it does not die.
+    /// When it does not exit.
     pub fn kill(&mut self, who: Who) -> anyhow::Result<()> {
         let node = self.node(who)?;
         node.daemon.kill()?;
@@ -189,25 +189,25 @@ impl Nodes {
         Ok(())
     }
 
-    /// umount(8) of a mount, which ends its session; nobody may have a file on it open.
+    /// Unmounts a client with umount(8), which ends its session.
     ///
     /// # Errors
-    /// When somebody has, or the daemon does not end.
+    /// When a file is still open on the mount, or the client does not exit.
     pub fn unmount(&mut self, who: Who) -> anyhow::Result<()> {
         let node = self.node(who)?;
         run("umount", &[&node.place.at.display().to_string()])?;
         node.daemon.wait_gone()
     }
 
-    /// Sends a signal, if it runs.
+    /// Sends a signal if the process is running.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When kill(2) fails.
     pub fn signal(&mut self, who: Who, signal: Signal) -> anyhow::Result<()> {
         self.node(who)?.daemon.signal(signal)
     }
 
-    /// Waits until it has exited.
+    /// Waits until a process has exited.
     ///
     /// # Errors
     /// When that takes over a minute.
@@ -215,12 +215,12 @@ impl Nodes {
         self.node(who)?.daemon.wait_gone()
     }
 
-    /// Whether it runs.
+    /// Returns whether a process is running.
     pub fn is_running(&mut self, who: Who) -> bool {
         self.node(who).is_ok_and(|node| node.daemon.is_running())
     }
 
-    /// `dfs --json ARGS` with the cluster's master, from the host of `who`.
+    /// Runs `dfs --json ARGS` on the host of `from`, and parses its output.
     ///
     /// # Errors
     /// When it fails, or prints no JSON.
@@ -255,7 +255,7 @@ impl Nodes {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// The last lines of every process's log.
+    /// Returns the last `count` lines of every process's log.
     #[must_use]
     pub fn logs(&self, count: usize) -> String {
         let tail = |node: &Node| format!("== {}\n{}", node.who, node.daemon.log_tail(count));
@@ -308,7 +308,7 @@ impl Nodes {
         self.serve(who, "dfs-chunkserver", args)
     }
 
-    /// Starts a daemon that tells its address in a file once it serves.
+    /// Starts a daemon, and waits until it writes its address to its port file.
     fn serve(&mut self, who: Who, binary: &str, mut args: Vec<String>) -> anyhow::Result<()> {
         let told = self.dir.join(format!("run/{who}.addr"));
         if told.exists() {
@@ -369,14 +369,14 @@ fn words(list: &[&str]) -> Vec<String> {
     list.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// Whether something is mounted exactly there.
+/// Returns whether `at` is a mount point.
 pub(crate) fn is_mounted(at: &Path) -> bool {
     let table = std::fs::read_to_string("/proc/thread-self/mounts").unwrap_or_default();
     let at = at.display().to_string();
     table.lines().any(|line| line.split(' ').nth(1) == Some(at.as_str()))
 }
 
-/// Takes away what a killed mount leaves; programs get ENOTCONN.
+/// Lazily unmounts the stale mount of a killed client. Applications that still use it get ENOTCONN.
 pub(crate) fn clear_mount(at: &Path) -> anyhow::Result<()> {
     while is_mounted(at) {
         run("umount", &["--lazy", &at.display().to_string()])?;

@@ -1,10 +1,10 @@
-//! Power cuts: a cluster whose every state lies on filesystems that lose what was not synced, under programs that
-//! write and sync. After each cut it comes back within a bound, and everything that an fsync acknowledged is there.
+//! Power cuts of a cluster under a workload that writes and syncs. All state is on filesystems that lose their unsynced
+//! data. After each cut, the cluster must recover within a bound, with all data that an fsync acknowledged.
 //!
 //! The cluster is secure, and has default chunks and the trash.
 //!
-//! What was acknowledged is kept in this process, which lies on no filesystem. The same cluster goes through all
-//! the cuts, and what one left is what the next one finds.
+//! The record of acknowledged writes is in this process's memory, which the cuts do not affect. One cluster goes
+//! through all cuts, so each cut starts from the state that the previous one left.
 
 mod rig;
 mod check;
@@ -15,15 +15,15 @@ use std::time::Duration;
 
 use super::volume::FsKind;
 
-/// A cluster is usable so long after its processes were started again, and everything is read within as long.
+/// The time limit for the cluster to become usable after its processes restart, and also for reading everything.
 pub const USABLE_LIMIT: Duration = Duration::from_secs(60);
 
-/// How the state is spread over hosts with a power of their own.
+/// How the state is spread over hosts that lose power independently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Spread {
-    /// All on one host, on one filesystem: every cut takes all.
+    /// All state is on one host and one filesystem, so every cut hits all daemons.
     One,
-    /// Each process has its host and its filesystem: a cut takes one, or all at once.
+    /// Each daemon has its own host and filesystem. A cut hits one host, or all at once.
     Each,
 }
 
@@ -39,7 +39,7 @@ impl FromStr for Spread {
     }
 }
 
-/// What is to be done.
+/// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub fs: FsKind,
@@ -48,34 +48,34 @@ pub struct Options {
     pub masters: u16,
     pub cuts: u64,
     pub seed: u64,
-    /// Where the images go; a directory is made in it, and removed unless something was violated.
+    /// The parent of the images' temporary directory, which is kept only after a violation.
     pub dir: PathBuf,
-    /// The daemons' binaries.
+    /// The directory of the daemons' binaries.
     pub bin: PathBuf,
-    /// Tell of each cut.
+    /// Print a line for each cut.
     pub verbose: bool,
 }
 
-/// What was done and found.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub cuts: u64,
-    /// Cuts of everything at once; the others took one host.
+    /// Cuts of all hosts at once. The others hit one host.
     pub of_all: u64,
     /// Cuts of the host of a group's leader alone. The cluster must be usable before that host returns.
     pub of_leader: u64,
-    /// Cuts while the cluster recovered from one.
+    /// Cuts during the recovery from an earlier cut.
     pub again: u64,
-    /// Cuts that took the mounts too.
+    /// Cuts that also killed the clients.
     pub with_mounts: u64,
     pub operations: u64,
-    /// fsyncs that were acknowledged.
+    /// The number of acknowledged fsyncs.
     pub synced: u64,
-    /// Bytes that were read back after a cut, and judged.
+    /// The bytes that were read back and checked after cuts.
     pub judged_bytes: u64,
-    /// Longest time from the start of the processes to a write, fsync and read that succeeded.
+    /// The longest time from the restart of the processes to a successful write, fsync and read.
     pub usable_max: Duration,
-    /// Longest time until all was synced and read through a new mount.
+    /// The longest time to read and sync all files through a new mount.
     pub readable_max: Duration,
     pub violations: Vec<String>,
 }
@@ -99,10 +99,10 @@ impl std::fmt::Display for Report {
     }
 }
 
-/// Cuts the power so often, or until something is violated. Moves the calling thread into a new mount namespace.
+/// Cuts the power `options.cuts` times, or until a violation. Moves the calling thread into a new mount namespace.
 ///
 /// # Errors
-/// When the machine can't do it: no root, no loop devices, no tool. What the cluster does wrong is in the report.
+/// When the setup fails, for lack of root, loop devices or a tool. Violations by the cluster go into the report.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     // Each daemon gets a mount namespace for its boot ID.
     super::mounts::enter_private_namespace(&options.dir)?;

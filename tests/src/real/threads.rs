@@ -1,17 +1,16 @@
 //! Threads that open files on a mount under test.
 //!
-//! A process that starts another one hands it copies of its descriptors, and the kernel flushes each of them when
-//! the new program begins. A flush of a file on a mount asks the cluster; while that is down the new program would
-//! not begin, and might be the one that brings the cluster up. So whoever opens files on a mount has a table of
-//! descriptors of its own.
+//! A child process inherits copies of its parent's descriptors, and the kernel flushes each copy at exec. Flushing a
+//! file on a mount needs the cluster. While the cluster is down, the exec would hang, even that of the daemon that
+//! should bring it back. Every thread that opens files on a mount therefore has its own descriptor table.
 
 use std::io;
 use std::thread::{Builder, JoinHandle};
 
-/// The first descriptor that is not one of the standard ones.
+/// The first descriptor after stdin, stdout and stderr.
 const FIRST: libc::c_uint = 3;
 
-/// The user and group of the workload: nobody.
+/// The user and group ID of the workload, which has no privileges.
 pub const USER: u32 = 65534;
 
 /// Makes the calling thread [`USER`], without capabilities. Other threads stay root.
@@ -30,10 +29,10 @@ pub fn become_user() -> io::Result<()> {
     Ok(())
 }
 
-/// Starts a thread with a table of descriptors of its own, empty but for the standard ones.
+/// Starts a thread with its own descriptor table, which holds only the standard descriptors.
 ///
 /// # Errors
-/// When no thread is to be had.
+/// When the thread cannot be created.
 pub fn spawn<T: Send + 'static>(
     name: String,
     run: impl FnOnce() -> T + Send + 'static,
@@ -45,8 +44,8 @@ pub fn spawn<T: Send + 'static>(
 }
 
 fn own_descriptors() -> io::Result<()> {
-    // SAFETY: it gives this thread, which has just begun and has opened nothing, a new table, and closes copies of
-    // descriptors in it; what other threads have stays as it is.
+    // SAFETY: the call gives this new thread, which has opened nothing, a private table and closes only the copies in
+    // it. The descriptors of other threads are unaffected.
     let result =
         unsafe { libc::close_range(FIRST, libc::c_uint::MAX, libc::CLOSE_RANGE_UNSHARE.cast_signed()) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }

@@ -1,9 +1,8 @@
-//! A filesystem of its own for a daemon's state: an image in a file, a loop device, a mount. Its power can be cut:
-//! the kernel drops every page that was not written and every transaction that was not committed, and the next
-//! mount replays the journal.
+//! A private filesystem for a daemon's state, in an image file on a loop device. Its power can be cut: the kernel drops
+//! all dirty pages and uncommitted transactions, and the next mount replays the journal.
 //!
-//! The image lies on a disk that keeps its power: what the filesystem had sent to the device is there afterwards.
-//! Losing writes of the device itself is [`crate::crash`]'s part.
+//! The image is on a disk that keeps its power, so all writes that reached the device survive. [`crate::crash`] tests
+//! devices that lose writes.
 
 use std::fs::File;
 use std::io::Write;
@@ -19,13 +18,13 @@ use super::clock;
 
 /// `FS_IOC_SHUTDOWN`, the same number for ext4 and xfs: `_IOR('X', 125, __u32)`.
 const SHUTDOWN: libc::c_ulong = 0x8004_587d;
-/// Without writing the journal first: what a power cut does.
+/// Shuts down without flushing the journal, like a power cut.
 const NO_LOG_FLUSH: u32 = 2;
 
-/// How long a mount may be in use by processes that are gone.
+/// How long exited processes may keep a mount busy.
 const UNMOUNTED: Duration = Duration::from_secs(10);
 
-/// Which filesystem.
+/// The type of a filesystem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FsKind {
     Ext4,
@@ -53,7 +52,7 @@ impl std::fmt::Display for FsKind {
     }
 }
 
-/// A mounted filesystem. Dropping it unmounts, and gives the loop device back; the image stays.
+/// A mounted filesystem. Dropping it unmounts it and detaches the loop device, but keeps the image.
 #[derive(Debug)]
 pub struct Volume {
     kind: FsKind,
@@ -63,10 +62,10 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Makes the image file of `bytes`, sparse, and mounts it at `at`, a directory that is made.
+    /// Creates a sparse image of `bytes`, formats it, and mounts it on `at`, which is created if needed.
     ///
     /// # Errors
-    /// When one of the steps fails; what it says names the tool.
+    /// When a step fails. The error names the tool.
     pub fn create(kind: FsKind, image: &Path, bytes: u64, at: &Path) -> anyhow::Result<Volume> {
         File::create_new(image).and_then(|file| file.set_len(bytes)).context(image.display().to_string())?;
         std::fs::create_dir_all(at)?;
@@ -81,21 +80,21 @@ impl Volume {
         Ok(volume)
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.at
     }
 
-    /// Mounts it, which replays its journal.
+    /// Mounts the filesystem, which replays its journal.
     ///
     /// # Errors
-    /// When it is mounted, or the kernel refuses the filesystem.
+    /// When it is already mounted, or the kernel rejects it.
     pub fn mount(&mut self) -> anyhow::Result<()> {
         let works = clock::poll(UNMOUNTED, || {
             run("mount", &["-t", &self.kind.to_string(), &self.device, &self.at.display().to_string()])?;
-            // What a process that has just died left may keep the filesystem alive that was cut: then it is the one
-            // that is mounted again, and its journal is still to be replayed.
+            // A process that has just died may keep the shut-down filesystem alive. The mount then reuses that
+            // instance, and does not replay the journal.
             if File::open(&self.at).and_then(|root| root.sync_all()).is_ok() {
                 return Ok(Some(()));
             }
@@ -107,10 +106,10 @@ impl Volume {
         Ok(())
     }
 
-    /// Cuts its power. Everything fails with EIO from here on until it is mounted again.
+    /// Cuts the power. All calls fail with EIO until the filesystem is mounted again.
     ///
     /// # Errors
-    /// When the filesystem does not know the call.
+    /// When the filesystem does not support the ioctl.
     pub fn cut(&self) -> anyhow::Result<()> {
         let root = File::open(&self.at)?;
         let how = NO_LOG_FLUSH;
@@ -134,10 +133,10 @@ impl Volume {
         file.and_then(|mut file| file.write_all(b"injected by a dfs test")).context(trigger)
     }
 
-    /// Unmounts it. Nothing may have a file of it open.
+    /// Unmounts the filesystem.
     ///
     /// # Errors
-    /// When something has.
+    /// When a file on it is still open.
     pub fn unmount(&mut self) -> anyhow::Result<()> {
         if self.mounted {
             unmount(&self.at)?;
@@ -160,18 +159,18 @@ impl Drop for Volume {
     }
 }
 
-/// A directory under which mounts come and go for every mount namespace that was made from ours: else a process in
-/// one of its own would keep a filesystem alive that is unmounted here.
+/// A directory whose mounts and unmounts propagate to all mount namespaces copied from this one. Otherwise a process in
+/// such a namespace would keep an unmounted filesystem alive.
 #[derive(Debug)]
 pub struct SharedDir {
     at: PathBuf,
 }
 
 impl SharedDir {
-    /// Makes the directory, and makes it so.
+    /// Creates the directory and makes it a shared mount.
     ///
     /// # Errors
-    /// When we may not mount.
+    /// Without the permission to mount.
     pub fn new(at: &Path) -> anyhow::Result<SharedDir> {
         std::fs::create_dir(at)?;
         let path = at.display().to_string();
@@ -190,10 +189,10 @@ impl Drop for SharedDir {
     }
 }
 
-/// umount(8), again while the kernel still takes apart what a process left that has just died.
+/// Runs umount(8), and retries while the kernel is still releasing the files of a process that has just died.
 ///
 /// # Errors
-/// When it is still in use after some seconds.
+/// When the mount is still busy after some seconds.
 pub fn unmount(at: &Path) -> anyhow::Result<()> {
     let mut last = None;
     let done = clock::poll(UNMOUNTED, || {
@@ -206,10 +205,10 @@ pub fn unmount(at: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Runs a tool; what it prints.
+/// Runs a tool and returns its standard output.
 ///
 /// # Errors
-/// When it is not installed, or fails: with what it said.
+/// When the tool is missing or fails. The error includes its message.
 pub fn run(tool: &str, args: &[&str]) -> anyhow::Result<String> {
     let output = Command::new(tool).args(args).output();
     let output = output.with_context(|| format!("cannot run {tool}: install it, see scripts/test.sh"))?;

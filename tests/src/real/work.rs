@@ -1,7 +1,7 @@
-//! Programs on mounts, through the kernel: they write stamped sectors, read, truncate, punch, sync, and make, rename and
-//! remove names, and tell the models what they asked and were answered.
+//! The workload on real mounts. Its programs write stamped sectors, read, truncate, punch and sync, and create, rename
+//! and unlink names. They record each call and its result in the models.
 //!
-//! They run as an ordinary user. What the outcomes mean is the models' business. What is measured here is how long each call took.
+//! They run as an ordinary user. The models check the results; this module measures the latency of each call.
 
 mod data;
 mod names;
@@ -30,9 +30,9 @@ pub use self::data::{FILE_SECTORS, read_whole};
 pub use self::names::look_up_all;
 pub use self::still::write_still;
 
-/// Calls that took longer are remembered one by one.
+/// Slower calls are recorded individually.
 const SLOW: Duration = Duration::from_millis(100);
-/// Where the files and the directories of names are, on every mount.
+/// The directories of the data files and of the name workers, on every mount.
 const FILES: &str = "files";
 const HOMES: &str = "homes";
 
@@ -58,29 +58,29 @@ const fn offset_of(file: FileNum, sector: u64) -> u64 {
     base_of(file) + bytes_of(sector)
 }
 
-/// A file of the work.
+/// A file of the workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WorkFile {
     pub num: FileNum,
-    /// All mounts have it open all the time, so nothing of it is buffered: a write is on its servers when the call
-    /// returns, and a read that begins then sees it.
+    /// All mounts keep it open, so its writes are not buffered. A write is on the servers when it returns, and any
+    /// later read sees it.
     pub through: bool,
 }
 
-/// What a call waited for.
+/// The class of a call, which selects its latency bound.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
-    /// Of a file that nobody writes.
+    /// A read of an idle file.
     Still,
-    /// Of a file that is written.
+    /// A read of a file that is being written.
     Read,
-    /// Writing, truncating, syncing, closing what was written.
+    /// A write, truncation, sync or close.
     Write,
-    /// Names and opens.
+    /// A namespace operation or an open.
     Name,
 }
 
-/// A call that took long.
+/// A slow call.
 #[derive(Clone, Debug)]
 pub struct Slow {
     pub actor: Actor,
@@ -90,7 +90,7 @@ pub struct Slow {
     pub what: String,
 }
 
-/// Everything recorded.
+/// The recorded history and measurements of the workload.
 #[derive(Debug, Default)]
 pub struct Record {
     pub history: History,
@@ -100,16 +100,16 @@ pub struct Record {
     pub slow: Vec<Slow>,
     /// Calls that failed, other than for a name that is missing or taken.
     pub errors: Vec<String>,
-    /// Disks are dying and the processes that use them are not dead yet. Kernels acknowledge a sync then that did
-    /// nothing, so that none counts.
+    /// Disks are shutting down while their processes still run. The kernel may then acknowledge a sync that did
+    /// nothing, so no sync counts.
     pub dying: bool,
-    /// Until then kernels may believe names that the master has lost.
+    /// Until this time, kernels may cache names that the master has lost.
     pub believed_until: Duration,
-    /// What each program is at, and since when.
+    /// Each program's call in flight, with its start time.
     pub now_at: BTreeMap<Actor, (Duration, String)>,
 }
 
-/// What the programs share with those who watch.
+/// The state that the programs share with the test.
 #[derive(Debug, Default)]
 pub struct Shared {
     record: Mutex<Record>,
@@ -125,12 +125,12 @@ impl Shared {
         Shared { pace, ..Shared::default() }
     }
 
-    /// The record. Nobody waits for a mount while holding it.
+    /// Locks the record. The lock is never held during a call on a mount.
     pub fn record(&self) -> MutexGuard<'_, Record> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Programs are to end after the call that they are in.
+    /// Returns whether programs must end after their current call.
     fn is_quiet(&self) -> bool {
         self.quiet.load(Ordering::Relaxed)
     }
@@ -144,10 +144,10 @@ impl Shared {
         calls.collect::<Vec<_>>().join("; ")
     }
 
-    /// Makes a call and measures it.
+    /// Runs a call, and records its latency and any error.
     ///
     /// # Errors
-    /// The call's.
+    /// Returns the call's error.
     pub fn call<T>(
         &self,
         actor: Actor,
@@ -175,7 +175,7 @@ impl Shared {
     }
 }
 
-/// A program with what it works on.
+/// A worker of the workload, with its mount and files.
 struct Program {
     shared: Arc<Shared>,
     mount: PathBuf,
@@ -185,7 +185,7 @@ struct Program {
 }
 
 impl Program {
-    /// Between calls.
+    /// Sleeps for a random time between calls.
     fn rest(&mut self) {
         let us = match self.rng.below(8) {
             0 => self.rng.below(100_000),
@@ -196,17 +196,17 @@ impl Program {
     }
 }
 
-/// Programs that run.
+/// The running programs.
 #[derive(Debug)]
 pub struct Running {
     shared: Arc<Shared>,
     threads: Vec<(Actor, JoinHandle<()>)>,
 }
 
-/// Makes the files and directories that the programs of `actors` need, durably, through one mount.
+/// Creates and syncs `files`, and a directory for each actor in `names`.
 ///
 /// # Errors
-/// The failing call's.
+/// When a call on the mount fails.
 pub fn prepare(mount: &Path, files: &[WorkFile], names: &[Actor]) -> anyhow::Result<()> {
     for dir in [FILES, HOMES] {
         std::fs::create_dir(mount.join(dir))?;
@@ -229,35 +229,35 @@ pub fn prepare(mount: &Path, files: &[WorkFile], names: &[Actor]) -> anyhow::Res
 /// Makes the workload's user the owner.
 ///
 /// # Errors
-/// That of chown(2).
+/// When chown(2) fails.
 pub fn give_to_user(path: &Path) -> io::Result<()> {
     std::os::unix::fs::chown(path, Some(threads::USER), Some(threads::USER))
 }
 
-/// Where a file is.
+/// Returns the path of a file.
 #[must_use]
 pub fn path_of(mount: &Path, file: FileNum) -> PathBuf {
     mount.join(FILES).join(format!("f{}", file.0))
 }
 
-/// The directory in which a program makes names.
+/// Returns the directory in which a program changes names.
 #[must_use]
 pub fn home_of(mount: &Path, actor: Actor) -> PathBuf {
     mount.join(HOMES).join(format!("h{}-{}", actor.client, actor.stream))
 }
 
 impl Running {
-    /// Programs that share a record.
+    /// Creates an empty set of programs that share a record.
     #[must_use]
     pub fn none(shared: &Arc<Shared>) -> Running {
         shared.quiet.store(false, Ordering::Relaxed);
         Running { shared: Arc::clone(shared), threads: Vec::new() }
     }
 
-    /// Starts one that works on files.
+    /// Starts a program that reads and changes `files`.
     ///
     /// # Errors
-    /// When no thread is to be had.
+    /// When its thread cannot be created.
     pub fn on_files(
         &mut self,
         mount: &Path,
@@ -268,19 +268,19 @@ impl Running {
         self.start(mount, actor, files, seed, data::run)
     }
 
-    /// Starts one that works on names.
+    /// Starts a program that changes names.
     ///
     /// # Errors
-    /// When no thread is to be had.
+    /// When its thread cannot be created.
     pub fn on_names(&mut self, mount: &Path, actor: Actor, seed: u64) -> anyhow::Result<()> {
         self.shared.record().directories.entry(actor).or_default();
         self.start(mount, actor, &[], seed, names::run)
     }
 
-    /// Starts one that reads files which nobody writes.
+    /// Starts a program that reads idle files.
     ///
     /// # Errors
-    /// When no thread is to be had.
+    /// When its thread cannot be created.
     pub fn on_still(
         &mut self,
         mount: &Path,
@@ -316,10 +316,10 @@ impl Running {
         Ok(())
     }
 
-    /// Has them end, and waits for it.
+    /// Stops the programs and waits for them.
     ///
     /// # Errors
-    /// When one hangs for longer than `limit`: what it is at.
+    /// When one hangs for longer than `limit`. The error lists the calls in flight.
     pub fn end(self, limit: Duration) -> anyhow::Result<()> {
         self.shared.quiet.store(true, Ordering::Relaxed);
         let all =
@@ -334,18 +334,18 @@ impl Running {
     }
 }
 
-/// close(2), which tells what `drop` does not: that buffered bytes could not be written.
+/// Closes a file with close(2). Unlike `drop`, this reports a failure to write buffered data.
 ///
 /// # Errors
-/// What the call returned; the descriptor is gone all the same.
+/// When close(2) fails. The descriptor is closed anyway.
 pub fn close(file: File) -> io::Result<()> {
     let fd = file.into_raw_fd();
-    // SAFETY: the descriptor was the file's alone, and nobody uses it after this.
+    // SAFETY: the file owned the descriptor, and it is not used again.
     let result = unsafe { libc::close(fd) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Bytes of so many sectors.
+/// Converts sectors to bytes.
 const fn bytes_of(sectors: u64) -> u64 {
     sectors * SECTOR as u64
 }

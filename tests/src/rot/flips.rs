@@ -1,5 +1,6 @@
-//! Thousands of flipped bits, in data, checksum tables and headers of running servers: each is found, and mended from
-//! another replica; where none has the block, reading it fails until it is written anew. No wrong byte is ever read.
+//! Flips thousands of bits in the data, checksum tables and headers of running servers. Each flip must be detected, and
+//! repaired from another replica. If no replica has an intact block, reads of it must fail until it is overwritten. No
+//! read may return wrong data.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,29 +17,30 @@ use super::{
 };
 use crate::cluster::Cluster;
 
-/// Chunks of a round, each with three replicas.
+/// The chunks of a round, each with three replicas.
 const CHUNKS: u64 = 16;
 const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
-/// Blocks of each replica that rot while another has them.
+/// The blocks that are corrupted in each replica while the other replicas stay intact.
 const EACH: usize = 8;
-/// Of one chunk in so many a block rots everywhere: a program waits some seconds until it is told that nobody has it.
+/// One chunk in this many gets a block that is corrupt on all replicas. Such blocks are rare, because a read takes
+/// seconds to fail.
 const LOST_ONE_IN: u64 = 8;
-/// A sector of the table is checked by itself.
+/// Each sector of the checksum table is verified separately.
 const SECTOR: u64 = 512;
 
-/// What was done and found.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub rounds: u64,
-    /// Flips in blocks of data.
+    /// Flips in data blocks.
     pub data: u64,
     pub tables: u64,
     pub headers: u64,
-    /// Blocks replaced by another member's.
+    /// Blocks that were repaired from another member.
     pub mended: u64,
-    /// Sectors of tables, and slots of headers, written anew from memory.
+    /// Table sectors and header slots that were rewritten from memory.
     pub rewritten: u64,
-    /// Blocks that no member had any more: reading them failed until they were written.
+    /// Unrecoverable blocks. Reads of them failed until they were overwritten.
     pub refused: u64,
     pub violations: Vec<String>,
 }
@@ -67,10 +69,10 @@ impl std::fmt::Display for Report {
     }
 }
 
-/// Flips at least so many bits, on a new cluster in each round, or until something is violated.
+/// Flips at least `flips` bits, on a new cluster in each round. Stops after a round with a violation.
 ///
 /// # Errors
-/// When the machine can't do it.
+/// When the test setup fails.
 pub fn run(flips: u64, seed: u64) -> anyhow::Result<Report> {
     let mut report = Report::default();
     while report.flips() < flips && report.violations.is_empty() {
@@ -122,12 +124,12 @@ impl Round {
         check(found == flipped.data, format!("{} blocks rotted, {found} were found", flipped.data));
         let can = flipped.data - gone * copies;
         check(mended == can, format!("{can} blocks could be mended, {mended} were"));
-        // A header that a sync happened to write first has replaced a slot without a look at it.
+        // A sync may have overwritten a corrupt header slot before the scrub read it.
         let may = flipped.tables..=flipped.tables + flipped.headers;
         check(may.contains(&rewritten), format!("{may:?} sectors rotted, {rewritten} were written anew"));
         let kept: usize = SERVERS.iter().map(|server| evidence(cluster, server)).sum();
         check(kept as u64 == mended + rewritten, format!("of {mended} and {rewritten}, {kept} were kept"));
-        // What is lost is written anew, and all is as it was, on every disk.
+        // Overwriting the unrecoverable blocks must restore the original contents on every disk.
         let file = fs::OpenOptions::new().write(true).open(&self.path)?;
         for place in lost {
             file.write_all_at(&block(*place), place * BLOCK).context("a write over a lost block")?;
@@ -154,7 +156,7 @@ impl Round {
         Ok(())
     }
 
-    /// Servers that take everything from their disks again find nothing.
+    /// Restarts the servers, so that they read everything from disk, and checks that they find no corruption.
     fn read_anew(&self, check: &mut impl FnMut(bool, String)) -> anyhow::Result<()> {
         for server in SERVERS {
             self.cluster.dev("stop", &[server]);
@@ -203,7 +205,7 @@ struct Flipped {
     data: u64,
     tables: u64,
     headers: u64,
-    /// Blocks of the file.
+    /// The blocks of the file that are corrupt on all replicas.
     everywhere: BTreeSet<u64>,
 }
 
@@ -211,7 +213,7 @@ fn any_bit(rng: &mut Rng) -> u8 {
     u8::try_from(rng.below(8)).unwrap_or(0)
 }
 
-/// Blocks of a chunk, no two alike: one that may rot everywhere, then each replica's own.
+/// Draws distinct blocks of a chunk: one that may be corrupted on all replicas, then those of each replica.
 fn some_blocks(rng: &mut Rng) -> Vec<u64> {
     let mut some = Vec::new();
     while some.len() <= EACH * SERVERS.len() {
@@ -223,19 +225,19 @@ fn some_blocks(rng: &mut Rng) -> Vec<u64> {
     some
 }
 
-/// Blocks that a program did not get, or got wrong.
+/// The blocks whose reads failed or returned wrong data.
 #[derive(Debug, Default)]
 struct Seen {
     refused: BTreeSet<u64>,
     wrong: BTreeSet<u64>,
 }
 
-/// Reads a file from its servers, block by block where something is refused.
+/// Reads a file from its servers, block by block.
 fn read(path: &Path) -> anyhow::Result<Seen> {
     let mut seen = Seen::default();
     let file = fs::File::open(path)?;
     rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
-    // No read-ahead: what is asked for is what fails.
+    // Disable read-ahead, so that only the requested block can fail a read.
     rustix::fs::fadvise(&file, 0, None, Advice::Random)?;
     let mut bytes = vec![0; BLOCK_LEN];
     for place in 0..CHUNKS * CHUNK / BLOCK {

@@ -1,7 +1,7 @@
-//! A client's place in the simulation: the library's [`Net`] over the simulated network. The library itself
-//! is the production one and runs as tasks on a runtime whose time is the simulation's.
+//! A simulated client: the library's [`Net`] on the simulated network. The production library runs as tasks on a
+//! runtime that uses simulated time.
 //!
-//! A client that was killed never hears anything again: its tasks wait for ever and go with the run.
+//! A killed client receives no more events. Its tasks wait forever, and are dropped at the end of the run.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -25,7 +25,7 @@ pub(super) const TOOL_DEADLINE: Duration = Duration::from_secs(2);
 
 type CallResult = Result<Frame, NetError>;
 
-/// What the simulation keeps of a client.
+/// The simulation's state for one client.
 #[derive(Debug)]
 pub struct ClientNode {
     who: Who,
@@ -33,12 +33,12 @@ pub struct ClientNode {
     calls: BTreeMap<CallRef, oneshot::Sender<CallResult>>,
     dials: BTreeMap<DialRef, (oneshot::Sender<Result<LinkId, NetError>>, Notices)>,
     links: BTreeMap<ConnRef, Notices>,
-    /// Dropped when the client is killed, which tells the program that runs on it.
+    /// Dropped when the client is killed, which notifies the program that runs on it.
     _alive: oneshot::Sender<()>,
 }
 
 impl ClientNode {
-    /// With what resolves when it is killed.
+    /// Returns the client, and a receiver that resolves when it is killed.
     #[must_use]
     pub fn new(node: Node, role: Role) -> (ClientNode, oneshot::Receiver<()>) {
         let name = format!("{node:?}");
@@ -54,7 +54,7 @@ impl ClientNode {
         (client, killed)
     }
 
-    /// Something happened to the client's connections.
+    /// Handles an event on the client's connections.
     pub fn happening(&mut self, fabric: &mut Fabric, what: Happening) {
         let me = self.who.node;
         match what {
@@ -64,7 +64,7 @@ impl ClientNode {
                     if let Some(conn) = conn {
                         self.links.insert(conn, notices);
                     }
-                    // Who asked may have given up.
+                    // The caller may have stopped waiting.
                     let _ = waiter.send(link);
                 }
                 None => {
@@ -137,7 +137,7 @@ fn result_of(end: CallEnd) -> CallResult {
     }
 }
 
-/// The simulated network as one client has it.
+/// One client's view of the simulated network.
 #[derive(Clone, Debug)]
 pub struct SimNet {
     shared: Arc<Shared>,
@@ -150,13 +150,13 @@ impl SimNet {
         SimNet { shared, node }
     }
 
-    /// Acts on this client's part of the simulation. `None` once it was killed.
+    /// Runs `act` on this client's state. Returns `None` once the client was killed.
     fn act<R>(&self, act: impl FnOnce(&mut ClientNode, &mut Fabric) -> R) -> Option<R> {
         self.shared.act(|world| world.with_client(self.node, act))
     }
 
-    /// Answers come over a connection in order, but each is taken in by a task of its own, when a busy machine gets
-    /// round to it.
+    /// Sometimes delays a reply. Replies arrive in order, but a separate task handles each, and a busy machine may run
+    /// those tasks late.
     async fn get_round_to_it(&self) {
         let late_us = self.shared.act(|world| {
             let late = world.shape.crowded && world.fabric.one_in(8);
@@ -167,16 +167,16 @@ impl SimNet {
         }
     }
 
-    /// Some time, as long as a busy machine's kernel takes.
+    /// Sleeps for a random time, like the kernel of a busy machine.
     pub(super) async fn rest(&self) {
         let us = self.shared.act(|world| world.fabric.rng.below(3_000));
         self.shared.sleep_us(us).await;
     }
 
-    /// Asks the master, as a tool does.
+    /// Sends a request to the master, as a tool does.
     ///
     /// # Errors
-    /// As the call failed.
+    /// When the call fails.
     pub async fn ask<R: Request>(&self, link: LinkId, request: &R) -> Result<R::Reply, NetError> {
         self.ask_within(link, request, TOOL_DEADLINE).await
     }

@@ -1,5 +1,5 @@
-//! Copies that are made of chunks because they are read: programs read just those chunks meanwhile, and some faults wait for
-//! one, so that a raise meets reads, deaths of its source and its target, and restarts of the master.
+//! Tracks load-driven backfills. Programs read the chunk that is being copied, and some faults wait for a backfill. A
+//! raise thus races with reads, the death of its source or target, and restarts of the master.
 
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum};
 use dfs_proto::units::ChunkIndex;
@@ -8,25 +8,25 @@ use super::faults::Fault;
 use super::masters::LEADER;
 use super::world::World;
 
-/// One copy in so many is met by a fault.
+/// One backfill in this many gets a fault.
 const STRUCK: u64 = 5;
-/// A copy takes some milliseconds: the fault strikes within it, or soon after.
+/// A backfill takes some milliseconds, so the fault hits during it or soon after.
 const STRUCK_WITHIN_US: u64 = 15_000;
 
-/// What the programs and the faults know of copies.
+/// The backfill state that programs and faults consult.
 #[derive(Debug, Default)]
 pub struct Copies {
-    /// The one that the log tells of.
+    /// The backfill that the log shows as in progress.
     now: Option<Copied>,
     looked: LogIndex,
     pub begun: u64,
-    /// Those of them that had other learners beside them.
+    /// The backfills that had other learners beside them.
     pub parallel: u64,
-    /// Reads of a chunk that began or ended while it was copied.
+    /// Reads of a chunk that began or ended during its backfill.
     pub met: u64,
 }
 
-/// A chunk that is copied, and to whom.
+/// A chunk that is being copied, and its target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Copied {
     chunk: ChunkId,
@@ -36,13 +36,13 @@ pub struct Copied {
 }
 
 impl Copies {
-    /// The copy under way, while there is chaos.
+    /// Returns the backfill in progress, during the chaos phase.
     #[must_use]
     pub fn now(&self) -> Option<Copied> {
         self.now
     }
 
-    /// Whether it is of this chunk.
+    /// Returns whether this chunk is being copied.
     #[must_use]
     pub fn are_of(&self, ino: Ino, index: ChunkIndex) -> bool {
         self.now.is_some_and(|copied| (copied.ino, copied.index) == (ino, index))
@@ -50,13 +50,13 @@ impl Copies {
 }
 
 impl World {
-    /// The master has done something.
+    /// Updates the backfill state after a step of a master.
     pub(super) fn follow_copies(&mut self) {
         if !self.shape.heat || self.quiet {
             self.copies.now = None;
             return;
         }
-        // While no master runs the copy goes on.
+        // A backfill continues while no master runs.
         let Some(state) = self.masters.state() else { return };
         if state.applied == self.copies.looked {
             return;

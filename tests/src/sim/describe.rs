@@ -1,4 +1,4 @@
-//! What happened, in words, for whoever reads a trace.
+//! Formats events as text for the trace.
 
 use dfs_master::core::raft::{Envelope, RaftMessage};
 use dfs_proto::chunk::{Capability, CopyRange, ForwardMeta, ForwardSync, Sync, WriteMeta};
@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::fabric::{CallEnd, Happening, Node};
 
-/// One line.
+/// Describes an event in one line.
 #[must_use]
 pub fn happening(node: Node, what: &Happening) -> String {
     match what {

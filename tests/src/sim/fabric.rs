@@ -1,8 +1,9 @@
-//! What all nodes stand on: the queue of events, the clock, chance, and the network between them. It knows
-//! frames, but not what they mean.
+//! The environment of all nodes: the event queue, clocks, randomness and the network. It carries frames without
+//! interpreting them.
 //!
-//! Invariants: events are handled in the order of (time, number), so a seed gives one run; what two ends
-//! sent on one connection in one direction arrives in that order, once, or not at all.
+//! Invariants:
+//! - Events are handled in the order of (time, number), so a seed determines the run.
+//! - Frames in one direction of a connection arrive in order, and at most once.
 
 mod conns;
 mod cuts;
@@ -26,7 +27,7 @@ use super::trace::Trace;
 use conns::Conns;
 use queue::{Due, Queue};
 
-/// A process's place in the cluster. It keeps it across restarts.
+/// A process's identity in the cluster, which survives restarts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub enum Node {
     Master(u16),
@@ -35,14 +36,14 @@ pub enum Node {
     Client(u16),
 }
 
-/// Which start of a node's process: what was meant for an earlier one is dropped.
+/// The incarnation of a node's process. Events for an earlier incarnation are dropped.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default)]
 pub struct Life(pub u32);
 
-/// What happens to a process.
+/// An event that a process receives.
 #[derive(Debug)]
 pub enum Happening {
-    /// A connection that another node dialled stands.
+    /// Another node has opened a connection to this one.
     Opened {
         conn: ConnRef,
         who: Who,
@@ -66,11 +67,11 @@ pub enum Happening {
     Closed {
         conn: ConnRef,
     },
-    /// A timer of the node's own; it knows what for.
+    /// A timer of this node. The node defines the number's meaning.
     Timer(u64),
 }
 
-/// What is due at some time.
+/// A scheduled event.
 #[derive(Debug)]
 pub enum Event {
     To {
@@ -79,7 +80,7 @@ pub enum Event {
         what: Happening,
     },
     Net(Transit),
-    /// The plan of faults goes on.
+    /// The step of the fault plan with this index is due.
     Fault(usize),
 }
 
@@ -87,34 +88,34 @@ pub enum Event {
 struct Process {
     life: Life,
     up: bool,
-    /// Its machine runs, with or without the process.
+    /// Its machine is up, whether or not the process runs.
     kernel: bool,
-    /// Stopped: what happens to it waits here.
+    /// The events that are queued while the process is paused.
     backlog: Option<Vec<Happening>>,
-    /// To be stopped when it is next in the middle of something.
+    /// The process will be paused in the middle of its next two-step operation.
     stop_at_work: bool,
-    /// Since when its whole machine stands still, its clock included.
+    /// The time since which its whole machine is stalled, including its clock.
     stalled_us: Option<u64>,
-    /// What its clock showed when it last went on after that.
+    /// The reading of its clock at the end of its last stall.
     went_on: Micros,
-    /// Its clock against the simulation's.
+    /// Its clock, relative to simulated time.
     clock: Clock,
-    /// Longer way to and from it: a slow link.
+    /// The extra latency of a slow link, in both directions.
     slow_us: u64,
 }
 
-/// A clock with its own zero and its own rate, within the fault model's 1 %.
+/// A clock with its own offset and rate. Its drift is within the fault model's 1 %.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     zero_us: u64,
-    /// Parts of a million that it runs fast (or slow, below zero).
+    /// Its drift in parts per million. A negative drift makes it slow.
     drift_ppm: i64,
-    /// How long it stood still.
+    /// The total time for which it was stalled.
     stood_us: u64,
 }
 
 impl Clock {
-    /// What it shows at `now_us` of the simulation.
+    /// Returns its reading at the simulated time `now_us`.
     #[must_use]
     pub fn read(&self, now_us: u64) -> Micros {
         let now = i128::from(now_us.saturating_sub(self.stood_us));
@@ -122,7 +123,7 @@ impl Clock {
         Micros(u64::try_from(shown).unwrap_or(0))
     }
 
-    /// How long until it shows `at`, rounded up.
+    /// Returns the simulated time until it reads `at`, rounded up.
     #[must_use]
     pub fn until(&self, at: Micros, now_us: u64) -> u64 {
         let left = i128::from(at.0) - i128::from(self.read(now_us).0);
@@ -131,7 +132,7 @@ impl Clock {
     }
 }
 
-/// The ground of the simulation.
+/// The event queue, processes and network of a simulation.
 #[derive(Debug)]
 pub struct Fabric {
     now_us: u64,
@@ -141,9 +142,9 @@ pub struct Fabric {
     processes: BTreeMap<Node, Process>,
     conns: Conns,
     pub cuts: Cuts,
-    /// Which clients run on a server's host.
+    /// The server's host on which each colocated client runs.
     hosts: BTreeMap<Node, u16>,
-    /// The numbers that the master gave to servers: every node can look them up.
+    /// The server numbers that the master has assigned. Every node can resolve them.
     numbers: BTreeMap<ServerNum, Node>,
     /// The credentials that nodes present on new connections. A node without an entry uses plaintext.
     pub identities: BTreeMap<Node, Authn>,
@@ -151,15 +152,15 @@ pub struct Fabric {
     pub leaders: Vec<Node>,
     /// A client was told that the log has lost its tail.
     pub reported_tail_loss: bool,
-    /// Servers call themselves busy.
+    /// Servers report a high load.
     pub heat: bool,
-    /// Servers say that they have disks of so many bytes, and twice as many every other one: what files have there is a
-    /// good part of it, and replicas move.
+    /// The disk size that servers report; every other server reports twice as much. The files fill a large part of it,
+    /// so replicas are rebalanced.
     pub disks_of: Option<u64>,
     /// Counters for the run's [`Outcome`](super::Outcome), which outlive the servers' processes.
     pub unpackings: u64,
     pub beats_during_inventory: u64,
-    /// An invariant that a node was seen to break, and how: the world ends the run.
+    /// An invariant that a node has violated, with a description. The world then ends the run.
     pub broken: Option<(&'static str, String)>,
 }
 
@@ -192,13 +193,13 @@ impl Fabric {
         self.now_us
     }
 
-    /// The time of the simulation as the node's own clock shows it.
+    /// Returns the current reading of the node's clock.
     #[must_use]
     pub fn clock_of(&self, node: Node) -> Micros {
         self.processes.get(&node).map_or(Micros(self.now_us), |process| process.clock.read(self.now_us))
     }
 
-    /// A node's process starts, with a clock from `clock`. What was meant for an earlier one is void.
+    /// Starts a node's process with `clock`. Events for its earlier incarnations are dropped.
     pub fn start(&mut self, node: Node, clock: Clock) -> Life {
         let process = self.processes.entry(node).or_default();
         process.life.0 += 1;
@@ -207,15 +208,15 @@ impl Fabric {
         process.backlog = None;
         process.clock = clock;
         process.went_on = Micros(0);
-        // A machine that was down when it was to stand still.
+        // Clear a stall that was injected while the machine was down.
         process.stalled_us = None;
         process.stop_at_work = false;
         process.life
     }
 
-    /// A clock of a kernel that started lately.
+    /// Draws the clock of a freshly booted kernel.
     pub fn new_clock(&mut self) -> Clock {
-        // Half the fault model's 1 %, so that two clocks together keep to it.
+        // Half the fault model's 1 %, so that the drift between two clocks stays within it.
         let drift_ppm = i64::try_from(self.rng.below(10_001)).unwrap_or(0) - 5000;
         Clock { zero_us: 1_000_000 + self.rng.below(1 << 40), drift_ppm, stood_us: 0 }
     }
@@ -225,7 +226,7 @@ impl Fabric {
         self.processes.get(&node).map(|process| process.clock).unwrap_or_default()
     }
 
-    /// The process is gone. With its kernel alive, peers learn it at once.
+    /// Ends a process. If its kernel is alive, its peers learn of that at once.
     pub fn stop(&mut self, node: Node, kernel_alive: bool) {
         self.go_on(node);
         if let Some(process) = self.processes.get_mut(&node) {
@@ -249,7 +250,7 @@ impl Fabric {
         self.cuts.cut(from, to);
     }
 
-    /// Heals one direction; what was held on it goes on.
+    /// Heals one direction, and delivers the frames that the partition held back.
     pub fn heal(&mut self, from: Node, to: Node) {
         self.cuts.heal(from, to);
         self.release(from, to);
@@ -265,21 +266,21 @@ impl Fabric {
         self.processes.get(&node).is_some_and(|process| process.backlog.is_some())
     }
 
-    /// SIGSTOP: from here on what happens to the process waits.
+    /// Pauses a process as SIGSTOP does. Its events are queued from now on.
     pub fn pause(&mut self, node: Node) {
         if let Some(process) = self.processes.get_mut(&node) {
             process.backlog.get_or_insert_with(Vec::new);
         }
     }
 
-    /// The same, but in the middle of the next thing that it does in two steps.
+    /// Pauses a process in the middle of its next two-step operation.
     pub fn pause_at_work(&mut self, node: Node) {
         if let Some(process) = self.processes.get_mut(&node) {
             process.stop_at_work = true;
         }
     }
 
-    /// The node is between two steps.
+    /// Marks the point between two steps, at which a requested pause takes effect.
     pub fn at_work(&mut self, node: Node) {
         let stops = |process: &mut Process| std::mem::take(&mut process.stop_at_work);
         if self.processes.get_mut(&node).is_some_and(stops) {
@@ -287,7 +288,7 @@ impl Fabric {
         }
     }
 
-    /// A virtual machine that is stopped: as [`Fabric::pause`], and its clock stands still.
+    /// Stalls a virtual machine. This is like [`Fabric::pause`], but also stops its clock.
     pub fn stall(&mut self, node: Node) {
         let now_us = self.now_us;
         if let Some(process) = self.processes.get_mut(&node).filter(|process| process.backlog.is_none()) {
@@ -296,7 +297,7 @@ impl Fabric {
         }
     }
 
-    /// A machine that stood still goes on, without knowing.
+    /// Ends a stall. The machine cannot tell that time has passed.
     fn go_on(&mut self, node: Node) {
         let now_us = self.now_us;
         let Some(process) = self.processes.get_mut(&node) else { return };
@@ -306,14 +307,14 @@ impl Fabric {
         }
     }
 
-    /// Whether the node's machine stood still since its clock showed `since`.
+    /// Returns whether the node's machine has been stalled since its clock read `since`.
     #[must_use]
     pub fn stood_still(&self, node: Node, since: Micros) -> bool {
         let process = self.processes.get(&node);
         process.is_some_and(|process| process.stalled_us.is_some() || process.went_on >= since)
     }
 
-    /// SIGCONT: what waited happens now, in order.
+    /// Resumes a process as SIGCONT does, and delivers its queued events in order.
     pub fn resume(&mut self, node: Node) {
         self.go_on(node);
         let Some(process) = self.processes.get_mut(&node) else { return };
@@ -328,12 +329,12 @@ impl Fabric {
         self.processes.entry(node).or_default().slow_us = slow_us;
     }
 
-    /// Puts a client on a server's host: a Unix socket away, and gone with its power.
+    /// Puts a client on a server's host. It then uses a Unix socket to that server, and dies in that host's power cuts.
     pub fn place(&mut self, client: Node, host: u16) {
         self.hosts.insert(client, host);
     }
 
-    /// Whether both run under one kernel.
+    /// Returns whether both nodes run on one host.
     #[must_use]
     pub fn same_host(&self, a: Node, b: Node) -> bool {
         let host = |node: Node| match node {
@@ -344,7 +345,7 @@ impl Fabric {
         host(a).is_some() && host(a) == host(b)
     }
 
-    /// A server learned its number.
+    /// Records the number that the master assigned to a server.
     pub fn name_server(&mut self, num: ServerNum, node: Node) {
         self.numbers.insert(num, node);
     }
@@ -360,7 +361,7 @@ impl Fabric {
         self.leaders.get(usize::try_from(which).unwrap_or(0)).copied().unwrap_or(Node::Master(0))
     }
 
-    /// Adds an event.
+    /// Schedules an event.
     pub fn at(&mut self, delay_us: u64, event: Event) {
         self.add(delay_us, event);
     }
@@ -369,7 +370,7 @@ impl Fabric {
         self.queue.add(self.now_us + delay_us, event)
     }
 
-    /// A timer of a node that is up.
+    /// Sets a timer for a running node.
     pub fn timer(&mut self, node: Node, delay_us: u64, what: u64) {
         let life = self.life(node);
         self.at(delay_us, Event::To { node, life, what: Happening::Timer(what) });
@@ -380,25 +381,25 @@ impl Fabric {
         self.processes.get(&node).map(|process| process.life).unwrap_or_default()
     }
 
-    /// When the next event is due.
+    /// Returns the time of the next event.
     #[must_use]
     pub fn next_due(&self) -> Option<u64> {
         self.queue.next_us()
     }
 
-    /// Takes the next event that is due by `until`, and moves the time to it.
+    /// Takes the next event that is due by `until_us`, and advances the time to it.
     pub fn pop(&mut self, until_us: u64) -> Option<Event> {
         let (at_us, event) = self.queue.pop(until_us)?;
         self.now_us = self.now_us.max(at_us);
         Some(event)
     }
 
-    /// Moves the time on, with nothing due before.
+    /// Advances the time. No event may be due before `to_us`.
     pub fn advance(&mut self, to_us: u64) {
         self.now_us = self.now_us.max(to_us);
     }
 
-    /// Whether the happening reaches the process now: it is of this life and not paused.
+    /// Returns the event if the process can handle it now. Queues it for a paused process, and drops it for a dead one.
     pub fn admit(&mut self, node: Node, life: Life, what: Happening) -> Option<Happening> {
         match self.processes.entry(node) {
             Entry::Vacant(_) => None,
@@ -418,12 +419,12 @@ impl Fabric {
         }
     }
 
-    /// A number from `low` to below `high`.
+    /// Draws a number in `low..high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.rng.below(high.saturating_sub(low))
     }
 
-    /// True once in `n` times.
+    /// Returns true with a chance of 1 in `n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.rng.below(n) == 0
     }

@@ -1,5 +1,5 @@
-//! What goes wrong, and when: drawn before the run from the fault model, so that a seed names a plan. Each
-//! run has its own mix; some runs have one kind of fault only, often.
+//! The fault plan. It is drawn from the fault model before the run, so the seed determines it. Each run has its own mix
+//! of faults, and some runs repeat a single kind.
 
 mod group;
 
@@ -9,7 +9,7 @@ use super::masters::LEADER;
 use super::server::Server;
 use super::world::{Shape, World};
 
-/// A way between two nodes.
+/// The directions of a partition between two nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
     Both,
@@ -17,7 +17,7 @@ pub enum Way {
     Back,
 }
 
-/// A process that ends in the middle of its disk's work.
+/// A crash of a process in the middle of its disk I/O.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Strike {
     pub after_ops: u64,
@@ -31,30 +31,30 @@ pub enum Fault {
     Kill(Node, u64),
     Power(Node, u64),
     Strike(Node, Strike),
-    /// Syncs of its disk fail until it is killed, so much later, and starts again.
+    /// The disk's syncs fail until the process is killed after this time. It then restarts.
     FailSyncs(Node, u64),
-    /// Its disk answers nobody for so long, while its process lives.
+    /// The disk hangs for this time, while the process keeps running.
     HangDisk(Node, u64),
-    /// Somebody else fills the disk of one server, or of all, but for so many bytes.
+    /// Foreign data fills the disk of one server, or of all, except for `left` bytes.
     FillDisks {
         of: Option<Node>,
         left: u64,
         for_us: u64,
     },
-    /// All chunk servers, and the master too perhaps, at once.
+    /// Kills all chunk servers at once. `PowerAll` also hits the masters.
     KillServers(u64),
     PowerAll(u64),
     Pause(Node, u64),
-    /// A virtual machine is stopped, and its clock with it.
+    /// Pauses a virtual machine, including its clock.
     Stall(Node, u64),
     Cut(Node, Node, Way, u64),
-    /// From everybody.
+    /// Partitions a node from all others.
     Isolate(Node, u64),
     Break(Node, Node),
     Slow(Node, u64),
     KillClient(u64),
     PauseClient(u64, u64),
-    /// A client from one node, one way or both.
+    /// Partitions a client from one node, in one or both directions.
     CutClient(u64, Node, Way, u64),
     Group(GroupFault),
 
@@ -113,14 +113,14 @@ const KINDS: [Kind; 20] = [
     Kind::CutClient,
 ];
 
-/// Of [`Fault::class`].
+/// Two of the names that [`Fault::class`] returns.
 pub(super) const FAILED_SYNCS: &str = "failed syncs";
 pub(super) const FULL_DISK: &str = "full disk";
 
 /// Longer than the simulated session lease.
 pub(super) const OUTAGE_US: u64 = 11_500_000;
 
-/// When the first fault may strike: after the programs made their files.
+/// The earliest time of a fault, which lets the programs create their files first.
 const FIRST_US: u64 = 300_000;
 
 /// The faults of a run.
@@ -134,13 +134,13 @@ impl Plan {
     #[must_use]
     pub fn draw(fabric: &mut Fabric, shape: Shape) -> Plan {
         let kinds = match fabric.rng.below(10) {
-            // One kind, all the time.
+            // Repeat a single kind.
             0..3 => vec![KINDS[pick(fabric, KINDS.len())]],
             3..7 => KINDS.into_iter().filter(|_| fabric.one_in(3)).collect(),
             _ => KINDS.to_vec(),
         };
         let mut steps = Vec::new();
-        // Replicas come for the load's sake while their servers are there for some seconds.
+        // Load-driven replicas are added only while their servers stay up for some seconds.
         let rate_us = (200_000 + fabric.rng.below(2_000_000)) * if shape.heat { 3 } else { 1 };
         let mut at = FIRST_US + fabric.rng.below(rate_us);
         while at < shape.chaos_us && !kinds.is_empty() {
@@ -183,7 +183,7 @@ impl Plan {
         self.steps.get_mut(which)?.1.take()
     }
 
-    /// Drops everything that has not happened.
+    /// Cancels all remaining steps.
     pub fn clear(&mut self) {
         for step in &mut self.steps {
             step.1 = None;
@@ -214,7 +214,7 @@ fn way(fabric: &mut Fabric) -> Way {
     [Way::Both, Way::Both, Way::There, Way::Back][pick(fabric, 4)]
 }
 
-/// How long a fault lasts: around the leases, which are two and ten seconds.
+/// Draws the duration of a fault, around the leases of two and ten seconds.
 fn lasting(fabric: &mut Fabric) -> u64 {
     match fabric.rng.below(6) {
         0 => fabric.between(1_000, 50_000),
@@ -237,7 +237,7 @@ fn draw(fabric: &mut Fabric, shape: Shape, kind: Kind) -> Fault {
         Kind::PowerAll => Fault::PowerAll(down_us),
         Kind::PauseServer => Fault::Pause(server(fabric, shape), down_us),
         Kind::StallServer => Fault::Stall(server(fabric, shape), down_us),
-        // Also beyond the half minute after which a chunk goes on without such a member.
+        // Some hangs exceed the 30 s after which a chunk excludes such a member.
         Kind::HangDisk => Fault::HangDisk(server(fabric, shape), down_us * 4),
         Kind::FillDisks => {
             let of = (!fabric.one_in(4)).then(|| server(fabric, shape));
@@ -271,7 +271,7 @@ fn draw(fabric: &mut Fabric, shape: Shape, kind: Kind) -> Fault {
 }
 
 impl Fault {
-    /// Its class, for people; none of the end of one.
+    /// Returns the fault's class in reports, or `None` for a step that ends a fault.
     #[must_use]
     pub fn class(&self) -> Option<&'static str> {
         Some(match self {
@@ -310,7 +310,7 @@ impl Fault {
         self
     }
 
-    /// Makes it happen.
+    /// Injects the fault.
     pub fn strike(self, world: &mut World) {
         match self.aimed(world) {
             Fault::Group(fault) => fault.strike(world),
@@ -406,7 +406,7 @@ fn fill_disks(world: &mut World, of: Option<Node>, left: u64, for_us: u64) {
 }
 
 fn pause(world: &mut World, node: Node, for_us: u64) {
-    // What is checked before and not after is found by a stop in between.
+    // A pause between two steps exposes a condition that is checked before them but not after.
     if matches!(node, Node::Server(_)) && world.fabric.rng.coin() {
         world.fabric.pause_at_work(node);
     } else {
@@ -416,7 +416,7 @@ fn pause(world: &mut World, node: Node, for_us: u64) {
 }
 
 fn stall(world: &mut World, node: Node, for_us: u64) {
-    // With clients on the same machine it is outside of the fault model.
+    // The fault model excludes a stall of a machine that also runs clients.
     let alone = world.live_clients().into_iter().all(|client| !world.fabric.same_host(client, node));
     if alone {
         world.fabric.stall(node);
@@ -439,7 +439,7 @@ fn cut(world: &mut World, a: Node, b: Node, way: Way, for_us: u64) {
         world.fabric.cut(from, to);
         world.plan.add(&mut world.fabric, for_us, Fault::Heal(from, to));
     }
-    // TCP gives up on some of what it can't get through.
+    // TCP abandons some connections during a partition.
     if world.fabric.rng.coin() {
         world.fabric.break_between(a, b, for_us);
     }

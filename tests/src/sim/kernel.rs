@@ -1,5 +1,5 @@
-//! A simulated mount's kernel: it remembers names and attributes for as long as it was told, and forgets them when it is made
-//! to. What lies between the library and a real kernel, `dfs-fuse`, is tested with real ones.
+//! The kernel of a simulated mount. It caches names and attributes until their leases expire or the client invalidates
+//! them. `dfs-fuse`, the layer between the library and a real kernel, is tested on real kernels.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +14,7 @@ use dfs_proto::units::Micros;
 use super::client::SimNet;
 use super::work::ROOT;
 
-/// What was told, and until when it may be believed.
+/// A cached value and its expiry.
 type Until<T> = (T, Micros);
 
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ struct Caches {
     attrs: BTreeMap<Ino, Until<Attr>>,
 }
 
-/// See the module.
+/// A cache of names and attributes in front of one client.
 #[derive(Debug)]
 pub(super) struct Kernel {
     net: SimNet,
@@ -45,7 +45,7 @@ impl Kernel {
         Micros(self.net.now().0 + u64::try_from(ttl.as_micros()).unwrap_or(0))
     }
 
-    /// The inode of a name, or none.
+    /// Returns the inode of a name, from the cache if possible.
     pub(super) async fn look_up(
         &self,
         client: &Client<SimNet>,
@@ -71,7 +71,7 @@ impl Kernel {
         Ok(found)
     }
 
-    /// Attributes of an inode.
+    /// Returns the attributes of an inode, from the cache if possible.
     pub(super) async fn attributes(&self, client: &Client<SimNet>, ino: Ino) -> Result<Attr, Error> {
         let known = self.caches().attrs.get(&ino).copied();
         if let Some((attr, until)) = known
@@ -89,7 +89,7 @@ impl Kernel {
         self.caches().attrs.insert(attr.ino, (attr.attr, until));
     }
 
-    /// Its own programs have changed the directory's names: it does that to its cache by itself.
+    /// Invalidates names that a local program has changed, as a kernel does without an upcall.
     pub(super) fn changes(&self, dir: Ino, names: &[&[u8]]) {
         let mut caches = self.caches();
         for name in names {
@@ -98,7 +98,7 @@ impl Kernel {
         caches.attrs.remove(&dir);
     }
 
-    /// Answers when a busy machine gets round to it.
+    /// Acknowledges an invalidation after a random delay, like a busy machine.
     fn confirm(&self, done: Ack) {
         let net = self.net.clone();
         self.runtime.spawn(async move {
@@ -116,7 +116,7 @@ impl Upcalls for Kernel {
 
     fn changed(&self, changed: Changed, done: Ack) {
         {
-            // Its reads all ask.
+            // This kernel caches no file data.
             let Changed { inos, names, dirs, files: _ } = changed;
             let mut caches = self.caches();
             for ino in inos {

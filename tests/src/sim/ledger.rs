@@ -7,7 +7,8 @@ use dfs_master::core::Core;
 use dfs_master::wal::{ConfState, LogEntry};
 use dfs_proto::ids::LogIndex;
 
-/// What the first master to get there applied. A master without other members is exempt, because it may lose its tail.
+/// The entries and members as the first master applied them. A master without other members is exempt, because it may
+/// lose its tail.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     entries: BTreeMap<LogIndex, LogEntry>,

@@ -1,5 +1,5 @@
-//! The master's process: the production core over the production log on a simulated disk. It does what the
-//! binary's driver does, with each delay drawn by chance.
+//! A master's process: the production core and log on a simulated disk. This module replaces the binary's driver, and
+//! draws every delay at random.
 
 mod checkpoint;
 mod peers;
@@ -29,10 +29,10 @@ use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Happening, Links, Node, W
 use super::ledger::Ledger;
 use crate::model::Tick;
 
-/// Records of up to a batch of recoveries fit; small, so that a run crosses segments.
+/// Large enough for a batch of recoveries, and small enough that a run uses several segments.
 const SEGMENT_BYTES: u64 = 128 << 10;
 const TICK_US: u64 = 100_000;
-/// How long an answer given after write(2) may run ahead of the disk.
+/// How long a record may stay unsynced when its reply is sent after write(2).
 const INTERVAL_US: u64 = 10_000;
 
 const WALL_ZERO_S: i64 = 1_700_000_000;
@@ -44,20 +44,20 @@ const TIMER_CHECKPOINT: u64 = 2;
 const TIMER_FETCH: u64 = 3;
 const TIMER_RESIGN: u64 = 4;
 
-/// The log's settings in every run.
+/// Returns the log's settings, which are the same in every run.
 #[must_use]
 pub fn log_config() -> LogConfig {
     LogConfig::with_segments_of(SEGMENT_BYTES)
 }
 
-/// The master across its restarts.
+/// A master's machine, which outlives its processes.
 #[derive(Debug)]
 pub struct Master {
     node: Node,
     disk: SimDisk,
     config: CoreConfig,
     running: Option<Running>,
-    /// What a killed process had not synced was written from here on.
+    /// The write time of the oldest record that a killed process left unsynced.
     unsynced_since: Option<Tick>,
     /// Wall-clock seconds at the start of the run.
     wall_zero: i64,
@@ -79,7 +79,7 @@ struct Running {
     sync: Sync,
     checkpoint: Option<(LogIndex, Term, StateImage)>,
     inputs: VecDeque<Input>,
-    /// When each record was written that counts as committed before it is synced.
+    /// The write time of each record that counts as committed before it is synced.
     written: VecDeque<(LogIndex, Tick)>,
     /// The log's entries that the ledger has yet to see applied.
     unapplied: BTreeMap<LogIndex, LogEntry>,
@@ -103,7 +103,7 @@ enum Sync {
     Idle,
     Soon,
     Running,
-    /// Wanted again while one runs.
+    /// Another sync was requested while one is running.
     Again,
 }
 
@@ -120,7 +120,7 @@ impl Send {
     }
 }
 
-/// Why the master cannot start: each is a violation.
+/// The reasons why a master cannot start. Each is a violation.
 #[derive(Debug, thiserror::Error)]
 pub enum MasterError {
     #[error("the log: {0}")]
@@ -130,10 +130,10 @@ pub enum MasterError {
 }
 
 impl Master {
-    /// A cluster's master, made and not yet started.
+    /// Creates a master's directory, without starting the master.
     ///
     /// # Errors
-    /// When its directory can't be made.
+    /// When the directory cannot be created.
     pub fn init(node: Node, disk: SimDisk, config: CoreConfig) -> Result<Master, MasterError> {
         let config =
             CoreConfig { name: format!("{node:?}"), address: Some(super::address_of(node)), ..config };
@@ -145,7 +145,7 @@ impl Master {
             created: 0,
         };
         wal::init(&disk, &identity, log_config()).map_err(|error| MasterError::Log(error.to_string()))?;
-        // The process that made it is gone, and its lock with it.
+        // End the initializing process, which releases its lock.
         disk.crash_process();
         Ok(Master {
             node,
@@ -210,7 +210,7 @@ impl Master {
     /// Recovers the log and starts the process.
     ///
     /// # Errors
-    /// When the log or the core refuses what the disk holds.
+    /// When the log or the core rejects the disk's contents.
     pub fn start(&mut self, fabric: &mut Fabric) -> Result<(), MasterError> {
         let clock = match fabric.has_kernel(self.node) {
             true => fabric.clock(self.node),
@@ -266,13 +266,13 @@ impl Master {
             is_stopping: false,
             retired: None,
         });
-        // Recovery synced what it found.
+        // Recovery has synced the records that it found.
         self.unsynced_since = None;
         fabric.timer(self.node, 0, TIMER_TICK);
         Ok(())
     }
 
-    /// kill -9, or the power fails. Returns since when what was logged is lost, if anything is.
+    /// Kills the process, or cuts its power. If records are lost, returns the write time of the oldest.
     pub fn stop(&mut self, fabric: &mut Fabric, power: bool) -> Option<Tick> {
         fabric.stop(self.node, !power);
         let ended = self.running.take();
@@ -293,7 +293,7 @@ impl Master {
         self.running.is_some()
     }
 
-    /// Whether its disk stopped under it, as a fault had it.
+    /// Returns whether an injected crash has stopped the disk under the running process.
     #[must_use]
     pub fn struck(&self) -> bool {
         self.running.is_some() && self.disk.stopped()
@@ -450,7 +450,7 @@ impl Running {
 
     fn persist(&mut self, fabric: &mut Fabric, number: u64, batch: &[Record], must_sync: bool) {
         if self.log.append(batch).is_err() {
-            // Its disk stopped, and the world is about to notice.
+            // The disk has stopped, and the world is about to notice.
             return;
         }
         if must_sync {
@@ -525,7 +525,7 @@ impl Running {
             After::Durable(index) if index > durable => Some(index),
             After::Now | After::Durable(_) => None,
         };
-        // What is held for a peer holds back what follows; replies may pass each other.
+        // A held call or notification blocks later ones to the same peer. Replies may overtake each other.
         let before = self.held.iter().filter(|held| held.conn == conn && !held.send.is_reply());
         let before = if send.is_reply() { None } else { before.map(|held| held.index).max() };
         match own.max(before) {

@@ -1,4 +1,4 @@
-//! An operator who grows the group to its planned size and keeps it there. In some runs the operator also removes
+//! An operator that grows the group to its planned size and keeps it there. In some runs the operator also removes
 //! members, replaces machines whose disks are lost, and orders hand-overs.
 
 use std::collections::BTreeMap;
@@ -18,13 +18,13 @@ use super::{Shared, address_of};
 
 const LOOK_US: u64 = 150_000;
 
-/// What outlives a killed tool.
+/// The operator's state, which outlives a killed tool.
 #[derive(Debug)]
 pub(super) struct Membership {
     rng: Rng,
     /// Joins without a reply yet, with their tokens.
     joining: BTreeMap<Node, u64>,
-    /// Consecutive looks that found the group complete and healthy.
+    /// Consecutive polls that found the group complete and healthy.
     healthy_looks: u32,
 }
 

@@ -1,6 +1,6 @@
-//! An operator who drains and removes servers, deletes unknown replicas,
-//! has servers away on purpose and stops them, evicts mounts, revokes clients, sets goals and how replicas follow the load, and
-//! changes their mind, while faults strike.
+//! A simulated operator that works during the faults, and sometimes reverts its orders. It drains and removes servers,
+//! deletes unknown replicas, stops servers for maintenance, evicts and revokes clients, and sets goals and the load
+//! policy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,10 +22,10 @@ use super::faults::Fault;
 use super::security;
 use super::world::NewClient;
 
-/// Once the faults are over, an order gets through within this time.
+/// The pause before orders are retried after healing.
 const AGAIN_US: u64 = 300_000;
 
-/// A tool that dials the master whenever it has to.
+/// A tool that dials the master on demand.
 pub(super) struct Operator {
     net: SimNet,
     link: Option<LinkId>,
@@ -74,7 +74,7 @@ impl Operator {
     }
 }
 
-/// What the operator busies itself with.
+/// The kinds of orders that the operator gives in this run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Duties {
     pub drains: bool,
@@ -102,7 +102,7 @@ pub(super) async fn run(shared: Arc<Shared>, duties: Duties) {
 
 async fn give_orders(shared: &Arc<Shared>, mut operator: Operator, duties: Duties, mut rng: Rng) {
     let servers = shared.act(|world| u64::from(world.shape.servers));
-    // So that it begins with some heat.
+    // Set a load policy first, so that chunks can become hot from the start.
     let mut sets = duties.heat;
     while !shared.act(|world| world.quiet) {
         if !sets {
@@ -174,7 +174,7 @@ async fn delete_unknown(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut
     shared.act(|world| world.note([86, list.chunks.len() as u64, 0], || format!("{order:?}: {done:?}")));
 }
 
-/// Any session, at most one in three looks.
+/// Evicts a random session in one of three calls.
 async fn evict(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng) {
     let Ok(SessionReports { sessions, .. }) = operator.ask(&SessionList {}).await else { return };
     let which = usize::try_from(rng.below(3 * sessions.len().max(1) as u64)).unwrap_or(usize::MAX);
@@ -183,7 +183,7 @@ async fn evict(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng) {
     shared.act(|world| world.note([84, session.0, 0], || format!("evict {session}: {done:?}")));
 }
 
-/// Has a server away for a while, and stops it for less, or more, or not at all; or thinks better of it.
+/// Starts or ends a server's maintenance. Sometimes also stops the server, for less or more than the announced time.
 async fn maintain(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng, servers: u64) {
     let server = ServerNum(u16::try_from(1 + rng.below(servers)).unwrap_or(1));
     let for_ms = (rng.below(4) > 0).then(|| 200 + rng.below(8_000));
@@ -204,8 +204,8 @@ async fn maintain(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng, 
     });
 }
 
-/// A file, or all that is made from here on, gets more replicas than the cluster's goal, or that many again. Never fewer: the
-/// oracles know what a cluster of its goal can lose.
+/// Sets the goal of a file or of the root directory to the cluster's goal or higher. It is never lower, because the
+/// oracles derive the allowed losses from the cluster's goal.
 async fn change_a_goal(
     shared: &Arc<Shared>,
     operator: &mut Operator,
@@ -221,7 +221,7 @@ async fn change_a_goal(
     (order, operator.order(&order).await)
 }
 
-/// Takes all goals away but the cluster's.
+/// Removes all goals except the cluster's.
 async fn forget_goals(operator: &mut Operator) -> Result<(), NetError> {
     let goal = Goal::default();
     operator.order(&SetGoal { ino: Ino::ROOT, goal, below: None }).await?;
@@ -237,9 +237,10 @@ async fn forget_goals(operator: &mut Operator) -> Result<(), NetError> {
     Ok(())
 }
 
-/// Replicas that come at once and go soon, or none.
+/// Draws a policy that adds replicas quickly and removes them soon, or adds none.
 fn any_policy(rng: &mut Rng) -> Policy {
-    // The master looks once a second, and programs read for less than three: mostly the first look is enough.
+    // The master samples the load once a second, and read phases last under 3 s. Most policies raise at the first
+    // sample.
     let raise_after_ms = if rng.below(4) > 0 { 0 } else { 100 + rng.below(900) };
     Policy {
         max_threshold: Some((1 + rng.below(10)).to_string()),
@@ -251,8 +252,8 @@ fn any_policy(rng: &mut Rng) -> Policy {
     }
 }
 
-/// Leaves one server drained or none, as `drained` says, none in maintenance, and no chunk more replicas than its goal, however often that has to
-/// be said.
+/// Retries orders until only `drained` is draining, no server is in maintenance, and no policy or goal asks for extra
+/// replicas.
 pub(super) async fn settle(shared: &Arc<Shared>, drained: Option<ServerNum>) {
     let new = shared.act(|world| world.new_client(Role::Tool, None));
     let mut operator = Operator::new(SimNet::new(Arc::clone(shared), new.node));
@@ -272,7 +273,7 @@ pub(super) async fn settle(shared: &Arc<Shared>, drained: Option<ServerNum>) {
 
 async fn orders(operator: &mut Operator, drained: Option<ServerNum>, goals: bool) -> Result<(), NetError> {
     let mut servers = operator.ask(&ServerList {}).await?.servers;
-    // Servers are let in first: the last that takes replicas is not drained.
+    // End the other drains first, because the last server that accepts replicas cannot be drained.
     servers.sort_by_key(|server| drained == Some(server.addr.num));
     for server in servers {
         if server.maintenance_ms.is_some() {

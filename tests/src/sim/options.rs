@@ -1,13 +1,13 @@
-//! What a caller can choose about a run. All else is the seed's.
+//! The caller's options for a run. The seed determines everything else.
 
 /// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Strike with faults at all.
+    /// Inject faults.
     pub faults: bool,
     /// Keep the events as text.
     pub text: bool,
-    /// Print them at once.
+    /// Print each event as it happens.
     pub echo: bool,
     /// Simulated milliseconds of chaos; `None` leaves it to the seed.
     pub chaos_ms: Option<u64>,

@@ -1,5 +1,5 @@
-//! Disks that rot, once the cluster is healed: bits of members' files are flipped, in data, tables and headers, of
-//! each chunk on one member at most. A scrub and the last reading have to find and mend them all.
+//! Corrupts disks after the cluster has healed. Bits are flipped in data, checksum tables and headers, on at most one
+//! member of each chunk. A scrub and the final reads must detect and repair all of them.
 
 use dfs_chunkserver::store::Scrubbed;
 use dfs_proto::admin::{ChunkReport, FileReport};
@@ -13,7 +13,7 @@ const TABLE_SECTOR: u64 = 512;
 /// Bytes of data whose checksums fill one table sector.
 const TABLE_SECTOR_SPAN: u64 = 126 * 4096;
 
-/// Flips bits of a file's chunks.
+/// Flips a bit in about half of a file's chunks.
 pub(super) fn flip(world: &mut World, report: &FileReport) {
     for chunk in &report.chunks {
         if world.fabric.rng.coin() {
@@ -52,7 +52,7 @@ fn flip_one(world: &mut World, chunk: &ChunkReport) {
     });
 }
 
-/// Whether a replica lies on its disk as it should.
+/// Checks that a replica's headers, checksums and data are intact on disk.
 pub(super) fn is_sound(world: &World, num: usize, chunk: ChunkId) -> Result<(), String> {
     use dfs_chunkserver::store::StoreError;
     let store = world.servers[num].store().ok_or_else(|| format!("server {num} is down"))?;
@@ -62,7 +62,7 @@ pub(super) fn is_sound(world: &World, num: usize, chunk: ChunkId) -> Result<(), 
     };
     let mut next = match store.scrub_head(chunk) {
         Ok(scrubbed) => sound(scrubbed)?,
-        // Nothing was ever written to it.
+        // The chunk was never written.
         Err(StoreError::NoChunk(_)) => None,
         Err(error) => return Err(format!("server {num}: {error}")),
     };

@@ -1,6 +1,5 @@
-//! A chunk server's process: the production core over the production store on a simulated disk. It does
-//! what the binary's driver does; disk operations take effect at times drawn by chance, in any order, as
-//! they do on a disk's threads.
+//! A chunk server's process: the production core and store on a simulated disk. This module replaces the binary's
+//! driver. Disk operations take effect at random times and in any order, as they do on a disk's threads.
 
 mod master_link;
 mod oracle;
@@ -38,14 +37,14 @@ use super::world::DISK_BYTES;
 use master_link::MasterLink;
 use oracle::Oracle;
 
-/// One try of a message to another server.
+/// The deadline of one call to another server.
 const PEER_DEADLINE_US: u64 = 2_000_000;
-/// That of a learner which fetches from members.
+/// The deadline of a call that makes a learner fetch from the members.
 const PULL_DEADLINE_US: u64 = 8_000_000;
 /// The simulated time that a store takes for a second.
 const MAINTENANCE_ROUND_US: u64 = 200_000;
 
-/// What never changes about a server.
+/// A server's fixed settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
     pub num: u16,
@@ -53,7 +52,7 @@ pub struct Setup {
     pub geometry: Geometry,
 }
 
-/// A chunk server across its restarts.
+/// A chunk server's machine, which outlives its processes.
 #[derive(Debug)]
 pub struct Server {
     setup: Setup,
@@ -72,7 +71,7 @@ struct Running {
     store: Store<SimDisk>,
     /// Syncs of its disk fail.
     failing: bool,
-    /// Its disk does nothing before this time.
+    /// Its disk hangs until this time.
     hangs_until: u64,
     told_read_only: bool,
     context: Context,
@@ -87,17 +86,17 @@ struct Running {
     peer_calls: BTreeMap<CallRef, PeerCall>,
     /// Copies whose sources are being read, with the client that asked.
     copies: BTreeMap<CallRef, (CallToken, CopyRange, Option<PrincipalId>)>,
-    /// Requests that are owed a reply.
+    /// Requests whose replies are pending.
     calls: BTreeMap<CallToken, (ConnRef, Header)>,
     next: u64,
     reads: BTreeMap<CallToken, ReadRequest>,
     todo: BTreeMap<u64, Todo>,
-    /// When the core is woken next.
+    /// The time of the core's next wakeup.
     wake: Option<Micros>,
     oracle: Oracle,
 }
 
-/// What a timer is for.
+/// The action of a timer.
 #[derive(Debug)]
 enum Todo {
     Disk(DiskTask),
@@ -119,10 +118,10 @@ enum PeerCall {
 }
 
 impl Server {
-    /// A server with an empty disk, made and not yet started.
+    /// Creates a server with an empty disk, without starting it.
     ///
     /// # Errors
-    /// When the disk can't be made.
+    /// When the disk cannot be initialized.
     pub fn init(setup: Setup, disk: SimDisk, fabric: &mut Fabric) -> Result<Server, String> {
         let id = ServerId(u128::from(setup.num) + 1);
         let label = Label {
@@ -132,13 +131,13 @@ impl Server {
             server: id,
         };
         Store::init(&disk, &label).map_err(|error| error.to_string())?;
-        // The process that made it is gone, and its lock with it.
+        // End the initializing process, which releases its lock.
         disk.crash_process();
         let os_boot = OsBootId(u128::from(fabric.rng.bits()));
         Ok(Server { setup, node: Node::Server(setup.num), id, disk, os_boot, running: None })
     }
 
-    /// The same server on another disk, which holds what was just made of an equal setup.
+    /// Creates a server on a disk that was just initialized with the same setup.
     #[must_use]
     pub fn with_disk(setup: Setup, disk: SimDisk, fabric: &mut Fabric) -> Server {
         let os_boot = OsBootId(u128::from(fabric.rng.bits()));
@@ -161,7 +160,7 @@ impl Server {
         &self.disk
     }
 
-    /// The store of the running process, for oracles.
+    /// Returns the store of the running process, for oracles.
     #[must_use]
     pub fn store(&self) -> Option<&Store<SimDisk>> {
         self.running.as_ref().map(|running| &running.store)
@@ -172,8 +171,8 @@ impl Server {
         self.running.is_some()
     }
 
-    /// The version at which clients are served of a chunk now, by a lease that is valid; `None` too where the machine
-    /// stood still since that was asked for, which only R4 makes up for.
+    /// Returns the version at which the server serves a chunk under a valid lease. Returns `None` if the machine has
+    /// been stalled since it requested the lease, because only R4 covers that case.
     #[must_use]
     pub fn serves(&self, fabric: &Fabric, chunk: ChunkId) -> Option<ChunkVersion> {
         let running = self.running.as_ref()?;
@@ -181,26 +180,26 @@ impl Server {
         running.core.serves(chunk).filter(|_| !fabric.stood_still(self.node, asked))
     }
 
-    /// Whether it may serve, by its own clock, which did not stand still.
+    /// Returns whether the server has a valid lease by its own clock, and that clock has not been stalled.
     #[must_use]
     pub fn has_lease(&self, fabric: &Fabric) -> bool {
         let asked = self.running.as_ref().and_then(|running| running.oracle.serves_by(running.now(fabric)));
         asked.is_some_and(|asked| !fabric.stood_still(self.node, asked))
     }
 
-    /// Its number, while it runs and once a master gave it one.
+    /// Returns the server's number, if it is running and a master has assigned one.
     #[must_use]
     pub fn server_num(&self) -> Option<ServerNum> {
         self.running.as_ref()?.core.server_num()
     }
 
-    /// Its number, and the replicas that it deleted since this was asked last.
+    /// Returns the server's number, and the replicas that it has deleted since the last call.
     pub fn take_trashed(&mut self) -> Option<(ServerNum, Vec<ChunkId>)> {
         let running = self.running.as_mut()?;
         Some((running.core.server_num()?, std::mem::take(&mut running.oracle.trashed)))
     }
 
-    /// Whether its disk failed replicas since this was asked last: with them went what of them was not synced.
+    /// Returns whether the disk has failed replicas or a sync since the last call, which loses unsynced data.
     pub fn lost_replicas(&mut self) -> bool {
         let Some(running) = self.running.as_mut() else { return false };
         let failed = running.store.metrics().failed;
@@ -208,7 +207,7 @@ impl Server {
         std::mem::replace(&mut running.oracle.failed, failed) < failed || sync_failed
     }
 
-    /// From now on every sync of its disk fails, until its next process starts.
+    /// Makes every sync of the disk fail until the next process starts.
     pub fn fail_syncs(&mut self) {
         self.disk.fail(Call::Sync, "");
         if let Some(running) = &mut self.running {
@@ -216,31 +215,31 @@ impl Server {
         }
     }
 
-    /// Its disk does nothing before this time, or until its next process starts.
+    /// Makes the disk hang until `until_us`, or until the next process starts.
     pub fn hang_disk(&mut self, until_us: u64) {
         if let Some(running) = &mut self.running {
             running.hangs_until = until_us;
         }
     }
 
-    /// Whether a fault has filled its disk.
+    /// Returns whether a fault has filled the disk.
     #[must_use]
     pub fn is_filled(&self) -> bool {
         self.disk.reopen().space().is_ok_and(|space| space.total < DISK_BYTES)
     }
 
-    /// Its disk is full no more.
+    /// Restores the disk's full capacity.
     pub fn make_room(&self) {
         self.disk.set_capacity(DISK_BYTES);
     }
 
-    /// Whether its process, or one before it under the same kernel, saw a sync fail, or may see it.
+    /// Returns whether syncs are set to fail, or one has failed for any process since the machine booted.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         self.running.as_ref().is_some_and(|running| running.failing || running.store.suspect())
     }
 
-    /// Whether its disk stopped under it, as a fault had it.
+    /// Returns whether an injected crash has stopped the disk under the running process.
     #[must_use]
     pub fn struck(&self) -> bool {
         self.running.is_some() && self.disk.stopped()
@@ -249,7 +248,7 @@ impl Server {
     /// Opens the disk and starts the process.
     ///
     /// # Errors
-    /// When the disk is refused.
+    /// When the store rejects the disk.
     pub fn start(&mut self, fabric: &mut Fabric) -> Result<(), String> {
         let clock = match fabric.has_kernel(self.node) {
             true => fabric.clock(self.node),
@@ -316,7 +315,7 @@ impl Server {
         format!("server-{}", self.setup.num)
     }
 
-    /// kill -9, or the power fails.
+    /// Kills the process, or cuts its power.
     pub fn stop(&mut self, fabric: &mut Fabric, power: bool) {
         fabric.stop(self.node, !power);
         self.running = None;
@@ -328,7 +327,7 @@ impl Server {
         }
     }
 
-    /// Something happened to the process.
+    /// Handles an event.
     pub fn happening(&mut self, fabric: &mut Fabric, what: Happening) {
         let Some(running) = &mut self.running else { return };
         match what {
@@ -415,7 +414,7 @@ impl Running {
         if matches!(todo, Todo::Disk(_) | Todo::Read(..) | Todo::Maintain)
             && fabric.now_us() < self.hangs_until
         {
-            // Short steps: it may end before its time.
+            // Poll in short steps, because healing may end the hang early.
             let delay = fabric.between(1_000, 100_000);
             return self.later(fabric, delay, todo);
         }
@@ -462,7 +461,7 @@ impl Running {
                 self.call_peer(fabric, to, out.with_payload(payload), PeerCall::Forward(token), limit);
             }
             Effect::ForwardSync { to, token, chunks, digest } => {
-                // Whether the digest is wanted, and the digest, travel in the words of this driver.
+                // This driver carries the digest, and the request for it, in the frame's words.
                 let words = Words { word2: u32::from(digest), ..Words::default() };
                 let out = encoded(&ForwardSync { chunks }).with_words(words);
                 self.call_peer(fabric, to, out, PeerCall::Sync(token), PEER_DEADLINE_US);
@@ -532,7 +531,7 @@ impl Running {
     }
 }
 
-/// A member's blocks, if what came is whole.
+/// Decodes a member's repair data. A malformed reply counts as a refusal.
 fn stock_of(frame: &dfs_proto::frame::Frame) -> PeerAnswer {
     match entries_from_bytes(&frame.meta, frame.payload.len()) {
         Some(entries) => PeerAnswer::Stock { entries, data: frame.payload.clone() },
@@ -550,12 +549,12 @@ fn synced(frame: &dfs_proto::frame::Frame) -> PeerAnswer {
     PeerAnswer::Synced { results, digest }
 }
 
-/// A message as it travels. Messages of this process always encode.
+/// Encodes a request. This process's own messages always encode.
 fn encoded<R: Request>(request: &R) -> Outgoing {
     Outgoing::request(request).expect("a message of our own encodes")
 }
 
-/// How long a disk takes: mostly its cache, now and then the platter, seldom a stall.
+/// Draws a disk latency: usually a cache hit, sometimes a seek, and rarely a stall.
 fn disk_delay_us(fabric: &mut Fabric) -> u64 {
     match fabric.rng.below(400) {
         0 => fabric.between(20_000, 400_000),

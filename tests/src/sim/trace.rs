@@ -1,9 +1,9 @@
-//! What happened, for people and for comparing runs: a hash over every event, and the last of them as text
-//! when a run is repeated to explain it.
+//! The trace of a run. A hash over all events lets runs be compared. When a run is repeated to explain a violation, the
+//! trace also keeps the last events as text.
 
 use std::collections::VecDeque;
 
-/// Lines kept: enough to see what led to a violation.
+/// The number of lines kept, enough to show the cause of a violation.
 const LINES_MAX: usize = 20_000;
 
 /// The trace of one run.
@@ -17,13 +17,13 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// A trace that keeps text only if asked to: it costs more than the simulation.
+    /// Creates a trace. Text is optional, because formatting it costs more than the simulation.
     #[must_use]
     pub fn new(text: bool, echo: bool) -> Trace {
         Trace { hash: 0x6a09_e667_f3bc_c908, events: 0, lines: text.then(VecDeque::new), echo }
     }
 
-    /// Notes an event: numbers that tell it from others, and its text.
+    /// Records an event. `numbers` identify it in the hash.
     pub fn event(&mut self, now_us: u64, numbers: [u64; 3], text: impl FnOnce() -> String) {
         self.events += 1;
         for number in [now_us, numbers[0], numbers[1], numbers[2]] {
@@ -41,7 +41,7 @@ impl Trace {
         }
     }
 
-    /// Whether text is kept.
+    /// Returns whether the trace keeps text.
     #[must_use]
     pub fn has_text(&self) -> bool {
         self.lines.is_some()
@@ -57,7 +57,7 @@ impl Trace {
         self.events
     }
 
-    /// The last lines, as text.
+    /// Returns up to `most` of the last lines.
     #[must_use]
     pub fn tail(&self, most: usize) -> Vec<String> {
         let Some(lines) = &self.lines else { return Vec::new() };
@@ -67,6 +67,6 @@ impl Trace {
 }
 
 fn micros_as_ms(us: u64) -> f64 {
-    // For people: a run is far shorter than what an f64 counts exactly.
+    // An f64 is exact for times far longer than any run.
     std::time::Duration::from_micros(us).as_secs_f64() * 1000.0
 }

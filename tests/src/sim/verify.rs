@@ -1,5 +1,5 @@
-//! After healing: the cluster comes to rest within a bound, serves every file, its replicas are equal and as
-//! many as the goal, and `dfs fsck` finds nothing.
+//! The checks after healing. The cluster must converge within a bound and serve every file. Each chunk must have its
+//! goal of identical replicas, and `dfs fsck` must find nothing.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -26,20 +26,20 @@ use crate::model::names::NameOp;
 use crate::model::stamp::SECTOR;
 use crate::model::{Actor, FileNum};
 
-/// Goal and health are reached within this time after the programs ended. Ten times the longest wait in
-/// it, a session's lease, because waits follow one another.
+/// The time limit for convergence after the programs have ended. It is ten times the longest single wait, a session
+/// lease, because waits can follow one another.
 const REST_LIMIT_US: u64 = 100_000_000;
 const LOOK_EVERY_US: u64 = 300_000;
-/// Where replicas move, none has for so many looks: longer than the master's walk over the chunks takes to come by again,
-/// three times.
+/// The number of polls without a moving replica after which rebalancing counts as finished. They span more than three
+/// of the master's scans of the chunks.
 const STILL_LOOKS: u32 = 30;
-/// As `dfs fsck` does it.
+/// The number of rechecks of a finding, as in `dfs fsck`.
 const LOOKS: u32 = 3;
 const BETWEEN_LOOKS_US: u64 = 1_200_000;
-/// Reading everything takes at most this.
+/// The time limit for reading everything.
 const READ_LIMIT_US: u64 = 60_000_000;
 
-/// Writes and flushes that never returned, for people.
+/// Describes the writes and flushes that never returned.
 #[must_use]
 pub fn unfinished(world: &World) -> String {
     let writes = world.history.writes.iter().filter(|write| write.returned.is_none());
@@ -60,7 +60,7 @@ pub fn unfinished(world: &World) -> String {
     if text.is_empty() { " no write or flush, but an open, a read or a name".to_owned() } else { text }
 }
 
-/// All verdicts of the healed cluster.
+/// Runs all checks of the healed cluster.
 pub(super) async fn verify(shared: &Arc<Shared>) {
     let new = shared.act(|world| world.new_client(Role::Tool, None));
     let net = SimNet::new(Arc::clone(shared), new.node);
@@ -74,7 +74,7 @@ pub(super) async fn verify(shared: &Arc<Shared>) {
             .act(|world| world.violate("alive", format!("reading everything takes over {READ_LIMIT_US} us")));
         return;
     }
-    // What the reading found damaged is repaired now.
+    // Wait for the repair of the corruption that the reads found.
     let Some(link) = rest(shared, &net, "reading everything").await else { return };
     fsck(shared, &net, link).await;
     let files = shared.act(|world| {
@@ -135,7 +135,7 @@ fn all_intact(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Flips bits of the files' chunks.
+/// Waits for convergence, then flips bits in the files' chunks.
 async fn rot(shared: &Arc<Shared>, net: &SimNet) -> Option<LinkId> {
     let link = rest(shared, net, "healing").await?;
     let files = shared.act(|world| world.files.clone());
@@ -147,7 +147,7 @@ async fn rot(shared: &Arc<Shared>, net: &SimNet) -> Option<LinkId> {
     Some(link)
 }
 
-/// Has all servers scrub; the cluster is not at rest before they have.
+/// Starts a scrub on all servers. Convergence then requires that each has finished it.
 async fn scrub(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> Result<(), NetError> {
     let before = net.ask(link, &ScrubStatus {}).await?;
     let passes = |server: &ServerScrub| server.scrub.disks.first().map_or(0, |disk| disk.passes);
@@ -157,7 +157,7 @@ async fn scrub(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> Result<(), N
     Ok(())
 }
 
-/// The Whole oracle: what `dfs fsck` asks, over the network.
+/// The Whole oracle: sends the requests of `dfs fsck` over the network.
 async fn fsck(shared: &Arc<Shared>, net: &SimNet, link: LinkId) {
     let checked = work::within(shared, READ_LIMIT_US, find(shared, net, link)).await;
     shared.act(|world| match checked {
@@ -174,7 +174,7 @@ async fn fsck(shared: &Arc<Shared>, net: &SimNet, link: LinkId) {
     });
 }
 
-/// What the master finds in its own books.
+/// Returns the findings in the master's own metadata.
 async fn find_in_books(net: &SimNet, link: LinkId) -> Result<Vec<Finding>, String> {
     let mut found = Vec::new();
     let mut begin = true;
@@ -188,8 +188,8 @@ async fn find_in_books(net: &SimNet, link: LinkId) -> Result<Vec<Finding>, Strin
     }
 }
 
-/// All findings. Those about replicas count when they stay: what a server is about to be told shows, too, and what is being
-/// repaired since the master's last walk over its chunks.
+/// Returns all findings. A finding about replicas counts only if it persists, because fsck also reports commands that a
+/// server is about to receive, and repairs since the master's last scan.
 async fn find(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> Result<Vec<Finding>, String> {
     let failed = |error: &dyn std::fmt::Display| error.to_string();
     let mut found = find_in_books(net, link).await?;
@@ -219,7 +219,8 @@ async fn find(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> Result<Vec<Fi
     Ok(found)
 }
 
-/// `dfs fsck` names a server that it could not look at, and its user asks again.
+/// Returns the findings on one server. It retries a failure, as a user would after `dfs fsck` has named an unchecked
+/// server.
 async fn look_at(
     shared: &Arc<Shared>,
     net: &SimNet,
@@ -229,7 +230,7 @@ async fn look_at(
     let (mut found, mut from, mut failures) = (Vec::new(), Some(ChunkId(0)), 0);
     while let Some(at) = from {
         let part = match net.ask(link, &FsckServer { server, from: at }).await {
-            // Of the connection that it came over nobody knew yet that it had not survived the faults.
+            // The request may have used a connection that the faults broke without either end noticing.
             Err(_) if failures < LOOKS => {
                 failures += 1;
                 shared.sleep_us(BETWEEN_LOOKS_US).await;
@@ -243,7 +244,7 @@ async fn look_at(
     Ok(found)
 }
 
-/// Waits until the cluster is at rest. `None`, and a violation, when that takes too long.
+/// Waits until the cluster has converged. On timeout, records a violation and returns `None`.
 async fn rest(shared: &Arc<Shared>, net: &SimNet, after: &str) -> Option<LinkId> {
     let link = work::within(shared, REST_LIMIT_US, until_rest(shared, net)).await.ok();
     if link.is_none() {
@@ -255,7 +256,7 @@ async fn rest(shared: &Arc<Shared>, net: &SimNet, after: &str) -> Option<LinkId>
     link
 }
 
-/// Asks the master until nothing is left to do.
+/// Polls the master until no work is left.
 async fn until_rest(shared: &Arc<Shared>, net: &SimNet) -> LinkId {
     let (notices, _keep) = mpsc::channel(16);
     let mut link = None;
@@ -279,7 +280,7 @@ async fn until_rest(shared: &Arc<Shared>, net: &SimNet) -> LinkId {
     }
 }
 
-/// Whether nothing is left to do.
+/// Records a status report, and returns whether it shows no work left.
 fn look(world: &mut World, report: ClusterReport) -> bool {
     if report.replicas_diverged > 0 {
         world.violate(
@@ -302,7 +303,7 @@ fn look(world: &mut World, report: ClusterReport) -> bool {
     done
 }
 
-/// What the last look saw: why the cluster is not at rest.
+/// Describes why the last poll found that the cluster had not converged.
 fn last_look(world: &mut World) -> String {
     if !world.last_look.is_empty() {
         return std::mem::take(&mut world.last_look);
@@ -318,9 +319,9 @@ fn last_look(world: &mut World) -> String {
     )
 }
 
-/// Whether every chunk of the files has its members, and those are equal. The counts of the report are of the
-/// last walk over the chunks, and may be older than the last fault; a write that nobody waits for any more
-/// may still be on its way to a member that was cut off.
+/// Returns whether scrubs and drains have finished, and every chunk of the files has its goal of identical replicas.
+/// The status report is not enough. Its counts come from the last scan, which may predate the last fault, and an
+/// abandoned write may still be in flight to a member that was partitioned.
 async fn whole(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> bool {
     match net.ask(link, &ScrubStatus {}).await {
         Ok(reports) => {
@@ -367,7 +368,7 @@ async fn whole(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> bool {
     true
 }
 
-/// Reads every file and every name, as a program that was started last.
+/// Reads every file and looks up every name through a new client.
 async fn read_all(shared: &Arc<Shared>) {
     let new = shared.act(|world| world.new_client(Role::Client, None));
     let Some(client) = work::connect(shared, &new, false).await else {
@@ -435,7 +436,7 @@ async fn look_up_all(shared: &Arc<Shared>, client: &Client<SimNet>, owner: Actor
     }
 }
 
-/// What the log says of closed chunks is so on every member's disk (I10).
+/// Checks that every member's disk matches the log's record of each finalized chunk (I10).
 fn check_closed(world: &mut World) {
     use dfs_chunkserver::store::StoreError;
     let closed: Vec<_> = match world.masters.state() {
@@ -448,7 +449,7 @@ fn check_closed(world: &mut World) {
             let Some(store) = world.servers[usize::from(num)].store() else { continue };
             let says = store.header(chunk).map(|header| (header.open, header.open_num, header.digest.0));
             let holds = store.table(chunk).map(|table| table.digest.0);
-            // What was lost whole before any sync is a file nowhere, or one that no write has made yet.
+            // A chunk that was lost entirely before its first sync has no file, or an empty one.
             let empty = digest_of(&[]).0;
             let none = matches!(holds, Ok(digest) if digest == empty)
                 || matches!(holds, Err(StoreError::NoChunk(_)));
@@ -461,8 +462,8 @@ fn check_closed(world: &mut World) {
                 world.violate("closed", what);
             }
         }
-        // One that may have lost what it had tells its writers so for as long as it is there, and is kept.
-        // So is one that was immutable when it was finalized, because a snapshot or the trash had it.
+        // An empty chunk is kept if it may have lost data, because it must keep reporting that to its writers. It is
+        // also kept if it was immutable when it was finalized, because a snapshot or the trash had it.
         let has_snapshots = world.shape.protection.snapshots || world.shape.protection.degraded;
         let may_stay = meta.lossy.0 > 0 || meta.made_for.is_some() || has_snapshots;
         if meta.digest == digest_of(&[]).0 && !may_stay {
@@ -471,7 +472,7 @@ fn check_closed(world: &mut World) {
     }
 }
 
-/// Equal, and as many as the goal.
+/// Checks that each chunk has its goal of identical replicas.
 fn check_replicas(world: &mut World, file: FileNum, report: &FileReport) {
     let goal = usize::from(world.shape.goal);
     for chunk in &report.chunks {
@@ -512,14 +513,14 @@ fn equal(world: &World, chunk: &ChunkReport, scrubbed: bool) -> Result<(), Strin
     Ok(())
 }
 
-/// The bytes of a replica without trailing zeros; each was checked against its checksum.
+/// Reads a replica, which verifies its checksums, and strips trailing zeros.
 fn stored(world: &World, num: usize, chunk: ChunkId) -> Result<Bytes, String> {
     use dfs_chunkserver::store::{ReadMode, StoreError};
     let store = world.servers[num].store().ok_or_else(|| format!("server {num} is down"))?;
     let read = store.read(chunk, 0, world.shape.geometry.chunk_size.bytes(), ReadMode::MayBlock);
     let mut bytes = match read {
         Ok(blocks) => blocks.data,
-        // Nothing was ever written to it.
+        // The chunk was never written.
         Err(StoreError::NoChunk(_)) => Bytes::new(),
         Err(error) => return Err(format!("server {num}: {error}")),
     };

@@ -1,4 +1,5 @@
-//! What must hold at every moment, judged with the whole cluster in view: I7, I8, I17, and what a node was seen to break.
+//! Checks invariants across the whole cluster after every event: I7, I8, I17, and those that the nodes' own oracles
+//! report.
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
 
@@ -7,7 +8,7 @@ use super::server::Server;
 use super::world::World;
 
 impl World {
-    /// Something happened at `node`.
+    /// Checks the invariants after an event at `node`.
     pub(super) fn watch(&mut self, node: Node) {
         let broken = match node {
             Node::Master(_) => {
@@ -29,7 +30,8 @@ impl World {
         }
     }
 
-    /// Tells the history of servers that are all of a config, if the log has moved: what they forget, nobody knows.
+    /// Records the servers that are the only member of a config, if the log has advanced. No other server has their
+    /// record of completed writes.
     fn note_who_is_alone(&mut self) {
         let Some(state) = self.masters.state().filter(|state| state.applied != self.watched) else { return };
         for (_, meta) in state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.members.len() == 1) {
@@ -40,8 +42,8 @@ impl World {
         }
     }
 
-    /// A server that may serve a chunk under an older version than the one that the log has made active, or is no member
-    /// of: it was left out, or left behind, before it was fenced.
+    /// Finds a server that may serve a chunk at a version older than the log's active one, or without being a member.
+    /// Such a server was excluded or superseded before it was fenced.
     fn outlived(&mut self) -> Option<(&'static str, String)> {
         let state = self.masters.state()?;
         if state.applied == self.watched {
@@ -66,7 +68,7 @@ impl World {
         None
     }
 
-    /// A server whose lease the master takes for over, and that has one.
+    /// Finds a server that has a valid lease which the master considers expired.
     fn taken_for_gone(&self, master: Node) -> Option<(&'static str, String)> {
         let core = self.masters.get(master)?.core()?;
         core.serves_at(self.fabric.clock_of(master))?;
@@ -77,8 +79,7 @@ impl World {
         Some(("I8", format!("{:?} has a lease that the master takes for over", server.node())))
     }
 
-    /// A replica that went away although its chunk is in the log and counts on it, or although no tombstone says that
-    /// its chunk is gone.
+    /// Finds a deleted replica that was still a member of its chunk, or whose chunk is unknown and has no tombstone.
     fn wrongly_deleted(&mut self, at: usize) -> Option<(&'static str, String)> {
         let (server, trashed) = self.servers[at].take_trashed()?;
         let state = self.masters.state()?;

@@ -1,7 +1,7 @@
-//! The programs: what runs on the clients during chaos, and the script of a whole run.
+//! The programs that run on the clients during chaos, and the script of a whole run.
 //!
-//! Every operation is recorded with its outcome; what the outcome means is the models' business. A program
-//! does one operation at a time on a file that it has open once.
+//! Every operation is recorded with its outcome, which the models check. A program runs one operation at a time, on a
+//! file that it has opened once.
 
 pub(super) mod appends;
 mod copies;
@@ -40,19 +40,19 @@ use super::verify;
 use super::world::NewClient;
 use crate::model::{Actor, FileNum};
 
-/// All programs are root's.
+/// All programs run as root.
 pub(super) const ROOT: Caller = Caller { uid: 0, gid: 0, pid: 1 };
 pub(super) const BOTH: Access = Access { read: true, write: true };
 pub(super) const READ: Access = Access { read: true, write: false };
-/// Programs end within this time after the faults did, or something hangs.
+/// The time limit for the programs to end after healing.
 const END_LIMIT_US: u64 = 60_000_000;
-/// The time that making the files may take, faults or not.
+/// The time limit for each setup step, with or without faults.
 const SETUP_LIMIT_US: u64 = 120_000_000;
 
 /// See [`Program::only_reads`].
 const READ_CYCLE_US: u64 = 4_000_000;
 const READ_ONLY_US: u64 = 2_700_000;
-/// Programs see so soon that a chunk is copied: that takes some milliseconds.
+/// The interval at which programs check for a backfill, which takes only milliseconds.
 const COPY_LOOK_US: u64 = 2_000;
 
 /// One program on a client.
@@ -64,7 +64,7 @@ pub(super) struct Program {
     pub(super) rng: Rng,
     pub(super) geometry: Geometry,
     pub(super) crowded: bool,
-    /// Its mount gives up after some seconds.
+    /// Its mount is `soft`, so calls time out after some seconds.
     soft: bool,
     closed: UnboundedSender<FileHandle>,
 }
@@ -74,13 +74,14 @@ impl Program {
         self.rng.below(bound)
     }
 
-    /// The last descriptor is closed. See [`release_closed`].
+    /// Closes the last descriptor. See [`release_closed`].
     pub(super) fn release(&self, handle: FileHandle) {
-        // Its receiver ends with the client.
+        // The receiver ends with the client.
         let _ = self.closed.send(handle);
     }
 
-    /// Every error has a cause: what can be waited for is no reason to fail. `session`: the one that the call needs to go on.
+    /// Checks that an error has a valid cause. A condition that the client can wait out is none. `session` is the
+    /// session that the call depends on, if any.
     pub(super) fn judge<T>(&self, call: &str, result: &Result<T, Error>, session: Option<SessionId>) {
         let Err(error) = result else { return };
         let ended = session.is_some_and(|session| session != self.client.session());
@@ -89,7 +90,7 @@ impl Program {
                 _ if world.revocations.has_begun(Node::Client(self.actor.client)) => true,
                 Error::TimedOut => self.soft,
                 Error::NoSpace => world.may_lack_room(),
-                // What it could not write by the time of a recall it has given up.
+                // A soft mount abandons the writes that it could not flush before a recall.
                 Error::Io if self.soft => true,
                 Error::Io | Error::Stale => ended || world.may_have_lost(),
                 Error::NotFound => world.tails_lost > 0,
@@ -105,13 +106,13 @@ impl Program {
         self.shared.act(|world| world.quiet)
     }
 
-    /// What is written gains no replicas: where load is followed, all programs leave off writing for some seconds, and
-    /// begin again when there are some.
+    /// Returns whether this is a read-only phase. Chunks that are being written get no extra replicas, so in runs with
+    /// heat all programs regularly stop writing for some seconds.
     pub(super) fn only_reads(&self) -> bool {
         self.shared.act(|world| world.shape.heat && world.fabric.now_us() % READ_CYCLE_US < READ_ONLY_US)
     }
 
-    /// Between operations.
+    /// Sleeps for a random time between operations.
     pub(super) async fn rest(&mut self) {
         let us = match self.rng.below(8) {
             0 => self.rng.below(300_000),
@@ -120,7 +121,7 @@ impl Program {
         };
         let mut us = if self.crowded { us / 8 } else { us };
         if self.shared.act(|world| world.shape.heat) {
-            // Ends when a copy begins.
+            // Wake up early when a backfill begins.
             while us > COPY_LOOK_US && self.copied().is_none() {
                 self.shared.sleep_us(COPY_LOOK_US).await;
                 us -= COPY_LOOK_US;
@@ -130,13 +131,13 @@ impl Program {
         self.shared.sleep_us(us).await;
     }
 
-    /// The chunk that is copied now because it is read.
+    /// Returns the chunk that a load-driven backfill is copying.
     pub(super) fn copied(&self) -> Option<Copied> {
         self.shared.act(|world| world.copies.now())
     }
 }
 
-/// A kernel tells of a close when the program has gone on, and may have the file open anew.
+/// Releases closed handles after a delay, as a kernel does. The program may have reopened the file by then.
 async fn release_closed(
     shared: Arc<Shared>,
     client: Client<SimNet>,
@@ -161,13 +162,13 @@ fn config_of(new: &NewClient, soft: bool, geometry: Geometry) -> Config {
         keepalive: geometry.keepalive,
         idle_grants: geometry.idle_grants,
         owed_files: geometry.owed_files,
-        // A run has a few dozen reads: hedges are to be among them.
+        // A run has only a few dozen reads, and some of them should be hedged.
         hedging: Hedging { known_after: 3, one_in: 2 },
         ..Config::new(format!("{:?}", new.node), new.os_boot, new.seed)
     }
 }
 
-/// The whole run: files, chaos, healing, verdicts.
+/// Runs all phases: setup, chaos, healing and verification.
 pub(super) async fn script(shared: Arc<Shared>) {
     let shape = shared.act(|world| world.shape);
     if shape.secure
@@ -229,7 +230,7 @@ async fn judge_healed(shared: &Arc<Shared>, drains: bool) {
     if purges_first {
         protection::finish::run(shared).await;
     }
-    // The others have to be as many as the goal, for what it has.
+    // A drain needs at least as many other servers as the goal.
     let drained = shared.act(|world| {
         let (servers, goal) = (world.shape.servers, u16::from(world.shape.goal));
         let which = u16::try_from(world.fabric.rng.below(u64::from(servers))).unwrap_or(0);
@@ -249,7 +250,7 @@ async fn judge_healed(shared: &Arc<Shared>, drains: bool) {
     shared.act(super::world::World::end);
 }
 
-/// Runs something for at most so long.
+/// Runs a future with a time limit. On timeout, returns the limit as the error.
 pub(super) async fn within<T>(
     shared: &Shared,
     limit_us: u64,
@@ -262,12 +263,12 @@ pub(super) async fn within<T>(
     }
 }
 
-/// A client with its session; `None` when none could be had in time.
+/// Connects a client. Returns `None` if it gets no session in time.
 pub(super) async fn connect(shared: &Arc<Shared>, new: &NewClient, soft: bool) -> Option<Client<SimNet>> {
     mount(shared, new, soft, Arc::new(NoUpcalls)).await
 }
 
-/// The same beside a kernel.
+/// Like [`connect`], with a kernel that receives the client's upcalls.
 async fn mount(
     shared: &Arc<Shared>,
     new: &NewClient,
@@ -287,7 +288,7 @@ async fn mount(
     }
 }
 
-/// Makes the shared files, durably.
+/// Creates and syncs the shared files.
 async fn setup(shared: Arc<Shared>) {
     let (files, snapshots) = shared.act(|world| (world.shape.files, world.shape.protection.snapshots));
     loop {
@@ -309,7 +310,7 @@ async fn setup(shared: Arc<Shared>) {
             made = make => made,
         };
         if let Some((client, made, dir, journals)) = made {
-            // Its session may end as it likes: nothing is buffered.
+            // The result of the shutdown does not matter, because nothing is buffered.
             tokio::select! {
                 biased;
                 _ = &mut killed => {}
@@ -341,7 +342,7 @@ async fn make_files(client: &Client<SimNet>, count: u32) -> Option<Vec<(FileNum,
     Some(files)
 }
 
-/// Makes a directory in the root, durably.
+/// Creates and syncs a directory in the root.
 async fn make_directory(client: &Client<SimNet>, name: &[u8]) -> Option<Ino> {
     let ino = match client.mkdir(Ino::ROOT, name, 0o755, ROOT).await {
         Err(Error::Exists) => client.lookup(Ino::ROOT, name, ROOT).await.ok()?.ino,
@@ -351,7 +352,7 @@ async fn make_directory(client: &Client<SimNet>, name: &[u8]) -> Option<Ino> {
     Some(ino)
 }
 
-/// One place for a client: while there is chaos, a client that was killed is followed by a new one.
+/// Keeps one client running during chaos, by replacing each killed client with a new one.
 async fn run_slot(shared: Arc<Shared>, slot: u16) {
     while !shared.act(|world| world.quiet) {
         let new = shared.act(|world| {
@@ -433,6 +434,6 @@ async fn run_programs(shared: &Arc<Shared>, slot: u16, new: &NewClient) {
     }
     drop(closed);
     while programs.join_next().await.is_some() {}
-    // What was flushed is safe; what could not be is on record as failed.
+    // The result does not matter: flushed data is safe, and failed flushes are already recorded.
     let _ = client.shutdown(Duration::from_secs(20)).await;
 }

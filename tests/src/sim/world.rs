@@ -1,5 +1,5 @@
-//! The cluster of one run and everything recorded about it. It hands events to their nodes and carries out
-//! the faults that were planned.
+//! The cluster of one run and its recorded history. The world dispatches events to the nodes, and injects the planned
+//! faults.
 
 use std::collections::BTreeMap;
 
@@ -31,12 +31,12 @@ use crate::model::names::Directory;
 use crate::model::shared::SharedDirectory;
 use crate::model::{Actor, FileNum, Tick, Violation};
 
-/// Far more than a run writes: full disks are a fault of their own.
+/// Far more than a run writes, because full disks are a separate fault.
 pub(super) const DISK_BYTES: u64 = 1 << 30;
-/// After so long systemd starts a server again that could not start.
+/// The delay after which systemd restarts a server that failed to start.
 const RESTART_US: u64 = 1_000_000;
 
-/// What the seed chose of the cluster.
+/// The parameters of a run, drawn from the seed.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     pub geometry: Geometry,
@@ -51,21 +51,21 @@ pub struct Shape {
     pub files: u32,
     pub chaos_us: u64,
     pub metadata_sync: MetadataSync,
-    /// Several programs of each client hurry on one file and cut it often: what is under way together is much.
+    /// Several programs on each client work quickly on one file and truncate it often, so many calls overlap.
     pub crowded: bool,
     /// The syncs of one server's disk fail now and then.
     pub bad_disk: bool,
-    /// Those of all servers' disks do, at about the same time.
+    /// The syncs of all servers' disks fail, at about the same time.
     pub bad_disks: bool,
-    /// Servers call themselves busy, and little is enough to make a chunk hot: replicas come and go all the time.
+    /// Servers report a high load, and a few reads make a chunk hot. Replicas are added and removed constantly.
     pub heat: bool,
     /// Disks are so small that replicas move between them.
     pub small_disks: bool,
-    /// An operator has servers away on purpose, and stops them.
+    /// The operator puts servers in maintenance, and stops them.
     pub maintains: bool,
     /// The operator changes the goals of files and of the root directory.
     pub goals: bool,
-    /// The operator evicts mounts that are well.
+    /// The operator evicts healthy clients.
     pub evicts: bool,
     /// A client loses its link to the master for longer than the session lease.
     pub outage: bool,
@@ -78,7 +78,7 @@ pub struct Shape {
     pub protection: Settings,
 }
 
-/// A client that was just made.
+/// A newly created client.
 #[derive(Debug)]
 pub struct NewClient {
     pub node: Node,
@@ -88,7 +88,7 @@ pub struct NewClient {
     pub seed: u64,
 }
 
-/// Everything of one run.
+/// The whole state of one run.
 #[derive(Debug)]
 pub struct World {
     pub fabric: Fabric,
@@ -98,50 +98,50 @@ pub struct World {
     pub servers: Vec<Server>,
     clients: BTreeMap<Node, ClientNode>,
     next_client: u16,
-    /// Programs end: the faults are over.
+    /// The faults are over, so programs must end.
     pub quiet: bool,
     /// Each actor's directory.
     pub homes: BTreeMap<Actor, Ino>,
     /// The shared files.
     pub files: Vec<(FileNum, Ino)>,
-    /// What the master said of the cluster last, and what else kept it from being at rest.
+    /// The master's last status report, and any other reason why the cluster has not converged.
     pub last_report: Option<ClusterReport>,
     pub last_look: String,
-    /// Looks since the last one that saw a replica move.
+    /// The number of polls since the last one that saw a replica move.
     pub still_looks: u32,
-    /// How many passes each server's scrub has to have made.
+    /// The number of scrub passes that each server must reach.
     pub scrubs_due: BTreeMap<ServerNum, u64>,
     pub history: History,
-    /// The names that each actor has in a directory of its own.
+    /// The model of each actor's own directory.
     pub directories: BTreeMap<Actor, Directory>,
-    /// The directory that programs of all mounts change.
+    /// The directory that all clients change.
     pub shared_dir: Option<Ino>,
     pub shared_names: SharedDirectory,
-    /// What programs have locked.
+    /// The locks that programs hold.
     pub(super) locks: Vec<Holder>,
     pub(super) appends: AppendLog,
     pub(super) revocations: Revocations,
     pub(super) protection: Protection,
     pub violations: Vec<Violation>,
     pub plan: Plan,
-    /// What to do when a disk stops in the middle of something.
+    /// The crashes that are armed, each for the moment at which its node's disk stops.
     strikes: BTreeMap<Node, Strike>,
     pub operations: u64,
-    /// Of each class.
+    /// The number of faults in each class.
     faults: BTreeMap<&'static str, u64>,
     power_cuts: u64,
     /// A power cut may have lost acknowledged changes. That of a group's member never does.
     lossy_power_cut: bool,
-    /// How often the master lost records with its power.
+    /// The number of power cuts in which the master lost records.
     pub tails_lost: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
     over: bool,
-    /// Copies for the load's sake.
+    /// Load-driven backfills.
     pub copies: Copies,
-    /// Faults are wanted at all.
+    /// Whether this run injects faults.
     pub(super) faults_strike: bool,
-    /// The master's last record that the oracles looked at.
+    /// The last log record that the oracles have checked.
     pub(super) watched: LogIndex,
 }
 
@@ -150,7 +150,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
     let servers = u16::try_from(3 + fabric.rng.below(3)).unwrap_or(3);
     let goal = if fabric.one_in(4) { 2 } else { 3 };
     let chaos_ms = options.chaos_ms.unwrap_or_else(|| 3_000 + fabric.rng.below(9_000));
-    // Replicas above the goal need servers to be on, and time to come and go.
+    // Replicas above the goal need spare servers, and time to be added and removed.
     let heat = seed % 3 == 1;
     let (servers, chaos_ms) =
         if heat { (servers.max(goal.into()) + 1, chaos_ms * 2) } else { (servers, chaos_ms) };
@@ -176,7 +176,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         chaos_us: outage_us + if crowded { chaos_ms * 500 } else { chaos_ms * 1000 },
         metadata_sync: if fabric.rng.coin() { MetadataSync::Always } else { MetadataSync::Interval },
         crowded,
-        // With fewer a chunk may go on with this disk's replica alone.
+        // With a lower goal, a chunk may continue with only this disk's replica.
         bad_disk: seed % 16 == 9 && goal == 3,
         bad_disks: seed % 64 == 41,
         heat,
@@ -198,7 +198,7 @@ fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
         inflight_max: shape.geometry.inflight_max,
         scan_slice: shape.geometry.scan_slice,
         goal: shape.goal,
-        // A third of the defaults, so that a run has three times as many of everything that ends.
+        // A third of the defaults, so that a run has three times as many expirations.
         server_lease_ms: 2_000,
         heartbeat_ms: 333,
         session_lease_ms: 10_000,
@@ -293,32 +293,32 @@ impl World {
         }
     }
 
-    /// How many servers have every write that was acknowledged.
+    /// Returns the number of servers that have every acknowledged write.
     #[must_use]
     pub fn min_write(&self) -> usize {
         if self.shape.goal >= 3 { 2 } else { 1 }
     }
 
-    /// Whether a fault has struck that takes what was written and not synced.
+    /// Returns whether a fault so far may have lost unsynced data.
     #[must_use]
     pub fn may_have_lost(&self) -> bool {
         self.lossy_power_cut || self.faults.contains_key(FAILED_SYNCS)
     }
 
-    /// Whether disks may be full or take nothing new, or have been so.
+    /// Returns whether disks may be, or may have been, full or unable to accept new data.
     #[must_use]
     pub fn may_lack_room(&self) -> bool {
         self.shape.small_disks
             || [FULL_DISK, FAILED_SYNCS].iter().any(|class| self.faults.contains_key(class))
     }
 
-    /// Notes an event in the trace.
+    /// Records an event in the trace.
     pub fn note(&mut self, numbers: [u64; 3], text: impl FnOnce() -> String) {
         let now = self.fabric.now_us();
         self.fabric.trace.event(now, numbers, text);
     }
 
-    /// A promise was broken; the run ends.
+    /// Records a violation and ends the run.
     pub fn violate(&mut self, oracle: &'static str, what: String) {
         let at = self.history.now();
         self.note([99, 0, 0], || format!("VIOLATION {oracle}: {what}"));
@@ -407,7 +407,7 @@ impl World {
         self.note([number, kind, detail], || describe::happening(node, what));
     }
 
-    /// Starts what is down.
+    /// Starts all masters and servers that are down.
     pub fn start_all(&mut self) {
         self.masters.nodes().into_iter().for_each(|node| self.start_master(node));
         for num in 0..self.servers.len() {
@@ -453,14 +453,14 @@ impl World {
             return;
         }
         self.note([21, num as u64, 0], || format!("server {num} starts"));
-        // Another process, another day: its disk's syncs work until they fail again.
+        // A restart clears the disk's injected errors.
         self.servers[num].disk().heal();
         if let Err(error) = self.servers[num].start(&mut self.fabric) {
             let node = self.servers[num].node();
             if self.servers[num].disk().stopped() {
                 return self.struck(node);
             }
-            // The room that it keeps for its start goes with a power cut, or with a start that was cut short.
+            // The space that a server reserves for its start can be lost in a power cut or an interrupted start.
             if self.servers[num].is_filled() && error.contains("No space left") {
                 self.servers[num].disk().crash_process();
                 return self.plan.add(&mut self.fabric, RESTART_US, Fault::Start(node));
@@ -469,7 +469,7 @@ impl World {
         }
     }
 
-    /// Starts a node's process again.
+    /// Restarts a node's process.
     pub fn start(&mut self, node: Node) {
         match node {
             Node::Master(_) => self.start_master(node),
@@ -478,7 +478,7 @@ impl World {
         }
     }
 
-    /// Ends a node's process, with its machine's power if `power`.
+    /// Kills a node's process. With `power`, its machine also loses power.
     pub fn stop(&mut self, node: Node, power: bool) {
         self.note([22, u64::from(power), 0], || {
             format!("{node:?} {}", if power { "loses power" } else { "is killed" })
@@ -526,7 +526,7 @@ impl World {
         }
     }
 
-    /// Has a node's disk stop after some more operations; the process and perhaps the power go then.
+    /// Makes a node's disk stop after some more operations. The process then crashes, possibly with a power cut.
     pub fn arm(&mut self, node: Node, strike: Strike) {
         let disk = match node {
             Node::Master(_) => match self.masters.get(node) {
@@ -562,9 +562,9 @@ impl World {
         fault.strike(self);
     }
 
-    /// Ends every fault: all nodes up, all ways whole. Nothing strikes from here on.
+    /// Ends every fault: starts all nodes and heals all partitions. No planned fault is injected afterwards.
     pub fn heal(&mut self) {
-        // Nobody is busy any more.
+        // Servers stop reporting a high load.
         self.fabric.heat = false;
         self.note([26, 0, 0], || "HEAL".to_owned());
         self.plan.clear();
@@ -575,7 +575,7 @@ impl World {
         nodes.extend(self.clients.keys().copied());
         nodes.extend((0..self.shape.masters).map(Node::Master));
         for (node, strike) in std::mem::take(&mut self.strikes) {
-            // A disk that was to stop goes on as if after a crash of its process.
+            // Crash now, because that is the only way to disarm the disk.
             self.stop(node, strike.power);
         }
         for node in nodes {
@@ -591,7 +591,7 @@ impl World {
             server.make_room();
         }
         self.start_all();
-        // An operator has the machine of a disk whose sync failed boot again, which puts an end to what its kernel believes.
+        // An operator reboots a machine whose disk failed a sync, which discards its unreliable page cache.
         let ill: Vec<Node> =
             self.servers.iter().filter(|server| server.is_failing()).map(Server::node).collect();
         for node in ill {
@@ -600,7 +600,7 @@ impl World {
         }
     }
 
-    /// A new client, on a server's host perhaps. It is known to the fabric from here on.
+    /// Creates a client and registers it with the fabric, optionally on a server's host.
     pub fn new_client(&mut self, role: Role, host: Option<u16>) -> NewClient {
         let node = Node::Client(self.next_client);
         self.next_client += 1;
@@ -625,7 +625,7 @@ impl World {
         NewClient { node, os_boot, killed, seed: self.fabric.rng.bits() }
     }
 
-    /// The clients that live.
+    /// Returns the running clients.
     #[must_use]
     pub fn live_clients(&self) -> Vec<Node> {
         self.clients.keys().copied().collect()
@@ -644,9 +644,9 @@ impl World {
         self.clients.get_mut(&node).map(|client| act(client, &mut self.fabric))
     }
 
-    /// What the run came to.
+    /// Returns the results of the run.
     pub fn outcome(&mut self) -> Outcome {
-        // Their clients know this world.
+        // The lock holders' clients refer to this world, so clearing them breaks a reference cycle.
         self.locks.clear();
         Outcome {
             seed: 0,

@@ -1,5 +1,4 @@
-//! What a chunk store may hold after a cut, told from the steps that were acknowledged before it and the one that was
-//! under way.
+//! Derives the valid states of a chunk store after a power cut from the acknowledged steps and the step in progress.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +13,16 @@ use crate::crash::Step;
 const BYTES: usize = SIZE as usize;
 const BLOCKS: usize = BYTES / BLOCK;
 
-/// What a chunk may look like.
+/// The valid states of a chunk.
 #[derive(Debug)]
 struct Chunk {
-    /// Its bytes after every change, the first being what the last sync made durable.
+    /// Its durable contents as of the last sync, followed by its contents after each later change.
     states: Vec<Vec<u8>>,
-    /// Blocks that some change since then touched.
+    /// Blocks that were changed since the last sync.
     touched: [bool; BLOCKS],
-    /// The table's one sector is on disk; before, no block's checksum need be, a hole's neither.
+    /// The checksum table's only sector is on disk. Until then any checksum may be missing, even that of a hole.
     table: bool,
-    /// A sync has ended well, so the chunk must be there.
+    /// A sync has succeeded, so the chunk must exist.
     durable: bool,
     version: u32,
     durable_version: u32,
@@ -53,7 +52,7 @@ impl Chunk {
         self.states.push(next);
     }
 
-    /// All bytes so far are durable.
+    /// Records that all data written so far is durable.
     fn bytes_synced(&mut self) {
         self.states.drain(..self.states.len() - 1);
         self.touched.fill(false);
@@ -71,7 +70,7 @@ impl Chunk {
     }
 }
 
-/// What the whole store may look like.
+/// The valid states of the whole store.
 #[derive(Debug, Default)]
 struct Oracle {
     chunks: BTreeMap<ChunkId, Chunk>,
@@ -80,7 +79,7 @@ struct Oracle {
 }
 
 impl Oracle {
-    /// After a cut behind `at` events.
+    /// Builds the oracle for a power cut after `at` events.
     fn at(steps: &[Step<StoreStep>], at: usize) -> Oracle {
         let mut oracle = Oracle::default();
         for step in steps.iter().filter(|step| step.begin <= at) {
@@ -96,7 +95,7 @@ impl Oracle {
         self.chunks.entry(id).or_default()
     }
 
-    /// A step has begun.
+    /// Records that a step has begun, and so may have taken effect.
     fn may(&mut self, step: &StoreStep) {
         match step {
             StoreStep::Write { chunk, offset, bytes } => self.chunk(*chunk).change(*offset, bytes),
@@ -115,11 +114,11 @@ impl Oracle {
         }
     }
 
-    /// It was acknowledged.
+    /// Records that a step was acknowledged.
     fn must(&mut self, step: &StoreStep) {
         match step {
             StoreStep::Write { .. } | StoreStep::Version { .. } | StoreStep::Maintain => {}
-            // Zeros are durable on return, and with them all other bytes. The file's name need not be.
+            // Zeroing makes all of the chunk's data durable, but not necessarily its directory entry.
             StoreStep::Zero { chunk, .. } => self.chunk(*chunk).bytes_synced(),
             StoreStep::Sync { chunk } => self.chunk(*chunk).synced(),
             StoreStep::Fence { chunk, version } => self.chunk(*chunk).durable_version = version.0,
@@ -133,10 +132,10 @@ impl Oracle {
     }
 }
 
-/// Opens what a cut after `at` events left, and holds it against the work.
+/// Opens the store that a power cut after `at` events left, and checks it against `steps`.
 ///
 /// # Errors
-/// What does not hold.
+/// Describes the violation.
 pub fn judge(disk: &RealDisk, steps: &[Step<StoreStep>], at: usize) -> anyhow::Result<()> {
     let oracle = Oracle::at(steps, at);
     let (store, opened) = Store::open(disk.clone(), EXPECT, config()?).context("the disk does not open")?;
@@ -193,7 +192,7 @@ fn judge_block(store: &Store<RealDisk>, id: ChunkId, chunk: &Chunk, block: usize
     Ok(())
 }
 
-/// The store takes writes and syncs as before.
+/// Checks that the store still accepts writes and syncs.
 fn go_on(store: &Store<RealDisk>, oracle: &Oracle) -> anyhow::Result<()> {
     for id in oracle.chunks.keys().filter(|id| store.contains(**id)) {
         write(store, *id, 100, &[9; 5000]).with_context(|| format!("chunk {id} takes no write"))?;

@@ -1,4 +1,4 @@
-//! The oracle itself: what it must find, and what it must let pass.
+//! Tests of the register oracle: histories that it must reject, and histories that it must accept.
 
 use super::super::Actor;
 use super::*;
@@ -86,7 +86,7 @@ fn a_write_of_zeros_is_ordered_like_any_other() {
     assert_eq!(run.wrong(), 0);
     run.read(B, Stamp::ZERO);
     assert_eq!(run.wrong(), 1, "zeros are older than what was written since");
-    // What is seen while a truncation is under way may be gone, and be seen again; not so with zeros.
+    // A write may vanish and reappear during a truncation, but not during a hole punch.
     for (punched, wrong) in [(false, 0), (true, 1)] {
         let mut run = Run(History::default());
         let stamp = run.0.stamp();

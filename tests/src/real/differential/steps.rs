@@ -1,4 +1,4 @@
-//! What programs do: drawn from a seed, done the same way in any directory, with an answer that can be compared.
+//! The steps of a differential run. They are drawn from a seed, run in any directory, and return comparable results.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -14,11 +14,11 @@ use rustix::fs::{CWD, FallocateFlags, RenameFlags, XattrFlags};
 use super::bytes::{self, pattern};
 use super::geometry::{Geometry, index};
 
-/// Names that steps use. Few, so that they meet each other's.
+/// The names that steps use. They are few, so that steps collide.
 pub(super) const DIRS: [&str; 4] = ["", "d", "e", "d/f"];
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-/// What is done with an open file.
+/// An operation on an open file.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum OnFile {
     Read(u64, u64),
@@ -45,7 +45,7 @@ pub(super) enum OnFile {
     Sync,
 }
 
-/// How a file is opened for one thing to be done.
+/// The mode in which a step opens its file.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum How {
     Read,
@@ -56,11 +56,11 @@ pub(super) enum How {
     Empty,
 }
 
-/// What is done with names.
+/// An operation on paths.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     File(PathBuf, How, OnFile),
-    /// From the first to the second, at these places, so many bytes.
+    /// Source, destination, their offsets, and the length.
     Copy(PathBuf, PathBuf, u64, u64, u64),
     MakeDir(PathBuf),
     RemoveDir(PathBuf),
@@ -79,7 +79,7 @@ pub(super) enum Step {
     Attribute(PathBuf),
 }
 
-/// What a program is told.
+/// The result of a step.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Answer {
     Said(String),
@@ -144,7 +144,7 @@ pub(super) fn on_file(rng: &mut Rng, geometry: &Geometry) -> OnFile {
     }
 }
 
-/// `files`: all but changes of names, and those seldom.
+/// Draws a step. With `files`, namespace operations are rare.
 pub(super) fn step(rng: &mut Rng, geometry: &Geometry, files: bool) -> Step {
     let (one, two) = (path(rng), path(rng));
     if files && rng.below(20) > 0 || rng.below(2) == 0 {
@@ -188,7 +188,7 @@ pub(super) fn done(result: io::Result<()>) -> Answer {
     said(result.map(|()| "done"))
 }
 
-/// What is the same on every filesystem.
+/// Formats the attributes that are the same on every filesystem.
 fn stat(meta: &fs::Metadata) -> String {
     let kind = meta.file_type();
     let mut text = format!("{:o} {}:{}", meta.mode(), meta.uid(), meta.gid());
@@ -245,7 +245,7 @@ pub(super) fn open(path: &Path, how: How) -> io::Result<File> {
     options.open(path)
 }
 
-/// Does it below this directory.
+/// Runs a step below `root`.
 pub(super) fn perform(root: &Path, step: &Step) -> Answer {
     let at = |path: &PathBuf| root.join(path);
     match step {
@@ -303,14 +303,14 @@ fn list(path: &Path) -> io::Result<String> {
     Ok(names.join(" "))
 }
 
-/// What there is to see of a name.
+/// Returns the steps that read a path's attributes, entries, xattr and data.
 pub(super) fn looks(path: &Path) -> [Step; 4] {
     let path = || path.to_owned();
     let all = OnFile::Scan;
     [Step::Stat(path()), Step::List(path()), Step::Attribute(path()), Step::File(path(), How::Read, all)]
 }
 
-/// All that mounts have to agree on of a name, times and the inode's number among it.
+/// Formats the attributes on which all mounts must agree, including times and the inode number.
 pub(super) fn whole(root: &Path, path: &Path) -> Answer {
     said(fs::symlink_metadata(root.join(path)).map(|meta| {
         let times = [meta.mtime(), meta.mtime_nsec(), meta.ctime(), meta.ctime_nsec()];

@@ -1,5 +1,5 @@
-//! The directory behind a [`super::Faulty`]: which inode is which path, and the files that are open, by inode. An
-//! inode keeps the number that the filesystem gave it; the root is 1.
+//! The backing directory of a [`super::Faulty`], with each inode's path and open file. An inode keeps its number from
+//! the backing filesystem, except that the root is 1.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -12,20 +12,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{FileAttr, FileType, INodeNo};
 
-/// Where an inode hangs.
+/// An inode's parent and name.
 type Place = (INodeNo, OsString);
 
 #[derive(Debug, Default)]
 struct State {
     places: BTreeMap<u64, Place>,
-    /// Opened once and kept until the kernel forgets the inode: a file that is removed goes on for those who have
-    /// it open, and its number is nobody else's meanwhile.
+    /// Each file stays open until the kernel's FORGET. An unlinked file thus remains usable through open descriptors,
+    /// and its inode number is not reused meanwhile.
     files: BTreeMap<u64, Arc<File>>,
-    /// Up to where space was allocated ahead.
+    /// The end of each file's preallocated space.
     room: BTreeMap<u64, u64>,
 }
 
-/// A directory tree by inode numbers.
+/// A directory tree, indexed by inode number.
 #[derive(Debug)]
 pub(super) struct Tree {
     root: PathBuf,
@@ -45,7 +45,7 @@ impl Tree {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where an inode is now.
+    /// Returns an inode's current path.
     pub(super) fn path(&self, ino: INodeNo) -> io::Result<PathBuf> {
         let state = self.state();
         let (mut at, mut names) = (ino, Vec::new());
@@ -57,7 +57,7 @@ impl Tree {
         Ok(names.iter().rev().fold(self.root.clone(), |path, name| path.join(name)))
     }
 
-    /// An inode's file, open for both.
+    /// Returns an inode's file, open for reading and writing.
     pub(super) fn file(&self, ino: INodeNo) -> io::Result<Arc<File>> {
         if let Some(file) = self.state().files.get(&ino.0) {
             return Ok(Arc::clone(file));
@@ -66,21 +66,21 @@ impl Tree {
         Ok(Arc::clone(self.state().files.entry(ino.0).or_insert(file)))
     }
 
-    /// The kernel knows the inode no more.
+    /// Handles FORGET: drops the inode's open file and preallocation.
     pub(super) fn forget(&self, ino: INodeNo) {
         let mut state = self.state();
         state.files.remove(&ino.0);
         state.room.remove(&ino.0);
     }
 
-    /// Space was allocated up to `end`.
+    /// Records that space was allocated up to `end`.
     pub(super) fn allocated(&self, ino: INodeNo, end: u64) {
         let mut state = self.state();
         let room = state.room.entry(ino.0).or_default();
         *room = end.max(*room);
     }
 
-    /// Up to where a file has its space: it was written or allocated.
+    /// Returns the end of a file's written or preallocated space.
     pub(super) fn room(&self, ino: INodeNo) -> io::Result<u64> {
         let len = self.file(ino)?.metadata()?.len();
         Ok(self.state().room.get(&ino.0).copied().unwrap_or(0).max(len))
@@ -95,7 +95,7 @@ impl Tree {
         Ok(attr_of(ino, &meta))
     }
 
-    /// A name's inode, which is remembered.
+    /// Looks up a name, and records it as the inode's location.
     pub(super) fn look_up(&self, parent: INodeNo, name: &OsStr) -> io::Result<FileAttr> {
         let meta = std::fs::symlink_metadata(self.path(parent)?.join(name))?;
         self.state().places.insert(meta.ino(), (parent, name.to_owned()));

@@ -1,5 +1,5 @@
-//! What happens to disks while their servers run, or between two of their processes; and replicas that come and go all the
-//! time.
+//! The rows that corrupt or replace disks, in a running server or across a restart, and the row that keeps adding and
+//! removing replicas.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,19 +19,19 @@ use crate::real::volume::run as command;
 use crate::real::work::FILE_SECTORS;
 use crate::rot;
 
-/// Bits flipped, and the time between two.
+/// The number of bit flips, and the pause after each.
 const FLIPS: u64 = 1_000;
 const FLIP_EVERY: Duration = Duration::from_millis(8);
 /// The packs are read again after this many flips.
 const FLIPS_PER_LISTING: u64 = 100;
-/// A scrub of everything, or replicas that leave, take at most this.
+/// The time limit for a full scrub, or for the removal of surplus replicas.
 const DONE: Duration = Duration::from_secs(60);
 /// Bytes of data whose checksums fill one table sector.
 const TABLE_SECTOR_SPAN: u64 = 126 * rot::BLOCK;
-/// Rounds of a storm.
+/// The rounds of [`storm`].
 const ROUNDS: u64 = 8;
 
-/// Bits rot on one server's disk, in data, tables and headers alike, while programs use what is there.
+/// Flips bits in one server's data, checksum tables and headers while the workload uses them.
 pub(super) fn rot_away(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let (disk, mut packed) = (rig.disk_under(0), Vec::new());
     let (mut rng, mut flipped) = (Rng::new(rig.rng.bits()), 0);
@@ -62,13 +62,13 @@ pub(super) fn scrub(rig: &Rig) -> anyhow::Result<serde_json::Value> {
     sound.with_context(|| format!("not within {DONE:?}: a scrub, and the repair of all corrupt blocks"))
 }
 
-/// Whether there was something to flip: files come and go.
+/// Flips a random bit. Returns false if there was none to flip, because files come and go.
 fn flip_any(chunks: &Path, packed: &[rot::packs::Packed], rng: &mut Rng) -> anyhow::Result<bool> {
     let mut files: Vec<PathBuf> = Vec::new();
     for dir in fs::read_dir(chunks)? {
         files.extend(fs::read_dir(dir?.path())?.filter_map(|entry| Some(entry.ok()?.path())));
     }
-    // In the order that a directory has them, the same seed would flip others.
+    // Directory order would make the same seed flip different bits.
     files.sort();
     let at = usize::try_from(rng.below((files.len() + packed.len()).max(1) as u64))?;
     if let Some(replica) = at.checked_sub(files.len()).and_then(|at| packed.get(at)) {
@@ -90,7 +90,7 @@ fn flip_any(chunks: &Path, packed: &[rot::packs::Packed], rng: &mut Rng) -> anyh
     Ok(rot::flip(file, place, u8::try_from(rng.below(8))?).is_ok())
 }
 
-/// Two servers end, and each gets the other's disk.
+/// Kills two servers, and restarts each with the other's disk.
 pub(super) fn swap(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let (one, other) = two_holders(rig)?;
     rig.nodes.kill(one)?;
@@ -107,7 +107,7 @@ pub(super) fn swap(rig: &mut Rig) -> anyhow::Result<Bounds> {
     Ok(Bounds { still: took + EXCLUDED, others: took + EXCLUDED })
 }
 
-/// A server ends, and its disk is again what it was some seconds before.
+/// Restarts a server with a copy of its disk that is some seconds old.
 pub(super) fn restore_older(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let who = holder(rig, 1)?;
     let disk = rig.nodes.at(who).join("disk");
@@ -123,18 +123,18 @@ pub(super) fn restore_older(rig: &mut Rig) -> anyhow::Result<Bounds> {
     Ok(USUAL)
 }
 
-/// A server ends, and its disk is empty when it is back.
+/// Restarts a server with an empty disk.
 pub(super) fn empty(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let who = holder(rig, 0)?;
     rig.nodes.kill(who)?;
     fs::remove_dir_all(rig.nodes.at(who).join("disk"))?;
     rig.start_all()?;
-    // Nothing proves the death of a server that nobody comes back as.
+    // The new process has another identity, so it does not prove that the old server is dead.
     sleep(EXCLUDED);
     Ok(USUAL)
 }
 
-/// Each chunk gets a replica more and loses it again, over and over, while servers are killed.
+/// Repeatedly adds and removes a replica of each chunk, while servers are killed.
 pub(super) fn storm(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let replicas = rig.nodes.shape().replicas;
     for _ in 0..ROUNDS {

@@ -1,4 +1,4 @@
-//! After the work: every chunk comes to have its replicas, and those are byte for byte equal.
+//! The checks after the workload: every chunk reaches its goal, and its replicas are identical.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use super::rig::{LOOKER, Rig, SERVERS};
 use crate::real::clock;
 use crate::real::nodes::Who;
 
-/// A session's lease, a lease, and the filling of everything, one after the other.
+/// Covers a session lease, a server lease and the backfill of all chunks, in sequence.
 const REST_LIMIT: Duration = Duration::from_secs(100);
 const FSCK_PAUSE: Duration = Duration::from_secs(1);
 const OPEN_FILES: usize = 100;
 
-/// A chunk and who has it.
+/// A chunk and the names of its members.
 #[derive(Clone, Debug)]
 struct Held {
     chunk: ChunkId,
@@ -28,7 +28,7 @@ struct Held {
 }
 
 impl Rig {
-    /// Waits until all servers are there and every chunk has its replicas.
+    /// Waits until all servers are up and every chunk has reached its goal.
     pub(super) fn come_to_rest(&mut self) -> anyhow::Result<()> {
         let began = clock::now();
         self.nodes.wait_for_masters(LOOKER)?;
@@ -45,7 +45,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Fails with what is still to be done.
+    /// Fails with the remaining work, unless the cluster has converged.
     fn look_at_status(&self) -> anyhow::Result<()> {
         let status = self.tool(&["status"])?;
         let zero = ["chunks_below_goal", "chunks_recovering", "chunks_unavailable", "replicas_unknown"];
@@ -61,7 +61,7 @@ impl Rig {
         Ok(())
     }
 
-    /// The chunks of all files. Fails while one recovers.
+    /// Returns the chunks of all files. Fails while one is in recovery or has a member that is down.
     fn held(&self) -> anyhow::Result<Vec<Held>> {
         let mut all = Vec::new();
         for path in self.paths() {
@@ -93,7 +93,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Ends the servers and compares what lies on their disks.
+    /// Stops the servers and compares the replicas on their disks.
     pub(super) fn compare_replicas(&mut self) -> anyhow::Result<()> {
         let held = self.held()?;
         for server in (0..SERVERS).map(Who::Server) {
@@ -137,7 +137,7 @@ type Blocks = BTreeMap<u32, Vec<u8>>;
 /// Reads a replica, which verifies its checksums.
 fn stored(store: &Store<RealDisk>, chunk: ChunkId) -> anyhow::Result<Blocks> {
     let extent = match store.extent(chunk) {
-        // Nothing was ever written to it.
+        // The chunk was never written.
         Err(StoreError::NoChunk(_)) => 0,
         extent => extent?,
     };

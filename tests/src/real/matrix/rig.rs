@@ -1,4 +1,4 @@
-//! The cluster of a row: hosts on a network, programs on its mounts, and hands to break it with.
+//! The cluster of a row: its hosts, network and workload, and the methods that inject faults.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,26 +24,26 @@ use crate::real::volume::{FsKind, SharedDir, Volume};
 use crate::real::work::{Kind, Running, Shared, WorkFile, path_of, prepare, write_still};
 
 pub(super) const SERVERS: u16 = 4;
-/// Mounts with programs; one more looks at the end.
+/// The mounts that run the workload. One more verifies the data at the end.
 const MOUNTS: u16 = 2;
 pub(super) const LOOKER: Who = Who::Mount(MOUNTS);
-/// Files that only one mount uses, files that all use, and files that are only read.
+/// The files that are private to each mount, the shared files, and the idle files, which are only read.
 const PRIVATE: u32 = 2;
 const SHARED: u32 = 3;
 const STILL: std::ops::Range<u32> = 100..104;
-/// Programs on files, on each mount; one more works on names, and one reads.
+/// The file workers on each mount. One more worker changes names, and one reads the idle files.
 const STREAMS: u8 = 2;
-/// Programs end, and everything is read, within this, or something hangs.
+/// The time limit for the workload to end, and for reading everything.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Sparse.
+/// The size of the sparse image that holds the state.
 const STATE_BYTES: u64 = 16 << 30;
 
-/// A row's cluster. Processes go first, then what they stand on.
+/// A row's cluster. The processes are dropped first, then their disks and network.
 #[derive(Debug)]
 pub(super) struct Rig {
     pub(super) nodes: Nodes,
-    /// What keeps shared files shared.
+    /// Keeps the shared files open on all mounts.
     held: Option<Held>,
     pub(super) faulty: Vec<Faulty>,
     /// The first master's disk, if the row needs it to fail.
@@ -56,13 +56,13 @@ pub(super) struct Rig {
     options: Options,
     needs: Needs,
     pub(super) rng: Rng,
-    /// All state is on it: how full the machine's disk is must not matter.
+    /// Holds all state, so that the free space of the machine's disk does not matter.
     _volume: Volume,
     _under: SharedDir,
     dir: TempDir,
 }
 
-/// A process's place on the network.
+/// Returns a process's host on the network.
 pub(super) fn port(who: Who) -> Port {
     let number = match who {
         Who::Master => 0,
@@ -74,7 +74,7 @@ pub(super) fn port(who: Who) -> Port {
 }
 
 fn shape(needs: Needs) -> Shape {
-    // Seconds instead of a minute until a server that stays away is replaced.
+    // Replace an offline server's replicas after seconds instead of a minute.
     let mut master_options = vec!["--repair-delay".into(), "5".into()];
     if needs == Needs::GroupWithFaultyDisk {
         // Log segments are preallocated, so a full disk first affects checkpoints.
@@ -140,7 +140,7 @@ impl Rig {
         Ok(rig)
     }
 
-    /// Where a server's disk really is.
+    /// Returns the backing directory of a server's disk, which bypasses fault injection.
     pub(super) fn disk_under(&self, server: u16) -> PathBuf {
         let at = self.nodes.at(Who::Server(server)).join("disk");
         if usize::from(server) < self.faulty.len() { at.with_file_name("under") } else { at }
@@ -179,7 +179,7 @@ impl Rig {
         (first..first + SHARED).map(move |num| WorkFile { num: FileNum(num), through })
     }
 
-    /// Starts the programs.
+    /// Starts the workload.
     pub(super) fn begin(&mut self) -> anyhow::Result<Running> {
         let mut running = Running::none(&self.shared);
         if self.through() {
@@ -208,7 +208,7 @@ impl Rig {
         self.held.take().map_or(Ok(()), Held::close)
     }
 
-    /// Holds every call since the strike against the bounds. A mount that was struck itself does not count.
+    /// Checks every call since the fault began against the bounds. Calls of a client that had the fault are exempt.
     pub(super) fn measure(&mut self, struck: Duration, bounds: Bounds) {
         let spared = (self.needs == Needs::Mounts).then_some(0);
         if matches!(self.needs, Needs::Group | Needs::GroupWithFaultyDisk) {
@@ -236,7 +236,7 @@ impl Rig {
         self.report.bounds = Some(bounds);
     }
 
-    /// Reads everything through a new mount, and judges.
+    /// Reads everything through a new mount, and checks it against the models.
     pub(super) fn look(&mut self) -> anyhow::Result<()> {
         self.nodes.start(LOOKER)?;
         let files = self.all_files().iter().map(|file| file.num).collect();
@@ -249,24 +249,24 @@ impl Rig {
         Ok(())
     }
 
-    /// `dfs --json ARGS`, asked from where a mount is that nobody breaks.
+    /// Runs `dfs --json ARGS` on the verifier's host, which gets no faults.
     pub(super) fn tool(&self, args: &[&str]) -> anyhow::Result<serde_json::Value> {
         self.nodes.tool(LOOKER, args)
     }
 
-    /// The paths of all files, as the mount that looks has them.
+    /// Returns the paths of all files on the verifier's mount.
     pub(super) fn paths(&self) -> Vec<PathBuf> {
         let mount = self.nodes.at(LOOKER);
         let still = STILL.map(FileNum);
         self.all_files().iter().map(|file| file.num).chain(still).map(|file| path_of(&mount, file)).collect()
     }
 
-    /// The servers that hold the first chunk of a file that all mounts write, the primary first.
+    /// Returns the servers that hold the first chunk of a shared file, the primary first.
     pub(super) fn holders(&self) -> anyhow::Result<Vec<Who>> {
         let mount = self.nodes.at(Who::Mount(1));
         let paths: Vec<String> =
             self.shared_files().map(|file| path_of(&mount, file.num).display().to_string()).collect();
-        // A program may just have cut one to nothing.
+        // The workload may just have truncated a file to zero.
         let found = clock::poll(LIMIT, || {
             for path in &paths {
                 let info = self.nodes.tool(Who::Mount(1), &["file", "info", path])?;
@@ -283,13 +283,13 @@ impl Rig {
         all.collect()
     }
 
-    /// All files are to have so many replicas.
+    /// Sets the goal of all files.
     pub(super) fn set_goal(&self, goal: u8) -> anyhow::Result<()> {
         let mount = self.nodes.at(Who::Mount(1)).display().to_string();
         self.nodes.tool(Who::Mount(1), &["goal", "set", &mount, &goal.to_string(), "--recursive"]).map(drop)
     }
 
-    /// The most that a chunk of a file has.
+    /// Returns the largest number of members among the chunks of the workload's files.
     pub(super) fn most_members(&self) -> anyhow::Result<usize> {
         let (mount, mut most) = (self.nodes.at(Who::Mount(1)), 0);
         for file in self.all_files() {
@@ -302,7 +302,7 @@ impl Rig {
         Ok(most)
     }
 
-    /// Starts whatever does not run; how long that took.
+    /// Starts all stopped processes except the verifier. Returns how long that took.
     pub(super) fn start_all(&mut self) -> anyhow::Result<Duration> {
         let began = clock::now();
         for who in self.nodes.all().into_iter().filter(|who| *who != LOOKER) {
@@ -323,14 +323,14 @@ impl Rig {
             .with_context(|| format!("not within {LIMIT:?}: all servers are up, and no chunk is in recovery"))
     }
 
-    /// Stands still for so long.
+    /// Pauses a process with SIGSTOP for `how_long`.
     pub(super) fn pause(&mut self, who: Who, how_long: Duration) -> anyhow::Result<()> {
         self.nodes.signal(who, Signal::STOP)?;
         std::thread::sleep(how_long);
         self.nodes.signal(who, Signal::CONT)
     }
 
-    /// Breaks every faulty disk, or makes it whole.
+    /// Sets or clears the fault of every server's faulty disk.
     pub(super) fn set_fault(&self, fault: Fault) {
         self.faulty.iter().for_each(|disk| disk.set(fault));
     }
@@ -339,7 +339,7 @@ impl Rig {
         self.nodes.logs(15)
     }
 
-    /// Takes everything down; what was violated leaves its state.
+    /// Shuts the cluster down. After a violation, its state is kept.
     pub(super) fn end(mut self) -> Report {
         if !self.report.violations.is_empty() {
             self.dir.disable_cleanup(true);

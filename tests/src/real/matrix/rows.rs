@@ -1,5 +1,5 @@
-//! The rows: what is done, and what may stall for how long. The bounds are those of the replication protocol: a
-//! lease of 6 s and the change of config after it for a server of whose death there is no proof, a second with it.
+//! The basic rows, each with its fault and latency bounds. The bounds follow from the replication protocol. Without
+//! proof of a server's death, calls wait for its lease of 6 s and a reconfiguration. With proof, they wait a second.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -13,19 +13,19 @@ pub(super) const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// A read of what nobody writes goes to another member.
+/// A read of an idle file fails over to another member.
 pub(super) const ELSEWHERE: Duration = seconds(1);
-/// A silent server's lease is over and it is excluded.
+/// An unresponsive server's lease expires, and the server is excluded.
 pub(super) const EXCLUDED: Duration = seconds(8);
 /// A new process proves its predecessor dead.
 const PROVEN: Duration = seconds(1);
 /// The master serves within this time of its start.
 const MASTER_SERVES: Duration = seconds(3);
-/// The lease of a mount that went silent.
+/// The session lease of an unresponsive client.
 const SESSION: Duration = seconds(30);
-/// What it held is given to who waits for it, who asks again every few seconds.
+/// Its grants then pass to the waiting clients, which retry every few seconds.
 const GIVEN: Duration = seconds(5);
-/// Nothing is promised but that it ends.
+/// The only guarantee is that the call ends.
 const ENDS: Duration = seconds(45);
 /// Longer than a lease and an exclusion.
 const LASTS: Duration = seconds(12);
@@ -209,7 +209,8 @@ pub(super) fn holder(rig: &Rig, place: usize) -> anyhow::Result<Who> {
     holders.get(place).copied().ok_or_else(|| anyhow::anyhow!("only {holders:?} hold the chunk"))
 }
 
-/// The primary and a secondary of one chunk: who asks twice may hear of two, as programs cut and write all the time.
+/// Returns the primary and a secondary of one chunk. Two queries could describe different chunks, because the workload
+/// keeps truncating and writing.
 pub(super) fn two_holders(rig: &Rig) -> anyhow::Result<(Who, Who)> {
     match rig.holders()?[..] {
         [primary, secondary, ..] => Ok((primary, secondary)),
@@ -249,7 +250,7 @@ fn kill_master(rig: &mut Rig) -> anyhow::Result<Bounds> {
 fn kill_client(rig: &mut Rig) -> anyhow::Result<Bounds> {
     rig.nodes.kill(Who::Mount(0))?;
     rig.start_all()?;
-    // What it held is given to others when its session has ended.
+    // Its grants pass to other clients when its session expires.
     sleep(SESSION);
     Ok(Bounds { still: ELSEWHERE, others: SESSION + GIVEN })
 }
@@ -265,7 +266,8 @@ fn pause(rig: &mut Rig, place: usize, how_long: u64) -> anyhow::Result<Bounds> {
     Ok(USUAL)
 }
 
-/// As long as a cut lasts: an exclusion, and as long again for what the cut-off one might do wrong then.
+/// Waits and then heals a partition. The wait covers an exclusion, and as long again for the excluded server to
+/// misbehave.
 fn last(rig: &Rig, hosts: &[Who]) -> anyhow::Result<()> {
     sleep(seconds(15));
     hosts.iter().try_for_each(|who| rig.network.heal(port(*who)))
@@ -327,7 +329,7 @@ fn break_disks(rig: &mut Rig, fault: Fault, bounds: Bounds) -> anyhow::Result<Bo
     Ok(bounds)
 }
 
-/// Chunks change their members while no disk has room.
+/// Forces a reconfiguration of chunks while all disks are full.
 fn full_and_paused(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let who = holder(rig, 0)?;
     rig.set_fault(Fault::Full);

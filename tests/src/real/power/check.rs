@@ -1,4 +1,4 @@
-//! After a cut: is the cluster usable, is everything there that was synced, and what does the next round begin with.
+//! The checks after a power cut: the cluster is usable and has all synced data. They also set up the next round.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -16,14 +16,14 @@ use crate::real::look::{Look, in_time, look};
 use crate::real::nodes::Who;
 use crate::real::work::path_of;
 
-/// Sectors of a file that is written once: twice the limit of a pack.
+/// The sectors of an archive file, which is written once. That is twice the limit of a pack.
 const ARCHIVED: u64 = 256;
-/// Of those so many are read after each cut, and all after the last one.
+/// The number of archive files that are read after each cut. All are read after the last one.
 const SAMPLE: u64 = 12;
 /// The directory of files written once.
 const ARCHIVE: &str = "archive";
 
-/// A mount tells of a loss once.
+/// A client reports a loss only once, so a retry succeeds.
 const ATTEMPTS: u32 = 3;
 
 fn write_and_read(path: &Path) -> anyhow::Result<()> {
@@ -38,8 +38,8 @@ fn write_and_read(path: &Path) -> anyhow::Result<()> {
 }
 
 impl Rig {
-    /// Time from `began` until a write, an fsync and a read of a new file succeed. One that was begun before its
-    /// mount heard of a loss may be told of it.
+    /// Returns the time from `began` until a write, an fsync and a read of a new file succeed. An attempt that starts
+    /// before the client learns of a loss may fail with that loss.
     pub(super) fn probe(&mut self, began: Duration) -> anyhow::Result<Duration> {
         let (mount, cut) = (self.nodes.at(Who::Mount(0)), self.report.cuts);
         in_time("a new file is written, synced and read", USABLE_LIMIT, move || {
@@ -70,7 +70,7 @@ impl Rig {
         })
     }
 
-    /// Reads everything through a new mount and judges the round. How long the reading took.
+    /// Reads everything through a new mount and checks the round. Returns how long the reading took.
     pub(super) fn look(&mut self) -> anyhow::Result<Duration> {
         let began = clock::now();
         self.nodes.start(LOOKER)?;

@@ -1,4 +1,4 @@
-//! The cluster under the cuts: its hosts, its filesystems, and one round of work, cut and recovery.
+//! The cluster of the power cut tests: its hosts and filesystems, and a round of workload, cut and recovery.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,38 +23,38 @@ use crate::real::nodes::{Nodes, Place, Shape, Who};
 use crate::real::volume::{SharedDir, Volume};
 use crate::real::work::{Running, Shared, WorkFile, path_of, prepare};
 
-/// Mounts with programs; one more looks after a cut.
+/// The mounts that run the workload. One more verifies the data after a cut.
 const MOUNTS: u16 = 2;
 pub(super) const LOOKER: Who = Who::Mount(MOUNTS);
-/// Files that only one mount uses, and files that all use.
+/// The files that are private to each mount, and the shared files.
 const PRIVATE: u32 = 3;
 const SHARED: u32 = 3;
-/// Programs on files, on each mount; one more works on names.
+/// The file workers on each mount. One more worker changes names.
 const STREAMS: u8 = 2;
-/// One in so many cuts of everything takes the mounts too; their sessions keep others waiting for a lease.
+/// One in this many cuts of all hosts also kills the clients. Their sessions then block other clients for a lease.
 const MOUNTS_TOO: u64 = 8;
-/// Sparse. One image may hold the logs of all masters and the chunks of all servers.
+/// The size of a sparse image. One image may hold the logs of all masters and the chunks of all servers.
 const IMAGE_BYTES: u64 = 8 << 30;
 
-/// So long a kernel believes a directory that was just changed (a second), and what a busy machine adds.
+/// How long a kernel caches a directory that was just changed: a second, plus slack for a busy machine.
 const BELIEF: Duration = Duration::from_millis(1500);
 
-/// Programs finish what they are at within a lease of a dead session and the bound of a recovery.
+/// The time limit for the workload's calls in flight. It covers a dead session's lease and a recovery.
 const END_LIMIT: Duration = Duration::from_secs(100);
 
-/// A cluster, its filesystems and what is known of it. The processes go first.
+/// A cluster with its filesystems and recorded history. The processes are dropped first.
 #[derive(Debug)]
 pub(super) struct Rig {
     pub(super) nodes: Nodes,
-    /// By host.
+    /// The filesystem of each host.
     volumes: BTreeMap<String, Volume>,
-    /// Where they are mounted.
+    /// The parent of their mount points.
     _under: SharedDir,
     pub(super) shared: Arc<Shared>,
     pub(super) options: Options,
     pub(super) report: Report,
     pub(super) rng: Rng,
-    /// Rounds begun.
+    /// The number of rounds that have begun.
     rounds: u64,
     /// Files written once and never again.
     pub(super) archive: Vec<(FileNum, Stamp)>,
@@ -95,7 +95,7 @@ impl Rig {
         let place = |who| {
             let host = host_of(spread, who);
             let (boot_id, at) = match who {
-                // Mounts are on hosts that keep their power.
+                // Clients run on hosts that keep their power.
                 Who::Mount(_) => (None, root.join(who.to_string())),
                 Who::Master | Who::Joined(_) | Who::Server(_) => {
                     (Some(root.join("boot").join(&host)), root.join("vol").join(&host).join(who.to_string()))
@@ -141,12 +141,12 @@ impl Rig {
         Ok(())
     }
 
-    /// The processes whose power can be cut.
+    /// Returns the processes whose power can be cut.
     fn powered(&self) -> Vec<Who> {
         self.nodes.all().into_iter().filter(|who| !matches!(who, Who::Mount(_))).collect()
     }
 
-    /// A host gets the boot id of a new kernel.
+    /// Gives a host a new boot ID.
     fn reboot(&mut self, host: &str) -> anyhow::Result<()> {
         let (a, b) = (self.rng.bits(), self.rng.bits());
         let id = format!(
@@ -161,13 +161,13 @@ impl Rig {
         Ok(())
     }
 
-    /// All files, of all mounts and shared.
+    /// Returns all private and shared files.
     pub(super) fn all_files(&self) -> Vec<WorkFile> {
         let count = u32::from(MOUNTS) * PRIVATE + SHARED;
         (0..count).map(|num| WorkFile { num: FileNum(num), through: false }).collect()
     }
 
-    /// The files that programs of a mount use. Those that all use are `through` while every mount has them open.
+    /// Returns the files that a mount's workers use. Shared files are `through` while every mount has them open.
     fn files_of(&self, mount: u16, through: bool) -> Vec<WorkFile> {
         let own = u32::from(mount) * PRIVATE..u32::from(mount + 1) * PRIVATE;
         let own = own.map(|num| WorkFile { num: FileNum(num), through: false });
@@ -189,7 +189,7 @@ impl Rig {
         Ok(running)
     }
 
-    /// Opens what all mounts use on every one of them.
+    /// Opens the shared files on every mount.
     fn hold(&self) -> anyhow::Result<Held> {
         let mut paths = Vec::new();
         for client in 0..MOUNTS {
@@ -219,7 +219,8 @@ impl Rig {
         self.nodes.is_group() && self.nodes.masters().iter().any(is_taken)
     }
 
-    /// Work, a cut or two in it, work again, and a look at everything.
+    /// Runs one round: starts the workload, cuts the power one or more times, lets the workload continue, and verifies
+    /// the data.
     pub(super) fn round(&mut self) -> anyhow::Result<()> {
         let cut = self.choose_hosts()?;
         let (all, one_master) = (cut.len() == self.volumes.len(), self.takes_one_master(&cut));
@@ -280,9 +281,9 @@ impl Rig {
         let spread = self.options.spread;
         let dying: Vec<Who> =
             self.powered().into_iter().filter(|who| hosts.contains(&host_of(spread, *who))).collect();
-        // Either everything stands still in one instant, or the disk goes first and the processes see it.
+        // Either the processes freeze at the instant of the cut, or the disk fails first and they see its errors.
         let frozen = self.rng.coin();
-        // A member of a group always stands still: a filesystem that is shut down may acknowledge a sync that did
+        // A member of a group always freezes. A filesystem that is shutting down may acknowledge a sync that did
         // nothing, and the member would report those records as durable. A machine without power cannot do that.
         let is_group = self.nodes.is_group();
         for who in dying.iter().filter(|who| frozen || (is_group && who.is_master())) {
@@ -309,7 +310,7 @@ impl Rig {
         self.volumes.get_mut(host).with_context(|| format!("no host {host}"))
     }
 
-    /// Tells the models what may be lost: of servers all that was not synced, of a single master too.
+    /// Records in the models that the servers, and a single master, may have lost their unsynced data.
     fn note_loss(&self, dying: &[Who]) {
         let mut record = self.shared.record();
         record.dying = false;
@@ -329,7 +330,7 @@ impl Rig {
         }
     }
 
-    /// Starts whatever does not run; when that began.
+    /// Starts all stopped processes except the verifier. Returns the time at which it began.
     fn start_all(&mut self) -> anyhow::Result<Duration> {
         let began = clock::now();
         for who in self.nodes.all().into_iter().filter(|who| *who != LOOKER) {
@@ -348,7 +349,7 @@ impl Rig {
         self.nodes.logs(30)
     }
 
-    /// Takes everything down; what was violated leaves its images.
+    /// Shuts the cluster down. After a violation, its images are kept.
     pub(super) fn end(mut self) -> Report {
         if !self.report.violations.is_empty() {
             self.dir.disable_cleanup(true);
@@ -358,7 +359,7 @@ impl Rig {
     }
 }
 
-/// The programs that work on names.
+/// Returns the actors that change names.
 fn name_actors() -> Vec<Actor> {
     (0..MOUNTS).map(|client| Actor { client, stream: STREAMS }).collect()
 }

@@ -14,7 +14,7 @@ use crate::model::{Actor, FileNum};
 
 /// The boundaries of chunks and the limit of packs lie at multiples of this.
 const THIRD_SECTORS: u64 = PACKED_BYTES / SECTOR as u64;
-/// The sectors of a file that are used.
+/// The number of sectors that the workload uses in each file.
 pub const FILE_SECTORS: u64 = 3 * THIRD_SECTORS;
 const BLOCK_SECTORS: u64 = 8;
 
@@ -25,11 +25,11 @@ struct Open {
     writable: bool,
 }
 
-/// Whether the program goes on with the descriptor.
+/// Whether the program keeps using the descriptor.
 #[derive(PartialEq, Eq)]
 enum Next {
     Go,
-    /// It reported a failure: it is closed.
+    /// A call failed, so the descriptor is closed.
     Close,
 }
 
@@ -89,14 +89,14 @@ fn one(program: &mut Program, open: &Open) -> Next {
         12 if open.writable => flushed(program, file, FlushKind::Close, || close(handle.try_clone()?)),
         _ => {
             let place = place(program);
-            // One that fails shows nothing.
+            // A failed read tells the model nothing.
             drop(read_at(&program.shared, program.actor, handle, file, place));
             Next::Go
         }
     }
 }
 
-/// A place in the file: mostly whole blocks, as programs with pages write.
+/// Draws the first sector and the length of a call. Most cover whole blocks, as page-based applications do.
 fn place(program: &mut Program) -> (u64, u64) {
     let (most, rng) = (FILE_SECTORS, &mut program.rng);
     let (first, len) = match rng.below(10) {
@@ -145,7 +145,7 @@ fn truncate(program: &mut Program, open: &Open) -> Next {
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
 }
 
-/// Zeros, often of whole chunks; those that need not stay within the file make it longer.
+/// Zeroes a range, often of whole chunks. Some calls may also extend the file.
 fn punch(program: &mut Program, open: &Open) -> Next {
     let (first, len) = match program.rng.below(4) {
         0 => (program.rng.below(3) * THIRD_SECTORS, FILE_SECTORS),
@@ -199,7 +199,7 @@ fn read_at(
     let read = shared.call(actor, Kind::Read, what, || read_full(handle, &mut bytes, offset_of(file, first)));
     bytes.truncate(read?);
     let found = found_in(&bytes, file, first, count);
-    // The kernel may have had it cached.
+    // The kernel may have served it from its cache.
     shared.record().history.read(actor, file, first, found.clone(), invoke, true);
     Ok((bytes, found))
 }
@@ -216,7 +216,7 @@ fn read_full(file: &File, buf: &mut [u8], offset: u64) -> io::Result<usize> {
     Ok(done)
 }
 
-/// What the bytes of a read say, one a sector; what the file did not reach to counts as zeros.
+/// Parses the data of a read, one entry per sector. Sectors beyond the end of the file count as zeros.
 fn found_in(bytes: &[u8], file: FileNum, first: u64, count: u64) -> Vec<Found> {
     let (sectors, rest) = bytes.as_chunks::<SECTOR>();
     let mut found: Vec<Found> =
@@ -228,11 +228,11 @@ fn found_in(bytes: &[u8], file: FileNum, first: u64, count: u64) -> Vec<Found> {
     found
 }
 
-/// Reads a whole file, writes it as it is and syncs it: what was found is then durable through this mount, whoever
-/// wrote it, and whether or not its own mount ever synced it.
+/// Reads a whole file, writes the same data back and syncs it. The data is then durable, even if the client that wrote
+/// it never synced it.
 ///
 /// # Errors
-/// When it can't be opened, read, written or synced.
+/// When the file cannot be opened, read, written or synced.
 pub fn read_whole(shared: &Shared, actor: Actor, mount: &Path, file: FileNum) -> io::Result<Vec<Found>> {
     let path = path_of(mount, file);
     let open = || OpenOptions::new().read(true).write(true).open(&path);

@@ -1,4 +1,4 @@
-//! A program that makes, renames, looks up and removes names in a directory of its own.
+//! A program that creates, renames, looks up and unlinks names in its own directory.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -39,9 +39,9 @@ fn one(program: &mut Program, home: &Path) {
     ask(&program.shared, program.actor, program.actor, home, op);
 }
 
-/// Does one, and tells the model of the directory of `owner`. What it was answered, if that is known.
+/// Runs an operation and records it in the model of `owner`'s directory. Returns its result, if that is known.
 fn ask(shared: &Shared, actor: Actor, owner: Actor, home: &Path, op: NameOp) -> Option<Answer> {
-    // By its descriptor: while a mount is away its path leads to an empty directory behind it.
+    // Use a descriptor: while the client is down, the path leads to the empty directory under the mount point.
     let opened =
         shared.call(actor, Kind::Name, format!("opens {}", home.display()), || File::open(home)).ok()?;
     let dir = PathBuf::from(format!("/proc/thread-self/fd/{}", opened.as_raw_fd()));
@@ -89,7 +89,7 @@ fn perform(dir: &Path, op: NameOp) -> io::Result<Option<u64>> {
         NameOp::Create(name) => {
             let file = File::create_new(dir.join(text(name)))?;
             let ino = file.metadata()?.ino();
-            // At the latest it is made now.
+            // The file exists on the master once it is closed.
             close(file)?;
             Ok(Some(ino))
         }
@@ -99,7 +99,7 @@ fn perform(dir: &Path, op: NameOp) -> io::Result<Option<u64>> {
     }
 }
 
-/// What the model is told; `None` when the outcome is not known.
+/// Converts a result for the model. Returns `None` if the outcome is unknown.
 fn answer_of(result: &io::Result<Option<u64>>) -> Option<Answer> {
     match result {
         Ok(ino) => Some(Answer::Done(*ino)),
@@ -109,10 +109,10 @@ fn answer_of(result: &io::Result<Option<u64>>) -> Option<Answer> {
     }
 }
 
-/// Makes the directory of `owner` durable through this mount, then looks all its names up: what it holds.
+/// Syncs `owner`'s directory through this mount, then looks up all names. Returns those that exist.
 ///
 /// # Errors
-/// When a call has no answer.
+/// When a call fails with an unknown outcome.
 pub fn look_up_all(
     shared: &Shared,
     actor: Actor,

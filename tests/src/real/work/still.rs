@@ -1,5 +1,5 @@
-//! A program that reads files which nobody writes any more, past the kernel's cache: what it waits for is a server
-//! that serves.
+//! A program that reads idle files, bypassing the kernel's cache. Its latency shows how long no server could serve a
+//! read.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -11,16 +11,16 @@ use super::{Kind, Program, offset_of, path_of};
 use crate::model::stamp::{Found, SECTOR, Stamp, fill, look};
 use crate::model::{FileNum, Violation};
 
-/// As many as a written file uses.
+/// The same size as the files that are written.
 const SECTORS: u64 = 384;
 const AT_ONCE: u64 = 16;
-/// No recorded write has it.
+/// A stamp that no recorded write has.
 const STAMP: Stamp = Stamp(u64::MAX);
 
-/// Writes one, durably.
+/// Creates, writes and syncs an idle file.
 ///
 /// # Errors
-/// The failing call's.
+/// When a call on the mount fails.
 pub fn write_still(mount: &Path, file: FileNum) -> anyhow::Result<()> {
     let handle = File::create_new(path_of(mount, file))?;
     handle.write_all_at(&fill(STAMP, file, 0, SECTORS), offset_of(file, 0))?;

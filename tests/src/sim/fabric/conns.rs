@@ -1,5 +1,5 @@
-//! Connections as TCP has them: dialled, in order in each direction, broken at both ends at different
-//! times. A cut holds what is on its way until it heals or the connection is given up.
+//! Connections that behave like TCP. Each direction is ordered, and the two ends notice a break at different times. A
+//! partition holds frames back until it heals or the connection is abandoned.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,17 +12,17 @@ use dfs_proto::security::Authn;
 use super::queue::Due;
 use super::{Event, Fabric, Happening, Life, Node};
 
-/// A connection; never used again.
+/// Identifies a connection. Numbers are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct ConnRef(pub u64);
-/// A call; its number on the wire as well.
+/// Identifies a call. This is also its call ID on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct CallRef(pub u64);
 /// An attempt to connect.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct DialRef(pub u64);
 
-/// What the dialling end says about itself.
+/// The identity that the dialling end presents.
 #[derive(Clone, Debug)]
 pub struct Who {
     pub node: Node,
@@ -38,17 +38,17 @@ pub enum CallEnd {
     Reply(Frame),
     Deadline,
     Closed,
-    /// No connection; `dead` when that proves that the process is gone.
+    /// No connection could be opened. `dead` means that the failure proves the process dead.
     Unreachable {
         dead: bool,
     },
 }
 
-/// How long a dial waits for an answer.
+/// The timeout of a dial.
 const DIAL_LIMIT_US: u64 = 2_000_000;
-/// A peer whose kernel is gone is noticed after this long at most, by keepalives or retransmission.
+/// Keepalives or retransmissions detect a peer whose machine is down within this time.
 const LOST_PEER_MAX_US: u64 = 10_000_000;
-/// On the way within a host, and between hosts at best.
+/// The minimum latency within a host, and between hosts.
 const LOCAL_US: u64 = 30;
 const NEAR_US: u64 = 100;
 /// The ends of a connection.
@@ -62,14 +62,14 @@ struct Conn {
     /// The credential of each end when it was dialled.
     authn: [Authn; 2],
     open: [bool; 2],
-    /// When what was sent last towards this end arrives: nothing overtakes it.
+    /// The arrival time of the last item sent to each end. Later items cannot overtake it.
     last_us: [u64; 2],
-    /// What a cut holds back.
+    /// The items that a partition holds back from each end.
     held: [VecDeque<Item>; 2],
     dial: Option<DialRef>,
 }
 
-/// What travels.
+/// The unit of transmission on a connection.
 #[derive(Debug)]
 enum Item {
     Frame(Frame),
@@ -77,13 +77,13 @@ enum Item {
     End,
 }
 
-/// Something on its way.
+/// A scheduled network event.
 #[derive(Debug)]
 pub struct Transit(Step);
 
 #[derive(Debug)]
 enum Step {
-    /// The first packet of a connection is at its listener.
+    /// The first packet of a connection reaches the listener.
     Knock {
         conn: ConnRef,
         who: Who,
@@ -93,7 +93,7 @@ enum Step {
         to: usize,
         item: Item,
     },
-    /// A dial that nobody answered, or that was refused.
+    /// A dial timed out or was refused.
     DialOver {
         conn: ConnRef,
         dial: DialRef,
@@ -102,7 +102,7 @@ enum Step {
     Deadline {
         call: CallRef,
     },
-    /// One end gives the connection up by itself.
+    /// One end abandons the connection.
     Break {
         conn: ConnRef,
         side: usize,
@@ -181,7 +181,7 @@ impl Fabric {
         call
     }
 
-    /// A call that has no connection yet; its time runs.
+    /// Creates a call that has no connection yet, and starts its deadline.
     pub(super) fn new_call(&mut self, node: Node, deadline_us: u64) -> CallRef {
         let call = CallRef(self.conns.number());
         let life = self.life(node);
@@ -210,7 +210,7 @@ impl Fabric {
         }
     }
 
-    /// Sends a message that wants no reply.
+    /// Sends a one-way message.
     pub fn notify(&mut self, node: Node, conn: ConnRef, out: Outgoing) {
         if let Some(side) = self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)) {
             let frame = frame_of(out, CallId(0), Flags::ONE_WAY, 0);
@@ -218,14 +218,14 @@ impl Fabric {
         }
     }
 
-    /// Answers a request.
+    /// Replies to a request.
     pub fn reply(&mut self, node: Node, conn: ConnRef, call: CallId, out: Outgoing) {
         if let Some(side) = self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)) {
             self.send(conn, side, Item::Frame(frame_of(out, call, Flags::REPLY, 0)));
         }
     }
 
-    /// Whether the node's end of the connection stands, as far as it knows.
+    /// Returns whether the node's own end of the connection is open.
     #[must_use]
     pub fn is_open(&self, node: Node, conn: ConnRef) -> bool {
         self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)).is_some()
@@ -238,14 +238,14 @@ impl Fabric {
         Some(conn.authn[1 - conn.side_of(node)?])
     }
 
-    /// The node closes its end; it is not told of it, but its calls end.
+    /// Closes the node's end, which fails its calls. The node gets no `Closed` event.
     pub fn close(&mut self, node: Node, conn: ConnRef) {
         let Some(side) = self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)) else { return };
         self.send(conn, side, Item::End);
         self.shut(conn, side, false);
     }
 
-    /// Breaks connections between two nodes, each end by itself within `within_us`.
+    /// Breaks the connections between two nodes. Each end notices independently, within `within_us`.
     pub fn break_between(&mut self, a: Node, b: Node, within_us: u64) {
         let between = |nodes: [Node; 2]| nodes == [a, b] || nodes == [b, a];
         let conns: Vec<ConnRef> =
@@ -258,7 +258,7 @@ impl Fabric {
         }
     }
 
-    /// A way is whole again: what was held goes on.
+    /// Resends the items that a partition held back, after it has healed.
     pub(super) fn release(&mut self, from: Node, to: Node) {
         let mut released = Vec::new();
         for (conn, entry) in &mut self.conns.conns {
@@ -273,7 +273,7 @@ impl Fabric {
         }
     }
 
-    /// Handles something on its way.
+    /// Handles a network event.
     pub fn transit(&mut self, Transit(step): Transit) {
         match step {
             Step::Knock { conn, who } => self.knock(conn, who),
@@ -290,7 +290,7 @@ impl Fabric {
             return;
         }
         if !self.is_up(to) {
-            // Without a kernel nobody answers at all.
+            // A machine that is down does not even refuse the connection.
             if self.has_kernel(to)
                 && let Some(dial) = self.conns.conns.get(&conn).and_then(|conn| conn.dial)
             {
@@ -307,7 +307,7 @@ impl Fabric {
         self.at(0, Event::To { node: to, life, what: Happening::Opened { conn, who } });
     }
 
-    /// The listener's process took the connection: only now does the dialler hear of it.
+    /// Accepts a connection in the listener's process. Only then does the dial succeed.
     pub fn welcome(&mut self, node: Node, conn: ConnRef) {
         if let Some(side) = self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)) {
             self.send(conn, side, Item::Welcome);
@@ -353,7 +353,7 @@ impl Fabric {
         }
     }
 
-    /// An end is over: its calls end, and the node is told if it did not do it itself.
+    /// Closes one end and fails its calls. With `tell`, the node gets a `Closed` event.
     fn shut(&mut self, conn: ConnRef, side: usize, tell: bool) {
         let Some(entry) = self.conns.conns.get_mut(&conn) else { return };
         if !entry.open[side] {
@@ -379,7 +379,7 @@ impl Fabric {
         }
     }
 
-    /// A process is gone, and its ends with it.
+    /// Closes all ends of a process that has exited.
     pub(super) fn close_all(&mut self, node: Node, kernel_alive: bool) {
         let ends = |(conn, entry): (&ConnRef, &Conn)| entry.side_of(node).map(|side| (*conn, side));
         let mine: Vec<(ConnRef, usize)> = self.conns.conns.iter().filter_map(ends).collect();
@@ -407,14 +407,14 @@ impl Fabric {
         self.at(delay, Event::Net(Transit(Step::Arrive { conn, to, item })));
     }
 
-    /// How long a packet is on its way.
+    /// Draws the latency of a packet.
     fn way_us(&mut self, from: Node, to: Node) -> u64 {
         if self.same_host(from, to) {
             return LOCAL_US + self.rng.below(LOCAL_US);
         }
         let slow = [from, to].map(|node| self.processes.get(&node).map_or(0, |process| process.slow_us));
         let spread = match self.rng.below(64) {
-            // Now and then a retransmission.
+            // An occasional retransmission.
             0 => 200_000,
             1..8 => 5_000,
             _ => 400,
@@ -424,7 +424,7 @@ impl Fabric {
 }
 
 impl Conn {
-    /// The node's end, if it stands.
+    /// Returns the node's end, if it is open.
     fn side_of(&self, node: Node) -> Option<usize> {
         [DIALLER, LISTENER].into_iter().find(|side| self.nodes[*side] == node && self.open[*side])
     }

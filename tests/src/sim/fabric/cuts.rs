@@ -1,10 +1,10 @@
-//! Which ways are cut, one direction at a time.
+//! Network partitions, tracked for each direction.
 
 use std::collections::BTreeSet;
 
 use super::Node;
 
-/// The ways on which nothing passes.
+/// The directions in which no packet passes.
 #[derive(Clone, Debug, Default)]
 pub struct Cuts {
     cut: BTreeSet<(Node, Node)>,

@@ -1,4 +1,4 @@
-//! A node's connections to those that it calls: dialled when first needed, one to each.
+//! A node's outgoing connections: one for each peer, dialled on first use.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub struct Links {
 }
 
 impl Links {
-    /// Calls a peer over the connection there is, or a new one.
+    /// Calls a peer, and dials it first if there is no connection.
     pub fn call(
         &mut self,
         fabric: &mut Fabric,
@@ -55,7 +55,7 @@ impl Links {
         }
     }
 
-    /// Takes the end of a dial. False when it is none of these.
+    /// Handles the result of a dial. Returns false if the dial is not one of these links'.
     pub fn dialled(
         &mut self,
         fabric: &mut Fabric,
@@ -86,7 +86,7 @@ impl Links {
         true
     }
 
-    /// A connection is over.
+    /// Removes a closed connection.
     pub fn closed(&mut self, conn: ConnRef) {
         self.links.retain(|_, link| !matches!(link, Link::Open(own) if *own == conn));
     }

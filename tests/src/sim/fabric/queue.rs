@@ -1,11 +1,11 @@
-//! What is due, in the order of (time, number). Events are large and their order changes all the time, so the two are
-//! kept apart; what will not happen any more leaves, as nine of ten deadlines do.
+//! The event queue, ordered by (time, number). Events are large and the order changes constantly, so the order is a
+//! separate index. Cancelled events are removed, because nine in ten deadlines are cancelled.
 
 use std::collections::BTreeMap;
 
 use super::Event;
 
-/// When an event is due, and which of those due then it is.
+/// The time of an event, and a sequence number that breaks ties.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Due {
     pub(super) at_us: u64,
@@ -14,7 +14,7 @@ pub(super) struct Due {
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    /// Places in `events`.
+    /// Indexes into `events`.
     order: BTreeMap<Due, usize>,
     events: Vec<Option<Event>>,
     free: Vec<usize>,
@@ -39,7 +39,7 @@ impl Queue {
         due
     }
 
-    /// Takes an event that is not wanted any more; one that has happened is nothing.
+    /// Cancels an event. Does nothing if it has already happened.
     pub(super) fn cancel(&mut self, due: Due) {
         if let Some(place) = self.order.remove(&due) {
             self.take(place);
@@ -50,7 +50,7 @@ impl Queue {
         self.order.first_key_value().map(|(due, _)| due.at_us)
     }
 
-    /// The next event, if it is due by `until_us`.
+    /// Takes the next event, if it is due by `until_us`.
     pub(super) fn pop(&mut self, until_us: u64) -> Option<(u64, Event)> {
         let first = self.order.first_entry().filter(|first| first.key().at_us <= until_us)?;
         let (due, place) = first.remove_entry();

@@ -17,7 +17,7 @@ fn load(image: &StateImage, blocks: &[(u16, Vec<u8>)]) -> Result<StateImage, Ima
     reader.finish()
 }
 
-/// Writes, loads and rewrites the image. Returns what is wrong.
+/// Writes, loads and rewrites the image. Describes the difference, if any.
 pub(super) fn round_trip(image: &StateImage) -> Option<String> {
     let written = blocks(image);
     let again = match load(image, &written) {

@@ -15,7 +15,7 @@ use crate::sim::fabric::{Fabric, Happening, Node, Who};
 use crate::sim::node_of_address;
 
 impl Master {
-    /// Returns the member whose checkpoint is to be read, if `what` ends a transfer.
+    /// Returns the member whose checkpoint is to be read, if the event ends a transfer.
     pub(in crate::sim) fn fetch_source(&self, what: &Happening) -> Option<Node> {
         let (source, _) = self.running.as_ref()?.fetching?;
         matches!(what, Happening::Timer(TIMER_FETCH)).then_some(source)

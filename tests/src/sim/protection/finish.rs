@@ -126,7 +126,7 @@ fn record_reads(world: &mut World, snapshot: &Snapshot) {
     }
 }
 
-/// Deletes the snapshots and the trash. Returns what is still left.
+/// Deletes the snapshots and the trash. Describes the leftovers, if any.
 async fn delete_all(shared: &Shared, tool: &mut Tool) -> Option<String> {
     let dir = Ino::ROOT;
     for snapshot in tool.demand(&ListSnapshots { dir, recursive: true, from: 0 }).await?.snapshots {

@@ -1,4 +1,5 @@
-//! An operator who sets quotas, takes, clones and deletes snapshots, and restores files from the trash while faults strike.
+//! An operator that sets quotas, takes, clones and deletes snapshots, and restores files from the trash during the
+//! faults.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -75,7 +75,7 @@ impl World {
         match node {
             // Followers answer these too, and the real connection layer refuses them.
             Node::Master(_) => !matches!(op, Op::Ping | Op::FindLeader | Op::ListMasters),
-            // A server learns of it with its next lease, unless its clock stood still. The 2 % cover the clocks' drift.
+            // A server learns of it with its next lease, unless its clock was stalled. The 2 % cover the clocks' drift.
             Node::Server(_) => {
                 op == Op::Read
                     && since_us > self.master_config.server_lease_ms * 1_020

@@ -22,10 +22,10 @@ const HOT_MAX: usize = 16;
 /// See [`Running::hottest`].
 const READ_MILLI: u64 = 300;
 const HOT_MILLI: u64 = 40_000;
-/// How long the same servers are idle.
+/// How long the same servers stay idle.
 const IDLE_TURN_US: u64 = 3_000_000;
 
-/// What is under way to the master.
+/// The connection to the master, and its calls in flight.
 #[derive(Debug, Default)]
 pub(super) struct MasterLink {
     dial: Option<DialRef>,
@@ -35,9 +35,9 @@ pub(super) struct MasterLink {
     /// Counts registrations.
     registration: u64,
     inventory_part: usize,
-    /// Where the inventory goes on.
+    /// The chunk at which the inventory continues.
     unlisted: Option<ChunkId>,
-    /// A timer for the next heartbeat runs.
+    /// A timer for the next heartbeat is set.
     beating: bool,
 }
 
@@ -55,7 +55,7 @@ enum MasterCall {
     Register,
     Heartbeat,
     Learner(LearnerReady),
-    /// The answer says nothing.
+    /// A call whose reply is ignored.
     Told,
 }
 
@@ -106,7 +106,7 @@ impl Running {
         self.redial(fabric);
     }
 
-    /// Gives the connection up, and dials again.
+    /// Closes the connection and dials again.
     fn hang_up(&mut self, fabric: &mut Fabric) {
         if let Some(conn) = self.master.conn {
             fabric.close(self.node, conn);
@@ -216,7 +216,7 @@ impl Running {
             | MasterCall::Inventory(_) => {
                 self.hang_up(fabric);
             }
-            MasterCall::Learner(report) => self.step(fabric, Input::LearnerJudged { report, status }),
+            MasterCall::Learner(report) => self.step(fabric, Input::LearnerReportReply { report, status }),
             MasterCall::Told => {}
         }
     }
@@ -256,7 +256,8 @@ impl Running {
         self.call_master(fabric, encoded(&part), MasterCall::Inventory(registration));
     }
 
-    /// Nothing is busy in a simulation. Where load is to be followed all are but two, for whom it is the turn to be idle.
+    /// Returns a made-up load, since a simulation has no real one. In runs with heat, servers take turns: two in four
+    /// are idle, and the others are busy.
     fn load(&self, fabric: &Fabric) -> ServerLoad {
         let Node::Server(place) = self.node else { return ServerLoad::default() };
         if !fabric.heat {
@@ -270,8 +271,8 @@ impl Running {
         ServerLoad { utilisation_permille, capacity_bytes_per_s: 100_000_000, ..ServerLoad::default() }
     }
 
-    /// A few programs read too little, and by fits and starts, for anything to be hot: what is read now and then counts as
-    /// read a lot all the time.
+    /// Returns the hottest chunks. A few programs read too little and too irregularly to make a chunk hot, so
+    /// occasional reads are reported as a high, steady rate.
     fn hottest(&mut self, fabric: &Fabric, now: Micros) -> (Vec<ChunkHeat>, Vec<HeatDetail>) {
         let (mut hot, mut details) = self.core.hottest(now, HOT_MAX);
         if fabric.heat {
@@ -307,7 +308,7 @@ impl Running {
             lost: self.core.lost(t_send),
             key: self.core.newest_key(),
             scrub: self.core.scrub_report(t_send),
-            // A driver's part: the simulated one keeps no copy.
+            // The log mirror belongs to the driver, and the simulated driver has none.
             copy: CopyReport::default(),
         };
         self.call_master(fabric, encoded(&heartbeat), MasterCall::Heartbeat);

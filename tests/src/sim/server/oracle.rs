@@ -1,5 +1,5 @@
-//! What a server must never do, judged from what it was told and what it answers: I6 and I20. The account of the
-//! lease is its own, so that a mistake in the core's shows.
+//! Checks I6 and I20 against a server's requests and replies. The oracle tracks the lease itself, so that it detects a
+//! mistake in the core's tracking.
 
 use std::collections::BTreeSet;
 
@@ -8,27 +8,28 @@ use dfs_proto::control::{COMMAND_BATCH, HeartbeatReply};
 use dfs_proto::ids::{ChunkId, Term};
 use dfs_proto::units::Micros;
 
-/// A lease as its server's own clock has it.
+/// A lease, in the time of its server's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Lease {
-    /// When the heartbeat was sent that it answers.
+    /// The send time of the heartbeat that obtained it.
     sent: Micros,
     until: Micros,
 }
 
-/// The account of one process.
+/// The oracle's state for one process.
 #[derive(Debug, Default)]
 pub(super) struct Oracle {
     lease: Option<Lease>,
-    /// The highest that it registered at.
+    /// The highest term in which the process has registered.
     term: Term,
-    /// Commands of a master of an older term.
+    /// Commands from a master of an older term.
     late: BTreeSet<CallToken>,
-    /// Replicas deleted on a master's word since somebody looked.
+    /// Replicas that were deleted on a master's order since the last check.
     pub(super) trashed: Vec<ChunkId>,
-    /// Replicas that its disk had failed when somebody looked last.
+    /// The number of replicas that the disk had failed at the last check.
     pub(super) failed: u64,
-    /// A sync failed since. On a disk where one has failed before the store refuses them without failing the replica, which the core does.
+    /// A sync has failed since the last check. After a disk's first failed sync, the store refuses syncs without
+    /// failing the replica; the core fails it.
     pub(super) sync_failed: bool,
 }
 
@@ -37,7 +38,8 @@ impl Oracle {
         self.term = self.term.max(term);
     }
 
-    /// A heartbeat was answered. With a full batch of events the lease waits for the rest of them.
+    /// Records a heartbeat's reply. A reply with a full batch of events grants no lease, because more events are
+    /// pending.
     pub(super) fn heartbeat(&mut self, reply: &HeartbeatReply, lease_ms: u64) {
         let newer = self.lease.is_none_or(|lease| lease.sent < reply.t_send);
         if reply.granted && newer && reply.events.len() < COMMAND_BATCH {
@@ -46,7 +48,7 @@ impl Oracle {
         }
     }
 
-    /// When the heartbeat was sent by whose answer the server may serve now.
+    /// Returns the send time of the heartbeat that obtained the lease, if that lease is still valid.
     pub(super) fn serves_by(&self, now: Micros) -> Option<Micros> {
         self.lease.filter(|lease| now < lease.until).map(|lease| lease.sent)
     }
@@ -67,7 +69,7 @@ impl Oracle {
         }
     }
 
-    /// What is wrong with an answer.
+    /// Checks a reply, and returns the violated invariant with a description.
     pub(super) fn answers(
         &mut self,
         now: Micros,
@@ -83,7 +85,7 @@ impl Oracle {
         }
     }
 
-    /// What is wrong with bytes that leave, or with the acknowledgement of some.
+    /// Checks that the server has a lease when it returns data or acknowledges a write.
     pub(super) fn served(&self, now: Micros, chunk: ChunkId) -> Option<(&'static str, String)> {
         let lease = self.lease;
         let over = self.serves_by(now).is_none();

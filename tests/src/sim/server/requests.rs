@@ -1,4 +1,4 @@
-//! What clients, other servers and the master ask of a chunk server, and its answers.
+//! A chunk server's handling of requests from clients, other servers and the master.
 
 use bytes::Bytes;
 use dfs_chunkserver::core::io::{CallToken, DiskFault, Input, Reply};
@@ -22,7 +22,7 @@ use dfs_proto::units::BLOCK_SIZE;
 use super::super::fabric::{CallEnd, ConnRef, Fabric};
 use super::{Running, Todo};
 
-/// Tries of a read that writes overtake, before the client is told to come again.
+/// The average number of tries of a read that races with writes, before the client is told to retry.
 const READ_TRIES: u64 = 8;
 
 impl Running {
@@ -285,7 +285,7 @@ impl Running {
     }
 }
 
-/// A request as the core takes it.
+/// A decoded request.
 enum Asked {
     Input(Input),
     Read(ReadRequest),

@@ -1,8 +1,8 @@
-//! A program that copies files of its own, writes to them and cuts them, and knows what each has: a copy without a byte moved
-//! must not show in either of the two, whoever is written to, cut or removed first.
+//! A program that copies, writes and truncates its own files, and tracks their expected contents. Two files that share
+//! chunks must stay independent, whichever is written, truncated or removed first.
 //!
-//! Every change is synced, so whatever fails after that has to leave it as it is. Of a file that a change failed on nothing is
-//! known, and another takes its place.
+//! Every change is synced, so it must survive later faults. After a failed change, the file's contents are unknown, and
+//! a new file replaces it.
 
 use std::future::pending;
 
@@ -16,7 +16,7 @@ const FILES: usize = 3;
 const WRITE_MAX: u64 = 40_000;
 const LEFT_ALONE_US: u64 = 3_000_000;
 
-/// A file, and what it has.
+/// A file and its expected contents.
 #[derive(Debug)]
 struct Known {
     name: String,
@@ -29,7 +29,7 @@ enum Change {
     Write,
     Cut,
     Punch,
-    /// From another one, all that it has from a byte on, to another byte.
+    /// Copies another file, from the offset `from` to its end, to the offset `to`.
     Copy {
         from: u64,
         to: u64,
@@ -57,7 +57,7 @@ pub(super) async fn run(mut program: Program) {
         }
         program.rest().await;
         if program.below(3) == 0 {
-            // Nothing is shared before it was left alone for a while.
+            // Chunks can be shared only after they have been idle for a while.
             let us = program.below(LEFT_ALONE_US);
             program.shared.sleep_us(us).await;
         }
@@ -79,7 +79,7 @@ async fn change(program: &mut Program, files: &mut [Option<Known>; FILES], at: u
         3 => Change::Cut,
         4 => Change::Remove,
         10.. => Change::Punch,
-        // Nothing of this can be shared.
+        // Unaligned offsets prevent sharing.
         5..7 => Change::Copy {
             from: program.below(program.geometry.request_bytes()),
             to: program.below(WRITE_MAX),
@@ -99,13 +99,13 @@ async fn change(program: &mut Program, files: &mut [Option<Known>; FILES], at: u
     let known = program.shared.act(|world| {
         world.operations += 1;
         world.note([70, file.ino.0, u64::from(done.is_ok())], || format!("{} {what:?}: {done:?}", file.name));
-        // What it rests on may be gone with the master's power, though the sync that followed found nothing wrong.
+        // A lost log tail may have undone the change, even though the sync after it succeeded.
         world.tails_lost == tails_lost
     });
     files[at] = matches!(done, Ok(true)).then_some(file).filter(|_| known);
 }
 
-/// Whether the file is there still.
+/// Applies and syncs a change. Returns whether the file still exists.
 async fn perform(
     program: &mut Program,
     file: &mut Known,
@@ -200,7 +200,7 @@ fn lay(onto: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
 async fn look(program: &Program, file: Option<&Known>) {
     let Some(Known { name, ino, bytes }) = file else { return };
     let Ok(handle) = program.client.open(*ino, READ, false, ROOT).await else { return };
-    // More than there is, to see that there is no more.
+    // Read one extra byte, to check the file's size.
     let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX).saturating_add(1);
     let session = program.client.session();
     let found = program.client.read(&handle, 0, len).await;

@@ -52,11 +52,11 @@ impl Open {
     }
 }
 
-/// Whether the program goes on with the handle.
+/// Whether the program keeps using the handle.
 #[derive(PartialEq, Eq)]
 enum Next {
     Go,
-    /// It reported a failure: it is closed.
+    /// A call failed, so the handle is closed.
     Close,
 }
 
@@ -79,7 +79,7 @@ pub(super) async fn run(mut program: Program) {
     }
 }
 
-/// Reads the files one after the other, as they are listed: the client has them open before it is asked.
+/// Reads the files in directory order, so that the client prefetches their opens.
 async fn read_all(program: &mut Program) {
     let files = program.shared.act(|world| world.files.clone());
     let Ok(page) = program.client.readdir(&program.client.opendir(Ino::ROOT), 0).await else { return };
@@ -121,7 +121,7 @@ async fn open_as(
     });
     let session = program.client.session();
     let opened = program.client.open(ino, access, truncate, ROOT).await;
-    // Nobody knows whether the file was cut.
+    // With a truncation, the end of the session leaves the outcome unknown, which excuses an error.
     program.judge("open", &opened, truncate.then_some(session));
     let outcome = outcome_of(&opened);
     program.shared.act(|world| {
@@ -156,7 +156,7 @@ fn outcome_of<T, E>(result: &Result<T, E>) -> Outcome {
 async fn one(program: &mut Program, open: &Open) -> Next {
     let is_copied = program.copied().is_some_and(|copied| copied.ino == open.ino);
     match program.below(20) {
-        // Of what is copied the reads matter.
+        // Mostly read a file during its backfill.
         _ if is_copied && program.below(16) > 0 => read(program, open).await,
         0..9 if open.writable => write(program, open).await,
         9 if open.writable => truncate(program, open).await,
@@ -233,10 +233,10 @@ async fn truncate(program: &mut Program, open: &Open) -> Next {
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
 }
 
-/// Zeros, often of whole chunks, and at times a file that is longer for them.
+/// Zeroes a range, often of whole chunks, and sometimes extends the file to the range's end.
 async fn punch(program: &mut Program, open: &Open) -> Next {
     let (first, len) = match program.below(5) {
-        // To the file's end, wherever in its chunk that is.
+        // Up to the end of the file, which may be in the middle of a chunk.
         0 => (program.geometry.chunk_start(&mut program.rng), program.geometry.file_sectors()),
         1 => (program.geometry.chunk_start(&mut program.rng), program.geometry.chunk_sectors()),
         _ => program.geometry.range(&mut program.rng),
@@ -266,7 +266,7 @@ async fn punch(program: &mut Program, open: &Open) -> Next {
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
 }
 
-/// The program starts another, which closes its copies of the descriptors: nobody hears what that said.
+/// Flushes the handle and ignores the result, as happens when a child process closes its inherited descriptors.
 async fn unheard_close(program: &mut Program, open: &Open) -> Next {
     let (actor, file) = (program.actor, open.file);
     let closed = program.client.flush(&open.handle).await;
@@ -303,7 +303,7 @@ async fn flush(program: &mut Program, open: &Open, kind: FlushKind) -> Next {
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
 }
 
-/// What the bytes of a read say, one a sector; what the file did not reach to counts as zeros.
+/// Parses the data of a read, one entry per sector. Sectors beyond the end of the file count as zeros.
 pub(in crate::sim) fn found_in(bytes: &[u8], file: FileNum, first: u64, count: u64) -> Vec<Found> {
     let mut found: Vec<Found> = Vec::new();
     let (sectors, rest) = bytes.as_chunks::<SECTOR>();
@@ -355,7 +355,7 @@ async fn read(program: &mut Program, open: &Open) -> Next {
     Next::Go
 }
 
-/// Runs of equal stamps, for people.
+/// Formats runs of equal stamps for the trace.
 pub(in crate::sim) fn brief(found: &[Found]) -> String {
     let runs = found.chunk_by(|a, b| a == b).map(|run| match run[0] {
         Found::Stamp(stamp) => format!("{}x{}", stamp.0, run.len()),

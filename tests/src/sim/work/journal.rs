@@ -183,7 +183,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Removes a file from the model, and records what the trash may now hold.
+    /// Removes a file from the model, and records the contents that the trash may now hold.
     fn discard(&mut self, slot: u64) {
         if let Some(File { ino, contents, .. }) = self.files.remove(&slot) {
             self.journal(|journal| journal.removed.insert(ino, contents));
@@ -219,7 +219,7 @@ impl Writer {
             _ => old.sectors.saturating_sub(self.program.below(3)),
         };
         if sectors == 0 {
-            // The version in the trash has only what was flushed.
+            // The version in the trash has only the flushed data.
             if self.program.actor.stream.is_multiple_of(2) {
                 self.program.client.flush(&self.handles[index]).await?;
                 self.journal(|journal| journal.truncated.push(old));

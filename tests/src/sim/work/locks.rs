@@ -1,5 +1,5 @@
-//! A program that locks ranges of the shared files, waits for them, and gives them up; and the oracle: two programs that
-//! lock each other out never both hold their lock. One whose session is over holds nothing, and knows it by its own clock.
+//! A program that acquires, waits for and releases locks on the shared files, and its oracle: two programs never hold
+//! conflicting locks. A client whose session has expired holds no locks, and can tell that by its own clock.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::model::{Actor, FileNum};
 
 const BYTES: u64 = 6;
 
-/// A lock that a program was given.
+/// A granted lock.
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Holder {
     actor: Actor,
@@ -36,7 +36,7 @@ impl Holder {
             && strict
     }
 
-    /// Whether it can still act on what it was given.
+    /// Returns whether the holder may still rely on its lock.
     fn counts(&self) -> bool {
         !self.handle.is_stale() && !self.client.lease_left().is_zero()
     }
@@ -51,7 +51,7 @@ pub(super) async fn run(mut program: Program, node: Node) {
                 }
                 program.rest().await;
             }
-            // What is locked at a close is given up by it.
+            // A close releases all locks.
             for class in [LockClass::Fcntl, LockClass::Flock] {
                 gives_up(&program, class, Range::ALL);
             }
@@ -69,7 +69,7 @@ async fn open(program: &mut Program) -> Option<(FileNum, FileHandle)> {
     Some((file, program.client.open(ino, READ, false, ROOT).await.ok()?))
 }
 
-/// Whether the handle is of use still.
+/// Runs one lock or unlock. Returns whether the handle is still usable.
 async fn one(program: &mut Program, node: Node, file: FileNum, handle: &FileHandle) -> bool {
     let start = program.below(BYTES);
     let is_flock = program.below(3) == 0;
@@ -136,7 +136,7 @@ fn note(program: &Program, what: impl FnOnce() -> String) {
     });
 }
 
-/// The program holds nothing of the range from here on.
+/// Records that the program no longer holds any lock that overlaps the range.
 fn gives_up(program: &Program, class: LockClass, range: Range) {
     let actor = program.actor;
     program.shared.act(|world| {
@@ -152,7 +152,7 @@ fn has(program: &Program, new: Holder) {
             world.locks.iter().filter(|holder| holder.keeps_out(&new)).cloned().collect();
         others.into_iter().filter(|holder| world.is_alive(holder.node)).collect::<Vec<_>>()
     });
-    // Its clock is read through the world.
+    // `Holder::counts` reads its clock through the world, so it must run outside `act`.
     let other = others.into_iter().find(Holder::counts).filter(|_| new.counts());
     program.shared.act(|world| {
         if let Some(Holder { actor, range, kind, .. }) = other {

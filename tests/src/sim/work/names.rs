@@ -1,4 +1,4 @@
-//! A program that makes, renames, looks up and unlinks names in a directory of its own.
+//! A program that creates, renames, looks up and unlinks names in its own directory.
 
 use dfs_client::Error;
 use dfs_proto::ids::Ino;
@@ -9,7 +9,7 @@ use crate::model::names::{Answer, Directory, Name, NameOp};
 
 const NAMES: u64 = 5;
 
-/// A name as it stands in the directory.
+/// Returns the file name for a name of the model.
 pub(in crate::sim) fn text(name: Name) -> String {
     format!("name-{name}")
 }
@@ -22,7 +22,7 @@ pub(super) async fn run(mut program: Program) {
     }
 }
 
-/// Makes the directory, durably.
+/// Creates and syncs the program's directory.
 async fn home(program: &mut Program) -> Option<Ino> {
     let name = format!("home-{}-{}", program.actor.client, program.actor.stream);
     while !program.is_quiet() {
@@ -141,7 +141,7 @@ async fn perform(program: &Program, home: Ino, op: NameOp) -> Result<Option<Ino>
     }
 }
 
-/// What the model is told; `None` when the outcome is not known.
+/// Converts a result for the model. Returns `None` if the outcome is unknown.
 pub(in crate::sim) fn answer_of(result: Result<Option<Ino>, Error>) -> Option<Answer> {
     match result {
         Ok(ino) => Some(Answer::Done(ino.map(|ino| ino.0))),

@@ -30,7 +30,7 @@ impl Version {
     }
 }
 
-/// What the name may stand for.
+/// The published name, and the versions that it may refer to.
 #[derive(Debug)]
 struct Target {
     name: String,

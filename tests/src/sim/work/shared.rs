@@ -1,4 +1,4 @@
-//! A program that changes and looks at names in a directory that programs of all mounts change, as its kernel shows them.
+//! A program that changes and looks up names through its kernel's cache, in a directory that all clients change.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::model::names::Name;
 use crate::model::shared::{Change, Effect};
 
 const NAMES: u64 = 3;
-/// Stamps are times; those of the simulated day are lower.
+/// Stamps are stored as timestamps from this value on, which is above any simulated time.
 const STAMPS_FROM: i64 = 1 << 40;
 
 pub(super) async fn run(mut program: Program, kernel: Arc<Kernel>) {
