@@ -3,6 +3,7 @@
 
 Fails if a rule code is cited but not defined, if a rule names no test, or if a named test or oracle does not exist.
 A rule is a list item `- **I1.** ...` with the sub-items `- Tests: ...` and, optionally, `- Oracle: ...`.
+Also fails if the table of tests/GUARANTEES.md names a test that does not exist.
 """
 
 import re
@@ -12,6 +13,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = "docs/design/invariants.md"
+GUARANTEES = "tests/GUARANTEES.md"
+# Shorter names in that table are modules.
+GUARANTEE_TEST = re.compile(r"`([a-z0-9]+(?:_[a-z0-9]+){2,})`")
 CODE = re.compile(r"\b[ILRFBDG][0-9]{1,2}\b|(?<=[(*])S[0-9]\b")
 RULE = re.compile(r"^- \*\*(\w+)\.\*\*(.*(?:\n  .*)*)", re.MULTILINE)
 # Other attributes and comments may stand between the test attribute and the function.
@@ -50,6 +54,8 @@ def check(files: dict[str, str]) -> list[str]:
             errors.append(f"{PAGE}: {code} names no test")
         errors += [f"{PAGE}: {code}: there is no test function {name}" for name in named_tests if name not in tests]
         errors += [f"{PAGE}: {code}: the simulator has no function {name}" for name in named_oracles if name not in oracles]
+    table = files[GUARANTEES].split("\n## ")[0]
+    errors += [f"{GUARANTEES}: there is no test function {name}" for name in GUARANTEE_TEST.findall(table) if name not in tests]
     for path, text in files.items():
         for number, line in enumerate(text.splitlines(), 1):
             errors += [f"{path}:{number}: {code} is not defined in {PAGE}" for code in CODE.findall(line) if code not in defined]
@@ -58,7 +64,7 @@ def check(files: dict[str, str]) -> list[str]:
 
 def main() -> int:
     files = read_files()
-    errors = check(files) if PAGE in files else [f"{PAGE} is missing"]
+    errors = [f"{page} is missing" for page in (PAGE, GUARANTEES) if page not in files] or check(files)
     for error in errors:
         print(error, file=sys.stderr)
     return 1 if errors else 0

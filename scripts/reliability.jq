@@ -53,11 +53,9 @@ def section($title; $records; $text):
     "\(map(select(.figures.found)) | length) of \(length) detected",
     (map(select(.figures.found | not)) | length | verdict), runs] | row),
 
-  section("Simulated clusters, by fault"; $sim; "`simulate` of \($sim[0].commit), seeds \($sim | seed_ranges)"),
-  ($sim | select(length > 0)
-    | (["Fault", "Count"] | head),
-      (map(.figures.faults | to_entries) | add | group_by(.key) | sort_by(-total(.value))[]
-        | [.[0].key, (total(.value) | commas)] | row)),
+  section("Simulated clusters"; $sim; "`simulate`, seeds \($sim | seed_ranges). Faults: "
+    + ($sim | map(.figures.faults | to_entries) | add // [] | group_by(.key) | sort_by(-total(.value))
+      | map("\(.[0].key) (\(total(.value) | commas))") | join(", ")) + "."),
 
   section("Power cuts"; $cuts; "`powercut`. The cluster is *usable* when a write, an fsync and a read succeed. Times are maxima."),
   ($cuts | select(length > 0)
@@ -76,16 +74,13 @@ def section($title; $records; $text):
 
   section("Real faults"; $matrix; "`matrix`, or `matrix --row NAME` for one row. Times are those of the longest call, in seconds; calls under 0.1 s show as 0. A row fails if a call exceeds its bound by more than \($matrix | worst(.figures.slack_s // 1)) s. *Convergence* is the time from the end of the workload until every chunk is at its goal."),
   ($matrix | select(length > 0)
-    | (["Row", "Fault", "Idle files: read (bound)", "Active files: read, write, metadata (bound)", "Convergence", "Passed"] | head),
+    | (["Row", "Fault", "Idle files: read (bound)", "Active files: read, write, metadata (bound)", "Convergence"] | head),
       (. as $runs | map(.figures.row) | each_once[] as $name | $runs | map(select(.figures.row == $name))
-        | [$name, .[0].figures.fault,
+        | [$name + (if total(.figures.violations) > 0 then " **(failed)**" else "" end), .[0].figures.fault,
            "\(worst(.figures.still_s)) (\(worst(.figures.still_bound_s)))",
            "\(worst(.figures.read_s)), \(worst(.figures.write_s)), \(worst(.figures.name_s)) (\(worst(.figures.bound_s)))",
-           worst(.figures.rest_s),
-           "\(map(select(.figures.violations == 0)) | length) of \(length)"] | row)),
+           worst(.figures.rest_s)] | row)),
 
-  section("Mutations"; $planted; "`scripts/planted.sh`, or `scripts/planted.sh NAME...` for some. The simulator's detections name the oracle and the seed."),
-  ($planted | select(length > 0)
-    | (["Mutation", "Injected bug", "Detected by", "Seed"] | head),
-      (.[] | .figures | [.mistake, .what, (if .found then .by else "**missed**" end), (.seed // "-")] | row))
+  section("Mutations"; $planted; "`scripts/planted.sh`. [The records](reliability/planted.jsonl) give each injected bug, and the test or simulator seed that detected it."
+    + ($planted | map(.figures | select(.found | not) | " **Missed: \(.mistake).**") | join("")))
 )

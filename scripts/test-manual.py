@@ -148,7 +148,7 @@ def anchors(page: Path) -> set[str]:
 
 
 def check_links() -> list[str]:
-    pages = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
+    pages = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*.md")])
     errors, linked = [], {ROOT / "README.md"}
     for page in pages:
         for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", prose(page)):
