@@ -283,7 +283,7 @@ impl Driver {
                     Some(Waiting::Here(tool)) => return tool.answer(out, detail),
                 };
                 let took = clock::mono().0.saturating_sub(began.0);
-                self.stats.ops.answered(op, took, out.status == Status::Ok);
+                self.stats.ops.record(op, took, out.status == Status::Ok);
                 if out.status == Status::Ok {
                     reply.send(out);
                 } else {

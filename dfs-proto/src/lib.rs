@@ -3,18 +3,21 @@
 //! | Modules | Contents |
 //! |---|---|
 //! | [`ids`], [`units`], [`status`], [`checksum`] | Basic types |
-//! | [`header`], [`frame`], [`request`], [`conn`], [`trace`] | Framing, operation numbers and connections |
+//! | [`header`], [`frame`], [`request`], [`conn`], [`trace`] | Framing, the table of operations, and connections |
 //! | [`meta`] | Messages between a client and the master |
 //! | [`admin`] | Messages from an operator to the master |
 //! | [`chunk`], [`key`], [`note`] | The data path, its capabilities and a chunk's back-reference |
 //! | [`control`] | Messages between the master and a chunk server |
 //! | [`group`] | Finding the leader of a group of masters, and changing its members |
-//! | [`security`] | Identities, tokens, the operations that each role may call, and credential management |
+//! | [`security`] | Identities, tokens, the check of roles, and credential management |
 //! | [`protect`] | Usage, quotas, the trash and snapshots |
 //! | [`locks`], [`acl`] | POSIX rules that the master and the client share |
 //! | [`listing`] | Chunk headers dumped from an offline server |
 //! | [`values`], [`words`] | Parsing of sizes and durations; formatting of names and errors |
 //! | [`mod@planted`] | Mutations that test the tests |
+
+// The macros of `request` recurse once for each operation.
+#![recursion_limit = "512"]
 
 pub mod ids;
 pub mod units;

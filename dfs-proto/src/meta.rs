@@ -45,13 +45,6 @@ macro_rules! request {
             type Reply = $reply;
         }
     };
-    (mut $name:ident => $reply:ty) => {
-        impl Request for $name {
-            const OP: Op = Op::$name;
-            const MUTATION: bool = true;
-            type Reply = $reply;
-        }
-    };
 }
 pub(crate) use request;
 

@@ -1,4 +1,4 @@
-//! Secure clusters: identities, keys, join tokens, the table of allowed operations, and the messages that manage them.
+//! Secure clusters: identities, keys, join tokens, the check of roles, and the messages that manage them.
 //!
 //! TLS itself is in [`crate::conn`]. Credential files and the certificate authority (CA) are in `dfs-auth`.
 

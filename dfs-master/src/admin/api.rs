@@ -53,7 +53,7 @@ impl Asker {
                 Err(error) => Err(Refusal::of(&driver, error).await),
             })
         };
-        self.inside.ask(explained).await.map_err(Refusal::Failed)?
+        self.inside.call(explained).await.map_err(Refusal::Failed)?
     }
 
     /// Asks what a tool may ask.

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{Inner, PeerAddr, PeerInfo, PeerSaid};
 use crate::admin::{Flight, Flights, InFlight, Side};
 use crate::ids::{ChunkId, Ino};
-use crate::request::Op;
+use crate::request::{Op, columns};
 use crate::trace::Trace;
 
 /// What took longer is remembered: the second that a read may stall while a server dies.
@@ -44,54 +44,17 @@ struct Subject {
 
 impl Subject {
     fn of(op: Op, meta: &[u8]) -> Subject {
-        match op {
+        match op.row().subject {
             // A capability, or what a forward says in its place: chunk, session, inode.
-            Op::Read | Op::Write | Op::DataMap | Op::Forward => {
+            columns::Subject::Chunk => {
                 let word = |at: usize| {
                     let bytes = meta.get(at..at + 8)?;
                     Some(u64::from_le_bytes(bytes.try_into().ok()?))
                 };
                 Subject { chunk: word(0).map(ChunkId), ino: word(16).map(Ino) }
             }
-            Op::Lookup
-            | Op::Getattr
-            | Op::Setattr
-            | Op::Create
-            | Op::Mkdir
-            | Op::Mknod
-            | Op::Symlink
-            | Op::Readlink
-            | Op::Link
-            | Op::Unlink
-            | Op::Rmdir
-            | Op::Rename
-            | Op::CreateUnnamed
-            | Op::LinkUnnamed
-            | Op::RenameWhiteout
-            | Op::CreateStaged
-            | Op::Publish
-            | Op::PathOf
-            | Op::ReaddirXattr
-            | Op::Readdir
-            | Op::Getxattr
-            | Op::Setxattr
-            | Op::Listxattr
-            | Op::Removexattr
-            | Op::Open
-            | Op::MapRead
-            | Op::MapWrite
-            | Op::Commit
-            | Op::OpenChunks
-            | Op::DropHoles
-            | Op::ShareChunk
-            | Op::SetLock
-            | Op::TestLock
-            | Op::CancelLock
-            | Op::LockGiven
-            | Op::AskSize
-            | Op::TellSize
-            | Op::Recall => Subject { ino: first_number(meta).map(Ino), chunk: None },
-            _ => Subject::default(),
+            columns::Subject::Inode => Subject { ino: first_number(meta).map(Ino), chunk: None },
+            columns::Subject::No => Subject::default(),
         }
     }
 }

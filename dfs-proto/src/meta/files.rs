@@ -46,7 +46,7 @@ pub struct Open {
     pub truncate: bool,
     pub creds: Creds,
 }
-request!(mut Open => Opened);
+request!(Open => Opened);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Opened {
@@ -149,7 +149,7 @@ pub struct MapWrite {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<ChunkVersion>,
 }
-request!(mut MapWrite => ChunkPlace);
+request!(MapWrite => ChunkPlace);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FailedPlace {
@@ -185,7 +185,7 @@ pub struct Commit {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hole: bool,
 }
-request!(mut Commit => Attr);
+request!(Commit => Attr);
 
 impl Commit {
     /// One that changes nothing.
@@ -307,7 +307,7 @@ pub struct ShareChunk {
     pub from: Ino,
     pub from_index: ChunkIndex,
 }
-request!(mut ShareChunk => Attr);
+request!(ShareChunk => Attr);
 
 /// Gives grants back, after a [`Recall`] or of the client's own will; dirty bytes are committed first.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -40,7 +40,7 @@ pub struct Setattr {
     pub mtime: Option<SetTime>,
     pub creds: Creds,
 }
-request!(mut Setattr => Attr);
+request!(Setattr => Attr);
 
 /// Makes a regular file and opens it, or opens the one that is there: one round trip with the grant and,
 /// for writers, the first chunk's place and capability.
@@ -61,7 +61,7 @@ pub struct Create {
     pub truncate: bool,
     pub creds: Creds,
 }
-request!(mut Create => Created);
+request!(Create => Created);
 
 /// Creates and opens a file without a name (O_TMPFILE). It is freed at its last close unless [`LinkUnnamed`] names it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -73,7 +73,7 @@ pub struct CreateUnnamed {
     pub access: Access,
     pub creds: Creds,
 }
-request!(mut CreateUnnamed => Opened);
+request!(CreateUnnamed => Opened);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Created {
@@ -92,7 +92,7 @@ pub struct Mkdir {
     pub umasked: u16,
     pub creds: Creds,
 }
-request!(mut Mkdir => MadeDir);
+request!(Mkdir => MadeDir);
 
 /// The directory that was made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -117,7 +117,7 @@ pub struct Mknod {
     pub rdev: u32,
     pub creds: Creds,
 }
-request!(mut Mknod => Attr);
+request!(Mknod => Attr);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Symlink {
@@ -126,7 +126,7 @@ pub struct Symlink {
     pub target: Name,
     pub creds: Creds,
 }
-request!(mut Symlink => Attr);
+request!(Symlink => Attr);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Readlink {
@@ -146,13 +146,13 @@ pub struct Link {
     pub name: Name,
     pub creds: Creds,
 }
-request!(mut Link => Attr);
+request!(Link => Attr);
 
 /// A [`Link`] that also accepts a file with no links, if the session has it open.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct LinkUnnamed(pub Link);
-request!(mut LinkUnnamed => Attr);
+request!(LinkUnnamed => Attr);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Unlink {
@@ -160,7 +160,7 @@ pub struct Unlink {
     pub name: Name,
     pub creds: Creds,
 }
-request!(mut Unlink => Removed);
+request!(Unlink => Removed);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rmdir {
@@ -168,7 +168,7 @@ pub struct Rmdir {
     pub name: Name,
     pub creds: Creds,
 }
-request!(mut Rmdir => Removed);
+request!(Rmdir => Removed);
 
 /// What a name stood for, and the links it has left.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -195,13 +195,13 @@ pub struct Rename {
     pub mode: RenameMode,
     pub creds: Creds,
 }
-request!(mut Rename => Renamed);
+request!(Rename => Renamed);
 
 /// A [`Rename`] that atomically leaves a whiteout (character device 0:0) under the old name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RenameWhiteout(pub Rename);
-request!(mut RenameWhiteout => Renamed);
+request!(RenameWhiteout => Renamed);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Renamed {
@@ -312,7 +312,7 @@ pub struct Setxattr {
     pub mode: SetxattrMode,
     pub creds: Creds,
 }
-request!(mut Setxattr => Done);
+request!(Setxattr => Done);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Listxattr {
@@ -331,7 +331,7 @@ pub struct Removexattr {
     pub name: Name,
     pub creds: Creds,
 }
-request!(mut Removexattr => Done);
+request!(Removexattr => Done);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Statfs {}

@@ -20,7 +20,7 @@ pub struct CreateStaged {
     pub handle: Handle,
     pub creds: Creds,
 }
-request!(mut CreateStaged => Opened);
+request!(CreateStaged => Opened);
 
 /// What the name must stand for when a [`Publish`] takes effect. The master's log stores this type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub struct Publish {
     pub xattr: Option<(Name, Name)>,
     pub creds: Creds,
 }
-request!(mut Publish => Published);
+request!(Publish => Published);
 
 /// The contents of a staged file. [`Publish`] fails with `Io` if the master's view differs, as after a loss of log records.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -60,7 +60,6 @@ pub struct RemoveName<const IS_DIR: bool> {
 
 impl<const IS_DIR: bool> Request for RemoveName<IS_DIR> {
     const OP: Op = if IS_DIR { Op::Rmdir } else { Op::Unlink };
-    const MUTATION: bool = true;
     type Reply = Removed;
 }
 

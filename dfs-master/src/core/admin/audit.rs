@@ -5,7 +5,7 @@ use dfs_proto::admin::{
     RepairChunk, RepairWay, ScrubNow, SetGoal, Severity,
 };
 use dfs_proto::group::{HandOver, JoinMaster, RemoveMaster};
-use dfs_proto::request::Op;
+use dfs_proto::request::CommandOp;
 use dfs_proto::status::Status;
 
 use crate::core::engine::labels::chunks;
@@ -38,35 +38,35 @@ impl Core {
 
     fn describe(&mut self, caller: Caller, body: &[u8]) -> Option<String> {
         let forced = |force| if force { " --force" } else { "" };
-        Some(match caller.op {
-            Op::DrainServer => {
+        Some(match CommandOp::of(caller.op)? {
+            CommandOp::DrainServer => {
                 let DrainServer { server, drain, force } = decode(body).ok()?;
                 let verb = if drain { "drain" } else { "undrain" };
                 format!("server {verb} {}{}", self.server_label(server), forced(force))
             }
-            Op::MaintainServer => {
+            CommandOp::MaintainServer => {
                 let MaintainServer { server, for_ms, force } = decode(body).ok()?;
                 let option =
                     for_ms.map_or_else(|| "--end".to_owned(), |ms| format!("--for {}s", ms.div_ceil(1000)));
                 format!("server maintenance {} {option}{}", self.server_label(server), forced(force))
             }
-            Op::RemoveServer => {
+            CommandOp::RemoveServer => {
                 let RemoveServer { server, force } = decode(body).ok()?;
                 format!("server remove {}{}", self.server_label(server), forced(force))
             }
-            Op::ScrubNow => match decode::<ScrubNow>(body).ok()?.server {
+            CommandOp::ScrubNow => match decode::<ScrubNow>(body).ok()?.server {
                 Some(server) => format!("scrub now {}", self.server_label(server)),
                 None => "scrub now".to_owned(),
             },
-            Op::EvictSession => {
+            CommandOp::EvictSession => {
                 let EvictSession { session } = decode(body).ok()?;
                 let name = self.state.sessions.get(session).map_or("unknown", |session| &session.name);
                 format!("session evict {session} ({name})")
             }
-            Op::Recover => {
+            CommandOp::Recover => {
                 format!("recover --accept-metadata-loss {}", decode::<Recover>(body).ok()?.accept?)
             }
-            Op::DeleteUnknown => {
+            CommandOp::DeleteUnknown => {
                 let request: DeleteUnknown = decode(body).ok()?;
                 format!(
                     "recover --delete-unknown{} ({})",
@@ -74,22 +74,21 @@ impl Core {
                     chunks(request.chunks.len() as u64)
                 )
             }
-            Op::JoinMaster => {
+            CommandOp::JoinMaster => {
                 let JoinMaster { name, address, .. } = decode(body).ok()?;
                 format!("master join {name} ({address})")
             }
-            Op::RemoveMaster => {
+            CommandOp::RemoveMaster => {
                 format!("master remove {}", self.master_label(decode::<RemoveMaster>(body).ok()?.id))
             }
-            Op::HandOver => match decode::<HandOver>(body).ok()?.to {
+            CommandOp::HandOver => match decode::<HandOver>(body).ok()?.to {
                 Some(to) => format!("master hand-over {}", self.master_label(to)),
                 None => "master hand-over".to_owned(),
             },
-            Op::PromoteMasters => "master promote".to_owned(),
-            Op::RepairChunk => self.describe_discard(decode(body).ok()?),
-            Op::SetGoal => self.describe_goal(caller, decode(body).ok()?)?,
-            Op::Policy => describe_policy(decode(body).ok()?)?,
-            _ => return None,
+            CommandOp::PromoteMasters => "master promote".to_owned(),
+            CommandOp::RepairChunk => self.describe_discard(decode(body).ok()?),
+            CommandOp::SetGoal => self.describe_goal(caller, decode(body).ok()?)?,
+            CommandOp::Policy => describe_policy(decode(body).ok()?)?,
         })
     }
 

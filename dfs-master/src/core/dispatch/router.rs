@@ -8,6 +8,7 @@ use dfs_proto::control::{GracefulStop, Register, ReportTrouble};
 use dfs_proto::ids::{RequestId, ServerId, SessionId};
 use dfs_proto::meta::{self, Done};
 use dfs_proto::request::Op;
+use dfs_proto::request::columns::Route;
 use dfs_proto::status::Status;
 
 use super::continuations::Then;
@@ -20,161 +21,6 @@ use crate::core::state::command::{Answer, Origin};
 use crate::core::state::security::Limits;
 use crate::core::state::sessions::{KEPT_MAX, Known};
 
-/// Returns the announced role that an operation is meant for. The connection has checked the verified role.
-#[expect(clippy::too_many_lines, reason = "a table; a new operation has to take its place in it")]
-fn role_of(op: Op) -> Option<Role> {
-    match op {
-        Op::Hello | Op::Ping | Op::InFlight => None,
-        // Any master answers these, before they get here.
-        Op::FindLeader | Op::ListMasters => None,
-        Op::OpenSession
-        | Op::ResumeSession
-        | Op::CloseSession
-        | Op::KeepAlive
-        | Op::Servers
-        | Op::Lookup
-        | Op::Getattr
-        | Op::Setattr
-        | Op::Create
-        | Op::Mkdir
-        | Op::Mknod
-        | Op::Symlink
-        | Op::Readlink
-        | Op::Link
-        | Op::Unlink
-        | Op::Rmdir
-        | Op::Rename
-        | Op::CreateUnnamed
-        | Op::LinkUnnamed
-        | Op::RenameWhiteout
-        | Op::CreateStaged
-        | Op::Publish
-        | Op::PathOf
-        | Op::ReaddirXattr
-        | Op::Readdir
-        | Op::Getxattr
-        | Op::Setxattr
-        | Op::Listxattr
-        | Op::Removexattr
-        | Op::Statfs
-        | Op::Open
-        | Op::Release
-        | Op::MapRead
-        | Op::MapWrite
-        | Op::Commit
-        | Op::Suspect
-        | Op::GrantBack
-        | Op::OpenChunks
-        | Op::DropHoles
-        | Op::ShareChunk
-        | Op::SetLock
-        | Op::TestLock
-        | Op::CancelLock
-        | Op::CalledBack
-        | Op::StatfsAt
-        | Op::Reserve
-        | Op::ReturnAllowances
-        | Op::Paused
-        | Op::TellSize => Some(Role::Client),
-        Op::Register
-        | Op::Inventory
-        | Op::Heartbeat
-        | Op::ReportTrouble
-        | Op::LearnerReady
-        | Op::GracefulStop => Some(Role::ChunkServer),
-        Op::ClusterStatus
-        | Op::ServerList
-        | Op::FileInfo
-        | Op::Recover
-        | Op::ScrubStatus
-        | Op::ScrubNow
-        | Op::Fsck
-        | Op::FsckServer
-        | Op::Damaged
-        | Op::RepairChunk
-        | Op::ExamineChunk
-        | Op::DrainServer
-        | Op::Policy
-        | Op::Heat
-        | Op::ExplainChunk
-        | Op::MaintainServer
-        | Op::SetGoal
-        | Op::ShowGoal
-        | Op::SessionList
-        | Op::EvictSession
-        | Op::Events
-        | Op::RemoveServer
-        | Op::ListUnknown
-        | Op::DeleteUnknown
-        | Op::JoinMaster
-        | Op::RemoveMaster
-        | Op::HandOver
-        | Op::PromoteMasters
-        | Op::Join
-        | Op::Renew
-        | Op::WatchTrust
-        | Op::CreateToken
-        | Op::ListCredentials
-        | Op::Revoke
-        | Op::SetSecurity
-        | Op::ShowUsage
-        | Op::SetQuota
-        | Op::ListQuotas
-        | Op::SetTrash
-        | Op::ListTrash
-        | Op::RestoreTrash
-        | Op::PurgeTrash
-        | Op::CreateSnapshot
-        | Op::DeleteSnapshot
-        | Op::ListSnapshots
-        | Op::SetSchedule
-        | Op::CopyTree
-        | Op::SnapshotLimit
-        | Op::ChunkChanges => Some(Role::Tool),
-        // The driver serves the first five, which need files or other processes. The master does not serve the rest.
-        Op::ListLog
-        | Op::ReadLog
-        | Op::Ops
-        | Op::ExportAuthority
-        | Op::IssueTicket
-        | Op::TrustChanged
-        | Op::Recall
-        | Op::LocationsChanged
-        | Op::LockGiven
-        | Op::Callback
-        | Op::AskSize
-        | Op::Pause
-        | Op::Unpause
-        | Op::Read
-        | Op::Write
-        | Op::Sync
-        | Op::DataMap
-        | Op::CopyRange
-        | Op::Forward
-        | Op::Committed
-        | Op::ForwardSync
-        | Op::AskMend
-        | Op::Apply
-        | Op::Fence
-        | Op::Reconcile
-        | Op::AddLearner
-        | Op::Delete
-        | Op::Zero
-        | Op::Close
-        | Op::Withdraw
-        | Op::CloneChunk
-        | Op::ReportReplicas
-        | Op::Replicate
-        | Op::GroupChanged
-        | Op::StartScrub
-        | Op::Look
-        | Op::Examine
-        | Op::ListHeaders
-        | Op::ListCopies
-        | Op::ReadCopy => None,
-    }
-}
-
 impl Core {
     /// Serves a request, now or when its record is applied.
     pub(crate) fn request(&mut self, caller: Caller, rid: RequestId, done: RequestId, body: &[u8]) {
@@ -184,21 +30,22 @@ impl Core {
             Ok(limits) => limits,
             Err((status, why)) => return self.fail_with(caller, status, why),
         };
-        let result = match role_of(caller.op) {
-            None => Err(Status::UnknownOp),
+        // The connection has checked the verified role. `peer` is the announced one.
+        let result = match caller.op.row().route {
+            Route::Other => Err(Status::UnknownOp),
             // Who is where is for everybody.
             _ if caller.op == Op::Servers => {
                 let directory = self.state.servers.directory();
                 self.reply(caller, &directory);
                 Ok(())
             }
-            Some(Role::Tool) => self.tool_request(caller, limits, body),
-            Some(Role::ChunkServer) if peer == Role::ChunkServer => self.server_request(caller, body),
+            Route::Tool => self.tool_request(caller, limits, body),
+            Route::Server if peer == Role::ChunkServer => self.server_request(caller, body),
             // The directory and a look at names are for the operator's tools too.
-            Some(Role::Client) if peer == Role::Client || peer == Role::Tool => {
+            Route::Client if peer == Role::Client || peer == Role::Tool => {
                 self.client_request(caller, (session, limits), rid, done, body)
             }
-            Some(Role::Client | Role::ChunkServer | Role::Master) => Err(Status::WrongRole),
+            Route::Client | Route::Server => Err(Status::WrongRole),
         };
         if let Err(status) = result {
             self.fail(caller, status);

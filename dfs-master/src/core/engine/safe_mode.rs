@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use dfs_proto::admin::{RecoverReport, ServerAhead, Severity};
 use dfs_proto::control::Register;
 use dfs_proto::ids::{Generation, LogIndex, ServerId, ServerNum};
-use dfs_proto::request::Op;
+use dfs_proto::request::columns;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -83,31 +83,15 @@ impl Core {
         }
     }
 
-    /// On hold what is known may be old, so nobody is told but who asked to be; to all others it is as if no master were
-    /// there.
+    /// Refuses a session's request during a hold. The metadata may be old, so only recovery sessions may read it. Other
+    /// clients wait, as if the master were down.
     pub(crate) fn check_hold(&self, caller: Caller) -> Result<(), Status> {
-        let looks = self.engine.link(caller.conn).is_some_and(|link| link.recover);
-        match caller.op {
-            _ if !self.engine.hold.stands() => Ok(()),
-            Op::KeepAlive | Op::Release | Op::GrantBack | Op::Suspect => Ok(()),
-            Op::Lookup
-            | Op::Getattr
-            | Op::Readlink
-            | Op::Getxattr
-            | Op::Listxattr
-            | Op::Readdir
-            | Op::ReaddirXattr
-            | Op::PathOf
-            | Op::Statfs
-            | Op::StatfsAt
-            | Op::Open
-            | Op::MapRead
-                if looks =>
-            {
-                Ok(())
-            }
-            _ => Err(Status::Hold),
-        }
+        let is_served = match caller.op.row().hold {
+            columns::Hold::Serve => true,
+            columns::Hold::Recovery => self.engine.link(caller.conn).is_some_and(|link| link.recover),
+            columns::Hold::Refuse => false,
+        };
+        if is_served || !self.engine.hold.stands() { Ok(()) } else { Err(Status::Hold) }
     }
 
     pub(crate) fn hold_if_it_differs(&mut self) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Create, Link, MapWrite, Open, Publish, Rename};
-use dfs_proto::request::Op;
+use dfs_proto::request::{DelayedOp, Op};
 use dfs_proto::status::Status;
 
 use super::Fs;
@@ -50,24 +50,24 @@ impl Core {
     /// Fails with `Recovering` if the request would add a writer to the frozen tree.
     pub(crate) fn check_freeze(&self, op: Op, body: &[u8]) -> Result<(), Status> {
         let Some(Freeze { root, .. }) = self.fs.freeze else { return Ok(()) };
+        let Some(op) = DelayedOp::of(op) else { return Ok(()) };
         let inside = |ino| self.state.ns.is_below(root, ino);
         let is_delayed = match op {
-            Op::Open => {
+            DelayedOp::Open => {
                 let Open { ino, access, truncate, handle, .. } = decode(body)?;
                 // A flush may wait for a reopen.
                 (access.write || truncate) && !handle.is_reopen() && inside(ino)
             }
-            Op::Create => inside(decode::<Create>(body)?.parent),
-            Op::Publish => inside(decode::<Publish>(body)?.parent),
-            Op::Link | Op::LinkUnnamed => {
+            DelayedOp::Create => inside(decode::<Create>(body)?.parent),
+            DelayedOp::Publish => inside(decode::<Publish>(body)?.parent),
+            DelayedOp::Link | DelayedOp::LinkUnnamed => {
                 let Link { ino, parent, .. } = decode(body)?;
                 inside(parent) && !inside(ino)
             }
-            Op::Rename | Op::RenameWhiteout => {
+            DelayedOp::Rename | DelayedOp::RenameWhiteout => {
                 let Rename { parent, new_parent, .. } = decode(body)?;
                 inside(parent) != inside(new_parent)
             }
-            _ => false,
         };
         if is_delayed { Err(Status::Recovering) } else { Ok(()) }
     }

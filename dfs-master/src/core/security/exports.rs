@@ -8,7 +8,7 @@ use dfs_proto::locks::LockKind;
 use dfs_proto::meta::{self, Access, Commit, Creds, GrantKind, OpenClaim, ResumeSession};
 use dfs_proto::planted;
 use dfs_proto::protect::{RemoveName, Reserve, StatfsAt};
-use dfs_proto::request::Op;
+use dfs_proto::request::{InodeOp, Op};
 use dfs_proto::security::{Export, Squash};
 use dfs_proto::status::Status;
 use serde::Serialize;
@@ -63,78 +63,82 @@ fn inspect<R: DeserializeOwned>(body: &[u8], check: impl FnOnce(R) -> Result<(),
 }
 
 impl Confinement<'_> {
-    /// Checks a request of an open session. An operation without a row here is refused.
+    /// Checks a request of an open session.
     pub(crate) fn check(self, op: Op, body: &[u8]) -> Rewritten {
+        let Some(op) = InodeOp::of(op) else { return Ok(None) };
         match op {
-            // These name no inode, or only the session's own state.
-            Op::CloseSession
-            | Op::KeepAlive
-            | Op::Statfs
-            | Op::CalledBack
-            | Op::Suspect
-            | Op::Paused
-            | Op::ReturnAllowances => Ok(None),
-            Op::StatfsAt => inspect(body, |it: StatfsAt| self.inside(it.ino)),
-            Op::Reserve => inspect(body, |it: Reserve| self.data(it.ino, WRITE)),
-            Op::TellSize => inspect(body, |it: meta::TellSize| self.inside(it.ino)),
-            Op::Release => rewrite(body, |it: &mut meta::Release| self.keep_writable(&mut it.unsettled)),
-            Op::GrantBack => rewrite(body, |it: &mut meta::GrantBack| self.keep_writable(&mut it.unsettled)),
+            InodeOp::StatfsAt => inspect(body, |it: StatfsAt| self.inside(it.ino)),
+            InodeOp::Reserve => inspect(body, |it: Reserve| self.data(it.ino, WRITE)),
+            InodeOp::TellSize => inspect(body, |it: meta::TellSize| self.inside(it.ino)),
+            InodeOp::Release => rewrite(body, |it: &mut meta::Release| self.keep_writable(&mut it.unsettled)),
+            InodeOp::GrantBack => {
+                rewrite(body, |it: &mut meta::GrantBack| self.keep_writable(&mut it.unsettled))
+            }
 
-            Op::Lookup => rewrite(body, |it: &mut meta::Lookup| self.by(&mut it.creds).visible(it.parent)),
-            Op::Getattr => inspect(body, |it: meta::Getattr| self.visible(it.ino)),
-            Op::Readlink => inspect(body, |it: meta::Readlink| self.visible(it.ino)),
-            Op::Listxattr => inspect(body, |it: meta::Listxattr| self.visible(it.ino)),
-            Op::Getxattr => inspect(body, |it: meta::Getxattr| self.xattr(it.ino, &it.name)),
-            Op::Readdir => inspect(body, |it: meta::Readdir| self.data(it.dir, READ)),
-            Op::ReaddirXattr => inspect(body, |it: meta::ReaddirXattr| self.data(it.dir, READ)),
-            Op::PathOf => inspect(body, |it: meta::PathOf| self.path_of(it)),
+            InodeOp::Lookup => {
+                rewrite(body, |it: &mut meta::Lookup| self.by(&mut it.creds).visible(it.parent))
+            }
+            InodeOp::Getattr => inspect(body, |it: meta::Getattr| self.visible(it.ino)),
+            InodeOp::Readlink => inspect(body, |it: meta::Readlink| self.visible(it.ino)),
+            InodeOp::Listxattr => inspect(body, |it: meta::Listxattr| self.visible(it.ino)),
+            InodeOp::Getxattr => inspect(body, |it: meta::Getxattr| self.xattr(it.ino, &it.name)),
+            InodeOp::Readdir => inspect(body, |it: meta::Readdir| self.data(it.dir, READ)),
+            InodeOp::ReaddirXattr => inspect(body, |it: meta::ReaddirXattr| self.data(it.dir, READ)),
+            InodeOp::PathOf => inspect(body, |it: meta::PathOf| self.path_of(it)),
 
-            Op::Setattr => rewrite(body, |it: &mut meta::Setattr| self.by(&mut it.creds).change(&[it.ino])),
-            Op::Setxattr => rewrite(body, |it: &mut meta::Setxattr| self.by(&mut it.creds).change(&[it.ino])),
-            Op::Removexattr => {
+            InodeOp::Setattr => {
+                rewrite(body, |it: &mut meta::Setattr| self.by(&mut it.creds).change(&[it.ino]))
+            }
+            InodeOp::Setxattr => {
+                rewrite(body, |it: &mut meta::Setxattr| self.by(&mut it.creds).change(&[it.ino]))
+            }
+            InodeOp::Removexattr => {
                 rewrite(body, |it: &mut meta::Removexattr| self.by(&mut it.creds).change(&[it.ino]))
             }
-            Op::Create => rewrite(body, |it: &mut meta::Create| self.by(&mut it.creds).create(it)),
-            Op::CreateUnnamed => {
+            InodeOp::Create => rewrite(body, |it: &mut meta::Create| self.by(&mut it.creds).create(it)),
+            InodeOp::CreateUnnamed => {
                 rewrite(body, |it: &mut meta::CreateUnnamed| self.by(&mut it.creds).change(&[it.parent]))
             }
-            Op::CreateStaged => {
+            InodeOp::CreateStaged => {
                 rewrite(body, |it: &mut meta::CreateStaged| self.by(&mut it.creds).change(&[it.parent]))
             }
-            Op::Publish => {
+            InodeOp::Publish => {
                 rewrite(body, |it: &mut meta::Publish| self.by(&mut it.creds).change(&[it.ino, it.parent]))
             }
-            Op::Mkdir => rewrite(body, |it: &mut meta::Mkdir| self.by(&mut it.creds).change(&[it.parent])),
-            Op::Mknod => rewrite(body, |it: &mut meta::Mknod| self.by(&mut it.creds).change(&[it.parent])),
-            Op::Symlink => {
+            InodeOp::Mkdir => {
+                rewrite(body, |it: &mut meta::Mkdir| self.by(&mut it.creds).change(&[it.parent]))
+            }
+            InodeOp::Mknod => {
+                rewrite(body, |it: &mut meta::Mknod| self.by(&mut it.creds).change(&[it.parent]))
+            }
+            InodeOp::Symlink => {
                 rewrite(body, |it: &mut meta::Symlink| self.by(&mut it.creds).change(&[it.parent]))
             }
-            Op::Unlink | Op::Rmdir => {
+            InodeOp::Unlink | InodeOp::Rmdir => {
                 rewrite(body, |it: &mut RemoveName<false>| self.by(&mut it.creds).change(&[it.parent]))
             }
-            Op::Link | Op::LinkUnnamed => {
+            InodeOp::Link | InodeOp::LinkUnnamed => {
                 rewrite(body, |it: &mut meta::Link| self.by(&mut it.creds).change(&[it.ino, it.parent]))
             }
-            Op::Rename | Op::RenameWhiteout => rewrite(body, |it: &mut meta::Rename| {
+            InodeOp::Rename | InodeOp::RenameWhiteout => rewrite(body, |it: &mut meta::Rename| {
                 self.by(&mut it.creds).change(&[it.parent, it.new_parent])
             }),
 
-            Op::Open => rewrite(body, |it: &mut meta::Open| {
+            InodeOp::Open => rewrite(body, |it: &mut meta::Open| {
                 self.by(&mut it.creds).open(it.ino, it.access, it.truncate)
             }),
-            Op::MapRead => inspect(body, |it: meta::MapRead| self.data(it.ino, READ)),
-            Op::OpenChunks => inspect(body, |it: meta::OpenChunks| self.data(it.ino, READ)),
-            Op::MapWrite => inspect(body, |it: meta::MapWrite| self.data(it.ino, WRITE)),
-            Op::DropHoles => inspect(body, |it: meta::DropHoles| self.data(it.ino, WRITE)),
-            Op::ShareChunk => {
+            InodeOp::MapRead => inspect(body, |it: meta::MapRead| self.data(it.ino, READ)),
+            InodeOp::OpenChunks => inspect(body, |it: meta::OpenChunks| self.data(it.ino, READ)),
+            InodeOp::MapWrite => inspect(body, |it: meta::MapWrite| self.data(it.ino, WRITE)),
+            InodeOp::DropHoles => inspect(body, |it: meta::DropHoles| self.data(it.ino, WRITE)),
+            InodeOp::ShareChunk => {
                 inspect(body, |it: meta::ShareChunk| self.data(it.ino, WRITE).and(self.data(it.from, READ)))
             }
-            Op::Commit => rewrite(body, |it: &mut Commit| self.commit(it)),
+            InodeOp::Commit => rewrite(body, |it: &mut Commit| self.commit(it)),
 
-            Op::SetLock => inspect(body, |it: meta::SetLock| self.lock(it.ino, it.kind)),
-            Op::CancelLock => inspect(body, |it: meta::CancelLock| self.inside(it.ino)),
-            Op::TestLock => inspect(body, |it: meta::TestLock| self.inside(it.ino)),
-            _ => Err(Status::WrongRole),
+            InodeOp::SetLock => inspect(body, |it: meta::SetLock| self.lock(it.ino, it.kind)),
+            InodeOp::CancelLock => inspect(body, |it: meta::CancelLock| self.inside(it.ino)),
+            InodeOp::TestLock => inspect(body, |it: meta::TestLock| self.inside(it.ino)),
         }
     }
 

@@ -5,7 +5,8 @@ use dfs_proto::admin::{
     ExplainChunk, FileInfo, GOAL_BATCH, Heat, Policy, Recover, RepairChunk, SetGoal, ShowGoal,
 };
 use dfs_proto::ids::{ChunkId, Ino};
-use dfs_proto::request::Op;
+use dfs_proto::request::columns::Retry;
+use dfs_proto::request::{Op, PathOp};
 use dfs_proto::security::PrincipalRole;
 use dfs_proto::status::Status;
 
@@ -62,7 +63,9 @@ fn check_monitor(op: Op, body: &[u8]) -> Result<(), Denial> {
     let changes = match op {
         Op::Policy => decode::<Policy>(body).map_err(unexplained)? != Policy::default(),
         Op::Recover => decode::<Recover>(body).map_err(unexplained)?.accept.is_some(),
-        _ => false,
+        // A monitor renews its own credential.
+        Op::Renew => false,
+        _ => op.row().retry != Retry::Reads,
     };
     let why = "a monitor credential is read-only; name an admin credential with --credential";
     if changes { Err((Status::WrongRole, why.to_owned())) } else { Ok(()) }
@@ -77,22 +80,22 @@ struct Tool<'a> {
 
 impl Tool<'_> {
     fn check(&self, op: Op, body: &[u8]) -> Result<(), Status> {
+        let Some(op) = PathOp::of(op) else { return Ok(()) };
         match op {
-            Op::ShowGoal => self.export.visible(decode::<ShowGoal>(body)?.ino),
-            Op::FileInfo => self.may(decode::<FileInfo>(body)?.ino, READ),
-            Op::Heat => match decode::<Heat>(body)?.ino {
+            PathOp::ShowGoal => self.export.visible(decode::<ShowGoal>(body)?.ino),
+            PathOp::FileInfo => self.may(decode::<FileInfo>(body)?.ino, READ),
+            PathOp::Heat => match decode::<Heat>(body)?.ino {
                 Some(ino) => self.may(ino, READ),
                 None if self.is_client => Err(Status::WrongRole),
                 None => Ok(()),
             },
-            Op::ExplainChunk => match decode(body)? {
+            PathOp::ExplainChunk => match decode(body)? {
                 ExplainChunk::At(ino, _) => self.may(ino, READ),
                 ExplainChunk::Chunk(_) if self.is_client => Err(Status::WrongRole),
                 ExplainChunk::Chunk(_) => Ok(()),
             },
-            Op::RepairChunk => self.may_discard(decode::<RepairChunk>(body)?.chunk),
-            Op::SetGoal => self.may_set_goal(decode(body)?),
-            _ => Ok(()),
+            PathOp::RepairChunk => self.may_discard(decode::<RepairChunk>(body)?.chunk),
+            PathOp::SetGoal => self.may_set_goal(decode(body)?),
         }
     }
 
